@@ -47,11 +47,11 @@ fn versioned_fields(pool: &DescriptorPool) -> String {
     let type_name = |field: &FieldDescriptor| {
         field.kind().as_message().map_or(String::new(), |message| message.full_name().into())
     };
-    let all: Vec<FieldDescriptor> =
+    let all_fields: Vec<FieldDescriptor> =
         pool.all_messages().flat_map(|message| message.fields().collect::<Vec<_>>()).collect();
     let mut versioned_messages = BTreeSet::new();
     loop {
-        let fields = all
+        let fields = all_fields
             .iter()
             .filter(|field| since(field) > 0 || versioned_messages.contains(&type_name(field)));
         let parents: BTreeSet<String> =

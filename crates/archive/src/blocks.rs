@@ -24,14 +24,14 @@ pub trait BlockCipher: Send + Sync {
     /// Returns the number of bytes that encryption adds to a block.
     fn overhead(&self) -> usize;
     /// Encrypts and authenticates `block[start..]` in place.
-    fn seal(&self, number: u64, block: &mut Vec<u8>, start: usize);
+    fn seal(&self, block_number: u64, block: &mut Vec<u8>, start: usize);
     /// Decrypts a block in place. Returns `None` if it was not encrypted for this file with this block number.
-    fn unseal(&self, number: u64, block: &mut Vec<u8>) -> Option<()>;
+    fn unseal(&self, block_number: u64, block: &mut Vec<u8>) -> Option<()>;
 }
 
-pub fn checksum(number: u64, bytes: &[u8]) -> u32 {
+pub fn checksum(block_number: u64, bytes: &[u8]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
-    sum.update(&number.to_le_bytes());
+    sum.update(&block_number.to_le_bytes());
     sum.update(bytes);
     sum.finalize()
 }
@@ -72,12 +72,12 @@ impl<W: Write> BlockWriter<W> {
         let sum = checksum(self.block_number, payload);
         self.block[..4].copy_from_slice(&len.to_le_bytes());
         self.block[4..BLOCK_HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
-        let written = self.out.write_all(&self.block);
+        let write_result = self.out.write_all(&self.block);
         self.block_number += 1;
         // Reset the block even after a failure. A buffered writer that wraps this writer flushes when it is dropped,
         // and would otherwise append to a block that was already encrypted and sent to the output.
         self.block.truncate(BLOCK_HEADER_BYTES);
-        written
+        write_result
     }
 
     /// Writes the remaining data and the end marker, and returns the output.

@@ -14,23 +14,23 @@ pub fn fix_checksums(bytes: &mut [u8]) {
         u32::from_le_bytes([bytes[offset], bytes[offset + 1], bytes[offset + 2], bytes[offset + 3]])
             as usize
     };
-    let end = PREAMBLE_BYTES.saturating_add(read_u32(bytes, 12)).min(bytes.len());
+    let header_end = PREAMBLE_BYTES.saturating_add(read_u32(bytes, 12)).min(bytes.len());
     let mut sum = crc32fast::Hasher::new();
     sum.update(&bytes[8..16]);
-    sum.update(&bytes[PREAMBLE_BYTES..end]);
+    sum.update(&bytes[PREAMBLE_BYTES..header_end]);
     bytes[16..PREAMBLE_BYTES].copy_from_slice(&sum.finalize().to_le_bytes());
-    let mut offset = end;
-    for block in 0.. {
-        let body = offset + BLOCK_HEADER_BYTES;
-        if body > bytes.len() {
+    let mut offset = header_end;
+    for block_number in 0.. {
+        let payload_start = offset + BLOCK_HEADER_BYTES;
+        if payload_start > bytes.len() {
             return;
         }
-        let end = body.saturating_add(read_u32(bytes, offset)).min(bytes.len());
-        let sum = checksum(block, &bytes[body..end]);
-        bytes[offset + 4..body].copy_from_slice(&sum.to_le_bytes());
-        if end == body {
+        let payload_end = payload_start.saturating_add(read_u32(bytes, offset)).min(bytes.len());
+        let sum = checksum(block_number, &bytes[payload_start..payload_end]);
+        bytes[offset + 4..payload_start].copy_from_slice(&sum.to_le_bytes());
+        if payload_end == payload_start {
             return;
         }
-        offset = end;
+        offset = payload_end;
     }
 }

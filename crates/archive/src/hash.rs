@@ -14,7 +14,7 @@ pub fn state_hash(state: &State) -> Result<String, ArchiveError> {
     Ok(hashing.finish())
 }
 
-/// Hashes an encoded state while it is read or written. The first byte, which is the version, is not part of the hash.
+/// Hashes an encoded state while it is read or written. The first byte, the format version, is not part of the hash.
 pub(crate) struct HashingStream<T> {
     inner: T,
     hasher: Sha256,
@@ -30,6 +30,7 @@ impl<T> HashingStream<T> {
         hex::encode(self.hasher.finalize())
     }
 
+    /// Hashes the bytes and returns their count, including skipped bytes.
     fn update(&mut self, bytes: &[u8]) -> usize {
         let skipped = self.bytes_to_skip.min(bytes.len());
         self.bytes_to_skip -= skipped;

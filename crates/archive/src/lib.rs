@@ -168,23 +168,23 @@ pub fn read(input: impl Read) -> Result<(ArchiveHeader, State), ArchiveError> {
 
 /// Verifies a file like [`read`] but without decoding the state, so it also works for states that a newer binary wrote.
 pub fn check(input: impl Read) -> Result<ArchiveHeader, ArchiveError> {
-    let hash = |blocks: &mut BlockReader<_>| {
+    let hash_body = |blocks: &mut BlockReader<_>| {
         let mut decompressed = HashingStream::new(zstd::Decoder::new(blocks).map_err(read_error)?);
         io::copy(&mut decompressed, &mut io::sink()).map_err(read_error)?;
         Ok((decompressed.finish(), ()))
     };
-    read_verified(input, hash).map(|(header, ())| header)
+    read_verified(input, hash_body).map(|(header, ())| header)
 }
 
-/// Reads the header, passes the body to `read`, and verifies the result. `read` returns the state hash and the decoded
-/// value.
+/// Reads the header, passes the body to `read_body`, and verifies the result. `read_body` returns the state hash and
+/// the decoded value.
 fn read_verified<R: Read, T>(
     mut input: R,
-    read: impl FnOnce(&mut BlockReader<R>) -> Result<(String, T), ArchiveError>,
+    read_body: impl FnOnce(&mut BlockReader<R>) -> Result<(String, T), ArchiveError>,
 ) -> Result<(ArchiveHeader, T), ArchiveError> {
     let (header, offset) = parse_header(&mut input)?;
     let mut blocks = BlockReader::new(input, offset, None);
-    let result = read(&mut blocks);
+    let result = read_body(&mut blocks);
     // Prefer the block error, because the decoder reports a bad block with a less specific error.
     if let Some(error) = blocks.take_error() {
         return Err(error.into());
@@ -211,6 +211,7 @@ fn read_error(source: io::Error) -> ArchiveError {
     ArchiveError::Io { operation: "read the snapshot", source }
 }
 
+/// Returns the header, and the file offset at which the body begins.
 fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveError> {
     let mut preamble = [0; PREAMBLE_BYTES];
     let filled = blocks::read_up_to(input, &mut preamble).map_err(read_error)?;
@@ -228,7 +229,7 @@ fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveEr
             preamble[offset + 3],
         ])
     };
-    let (format, len, expected) = (read_u32(8), read_u32(12) as usize, read_u32(16));
+    let (format_version, len, stored_checksum) = (read_u32(8), read_u32(12) as usize, read_u32(16));
     let corrupt = |reason| ArchiveError::Corrupt { offset: 8, reason };
     if len > MAX_HEADER_BYTES {
         return Err(corrupt("the header's length exceeds the limit"));
@@ -241,11 +242,14 @@ fn parse_header(input: &mut impl Read) -> Result<(ArchiveHeader, u64), ArchiveEr
     let mut sum = crc32fast::Hasher::new();
     sum.update(&preamble[8..16]);
     sum.update(&json);
-    if sum.finalize() != expected {
+    if sum.finalize() != stored_checksum {
         return Err(corrupt("the header's checksum does not match"));
     }
-    if format > FORMAT_VERSION {
-        return Err(ArchiveError::UnsupportedFormat { found: format, supported: FORMAT_VERSION });
+    if format_version > FORMAT_VERSION {
+        return Err(ArchiveError::UnsupportedFormat {
+            found: format_version,
+            supported: FORMAT_VERSION,
+        });
     }
     let header =
         serde_json::from_slice(&json).map_err(|_| corrupt("the header cannot be parsed"))?;

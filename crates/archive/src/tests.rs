@@ -104,9 +104,9 @@ fn golden_file_remains_readable() {
 #[test]
 fn check_accepts_unknown_state_format() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/unknown-state.hex");
-    let (header, _, known) = sample_file(3);
-    assert_eq!(check(known.as_slice()).unwrap(), header);
-    let unknown = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
-    assert!(matches!(read(unknown.as_slice()), Err(ArchiveError::UnsupportedFormat { .. })));
-    assert_eq!(check(unknown.as_slice()).unwrap(), header);
+    let (header, _, known_format) = sample_file(3);
+    assert_eq!(check(known_format.as_slice()).unwrap(), header);
+    let unknown_format = hex::decode(std::fs::read_to_string(&path).unwrap().trim()).unwrap();
+    assert!(matches!(read(unknown_format.as_slice()), Err(ArchiveError::UnsupportedFormat { .. })));
+    assert_eq!(check(unknown_format.as_slice()).unwrap(), header);
 }

@@ -60,7 +60,7 @@ const UNKNOWN_OUTCOME_HINT: &str =
 pub struct Client {
     tls: TlsClient,
     context: Context,
-    /// Path of the context's file, if the client may update it automatically.
+    /// Path of the context's file. It is `None` if the client must not update the file automatically.
     context_file: Option<PathBuf>,
     clock: Clock,
     /// Addresses of the managers. The list is append-only, so that indexes stay valid.
@@ -138,8 +138,9 @@ impl Client {
         if let Some(file) = &self.context_file {
             contexts::save_manager_addresses(file, &addresses);
         }
-        let new = addresses.into_iter().filter(|address| !self.managers.contains(address));
-        self.managers.extend(new.collect::<Vec<_>>());
+        let new_addresses =
+            addresses.into_iter().filter(|address| !self.managers.contains(address));
+        self.managers.extend(new_addresses.collect::<Vec<_>>());
     }
 
     async fn control_client(&mut self) -> Result<Control, Error> {
@@ -168,7 +169,7 @@ impl Client {
         requirement: Option<&VersionRequirement>,
     ) -> Result<(), Status> {
         let Some(requirement) = requirement else { return Ok(()) };
-        let manager = match self.manager_version {
+        let manager_version = match self.manager_version {
             Some(version) => version,
             None => {
                 let request = pb::GetClusterRequest { stale: true, ..Default::default() };
@@ -176,7 +177,7 @@ impl Client {
                 *self.manager_version.insert(version::from_headers(response.metadata()))
             }
         };
-        version::check_supported(requirement, manager).map_err(Status::from)
+        version::check_supported(requirement, manager_version).map_err(Status::from)
     }
 
     /// Sends a request with retries. `send` must produce a response of type `A`.
@@ -208,11 +209,11 @@ impl Client {
                 // An error that a manager returned is more useful than the failure to reach the remaining managers.
                 Err(error) => return Err(last_error.unwrap_or(error)),
             };
-            let result = async {
+            let attempt = async {
                 self.check_version(&control, requirement.as_ref()).await?;
                 send(control).await
             };
-            let result = tokio::time::timeout(timeout, result).await;
+            let result = tokio::time::timeout(timeout, attempt).await;
             let status = match result {
                 Ok(Ok(response)) => {
                     self.update_from_headers(response.metadata());
@@ -239,13 +240,14 @@ impl Client {
         Err(last_error.unwrap_or_else(|| Error::unreachable("the context names no manager")))
     }
 
-    fn address(&self) -> &str {
+    fn current_address(&self) -> &str {
         let index = self.current.as_ref().map(|(index, _)| *index);
         index.and_then(|index| self.managers.get(index)).map_or("the manager", String::as_str)
     }
 
     fn timeout_error(&self, kind: CallKind) -> Error {
-        let message = format!("{} did not answer within {:?}", self.address(), self.timeout);
+        let message =
+            format!("{} did not answer within {:?}", self.current_address(), self.timeout);
         let error = Error::timed_out(message);
         match kind {
             CallKind::Write => error.hint(UNKNOWN_OUTCOME_HINT),
@@ -256,16 +258,17 @@ impl Client {
     /// Converts a status to an error. A status without one of our error codes may come from the transport instead of a
     /// manager.
     fn convert_status(&self, kind: CallKind, status: &Status) -> Error {
-        let is_broken = code_of(status).is_none()
+        let is_disconnected = code_of(status).is_none()
             && matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown);
         if let Some(cause) = find_connect_error(status) {
             return Error { exit: Exit::Unreachable, ..Error::caused(cause) };
         }
-        if !is_broken {
+        if !is_disconnected {
             return Error::from_status(status);
         }
-        let error = Error::unreachable(format!("the connection to {} broke", self.address()))
-            .cause(status.message().to_owned());
+        let error =
+            Error::unreachable(format!("the connection to {} broke", self.current_address()))
+                .cause(status.message().to_owned());
         if kind == CallKind::Write { error.hint(UNKNOWN_OUTCOME_HINT) } else { error }
     }
 }
@@ -310,11 +313,11 @@ impl Client {
         start: pb::ExecStart,
     ) -> Result<(mpsc::Sender<pb::ExecRequest>, Streaming<pb::ExecResponse>), Error> {
         fn send_start(mut control: Control, start: pb::ExecStart) -> Attempt {
-            let (input, queued) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+            let (input, input_receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
             // The queue is still empty, so this cannot fail.
             let _ = input.try_send(pb::ExecRequest { item: Some(Item::Start(start)) });
             Box::pin(async move {
-                let output = control.exec(ReceiverStream::new(queued)).await?;
+                let output = control.exec(ReceiverStream::new(input_receiver)).await?;
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }

@@ -32,8 +32,9 @@ impl Store {
     /// Returns the current user's store, which `clusterctl` uses.
     pub fn of_user() -> Result<Self, Error> {
         let env_var = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-        let config = env_var("XDG_CONFIG_HOME").map(PathBuf::from);
-        let dir = match (env_var("CLUSTERCTL_CONFIG"), store_dir(config, env_var("HOME"))) {
+        let xdg_config_home = env_var("XDG_CONFIG_HOME").map(PathBuf::from);
+        let dir = match (env_var("CLUSTERCTL_CONFIG"), store_dir(xdg_config_home, env_var("HOME")))
+        {
             (Some(dir), _) => PathBuf::from(dir),
             (None, Some(dir)) => dir,
             (None, None) => {
@@ -160,10 +161,11 @@ impl Store {
 
 /// Returns the store's directory according to the XDG Base Directory Specification, which requires relative paths to be
 /// ignored. Existing contexts below `~/.config` stay in use until `$XDG_CONFIG_HOME` has contexts of its own.
-fn store_dir(config: Option<PathBuf>, home: Option<OsString>) -> Option<PathBuf> {
+fn store_dir(xdg_config_home: Option<PathBuf>, home: Option<OsString>) -> Option<PathBuf> {
     const NAME: &str = "clusterctl";
     let default_dir = home.map(|home| PathBuf::from(home).join(".config").join(NAME));
-    let xdg_dir = config.filter(|config| config.is_absolute()).map(|config| config.join(NAME));
+    let xdg_dir =
+        xdg_config_home.filter(|config| config.is_absolute()).map(|config| config.join(NAME));
     let has_contexts = |dir: &PathBuf| dir.join("contexts").is_dir();
     match (xdg_dir, default_dir) {
         (Some(xdg_dir), Some(default_dir))
@@ -175,7 +177,7 @@ fn store_dir(config: Option<PathBuf>, home: Option<OsString>) -> Option<PathBuf>
     }
 }
 
-/// Selects a context. The default selects the same context as `clusterctl` without flags.
+/// Specifies which context to use. `Selection::default()` selects the same context as `clusterctl` without flags.
 ///
 /// The order of precedence is `file`, `name`, `$CLUSTERCTL_CONTEXT_FILE`, `$CLUSTERCTL_CONTEXT`, and the current
 /// context of the user's [`Store`].
@@ -200,8 +202,8 @@ impl Selection {
 
     /// Returns the path of the selected context's file.
     pub fn path(&self) -> Result<PathBuf, Error> {
-        let unknown = || Error::refused("no cluster is known here").hint(NO_CONTEXT_HINT);
-        self.resolve()?.ok_or_else(unknown)
+        let no_context = || Error::refused("no cluster is known here").hint(NO_CONTEXT_HINT);
+        self.resolve()?.ok_or_else(no_context)
     }
 
     fn resolve(&self) -> Result<Option<PathBuf>, Error> {
@@ -242,7 +244,8 @@ pub fn write(path: &Path, context: &Context) -> Result<(), Error> {
     context.save(path).map_err(|error| Error::caused(&error))
 }
 
-/// Returns whether a context file may be updated automatically. Only files in the user's [`Store`] may be.
+/// Returns whether a context file may be updated automatically: it must be in the user's [`Store`] and owned by the
+/// user.
 pub fn is_kept_here(path: &Path) -> bool {
     // If root ran with another user's `HOME`, rewriting the file would make root its owner.
     let uid = rustix::process::geteuid().as_raw();
@@ -251,7 +254,7 @@ pub fn is_kept_here(path: &Path) -> bool {
 }
 
 /// Saves the managers' addresses from a response. Write errors are ignored: the context still works, and the next
-/// client receives the same addresses.
+/// process that uses it receives the same addresses.
 pub(crate) fn save_manager_addresses(path: &Path, addresses: &[String]) {
     let _lock = lock(path);
     if let Ok(mut context) = Context::load(path)
@@ -361,9 +364,9 @@ mod tests {
             (new_context(&["a:1"]), new_context(&["a:1"]), new_context(&["b:1"]));
         store.save(&old, false).unwrap();
         let path = store.path("a");
-        let mut moved = old.clone();
-        assert!(moved.learn(&["a:1".into(), "c:1".into()]));
-        moved.save(&path).unwrap();
+        let mut with_new_address = old.clone();
+        assert!(with_new_address.learn(&["a:1".into(), "c:1".into()]));
+        with_new_address.save(&path).unwrap();
         save_renewed(&path, &old, fresh.clone());
         let stored = store.load("a").unwrap();
         assert_eq!((&stored.chain_pem, stored.contacts().len()), (&fresh.chain_pem, 2));

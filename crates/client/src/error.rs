@@ -18,7 +18,7 @@ pub enum Exit {
     Unreachable,
     /// The timeout expired before a response arrived or the change converged.
     TimedOut,
-    /// The reader closed the output (broken pipe). This is not an error, and nothing is printed.
+    /// The process that reads the output closed it (broken pipe). This is not an error, and nothing is printed.
     ReaderLeft,
     /// The program was interrupted by this signal. The exit code is 128 plus the signal, as in shells.
     Interrupted(i32),
@@ -43,7 +43,7 @@ impl Exit {
 pub struct Error {
     /// The kind of error.
     pub exit: Exit,
-    /// The managers' stable error code, if they sent one; docs/errors.md lists all.
+    /// The managers' stable error code, if they sent one. docs/errors.md lists all codes.
     pub code: Option<Code>,
     /// The description of the error.
     pub message: String,
@@ -104,13 +104,13 @@ impl Error {
 
     /// Converts any other error to an error of kind [`Exit::Refused`], and keeps its chain of causes.
     pub fn caused(error: &(dyn std::error::Error + 'static)) -> Self {
-        let mut report = Self::refused(error.to_string());
+        let mut converted = Self::refused(error.to_string());
         let sources = std::iter::successors(error.source(), |error| error.source());
-        report.causes.extend(sources.map(ToString::to_string));
-        report
+        converted.causes.extend(sources.map(ToString::to_string));
+        converted
     }
 
-    /// Converts a gRPC status, which either a manager returned or a broken connection caused.
+    /// Converts a gRPC status. The status is either a manager's response or the result of a broken connection.
     pub fn from_status(status: &Status) -> Self {
         let code = code_of(status);
         if code.is_none() && std::error::Error::source(status).is_some() {

@@ -17,32 +17,32 @@ pub struct EnvFile {
 /// takes precedence over the file's own definitions.
 pub fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<EnvFile, (usize, String)> {
     let mut pairs: Vec<EnvPair> = Vec::new();
-    let mut unset = Vec::new();
+    let mut unset_variables = Vec::new();
     let mut rest = text;
     while !rest.is_empty() {
         let line_number = text[..text.len() - rest.len()].matches('\n').count() + 1;
-        let (line, after) = rest.split_once('\n').unwrap_or((rest, ""));
+        let (line, after_line) = rest.split_once('\n').unwrap_or((rest, ""));
         let trimmed = line.trim();
         if trimmed.is_empty() || trimmed.starts_with('#') {
-            rest = after;
+            rest = after_line;
             continue;
         }
         let indent = line.len() - line.trim_start().len();
-        let exported =
+        let after_export =
             line[indent..].strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
-        let body = exported.unwrap_or(&line[indent..]);
-        let Some(end) = body.find(['=', ':']) else {
-            check_key(body.trim()).map_err(|message| (line_number, message))?;
-            pairs.push((body.trim().to_owned(), None));
-            rest = after;
+        let assignment = after_export.unwrap_or(&line[indent..]);
+        let Some(separator) = assignment.find(['=', ':']) else {
+            check_key(assignment.trim()).map_err(|message| (line_number, message))?;
+            pairs.push((assignment.trim().to_owned(), None));
+            rest = after_line;
             continue;
         };
-        let key = body[..end].trim();
+        let key = assignment[..separator].trim();
         check_key(key).map_err(|message| (line_number, message))?;
         // A quoted value may span several lines.
-        let value = &rest[line.len() - body.len() + end + 1..];
-        let (raw, remaining) =
-            parse_value(value).map_err(|message| (line_number, format!("{key}: {message}")))?;
+        let value_and_rest = &rest[line.len() - assignment.len() + separator + 1..];
+        let (raw, remaining) = parse_value(value_and_rest)
+            .map_err(|message| (line_number, format!("{key}: {message}")))?;
         let resolve = |name: &str| {
             let from_file = || pairs.iter().rev().find(|(key, _)| key == name)?.1.clone();
             lookup(name).or_else(from_file)
@@ -50,16 +50,17 @@ pub fn parse(text: &str, lookup: VariableLookup<'_>) -> Result<EnvFile, (usize, 
         let value = match raw {
             RawValue::Literal(value) => value,
             RawValue::Interpolated(value) => {
-                let mut names = Vec::new();
-                let interpolated = interpolate(&escape_lone_dollars(&value), &resolve, &mut names);
-                unset.extend(names.into_iter().map(|name| (line_number, name)));
+                let mut unset_names = Vec::new();
+                let interpolated =
+                    interpolate(&escape_lone_dollars(&value), &resolve, &mut unset_names);
+                unset_variables.extend(unset_names.into_iter().map(|name| (line_number, name)));
                 interpolated.map_err(|message| (line_number, format!("{key}: {message}")))?
             }
         };
         pairs.push((key.to_owned(), Some(value)));
         rest = remaining;
     }
-    Ok(EnvFile { pairs, unset_variables: unset })
+    Ok(EnvFile { pairs, unset_variables })
 }
 
 /// Escapes dollar signs that do not start a variable, as in passwords and regular expressions, so that they stay

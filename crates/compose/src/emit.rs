@@ -84,7 +84,8 @@ fn quote_if_needed(text: &str, is_plain: bool) -> String {
             '\\' => quoted.push_str("\\\\"),
             '\n' => quoted.push_str("\\n"),
             '\t' => quoted.push_str("\\t"),
-            // YAML 1.1 treats U+2028 and U+2029 as line breaks, and does not allow the other characters.
+            // YAML 1.1 treats U+2028 and U+2029 as line breaks, and does not allow the other listed characters
+            // unescaped.
             c if c.is_control() || "\u{2028}\u{2029}\u{feff}\u{fffe}\u{ffff}".contains(c) => {
                 let _ = write!(quoted, "\\u{:04x}", u32::from(c));
             }

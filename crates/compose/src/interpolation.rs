@@ -75,8 +75,8 @@ fn split_name(text: &str) -> (&str, &str) {
     text.split_at(end)
 }
 
-/// Returns the position of the `}` that closes an already opened `${`. A default may contain braces, as in `${X:-{"a":
-/// 1}}`. If these are unbalanced, only the braces of variables are counted.
+/// Returns the position of the `}` that closes an already opened `${`. A default value may contain braces, as in
+/// `${X:-{}}`. If its braces are unbalanced, a `{` opens a nesting level only after a `$`.
 fn find_closing_brace(text: &str) -> Option<usize> {
     let find_end = |opens_level: fn(char) -> bool| {
         let mut depth = 0;
@@ -120,11 +120,11 @@ fn evaluate(
         return Ok(lookup_or_empty(name, lookup, unset));
     }
     // With a colon, an empty value counts as unset.
-    let (rest, current) = match rest.strip_prefix(':') {
+    let (rest, variable_value) = match rest.strip_prefix(':') {
         Some(rest) => (rest, lookup(name).filter(|value| !value.is_empty())),
         None => (rest, lookup(name)),
     };
-    match (rest.chars().next(), current) {
+    match (rest.chars().next(), variable_value) {
         (Some('-' | '?'), Some(value)) => Ok(value),
         (Some('-'), None) | (Some('+'), Some(_)) => interpolate(&rest[1..], lookup, unset),
         (Some('+'), None) => Ok(String::new()),

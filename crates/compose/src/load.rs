@@ -30,7 +30,7 @@ pub struct UnsetVariable {
     pub name: String,
     /// The location of the first use.
     pub location: SourceLocation,
-    /// Advice on how to write a literal `$` in that kind of file.
+    /// Advice on how to write a literal `$` in the file at `location`.
     pub escape_hint: &'static str,
 }
 
@@ -91,7 +91,7 @@ struct FileInfo {
 }
 
 impl FileInfo {
-    /// Resolves a path in this file to the file that it refers to.
+    /// Returns the description of the file that `path`, written in this file, refers to.
     fn resolve(&self, path: &str) -> Self {
         let path = paths::join(&self.dir, path);
         Self { dir: paths::parent_dir(&path), name: path.into(), depth: self.depth + 1 }
@@ -157,10 +157,10 @@ impl ProjectLoader<'_> {
             YamlValue::Plain(text) | YamlValue::Quoted(text) if text.contains('$') => {
                 let mut unset = Vec::new();
                 let result = interpolate(&escape_password_hashes(key, text), lookup, &mut unset);
-                let result =
+                let interpolated =
                     result.map_err(|reason| ComposeError::new(location.clone(), reason))?;
                 // An interpolated value is always a string.
-                node.value = YamlValue::Quoted(result);
+                node.value = YamlValue::Quoted(interpolated);
                 for name in unset {
                     if self.unset_variables.iter().all(|seen| seen.name != name) {
                         let (location, escape_hint) =
@@ -205,8 +205,8 @@ impl ProjectLoader<'_> {
         };
         let mut resolved = YamlMap::default();
         for (name, node) in services.iter() {
-            let tree = self.extend_service(name, node, &services, file, lookup, 0)?;
-            resolved.insert(name, tree);
+            let extended = self.extend_service(name, node, &services, file, lookup, 0)?;
+            resolved.insert(name, extended);
         }
         if let Some(node) = root.get_mut("services") {
             node.value = YamlValue::YamlMap(resolved);
@@ -236,13 +236,13 @@ impl ProjectLoader<'_> {
             extends
                 .error(format!("services.{name}.extends: names no service; write `service: NAME`"))
         })?;
-        let missing = || {
+        let missing_base_error = || {
             extends
                 .error(format!("services.{name}.extends: there is no service `{base_name}` there"))
         };
         let mut base = match map.and_then(|map| map.text("file")) {
             None => {
-                let base = services.get(base_name).ok_or_else(missing)?;
+                let base = services.get(base_name).ok_or_else(missing_base_error)?;
                 self.extend_service(base_name, base, services, file, lookup, depth + 1)?
             }
             Some(path) => {
@@ -250,20 +250,20 @@ impl ProjectLoader<'_> {
                 // loading each in full would recurse endlessly.
                 let file = file.resolve(path);
                 let text = self.read_referenced_file(&extends, &file)?;
-                let other = self.parse_file(&text, &file, lookup)?;
-                let services = other.map().and_then(|root| root.get("services")?.map());
+                let base_tree = self.parse_file(&text, &file, lookup)?;
+                let services = base_tree.map().and_then(|root| root.get("services")?.map());
                 match services.and_then(|services| Some((services, services.get(base_name)?))) {
                     Some((services, base)) => {
                         self.extend_service(base_name, base, services, &file, lookup, depth + 1)?
                     }
                     // The base service may come from an `include` of that file.
                     None => {
-                        let other = self.load_file(&text, &file, lookup)?;
-                        let services = other.map().and_then(|root| root.get("services")?.map());
+                        let base_tree = self.load_file(&text, &file, lookup)?;
+                        let services = base_tree.map().and_then(|root| root.get("services")?.map());
                         services
                             .and_then(|services| services.get(base_name))
                             .cloned()
-                            .ok_or_else(missing)?
+                            .ok_or_else(missing_base_error)?
                     }
                 }
             }
@@ -287,19 +287,19 @@ impl ProjectLoader<'_> {
         let mut merged: Option<YamlNode> = None;
         for item in items {
             let mut included: Option<YamlNode> = None;
-            let entries = item.map().and_then(|map| map.get("path")).unwrap_or(item);
-            let entries: Vec<&YamlNode> = match &entries.value {
+            let path_nodes = item.map().and_then(|map| map.get("path")).unwrap_or(item);
+            let path_nodes: Vec<&YamlNode> = match &path_nodes.value {
                 YamlValue::List(paths) => paths.iter().collect(),
-                _ => vec![entries],
+                _ => vec![path_nodes],
             };
-            // As on the command line, relative paths start at the first file's directory.
-            let project = item.map().and_then(|map| map.text("project_directory"));
-            let first = entries.first().and_then(|node| node.text()).unwrap_or_default();
-            let dir = match project {
-                Some(project) => paths::join(&file.dir, project),
-                None => file.resolve(first).dir,
+            // As on the command line, relative paths are resolved against the directory of the first file in `path`.
+            let project_dir = item.map().and_then(|map| map.text("project_directory"));
+            let first_path = path_nodes.first().and_then(|node| node.text()).unwrap_or_default();
+            let dir = match project_dir {
+                Some(project_dir) => paths::join(&file.dir, project_dir),
+                None => file.resolve(first_path).dir,
             };
-            for node in entries {
+            for node in path_nodes {
                 let path =
                     node.text().ok_or_else(|| node.error("include: write the path of a file"))?;
                 if path.contains("://") || path.starts_with("git@") {
@@ -308,15 +308,15 @@ impl ProjectLoader<'_> {
                     );
                     return Err(node.error(message));
                 }
-                let other = FileInfo { dir: dir.clone(), ..file.resolve(path) };
-                let file_vars = self.include_variables(&other, item, file, lookup)?;
-                let combined = |name: &str| {
+                let included_file = FileInfo { dir: dir.clone(), ..file.resolve(path) };
+                let file_vars = self.include_variables(&included_file, item, file, lookup)?;
+                let combined_lookup = |name: &str| {
                     let from_file =
                         || file_vars.iter().rev().find(|(key, _)| key == name)?.1.clone();
                     lookup(name).or_else(from_file)
                 };
-                let text = self.read_referenced_file(node, &other)?;
-                let overlay = self.load_file(&text, &other, &combined)?;
+                let text = self.read_referenced_file(node, &included_file)?;
+                let overlay = self.load_file(&text, &included_file, &combined_lookup)?;
                 match &mut included {
                     Some(included) => merge(included, overlay),
                     None => included = Some(overlay),
@@ -342,23 +342,23 @@ impl ProjectLoader<'_> {
     /// directory. Later definitions win.
     fn include_variables(
         &self,
-        other: &FileInfo,
+        included_file: &FileInfo,
         item: &YamlNode,
         file: &FileInfo,
         lookup: VariableLookup<'_>,
     ) -> Result<Vec<dotenv::EnvPair>, ComposeError> {
         let env_file = item.map().and_then(|map| map.get("env_file"));
-        let entries = match env_file.map(|node| &node.value) {
+        let env_files = match env_file.map(|node| &node.value) {
             Some(YamlValue::List(items)) => items.iter().filter_map(YamlNode::text).collect(),
             _ => env_file.and_then(YamlNode::text).into_iter().collect::<Vec<_>>(),
         };
-        if entries.is_empty() {
-            let path = paths::join(&other.dir, ".env");
+        if env_files.is_empty() {
+            let path = paths::join(&included_file.dir, ".env");
             let Ok(text) = (self.read_file)(&path) else { return Ok(Vec::new()) };
             return parse_env_pairs(&path, &text, lookup);
         }
         let mut pairs = Vec::new();
-        for path in entries {
+        for path in env_files {
             let path = paths::join(&file.dir, path);
             let text = (self.read_file)(&path);
             let text = text.map_err(|error| item.error(format!("include: {path}: {error}")))?;

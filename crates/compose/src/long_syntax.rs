@@ -8,7 +8,7 @@ pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
     if let Some(services) = root.get_mut("services") {
         let mut previous_empty_service: Option<String> = None;
         for (name, node) in entries(services)? {
-            let empty = node.is_null().then(|| name.to_owned());
+            let name_if_empty = node.is_null().then(|| name.to_owned());
             match &mut node.value {
                 YamlValue::YamlMap(map) => expand_service(map)?,
                 // An empty service leaves its definition in another file unchanged.
@@ -26,7 +26,7 @@ pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
                     )));
                 }
             }
-            previous_empty_service = empty;
+            previous_empty_service = name_if_empty;
         }
     }
     for kind in ["networks", "volumes", "secrets", "configs"] {
@@ -37,9 +37,10 @@ pub fn expand_file(root: &mut YamlMap) -> Result<(), ComposeError> {
                 expand_pairs(labels)?;
             }
             // Version 2 of the Compose format uses `external: {name: …}`.
-            let legacy_name =
+            let legacy_external =
                 object.get("external").and_then(YamlNode::map).map(|old| old.get("name").cloned());
-            if let (Some(name), Some(external)) = (legacy_name, object.get("external").cloned()) {
+            if let (Some(name), Some(external)) = (legacy_external, object.get("external").cloned())
+            {
                 object.insert("external", external.with_value(YamlValue::Plain("true".to_owned())));
                 if let Some(name) = name {
                     object.insert("name", name);
@@ -101,6 +102,7 @@ fn expand_service(service: &mut YamlMap) -> Result<(), ComposeError> {
     Ok(())
 }
 
+/// Builds a map from the key-value pairs. Its values get the source location of `node`.
 fn build_map(node: &YamlNode, fields: &[(&str, &str)]) -> YamlValue {
     let entry = |(key, text): &(&str, &str)| {
         // Other Compose parsers require an unquoted number or boolean for these keys.
@@ -189,7 +191,8 @@ fn expand_items(
 
 /// Expands `SOURCE:TARGET:OPTIONS`.
 fn expand_volume(text: &str, node: &YamlNode) -> Result<YamlValue, ComposeError> {
-    // The text `c:/data` mounts the volume `c`, so a drive letter with `/` is recognized only if a target follows.
+    // The text `c:/data` mounts the volume `c`. So `c:/…` counts as a Windows path only if a further `:/TARGET`
+    // follows.
     let is_windows = match text.as_bytes().get(1..3) {
         Some(b":\\") => true,
         Some(b":/") => text[2..].contains(":/"),

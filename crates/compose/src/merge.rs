@@ -57,7 +57,7 @@ fn merge_at(base: &mut YamlNode, overlay: YamlNode, path: &mut Vec<String>) {
         *base = overlay;
         return;
     }
-    // A value that follows `!reset` also replaces the values of all earlier files.
+    // If an earlier file had `!reset` here, the overlay must also replace the values from the files before the reset.
     if base.merge_mode == MergeMode::Reset && !overlay.is_null() {
         *base = YamlNode { merge_mode: MergeMode::Override, ..overlay };
         return;
@@ -72,8 +72,10 @@ fn merge_at(base: &mut YamlNode, overlay: YamlNode, path: &mut Vec<String>) {
         }
         // Any other key without a value leaves the base unchanged.
         (_, YamlValue::Null) => {}
-        (YamlValue::YamlMap(map), YamlValue::YamlMap(extra)) if rule != MergeRule::Replace => {
-            for (key, node) in extra.iter() {
+        (YamlValue::YamlMap(map), YamlValue::YamlMap(overlay_map))
+            if rule != MergeRule::Replace =>
+        {
+            for (key, node) in overlay_map.iter() {
                 match map.get_mut(key) {
                     Some(old) => {
                         path.push(key.to_owned());
@@ -84,12 +86,12 @@ fn merge_at(base: &mut YamlNode, overlay: YamlNode, path: &mut Vec<String>) {
                 }
             }
         }
-        (YamlValue::List(items), YamlValue::List(extra)) if rule != MergeRule::Replace => {
+        (YamlValue::List(items), YamlValue::List(overlay_items)) if rule != MergeRule::Replace => {
             let key = match path.as_slice() {
                 [first, _, key] if first == "services" => key.clone(),
                 _ => String::new(),
             };
-            extra.into_iter().for_each(|node| upsert_item(&key, items, node));
+            overlay_items.into_iter().for_each(|node| upsert_item(&key, items, node));
         }
         (_, value) => {
             base.value = value;

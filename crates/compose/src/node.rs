@@ -26,8 +26,7 @@ impl fmt::Display for SourceLocation {
 pub struct ComposeError {
     pub location: SourceLocation,
     pub message: String,
-    /// If the error is a reference to a service that the file does not deploy: the key of that service under
-    /// `services`.
+    /// The key of the referenced service, if the error is a reference to a service that the file does not deploy.
     pub absent_service: Option<String>,
 }
 
@@ -133,8 +132,8 @@ impl YamlNode {
         self.value == YamlValue::Null
     }
 
-    pub fn error(&self, error: impl Into<String>) -> ComposeError {
-        ComposeError::new(self.location.clone(), error)
+    pub fn error(&self, message: impl Into<String>) -> ComposeError {
+        ComposeError::new(self.location.clone(), message)
     }
 
     /// Creates a node at this node's location, for example when its short syntax is expanded.

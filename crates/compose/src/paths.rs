@@ -1,5 +1,5 @@
-//! Resolves relative paths. They start at the directory of the project's first file, except in included and extended
-//! files, where they start at that file's directory.
+//! Resolves relative paths. They are relative to the project directory, which is the directory of the first Compose
+//! file. In an included or extended file, they are relative to that file's own directory.
 
 use crate::node::{YamlMap, YamlNode, YamlValue};
 
@@ -41,7 +41,7 @@ fn rebase_service(service: &mut YamlMap, dir: &str) {
     if let Some(YamlValue::List(files)) = files {
         files.iter_mut().for_each(|node| rebase_path(node, dir));
     }
-    for (key, path) in [("env_file", "path"), ("volumes", "source")] {
+    for (key, path_key) in [("env_file", "path"), ("volumes", "source")] {
         let Some(YamlValue::List(items)) = service.get_mut(key).map(|node| &mut node.value) else {
             continue;
         };
@@ -49,7 +49,7 @@ fn rebase_service(service: &mut YamlMap, dir: &str) {
             let is_named_volume =
                 key == "volumes" && item.map().and_then(|map| map.text("type")) != Some("bind");
             if !is_named_volume {
-                rebase_key(item, path, dir);
+                rebase_key(item, path_key, dir);
             }
         }
     }

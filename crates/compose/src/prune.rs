@@ -11,7 +11,7 @@ pub fn retain_enabled_services(root: &mut YamlNode, is_enabled: impl Fn(&str) ->
     let Some(root) = root.map_mut() else { return };
     let Some(services) = root.get_mut("services").and_then(YamlNode::map_mut) else { return };
     services.retain(|key, _| is_enabled(key));
-    let used = OBJECT_SECTIONS.map(|kind| {
+    let used_by_kind = OBJECT_SECTIONS.map(|kind| {
         let definitions = services.iter().filter_map(|(_, service)| service.map());
         (
             kind,
@@ -20,7 +20,7 @@ pub fn retain_enabled_services(root: &mut YamlNode, is_enabled: impl Fn(&str) ->
                 .collect::<BTreeSet<_>>(),
         )
     });
-    for (kind, used) in used {
+    for (kind, used) in used_by_kind {
         let Some(objects) = root.get_mut(kind).and_then(YamlNode::map_mut) else { continue };
         objects.retain(|key, _| used.contains(key));
         if objects.is_empty() {

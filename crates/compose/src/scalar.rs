@@ -24,8 +24,8 @@ pub fn resolve_scalar(text: &str) -> ResolvedScalar {
     let number = match text.chars().next() {
         Some('.') => canonical_float(text),
         Some('+' | '-' | '0'..='9') => {
-            let plain = text.replace('_', "");
-            canonical_integer(&plain).or_else(|| canonical_float(&plain))
+            let digits = text.replace('_', "");
+            canonical_integer(&digits).or_else(|| canonical_float(&digits))
         }
         _ => None,
     };

@@ -64,8 +64,8 @@ pub struct Stack {
     pub networks: Vec<CreateNetworkRequest>,
     pub files: Vec<StoredFile>,
     pub externals: Vec<ExternalObject>,
-    /// The data protection settings from `driver_opts`, by volume name. For new volumes, the mounts carry the same
-    /// settings.
+    /// The data protection settings (replication, snapshots and backups) from `driver_opts`, by volume name. The mount
+    /// specs of volumes that do not exist yet carry the same settings.
     pub volume_protection: BTreeMap<String, ProtectionChange>,
     /// The names of services whose profiles are not active.
     pub disabled_services: Vec<String>,
@@ -77,7 +77,7 @@ pub struct Stack {
 }
 
 impl Stack {
-    /// Returns whether a service of the file is deployed or replaced by routes.
+    /// Returns whether the file's service with this key is deployed or replaced by routes.
     pub fn has_service(&self, key: &str) -> bool {
         self.services
             .iter()
@@ -230,15 +230,15 @@ pub struct StackContext<'a> {
     pub allows_writable_secrets: bool,
 }
 
-/// Returns the objects that the tree describes.
+/// Converts the merged tree of the Compose files to a stack.
 pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, ComposeError> {
     let top_level = YamlField::root(root);
     let mut stack = read_without_services(root, context, &[])?;
     let mut translation = traefik::translate(&top_level, &stack, context);
-    // Convert again without Traefik, so that the objects that only Traefik uses are omitted too.
+    // Convert the tree again without the Traefik services, so that the objects that only they use are omitted too.
     if !translation.replaced_proxies.is_empty() {
         match read_without_services(root, context, &translation.replaced_proxies) {
-            Ok(reduced) => stack = reduced,
+            Ok(without_traefik) => stack = without_traefik,
             Err(ComposeError { location, .. }) => {
                 let message =
                     "needs the file's own Traefik, so that stays, and its labels make no routes";
@@ -262,7 +262,7 @@ pub fn read(root: &YamlNode, context: &StackContext<'_>) -> Result<Stack, Compos
     Ok(stack)
 }
 
-/// Returns the names of the volumes that would hold the existing local directories that services write to.
+/// Returns the names of the volumes that would replace the existing local directories that services mount writable.
 ///
 /// Callers add these names to the existing volumes of the context if the directories will be imported, or if the
 /// cluster was not queried yet. [`read`] then treats the directories as already imported, and does not reject them as
@@ -307,14 +307,14 @@ fn read_without_services(
     selected.retain(|(key, _)| !is_replaced(key));
     let mut objects = StackObjects::new(&top_level, context);
     let mut members = Vec::new();
-    let owners = addresses::static_addresses(&services);
+    let address_owners = addresses::static_addresses(&services);
     for (key, field) in &selected {
         let mut member = service::read(key, field, &mut objects, &mut notices)?;
         member.dependencies.retain(|dependency| !is_replaced(&dependency.service));
         routes::read(field, &mut member, &mut notices)?;
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
-        addresses::replace_static_addresses(&owners, field, container, &mut notices);
+        addresses::replace_static_addresses(&address_owners, field, container, &mut notices);
         let devices = gpus::read(field, &mut notices)?;
         task.constraints.extend(gpus::constraints(&devices));
         let options = container.options.get_or_insert_default();
@@ -339,12 +339,12 @@ fn read_without_services(
             expose::add_label(&service, member);
         }
     }
-    let missing = objects.take_missing();
+    let missing_prerequisites = objects.take_missing_prerequisites();
     let selected: BTreeSet<&str> = selected.iter().map(|(key, _)| *key).collect();
     let is_disabled = |key: &&str| !is_replaced(key) && !selected.contains(key);
     let keys = services.service_entries()?.into_iter().map(|(key, _)| key);
     let disabled_services = keys.filter(is_disabled).map(|key| objects.scoped_name(key)).collect();
-    let protection = std::mem::take(&mut objects.volume_protection);
+    let volume_protection = std::mem::take(&mut objects.volume_protection);
     let (networks, mut files, externals) = objects.into_used_objects(&mut notices)?;
     templates::resolve_references(&mut files, &members)?;
     let mut services = order::sort_by_dependency(members)?;
@@ -355,11 +355,11 @@ fn read_without_services(
         networks,
         files,
         externals,
-        volume_protection: protection,
+        volume_protection,
         disabled_services,
         replaced_proxies: replaced.to_vec(),
         notices,
-        missing_prerequisites: missing,
+        missing_prerequisites,
     })
 }
 
@@ -369,7 +369,7 @@ fn select_by_profile<'a>(
     profiles: &[String],
     notices: &mut Vec<StackNotice>,
 ) -> Result<Vec<(&'a str, YamlField<'a>)>, ComposeError> {
-    let (mut selected, mut disabled, mut inactive) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut selected, mut disabled, mut inactive_profiles) = (Vec::new(), Vec::new(), Vec::new());
     for (key, field) in services.service_entries()? {
         let service_profiles = match field.get("profiles") {
             Some(service_profiles) => service_profiles.string_items()?,
@@ -381,14 +381,14 @@ fn select_by_profile<'a>(
             selected.push((key, field));
         } else {
             disabled.push(key);
-            inactive.extend(service_profiles);
+            inactive_profiles.extend(service_profiles);
         }
     }
     if !disabled.is_empty() {
-        inactive.sort();
-        inactive.dedup();
+        inactive_profiles.sort();
+        inactive_profiles.dedup();
         let disabled = disabled.join(", ");
-        let hint = match inactive.as_slice() {
+        let hint = match inactive_profiles.as_slice() {
             [profile] => format!("--profile {profile} adds them"),
             several => format!("--profile NAME adds those of {}", several.join(", ")),
         };

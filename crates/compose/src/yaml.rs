@@ -79,7 +79,7 @@ impl<R: BufRead> TreeBuilder<'_, R> {
             return Err(self.error(line, format!("is nested deeper than {MAX_DEPTH} levels")));
         }
         self.count_nodes(1, line)?;
-        let before = self.node_count;
+        let count_before = self.node_count;
         let (anchor, tag, value) = match event {
             Event::Alias { anchor } => {
                 let anchored = self.anchors.get(&anchor).cloned();
@@ -119,7 +119,7 @@ format!(
         };
         let node = YamlNode { value, location: self.location(line), merge_mode };
         if let Some(anchor) = anchor {
-            self.anchors.insert(anchor, (node.clone(), self.node_count - before + 1));
+            self.anchors.insert(anchor, (node.clone(), self.node_count - count_before + 1));
         }
         Ok(node)
     }
@@ -136,7 +136,7 @@ format!(
 
     fn read_map(&mut self, depth: usize) -> Result<YamlMap, ComposeError> {
         let mut map = YamlMap::default();
-        let mut merged: Vec<YamlNode> = Vec::new();
+        let mut merge_sources: Vec<YamlNode> = Vec::new();
         loop {
             let (key, line) = match self.next_event()? {
                 (Event::MappingEnd, _) => break,
@@ -157,7 +157,7 @@ format!(
             // Errors about a value point to the line of its key.
             node.location.line = line;
             if key == "<<" {
-                merged.push(node);
+                merge_sources.push(node);
                 continue;
             }
             if let Some(first) = map.get(&key) {
@@ -167,7 +167,7 @@ format!(
             }
             map.insert(key, node);
         }
-        for node in merged {
+        for node in merge_sources {
             apply_merge_key(&mut map, node)?;
         }
         Ok(map)
@@ -275,11 +275,12 @@ mod tests {
             "{}",
             error_of("a:\n\tb: 1\n")
         );
-        let path = "a: 1\nb: \"C:\\Users\\me\"\n";
+        let windows_path = "a: 1\nb: \"C:\\Users\\me\"\n";
         assert!(
-            error_of(path).contains("c.yaml:2") && error_of(path).contains("single quotes"),
+            error_of(windows_path).contains("c.yaml:2")
+                && error_of(windows_path).contains("single quotes"),
             "{}",
-            error_of(path)
+            error_of(windows_path)
         );
         let unclosed = "a:\n  b: \"nginx\n  c: \"1\"\n";
         assert!(
@@ -352,8 +353,11 @@ mod tests {
             let error = error_of(&text);
             assert!(error.starts_with(expected), "{text}{error}");
         }
-        let title = "a: \"Prix\u{a0}: 5\"\nb: Prix\u{a0}net\n";
-        assert_eq!(parse_one(title).unwrap().map().unwrap().text("b"), Some("Prix\u{a0}net"));
+        let harmless_nbsp = "a: \"Prix\u{a0}: 5\"\nb: Prix\u{a0}net\n";
+        assert_eq!(
+            parse_one(harmless_nbsp).unwrap().map().unwrap().text("b"),
+            Some("Prix\u{a0}net")
+        );
     }
 
     #[test]
@@ -374,8 +378,8 @@ mod tests {
     fn alias_expansion_and_nesting_are_bounded() {
         let mut text = "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n".to_owned();
         for level in 1..9 {
-            let uses = vec![format!("*a{}", level - 1); 10].join(", ");
-            text += &format!("a{level}: &a{level} [{uses}]\n");
+            let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
+            text += &format!("a{level}: &a{level} [{aliases}]\n");
         }
         assert!(error_of(&text).contains("anchors make this more"));
         let deep = format!("a: {}{}", "[".repeat(500), "]".repeat(500));

@@ -1,5 +1,5 @@
-//! Copies files into and out of containers as tar streams. Both ends use this code, so both preserve the same
-//! attributes: modes, timestamps, symlinks and hard links.
+//! Copies files into and out of containers as tar streams. The shim and `clusterctl` both use this code, so copies in
+//! both directions preserve the same attributes: modes, timestamps, symlinks and hard links.
 //!
 //! Paths are resolved against the root directory of the calling process: the shim calls this crate from inside a
 //! container's root, and `clusterctl` calls it on the user's host.

@@ -35,8 +35,8 @@ pub fn pack(
             }
         }
     }
-    let finished = packer.builder.into_inner().and_then(|mut out| out.flush());
-    finished.map_err(error_context("packing", path))?;
+    let flush_result = packer.builder.into_inner().and_then(|mut out| out.flush());
+    flush_result.map_err(error_context("packing", path))?;
     Ok(packer.skipped)
 }
 

@@ -15,18 +15,18 @@ fn directory_round_trip_preserves_modes_and_links() {
     fs::hard_link(from.join("run"), from.join("deep/again")).expect("link");
     symlink("/no/where", from.join("deep/er/link")).expect("link");
     let _socket = UnixListener::bind(from.join("socket")).expect("a socket");
-    let long = "n".repeat(200);
-    fs::write(from.join(&long), vec![7; 100_000]).expect("write");
+    let long_name = "n".repeat(200);
+    fs::write(from.join(&long_name), vec![7; 100_000]).expect("write");
 
     let mut archive = Vec::new();
     assert_eq!(pack(&from, Path::new("new"), false, &mut archive).expect("packed"), 1);
     unpack(archive.as_slice(), &to, false).expect("unpacked");
     let to = to.join("new");
-    let run = fs::metadata(to.join("run")).expect("run");
-    assert_eq!(run.mode() & 0o7777, 0o750);
-    assert_eq!(run.ino(), fs::metadata(to.join("deep/again")).expect("again").ino());
+    let run_metadata = fs::metadata(to.join("run")).expect("run");
+    assert_eq!(run_metadata.mode() & 0o7777, 0o750);
+    assert_eq!(run_metadata.ino(), fs::metadata(to.join("deep/again")).expect("again").ino());
     assert_eq!(fs::read_link(to.join("deep/er/link")).expect("link"), Path::new("/no/where"));
-    assert_eq!(fs::read(to.join(&long)).expect("long"), vec![7; 100_000]);
+    assert_eq!(fs::read(to.join(&long_name)).expect("long"), vec![7; 100_000]);
 
     // Copy only the contents of a directory, and then a single file.
     for (path, name, expected) in [(from.clone(), ".", "run"), (from.join("run"), "ran", "ran")] {
@@ -109,8 +109,8 @@ fn unpack_replaces_files_but_not_directories_or_devices() {
     assert!(unpack(archive.as_slice(), &to, false).is_err());
     fs::remove_dir(to.join("there")).expect("still a directory");
     // Create a device like /dev/null. Only root may do that, and not in every environment.
-    let device = [to.join("there").into_os_string(), "c".into(), "1".into(), "3".into()];
-    let mknod = std::process::Command::new("mknod").args(device).output();
+    let mknod_args = [to.join("there").into_os_string(), "c".into(), "1".into(), "3".into()];
+    let mknod = std::process::Command::new("mknod").args(mknod_args).output();
     if mknod.is_ok_and(|mknod| mknod.status.success()) {
         let error = unpack(archive.as_slice(), &to, false).expect_err("a device");
         assert_eq!(error.to_string(), format!("writing {}", to.join("there").display()));

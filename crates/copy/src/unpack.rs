@@ -130,8 +130,8 @@ struct TempFile(PathBuf);
 impl TempFile {
     fn new_in(dir: &Path) -> Self {
         // Each `RandomState` has its own keys, seeded from the operating system's random source.
-        let number = RandomState::new().build_hasher().finish();
-        Self(dir.join(format!("{TEMP_FILE_PREFIX}{number:016x}")))
+        let random_suffix = RandomState::new().build_hasher().finish();
+        Self(dir.join(format!("{TEMP_FILE_PREFIX}{random_suffix:016x}")))
     }
 }
 

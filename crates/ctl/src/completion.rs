@@ -53,8 +53,8 @@ fn with_name_completion(command: Command) -> Command {
 }
 
 fn completion_kind(command_name: &str, arg: &Arg) -> Option<CompletionKind> {
-    let value = arg.get_value_names().unwrap_or_default().first().map(|name| name.as_str());
-    match (arg.get_id().as_str(), value) {
+    let value_name = arg.get_value_names().unwrap_or_default().first().map(|name| name.as_str());
+    match (arg.get_id().as_str(), value_name) {
         ("targets", Some("SERVICE=N")) => Some(CompletionKind::ServiceScale),
         ("service" | "services", _) | (_, Some("SERVICE|TASK" | "SERVICE|TASK|STACK")) => {
             Some(CompletionKind::Service)
@@ -114,9 +114,9 @@ async fn fetch_names(kind: CompletionKind) -> Result<Vec<String>, Error> {
             }
             _ => {
                 let services = client.all_services(true).await?;
-                let names = services.into_iter().filter_map(|service| service.spec);
+                let specs = services.into_iter().filter_map(|service| service.spec);
                 let suffix = if kind == CompletionKind::ServiceScale { "=" } else { "" };
-                names.map(|spec| spec.name + suffix).collect()
+                specs.map(|spec| spec.name + suffix).collect()
             }
         })
     };
@@ -153,8 +153,12 @@ mod tests {
                 found.push((path.to_owned(), kind));
             }
         }
-        for verb in command.get_subcommands() {
-            collect_kinds(verb, format!("{path} {}", verb.get_name()).trim_start(), found);
+        for subcommand in command.get_subcommands() {
+            collect_kinds(
+                subcommand,
+                format!("{path} {}", subcommand.get_name()).trim_start(),
+                found,
+            );
         }
     }
 
@@ -162,7 +166,7 @@ mod tests {
     fn commands_complete_names_of_their_objects() {
         let mut found = Vec::new();
         collect_kinds(&Cli::command(), "", &mut found);
-        for (verb, kind) in [
+        for (path, kind) in [
             ("service ps", CompletionKind::Service),
             ("service update", CompletionKind::Service),
             ("service logs", CompletionKind::Service),
@@ -177,10 +181,10 @@ mod tests {
             ("volume restore", CompletionKind::VolumePart),
             ("volume restore", CompletionKind::Node),
         ] {
-            assert!(found.contains(&(verb.to_owned(), kind)), "{verb}: {found:?}");
+            assert!(found.contains(&(path.to_owned(), kind)), "{path}: {found:?}");
         }
         for other in ["service create", "volume rm", "secret rm"] {
-            assert!(!found.iter().any(|(verb, _)| verb == other), "{other}: {found:?}");
+            assert!(!found.iter().any(|(path, _)| path == other), "{other}: {found:?}");
         }
     }
 

@@ -14,10 +14,10 @@ use serde::Deserialize;
 
 /// The key for Docker Hub in `config.json`.
 const DOCKER_HUB_KEY: &str = "https://index.docker.io/v1/";
-/// The user name with which a helper marks its secret as an identity token.
+/// The user name with which a credential helper marks its secret as an identity token.
 const IDENTITY_TOKEN_USER: &str = "<token>";
 const CONFIG_BYTES_MAX: u64 = 4 << 20;
-/// The message of a helper that has no login for a registry. Any other error is a failure.
+/// The message of a credential helper that has no login for a registry. Any other error is a failure.
 const NOT_FOUND_MESSAGE: &str = "credentials not found";
 const MESSAGE_CHARS_MAX: usize = 300;
 
@@ -26,7 +26,7 @@ const MESSAGE_CHARS_MAX: usize = 300;
 const KEYCHAIN_HELPERS: [&str; 5] = ["desktop", "osxkeychain", "pass", "secretservice", "wincred"];
 /// Identifies Azure registries, whose identity tokens expire after 3 hours for all users.
 const AZURE_HOST_PATTERN: &str = ".azurecr.";
-/// The user names of Amazon, Google and Azure whose passwords expire after a few hours.
+/// The user names that the registries of Amazon, Google and Azure use with passwords that expire after a few hours.
 const SHORT_LIVED_USERS: [&str; 3] =
     ["AWS", "oauth2accesstoken", "00000000-0000-0000-0000-000000000000"];
 
@@ -139,8 +139,8 @@ fn find_login(
         let is_short_lived = !is_keychain || expires_soon(host, &credentials);
         return Ok(Some(DockerLogin { credentials, is_short_lived }));
     }
-    let entry = config.auths.as_ref().and_then(|auths| best_match(auths, registry));
-    Ok(entry.map(|credentials| {
+    let file_credentials = config.auths.as_ref().and_then(|auths| best_match(auths, registry));
+    Ok(file_credentials.map(|credentials| {
         let is_short_lived = expires_soon(host, &credentials);
         DockerLogin { credentials, is_short_lived }
     }))
@@ -166,20 +166,20 @@ fn best_match(auths: &BTreeMap<String, Option<AuthEntry>>, registry: &str) -> Op
 impl AuthEntry {
     /// Returns `None` if the entry has no secret, which is the case when a helper stores it.
     fn credentials(&self) -> Option<Credentials> {
-        let text = |field: &Option<String>| field.clone().unwrap_or_default();
+        let or_empty = |field: &Option<String>| field.clone().unwrap_or_default();
         let decoded =
-            base64::engine::general_purpose::STANDARD.decode(text(&self.auth).trim()).ok();
+            base64::engine::general_purpose::STANDARD.decode(or_empty(&self.auth).trim()).ok();
         let decoded = decoded.and_then(|bytes| String::from_utf8(bytes).ok()).unwrap_or_default();
         let (username, password) = match decoded.split_once(':') {
             Some((username, password)) => {
                 (username.to_owned(), password.trim_matches('\0').to_owned())
             }
-            None => (text(&self.username), text(&self.password)),
+            None => (or_empty(&self.username), or_empty(&self.password)),
         };
         let mut credentials = Credentials { username, ..Credentials::default() };
         let secrets = [
-            (&mut credentials.identity_token, text(&self.identitytoken)),
-            (&mut credentials.registry_token, text(&self.registrytoken)),
+            (&mut credentials.identity_token, or_empty(&self.identitytoken)),
+            (&mut credentials.registry_token, or_empty(&self.registrytoken)),
             (&mut credentials.password, password),
         ];
         let (field, secret) = secrets.into_iter().find(|(_, secret)| !secret.is_empty())?;
@@ -191,7 +191,7 @@ impl AuthEntry {
 /// Runs `docker-credential-NAME get`.
 fn run_helper(name: &str, server: &str) -> Result<Option<HelperCredentials>, Error> {
     let executable = format!("docker-credential-{name}");
-    let failed = |error: std::io::Error| {
+    let to_error = |error: std::io::Error| {
         Error::refused(format!("running {executable}, which Docker's configuration names"))
             .cause(error.to_string())
     };
@@ -201,20 +201,20 @@ fn run_helper(name: &str, server: &str) -> Result<Option<HelperCredentials>, Err
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .map_err(failed)?;
+        .map_err(to_error)?;
     if let Some(mut stdin) = helper.stdin.take() {
         // A helper that does not read its input may still print a login.
         let _ = stdin.write_all(server.as_bytes());
     }
-    let output = helper.wait_with_output().map_err(failed)?;
+    let output = helper.wait_with_output().map_err(to_error)?;
     parse_helper_output(&output).map_err(|problem| {
         Error::refused(format!("{executable}, which Docker's configuration names, gives no login"))
             .cause(problem)
     })
 }
 
-/// Parses a helper's output. Returns `None` if the helper has no login. Helpers print errors to stdout, where a secret
-/// would be too, so output that may contain a secret is not quoted in the error.
+/// Parses a helper's output. Returns `None` if the helper has no login. Helpers print both errors and secrets to
+/// stdout, so output that may contain a secret is not quoted in the error.
 fn parse_helper_output(output: &Output) -> Result<Option<HelperCredentials>, String> {
     let text = String::from_utf8_lossy(&output.stdout);
     match output.status.success() {
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn logins_are_read_from_docker_config() {
-        // me:secret
+        // `bWU6c2VjcmV0` is `me:secret` in Base64.
         let config = config(
             r#"{"auths": {"https://index.docker.io/v1/": {"auth": "bWU6c2VjcmV0"},
                           "https://ghcr.io": {"auth": "bWU6c2VjcmV0", "identitytoken": "token"},
@@ -275,7 +275,7 @@ mod tests {
         assert_eq!(find_login(&empty, "docker.io", no_helper).unwrap(), None);
     }
 
-    /// Podman writes such entries; see containers-auth.json(5).
+    /// Podman writes entries with repository paths; see containers-auth.json(5).
     #[test]
     fn longest_matching_repository_path_wins() {
         let config = config(
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn registry_helper_overrides_default_store() {
+    fn per_registry_helper_overrides_default_store() {
         let config = config(r#"{"credsStore": "store", "credHelpers": {"ghcr.io": "own"}}"#);
         let query_helper = |helper: &str, server: &str| {
             let username = if helper == "own" { IDENTITY_TOKEN_USER } else { "me" }.to_owned();
@@ -313,7 +313,7 @@ mod tests {
         assert_eq!(hub.credentials.password, format!("store for {DOCKER_HUB_KEY}"));
     }
 
-    /// The helpers of docker-credential-helpers print their errors to stdout.
+    /// The helpers of the project docker-credential-helpers print their errors to stdout.
     #[test]
     fn helper_failure_differs_from_missing_login() {
         use std::os::unix::process::ExitStatusExt as _;

@@ -14,7 +14,8 @@ use cluster_input::quote::{one_line, truncate_with_ellipsis};
 
 use self::table::{CommandMapping, FlagMapping};
 
-/// Maximum number of translations of one command line. The limit also breaks cycles in the table.
+/// Maximum number of translations of one command line. The limit also breaks cycles among the aliases in the module
+/// `table`.
 pub const TRANSLATIONS_MAX: usize = 16;
 
 /// The subcommand words of a command line, each with its index in the line.
@@ -33,8 +34,8 @@ pub fn translate(root: &Command, line: &[String], error: &clap::Error) -> Option
                 return Some(to_help_flag(line, command_path.words[0].0));
             }
             match table::find_command(&command_path.names())? {
-                (count, CommandMapping::Alias(words)) => {
-                    Some(replace_command(line, &command_path.words[..count], words))
+                (word_count, CommandMapping::Alias(words)) => {
+                    Some(replace_command(line, &command_path.words[..word_count], words))
                 }
                 _ => None,
             }
@@ -100,14 +101,17 @@ fn command_hint(
     command_path: &CommandPath,
     error: &mut clap::Error,
 ) -> Option<String> {
-    let (count, mapping) = table::find_command(&command_path.names())?;
-    let input = command_path.names()[command_path.known_len.min(count - 1)..count].join(" ");
+    let (word_count, mapping) = table::find_command(&command_path.names())?;
+    let unknown_words =
+        command_path.names()[command_path.known_len.min(word_count - 1)..word_count].join(" ");
     let hint = match mapping {
         CommandMapping::Hint(hint) => (*hint).to_owned(),
-        CommandMapping::HostCommand(hint) => hint(&line[command_path.words[count - 1].0 + 1..]),
+        CommandMapping::HostCommand(hint) => {
+            hint(&line[command_path.words[word_count - 1].0 + 1..])
+        }
         CommandMapping::Alias(_) => return None,
     };
-    error.insert(ContextKind::InvalidSubcommand, ContextValue::String(input));
+    error.insert(ContextKind::InvalidSubcommand, ContextValue::String(unknown_words));
     Some(hint)
 }
 
@@ -117,8 +121,8 @@ impl<'a> CommandPath<'a> {
     }
 }
 
-/// Extracts the subcommands of a command line. If it reaches an unknown subcommand, it includes up to two more words,
-/// starting with that one.
+/// Extracts the subcommands of a command line. If there is an unknown subcommand, the path ends with it and at most one
+/// more word.
 fn parse_command_path<'a>(root: &Command, line: &'a [String]) -> CommandPath<'a> {
     let takes_value = |word: &str| {
         root.get_arguments()
@@ -164,13 +168,13 @@ fn to_help_flag(line: &[String], index: usize) -> Vec<String> {
 }
 
 /// Returns the command line with its subcommand words replaced by `words`.
-fn replace_command(line: &[String], old_words: &[(usize, &str)], words: &str) -> Vec<String> {
+fn replace_command(line: &[String], old_words: &[(usize, &str)], new_words: &str) -> Vec<String> {
     let is_old = |index: usize| old_words.iter().any(|(old, _)| *old == index);
-    let first = old_words.first().map_or(1, |(index, _)| *index);
-    let before = line.iter().take(first).cloned();
-    let after = line.iter().enumerate().skip(first).filter(|(index, _)| !is_old(*index));
+    let first_index = old_words.first().map_or(1, |(index, _)| *index);
+    let before = line.iter().take(first_index).cloned();
+    let after = line.iter().enumerate().skip(first_index).filter(|(index, _)| !is_old(*index));
     before
-        .chain(words.split(' ').map(str::to_owned))
+        .chain(new_words.split(' ').map(str::to_owned))
         .chain(after.map(|(_, word)| word.clone()))
         .collect()
 }
@@ -184,10 +188,10 @@ fn translate_flag(root: &Command, line: &[String], input: &str) -> Option<Vec<St
         return translate_bool_flag(line, word, &word[..2], &word[3..]);
     }
     let mut line = line.to_vec();
-    let with_value = format!("{input}=");
-    let index = line.iter().position(|word| word == input || word.starts_with(&with_value))?;
-    let before = parse_command_path(root, &line);
-    let path = before.names()[..before.known_len].join(" ");
+    let value_prefix = format!("{input}=");
+    let index = line.iter().position(|word| word == input || word.starts_with(&value_prefix))?;
+    let command_path = parse_command_path(root, &line);
+    let path = command_path.names()[..command_path.known_len].join(" ");
     match table::find_flag(&path, input)? {
         FlagMapping::Alias(name) => {
             let value = line[index].strip_prefix(input).unwrap_or_default().to_owned();
@@ -266,10 +270,10 @@ fn drop_opposite_suggestions(
         Some(ContextValue::Strings(suggested)) => suggested.clone(),
         _ => return false,
     };
-    let before = suggested.len();
+    let count_before = suggested.len();
     let input = error_context(error, input_kind).unwrap_or_default();
     suggested.retain(|suggested| !may_be_opposite(input, suggested));
-    if suggested.len() == before {
+    if suggested.len() == count_before {
         return false;
     }
     if suggested.is_empty() {

@@ -35,12 +35,12 @@ pub fn apply_filters<T>(
             return Err(Error::usage(format!("--filter: there is no key `{key}`"))
                 .hint(format!("there are {}", known.join(", "))));
         };
-        let values = || filters.iter().filter(|other| other.key == *key);
+        let same_key_filters = || filters.iter().filter(|other| other.key == *key);
         rows.retain(|row| {
             if key.ends_with("label") {
-                values().all(|filter| matches(row, &filter.value))
+                same_key_filters().all(|filter| matches(row, &filter.value))
             } else {
-                values().any(|filter| matches(row, &filter.value))
+                same_key_filters().any(|filter| matches(row, &filter.value))
             }
         });
     }

@@ -24,9 +24,11 @@ impl WorkerHosts {
             |node: pb::Node| node.description.map(|description| strip_port(&description.address));
         let (managers, workers): (Vec<pb::Node>, Vec<pb::Node>) =
             nodes.into_iter().partition(|node| node.is(NodeRole::Manager));
-        let managers: BTreeSet<String> = managers.into_iter().filter_map(address).collect();
-        let (with_manager, without_manager) =
-            workers.into_iter().filter_map(address).partition(|address| managers.contains(address));
+        let manager_hosts: BTreeSet<String> = managers.into_iter().filter_map(address).collect();
+        let (with_manager, without_manager) = workers
+            .into_iter()
+            .filter_map(address)
+            .partition(|address| manager_hosts.contains(address));
         Self { with_manager, without_manager }
     }
 
@@ -35,14 +37,15 @@ impl WorkerHosts {
         self.with_manager.len() + self.without_manager.len()
     }
 
-    /// Returns the constraint that selects a role, or `None` if no worker's host has that role.
+    /// Returns the constraint that selects the workers whose host also runs a manager or, if `is_manager` is false, the
+    /// other workers. Returns `None` if there is no such worker.
     pub fn role_constraint(&self, is_manager: bool) -> Option<&'static str> {
-        let (nodes, constraint) = if is_manager {
+        let (hosts, constraint) = if is_manager {
             (&self.with_manager, MANAGER_CONSTRAINT)
         } else {
             (&self.without_manager, WORKER_CONSTRAINT)
         };
-        (!nodes.is_empty()).then_some(constraint)
+        (!hosts.is_empty()).then_some(constraint)
     }
 
     /// Returns the address constraints that release 0.2.0 stored instead of a role constraint.
@@ -55,9 +58,10 @@ impl WorkerHosts {
         if matching.is_empty() {
             return None;
         }
-        // List the managers in both cases: there are few of them, but there may be thousands of other nodes.
-        let managers: Vec<&str> = self.with_manager.iter().map(String::as_str).collect();
-        let constraint = || format!("node.ip {operator} ({})", managers.join(", "));
+        // List the hosts with a manager for both operators: there are few of them, but there may be thousands of other
+        // hosts.
+        let manager_hosts: Vec<&str> = self.with_manager.iter().map(String::as_str).collect();
+        let constraint = || format!("node.ip {operator} ({})", manager_hosts.join(", "));
         Some(if others.is_empty() { Vec::new() } else { vec![constraint()] })
     }
 }
@@ -65,7 +69,7 @@ impl WorkerHosts {
 /// Rejects a new `node.role==manager` constraint that no node satisfies. In Swarm every manager runs tasks, but here
 /// only a manager's host that also runs a worker does, so the tasks would stay pending.
 pub async fn check_role_constraint(
-    before: Option<&pb::ServiceSpec>,
+    old_spec: Option<&pb::ServiceSpec>,
     spec: &pb::ServiceSpec,
     client: &mut Client,
 ) -> Result<(), Error> {
@@ -75,7 +79,7 @@ pub async fn check_role_constraint(
             .flat_map(|task| &task.constraints)
             .any(|constraint| constraint == MANAGER_CONSTRAINT)
     };
-    let is_new = requires_manager(spec) && !before.is_some_and(requires_manager);
+    let is_new = requires_manager(spec) && !old_spec.is_some_and(requires_manager);
     if !is_new {
         return Ok(());
     }
@@ -94,6 +98,7 @@ pub async fn check_role_constraint(
 /// Refuses a feature that managers before 0.3.0 would misread or apply only in part. Call it after at least one
 /// request, because the client learns the manager's version from a response.
 pub fn require_managers_of_0_3(client: &Client, feature: &str) -> Result<(), Error> {
+    // Queued changes were introduced in 0.3.0, so support for them identifies the release.
     if client.queues_changes() {
         return Ok(());
     }

@@ -57,7 +57,7 @@ pub fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Er
         .enable_all()
         .build()
         .map_err(|error| Error::refused("starting the runtime").cause(error.to_string()))?;
-    // The box keeps tokio's code from being compiled once for each command.
+    // Boxing the future avoids compiling tokio's generic `block_on` once for each command.
     let result = runtime.block_on(Box::pin(work) as LocalBoxFuture<_>);
     // A DNS lookup may still be running; do not wait for it.
     runtime.shutdown_background();

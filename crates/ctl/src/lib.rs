@@ -4,9 +4,9 @@
 //! `commands/<noun>/<verb>` builds the request. [`cluster_client`] sends it to a manager and converts the response into
 //! views, which `output` prints. Data goes to stdout, messages to stderr.
 //!
-//! The cluster's rules do not belong in this crate. Specs are validated here too, so that errors can name the flag, but
-//! with the model's rules, and the managers validate them again. `clusterctl lab` is a thin wrapper around
-//! `cluster-lab`.
+//! The cluster's rules do not belong in this crate. The CLI validates specs early, so that errors can name the flag,
+//! but it uses the rules of `cluster_model`, and the managers validate the specs again. `clusterctl lab` is a thin
+//! wrapper around `cluster-lab`.
 
 mod cli;
 mod commands;
@@ -68,8 +68,9 @@ pub(crate) fn run(cli: Cli, printer: Printer) -> i32 {
     }
 }
 
-/// Runs a hidden `lab __…` command, if the arguments name one. The lab re-executes this binary for helpers such as a
-/// node's init process. They need a single-threaded process, so no runtime or thread may be started first.
+/// Runs a hidden `lab __…` command, if the arguments name one. The lab (a cluster on one machine) re-executes this
+/// binary for helpers such as a node's init process. These helpers must be single-threaded, so no runtime or thread may
+/// be started first.
 fn run_hidden_lab_command() -> Option<i32> {
     let args: Vec<String> = std::env::args().skip(1).take(2).collect();
     match args.as_slice() {

@@ -116,7 +116,7 @@ impl UserTimeZone {
 
 fn read_zone_file(path: &str) -> Option<TimeZone> {
     // Read only small regular files, because a device may never reach EOF.
-    fs::metadata(path).ok().filter(|file| file.is_file() && file.len() < 1 << 20)?;
+    fs::metadata(path).ok().filter(|metadata| metadata.is_file() && metadata.len() < 1 << 20)?;
     TimeZone::tzif("local", &fs::read(path).ok()?).ok()
 }
 

@@ -193,7 +193,7 @@ impl Printer {
     }
 
     /// Returns whether a live display is on the terminal, which the next `draw` overwrites.
-    pub fn has_drawn(&self) -> bool {
+    pub fn has_live_display(&self) -> bool {
         self.drawn_lines > 0
     }
 
@@ -247,14 +247,14 @@ impl Printer {
             return;
         }
         let code = error.code.map(|code| format!("[{}]", code.as_str())).unwrap_or_default();
-        let (red, cyan, plain) =
+        let (red, cyan, reset) =
             if self.err.color { ("\x1b[1;31m", "\x1b[1;36m", "\x1b[0m") } else { ("", "", "") };
-        let mut text = format!("{red}error{code}{plain}: {}\n", one_line(&error.message));
+        let mut text = format!("{red}error{code}{reset}: {}\n", one_line(&error.message));
         for cause in &error.causes {
             text.push_str(&format!("  cause: {}\n", one_line(cause)));
         }
         if let Some(hint) = error.hint.as_ref().filter(|hint| !hint.is_empty()) {
-            text.push_str(&format!("{cyan}hint{plain}: {}\n", one_line(hint)));
+            text.push_str(&format!("{cyan}hint{reset}: {}\n", one_line(hint)));
         }
         self.drawn_lines = 0;
         let _ = self.err.writer.write_all(text.as_bytes());

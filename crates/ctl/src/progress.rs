@@ -29,7 +29,8 @@ use self::slot::{
 
 /// Number of failures after which a slot is no longer expected to run.
 const FAILURES_MAX: usize = 3;
-/// After a task has failed, the settle time is multiplied by ten, but not raised above this limit.
+/// The settle time is how long all tasks must keep running before the service counts as converged. After a task has
+/// failed, it is multiplied by ten, but not raised above this limit.
 const SETTLE_AFTER_FAILURE_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of slots that are tracked individually. For larger services the managers send only about this many
 /// tasks, so progress is taken from the service's task counters instead.
@@ -111,7 +112,8 @@ pub struct WaitLimits {
     pub stall_timeout: Duration,
     /// How long the health check of a started task may take to report a result.
     pub health_check_timeout: Duration,
-    /// How long a started task of a rollout may stay not ready. The rollout usually fails before that.
+    /// How long a started task may stay not ready during a rollout. The rollout usually fails before this timeout
+    /// expires.
     pub rollout_start_timeout: Duration,
     /// How long to wait for a job. `None` waits until it ends.
     pub job_timeout: Option<Duration>,
@@ -131,6 +133,7 @@ pub struct ProgressTracker {
     /// The revision before the change. Failures from before the change do not count, because the user already knew of
     /// them.
     revision_before: Option<u32>,
+    /// The ids of the tasks that had failed before the change. It is set at the first observation.
     earlier_failures: Option<BTreeSet<String>>,
     has_observed: bool,
     /// The service as it was last observed.
@@ -138,7 +141,7 @@ pub struct ProgressTracker {
     mode: Mode,
     desired: u32,
     running: u32,
-    to_stop: u32,
+    tasks_to_stop: u32,
     completed: u32,
     /// The outcome of the run, if the service is a job.
     outcome: Option<JobOutcome>,
@@ -151,7 +154,8 @@ pub struct ProgressTracker {
     stop_timeout: Duration,
     /// Slots that have kept running since before the change, and so need no settle time.
     stable_slots: BTreeSet<u32>,
-    is_unstable: bool,
+    /// Whether tasks that were already running must pass the settle time like new tasks.
+    settles_running_tasks: bool,
     any_failed: bool,
 }
 
@@ -162,14 +166,14 @@ impl ProgressTracker {
             limits,
             started_at: now,
             revision_before: baseline.revision,
-            is_unstable: baseline.settles_running_tasks,
+            settles_running_tasks: baseline.settles_running_tasks,
             earlier_failures: None,
             has_observed: false,
             service: pb::Service::default(),
             mode: Mode::Unspecified,
             desired: 0,
             running: 0,
-            to_stop: 0,
+            tasks_to_stop: 0,
             completed: 0,
             outcome: None,
             rollout: RolloutTracker::new(baseline),
@@ -197,11 +201,11 @@ impl ProgressTracker {
         let is_current = |task: &&pb::Task| {
             task.revision == service.revision || (service.outdated == 0 && occupies_slot(task))
         };
-        let to_stop = self.count_to_stop(tasks, is_current);
-        if to_stop != self.to_stop {
+        let tasks_to_stop = self.count_to_stop(tasks, is_current);
+        if tasks_to_stop != self.tasks_to_stop {
             self.last_progress_at = now;
         }
-        self.to_stop = to_stop;
+        self.tasks_to_stop = tasks_to_stop;
         let revision_before = self.revision_before;
         let may_exit = self.is_job() || self.limits.may_exit;
         // If tasks may exit, a successful exit is not a failure.
@@ -210,13 +214,13 @@ impl ProgressTracker {
         };
         let ignored_failures = self.earlier_failures.get_or_insert_with(|| {
             let same_revision = revision_before == Some(service.revision);
-            let ended =
+            let failed =
                 tasks.iter().filter(is_current).filter(|task| same_revision && has_failed(task));
-            ended.map(|task| task.id.clone()).collect()
+            failed.map(|task| task.id.clone()).collect()
         });
-        let tracked = service.desired.min(SLOTS_MAX);
+        let tracked_count = service.desired.min(SLOTS_MAX);
         let mut by_slot: BTreeMap<u32, SlotTasks<'_>> = BTreeMap::new();
-        let numbers = slot_numbers(tasks, tracked);
+        let numbers = slot_numbers(tasks, tracked_count);
         for task in tasks.iter().filter(|task| numbers.contains(&task.slot)) {
             let slot_tasks = by_slot.entry(task.slot).or_default();
             slot_tasks.stopping =
@@ -245,13 +249,13 @@ impl ProgressTracker {
             }
         }
         let running = self.slots.iter().filter(|(_, slot)| slot.running).map(|(number, _)| *number);
-        let ran_before = is_first && revision_before == Some(service.revision);
-        self.stable_slots = if ran_before && !self.is_unstable {
+        let is_initial_state = is_first && revision_before == Some(service.revision);
+        self.stable_slots = if is_initial_state && !self.settles_running_tasks {
             running.collect()
         } else {
             running.filter(|number| self.stable_slots.contains(number)).collect()
         };
-        self.count_running(service, tracked == service.desired, now);
+        self.update_running_count(service, tracked_count == service.desired, now);
     }
 
     pub fn service(&self) -> &pb::Service {
@@ -260,24 +264,25 @@ impl ProgressTracker {
 
     /// Counts the tasks of older revisions, plus the slots beyond the desired number.
     fn count_to_stop(&self, tasks: &[pb::Task], is_current: impl Fn(&&pb::Task) -> bool) -> u32 {
-        let old = count_u32(tasks.iter().filter(|task| occupies_slot(task) && !is_current(task)));
+        let outdated_count =
+            count_u32(tasks.iter().filter(|task| occupies_slot(task) && !is_current(task)));
         let slots: BTreeSet<u32> = tasks
             .iter()
             .filter(|task| occupies_slot(task))
             .filter(&is_current)
             .map(|task| task.slot)
             .collect();
-        old + count_u32(slots.into_iter()).saturating_sub(self.desired)
+        outdated_count + count_u32(slots.into_iter()).saturating_sub(self.desired)
     }
 
-    fn count_running(&mut self, service: &pb::Service, all_tracked: bool, now: Instant) {
+    fn update_running_count(&mut self, service: &pb::Service, all_tracked: bool, now: Instant) {
         self.any_failed |= self.slots.values().any(|slot| !slot.failed_task_ids.is_empty());
         self.running = if all_tracked {
             count_u32(self.slots.values().filter(|slot| self.is_satisfied(slot)))
         } else {
             service.running.saturating_sub(service.outdated)
         };
-        let all_running = self.to_stop == 0
+        let all_running = self.tasks_to_stop == 0
             && self.running >= self.desired
             && self.slots.values().all(|slot| self.is_satisfied(slot));
         self.all_running_since = match (all_running, self.all_running_since) {
@@ -286,7 +291,8 @@ impl ProgressTracker {
         };
     }
 
-    /// Returns whether the slot is running, has exited as allowed, or has started if that is enough.
+    /// Returns whether the slot's task is running, has exited successfully with `may_exit`, or has started with
+    /// `needs_only_start`.
     fn is_satisfied(&self, slot: &SlotProgress) -> bool {
         slot.running || self.is_finished(slot) || self.limits.needs_only_start && slot.started
     }
@@ -343,7 +349,7 @@ impl ProgressTracker {
                 reason: "the job ran longer than --max-run-duration allows".to_owned(),
                 next_steps: None,
             },
-            // No node is eligible, so the wait would otherwise last until one joins.
+            // No node is eligible for the global job, so the wait would otherwise last until a node joins.
             _ if self.mode == Mode::GlobalJob && self.desired == 0 => {
                 self.settle_verdict(self.all_running_since.unwrap_or(now), now)
             }
@@ -367,16 +373,16 @@ impl ProgressTracker {
         }
     }
 
-    fn settle_verdict(&self, since: Instant, now: Instant) -> ProgressVerdict {
+    fn settle_verdict(&self, running_since: Instant, now: Instant) -> ProgressVerdict {
         if self.rollout.is_active() {
             // The managers monitor the rollout for the time that its policy sets, and then complete it.
             return ProgressVerdict::Waiting { until: None };
         }
-        let settle = self.required_settle_time();
-        if now >= since + settle {
+        let settle_time = self.required_settle_time();
+        if now >= running_since + settle_time {
             ProgressVerdict::Converged
         } else {
-            ProgressVerdict::Waiting { until: Some(since + settle) }
+            ProgressVerdict::Waiting { until: Some(running_since + settle_time) }
         }
     }
 
@@ -397,10 +403,10 @@ impl ProgressTracker {
     }
 
     fn settle_note(&self) -> String {
-        let settle = self.required_settle_time();
-        let all_run = self.desired > 0 && self.all_running_since.is_some();
-        if all_run && !self.rollout.is_active() && settle >= Duration::from_secs(1) {
-            format!("all run; they must stay up for {} s", settle.as_secs())
+        let settle_time = self.required_settle_time();
+        let all_running = self.desired > 0 && self.all_running_since.is_some();
+        if all_running && !self.rollout.is_active() && settle_time >= Duration::from_secs(1) {
+            format!("all run; they must stay up for {} s", settle_time.as_secs())
         } else {
             String::new()
         }
@@ -412,11 +418,15 @@ impl ProgressTracker {
         let (number, slot) = exhausted_slot.or_else(|| {
             self.slots.iter().find(|(_, slot)| slot.failed_task_ids.len() >= FAILURES_MAX)
         })?;
-        let (times, last) = (slot.failed_task_ids.len(), &slot.last_failure);
+        let (failure_count, last_failure) = (slot.failed_task_ids.len(), &slot.last_failure);
         let reason = match (exhausted_slot, slot.exited_cleanly) {
-            (Some(_), _) => format!("slot {number}: {last}; its {RESTARTS_EXHAUSTED}"),
-            (None, true) => format!("slot {number} ended {times} times, last: {last}"),
-            (None, false) => format!("slot {number} failed {times} times, last: {last}"),
+            (Some(_), _) => format!("slot {number}: {last_failure}; its {RESTARTS_EXHAUSTED}"),
+            (None, true) => {
+                format!("slot {number} ended {failure_count} times, last: {last_failure}")
+            }
+            (None, false) => {
+                format!("slot {number} failed {failure_count} times, last: {last_failure}")
+            }
         };
         Some(if slot.exited_cleanly {
             ProgressVerdict::TasksCompleted { reason }
@@ -474,7 +484,7 @@ impl ProgressTracker {
         ProgressView {
             desired: self.desired,
             running: self.running,
-            tasks_to_stop: self.to_stop,
+            tasks_to_stop: self.tasks_to_stop,
             completed: self.is_job().then_some(self.completed),
             rollout: self.rollout.describe(),
             settle_note: self.settle_note(),

@@ -80,7 +80,7 @@ impl Template {
 
 fn collect_fields<'a>(nodes: &'a [TemplateNode], names: &mut Vec<&'a str>) {
     for node in nodes {
-        let (pipeline, inner): (&Pipeline, [&[TemplateNode]; 2]) = match node {
+        let (pipeline, blocks): (&Pipeline, [&[TemplateNode]; 2]) = match node {
             TemplateNode::Text(_) => continue,
             TemplateNode::Print(pipeline) => (pipeline, [&[], &[]]),
             TemplateNode::If { condition, then, otherwise } => (condition, [then, otherwise]),
@@ -91,7 +91,7 @@ fn collect_fields<'a>(nodes: &'a [TemplateNode], names: &mut Vec<&'a str>) {
                 names.extend(path.first().map(String::as_str));
             }
         }
-        inner.into_iter().for_each(|nodes| collect_fields(nodes, names));
+        blocks.into_iter().for_each(|nodes| collect_fields(nodes, names));
     }
 }
 
@@ -139,11 +139,11 @@ fn parse_nodes(
             }
             TemplateToken::Action(action) => action,
         };
-        let (word, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
-        nodes.push(match word {
+        let (keyword, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
+        nodes.push(match keyword {
             "end" => return Ok((nodes, BlockTerminator::End)),
             "else" if rest.is_empty() => return Ok((nodes, BlockTerminator::Else)),
-            "if" | "range" => parse_block(word, parse_pipeline(rest)?, tokens, depth + 1)?,
+            "if" | "range" => parse_block(keyword, parse_pipeline(rest)?, tokens, depth + 1)?,
             _ => TemplateNode::Print(parse_pipeline(action)?),
         });
     }
@@ -151,35 +151,35 @@ fn parse_nodes(
 }
 
 fn parse_block(
-    word: &str,
+    keyword: &str,
     argument: Pipeline,
     tokens: &mut TokenIter<'_>,
     depth: usize,
 ) -> Result<TemplateNode, String> {
-    let (then, mut end) = parse_nodes(tokens, depth)?;
+    let (then, mut terminator) = parse_nodes(tokens, depth)?;
     let mut otherwise = Vec::new();
-    if end == BlockTerminator::Else {
-        (otherwise, end) = parse_nodes(tokens, depth)?;
+    if terminator == BlockTerminator::Else {
+        (otherwise, terminator) = parse_nodes(tokens, depth)?;
     }
-    if end != BlockTerminator::End {
-        return Err(format!("`{word}` without `end`"));
+    if terminator != BlockTerminator::End {
+        return Err(format!("`{keyword}` without `end`"));
     }
-    Ok(match word {
+    Ok(match keyword {
         "if" => TemplateNode::If { condition: argument, then, otherwise },
         _ => TemplateNode::Range { collection: argument, body: then, otherwise },
     })
 }
 
 fn parse_pipeline(text: &str) -> Result<Pipeline, String> {
-    let mut calls = vec![Vec::new()];
+    let mut call_words = vec![Vec::new()];
     for word in split_words(text)? {
-        match (word, calls.last_mut()) {
-            ("|", _) => calls.push(Vec::new()),
+        match (word, call_words.last_mut()) {
+            ("|", _) => call_words.push(Vec::new()),
             (word, Some(call)) => call.push(word),
             (_, None) => {}
         }
     }
-    calls.into_iter().map(|words| parse_call(&words)).collect()
+    call_words.into_iter().map(|words| parse_call(&words)).collect()
 }
 
 fn parse_call(words: &[&str]) -> Result<PipelineCall, String> {

@@ -20,9 +20,10 @@ pub struct CapturedOutput(Rc<RefCell<Vec<u8>>>);
 
 impl CapturedOutput {
     /// Returns a printer together with its captured stdout and stderr.
-    pub fn printer(terminal: bool) -> (Printer, CapturedOutput, CapturedOutput) {
+    pub fn printer(is_terminal: bool) -> (Printer, CapturedOutput, CapturedOutput) {
         let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
-        let printer = Printer::with_writers(Box::new(out.clone()), Box::new(err.clone()), terminal);
+        let printer =
+            Printer::with_writers(Box::new(out.clone()), Box::new(err.clone()), is_terminal);
         (printer, out, err)
     }
 
@@ -56,9 +57,9 @@ pub fn clusterctl(context: &Context, args: &[&str]) -> CliOutput {
     let file = dir.path().join("context.json");
     context.save(&file).unwrap();
     let file = file.to_string_lossy().into_owned();
-    let line = ["clusterctl", "--context-file", &file].into_iter().chain(args.iter().copied());
+    let argv = ["clusterctl", "--context-file", &file].into_iter().chain(args.iter().copied());
     let (printer, out, err) = CapturedOutput::printer(false);
-    let code = crate::run(Cli::parse_args(line).unwrap(), printer);
+    let code = crate::run(Cli::parse_args(argv).unwrap(), printer);
     CliOutput { code, out: out.text(), err: err.text() }
 }
 

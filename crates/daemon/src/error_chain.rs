@@ -8,10 +8,10 @@ pub fn error_chain(error: &dyn Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {
-        let part = error.to_string();
-        if !text.contains(&part) {
+        let message = error.to_string();
+        if !text.contains(&message) {
             text.push_str(": ");
-            text.push_str(&part);
+            text.push_str(&message);
         }
         cause = error.source();
     }

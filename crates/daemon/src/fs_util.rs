@@ -30,17 +30,17 @@ impl FsError {
 /// regardless of the umask.
 pub fn write_atomic(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FsError> {
     let to_error = |operation, source| FsError { operation, path: path.to_owned(), source };
-    let temporary = temp_path_for(path)
+    let temp_path = temp_path_for(path)
         .map_err(|source| to_error("choosing a temporary file name for", source))?;
-    let result = write_new(&temporary, bytes, mode)
+    let result = write_new(&temp_path, bytes, mode)
         .map_err(|source| to_error("writing the new content of", source))
         .and_then(|()| {
-            fs::rename(&temporary, path)
+            fs::rename(&temp_path, path)
                 .map_err(|source| to_error("moving the new content to", source))
         });
     if let Err(error) = result {
         // Cleanup is best effort, because the original error is more useful to the caller.
-        let _ = fs::remove_file(&temporary);
+        let _ = fs::remove_file(&temp_path);
         return Err(error);
     }
     sync_dir(parent_dir(path))
@@ -54,14 +54,14 @@ pub fn chown_to_dir_owner(dir: &Path) -> Result<(), FsError> {
         path: path.to_owned(),
         source,
     };
-    let owner = fs::metadata(dir).map_err(|source| to_error(dir, source))?;
+    let dir_metadata = fs::metadata(dir).map_err(|source| to_error(dir, source))?;
     let mut pending = vec![dir.to_owned()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir).map_err(|source| to_error(&dir, source))? {
             let path = entry.map_err(|source| to_error(&dir, source))?.path();
             let metadata = fs::symlink_metadata(&path).map_err(|source| to_error(&path, source))?;
-            if (metadata.uid(), metadata.gid()) != (owner.uid(), owner.gid()) {
-                lchown(&path, Some(owner.uid()), Some(owner.gid()))
+            if (metadata.uid(), metadata.gid()) != (dir_metadata.uid(), dir_metadata.gid()) {
+                lchown(&path, Some(dir_metadata.uid()), Some(dir_metadata.gid()))
                     .map_err(|source| to_error(&path, source))?;
             }
             if metadata.is_dir() {
@@ -107,13 +107,13 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 fn temp_path_for(path: &Path) -> io::Result<PathBuf> {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut temporary = OsString::from(".");
-    temporary.push(name);
+    let mut temp_name = OsString::from(".");
+    temp_name.push(name);
     let count = COUNTER.fetch_add(1, Ordering::Relaxed);
     // The random part avoids a collision with a file left by a crashed process that had the same pid.
     let random: u32 = rand::random();
-    temporary.push(format!(".{}-{count}-{random:08x}{TEMP_SUFFIX}", std::process::id()));
-    Ok(parent_dir(path).join(temporary))
+    temp_name.push(format!(".{}-{count}-{random:08x}{TEMP_SUFFIX}", std::process::id()));
+    Ok(parent_dir(path).join(temp_name))
 }
 
 fn parent_dir(path: &Path) -> &Path {

@@ -104,13 +104,13 @@ mod tests {
     fn second_acquire_fails_with_holder_pid() {
         let parent = tempfile::tempdir().unwrap();
         let dir = parent.path().join("a/b");
-        let held = DataDirLock::acquire(&dir).unwrap();
-        assert_eq!(held.dir(), dir);
+        let lock = DataDirLock::acquire(&dir).unwrap();
+        assert_eq!(lock.dir(), dir);
         let error = DataDirLock::acquire(&dir).unwrap_err();
         let expected =
             format!("another process (pid {}) is using {}", std::process::id(), dir.display());
         assert_eq!(error.to_string(), expected);
-        drop(held);
+        drop(lock);
         DataDirLock::acquire(&dir).unwrap();
     }
 
@@ -118,7 +118,7 @@ mod tests {
     fn stale_lock_file_does_not_block() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE_NAME), "999999999 and some older text\n").unwrap();
-        let _held = DataDirLock::acquire(dir.path()).unwrap();
+        let _lock = DataDirLock::acquire(dir.path()).unwrap();
         let text = fs::read_to_string(dir.path().join(FILE_NAME)).unwrap();
         assert_eq!(text, format!("{}\n", std::process::id()));
     }
@@ -132,7 +132,7 @@ mod tests {
         for name in leftovers.iter().chain(&kept) {
             fs::write(dir.path().join(name), "key").unwrap();
         }
-        let _held = DataDirLock::acquire(dir.path()).unwrap();
+        let _lock = DataDirLock::acquire(dir.path()).unwrap();
         let exists = |name: &&&str| dir.path().join(name).exists();
         assert_eq!(leftovers.iter().filter(exists).count(), 0);
         assert_eq!(kept.iter().filter(exists).count(), kept.len());

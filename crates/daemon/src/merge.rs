@@ -9,7 +9,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, sleep};
 
 /// Maximum total time for which the merge holds back buffered items to wait for endless streams. Without this limit, a
-/// busy stream whose timestamps lag behind would always come first, and starve the other streams.
+/// busy stream whose keys lag behind (such as timestamps from a slow clock) would always come first, and starve the
+/// other streams.
 const MAX_TOTAL_WAIT: Duration = Duration::from_secs(5);
 
 /// Merges streams that are each sorted by `key`. For equal keys, the earlier stream comes first.
@@ -42,6 +43,7 @@ struct MergeState<T> {
     streams: Fuse<BoxStream<'static, IndexedStream<T>>>,
     key: fn(&T) -> u64,
     idle_timeout: Option<Duration>,
+    /// The remainder of [`MAX_TOTAL_WAIT`].
     wait_budget: Duration,
     /// The buffered next item of each stream, and whether that stream is marked idle, by sort key and stream index.
     heads: BTreeMap<(u64, usize), (T, IndexedStream<T>, bool)>,
@@ -55,8 +57,8 @@ impl<T: Send + 'static> MergeState<T> {
     async fn next(&mut self) -> Option<T> {
         loop {
             let has_head = !self.heads.is_empty();
-            let expects_streams = self.idle_timeout.is_none() && !self.streams.is_done();
-            let is_ready = has_head && self.active_reads.is_empty() && !expects_streams;
+            let awaits_more_streams = self.idle_timeout.is_none() && !self.streams.is_done();
+            let is_ready = has_head && self.active_reads.is_empty() && !awaits_more_streams;
             let timeout =
                 self.idle_timeout.filter(|_| has_head).map(|limit| limit.min(self.wait_budget));
             let started = Instant::now();

@@ -4,8 +4,8 @@
 //! [`lint_metrics`]. A [`MetricsRegistry`] is not a global, because tests and the simulation run many nodes in one
 //! process. Incrementing a counter is one relaxed atomic addition. Only registration and rendering take a lock.
 //!
-//! Registered series are never removed, so their label values must come from a small, fixed set. Dynamic series are
-//! instead added to an [`Exposition`] at each scrape.
+//! Registered series are never removed, so their label values must come from a small, fixed set. Series that come and
+//! go, such as per-service series, are instead added at each scrape to the response body, an [`Exposition`].
 
 mod exposition;
 mod histogram;
@@ -131,22 +131,22 @@ impl MetricsRegistry {
     /// # Panics
     /// Panics if the metric is not a counter, if the number of label values is wrong, or if a different metric has the
     /// same name.
-    pub fn counter(&self, metric: &'static Metric, values: &[&str]) -> Counter {
+    pub fn counter(&self, metric: &'static Metric, label_values: &[&str]) -> Counter {
         let mut families = lock(&self.0);
         let series = family_series(&mut families, metric, MetricKind::Counter);
-        let new = || SeriesValue::Counter(Counter::default());
-        match series.entry(LabelSet::for_metric(metric, values)).or_insert_with(new) {
+        let create = || SeriesValue::Counter(Counter::default());
+        match series.entry(LabelSet::for_metric(metric, label_values)).or_insert_with(create) {
             SeriesValue::Counter(counter) => counter.clone(),
             _ => unreachable!("all series of a family have the same kind"),
         }
     }
 
     /// Like [`MetricsRegistry::counter`], for a histogram of durations.
-    pub fn histogram(&self, metric: &'static Metric, values: &[&str]) -> Histogram {
+    pub fn histogram(&self, metric: &'static Metric, label_values: &[&str]) -> Histogram {
         let mut families = lock(&self.0);
         let series = family_series(&mut families, metric, MetricKind::Histogram);
-        let new = || SeriesValue::Histogram(Histogram::default());
-        match series.entry(LabelSet::for_metric(metric, values)).or_insert_with(new) {
+        let create = || SeriesValue::Histogram(Histogram::default());
+        match series.entry(LabelSet::for_metric(metric, label_values)).or_insert_with(create) {
             SeriesValue::Histogram(histogram) => histogram.clone(),
             _ => unreachable!("all series of a family have the same kind"),
         }
@@ -160,33 +160,39 @@ impl MetricsRegistry {
     pub fn gauge(
         &self,
         metric: &'static Metric,
-        values: &[&str],
+        label_values: &[&str],
         read: impl Fn() -> f64 + Send + Sync + 'static,
     ) {
         let mut families = lock(&self.0);
         let series = family_series(&mut families, metric, MetricKind::Gauge);
-        series.insert(LabelSet::for_metric(metric, values), SeriesValue::Gauge(Arc::new(read)));
+        series
+            .insert(LabelSet::for_metric(metric, label_values), SeriesValue::Gauge(Arc::new(read)));
     }
 
     /// Renders all series, sorted by name and labels.
     pub fn render(&self) -> String {
         // The families are copied to release the lock, because gauge callbacks may take other locks.
         let families = lock(&self.0).clone();
-        let (mut text, no_labels) = (Exposition::default(), LabelSet::default());
+        let (mut exposition, no_labels) = (Exposition::default(), LabelSet::default());
         for MetricFamily { metric, series } in families.into_values() {
-            for (labels, series) in &series {
-                match series {
+            for (labels, value) in &series {
+                match value {
                     SeriesValue::Counter(counter) => {
-                        text.write_sample(metric, "", [labels, &no_labels], counter.get())
+                        exposition.write_sample(metric, "", [labels, &no_labels], counter.get())
                     }
-                    SeriesValue::Gauge(read) => {
-                        text.write_sample(metric, "", [labels, &no_labels], PrometheusFloat(read()))
+                    SeriesValue::Gauge(read) => exposition.write_sample(
+                        metric,
+                        "",
+                        [labels, &no_labels],
+                        PrometheusFloat(read()),
+                    ),
+                    SeriesValue::Histogram(histogram) => {
+                        histogram.write(&mut exposition, metric, labels)
                     }
-                    SeriesValue::Histogram(histogram) => histogram.write(&mut text, metric, labels),
                 }
             }
         }
-        text.to_string()
+        exposition.to_string()
     }
 }
 
@@ -218,14 +224,14 @@ pub fn lint_metrics(prefix: &str, metrics: &[&Metric]) -> Vec<String> {
     let mut names = BTreeSet::new();
     let mut violations = Vec::new();
     for &&Metric { name, kind, labels, help } in metrics {
-        let stem = name.strip_suffix("_total");
-        let unit = stem.unwrap_or(name).rsplit('_').next().unwrap_or_default();
+        let counter_stem = name.strip_suffix("_total");
+        let unit = counter_stem.unwrap_or(name).rsplit('_').next().unwrap_or_default();
         let rules = [
             (names.insert(name), "is declared twice"),
             (name.starts_with(prefix), "lacks the prefix"),
             (is_snake_case(name), "is not in snake case"),
             (
-                stem.is_some() == (kind == MetricKind::Counter),
+                counter_stem.is_some() == (kind == MetricKind::Counter),
                 "must end in _total if and only if it is a counter",
             ),
             (NAME_SUFFIXES.contains(&unit), "does not end with a known unit"),
@@ -278,11 +284,11 @@ mod tests {
 
     #[test]
     fn samples_of_a_scrape_are_grouped_by_metric() {
-        let (mut text, shared) = (Exposition::default(), LabelSet::new([("name", "web.1")]));
-        text.add_with_labels(OPEN, &shared, &[], 1.0);
-        text.add_with_labels(COPIED, &shared, &["a", "b"], 2.5);
-        text.add(OPEN, &[], 3.0);
-        let text = text.to_string();
+        let (mut exposition, shared) = (Exposition::default(), LabelSet::new([("name", "web.1")]));
+        exposition.add_with_labels(OPEN, &shared, &[], 1.0);
+        exposition.add_with_labels(COPIED, &shared, &["a", "b"], 2.5);
+        exposition.add(OPEN, &[], 3.0);
+        let text = exposition.to_string();
         let samples: Vec<_> = text.lines().filter(|line| !line.starts_with('#')).collect();
         let copied = r#"demo_copied_bytes_total{name="web.1",from="a",to="b"} 2.5"#;
         assert_eq!(samples, [r#"demo_connections{name="web.1"} 1"#, "demo_connections 3", copied]);

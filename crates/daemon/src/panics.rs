@@ -27,7 +27,7 @@ pub(crate) fn log_panics() {
             return;
         }
         tracing::error!(
-            error = describe(info),
+            error = panic_message(info),
             place,
             thread = std::thread::current().name(),
             "panicked"
@@ -35,7 +35,7 @@ pub(crate) fn log_panics() {
     }));
 }
 
-fn describe(info: &PanicHookInfo<'_>) -> String {
+fn panic_message(info: &PanicHookInfo<'_>) -> String {
     payload_message(info.payload()).to_owned()
 }
 

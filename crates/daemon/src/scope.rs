@@ -4,8 +4,8 @@
 //! and [`Scope::drain`] waits for them with a timeout. When a task fails or panics, the scope logs the error once and
 //! applies the task's [`OnError`] policy.
 //!
-//! This module does not handle signals (see `shutdown`) or define the shutdown order. A daemon's `main` does that by
-//! the order in which it drains its scopes.
+//! This module does not handle signals (see `shutdown`) or define the shutdown order. A daemon's `main` defines that
+//! order by draining its scopes one after another.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,8 +46,8 @@ impl SupervisedOutput for () {
     }
 }
 
-/// Gives access to the never type `!` of an endless loop, which stable Rust cannot name directly. The trait is public
-/// only to satisfy the compiler, and is not exported.
+/// Names the never type `!`, the output of an endless loop, as the return type of `fn() -> !`, because stable Rust
+/// cannot name it directly. The trait is public only to satisfy the compiler, and is not exported.
 pub trait FnReturnType {
     type Value;
 }
@@ -95,6 +95,7 @@ struct ScopeInner {
     path: String,
     token: CancellationToken,
     parent: Option<Arc<ScopeInner>>,
+    /// The tasks of this scope and of all its descendants, by id.
     running: Mutex<BTreeMap<u64, RunningTask>>,
     emptied: Notify,
     next_id: Arc<AtomicU64>,
@@ -122,7 +123,8 @@ impl Scope {
         }
     }
 
-    /// Creates a child scope, for example "term 5". It is cancelled with this scope, and can also be cancelled on its
+    /// Creates a child scope, for example "term 5" for one term of Raft leadership. The child is cancelled with this
+    /// scope, and can also be cancelled on its own.
     /// own.
     pub fn child(&self, name: &str) -> Self {
         let parent = &self.inner;
@@ -241,8 +243,8 @@ impl Scope {
 
     /// Completes when a task with [`OnError::Shutdown`], anywhere in the tree, has failed.
     pub async fn failed(&self) -> ScopeFailure {
-        let mut failed = self.inner.first_failure.subscribe();
-        match failed.wait_for(Option::is_some).await.map(|failure| (*failure).clone()) {
+        let mut failure_rx = self.inner.first_failure.subscribe();
+        match failure_rx.wait_for(Option::is_some).await.map(|failure| (*failure).clone()) {
             Ok(Some(failure)) => failure,
             // This cannot happen: the sender lives as long as `self`, and the predicate guarantees `Some`.
             _ => std::future::pending().await,
@@ -340,9 +342,9 @@ impl ScopeInner {
             let failure = ScopeFailure { scope: self.path.clone(), kind, error: error.to_owned() };
             // Only the first failure is kept, because later failures are often its consequence.
             self.first_failure.send_if_modified(|current| {
-                let first = current.is_none();
+                let is_first = current.is_none();
                 current.get_or_insert(failure);
-                first
+                is_first
             });
         }
     }
@@ -367,11 +369,11 @@ impl RegistrationGuard {
 impl Drop for RegistrationGuard {
     fn drop(&mut self) {
         for scope in self.scope.self_and_ancestors() {
-            let empty = scope.with_running(|running| {
+            let is_empty = scope.with_running(|running| {
                 running.remove(&self.id);
                 running.is_empty()
             });
-            if empty {
+            if is_empty {
                 scope.emptied.notify_waiters();
             }
         }

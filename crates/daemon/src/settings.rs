@@ -94,7 +94,7 @@ mod tests {
             assert_eq!(actual, expected);
             return;
         }
-        for (found, join, expected) in [
+        for (flag_value, join_value, expected) in [
             ("false", "a:1", "false Some(\"a:1\")"),
             ("", "", "false None"),
             ("true", "", "true None"),
@@ -106,7 +106,8 @@ mod tests {
         ] {
             let mut child = Process::new(std::env::current_exe().unwrap());
             child.args(["--exact", TEST_NAME]).env(CHILD_ENV, expected);
-            let output = child.env("T_FOUND", found).env("T_JOIN", join).output().unwrap();
+            let output =
+                child.env("T_FOUND", flag_value).env("T_JOIN", join_value).output().unwrap();
             assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
         }
     }

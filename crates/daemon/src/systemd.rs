@@ -8,8 +8,8 @@ use std::time::Duration;
 use sd_notify::NotifyState;
 use tokio::time::MissedTickBehavior;
 
-/// Environment variables of the notification protocol. Child processes must not inherit them, because they are not the
-/// service.
+/// Environment variables of the notification protocol. Child processes must not inherit them, because only the daemon
+/// itself may notify systemd.
 pub const NOTIFY_ENV_VARS: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_PID", "WATCHDOG_USEC"];
 /// Number of pings per watchdog timeout, so that two pings may be late.
 const PINGS_PER_TIMEOUT: u32 = 3;
@@ -91,21 +91,21 @@ mod tests {
     async fn fake_daemon() {
         notify_ready("serving");
         notify_status("in session");
-        let (checks, is_stuck) = (AtomicU32::new(0), Notify::new());
-        let watch = run_watchdog(|| async {
+        let (checks, became_stuck) = (AtomicU32::new(0), Notify::new());
+        let watchdog = run_watchdog(|| async {
             if checks.fetch_add(1, Ordering::SeqCst) >= 4 {
                 notify_stopping("stuck");
-                is_stuck.notify_one();
+                became_stuck.notify_one();
                 std::future::pending::<()>().await;
             }
             true
         });
         let stuck_for_long = async {
-            is_stuck.notified().await;
+            became_stuck.notified().await;
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         tokio::select! {
-            () = watch => {}
+            () = watchdog => {}
             () = stuck_for_long => {}
         }
     }

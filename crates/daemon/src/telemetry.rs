@@ -48,8 +48,8 @@ pub fn init(format: LogFormat, default_filter: &str) -> Result<(), TelemetryErro
         (format == LogFormat::Journal).then(|| JournalLayer::connect(Path::new(JOURNALD_SOCKET)));
     let subscriber = match journal {
         Some(Ok(journal)) => Box::new(tracing_subscriber::registry().with(filter).with(journal)),
-        // Text and JSON go to stderr. So does the journal format if journald is unavailable; each line then has a
-        // priority prefix, which a log collector may parse.
+        // Text and JSON go to stderr. The journal format also falls back to stderr if journald is unavailable; each
+        // line then has a priority prefix, which a log collector may parse.
         _ => build_subscriber(format, filter, color, std::io::stderr),
     };
     tracing::subscriber::set_global_default(subscriber)
@@ -99,8 +99,8 @@ impl<'w, M: MakeWriter<'w>> MakeWriter<'w> for PriorityPrefix<M> {
     }
 
     fn make_writer_for(&'w self, metadata: &Metadata<'_>) -> Self::Writer {
-        let level = journal::priority(*metadata.level());
-        PriorityWriter { writer: self.0.make_writer_for(metadata), priority: level }
+        let priority = journal::priority(*metadata.level());
+        PriorityWriter { writer: self.0.make_writer_for(metadata), priority }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Packs the server into one image archive with a shared layer and one image configuration per version.
+//! Packs the example web server into one image archive with a shared layer and one image configuration per version.
 //!
 //! The archive is deterministic (fixed times, owners and order) and carries both an OCI layout
 //! and the `manifest.json` of `docker save`, so that old Docker versions load it too.
@@ -15,7 +15,7 @@ const VERSIONS: [&str; 3] = ["1", "2", HEALTHCHECK_VERSION];
 /// The version with a health check, which runs every second and fails after three attempts.
 const HEALTHCHECK_VERSION: &str = "checked";
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// A fixed modification time keeps the archive reproducible. It is later than 1970, which some tools handle badly.
+/// A fixed modification time keeps the archive reproducible. It is not zero, because some tools handle 1970 badly.
 const MTIME: u64 = 1_735_689_600;
 const CREATED: &str = "2025-01-01T00:00:00Z";
 const PASSWD: &str = "root:x:0:0:root:/:/web\n\
@@ -31,8 +31,8 @@ struct OciBlob {
 
 impl OciBlob {
     fn new(bytes: Vec<u8>) -> Self {
-        let hex = hex::encode(Sha256::digest(&bytes));
-        Self { bytes, sha256_hex: hex }
+        let sha256_hex = hex::encode(Sha256::digest(&bytes));
+        Self { bytes, sha256_hex }
     }
 
     fn json(value: &Value) -> Result<Self> {
@@ -53,11 +53,11 @@ impl OciBlob {
 }
 
 /// Builds the complete image archive for the server binary.
-pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
+pub fn build_archive(binary: &[u8]) -> Result<Vec<u8>> {
     let tar = build_layer(binary)?;
     let diff_id = format!("sha256:{}", hex::encode(Sha256::digest(&tar)));
     let layer = OciBlob::new(gzip(&tar)?);
-    let mut index = Vec::new();
+    let mut oci_manifests = Vec::new();
     let mut docker_manifests = Vec::new();
     let mut blobs = Vec::new();
     for version in VERSIONS {
@@ -74,7 +74,7 @@ pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
             "org.opencontainers.image.ref.name": version,
             "io.containerd.image.name": format!("docker.io/library/web:{version}"),
         });
-        index.push(descriptor);
+        oci_manifests.push(descriptor);
         docker_manifests.push(json!({
             "Config": config.path(),
             "RepoTags": [format!("web:{version}")],
@@ -96,7 +96,7 @@ pub fn archive(binary: &[u8]) -> Result<Vec<u8>> {
         serde_json::to_vec(&json!({
             "schemaVersion": 2,
             "mediaType": "application/vnd.oci.image.index.v1+json",
-            "manifests": index,
+            "manifests": oci_manifests,
         }))?,
     );
     files.insert("manifest.json".into(), serde_json::to_vec(&docker_manifests)?);

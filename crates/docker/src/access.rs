@@ -1,4 +1,5 @@
-//! Authorization. Users have full access; a task is limited to the scope that its service was granted.
+//! Authorization for the Docker API. Users have full access. A task, which calls the API through a socket mounted in
+//! its container, is limited to the scope (access level) that its service was granted.
 
 mod admission;
 
@@ -21,7 +22,7 @@ pub enum AccessScope {
 }
 
 impl AccessScope {
-    /// Parses the value of the service's label. A missing or unknown value gives the lowest scope.
+    /// Parses the value of the service label that grants access. A missing or unknown value gives the lowest scope.
     pub fn from_label(label: Option<&str>) -> Self {
         let parsed =
             [Self::View, Self::Manage].into_iter().find(|scope| Some(scope.name()) == label);

@@ -94,9 +94,11 @@ pub fn find<'a>(
         |id: &String| objects.tasks.get(id).map(|task| TaskContainer::new(objects, task));
     // Docker's default hostname is a prefix of the container ID, so applications look up their own container by
     // hostname. They do so at startup, possibly before the worker has reported the container as started.
-    let own = rights.task_id.as_ref().and_then(by_task_id);
-    if let Some(own) = own.filter(|own| own.hostname() == name || own.id() == name) {
-        return Ok(own);
+    let own_container = rights.task_id.as_ref().and_then(by_task_id);
+    if let Some(own_container) = own_container
+        .filter(|own_container| own_container.hostname() == name || own_container.id() == name)
+    {
+        return Ok(own_container);
     }
     let id_from_name = name.rsplit_once('.').map(|(_, id)| ids::reverse_task_id(id));
     let by_id =
@@ -124,11 +126,11 @@ pub fn find<'a>(
     }
     let is_hex = !name.is_empty() && name.bytes().all(|digit| digit.is_ascii_hexdigit());
     let is_short_id = is_hex && ids::task_id_from_container(name).is_none();
-    let found = is_short_id.then(|| {
+    let prefix_matches = is_short_id.then(|| {
         filter_containers(objects, rights, |task| ids::container_id_has_prefix(&task.id, name))
     });
-    let mut found = found.into_iter().flatten();
-    match (found.next(), found.next()) {
+    let mut prefix_matches = prefix_matches.into_iter().flatten();
+    match (prefix_matches.next(), prefix_matches.next()) {
         (Some(only), None) => Ok(only),
         (None, _) => {
             Err(DockerError::new(StatusCode::NOT_FOUND, format!("No such container: {query}")))
@@ -165,8 +167,8 @@ mod tests {
         query: &str,
     ) -> Result<u32, u16> {
         find(objects, rights, query)
-            .map(|value| value.task.slot)
-            .map_err(|value| value.status.as_u16())
+            .map(|container| container.task.slot)
+            .map_err(|error| error.status.as_u16())
     }
 
     #[test]

@@ -19,7 +19,7 @@ use crate::lenient;
 use crate::mirror::ClusterSnapshot;
 use crate::shared::EngineState;
 
-/// Maximum size of a request body. A config of the maximum size fits after base64 encoding.
+/// Maximum size of a request body. It leaves space for the largest Swarm config object after base64 encoding.
 const MAX_BODY_BYTES: usize = 2 << 20;
 const BODY_READ_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -36,6 +36,7 @@ pub struct RequestContext {
 }
 
 impl RequestContext {
+    /// Returns the current snapshot of the cluster's objects.
     pub async fn objects(&self) -> Result<Arc<ClusterSnapshot>, DockerError> {
         self.engine.mirror.objects().await
     }

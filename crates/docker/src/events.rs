@@ -1,8 +1,8 @@
 //! The `/events` endpoint, which reports cluster activity as Docker events.
 //!
-//! Container, service and node events are derived by comparing cluster snapshots (`changes`). Network, volume, secret
-//! and config events come from the cluster's event log (`history`). Neither source needs a queue: a slow client
-//! receives the accumulated changes when it resumes reading.
+//! Container, service and node events are derived by comparing cluster snapshots (module `changes`). Network, volume,
+//! secret and config events come from the cluster's event log (module `history`). Neither source needs a queue: a slow
+//! client receives the accumulated changes when it resumes reading.
 //!
 //! Past events consist of the event log, which the cluster retains for a day, and the starts and exits of the
 //! containers that are still listed.
@@ -52,9 +52,9 @@ async fn events(ctx: RequestContext) -> Result<Reply, DockerError> {
     // The event log is opened only if needed. Traefik and `docker stats` request only container events, which come from
     // the local snapshots and so put no load on the managers.
     if filters.matches_any("type", |kind| kind != "container") {
-        let (history, logged) = EventLogReader::open(&ctx, &objects, since_ms).await?;
-        past.extend(logged);
-        live_streams.push(history.follow());
+        let (log_reader, past_log_events) = EventLogReader::open(&ctx, &objects, since_ms).await?;
+        past.extend(past_log_events);
+        live_streams.push(log_reader.follow());
     }
     past.sort_by_key(|event| event.at_ms);
 

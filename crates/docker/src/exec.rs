@@ -105,8 +105,8 @@ async fn create(mut ctx: RequestContext) -> Result<Reply, DockerError> {
 async fn start(mut ctx: RequestContext) -> Result<Reply, DockerError> {
     let body: ExecStartBody = ctx.body().await?;
     let exec = ctx.engine.execs.get(&ctx.rights, &ctx.name)?;
-    let container = ids::container_id(&exec.start_request.target);
-    containers::find_running(&*ctx.objects().await?, &ctx.rights, &container)?;
+    let container_id = ids::container_id(&exec.start_request.target);
+    containers::find_running(&*ctx.objects().await?, &ctx.rights, &container_id)?;
     if let Some(size) = terminal_size(body.console_size) {
         exec.terminal_size.send_replace(size);
     }
@@ -124,8 +124,8 @@ async fn start(mut ctx: RequestContext) -> Result<Reply, DockerError> {
 
 async fn start_detached(relay: ExecRelay, exec: &ExecInstance) -> Result<Reply, DockerError> {
     tokio::spawn(relay.run(io::empty(), io::sink()));
-    let mut progress = exec.state.subscribe();
-    match progress.wait_for(|state| *state != ExecState::Starting).await.as_deref() {
+    let mut state_rx = exec.state.subscribe();
+    match state_rx.wait_for(|state| *state != ExecState::Starting).await.as_deref() {
         Ok(ExecState::Ended { start_error: Some(reason), .. }) => Err(DockerError::invalid(reason)),
         _ => Ok(reply::empty(StatusCode::OK)),
     }

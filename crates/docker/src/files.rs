@@ -69,8 +69,8 @@ fn kind_name(kind: FileKind) -> &'static str {
     if kind == Secret { "secret" } else { "config" }
 }
 
-/// Returns the value for Docker's `Version.Index`. Files have no such object version, so the time of the last change is
-/// used.
+/// Returns the value for Docker's `Version.Index`. A file's own version counts only changes of its content, so the time
+/// of the last change is used.
 fn version_index(file: &pb::StoredFile) -> u64 {
     file.updated_at_ms
 }

@@ -23,7 +23,7 @@ impl QueryFilters {
         let parsed: Option<BTreeMap<String, FilterValues>> =
             serde_json::from_str(text.unwrap_or("null"))
                 .map_err(|_| DockerError::invalid(r#"invalid filter: write {"NAME":["VALUE"]}"#))?;
-        let filter = |(name, values): (String, FilterValues)| match values {
+        let parse_filter = |(name, values): (String, FilterValues)| match values {
             _ if !supported.contains(&name.as_str()) => Err(DockerError::invalid(format!(
                 "invalid filter '{name}'; use {}",
                 supported.join(", ")
@@ -31,7 +31,7 @@ impl QueryFilters {
             FilterValues::Set(set) => Ok((name, set.into_keys().collect())),
             FilterValues::List(list) => Ok((name, list)),
         };
-        parsed.into_iter().flatten().map(filter).collect::<Result<_, _>>().map(Self)
+        parsed.into_iter().flatten().map(parse_filter).collect::<Result<_, _>>().map(Self)
     }
 
     pub fn values(&self, name: &str) -> &[String] {

@@ -35,8 +35,8 @@ mod tests {
     #[test]
     fn lookup_prefers_id_then_name_then_prefix() {
         let all = [("abc", "abd", 1), ("abd", "ab", 2)];
-        let found =
+        let lookup =
             |query| find("node", query, all.into_iter()).map_err(|error| error.status.as_u16());
-        assert_eq!(["abd", "ab", "a", "x"].map(found), [Ok(2), Ok(2), Err(400), Err(404)]);
+        assert_eq!(["abd", "ab", "a", "x"].map(lookup), [Ok(2), Ok(2), Err(400), Err(404)]);
     }
 }

@@ -11,7 +11,7 @@ const MULTIPLEXED_MIN_VERSION: u32 = 42;
 pub enum StreamChannel {
     Stdout = 1,
     Stderr = 2,
-    /// Go clients stop reading and return the payload as an error.
+    /// A server-side error. Go clients stop reading and return the payload as an error.
     SystemError = 3,
 }
 
@@ -22,8 +22,8 @@ pub struct StreamFraming {
 }
 
 impl StreamFraming {
-    pub fn content_type(self, version: u32) -> &'static str {
-        if self.is_terminal || version < MULTIPLEXED_MIN_VERSION {
+    pub fn content_type(self, api_version: u32) -> &'static str {
+        if self.is_terminal || api_version < MULTIPLEXED_MIN_VERSION {
             RAW_CONTENT_TYPE
         } else {
             MULTIPLEXED_CONTENT_TYPE

@@ -8,8 +8,8 @@ use crate::route_table;
 use crate::spec::{self, ReferencedObjects};
 use crate::{lenient, route};
 
-/// Parses the input as a path, as filters and as a service spec. Asserts that posting the inspected spec back leaves
-/// the task spec unchanged.
+/// Parses the input as a path, as filters and as a service spec. Asserts that a service's task spec is unchanged after
+/// its Docker spec is read and sent back as an update.
 pub fn request(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
     if let Ok((_, path)) = route::split_version(text) {

@@ -20,20 +20,22 @@ pub fn reverse_task_id(id: &str) -> String {
 pub fn container_id(task_id: &str) -> String {
     format!(
         "{:016x}{}",
-        task_prefix(task_id),
+        reversed_task_bits(task_id),
         hex::encode(&Sha256::digest(task_id)[TASK_PREFIX_LENGTH / 2..])
     )
 }
 
-fn task_prefix(task_id: &str) -> u64 {
+fn reversed_task_bits(task_id: &str) -> u64 {
     task_id.parse().map_or(0, |TaskId(bits)| bits.reverse_bits())
 }
 
 /// Returns whether the task's container ID starts with `prefix`. This is called for every task, so the hash is computed
 /// only if the leading digits match.
 pub fn container_id_has_prefix(task_id: &str, prefix: &str) -> bool {
-    let digits =
-        task_prefix(task_id).to_be_bytes().into_iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    let digits = reversed_task_bits(task_id)
+        .to_be_bytes()
+        .into_iter()
+        .flat_map(|byte| [byte >> 4, byte & 15]);
     digits
         .zip(prefix.chars())
         .all(|(actual, expected)| expected.to_digit(16) == Some(u32::from(actual)))
@@ -46,8 +48,9 @@ pub fn task_id_from_container(id: &str) -> Option<String> {
     Some(TaskId(bits.reverse_bits()).to_string())
 }
 
-/// Returns the ID of a secret or config, given `StoredFile.id` or `FileUse.file`. Docker's users refer to objects by ID
-/// prefix, so the small number is hashed to give each ID a distinct prefix.
+/// Returns the Docker ID of a secret or config. `number` is our own ID, a small integer (`StoredFile.id` or
+/// `FileUse.file`). Docker's users refer to objects by ID prefix, so the number is hashed to give each ID a distinct
+/// prefix.
 pub fn file_id(kind: FileKind, number: u64) -> String {
     let hash = Sha256::digest(format!("{} {number}", kind.as_str_name()));
     hex::encode(hash).chars().take(FILE_ID_LENGTH).collect()

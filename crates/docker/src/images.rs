@@ -32,7 +32,8 @@ const GO_ZERO_TIME: i64 = -62_135_596_800;
 pub struct ClusterImage {
     digest: String,
     pub size_bytes: u64,
-    /// Repository names in Docker's short form, which `tags` uses too.
+    /// Repository names in Docker's short form, such as `nginx` for `docker.io/library/nginx`. `tags` uses the same
+    /// form.
     repositories: BTreeSet<String>,
     tags: BTreeSet<String>,
     /// ID of one node that has the image.
@@ -130,7 +131,7 @@ impl ClusterImage {
         self.repositories.iter().map(|name| format!("{name}@{}", self.digest)).collect()
     }
 
-    pub fn to_summary_json(&self, counts: &BTreeMap<&str, usize>) -> Value {
+    pub fn to_summary_json(&self, container_counts: &BTreeMap<&str, usize>) -> Value {
         json!({
             "Id": self.digest,
             "ParentId": "",
@@ -141,7 +142,7 @@ impl ClusterImage {
             "VirtualSize": self.size_bytes,
             "SharedSize": 0,
             "Labels": {},
-            "Containers": counts.get(self.digest.as_str()).copied().unwrap_or(0),
+            "Containers": container_counts.get(self.digest.as_str()).copied().unwrap_or(0),
         })
     }
 }
@@ -168,7 +169,8 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     let image = find(&images, &ctx.name).ok_or_else(|| {
         DockerError::new(StatusCode::NOT_FOUND, format!("No such image: {}", ctx.name))
     })?;
-    let node = objects.workers.get(&image.node_id).and_then(|worker| worker.description.as_ref());
+    let node_description =
+        objects.workers.get(&image.node_id).and_then(|worker| worker.description.as_ref());
     // Workers look up an image by its digest and ignore the name.
     let request = InspectImageRequest {
         node: image.node_id.clone(),
@@ -176,8 +178,7 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     };
     let response = ctx.control.inspect_image(request).await;
     let config = response.ok().and_then(|response| response.config).unwrap_or_default();
-    let ports: BTreeMap<_, _> =
-        config.exposed_ports.iter().map(|entry| (entry, json!({}))).collect();
+    let ports: BTreeMap<_, _> = config.exposed_ports.iter().map(|port| (port, json!({}))).collect();
     Ok(reply::ok(json!({
         "Id": image.digest,
         "RepoTags": image.tags,
@@ -189,13 +190,13 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
         "Config": {
             "Entrypoint": config.entrypoint,
             "Cmd": config.cmd,
-            "Env": config.env.iter().map(|entry| ctx.rights.redact_variable(entry)).collect::<Vec<_>>(),
+            "Env": config.env.iter().map(|variable| ctx.rights.redact_variable(variable)).collect::<Vec<_>>(),
             "User": config.user,
             "WorkingDir": config.working_dir,
             "ExposedPorts": ports,
             "Labels": config.labels,
         },
-        "Architecture": node.map_or("", |description| go_arch(&description.arch)),
+        "Architecture": node_description.map_or("", |description| go_arch(&description.arch)),
         "Os": "linux",
         "Size": image.size_bytes,
         "VirtualSize": image.size_bytes,
@@ -225,11 +226,11 @@ mod tests {
         ];
         let images = merge_by_digest(nodes.iter());
         assert_eq!(json!(images[0].tags), json!(["me/web:2", "web:latest"]));
-        let found = |query: &str| find(&images, query).map(|image| image.digest.clone());
+        let find_digest = |query: &str| find(&images, query).map(|image| image.digest.clone());
         for query in ["web", "docker.io/me/web:2", "aaa", &format!("web:9@{}", digest("a"))] {
-            assert_eq!(found(query), Some(digest("a")), "{query}");
+            assert_eq!(find_digest(query), Some(digest("a")), "{query}");
         }
-        assert_eq!(["web:2", "sha256:"].map(found), [None, None]);
+        assert_eq!(["web:2", "sha256:"].map(find_digest), [None, None]);
     }
 
     #[test]

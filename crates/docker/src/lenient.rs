@@ -13,8 +13,8 @@ use crate::error::DockerError;
 
 pub fn from_value<T: DeserializeOwned>(value: &Value) -> Result<T, DockerError> {
     let error_has_path = Cell::new(false);
-    let field = LenientDeserializer { value, path: String::new(), error_has_path: &error_has_path };
-    T::deserialize(field).map_err(|error| DockerError::invalid(error.to_string()))
+    let root = LenientDeserializer { value, path: String::new(), error_has_path: &error_has_path };
+    T::deserialize(root).map_err(|error| DockerError::invalid(error.to_string()))
 }
 
 struct LenientDeserializer<'a> {

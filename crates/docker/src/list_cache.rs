@@ -1,5 +1,5 @@
-//! Caches the data that `Watch` does not deliver: networks, secrets, configs, volumes, images, managers and resource
-//! usage. Each list is fetched at most twice a second, regardless of the number of clients.
+//! Caches the data that the `Watch` RPC does not deliver: networks, secrets, configs, volumes, images, managers and
+//! resource usage. Each list is fetched at most twice a second, regardless of the number of clients.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -75,8 +75,8 @@ impl ListCache {
         cached.get(self.control.get_usage(request)).await
     }
 
-    /// Invalidates all lists except images and usage. Call this after a write, so that the client reads its own write,
-    /// and before a write that references these objects.
+    /// Invalidates all lists except images and usage. Call this after a write, so that the client reads its own write.
+    /// Also call it before a write that looks up networks, secrets, configs or volumes, so that the lookup is current.
     pub async fn invalidate(&self) {
         self.networks.invalidate().await;
         self.secrets.invalidate().await;
@@ -86,8 +86,8 @@ impl ListCache {
     }
 }
 
-/// The last response and its arrival time. Errors are cached too, or every waiting request would repeat the failing RPC
-/// in turn.
+/// The last response and its arrival time. Errors are cached too; otherwise every waiting request would repeat the
+/// failing RPC in turn.
 #[derive(Default)]
 struct CachedResponse<T>(Mutex<Option<(Instant, FetchResult<T>)>>);
 

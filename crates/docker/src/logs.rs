@@ -56,7 +56,7 @@ struct LogRequestOptions {
 async fn service_logs(ctx: RequestContext) -> Result<Reply, DockerError> {
     let objects = ctx.objects().await?;
     let service = objects.find_service(&ctx.name)?;
-    // A scheduled service has no tasks of its own, so its most recently launched job is used.
+    // A scheduled (cron) service has no tasks of its own, so the logs of its most recently launched job are returned.
     let launched = objects.services.values().filter(|job| job.parent_id == service.id);
     let service = launched.max_by_key(|job| job.created_at_ms).map_or(service, |job| &**job);
     let spec = objects.task_spec_at(&service.id, service.revision);
@@ -103,23 +103,23 @@ impl LogSource {
 async fn stream_logs(ctx: RequestContext, source: LogSource) -> Result<Reply, DockerError> {
     let LogSource { request, framing, service_id } = source;
     let options = LogRequestOptions::from_request(&ctx)?;
-    let until =
+    let search_until =
         |nanos: u64| LogSearch { until_ms: (nanos / NANOS_PER_MS).max(1), ..Default::default() };
     let request = LogsRequest {
         follow: ctx.is_flag_set("follow"),
         // As in Docker, any value that is not a number, such as `all`, selects all lines.
         tail: ctx.query_param("tail").and_then(|tail| tail.parse().ok()),
         since_ms: options.since_nanos / NANOS_PER_MS,
-        search: options.until_nanos.map(until),
+        search: options.until_nanos.map(search_until),
         ..request
     };
-    let lines = LogReader::open(ctx.control.clone(), request).await?;
+    let reader = LogReader::open(ctx.control.clone(), request).await?;
     let details = service_id.filter(|_| options.details).map(|service_id| TaskDetails {
         mirror: ctx.engine.mirror.clone(),
         service_id,
         cache: HashMap::new(),
     });
-    let writer = LogWriter { lines, options, framing, details };
+    let writer = LogWriter { reader, options, framing, details };
     let frames = stream::unfold(LogStreamState::Streaming(Box::new(writer)), LogStreamState::next);
     Ok(reply::stream(framing.content_type(ctx.api_version), frames))
 }
@@ -142,7 +142,8 @@ impl LogRequestOptions {
         })
     }
 
-    /// Returns the line's channel, or `None` if the line is filtered out. Managers filter only by whole milliseconds.
+    /// Returns the line's channel, or `None` if the line is filtered out. The time range is checked again here, because
+    /// managers filter only by whole milliseconds.
     fn channel(&self, line: &LogLine) -> Option<StreamChannel> {
         let is_in_range =
             (self.since_nanos..=self.until_nanos.unwrap_or(u64::MAX)).contains(&line.unix_nanos);
@@ -190,7 +191,7 @@ impl TaskDetails {
 }
 
 struct LogWriter {
-    lines: LogReader,
+    reader: LogReader,
     options: LogRequestOptions,
     framing: StreamFraming,
     details: Option<TaskDetails>,
@@ -198,7 +199,7 @@ struct LogWriter {
 
 impl LogWriter {
     async fn next_frame(&mut self) -> Result<Option<Bytes>, DockerError> {
-        while let Some(line) = self.lines.next().await? {
+        while let Some(line) = self.reader.next().await? {
             let Some(channel) = self.options.channel(&line) else { continue };
             let details = match &mut self.details {
                 Some(details) => details.details_for_line(&line).await,
@@ -231,8 +232,9 @@ impl LogStreamState {
         match self {
             Self::Streaming(mut writer) => match writer.next_frame().await {
                 Ok(Some(frame)) => Some((Ok(frame), Self::Streaming(writer))),
+                // The stream has ended. A final error frame is sent only if lines may be missing.
                 Ok(None) => Some((
-                    Ok(writer.error_frame(&writer.lines.incomplete_reason()?)),
+                    Ok(writer.error_frame(&writer.reader.incomplete_reason()?)),
                     Self::Finished,
                 )),
                 Err(error) => Some((Ok(writer.error_frame(&error.message)), Self::Failed(error))),

@@ -1,5 +1,5 @@
-//! A local mirror of the cluster's services, tasks and workers. It is updated through `Watch`, so that polling clients
-//! put no load on the managers.
+//! A local mirror of the cluster's services, tasks and workers. It is updated through the streaming RPC `Watch`, so
+//! that polling clients put no load on the managers.
 //!
 //! *On failure* the snapshot is discarded and reloaded. Requests wait for the new snapshot and never get a stale one.
 //! The snapshot is also discarded after a period without requests.
@@ -61,15 +61,15 @@ impl ClusterMirror {
         let _ = self.wait_for_snapshot(WRITE_VISIBILITY_TIMEOUT, is_visible).await;
     }
 
-    /// Waits for a snapshot whose index differs from that of `seen`.
+    /// Waits for a snapshot whose Raft log index differs from that of `previous`.
     pub async fn next_snapshot(
         &self,
-        seen: &ClusterSnapshot,
+        previous: &ClusterSnapshot,
     ) -> Result<Arc<ClusterSnapshot>, DockerError> {
         loop {
             // Each iteration resets the idle timeout.
             let next = self
-                .wait_for_snapshot(SNAPSHOT_TIMEOUT, |objects| objects.index != seen.index)
+                .wait_for_snapshot(SNAPSHOT_TIMEOUT, |objects| objects.index != previous.index)
                 .await;
             if next.is_ok() || !matches!(*self.0.state.borrow(), MirrorState::Current(_)) {
                 return next;
@@ -86,12 +86,12 @@ impl ClusterMirror {
             tokio::spawn(self.0.clone().run_watch());
         }
         let mut states = self.0.state.subscribe();
-        let is_final = |state: &MirrorState| match state {
+        let ends_wait = |state: &MirrorState| match state {
             MirrorState::Loading => false,
             MirrorState::Current(objects) => predicate(objects),
             MirrorState::Failed(failure) => !failure.code.is_retryable(),
         };
-        let state = timeout(max_wait, states.wait_for(is_final)).await;
+        let state = timeout(max_wait, states.wait_for(ends_wait)).await;
         let state = state.ok().and_then(Result::ok).map(|state| state.clone());
         match state.unwrap_or_else(|| self.0.state.borrow().clone()) {
             MirrorState::Current(objects) if predicate(&objects) => Ok(objects),

@@ -27,8 +27,8 @@ routes! {
     DELETE "/networks/{}" Manage => remove;
 }
 
-/// ID of the `ingress` network. No task is attached to it, because published ports need no network in this cluster. It
-/// is listed anyway, because clients look up its ID in order to skip it among a service's networks.
+/// ID of the `ingress` network. No task is attached to it, because clusterctl publishes ports without a network. It is
+/// listed anyway, because clients look up its ID in order to skip it among a service's networks.
 pub const INGRESS_ID: &str = "1ngress000000000000000000";
 pub const HOST_ID: &str = "f001000000000000000000000000000000000000000000000000000000000000";
 pub const NONE_ID: &str = "f002000000000000000000000000000000000000000000000000000000000000";
@@ -137,7 +137,7 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     let network = find(&ctx.engine.list_cache.networks().await?, &ctx.name)?;
     let mut rendered = to_json(&network);
     match ctx.query_param("scope").as_deref() {
-        // For `service create --network host`, the CLI looks among the swarm's networks.
+        // For `docker service create --network host`, Docker's CLI looks for the network in the scope `swarm`.
         Some("swarm") => rendered["Scope"] = "swarm".into(),
         Some(expected) if expected != scope(&network) => {
             return Err(DockerError::not_found("network", &ctx.name));
@@ -179,15 +179,15 @@ async fn remove(ctx: RequestContext) -> Result<Reply, DockerError> {
         return Err(DockerError::new(StatusCode::FORBIDDEN, message));
     }
     let objects = ctx.objects().await?;
-    let mut names =
+    let mut service_names =
         objects.services.values().filter_map(|service| Some(&service.spec.as_ref()?.name));
-    let has_services = names.any(|name| network.services.contains(name));
+    let is_used_by_service = service_names.any(|name| network.services.contains(name));
     let deadline = Instant::now() + TASK_STOP_TIMEOUT;
     loop {
         let request = pb::RemoveNetworkRequest { network: network.id.clone() };
         let removed = ctx.control.remove_network(request).await;
         let is_in_use = removed.as_ref().is_err_and(|failure| failure.code == Code::NetworkInUse);
-        if !is_in_use || has_services || Instant::now() >= deadline {
+        if !is_in_use || is_used_by_service || Instant::now() >= deadline {
             ctx.engine.list_cache.invalidate().await;
             removed?;
             return Ok(reply::empty(StatusCode::NO_CONTENT));

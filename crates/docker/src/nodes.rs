@@ -42,9 +42,9 @@ pub fn swarm_nodes<'a>(
 
 /// Returns the node that is presented to the caller as the local Docker host.
 ///
-/// A task gets its own node, because Dozzle and Portainer's agent identify their instances by node. A user gets a
-/// manager that does not change with elections. A manager that runs tasks is preferred, because scripts label this node
-/// to place services on it.
+/// For a task, this is the task's own node, because Dozzle and Portainer's agent identify their instances by node. For
+/// a user, it is a manager that does not change with elections. A manager with a colocated worker is preferred, because
+/// scripts label this node to place services on it.
 pub fn local_node<'a>(nodes: &[SwarmNode<'a>], rights: &CallerRights) -> Option<SwarmNode<'a>> {
     let mut nodes = nodes.iter().copied();
     match &rights.node_id {
@@ -78,7 +78,7 @@ fn find<'a>(nodes: &[SwarmNode<'a>], query: &str) -> Result<SwarmNode<'a>, Docke
         found = crate::find::find(
             "node",
             query,
-            managers.map(|(entry, node)| (&entry.id, &entry.name, node)),
+            managers.map(|(manager, node)| (&manager.id, &manager.name, node)),
         );
     }
     found

@@ -1,7 +1,7 @@
 //! Percent-encodes literal quotes in the request line of a connection's first request.
 //!
-//! Go accepts such quotes, so scripts use `curl -g '…?filters={"label":["a"]}'`, but our HTTP parser rejects them.
-//! Later requests need no fix: clients that reuse a connection use libraries that encode queries.
+//! Go's HTTP server accepts such quotes, so scripts use `curl -g '…?filters={"label":["a"]}'`, but our HTTP parser
+//! rejects them. Later requests need no fix: clients that reuse a connection use libraries that encode queries.
 
 use std::io::{self, Cursor};
 

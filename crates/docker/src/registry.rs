@@ -56,12 +56,16 @@ fn registry_from_address(address: &str) -> String {
 }
 
 impl AuthConfig {
-    /// Returns `None` if there is no password or token. Clients send such a header when they are not logged in.
-    fn credentials(self) -> Option<pb::Credentials> {
+    /// Returns `None` if there is no password or token. Clients send an auth header without either when they are not
+    /// logged in.
+    fn into_credentials(self) -> Option<pb::Credentials> {
         let Self { mut username, mut password, .. } = self;
-        let pair = decode_base64(&self.auth).and_then(|bytes| String::from_utf8(bytes).ok());
-        if let Some((user, secret)) =
-            pair.as_ref().and_then(|text| text.split_once(':')).filter(|_| password.is_empty())
+        let user_and_password =
+            decode_base64(&self.auth).and_then(|bytes| String::from_utf8(bytes).ok());
+        if let Some((user, secret)) = user_and_password
+            .as_ref()
+            .and_then(|text| text.split_once(':'))
+            .filter(|_| password.is_empty())
         {
             (username, password) = (user.to_owned(), secret.to_owned());
         }
@@ -87,11 +91,11 @@ fn credentials_for(header: Option<&str>, image: &str) -> Option<pb::Credentials>
     let registry = image_name::parse(image).ok()?.registry;
     let is_same_registry = login.serveraddress.is_empty()
         || registry_from_address(&login.serveraddress).eq_ignore_ascii_case(&registry);
-    login.credentials().filter(|_| is_same_registry)
+    login.into_credentials().filter(|_| is_same_registry)
 }
 
 /// Stores the credentials from the request's auth header. As with `clusterctl --with-registry-auth`, they apply only to
-/// this repository and do not replace a registry-wide login.
+/// the repository of `image` and do not replace a registry-wide login.
 pub async fn store_login(ctx: &RequestContext, image: &str) -> Result<(), DockerError> {
     if let credentials @ Some(_) = credentials_for(ctx.header(AUTH_HEADER), image) {
         ctx.control
@@ -128,7 +132,7 @@ async fn distribution(ctx: RequestContext) -> Result<Reply, DockerError> {
 /// request must succeed, because only then does `docker login` save the credentials on the client, where
 /// `--with-registry-auth` reads them.
 async fn auth(mut ctx: RequestContext) -> Result<Reply, DockerError> {
-    if ctx.body::<AuthConfig>().await?.credentials().is_none() {
+    if ctx.body::<AuthConfig>().await?.into_credentials().is_none() {
         return Err(DockerError::new(
             StatusCode::UNAUTHORIZED,
             "the login has no password and no token",

@@ -46,11 +46,11 @@ pub fn chunked_list<T: Send + 'static>(
     }
     let starts = futures::stream::iter((0..items.len()).step_by(ITEMS_PER_CHUNK));
     let starts = starts.then(|start| tokio::task::yield_now().map(move |()| start));
-    let chunk = move |start: usize| {
+    let render_chunk = move |start: usize| {
         let end = items.len().min(start + ITEMS_PER_CHUNK);
         Ok(list_chunk(render(&items[start..end]), start == 0, end == items.len()))
     };
-    stream(JSON, starts.map(chunk))
+    stream(JSON, starts.map(render_chunk))
 }
 
 fn list_chunk(values: impl IntoIterator<Item = Value>, is_first: bool, is_last: bool) -> Bytes {
@@ -131,7 +131,7 @@ mod tests {
 
     #[tokio::test]
     async fn chunks_concatenate_to_one_json_list() {
-        for (length, chunks) in
+        for (length, chunk_count) in
             [(0, 1), (ITEMS_PER_CHUNK, 1), (2 * ITEMS_PER_CHUNK, 2), (2 * ITEMS_PER_CHUNK + 1, 3)]
         {
             let render = |chunk: &[usize]| {
@@ -141,7 +141,7 @@ mod tests {
             let sent: Vec<Bytes> = body.map(Result::unwrap).collect().await;
             let expected: Value = (0..length).map(|number| json!({ "N": number })).collect();
             assert_eq!(serde_json::from_slice::<Value>(&sent.concat()).unwrap(), expected);
-            assert_eq!(sent.len(), chunks);
+            assert_eq!(sent.len(), chunk_count);
         }
     }
 }

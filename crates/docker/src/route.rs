@@ -40,8 +40,8 @@ pub const MIN_API_VERSION: u32 = 24;
 /// Strips the optional `/v1.N` prefix, and returns the minor version and the rest of the path.
 pub fn split_version(path: &str) -> Result<(u32, &str), DockerError> {
     let versioned = path.strip_prefix("/v").and_then(|rest| {
-        let (number, rest) = rest.split_at(rest.find('/')?);
-        let (major, minor) = number.split_once('.')?;
+        let (version, rest) = rest.split_at(rest.find('/')?);
+        let (major, minor) = version.split_once('.')?;
         Some((major.parse::<u32>().ok()?, minor.parse::<u32>().ok()?, rest))
     });
     match versioned {

@@ -46,15 +46,9 @@ pub struct CallerContext {
 impl DockerEngine {
     /// Creates the engine. Cluster state is loaded when a request first needs it.
     pub fn new(control: Arc<dyn Control>) -> Self {
-        let (mirror, lists) = (ClusterMirror::new(control.clone()), ListCache::new(control));
+        let (mirror, list_cache) = (ClusterMirror::new(control.clone()), ListCache::new(control));
         let (image_configs, execs, usage_counters) = Default::default();
-        Self(Arc::new(EngineState {
-            mirror,
-            list_cache: lists,
-            image_configs,
-            execs,
-            usage_counters,
-        }))
+        Self(Arc::new(EngineState { mirror, list_cache, image_configs, execs, usage_counters }))
     }
 
     /// Serves a user's connection, with full access.
@@ -63,8 +57,8 @@ impl DockerEngine {
         self.serve_http(http1::Builder::new(), connection, caller, None).await;
     }
 
-    /// Serves a task's connection. The caller must close the connection when [`TaskConnection::revoked`] returns, and
-    /// when the task disconnects: EOF on the input does not end a response.
+    /// Serves a task's connection. The code that calls this function must close the connection when
+    /// [`TaskConnection::revoked`] returns, and when the task disconnects: EOF on the input does not end a response.
     pub async fn serve_task(
         &self,
         connection: impl ClientStream,
@@ -74,9 +68,9 @@ impl DockerEngine {
         let mut http = http1::Builder::new();
         http.half_close(true).max_buf_size(TASK_BUFFER_BYTES);
         http.timer(TokioTimer::new()).header_read_timeout(TASK_IDLE_TIMEOUT);
-        let prepared =
+        let encoded =
             tokio::time::timeout(TASK_IDLE_TIMEOUT, quotes::encode_request_line(connection)).await;
-        let Ok(Ok(connection)) = prepared else { return };
+        let Ok(Ok(connection)) = encoded else { return };
         self.serve_http(http, connection, caller, Some(task_connection)).await;
     }
 
@@ -110,14 +104,14 @@ async fn handle_request(
     task_connection: Option<Arc<TaskConnection>>,
     request: Request<Incoming>,
 ) -> Result<Reply, DockerError> {
-    let (version, path) = route::split_version(request.uri().path())?;
+    let (api_version, path) = route::split_version(request.uri().path())?;
     let (route, name) = route::find(route_table::all(), request.method(), path)
         .ok_or_else(|| DockerError::new(StatusCode::NOT_FOUND, "page not found"))?;
     let ctx = RequestContext {
         engine,
         control,
         rights: CallerRights::UNRESTRICTED,
-        api_version: version,
+        api_version,
         name,
         request,
     };

@@ -44,9 +44,9 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     });
     let (matching, rights): (Vec<_>, _) = (matching.cloned().collect(), ctx.rights);
     Ok(reply::chunked_list(matching, move |services| {
-        let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &rights };
+        let renderer = ServiceRenderer { objects: &objects, networks: &networks, rights: &rights };
         let render = |service: &Service| {
-            let mut rendered = view.render(service, false);
+            let mut rendered = renderer.render(service, false);
             if include_status {
                 rendered["ServiceStatus"] = view::task_counts_json(service);
             }
@@ -58,8 +58,10 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
 
 async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     let (objects, networks) = (ctx.objects().await?, ctx.engine.list_cache.networks().await?);
-    let view = ServiceRenderer { objects: &objects, networks: &networks, rights: &ctx.rights };
-    Ok(reply::ok(view.render(objects.find_service(&ctx.name)?, ctx.is_flag_set("insertDefaults"))))
+    let renderer = ServiceRenderer { objects: &objects, networks: &networks, rights: &ctx.rights };
+    Ok(reply::ok(
+        renderer.render(objects.find_service(&ctx.name)?, ctx.is_flag_set("insertDefaults")),
+    ))
 }
 
 /// Calls `translate` with freshly fetched networks, secrets and configs.
@@ -67,12 +69,12 @@ async fn with_referenced_objects<T>(
     ctx: &RequestContext,
     translate: impl FnOnce(&ReferencedObjects<'_>) -> Result<T, DockerError>,
 ) -> Result<T, DockerError> {
-    let lists = &ctx.engine.list_cache;
-    lists.invalidate().await;
+    let list_cache = &ctx.engine.list_cache;
+    list_cache.invalidate().await;
     let (networks, secrets, configs) = futures::try_join!(
-        lists.networks(),
-        lists.files(FileKind::Secret),
-        lists.files(FileKind::Config)
+        list_cache.networks(),
+        list_cache.files(FileKind::Secret),
+        list_cache.files(FileKind::Config)
     )?;
     translate(&ReferencedObjects { networks: &networks, secrets: &secrets, configs: &configs })
 }
@@ -101,16 +103,16 @@ fn generate_name() -> String {
 
 /// Stores the request's registry credentials. If the image is new, has the form `NAME:TAG@DIGEST`, and its tag
 /// currently resolves to that digest, the digest is moved to a separate field. With the digest in the name, deploy
-/// hooks could never resolve the tag again.
+/// hooks (webhooks that update a service's image) could never resolve the tag again.
 async fn prepare_image(
     ctx: &RequestContext,
     prepared: &mut PreparedSpec,
-    before: Option<&Service>,
+    old_service: Option<&Service>,
 ) -> Result<(), DockerError> {
     registry::store_login(ctx, prepared.image()).await?;
-    let before =
-        before.and_then(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
-    let is_new = before.is_none_or(|container| container.image != prepared.image());
+    let old_container =
+        old_service.and_then(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
+    let is_new = old_container.is_none_or(|container| container.image != prepared.image());
     let Some((name, digest)) = prepared.name_and_digest().filter(|_| is_new) else { return Ok(()) };
     let request = pb::ResolveImageRequest { image: name.to_owned(), credentials: None };
     if ctx.control.resolve_image(request).await.is_ok_and(|resolved| resolved.digest == digest) {
@@ -120,7 +122,7 @@ async fn prepare_image(
 }
 
 async fn update(mut ctx: RequestContext) -> Result<Reply, DockerError> {
-    // Registry logins are stored for the whole cluster, so both values have the same effect.
+    // Registry logins are stored for the whole cluster, so `spec` and `previous-spec` have the same effect.
     if !matches!(
         ctx.query_param("registryAuthFrom").as_deref(),
         None | Some("spec" | "previous-spec")

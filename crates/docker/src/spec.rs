@@ -34,7 +34,8 @@ use crate::access::{AccessScope, CallerRights};
 
 /// Service label that records where the spec that a client sent differs from the spec that we derive.
 pub const AS_SENT_LABEL: &str = "cluster.docker-as-sent";
-/// Service label that records the last Docker API update's changes outside the task spec.
+/// Service label that records which fields outside the task spec were changed by the last update through the Docker
+/// API.
 pub const PREVIOUS_LABEL: &str = "cluster.docker-previous";
 /// `docker stack deploy` records the Compose file's image in this label, and keeps the service's current image as long
 /// as the file matches the label.
@@ -121,11 +122,12 @@ pub struct PreviousSpec {
     pub is_same_task: bool,
 }
 
-/// Reconstructs the spec before the last update. `current` is the current spec, and `revision` is the rollback target.
+/// Reconstructs the spec before the last update. `current` is the current spec, and `previous_task` is the task spec
+/// that a rollback would restore.
 pub fn previous_spec(
     service: &pb::Service,
     current: &Spec,
-    revision: Option<&pb::TaskSpec>,
+    previous_task: Option<&pb::TaskSpec>,
     networks: &[Network],
 ) -> Option<PreviousSpec> {
     let record = previous::UpdateRecord::from_service(service, current);
@@ -133,7 +135,7 @@ pub fn previous_spec(
     let mut spec = if is_same_task {
         current.clone()
     } else {
-        spec_for_revision(service, revision?, networks)
+        spec_for_revision(service, previous_task?, networks)
     };
     if let Some(service_fields) = record.and_then(|record| record.previous_fields(current)) {
         spec = previous::with_service_fields_of(spec, service_fields);
@@ -143,9 +145,9 @@ pub fn previous_spec(
 
 /// Whether the last update only scaled the service, while the rollout of an earlier update was paused.
 ///
-/// Swarm discards a paused rollout when a service is scaled, but we keep it. If it were reported, Docker's CLI would
-/// take the pause for a failure of its own scale command, and would wait until all tasks are up to date. Repeating the
-/// failed update does not count as scaling, and still fails.
+/// Swarm discards a paused rollout when a service is scaled, but we keep it. If the paused rollout were reported,
+/// Docker's CLI would take the pause for a failure of its own scale command, and would wait until all tasks are up to
+/// date. Repeating the update that caused the pause does not count as scaling, and is still reported as a failure.
 pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
     let was_paused =
         |rollout: &pb::Rollout| is_paused(rollout) && rollout.since_ms < service.updated_at_ms;
@@ -154,7 +156,7 @@ pub fn was_scaled_while_paused(service: &pb::Service) -> bool {
     }
     let current = to_docker_spec(service, &[]);
     previous_spec(service, &current, None, &[])
-        .is_some_and(|before| before.is_same_task && before.spec.mode != current.mode)
+        .is_some_and(|previous| previous.is_same_task && previous.spec.mode != current.mode)
 }
 
 fn is_paused(rollout: &pb::Rollout) -> bool {

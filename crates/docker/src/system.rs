@@ -27,7 +27,7 @@ routes! {
 }
 
 /// Maximum number of workers for which `/info` counts all images. Many commands begin with `/info`, so in larger
-/// clusters, or after the timeout, it counts only the images in use.
+/// clusters, or after [`IMAGE_COUNT_TIMEOUT`], it counts only the images in use.
 const MAX_WORKERS_FOR_IMAGE_COUNT: usize = 10;
 const IMAGE_COUNT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -121,7 +121,7 @@ async fn disk_usage(ctx: RequestContext) -> Result<Reply, DockerError> {
     let (images, volumes) =
         tokio::join!(images::visible_images(&ctx), ctx.control.list_volumes(request));
     let (images, volumes, objects) = (images?, volumes?.volumes, ctx.objects().await?);
-    let counts = images::container_counts(&objects, &ctx.rights);
+    let containers_per_image = images::container_counts(&objects, &ctx.rights);
     let volumes = volumes.iter().map(|volume| volumes::to_json_with_usage(volume, &ctx.rights));
     let (networks, now_ms) = (ctx.engine.list_cache.networks().await?, crate::time::now_ms());
     let containers = containers::all(&objects, &ctx.rights).collect();
@@ -131,7 +131,7 @@ async fn disk_usage(ctx: RequestContext) -> Result<Reply, DockerError> {
         containers.map(|container| containers::summary_json(&container, &networks, now_ms));
     Ok(reply::ok(json!({
         "LayersSize": images.iter().map(|image| image.size_bytes).sum::<u64>(),
-        "Images": images.iter().map(|image| image.to_summary_json(&counts)).collect::<Value>(),
+        "Images": images.iter().map(|image| image.to_summary_json(&containers_per_image)).collect::<Value>(),
         "Containers": containers.collect::<Value>(),
         "Volumes": volumes.collect::<Value>(),
         "BuildCache": [],

@@ -51,9 +51,9 @@ async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
         )));
     }
     let objects = ctx.objects().await?;
-    let nodes = node_ids(&ctx, &objects, filters.values("node")).await?;
+    let nodes = resolve_node_ids(&ctx, &objects, filters.values("node")).await?;
     let networks = ctx.engine.list_cache.networks().await?;
-    let ids: Vec<_> = select(&objects, &filters, &nodes)?
+    let ids: Vec<_> = filter_tasks(&objects, &filters, &nodes)?
         .iter()
         .map(|container| container.task.id.clone())
         .collect();
@@ -75,7 +75,7 @@ async fn inspect(ctx: RequestContext) -> Result<Reply, DockerError> {
     ))
 }
 
-/// Finds a task by its Docker ID, by our ID or by name.
+/// Finds a task by its Docker ID (our ID reversed), by our ID or by name.
 pub fn find<'a>(objects: &'a ClusterSnapshot, query: &str) -> Result<&'a Task, DockerError> {
     if let Some(task) = objects.tasks.get(&ids::reverse_task_id(query)).or(objects.tasks.get(query))
     {
@@ -88,7 +88,7 @@ pub fn find<'a>(objects: &'a ClusterSnapshot, query: &str) -> Result<&'a Task, D
     find::find("task", query, tasks)
 }
 
-async fn node_ids(
+async fn resolve_node_ids(
     ctx: &RequestContext,
     objects: &ClusterSnapshot,
     queries: &[String],
@@ -103,24 +103,25 @@ async fn node_ids(
         .collect()
 }
 
-fn select<'a>(
+fn filter_tasks<'a>(
     objects: &'a ClusterSnapshot,
     filters: &QueryFilters,
-    nodes: &BTreeSet<String>,
+    node_ids: &BTreeSet<String>,
 ) -> Result<Vec<TaskContainer<'a>>, DockerError> {
-    let services = filters.values("service").iter().map(|name| Ok(&objects.find_service(name)?.id));
-    let services: BTreeSet<&String> = services.collect::<Result<_, DockerError>>()?;
-    let tasks: Vec<&Task> = match services.is_empty() {
-        true if nodes.is_empty() => objects.tasks.values().map(|task| &**task).collect(),
-        true => nodes.iter().flat_map(|id| objects.tasks_on_node(id)).collect(),
-        false => services.iter().flat_map(|id| objects.tasks_of_service(id)).collect(),
+    let service_ids =
+        filters.values("service").iter().map(|name| Ok(&objects.find_service(name)?.id));
+    let service_ids: BTreeSet<&String> = service_ids.collect::<Result<_, DockerError>>()?;
+    let tasks: Vec<&Task> = match service_ids.is_empty() {
+        true if node_ids.is_empty() => objects.tasks.values().map(|task| &**task).collect(),
+        true => node_ids.iter().flat_map(|id| objects.tasks_on_node(id)).collect(),
+        false => service_ids.iter().flat_map(|id| objects.tasks_of_service(id)).collect(),
     };
     let only_up_to_date = !filters.values("_up-to-date").is_empty();
     let mut up_to_date_cache = HashMap::new();
     let is_selected = |container: &TaskContainer<'a>| {
         let TaskContainer { task, service, .. } = *container;
-        // A removed service's labels are gone, but `stack rm` waits for its tasks by label, so the container's labels
-        // are used.
+        // A removed service's labels are gone, but `docker stack rm` finds the service's tasks by label to wait for
+        // them, so the container's labels are used instead.
         let service_spec = service.and_then(|service| service.spec.as_ref());
         let labels =
             || service_spec.map_or_else(|| container.spec.labels.clone(), spec::user_labels);
@@ -129,7 +130,7 @@ fn select<'a>(
                 is_up_to_date(objects, owner, task.revision) || spec::was_scaled_while_paused(owner)
             })
         };
-        (nodes.is_empty() || nodes.contains(&task.node_id))
+        (node_ids.is_empty() || node_ids.contains(&task.node_id))
             && filters.matches_any("runtime", |runtime| matches!(runtime, "" | "container"))
             && filters.matches_any("desired-state", |state| {
                 state.eq_ignore_ascii_case(&task.desired_state)
@@ -159,9 +160,10 @@ fn is_up_to_date(objects: &ClusterSnapshot, service: &Service, revision: u32) ->
     if revision == service.revision || matches!(mode, Some(Mode::ReplicatedJob | Mode::GlobalJob)) {
         return revision == service.revision;
     }
-    let spec = |number| task_spec_from_pb(objects.task_spec_at(&service.id, number)?.clone()).ok();
-    spec(revision)
-        .zip(spec(service.revision))
+    let task_spec_at =
+        |number| task_spec_from_pb(objects.task_spec_at(&service.id, number)?.clone()).ok();
+    task_spec_at(revision)
+        .zip(task_spec_at(service.revision))
         .is_some_and(|(old, new)| old.eq_ignoring_placement(&new))
 }
 
@@ -173,9 +175,9 @@ mod tests {
     use super::*;
     use crate::containers::fixtures::{cluster, service, spec, task};
 
-    fn slots(objects: &ClusterSnapshot, filters: &str) -> Vec<u32> {
+    fn matching_slots(objects: &ClusterSnapshot, filters: &str) -> Vec<u32> {
         let filters = QueryFilters::parse(Some(filters), FILTERS).unwrap();
-        let tasks = select(objects, &filters, &BTreeSet::new()).unwrap();
+        let tasks = filter_tasks(objects, &filters, &BTreeSet::new()).unwrap();
         tasks.iter().map(|container| container.task.slot).collect()
     }
 
@@ -185,23 +187,29 @@ mod tests {
         let mut objects = cluster(vec![task_in_slot(1), task_in_slot(2), task_in_slot(3)]);
         let forced = TaskSpec { force_update: 1, ..spec() };
         let placed = TaskSpec { constraints: vec!["node.labels.a==b".into()], ..forced.clone() };
-        let tasks = [(1, spec()), (2, forced), (3, placed)].into();
+        let task_specs = [(1, spec()), (2, forced), (3, placed)].into();
         objects.apply(WatchResponse {
             services: vec![Service { revision: 3, ..service() }],
-            revisions: vec![ServiceRevisions { service_id: service().id, tasks }],
+            revisions: vec![ServiceRevisions { service_id: service().id, task_specs }],
             ..Default::default()
         });
-        assert_eq!(slots(&objects, r#"{"service":["shop_web"],"_up-to-date":["true"]}"#), [2, 3]);
+        assert_eq!(
+            matching_slots(&objects, r#"{"service":["shop_web"],"_up-to-date":["true"]}"#),
+            [2, 3]
+        );
     }
 
     #[test]
     fn tasks_are_found_by_service_label_and_both_ids() {
         let stopped = Task { desired_state: "shutdown".into(), ..task(2, "shutdown") };
         let objects = cluster(vec![task(1, "running"), stopped.clone()]);
-        assert_eq!(slots(&objects, r#"{"label":["com.docker.stack.namespace=shop"]}"#), [1, 2]);
-        assert_eq!(slots(&objects, r#"{"desired-state":["Running"]}"#), [1]);
-        assert_eq!(slots(&objects, r#"{"name":["shop_web.2"]}"#), [2]);
-        assert_eq!(slots(&objects, r#"{"runtime":["plugin"]}"#), [0; 0]);
+        assert_eq!(
+            matching_slots(&objects, r#"{"label":["com.docker.stack.namespace=shop"]}"#),
+            [1, 2]
+        );
+        assert_eq!(matching_slots(&objects, r#"{"desired-state":["Running"]}"#), [1]);
+        assert_eq!(matching_slots(&objects, r#"{"name":["shop_web.2"]}"#), [2]);
+        assert_eq!(matching_slots(&objects, r#"{"runtime":["plugin"]}"#), [0; 0]);
         for query in [&stopped.id, &ids::reverse_task_id(&stopped.id)[..12]] {
             assert_eq!(find(&objects, query), Ok(&stopped));
         }

@@ -59,8 +59,8 @@ refuse! {
         => DockerError::unsupported("plugins", "`clusterctl volume create` for storage, or `clusterctl log-target create` for logs");
 }
 
-/// Drains the body before failing. A client that is still sending when the connection closes reports a broken pipe
-/// instead of the message.
+/// Drains the request body, then fails with `error`. A client that is still sending when the connection closes reports
+/// a broken pipe instead of the error's message.
 async fn refused(mut ctx: RequestContext, error: DockerError) -> Result<Reply, DockerError> {
     ctx.drain_body().await;
     Err(error)

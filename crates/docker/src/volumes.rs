@@ -64,13 +64,13 @@ pub fn to_json_with_usage(volume: &Volume, rights: &CallerRights) -> Value {
 
 async fn list(ctx: RequestContext) -> Result<Reply, DockerError> {
     let filters = ctx.filters(&["dangling", "driver", "label", "name"])?;
-    let dangling = filters.bool_value("dangling")?;
+    let want_dangling = filters.bool_value("dangling")?;
     let volumes = ctx.engine.list_cache.volumes().await?;
     let volumes = volumes.iter().filter(|volume| {
         filters.matches_substring("name", &volume.name)
             && filters.matches_exact("driver", DRIVER)
             && filters.matches_labels("label", labels(volume))
-            && dangling.is_none_or(|expected| expected == volume.services.is_empty())
+            && want_dangling.is_none_or(|expected| expected == volume.services.is_empty())
     });
     let volumes: Value = volumes.map(|volume| to_json(volume, &ctx.rights)).collect();
     Ok(reply::ok(json!({ "Volumes": volumes, "Warnings": [] })))

@@ -43,8 +43,8 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     (buffer == 0 && index == N).then_some(bytes)
 }
 
-pub(crate) const fn encoded_len(bytes: usize) -> usize {
-    (bytes * 8).div_ceil(5)
+pub(crate) const fn encoded_len(byte_count: usize) -> usize {
+    (byte_count * 8).div_ceil(5)
 }
 
 pub(crate) fn is_valid_char(ch: char) -> bool {

@@ -292,10 +292,10 @@ impl KeyAndCsr {
             }
             Err(error) => return Err(to_error(error)),
         }
-        let pair = Self::generate()?;
-        let text = format!("{}{}", pair.key_pem.expose(), pair.csr_pem);
+        let key_and_csr = Self::generate()?;
+        let text = format!("{}{}", key_and_csr.key_pem.expose(), key_and_csr.csr_pem);
         file::write_atomic(path, text.as_bytes()).map_err(to_error)?;
-        Ok(pair)
+        Ok(key_and_csr)
     }
 }
 
@@ -368,6 +368,7 @@ pub(crate) fn base_params(now_unix: u64, validity: Duration) -> CertificateParam
     params.distinguished_name = DistinguishedName::new();
     // By default rcgen derives the serial number from the key, so a renewal with the same key would reuse it.
     let mut serial: [u8; 16] = rand::random();
+    // The serial number must be positive and have no leading zero byte.
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params

@@ -73,8 +73,8 @@ impl LeafCertificate {
         })
     }
 
-    /// Parses the first certificate of a PEM chain, and verifies that a CA in `cas_pem` issued it and that `message`
-    /// was signed with its key. The validity period is not checked.
+    /// Parses the first certificate of a PEM chain, and verifies that a CA in `cas_pem` issued the certificate and that
+    /// `message` was signed with the certificate's key. The validity period is not checked.
     pub fn verify(
         chain_pem: &str,
         cas_pem: &str,
@@ -91,7 +91,8 @@ impl LeafCertificate {
         Self::from_der(der)
     }
 
-    /// Returns the expiry of the first certificate in `pem`, in Unix seconds. It may be any kind of certificate.
+    /// Returns the expiry of the first certificate in `pem`, in Unix seconds. That certificate need not be a leaf of
+    /// this cluster.
     pub fn parse_expiry(pem: &str) -> Result<u64, CertificateError> {
         let chain = pem_to_der_chain(pem)?;
         let first = parse(chain.first().ok_or(CertificateError::NoCertificate)?)?;

@@ -28,14 +28,14 @@ pub(crate) fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
         _ => Path::new("."),
     };
     let name = path.file_name().ok_or(io::ErrorKind::InvalidInput)?;
-    let mut temporary = std::ffi::OsString::from(".");
-    temporary.push(name);
-    temporary.push(format!(".{:016x}.tmp", rand::random::<u64>()));
-    let temporary = dir.join(temporary);
-    let result = write_new(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
+    let mut temp_name = std::ffi::OsString::from(".");
+    temp_name.push(name);
+    temp_name.push(format!(".{:016x}.tmp", rand::random::<u64>()));
+    let temp_path = dir.join(temp_name);
+    let result = write_new(&temp_path, bytes).and_then(|()| fs::rename(&temp_path, path));
     if let Err(error) = result {
         // Cleanup is best effort, because the original error is more useful to the caller.
-        let _ = fs::remove_file(&temporary);
+        let _ = fs::remove_file(&temp_path);
         return Err(error);
     }
     File::open(dir)?.sync_all()

@@ -6,9 +6,11 @@ use std::time::{Duration, UNIX_EPOCH};
 const MAX_UNIX_TIME: u64 = 253_402_300_799;
 
 /// Formats Unix seconds as RFC 3339, for example `2026-12-22T15:55:09Z`.
-pub fn format_date(unix: u64) -> String {
-    humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(unix.min(MAX_UNIX_TIME)))
-        .to_string()
+pub fn format_date(unix_seconds: u64) -> String {
+    humantime::format_rfc3339_seconds(
+        UNIX_EPOCH + Duration::from_secs(unix_seconds.min(MAX_UNIX_TIME)),
+    )
+    .to_string()
 }
 
 #[cfg(test)]

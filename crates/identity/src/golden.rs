@@ -12,23 +12,23 @@ fn golden_path(name: &str) -> PathBuf {
 
 #[test]
 fn identity_file_format_is_stable() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (input_dir, output_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let expected = fs::read_to_string(golden_path("identity.json")).unwrap();
-    fs::write(Identity::path(from.path()), &expected).unwrap();
-    let identity = Identity::load_ignoring_expiry(from.path()).unwrap();
+    fs::write(Identity::path(input_dir.path()), &expected).unwrap();
+    let identity = Identity::load_ignoring_expiry(input_dir.path()).unwrap();
     assert_eq!((&*identity.cluster_id, &*identity.node_id), ("c1", "n1"));
-    identity.store(to.path()).unwrap();
-    let actual = fs::read_to_string(Identity::path(to.path())).unwrap();
+    identity.store(output_dir.path()).unwrap();
+    let actual = fs::read_to_string(Identity::path(output_dir.path())).unwrap();
     assert!(actual == expected, "the identity file format changed");
 }
 
 #[test]
 fn context_file_format_is_stable() {
-    let to = tempfile::tempdir().unwrap();
+    let output_dir = tempfile::tempdir().unwrap();
     let context = Context::load(&golden_path("context.json")).unwrap();
     assert_eq!((&*context.name, &*context.managers), ("c", &["10.0.0.1:7100".to_owned()][..]));
-    context.save(&to.path().join("context.json")).unwrap();
-    let actual = fs::read_to_string(to.path().join("context.json")).unwrap();
+    context.save(&output_dir.path().join("context.json")).unwrap();
+    let actual = fs::read_to_string(output_dir.path().join("context.json")).unwrap();
     let expected = fs::read_to_string(golden_path("context.json")).unwrap();
     assert!(actual == expected, "the context file format changed");
 }

@@ -22,7 +22,8 @@ pub use owner::DataDirOwner;
 
 const FILE_NAME: &str = "identity.json";
 const VERSION: u32 = 1;
-/// Maximum number of CA digests in the history. CAs last for years, so a short history is enough.
+/// Maximum number of digests that are kept of current and former trusted CAs. CAs last for years, so a short history is
+/// enough.
 const MAX_CA_HISTORY: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
@@ -133,7 +134,7 @@ impl Identity {
         Self::load_sealed(dir, |_| None)
     }
 
-    /// Like [`Identity::load_ignoring_expiry`], but decrypts a sealed key with `unseal`.
+    /// Like [`Identity::load_ignoring_expiry`], but decrypts the private key with `unseal` if it is sealed (encrypted).
     pub fn load_sealed(
         dir: &Path,
         unseal: impl FnOnce(&str) -> Option<String>,
@@ -191,13 +192,14 @@ impl Identity {
         &self,
         dir: &Path,
         key: String,
-        sealed: Option<String>,
+        sealed_key: Option<String>,
     ) -> Result<(), IdentityError> {
         let path = Self::path(dir);
         // The currently trusted CAs are omitted from the history, because the `ca` field contains them.
-        let current: Vec<String> = self.ca_digests().iter().map(ToString::to_string).collect();
+        let trusted_digests: Vec<String> =
+            self.ca_digests().iter().map(ToString::to_string).collect();
         let mut former_cas = self.ca_history(&path);
-        former_cas.retain(|digest| !current.contains(digest));
+        former_cas.retain(|digest| !trusted_digests.contains(digest));
         let stored = StoredIdentity {
             version: VERSION,
             cluster_id: self.cluster_id.clone(),
@@ -206,7 +208,7 @@ impl Identity {
             ca: self.ca_pem.clone(),
             certificate: self.chain_pem.clone(),
             key,
-            sealed_key: sealed,
+            sealed_key,
             former_cas,
         };
         let text = serde_json::to_vec_pretty(&stored)
@@ -350,6 +352,7 @@ struct StoredIdentity {
     /// The encrypted private key. It replaces `key` on a manager with autolock, which needs an unlock key to start.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     sealed_key: Option<String>,
+    /// Digests of the CAs that the node has trusted in the past.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former_cas: Vec<String>,
 }

@@ -28,8 +28,8 @@ pub fn digest(token: &[u8]) -> String {
 }
 
 /// Compares two digests in constant time.
-pub fn is_same_digest(one: &str, other: &str) -> bool {
-    one.as_bytes().ct_eq(other.as_bytes()).into()
+pub fn is_same_digest(left: &str, right: &str) -> bool {
+    left.as_bytes().ct_eq(right.as_bytes()).into()
 }
 
 /// Builds the TLS configuration of the HTTP/1.1 metrics server. The server presents the node's certificate, followed by
@@ -38,19 +38,19 @@ pub fn server_config(
     identity: &Identity,
     cross_certificates: &str,
 ) -> Result<Arc<ServerConfig>, tls::TlsError> {
-    let mut key = identity.certified_key()?;
+    let mut certified_key = identity.certified_key()?;
     let mut issuers = certificate::pem_to_der_chain(cross_certificates)
         .map_err(tls::TlsError::RootCertificate)?;
     issuers.retain(|issuer| {
-        certificate::check_issued_by(&key.cert[0], std::slice::from_ref(issuer)).is_ok()
+        certificate::check_issued_by(&certified_key.cert[0], std::slice::from_ref(issuer)).is_ok()
     });
-    key.cert.truncate(1);
-    key.cert.extend(issuers);
+    certified_key.cert.truncate(1);
+    certified_key.cert.extend(issuers);
     let mut config = ServerConfig::builder_with_provider(tls::crypto_provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(|source| tls::TlsError::Configure { node_id: identity.node_id.clone(), source })?
         .with_no_client_auth()
-        .with_cert_resolver(Arc::new(SingleCertAndKey::from(key)));
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(certified_key)));
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     // Prometheus does not resume sessions.
     config.send_tls13_tickets = 0;

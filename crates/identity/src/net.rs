@@ -76,7 +76,7 @@ impl NetTransport {
     }
 
     /// Binds `address`, or fails if another socket listens on it. Connections are refused until [`BoundSocket::listen`]
-    /// is called. That call fails if another socket binds the address in the meantime and listens first.
+    /// is called. `listen` fails if another socket binds the address in the meantime and listens first.
     pub async fn bind(&self, address: SocketAddr) -> io::Result<BoundSocket> {
         Ok(BoundSocket(match &self.0 {
             Some(network) => BoundSocketKind::Custom { network: network.clone(), address },
@@ -362,8 +362,8 @@ mod tests {
     #[tokio::test]
     async fn bound_socket_refuses_connections_until_listening() {
         let net = NetTransport::default();
-        let any = "127.0.0.1:0".parse().unwrap();
-        let bound = net.bind(any).await.unwrap();
+        let any_port = "127.0.0.1:0".parse().unwrap();
+        let bound = net.bind(any_port).await.unwrap();
         let BoundSocket(BoundSocketKind::Tcp(socket)) = &bound else {
             panic!("the default is TCP")
         };

@@ -31,9 +31,9 @@ impl LeafCertificate {
         (now_unix > renew_at(self.not_before, self.not_after, 1.0)).then_some(self.not_after)
     }
 
-    /// Returns whether the remaining lifetime is at most `validity_s` seconds, plus `VALIDITY_SLACK_S`. The lifetime is
-    /// measured from the time of issuance if that is later than `now_unix`, because the signer's clock may be slightly
-    /// ahead.
+    /// Returns whether the remaining lifetime is at most `validity_s` seconds, plus `VALIDITY_SLACK_S`. The remaining
+    /// lifetime is measured from the time of issuance if that is later than `now_unix`, because the signer's clock may
+    /// be slightly ahead.
     pub fn expires_within(&self, validity_s: u64, now_unix: u64) -> bool {
         let remaining = self.not_after.saturating_sub(now_unix.max(self.issued_at()));
         remaining <= validity_s.saturating_add(VALIDITY_SLACK_S)
@@ -51,8 +51,8 @@ mod tests {
         let (ca, hour) = (ca("0000000000001"), 3600);
         let issued_at = now_unix();
         let validity = std::time::Duration::from_secs(24 * hour);
-        let leaf = ca.issue(&subject(&ca, Role::Worker, "0000000000002"), issued_at, validity);
-        let leaf = leaf.unwrap().leaf().unwrap();
+        let identity = ca.issue(&subject(&ca, Role::Worker, "0000000000002"), issued_at, validity);
+        let leaf = identity.unwrap().leaf().unwrap();
         assert!(leaf.expires_within(24 * hour, issued_at));
         assert!(leaf.expires_within(24 * hour, issued_at - 600), "the local clock is behind");
         assert!(!leaf.expires_within(hour, issued_at), "the configured validity was reduced");

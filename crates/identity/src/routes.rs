@@ -1,5 +1,5 @@
-//! Server certificates for routes, the host names that the cluster's HTTP proxy serves: uploaded certificates, requests
-//! to a public CA, and a private CA for internal host names.
+//! Server certificates for routes, the host names that the cluster's HTTP proxy serves. A certificate is uploaded by a
+//! user, requested from a public CA, or issued by a private CA for internal host names.
 //!
 //! These certificates are only presented to the clients of routes. They do not authenticate cluster members, and no
 //! node trusts them.

@@ -1,4 +1,5 @@
-//! Signatures that prove possession of a private key when a TLS handshake cannot, because the certificate has expired.
+//! Signatures with which a node proves possession of its private key after its certificate has expired, when a TLS
+//! handshake can no longer prove it.
 
 use ring::rand::SystemRandom;
 use ring::signature::{

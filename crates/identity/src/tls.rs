@@ -99,7 +99,7 @@ pub enum TlsError {
 pub enum AlpnProtocol {
     /// gRPC. Clients without a certificate are accepted as anonymous, because a joining node has no certificate yet.
     Grpc,
-    /// The routing mesh between workers. Only workers are accepted.
+    /// The routing mesh, over which workers forward connections to each other. Only workers are accepted.
     Mesh,
 }
 

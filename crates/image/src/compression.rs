@@ -36,7 +36,7 @@ impl CompressionFormat {
     }
 }
 
-/// Detects the compression of `input` and returns it with a reader of the decompressed bytes.
+/// Detects the compression of `input`. Returns the format and a reader of the decompressed bytes.
 pub(crate) fn decompress(
     mut input: impl Read + Send + 'static,
 ) -> io::Result<(CompressionFormat, Box<dyn Read + Send>)> {

@@ -34,7 +34,7 @@ pub struct ImageConfig {
     pub architecture: String,
 }
 
-/// Docker's HEALTHCHECK. Zero selects the default; out-of-range numbers are read as zero.
+/// Docker's HEALTHCHECK. In the numeric fields, zero selects the default, and out-of-range numbers are read as zero.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Healthcheck {
     /// The check to run: `["NONE"]`, `["CMD", …]` or `["CMD-SHELL", line]`. Empty means unspecified.
@@ -131,9 +131,9 @@ struct ConfigSection {
 }
 
 impl ConfigDocument {
-    pub(crate) fn parse(bytes: &[u8], name: &str) -> Result<Self> {
+    pub(crate) fn parse(bytes: &[u8], entry_name: &str) -> Result<Self> {
         serde_json::from_slice(bytes).map_err(|e| ImageError::MalformedArchive {
-            entry: name.to_owned(),
+            entry: entry_name.to_owned(),
             reason: "it is not an image configuration".to_owned(),
             source: Some(std::sync::Arc::new(e)),
         })

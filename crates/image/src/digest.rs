@@ -77,12 +77,12 @@ impl TryFrom<String> for Digest {
     type Error = ImageError;
 
     fn try_from(text: String) -> Result<Self> {
-        let digits = match text.split_once(':') {
+        let hex_and_length = match text.split_once(':') {
             Some((SHA256, hex)) => Some((hex, 64)),
             Some((SHA512, hex)) => Some((hex, 128)),
             _ => None,
         };
-        let is_valid = digits.is_some_and(|(hex, length)| {
+        let is_valid = hex_and_length.is_some_and(|(hex, length)| {
             hex.len() == length && hex.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
         });
         if is_valid {

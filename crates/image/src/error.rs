@@ -60,7 +60,7 @@ pub enum ImageError {
     )]
     CredentialHelperFailed { reference: String, reason: String },
 
-    /// The registry rate-limits pulls or is temporarily unavailable.
+    /// The registry rate-limits pulls or is temporarily unavailable. `when` is the text that advises when to retry.
     #[error(
         "registry `{registry}` does not give `{reference}` now: try again {when}, or log in for a \
          higher limit"

@@ -57,7 +57,8 @@ pub struct ImageSummary {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LoadedImage {
     pub digest: Digest,
-    /// Load time by this host's clock. `None` if an earlier version, which did not record it, loaded the image.
+    /// Load time by this host's clock. `None` if the image was loaded by an earlier release, which did not record the
+    /// time.
     pub loaded_at_ms: Option<u64>,
 }
 

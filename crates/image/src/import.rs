@@ -75,14 +75,15 @@ pub(crate) fn import_images(
     for image in &images {
         implicit_dirs::inherit_attributes(&store.layout, &image.diff_ids())?;
     }
-    let names = images.iter().flat_map(|image| {
+    let new_refs = images.iter().flat_map(|image| {
         let target =
             RefTarget { manifest: image.digest.clone(), index_digest: None, from_archive: true };
         image.names.iter().map(move |name| (name, target.clone()))
     });
-    store.refs.insert(&store.layout, names)?;
-    let imported = |image: ArchiveImage| ImportedImage { names: image.names, digest: image.digest };
-    Ok(images.into_iter().map(imported).collect())
+    store.refs.insert(&store.layout, new_refs)?;
+    let to_imported =
+        |image: ArchiveImage| ImportedImage { names: image.names, digest: image.digest };
+    Ok(images.into_iter().map(to_imported).collect())
 }
 
 fn find_images(
@@ -90,8 +91,9 @@ fn find_images(
     max_layers: usize,
     cancel: &CancelFlag,
 ) -> Result<Vec<ArchiveImage>> {
-    let (oci, docker) = (members.contains("index.json"), members.contains("manifest.json"));
-    if !oci && !docker {
+    let (has_oci_index, has_docker_manifest) =
+        (members.contains("index.json"), members.contains("manifest.json"));
+    if !has_oci_index && !has_docker_manifest {
         if members.looks_like_root_fs() {
             return Err(members::root_fs_error());
         }
@@ -102,9 +104,9 @@ fn find_images(
         ));
     }
     let context = ImportContext { members, max_layers, cancel };
-    let mut images = if oci { oci::find_images(&context)? } else { Vec::new() };
-    if docker {
-        // Docker omits untagged images from the index when other images have tags.
+    let mut images = if has_oci_index { oci::find_images(&context)? } else { Vec::new() };
+    if has_docker_manifest {
+        // Docker omits untagged images from `index.json` when other images have tags, so read `manifest.json` as well.
         let is_new = |config: &[u8]| !images.iter().any(|image| image.config_bytes == config);
         let additional = docker::find_images(&context, is_new, !images.is_empty())?;
         images.extend(additional);
@@ -187,20 +189,20 @@ fn unpack_missing_layers(
             missing.push(layer);
         }
     }
-    // Threads pop from the end, so the largest layer starts first. Started last, it would keep running after all other
-    // layers are done.
-    missing.sort_by_key(|(content, _)| content.size);
+    // Threads pop from the end, so the largest layer starts first. If it started last, it would still be unpacking
+    // after all other layers are done.
+    missing.sort_by_key(|(member, _)| member.size);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let threads = threads.min(MAX_UNPACK_THREADS).min(missing.len());
     let missing = Mutex::new(missing);
-    let work = || {
+    let unpack_until_done = || {
         let mut staged = Vec::new();
         loop {
             let next = lock(&missing).pop();
-            let Some((content, diff_id)) = next else { return Ok(staged) };
+            let Some((member, diff_id)) = next else { return Ok(staged) };
             let layer = unpack::LayerInput {
-                reader: content.reader(),
-                name: format!("layer `{}`", content.name),
+                reader: member.reader(),
+                name: format!("layer `{}`", member.name),
                 diff_id: diff_id.clone(),
             };
             match store.stage_layer(layer, CancelFlag::clone(cancel)) {
@@ -214,8 +216,8 @@ fn unpack_missing_layers(
         }
     };
     let results: Vec<Result<Vec<Arc<StagedLayer>>>> = std::thread::scope(|scope| {
-        let handles: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
-        let own_result = work();
+        let handles: Vec<_> = (1..threads).map(|_| scope.spawn(unpack_until_done)).collect();
+        let own_result = unpack_until_done();
         let joined = handles.into_iter().map(|thread| {
             thread.join().unwrap_or(Err(ImageError::Interrupted { action: "importing" }))
         });

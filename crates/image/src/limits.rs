@@ -4,8 +4,8 @@
 /// that would harm a node.
 #[derive(Debug, Clone, Copy)]
 pub struct ImageLimits {
-    /// Maximum number of files, directories and links in one layer, including directories that its archive only
-    /// implies.
+    /// Maximum number of files, directories and links in one layer, including parent directories that have no entry of
+    /// their own in the layer's archive.
     pub max_layer_entries: u64,
     /// Maximum unpacked size of one layer. By default only disk space limits it.
     pub max_layer_bytes: u64,
@@ -14,6 +14,7 @@ pub struct ImageLimits {
     /// Maximum compression ratio, enforced once a layer exceeds `ratio_exempt_bytes`. Long runs of zeros take no disk
     /// space and do not count.
     pub max_compression_ratio: u64,
+    /// Layers up to this size are exempt from `max_compression_ratio`.
     pub ratio_exempt_bytes: u64,
     /// Maximum number of layers in one image.
     pub max_layers: usize,

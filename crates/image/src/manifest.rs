@@ -68,8 +68,8 @@ impl ImageManifest {
     /// Returns whether this manifest describes an image. Signatures, charts and other artifacts use the same format.
     pub(crate) fn is_image(&self) -> bool {
         self.layers.iter().all(|layer| {
-            let kind = layer.media_type.as_str();
-            kind.is_empty() || kind.contains("tar")
+            let media_type = layer.media_type.as_str();
+            media_type.is_empty() || media_type.contains("tar")
         })
     }
 }
@@ -85,8 +85,8 @@ pub(crate) struct ImageIndex {
 }
 
 /// Deserializes `null` as an empty list, because Go programs write empty lists that way.
-fn null_is_empty<'de, D: Deserializer<'de>>(list: D) -> Result<Vec<Descriptor>, D::Error> {
-    Ok(Option::deserialize(list)?.unwrap_or_default())
+fn null_is_empty<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Descriptor>, D::Error> {
+    Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
 #[derive(Debug)]
@@ -153,7 +153,7 @@ impl ImageIndex {
     }
 }
 
-/// Pairs each layer's blob with the digest of its uncompressed archive.
+/// Pairs each layer's blob with its diff ID, the digest of its uncompressed archive.
 pub(crate) fn layers_with_diff_ids(
     manifest: &ImageManifest,
     config: &ConfigDocument,

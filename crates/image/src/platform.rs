@@ -52,6 +52,7 @@ impl Platform {
     }
 }
 
+/// Rank of an image that names no architecture. Every explicit match is preferred to it.
 const UNSPECIFIED_RANK: u8 = 100;
 /// The x86-64 microarchitecture levels above the baseline, as image variants name them.
 const AMD64_LEVELS: [&str; 3] = ["v2", "v3", "v4"];
@@ -74,7 +75,7 @@ fn supported_amd64_levels() -> usize {
             && has!("avx512dq")
             && has!("avx512vl"),
     ];
-    levels.iter().take_while(|has| **has).count()
+    levels.iter().take_while(|supported| **supported).count()
 }
 
 #[cfg(not(target_arch = "x86_64"))]
@@ -124,8 +125,8 @@ impl fmt::Display for Platform {
 mod tests {
     use super::*;
 
-    fn rank(host: &str, os: &str, architecture: &str, variant: &str) -> Option<u8> {
-        let host = Platform { os: "linux".into(), architecture: host.into() };
+    fn rank(host_arch: &str, os: &str, architecture: &str, variant: &str) -> Option<u8> {
+        let host = Platform { os: "linux".into(), architecture: host_arch.into() };
         let (os, architecture, variant) = (os.into(), architecture.into(), variant.into());
         host.compatibility_rank(&ImagePlatform { os, architecture, variant })
     }

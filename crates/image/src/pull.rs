@@ -3,8 +3,8 @@
 //! *Flow:* the pull fetches the manifest (resolving an index to this node's platform), then the configuration. It then
 //! downloads and unpacks the missing layers, a few at a time, and saves the reference last.
 //!
-//! *Guarantees:* every document and blob matches the digest that it was requested by. However a pull ends, the next
-//! pull reuses its unpacked layers and resumes its partial downloads.
+//! *Guarantees:* every document and blob matches the digest by which it was requested. If a pull fails or is cancelled,
+//! the next pull reuses its unpacked layers and resumes its partial downloads.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -65,6 +65,7 @@ pub(crate) struct ImagePull {
     reference: ImageReference,
     registry: RegistryClient,
     parallel_layers: usize,
+    /// Protects the content of this pull from garbage collection.
     lease: Arc<Lease>,
     progress: watch::Sender<PullProgress>,
 }
@@ -99,7 +100,7 @@ impl ImagePull {
     }
 
     async fn pull_image(self) -> Result<Image> {
-        let ResolvedManifest { manifest, digest, bytes, index_digest: index } =
+        let ResolvedManifest { manifest, digest, bytes, index_digest } =
             self.resolve_manifest().await?;
         self.lease.add(&digest);
         self.progress.send_modify(|p| {
@@ -118,7 +119,7 @@ impl ImagePull {
         let mut pending = PendingLayers::new(&self.store, &self.lease);
         self.fetch_layers(layers, &mut pending).await?;
         let documents = vec![(digest.clone(), bytes), (manifest.config.digest, config_bytes)];
-        let target = RefTarget { manifest: digest, index_digest: index, from_archive: false };
+        let target = RefTarget { manifest: digest, index_digest, from_archive: false };
         self.commit_image(pending, documents, target, diff_ids).await?;
         self.progress.send_modify(|p| p.phase = PullPhase::Done);
         let reference = &self.reference;
@@ -139,8 +140,9 @@ impl ImagePull {
         for _ in 0..MAX_INDEX_DEPTH {
             match ManifestOrIndex::parse(&bytes, &image)? {
                 ManifestOrIndex::Manifest(manifest) => {
-                    let index = Some(root_digest).filter(|root_digest| *root_digest != digest);
-                    return Ok(ResolvedManifest { manifest, digest, bytes, index_digest: index });
+                    let index_digest =
+                        Some(root_digest).filter(|root_digest| *root_digest != digest);
+                    return Ok(ResolvedManifest { manifest, digest, bytes, index_digest });
                 }
                 ManifestOrIndex::Index(index) => {
                     let selected = index.select_platform(&Platform::host(), &image, |_| true)?;
@@ -284,8 +286,8 @@ impl ImagePull {
     }
 }
 
-/// The staged layers of a pull. Dropping this value commits them, so they are kept even if the pull fails or is
-/// cancelled.
+/// The staged layers of a pull: unpacked, but not yet moved to their final paths. Dropping this value commits them, so
+/// they are kept even if the pull fails or is cancelled.
 struct PendingLayers {
     store: Arc<StoreInner>,
     lease: Arc<Lease>,

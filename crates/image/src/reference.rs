@@ -35,7 +35,7 @@ impl ImageReference {
         &self.repository
     }
 
-    /// `None` only when a digest pins the content without naming a tag.
+    /// Returns the tag. It is `None` only if the reference has a digest and names no tag.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()

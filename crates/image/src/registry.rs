@@ -65,7 +65,7 @@ impl RegistryClient {
         auth: Option<RegistryCredentials>,
         rate_limits: &Arc<RateLimits>,
     ) -> Result<Self> {
-        let mut registry = Self {
+        let mut client = Self {
             reference: reference.clone(),
             endpoints: Vec::new(),
             current_endpoint: AtomicUsize::new(0),
@@ -74,38 +74,40 @@ impl RegistryClient {
         let mirrors =
             if reference.registry() == DOCKER_HUB { options.mirrors.as_slice() } else { &[] };
         for mirror in mirrors {
-            let name = mirror.host();
-            let skip_verify = is_insecure(name, options).await;
-            let address = EndpointAddress { url: mirror.url.clone(), host_port: name, skip_verify };
+            let host_port = mirror.host();
+            let skip_verify = is_insecure(host_port, options).await;
+            let address = EndpointAddress { url: mirror.url.clone(), host_port, skip_verify };
             // The credentials are for the upstream registry and are never sent to mirrors.
             match RegistryEndpoint::new(address, reference.repository(), None, options, rate_limits)
                 .await
             {
-                Ok(endpoint) => registry.endpoints.push(endpoint),
+                Ok(endpoint) => client.endpoints.push(endpoint),
                 Err(failure) => {
                     tracing::warn!(mirror = mirror.url, error = ?failure, "skipping unusable mirror");
                 }
             }
         }
-        let name = reference.registry();
-        let auth =
-            match options.credential_helpers.iter().find(|helper| helper.serves_registry(name)) {
-                Some(helper) => {
-                    let reference = reference.to_string();
-                    let credentials = helper.credentials().await;
-                    let auth = credentials
-                        .map_err(|reason| ImageError::CredentialHelperFailed { reference, reason })?
-                        .or(auth);
-                    registry.helper_without_login =
-                        auth.is_none().then(|| helper.program().to_owned());
-                    auth
-                }
-                None => auth,
-            };
+        let registry_host = reference.registry();
+        let auth = match options
+            .credential_helpers
+            .iter()
+            .find(|helper| helper.serves_registry(registry_host))
+        {
+            Some(helper) => {
+                let reference = reference.to_string();
+                let credentials = helper.credentials().await;
+                let auth = credentials
+                    .map_err(|reason| ImageError::CredentialHelperFailed { reference, reason })?
+                    .or(auth);
+                client.helper_without_login = auth.is_none().then(|| helper.program().to_owned());
+                auth
+            }
+            None => auth,
+        };
         let upstream = connect_upstream(reference, options, auth, rate_limits).await;
-        let upstream = upstream.map_err(|failure| registry.to_error("connecting", failure))?;
-        registry.endpoints.push(upstream);
-        Ok(registry)
+        let upstream = upstream.map_err(|failure| client.to_error("connecting", failure))?;
+        client.endpoints.push(upstream);
+        Ok(client)
     }
 
     /// Fetches the manifest or index with this digest from the repository, or by default the one that the reference
@@ -216,8 +218,8 @@ impl RegistryClient {
 
     fn to_error(&self, action: &'static str, failure: RequestFailure) -> ImageError {
         let mut reference = self.reference.to_string();
-        // Users know the image by its tag, so omit the digest, unless the image was not found: the tag may now point to
-        // other content.
+        // Users know the image by its tag, so omit the digest. Keep the digest if the image was not found, because the
+        // tag may still exist and point to other content.
         if self.reference.tag().is_some() && !matches!(failure, RequestFailure::NotFound(_)) {
             reference.truncate(reference.find('@').unwrap_or(reference.len()));
         }
@@ -243,29 +245,33 @@ impl RegistryClient {
                     source: Some(Arc::new(response)),
                 },
             },
-            RequestFailure::Transient { response: detail, retry_after }
-                if retry_after.is_some() || detail.is_rate_limit() =>
+            RequestFailure::Transient { response: error_response, retry_after }
+                if retry_after.is_some() || error_response.is_rate_limit() =>
             {
                 let when = retry_after.map_or_else(|| "later".to_owned(), format_delay);
                 ImageError::RegistryThrottled {
                     reference,
                     registry,
                     when,
-                    source: Arc::new(detail),
+                    source: Arc::new(error_response),
                 }
             }
-            RequestFailure::Transient { response: detail, .. }
-            | RequestFailure::Other { response: detail, .. }
-                if detail.external_host.is_some() =>
+            RequestFailure::Transient { response: error_response, .. }
+            | RequestFailure::Other { response: error_response, .. }
+                if error_response.external_host.is_some() =>
             {
-                ImageError::ExternalHostFailed { reference, registry, reason: detail.to_string() }
+                ImageError::ExternalHostFailed {
+                    reference,
+                    registry,
+                    reason: error_response.to_string(),
+                }
             }
-            RequestFailure::Transient { response: detail, .. } => {
-                let source = Arc::new(detail);
+            RequestFailure::Transient { response: error_response, .. } => {
+                let source = Arc::new(error_response);
                 ImageError::Registry { reference, registry, action, permanent: false, source }
             }
-            RequestFailure::Other { response: detail, permanent } => {
-                let source = Arc::new(detail);
+            RequestFailure::Other { response: error_response, permanent } => {
+                let source = Arc::new(error_response);
                 ImageError::Registry { reference, registry, action, permanent, source }
             }
         }
@@ -294,12 +300,13 @@ async fn connect_upstream(
         let address = EndpointAddress { url, host_port: name, skip_verify: false };
         return RegistryEndpoint::new(address, repository, auth, options, rate_limits).await;
     }
-    let secure = EndpointAddress { url, host_port: name, skip_verify: true };
+    let tls_address = EndpointAddress { url, host_port: name, skip_verify: true };
     let secure =
-        RegistryEndpoint::new(secure, repository, auth.clone(), options, rate_limits).await?;
-    let plain =
+        RegistryEndpoint::new(tls_address, repository, auth.clone(), options, rate_limits).await?;
+    let plain_address =
         EndpointAddress { url: format!("http://{name}"), host_port: name, skip_verify: true };
-    let plain = RegistryEndpoint::new(plain, repository, auth, options, rate_limits).await?;
+    let plain =
+        RegistryEndpoint::new(plain_address, repository, auth, options, rate_limits).await?;
     Ok(if detect_tls(&secure, &plain).await? { secure } else { plain })
 }
 
@@ -309,7 +316,8 @@ async fn detect_tls(
     plain: &RegistryEndpoint,
 ) -> Result<bool, RequestFailure> {
     let with_tls = pin!(secure.probe());
-    // Probe both concurrently, so that a slow TLS registry is not delayed by an unresponsive plain HTTP port.
+    // Probe TLS and plain HTTP concurrently, so that a slow TLS registry is not delayed by an unresponsive plain HTTP
+    // port.
     let without_tls = pin!(async {
         tokio::time::sleep(TLS_HEAD_START).await;
         plain.probe().await

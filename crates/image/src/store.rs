@@ -52,6 +52,7 @@ pub struct ImageStore {
 pub(crate) struct StoreInner {
     pub(crate) layout: StoreLayout,
     pub(crate) refs: RefStore,
+    /// Digests that are being fetched or used, and that garbage collection must skip.
     pub(crate) leases: LeaseTable,
     pub(crate) pulls: ActivePulls,
     lookup_permits: Semaphore,
@@ -182,11 +183,11 @@ impl ImageStore {
         self.with_inner_blocking("listing", StoreInner::summaries).await
     }
 
-    /// Adds `name` as another reference to the image `source`.
-    pub async fn tag(&self, source: &ImageReference, name: &ImageReference) -> Result<()> {
-        let (source, name) = (source.clone(), name.clone());
+    /// Adds `new_name` as another reference to the image `source`.
+    pub async fn tag(&self, source: &ImageReference, new_name: &ImageReference) -> Result<()> {
+        let (source, new_name) = (source.clone(), new_name.clone());
         self.with_inner_blocking("tagging the image", move |store| {
-            if store.refs.tag(&store.layout, &source, &name)? {
+            if store.refs.tag(&store.layout, &source, &new_name)? {
                 Ok(())
             } else {
                 Err(ImageError::NotInStore { reference: source.to_string() })
@@ -213,7 +214,7 @@ impl ImageStore {
     }
 
     /// Removes references that end in a digest, which users regard as untagged: images pulled for a service, and images
-    /// whose tag a newer archive took over. Then removes unneeded content as [`Self::prune`] does.
+    /// whose tag has moved to an image from a newer archive. Then removes unneeded content as [`Self::prune`] does.
     pub async fn prune_untagged(&self, keep: KeepSet) -> Result<PruneStats> {
         self.with_inner_blocking("pruning", move |store| gc::prune_untagged(store, &keep)).await
     }
@@ -257,20 +258,20 @@ pub(crate) struct KeyedLocks(Mutex<HashMap<Digest, Weak<tokio::sync::Mutex<()>>>
 
 impl KeyedLocks {
     pub(crate) async fn lock(&self, key: &Digest) -> OwnedMutexGuard<()> {
-        let lock = {
+        let mutex = {
             // Poisoning is harmless: the weak entries stay valid after a panic.
             let mut locks = lock(&self.0);
             match locks.get(key).and_then(Weak::upgrade) {
-                Some(lock) => lock,
+                Some(mutex) => mutex,
                 None => {
-                    locks.retain(|_, lock| lock.strong_count() > 0);
-                    let lock = Arc::new(tokio::sync::Mutex::new(()));
-                    locks.insert(key.clone(), Arc::downgrade(&lock));
-                    lock
+                    locks.retain(|_, mutex| mutex.strong_count() > 0);
+                    let mutex = Arc::new(tokio::sync::Mutex::new(()));
+                    locks.insert(key.clone(), Arc::downgrade(&mutex));
+                    mutex
                 }
             }
         };
-        lock.lock_owned().await
+        mutex.lock_owned().await
     }
 }
 

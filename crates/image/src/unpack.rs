@@ -132,24 +132,19 @@ impl LayerUnpacker {
         LayerRecord {
             unpacked_bytes: self.bytes,
             entries: self.entries,
-            implicit: implicit.map(|p| hex::encode(p.as_os_str().as_bytes())).collect(),
+            implicit_dirs: implicit.map(|p| hex::encode(p.as_os_str().as_bytes())).collect(),
         }
     }
 
-    /// Enforces the layer limits. One check per entry is enough: an entry creates at most one implicit directory for
-    /// each component of its path, so it can exceed a limit only slightly.
+    /// Enforces the layer limits. One check per entry is enough: an entry creates at most one implicit directory (a
+    /// parent without an entry of its own) for each component of its path, so it can exceed a limit only slightly.
     fn check_limits(&self) -> Result<()> {
-        let ImageLimits {
-            max_layer_entries: layer_entries,
-            max_layer_bytes: layer_bytes,
-            max_path_bytes: path_bytes,
-            ..
-        } = self.limits;
+        let ImageLimits { max_layer_entries, max_layer_bytes, max_path_bytes, .. } = self.limits;
         let implicit_stats = self.tree.implicit_stats();
         for (count, limit, unit) in [
-            (self.entries + implicit_stats.count, layer_entries, "entries"),
-            (self.bytes, layer_bytes, "bytes"),
-            (self.path_bytes + implicit_stats.path_bytes, path_bytes, "bytes of paths"),
+            (self.entries + implicit_stats.count, max_layer_entries, "entries"),
+            (self.bytes, max_layer_bytes, "bytes"),
+            (self.path_bytes + implicit_stats.path_bytes, max_path_bytes, "bytes of paths"),
         ] {
             if count > limit {
                 return Err(ImageError::TooLarge { subject: "a layer".to_owned(), limit, unit });
@@ -210,14 +205,14 @@ impl LayerUnpacker {
         if name.starts_with(WHITEOUT_META) {
             return Ok(()); // metadata of the legacy AUFS storage driver
         }
-        let hidden = &name[WHITEOUT.len()..];
-        if matches!(hidden, b"" | b"." | b"..") {
+        let deleted_name = &name[WHITEOUT.len()..];
+        if matches!(deleted_name, b"" | b"." | b"..") {
             return Err(ImageError::UnsafePath {
                 entry: meta.name.clone(),
                 reason: "it deletes nothing that has a name",
             });
         }
-        path.push(hidden.to_vec());
+        path.push(deleted_name.to_vec());
         let location = self.tree.locate(&path, &meta.name)?;
         self.tree.create_whiteout(&location, &meta.name)
     }
@@ -239,13 +234,14 @@ impl LayerUnpacker {
     ) -> Result<()> {
         let file =
             self.tree.create_or_replace(location, &meta.name, |location| location.create_file())?;
-        let whole = [DataExtent { offset: 0, bytes: meta.size }];
-        let mut end = 0;
-        for extent in meta.extents.as_deref().unwrap_or(&whole) {
-            end = write_extent(&file, *extent, tar_reader, &meta.name, &mut self.free_space)?
-                .max(end);
+        let whole_file = [DataExtent { offset: 0, bytes: meta.size }];
+        let mut written_end = 0;
+        for extent in meta.extents.as_deref().unwrap_or(&whole_file) {
+            written_end =
+                write_extent(&file, *extent, tar_reader, &meta.name, &mut self.free_space)?
+                    .max(written_end);
         }
-        if end < meta.size {
+        if written_end < meta.size {
             file.set_len(meta.size).io_context("writing", &meta.name)?;
         }
         set_metadata(&file, meta)?;

@@ -20,7 +20,7 @@ pub struct Application {
     pub configs: Vec<DockerObject>,
     pub volumes: Vec<DockerVolume>,
     pub images: Vec<DockerImage>,
-    /// The application's subdirectory of the import directory.
+    /// The application's subdirectory of the import directory (`--dir`), which holds its generated files.
     pub folder: PathBuf,
     /// The Compose files to pass to `stack deploy NAME -c …`, in order: the generated file, or a Compose project's own
     /// files.
@@ -79,7 +79,8 @@ pub struct DockerVolume {
     /// Driver options, such as `type` and `device`. They can put the data outside Docker's volume directory.
     pub options: Vec<(String, String)>,
     /// The hosts that are known to have a data directory for this volume.
-    pub holders: Vec<VolumeLocation>,
+    #[serde(rename = "holders")]
+    pub locations: Vec<VolumeLocation>,
 }
 
 /// A host that stores data of a volume, and the directory with that data.
@@ -91,7 +92,7 @@ pub struct VolumeLocation {
     /// The host's Swarm address; empty outside a Swarm.
     pub address: String,
     /// Whether this is the host of the connected Docker daemon. Other hosts are known only from their tasks, so their
-    /// `folder` is inferred from the local data root.
+    /// `folder` is inferred from the connected daemon's data root (`DockerRootDir`).
     pub is_local: bool,
     pub folder: PathBuf,
     /// Whether a running task or container uses the volume on this host.
@@ -111,7 +112,8 @@ pub struct DockerImage {
 /// One line of the import report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    pub weight: Severity,
+    #[serde(rename = "weight")]
+    pub severity: Severity,
     /// Whether the finding blocks the migration until the user resolves it.
     pub blocks: bool,
     /// The service key in the Compose file; `None` if the finding concerns the whole application.
@@ -150,7 +152,8 @@ pub enum Severity {
     /// The application runs, but behaves differently than on Docker.
     Difference,
     /// The user must make a decision or take action.
-    NeedsYou,
+    #[serde(rename = "needs-you")]
+    ActionRequired,
 }
 
 impl ApplicationKind {

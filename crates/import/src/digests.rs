@@ -30,7 +30,7 @@ pub fn repo_digest<'a>(name: &str, image: &'a Value) -> Option<RepoDigest<'a>> {
         return Some(RepoDigest::Published(digest));
     }
     let digest = digests.first().copied()?;
-    // Docker reports this from API version 1.53 on.
+    // From API version 1.53 on, Docker reports the repositories that an image was pulled from.
     let mut pulls = json_array(&image["Identity"]["Pull"]).iter();
     Some(if pulls.any(|pull| is_same_repo(json_str(&pull["Repository"]))) {
         RepoDigest::Published(digest)

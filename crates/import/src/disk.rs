@@ -20,7 +20,8 @@ pub struct DiskUsage {
 
 /// Scans a volume's directory. Returns `None` if the directory is on another host or cannot be read.
 pub fn disk_usage(location: &VolumeLocation) -> Option<DiskUsage> {
-    // The Docker socket may be forwarded from another host.
+    // The Docker socket may be forwarded from another host, so `is_local` alone does not prove that the directory is
+    // here.
     let local_hostname = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
     if !location.is_local || local_hostname.trim() != location.hostname {
         return None;

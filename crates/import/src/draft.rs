@@ -2,8 +2,8 @@
 //! that Docker can also run, with diagnostics for the settings that Compose cannot express. The conversion performs no
 //! I/O.
 //!
-//! Every setting that has a Compose key is written, even if the cluster does not support it. The review of the file
-//! reports such settings later.
+//! Every setting that has a Compose key is written, even if the cluster does not support it. [`crate::ComposeReview`]
+//! reports such settings later, when it parses the file.
 
 mod container;
 pub mod daemon;
@@ -21,7 +21,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_compose::YamlNode;
-use cluster_compose::stack::STACK_LABEL as STACK;
+use cluster_compose::stack::STACK_LABEL;
 use cluster_input::quote::truncate_with_ellipsis;
 use serde_json::Value;
 
@@ -43,7 +43,7 @@ pub struct ComposeDraft {
     pub(crate) diagnostics: Vec<Diagnostic>,
 }
 
-/// A finding that is located by a key path and has not been resolved to a file and line yet.
+/// A future line of the import report (a finding). It is located by a key path, and has no file and line number yet.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Diagnostic {
     /// The key path from the root of the file. List items are identified by their text or their `target`.
@@ -109,7 +109,7 @@ impl Diagnostic {
     }
 
     pub fn blocking(path: &[&str], text: impl Into<String>) -> Self {
-        Self { blocks: true, ..Self::new(Severity::NeedsYou, path, text) }
+        Self { blocks: true, ..Self::new(Severity::ActionRequired, path, text) }
     }
 
     /// Creates the note for an object that the application owns but no service uses. `section` is one of [`SECTIONS`].
@@ -148,13 +148,13 @@ impl DraftWriter<'_> {
         preferred_key: &str,
         declare: impl FnOnce(&mut Self, &str) -> YamlNode,
     ) -> String {
-        let state = self.sections.entry(section).or_default();
-        if let Some(key) = state.keys.get(name) {
+        let declared = self.sections.entry(section).or_default();
+        if let Some(key) = declared.keys.get(name) {
             return key.clone();
         }
-        let mut taken: BTreeSet<String> = state.keys.values().cloned().collect();
+        let mut taken: BTreeSet<String> = declared.keys.values().cloned().collect();
         let key = unique_name(slug(preferred_key, usize::MAX), &mut taken);
-        state.keys.insert(name.to_owned(), key.clone());
+        declared.keys.insert(name.to_owned(), key.clone());
         let node = declare(self, &key);
         self.sections.entry(section).or_default().entries.put(&key, node);
         key
@@ -170,7 +170,7 @@ impl DraftWriter<'_> {
         let (label, member_labels) = match (self.application.kind, self.application.members.first())
         {
             (ApplicationKind::Stack, Some(ApplicationMember { json, .. })) => {
-                (STACK, &json["Spec"]["Labels"])
+                (STACK_LABEL, &json["Spec"]["Labels"])
             }
             (ApplicationKind::Project, Some(ApplicationMember { json, .. })) => {
                 (PROJECT_LABEL, &json["Config"]["Labels"])
@@ -216,8 +216,10 @@ impl DraftWriter<'_> {
             for object in objects {
                 let object = object.get("Spec").unwrap_or(object);
                 let name = json_str(&object["Name"]);
-                let is_used =
-                    self.sections.get(section).is_some_and(|state| state.keys.contains_key(name));
+                let is_used = self
+                    .sections
+                    .get(section)
+                    .is_some_and(|declared| declared.keys.contains_key(name));
                 if self.is_owned_by_app(&object["Labels"]) && !is_used {
                     self.diagnostics.push(Diagnostic::unused_object(section, name));
                 }

@@ -1,5 +1,6 @@
-//! Detects drift between a Compose project's containers and its files, which may have been edited since the containers
-//! were created, or interpolated with other variables. Both are compared as the specs that the cluster would run.
+//! Detects drift between a Compose project's containers and its files. The files may have been edited since the
+//! containers were created, or interpolated with other variables. Containers and files are both converted to the specs
+//! that the cluster would run, and these specs are compared.
 //!
 //! A *member* is one container of the project.
 
@@ -55,12 +56,12 @@ pub fn report_drift(
             continue;
         };
         let image = docker.container_image(&member.json);
-        let mut keys =
+        let mut drifted_keys =
             differing_keys(&EffectiveSpec::new(actual, image), &EffectiveSpec::new(desired, image));
         let has_key = |parsed: ParsedStack<'_>, key: &str| {
             find_node(parsed.root, &["services", &member.key, key]).is_some()
         };
-        keys.extend(
+        drifted_keys.extend(
             DOCKER_UPDATE_KEYS
                 .into_iter()
                 .filter(|key| has_key(running, key) && !has_key(files, key))
@@ -71,14 +72,20 @@ pub fn report_drift(
             member,
             desired,
             has_key(files, "image"),
-            &mut keys,
+            &mut drifted_keys,
         ));
-        diagnostics.extend(compare_mounts(application, member, desired, files.root, &mut keys));
-        if !keys.is_empty() {
+        diagnostics.extend(compare_mounts(
+            application,
+            member,
+            desired,
+            files.root,
+            &mut drifted_keys,
+        ));
+        if !drifted_keys.is_empty() {
             let text = format!(
                 "container {} differs from the file in {}; the file counts",
                 member.name,
-                keys.join(", ")
+                drifted_keys.join(", ")
             );
             diagnostics.push(
                 Diagnostic::new(Severity::Difference, &path, text).with_topic(FindingTopic::Drift),
@@ -150,47 +157,55 @@ fn differing_keys(actual: &EffectiveSpec, desired: &EffectiveSpec) -> Vec<String
     }
     type Extractor = fn(&EffectiveSpec) -> BTreeSet<String>;
     let extractors: [(&str, Extractor); 21] = [
-        ("command", |config| {
-            debug_set(config.container.entrypoint.iter().chain(&config.container.args).enumerate())
-        }),
-        ("user", |config| debug_set(&config.container.user)),
-        ("working_dir", |config| debug_set(&config.container.workdir)),
-        ("hostname", |config| debug_set(&config.container.hostname)),
-        ("labels", |config| debug_set(&config.container.labels)),
-        ("read_only", |config| debug_set([config.container.read_only])),
-        ("ports", |config| {
+        ("command", |effective| {
             debug_set(
-                config.spec.ports.iter().map(|port| (port.published, port.target, port.protocol)),
+                effective.container.entrypoint.iter().chain(&effective.container.args).enumerate(),
             )
         }),
-        ("scale", |config| debug_set([config.spec.replicas])),
-        ("cpus", |config| debug_set([config.task.limits.unwrap_or_default().cpu_nanos])),
-        ("mem_limit", |config| debug_set([config.task.limits.unwrap_or_default().memory_bytes])),
-        ("restart", |config| {
+        ("user", |effective| debug_set(&effective.container.user)),
+        ("working_dir", |effective| debug_set(&effective.container.workdir)),
+        ("hostname", |effective| debug_set(&effective.container.hostname)),
+        ("labels", |effective| debug_set(&effective.container.labels)),
+        ("read_only", |effective| debug_set([effective.container.read_only])),
+        ("ports", |effective| {
+            debug_set(
+                effective
+                    .spec
+                    .ports
+                    .iter()
+                    .map(|port| (port.published, port.target, port.protocol)),
+            )
+        }),
+        ("scale", |effective| debug_set([effective.spec.replicas])),
+        ("cpus", |effective| debug_set([effective.task.limits.unwrap_or_default().cpu_nanos])),
+        ("mem_limit", |effective| {
+            debug_set([effective.task.limits.unwrap_or_default().memory_bytes])
+        }),
+        ("restart", |effective| {
             let is_always = |policy: &pb::RestartPolicy| {
                 policy.condition() == pb::restart_policy::Condition::Any
             };
-            debug_set(config.task.restart.filter(is_always).map(drop))
+            debug_set(effective.task.restart.filter(is_always).map(drop))
         }),
-        ("networks", |config| {
-            debug_set(config.options.networks.iter().map(|config| &config.network))
+        ("networks", |effective| {
+            debug_set(effective.options.networks.iter().map(|attachment| &attachment.network))
         }),
-        ("privileged", |config| debug_set([config.options.privileged])),
-        ("init", |config| debug_set([config.options.init])),
-        ("cap_add", |config| debug_set(&config.options.cap_add)),
-        ("cap_drop", |config| debug_set(&config.options.cap_drop)),
-        ("devices", |config| {
-            debug_set(config.options.devices.iter().map(|config| config.split(':').next()))
+        ("privileged", |effective| debug_set([effective.options.privileged])),
+        ("init", |effective| debug_set([effective.options.init])),
+        ("cap_add", |effective| debug_set(&effective.options.cap_add)),
+        ("cap_drop", |effective| debug_set(&effective.options.cap_drop)),
+        ("devices", |effective| {
+            debug_set(effective.options.devices.iter().map(|device| device.split(':').next()))
         }),
-        ("dns", |config| debug_set(&config.options.dns)),
-        ("extra_hosts", |config| debug_set(&config.options.hosts)),
-        ("sysctls", |config| debug_set(&config.options.sysctls)),
-        ("ulimits", |config| debug_set(&config.options.ulimits)),
+        ("dns", |effective| debug_set(&effective.options.dns)),
+        ("extra_hosts", |effective| debug_set(&effective.options.hosts)),
+        ("sysctls", |effective| debug_set(&effective.options.sysctls)),
+        ("ulimits", |effective| debug_set(&effective.options.ulimits)),
     ];
     let differing =
         extractors.into_iter().filter(|(_, extract)| extract(actual) != extract(desired));
     let mut keys: Vec<String> = differing.map(|(key, _)| key.to_owned()).collect();
-    let liveness_check = |config: &EffectiveSpec| config.task.health.clone()?.liveness?.check;
+    let liveness_check = |effective: &EffectiveSpec| effective.task.health.clone()?.liveness?.check;
     // A spec without its own health check inherits the image's check.
     if liveness_check(actual).is_some()
         && liveness_check(actual) != liveness_check(desired)
@@ -215,18 +230,18 @@ fn compare_image(
     member: &ApplicationMember,
     desired: &StackService,
     file_has_image: bool,
-    keys: &mut Vec<String>,
+    drifted_keys: &mut Vec<String>,
 ) -> Option<Diagnostic> {
     let name = json_str(&member.json["Config"]["Image"]);
-    let in_file = &desired.spec.task.as_ref()?.container.as_ref()?.image;
+    let file_image = &desired.spec.task.as_ref()?.container.as_ref()?.image;
     if !file_has_image {
         let text = format!(
             "Docker built it as {name}; write `image: {name}` beside `build`, and it is loaded from there"
         );
         return Some(Diagnostic::new(Severity::Note, &["services", &member.key, "build"], text));
     }
-    if in_file != name {
-        keys.push("image".to_owned());
+    if file_image != name {
+        drifted_keys.push("image".to_owned());
         return None;
     }
     let image =
@@ -244,18 +259,18 @@ fn compare_mounts(
     member: &ApplicationMember,
     desired: &StackService,
     root: &YamlNode,
-    keys: &mut Vec<String>,
+    drifted_keys: &mut Vec<String>,
 ) -> Vec<Diagnostic> {
     let container = desired.spec.task.clone().and_then(|task| task.container).unwrap_or_default();
-    let files = container.options.unwrap_or_default().files;
-    let actual = json_array(&member.json["Mounts"]);
-    let (mut diagnostics, mut targets) = (Vec::new(), Vec::new());
-    for mount in actual.iter().filter(|mount| mount["Type"] != "tmpfs") {
+    let secret_mounts = container.options.unwrap_or_default().files;
+    let actual_mounts = json_array(&member.json["Mounts"]);
+    let (mut diagnostics, mut drifted_targets) = (Vec::new(), Vec::new());
+    for mount in actual_mounts.iter().filter(|mount| mount["Type"] != "tmpfs") {
         let target = json_str(&mount["Destination"]);
-        let in_file = container.mounts.iter().find(|entry| entry.target == target);
+        let file_mount = container.mounts.iter().find(|entry| entry.target == target);
         let volume =
             application.volumes.iter_mut().find(|known| mount["Name"] == known.docker_name);
-        match (volume, in_file) {
+        match (volume, file_mount) {
             (Some(volume), Some(entry)) if entry.kind() == pb::mount::Kind::Volume => {
                 entry.source.clone_into(&mut volume.name)
             }
@@ -274,7 +289,7 @@ fn compare_mounts(
                     && mount["Source"] != entry.source.trim_end_matches('/')
                     && entry.source != "/" =>
             {
-                targets.push(target);
+                drifted_targets.push(target);
             }
             (None, Some(_)) => {}
             (None, None) => {
@@ -282,9 +297,9 @@ fn compare_mounts(
                     find_node(root, &["services", &member.key, "volumes", target]).is_some();
                 if !is_declared
                     && !DOCKER_SOCKETS.contains(&json_str(&mount["Source"]))
-                    && files.iter().all(|entry| entry.target != target)
+                    && secret_mounts.iter().all(|entry| entry.target != target)
                 {
-                    targets.push(target);
+                    drifted_targets.push(target);
                 }
             }
         }
@@ -297,11 +312,11 @@ fn compare_mounts(
         .filter_map(YamlNode::map)
         .filter(|entry| entry.text("type") != Some("tmpfs"));
     let declared = declared.filter_map(|entry| entry.text("target"));
-    targets.extend(declared.filter(|target| {
-        actual.iter().all(|entry| entry["Destination"] != target.trim_end_matches('/'))
+    drifted_targets.extend(declared.filter(|target| {
+        actual_mounts.iter().all(|entry| entry["Destination"] != target.trim_end_matches('/'))
     }));
-    if !targets.is_empty() {
-        keys.push(format!("volumes ({})", targets.join(", ")));
+    if !drifted_targets.is_empty() {
+        drifted_keys.push(format!("volumes ({})", drifted_targets.join(", ")));
     }
     diagnostics
 }
@@ -326,7 +341,7 @@ fn check_name_references(
         let text = format!(
             "{referrer} names {name}, which leads nowhere here; add it to the `aliases` of its network"
         );
-        Diagnostic::new(Severity::NeedsYou, &["services", &member.key], text)
+        Diagnostic::new(Severity::ActionRequired, &["services", &member.key], text)
     })
 }
 
@@ -335,15 +350,15 @@ pub fn required_profiles(application: &Application, root: &YamlNode) -> Vec<Stri
     let keys = application.service_keys();
     let services =
         map_entries(find_node(root, &["services"])).filter(|(key, _)| keys.contains(key));
-    let mut chosen: Vec<String> = Vec::new();
+    let mut profiles: Vec<String> = Vec::new();
     for (_, service) in services {
         let service_profiles =
             find_node(service, &["profiles"]).and_then(YamlNode::list).unwrap_or_default();
         let service_profiles: Vec<&str> =
             service_profiles.iter().filter_map(YamlNode::text).collect();
-        if !chosen.iter().any(|known| service_profiles.contains(&known.as_str())) {
-            chosen.extend(service_profiles.first().map(|first| (*first).to_owned()));
+        if !profiles.iter().any(|known| service_profiles.contains(&known.as_str())) {
+            profiles.extend(service_profiles.first().map(|first| (*first).to_owned()));
         }
     }
-    chosen
+    profiles
 }

@@ -46,6 +46,7 @@ pub struct DockerClient(DockerReader);
 /// A streaming response body.
 pub struct ResponseBody {
     body: Incoming,
+    /// The request's method and path, for error messages.
     request: String,
     timeout: Duration,
 }
@@ -105,12 +106,13 @@ impl DockerReader {
         let request = request_label(&method, path);
         let response = self.send(method, path, body, false).await?;
         let status = response.status();
-        let download = ResponseBody { body: response.into_body(), request, timeout: self.timeout };
+        let response_body =
+            ResponseBody { body: response.into_body(), request, timeout: self.timeout };
         // Status 304 means that the container was already started or stopped.
         if status.is_success() || status == StatusCode::NOT_MODIFIED {
-            return Ok(download);
+            return Ok(response_body);
         }
-        Err(download.into_status_error(status).await)
+        Err(response_body.into_status_error(status).await)
     }
 
     async fn send(
@@ -120,7 +122,7 @@ impl DockerReader {
         body: RequestBody,
         is_upgrade: bool,
     ) -> Result<Response<Incoming>, EngineError> {
-        let name = request_label(&method, path);
+        let label = request_label(&method, path);
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}{path}", self.version_prefix))
@@ -132,7 +134,7 @@ impl DockerReader {
             request = request.header(header::CONTENT_TYPE, *content_type);
         }
         let body = Full::new(body.map(|(_, bytes)| bytes).unwrap_or_default());
-        let request = request.body(body).map_err(|error| connection_error(&name, error))?;
+        let request = request.body(body).map_err(|error| connection_error(&label, error))?;
         let exchange = async {
             let connect_error =
                 |source| EngineError::Connect { host: self.host.to_string(), source };
@@ -144,11 +146,11 @@ impl DockerReader {
                     handshake(TcpStream::connect(address).await.map_err(connect_error)?).await
                 }
             };
-            let mut sender = sender.map_err(|error| connection_error(&name, error))?;
-            sender.send_request(request).await.map_err(|error| connection_error(&name, error))
+            let mut sender = sender.map_err(|error| connection_error(&label, error))?;
+            sender.send_request(request).await.map_err(|error| connection_error(&label, error))
         };
         let result = tokio::time::timeout(self.timeout, exchange).await;
-        result.map_err(|_| EngineError::Timeout { request: name.clone(), waited: self.timeout })?
+        result.map_err(|_| EngineError::Timeout { request: label.clone(), waited: self.timeout })?
     }
 }
 
@@ -183,9 +185,9 @@ impl DockerClient {
         let response = self.0.send(Method::POST, path, json_body(body), true).await?;
         let status = response.status();
         if status != StatusCode::SWITCHING_PROTOCOLS {
-            let download =
+            let response_body =
                 ResponseBody { body: response.into_body(), request, timeout: self.0.timeout };
-            return Err(download.into_status_error(status).await);
+            return Err(response_body.into_status_error(status).await);
         }
         hyper::upgrade::on(response)
             .await

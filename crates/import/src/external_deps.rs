@@ -21,16 +21,21 @@ pub const DOCKER_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock
 /// Reports networks and volumes that other applications also use, and volumes with data on several nodes.
 pub fn report_shared_objects(
     application: &Application,
-    all: &[Application],
+    all_apps: &[Application],
     docker: &DockerSnapshot,
     root: &YamlNode,
 ) -> Vec<Diagnostic> {
-    let other_app_names = |users: Vec<&str>| {
+    let other_app_names = |user_ids: Vec<&str>| {
         let is_user = |other: &&Application| {
             other.name != application.name
-                && other.members.iter().any(|member| users.contains(&member.id.as_str()))
+                && other.members.iter().any(|member| user_ids.contains(&member.id.as_str()))
         };
-        all.iter().filter(is_user).map(|other| other.name.as_str()).collect::<Vec<_>>().join(", ")
+        all_apps
+            .iter()
+            .filter(is_user)
+            .map(|other| other.name.as_str())
+            .collect::<Vec<_>>()
+            .join(", ")
     };
     let mut diagnostics = Vec::new();
     for network in &application.networks {
@@ -44,23 +49,24 @@ pub fn report_shared_objects(
                  other, so move them together",
                 network.name
             );
-            diagnostics.push(Diagnostic::new(Severity::NeedsYou, &["networks", &key], text));
+            diagnostics.push(Diagnostic::new(Severity::ActionRequired, &["networks", &key], text));
         }
     }
     for volume in &application.volumes {
         let Some(key) = declared_key(application, root, "volumes", &volume.name) else { continue };
         let topic = || FindingTopic::VolumeData(volume.name.clone());
         let other_apps = other_app_names(docker.users_of_volume(&volume.docker_name).collect());
-        if !other_apps.is_empty() && !volume.holders.is_empty() {
+        if !other_apps.is_empty() && !volume.locations.is_empty() {
             let text = format!(
                 "volume {} is also used by {other_apps}, which would go on with the old data; move them together",
                 volume.name
             );
             diagnostics.push(
-                Diagnostic::new(Severity::NeedsYou, &["volumes", &key], text).with_topic(topic()),
+                Diagnostic::new(Severity::ActionRequired, &["volumes", &key], text)
+                    .with_topic(topic()),
             );
         }
-        if volume.holders.len() > 1 {
+        if volume.locations.len() > 1 {
             let text = divergent_data_message(volume, docker);
             diagnostics.push(Diagnostic::blocking(&["volumes", &key], text).with_topic(topic()));
         }
@@ -91,7 +97,7 @@ pub fn report_host_dependencies(
                 let path =
                     ["services", &service.key, "volumes", mount.text("target").unwrap_or_default()];
                 diagnostics.push(
-                    Diagnostic::new(Severity::NeedsYou, &path, text)
+                    Diagnostic::new(Severity::ActionRequired, &path, text)
                         .with_topic(FindingTopic::DockerSocket),
                 );
             }
@@ -127,12 +133,12 @@ fn report_loopback_ports(application: &Application, root: &YamlNode, key: &str) 
         let address = port.text("host_ip").unwrap_or_default();
         let target = port.text("target").unwrap_or_default();
         // Docker lists each port of a range separately, as in `80/tcp`.
-        let first = target.split('-').next();
+        let first_port = target.split('-').next();
         let is_served = application.members.iter().any(|member| {
-            let mut bound = json_keys(&member.json["HostConfig"]["PortBindings"]);
+            let mut bound_ports = json_keys(&member.json["HostConfig"]["PortBindings"]);
             member.key == key
                 && !member.is_stopped()
-                && bound.any(|known| known.split('/').next() == first)
+                && bound_ports.any(|bound_port| bound_port.split('/').next() == first_port)
         });
         if is_node_local(address) && is_served {
             let text = format!(
@@ -155,11 +161,11 @@ fn report_written_file_mounts(
     let mut diagnostics = Vec::new();
     for file in options.iter().flat_map(|spec| &spec.files).filter(|file| file.writable) {
         let is_written = |member: &ApplicationMember| {
-            let started = json_str(&member.json["State"]["StartedAt"]);
+            let started_at = json_str(&member.json["State"]["StartedAt"]);
             json_array(&member.json["Mounts"]).iter().any(|mount| {
                 mount["Destination"] == file.target
                     && mount["RW"] == true
-                    && disk::is_file_modified_since(json_str(&mount["Source"]), started)
+                    && disk::is_file_modified_since(json_str(&mount["Source"]), started_at)
             })
         };
         if application
@@ -219,12 +225,16 @@ fn divergent_data_message(volume: &DockerVolume, docker: &DockerSnapshot) -> Str
         });
         format!("{} ({usage}{})", location.hostname, size_text.unwrap_or_default())
     };
-    let locations: Vec<String> = volume.holders.iter().map(describe).collect();
+    let locations: Vec<String> = volume.locations.iter().map(describe).collect();
     format!(
         "volume {name} has different data on {}; choose with `--go --data-from {name}=NODE`. One socket cannot tell \
          size and last write on other nodes, or find copies that no task remembers: run `du -sh --time {}` there",
         locations.join(", "),
-        volume.holders.first().map(|first| first.folder.display().to_string()).unwrap_or_default(),
+        volume
+            .locations
+            .first()
+            .map(|first| first.folder.display().to_string())
+            .unwrap_or_default(),
         name = volume.name,
     )
 }

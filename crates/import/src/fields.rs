@@ -1,5 +1,5 @@
 //! A consuming reader for Docker's JSON. Each field is removed when it is converted, so the remaining fields can be
-//! reported.
+//! reported as settings that were not imported.
 //!
 //! A field of an unexpected type is not consumed.
 

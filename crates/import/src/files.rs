@@ -14,7 +14,7 @@ use crate::fields::json_str;
 use crate::{Application, ApplicationKind};
 
 const COMPOSE_FILE: &str = "compose.yaml";
-/// Receives the newly generated content if the user has edited the main file.
+/// The file that receives the newly generated content if the user has edited [`COMPOSE_FILE`].
 const REGENERATED_FILE: &str = "compose.docker.yaml";
 /// The progress file of a migration (`import docker --go`). While it exists, the application is scaled down on Docker,
 /// so the Compose file must not be regenerated: it would lose its replicas and ports.
@@ -33,7 +33,7 @@ pub enum FileOrigin {
     Outdated(PathBuf),
 }
 
-/// Whether `--go` has stopped the application on Docker.
+/// Whether a migration (`--go`) has stopped the application on Docker, or has begun to stop it.
 pub fn has_migration_started(application: &Application) -> bool {
     application.folder.join(PROGRESS_FILE).exists()
 }
@@ -78,8 +78,8 @@ fn checksum_header(body: &[u8]) -> String {
 }
 
 fn is_edited(file: &[u8]) -> bool {
-    let end = file.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1);
-    file[..end] != *checksum_header(&file[end..]).as_bytes()
+    let header_len = file.iter().position(|byte| *byte == b'\n').map_or(0, |index| index + 1);
+    file[..header_len] != *checksum_header(&file[header_len..]).as_bytes()
 }
 
 /// Writes a file atomically. Only its owner can read it, because environment variables often contain passwords.
@@ -109,12 +109,12 @@ fn find_project_files(application: &Application) -> Option<(Vec<PathBuf>, Vec<Pa
     };
     let label_paths = |name: &str| label(name).split(',').filter(|path| !path.is_empty());
     let project_dir = Path::new(label("working_dir"));
-    let (first, canonical_dir) =
+    let (first_file, canonical_dir) =
         (label_paths("config_files").next()?, project_dir.canonicalize().ok()?);
     // Compose 1 records paths as they were typed, without the directory that they are relative to. `stack deploy` has
     // no `--project-directory`, so the first file must be in the project directory.
     let is_base_dir = |base: &&Path| {
-        let file = base.join(first);
+        let file = base.join(first_file);
         file.is_file()
             && file.parent().and_then(|parent| parent.canonicalize().ok()).as_ref()
                 == Some(&canonical_dir)

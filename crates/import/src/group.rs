@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use cluster_compose::stack::STACK_LABEL as STACK;
+use cluster_compose::stack::STACK_LABEL;
 use serde_json::Value;
 
 use crate::fields::json_str;
@@ -14,11 +14,12 @@ pub const PROJECT_LABEL: &str = "com.docker.compose.project";
 /// Maximum length of an application name. It leaves space for the service key within the cluster's limit of 63
 /// characters.
 const MAX_APP_NAME_LEN: usize = 54;
-/// Maximum length of a name that is used as both the stack name and the key of its only service.
+/// Maximum length of a standalone service's or container's name that also serves as its service key. With a longer
+/// name, the key is `main`.
 const MAX_NAME_LEN_AS_KEY: usize = 31;
 
 /// Returns all applications sorted by name, with their members and their directories under `dir`.
-/// [`crate::ComposeDraft`] fills in the other fields.
+/// [`crate::ComposeDraft`] later adds their networks, secrets, configs, volumes and images.
 pub fn group_applications(docker: &DockerSnapshot, dir: &Path) -> Vec<Application> {
     let mut groups: BTreeMap<(ApplicationKind, String), Vec<ApplicationMember>> = BTreeMap::new();
     let services = docker.services.iter().map(|json| classify_service(docker, json));
@@ -69,7 +70,7 @@ fn classify_service(
     json: &Value,
 ) -> (ApplicationKind, String, ApplicationMember) {
     let (id, name) = (json_str(&json["ID"]), json_str(&json["Spec"]["Name"]));
-    let stack = json_str(&json["Spec"]["Labels"][STACK]);
+    let stack = json_str(&json["Spec"]["Labels"][STACK_LABEL]);
     let member = ApplicationMember {
         id: id.to_owned(),
         name: name.to_owned(),

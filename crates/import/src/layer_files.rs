@@ -1,7 +1,8 @@
 //! Reports files in a container's writable layer, which a migration does not copy.
 //!
 //! Compose copies secrets and configs that come from a variable or from `content` into the container instead of
-//! mounting them. If the project's files no longer exist, the writable layer is the only evidence of them.
+//! mounting them. If the project's Compose files no longer exist, only the writable layer shows that the container had
+//! such secrets and configs.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -46,19 +47,19 @@ pub fn written_files(container: &Value, changes: &Value) -> Vec<String> {
     // Docker also lists each directory that contains a change, and the mount points that it has created.
     let paths = json_array(changes).iter().map(|change| Path::new(json_str(&change["Path"])));
     let parents: BTreeSet<&Path> = paths.filter_map(Path::parent).collect();
-    let mounts =
+    let mount_targets =
         json_array(&container["Mounts"]).iter().map(|mount| json_str(&mount["Destination"]));
-    let mut mounts: Vec<&str> =
-        mounts.chain(json_keys(&container["HostConfig"]["Tmpfs"])).collect();
+    let mut mount_targets: Vec<&str> =
+        mount_targets.chain(json_keys(&container["HostConfig"]["Tmpfs"])).collect();
     // In most images, /var/run is a link to /run.
-    let linked = mounts.iter().copied().filter_map(|mount| mount.strip_prefix("/var"));
-    let linked: Vec<&str> = linked.filter(|mount| mount.starts_with("/run/")).collect();
-    mounts.extend(linked);
+    let run_mounts = mount_targets.iter().copied().filter_map(|mount| mount.strip_prefix("/var"));
+    let run_mounts: Vec<&str> = run_mounts.filter(|mount| mount.starts_with("/run/")).collect();
+    mount_targets.extend(run_mounts);
     let is_relevant_file = |path: &&str| {
         let path = Path::new(*path);
         !parents.contains(path)
             && path != Path::new(json_str(&container["Config"]["WorkingDir"]))
-            && !mounts
+            && !mount_targets
                 .iter()
                 .any(|mount| path.starts_with(mount) || Path::new(mount).starts_with(path))
             && (is_secret(path) || !is_ignored(path))
@@ -81,8 +82,8 @@ fn is_ignored(path: &Path) -> bool {
         || path.iter().any(|name| IGNORED_DIR_NAMES.iter().any(|ignored| name == *ignored))
 }
 
-/// Reports the files that the stack does not provide. `uses_project_files` is true if the stack comes from the
-/// project's own Compose files, which declare all its secrets and configs.
+/// Reports the files in the containers' writable layers that the stack would not provide. `uses_project_files` is true
+/// if the stack comes from the project's own Compose files, which declare all its secrets and configs.
 pub fn report_layer_files(
     application: &Application,
     docker: &DockerSnapshot,

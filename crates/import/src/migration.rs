@@ -1,8 +1,8 @@
 //! The building blocks for migrating an application from Docker into a cluster and back. They call neither Docker's API
 //! nor the cluster's. User-facing messages call a migration a "move".
 //!
-//! *Flow.* [`instances`] determines the host and the mounts of each container. [`overrides`] and [`volume_plan`]
-//! compare these with the stack, to find settings that the Compose files lack and the directory that each volume is
+//! *Flow.* [`instances`] determines the host and the mounts of each container. [`overrides`] compares these with the
+//! stack to find settings that the Compose files lack, and [`volume_plan`] selects the directory that each volume is
 //! copied from. [`specs`] builds the specs that stop and restore Swarm services, and [`progress`] persists the state
 //! that lets an interrupted migration resume. [`helper_image`] packages the running executable as an image, whose
 //! containers read secrets and run [`changes`] and [`mirror`].

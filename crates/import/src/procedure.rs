@@ -31,8 +31,8 @@ pub use self::context::MigrationOptions;
 pub use self::frontend::{ClusterView, MigrationFrontend, ProgressReporter};
 use crate::migration::progress::{DirLock, MigrationProgress, StateFile as _, io_error};
 
-/// Migrates or rolls back the application `name`. If `signal` first resolves to a signal number, the run is
-/// interrupted.
+/// Migrates or rolls back the application `name`. If `signal` resolves to a signal number before the work is done, the
+/// run is interrupted.
 pub async fn run(
     name: &str,
     options: &MigrationOptions,
@@ -55,7 +55,8 @@ pub async fn run(
     let mut ctx =
         MigrationContext { name, options, app_dir, docker, info, client, cluster_id, frontend };
     let result = run_until_signal(&mut ctx, signal).await;
-    // Clean up after a mistyped name. The removal fails unless the directory is empty.
+    // Remove the directory that was created above, in case `name` was mistyped. The removal fails unless the directory
+    // is empty.
     let _ = std::fs::remove_dir(&ctx.app_dir);
     result
 }

@@ -1,4 +1,5 @@
-//! Parses an application's Compose files again, and produces the findings of the report.
+//! Parses an application's Compose files as `stack deploy` would, and produces the findings, which are the lines of the
+//! import report.
 //!
 //! `stack deploy` stops at the first error. To report all errors, the review removes each rejected node from the tree
 //! and parses the remainder again.
@@ -36,7 +37,8 @@ impl ComposeReview<'_> {
 
     /// Replaces the application's findings with one blocking error, for example if its files cannot be loaded.
     pub fn record_error(application: &mut Application, message: &str) {
-        application.findings = vec![finding_from_message(application, Severity::NeedsYou, message)];
+        application.findings =
+            vec![finding_from_message(application, Severity::ActionRequired, message)];
     }
 
     /// Sets the application's findings. `parse` converts a tree to a stack as `stack deploy` does.
@@ -53,17 +55,17 @@ impl ComposeReview<'_> {
         diagnostics.extend(self.origin_diagnostic());
         let mut file_findings: Vec<Finding> = errors
             .iter()
-            .map(|message| finding_from_message(application, Severity::NeedsYou, message))
+            .map(|message| finding_from_message(application, Severity::ActionRequired, message))
             .collect();
         let mut has_drifted = false;
         if let Some(stack) = &stack {
             let missing = stack
                 .missing_prerequisites
                 .iter()
-                .map(|item| (Severity::NeedsYou, item.to_string()));
+                .map(|item| (Severity::ActionRequired, item.to_string()));
             let notices = stack.notices.iter().map(|item| match item.location.as_str() {
                 "" => (Severity::Note, item.message.clone()),
-                at => (Severity::Difference, format!("{at}: {}", item.message)),
+                location => (Severity::Difference, format!("{location}: {}", item.message)),
             });
             file_findings.extend(
                 missing.chain(notices).map(|(severity, message)| {
@@ -96,7 +98,7 @@ impl ComposeReview<'_> {
         }
         // If the containers differ from the files, Compose may have read the unset variables from the user's shell. The
         // findings then block the migration, so that the application does not start with an empty password or path.
-        let severity = if has_drifted { Severity::NeedsYou } else { Severity::Difference };
+        let severity = if has_drifted { Severity::ActionRequired } else { Severity::Difference };
         let unset = self
             .unset_variables
             .iter()
@@ -124,7 +126,7 @@ impl ComposeReview<'_> {
         findings.splice(..0, file_findings);
         findings.sort_by_key(|finding| {
             (
-                std::cmp::Reverse(finding.weight),
+                std::cmp::Reverse(finding.severity),
                 finding.file.clone(),
                 finding.line,
                 finding.text.clone(),
@@ -170,7 +172,7 @@ impl ComposeReview<'_> {
                      copy the first line when they agree",
                     regenerated.display()
                 );
-                Some(Diagnostic::new(Severity::NeedsYou, &[], text))
+                Some(Diagnostic::new(Severity::ActionRequired, &[], text))
             }
         }
     }
@@ -265,16 +267,16 @@ fn first_file(application: &Application) -> String {
 
 /// Converts an error or a notice from the `stack deploy` parser to a finding.
 fn finding_from_message(application: &Application, severity: Severity, message: &str) -> Finding {
-    let first = first_file(application);
-    let (file, line, text) = split_location(message).unwrap_or((&first, 1, message));
-    let is_subject = |key: &&str| {
+    let default_file = first_file(application);
+    let (file, line, text) = split_location(message).unwrap_or((&default_file, 1, message));
+    let is_about_service = |key: &&str| {
         let rest = text.strip_prefix("services.").and_then(|rest| rest.strip_prefix(key));
         rest.is_some_and(|rest| rest.starts_with(['.', ':']))
     };
-    let service = application.service_keys().into_iter().rfind(is_subject).map(str::to_owned);
+    let service = application.service_keys().into_iter().rfind(is_about_service).map(str::to_owned);
     Finding {
-        weight: severity,
-        blocks: severity == Severity::NeedsYou,
+        severity,
+        blocks: severity == Severity::ActionRequired,
         service,
         file: file.to_owned(),
         line,
@@ -304,7 +306,7 @@ fn finding_from_diagnostic(
         _ => format!("{}: {}", path_prefix.join("."), diagnostic.text),
     };
     Finding {
-        weight: diagnostic.severity,
+        severity: diagnostic.severity,
         blocks: diagnostic.blocks,
         service,
         file,

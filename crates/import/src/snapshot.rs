@@ -84,7 +84,8 @@ impl DockerSnapshot {
         add_user_mac_addresses(docker, &mut snapshot.containers).await;
         snapshot.layer_files = list_layer_files(docker, &snapshot.containers).await;
 
-        // The network list lacks the Swarm-scoped IDs of `host` and `bridge`.
+        // Services refer to the networks `host` and `bridge` by Swarm-scoped IDs that the network list lacks, so
+        // inspect these IDs separately.
         let referenced =
             snapshot.services.iter().flat_map(attachments).map(|json| json_str(&json["Target"]));
         let missing = inspect_all(

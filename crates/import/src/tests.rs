@@ -1,4 +1,5 @@
-//! Tests of the conversion from Docker's JSON to findings. They need no Docker daemon.
+//! Tests of the conversion from Docker's JSON to Compose files and findings (the entries of the import report). They
+//! need no Docker daemon.
 
 mod containers;
 mod daemons;
@@ -106,19 +107,19 @@ fn parse_stack(application: &Application, root: &YamlNode) -> Result<Stack, Comp
 
 /// Imports one application into `dir`, as `import docker` does.
 fn import(docker: &DockerSnapshot, name: &str, dir: &Path) -> Application {
-    let all = group_applications(docker, dir);
-    let mut application = all.iter().find(|app| app.name == name).unwrap().clone();
+    let all_applications = group_applications(docker, dir);
+    let mut application = all_applications.iter().find(|app| app.name == name).unwrap().clone();
     let draft = ComposeDraft::from_application(&mut application, docker);
     let origin = crate::files::prepare_files(&mut application, &draft.root).unwrap();
-    let LoadedProject { root, unset_variables: unset } = load_files(&application.files);
+    let LoadedProject { root, unset_variables } = load_files(&application.files);
     ComposeReview::choose_profiles(&mut application, &root);
     let unreviewed = application.clone();
     let review = ComposeReview {
         docker,
-        all_applications: &all,
+        all_applications: &all_applications,
         draft: &draft,
         origin: &origin,
-        unset_variables: &unset,
+        unset_variables: &unset_variables,
     };
     review.collect_findings(&mut application, &root, |root| parse_stack(&unreviewed, root));
     application
@@ -159,7 +160,7 @@ fn ignored_fields(sample: &Value, build_snapshot: impl Fn(Value) -> DockerSnapsh
             _ => paths.push(path.to_owned()),
         }
     }
-    let outcome = |json: Value| {
+    let convert = |json: Value| {
         let docker = build_snapshot(json);
         let mut application = group_applications(&docker, Path::new("")).remove(0);
         let draft = ComposeDraft::from_application(&mut application, &docker);
@@ -169,7 +170,7 @@ fn ignored_fields(sample: &Value, build_snapshot: impl Fn(Value) -> DockerSnapsh
             format!("{:?}", (application.secrets, application.configs)),
         )
     };
-    let (mut paths, baseline) = (Vec::new(), outcome(sample.clone()));
+    let (mut paths, baseline) = (Vec::new(), convert(sample.clone()));
     collect_leaves("", sample, &mut paths);
     paths.retain(|path| {
         let mut reduced = sample.clone();
@@ -180,7 +181,7 @@ fn ignored_fields(sample: &Value, build_snapshot: impl Fn(Value) -> DockerSnapsh
             .as_object_mut()
             .unwrap()
             .remove(&key.replace("~1", "/"));
-        outcome(reduced) == baseline
+        convert(reduced) == baseline
     });
     paths.sort();
     paths

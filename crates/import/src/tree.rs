@@ -23,6 +23,7 @@ impl YamlMapBuilder {
         self.number(key, is_on.then_some(true))
     }
 
+    /// Adds an unquoted scalar, such as a number or a boolean.
     pub fn number(&mut self, key: &str, number: Option<impl Display>) -> &mut Self {
         match number {
             Some(number) => self.put(key, new_node(YamlValue::Plain(number.to_string()))),
@@ -40,6 +41,7 @@ impl YamlMapBuilder {
         self.string(key, bytes.map(|bytes| format_with_unit(bytes, &units)).unwrap_or_default())
     }
 
+    /// Adds a CPU quantity, converted from billionths of a core to cores.
     pub fn cpu_cores(&mut self, key: &str, nanos: Option<i64>) -> &mut Self {
         self.string(key, nanos.map(|nanos| format_decimal(nanos, 9)).unwrap_or_default())
     }

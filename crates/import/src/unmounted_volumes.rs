@@ -1,6 +1,8 @@
-//! Finds data that a project's Compose files mount although no container does, for example after `docker compose rm`.
+//! Finds data that a project's Compose files declare as a mount but that no existing container mounts, for example
+//! after `docker compose rm`.
 //!
-//! `docker compose up` would give such a service its old data, so a migration must copy that data too.
+//! `docker compose up` would recreate the service's container with its old data, so a migration must copy that data
+//! too.
 
 use std::path::{Path, PathBuf};
 
@@ -14,7 +16,7 @@ use crate::migration::overrides::container_spec;
 use crate::tree::find_node;
 use crate::{Application, DockerSnapshot, DockerVolume, FindingTopic, VolumeLocation};
 
-/// Adds the named volumes and relative bind directories that no container mounts to the application's volumes, and
+/// Extends the application's volumes with the named volumes and relative bind directories that no container mounts, and
 /// updates their diagnostics.
 pub fn add_volumes(
     application: &mut Application,
@@ -36,7 +38,7 @@ pub fn add_volumes(
             if mount.volume.as_ref().is_some_and(|spec| !spec.options.is_empty()) {
                 continue;
             }
-            let path = ["services", service.key.as_str(), "volumes", mount.target.as_str()];
+            let yaml_path = ["services", service.key.as_str(), "volumes", mount.target.as_str()];
             let dir = match docker.volume(name) {
                 Some(volume)
                     if volume["Driver"] == "local" && volume["Options"]["device"].is_null() =>
@@ -49,10 +51,10 @@ pub fn add_volumes(
                          that name here and add `--use-existing {name}`, or begin empty with `--data-from {name}=none`"
                     );
                     let topic = FindingTopic::VolumeData(name.clone());
-                    diagnostics.push(Diagnostic::blocking(&path, message).with_topic(topic));
+                    diagnostics.push(Diagnostic::blocking(&yaml_path, message).with_topic(topic));
                     None
                 }
-                None => find_node(root, &path)
+                None => find_node(root, &yaml_path)
                     .and_then(|entry| bind_source_dir(application, entry, mount)),
             };
             application.volumes.extend(dir.map(|dir| local_volume(docker, name, dir)));
@@ -68,8 +70,8 @@ fn bind_source_dir(
 ) -> Option<PathBuf> {
     let entry = entry.map().filter(|entry| entry.text("type") == Some("bind"))?;
     let source = application.files.first()?.parent()?.join(entry.text("source")?);
-    let base = source.ancestors().nth(Path::new(&mount.subpath).components().count())?;
-    base.canonicalize().ok().filter(|dir| dir.is_dir())
+    let volume_root = source.ancestors().nth(Path::new(&mount.subpath).components().count())?;
+    volume_root.canonicalize().ok().filter(|dir| dir.is_dir())
 }
 
 fn local_volume(docker: &DockerSnapshot, name: &str, dir: PathBuf) -> DockerVolume {
@@ -86,6 +88,6 @@ fn local_volume(docker: &DockerSnapshot, name: &str, dir: PathBuf) -> DockerVolu
         docker_name: name.to_owned(),
         driver: "local".to_owned(),
         options: Vec::new(),
-        holders: vec![location],
+        locations: vec![location],
     }
 }

@@ -20,14 +20,14 @@ pub trait ProxyBackends: Send + Sync + 'static {
     /// sent. The connection may be reused for requests of other clients.
     async fn connect(
         &self,
-        task: &str,
+        task_id: &str,
         port: u16,
         client_address: SocketAddr,
     ) -> io::Result<Box<dyn ByteStream>>;
 
     /// Runs a deploy hook: a webhook that redeploys a service. The proxy calls this only if the request's key matches
     /// the key digest that is configured for the service.
-    async fn deploy(&self, deploy: DeployHookRequest) -> DeployHookResponse;
+    async fn deploy(&self, request: DeployHookRequest) -> DeployHookResponse;
 }
 
 /// A request to a service's deploy hook.

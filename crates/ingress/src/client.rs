@@ -54,12 +54,13 @@ async fn drive_connection<C: Future>(
 ) -> Result<C::Output, ClientTimeout> {
     let shared = &client.shared;
     let mut begin_shutdown = Some(begin_shutdown);
-    let mut shutdown_signal = pin!(shared.retiring.cancelled());
+    let mut shutdown_signal = pin!(shared.shutdown_token.cancelled());
     let mut is_subscribed = false;
     let mut shutdown_since = None;
     let mut timer = pin!(sleep_until(Instant::now() + shared.limits.head_timeout));
     poll_fn(|cx| {
-        // Poll the token only once: the waker never changes, and each poll takes a lock that all connections share.
+        // Poll the cancellation token only once, to register the waker. The waker never changes, and each poll takes a
+        // lock that all connections share.
         if !std::mem::replace(&mut is_subscribed, true) {
             let _ = shutdown_signal.as_mut().poll(cx);
         }

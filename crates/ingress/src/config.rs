@@ -70,6 +70,7 @@ pub struct Route {
     /// Idle timeout: the maximum time without transferred data.
     pub timeout_ms: Option<u64>,
     pub max_body_bytes: Option<u64>,
+    /// Whether a cookie pins each client to one task (session affinity).
     pub sticky: bool,
     /// Basic auth users as `USER:HASH`, in `htpasswd` format. An empty list disables authentication.
     pub auth: Vec<String>,
@@ -84,7 +85,7 @@ pub struct Route {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TlsMode {
-    /// Application responses are served only over HTTPS.
+    /// Responses from tasks are served only over HTTPS.
     #[default]
     Required,
     Off,

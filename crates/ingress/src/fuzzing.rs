@@ -15,7 +15,8 @@ pub fn host(text: &str) {
     );
 }
 
-/// Checks that every path that matches a route is subject to its access rules, and that `strip` leaves a valid path.
+/// Checks that every path that matches a route is subject to that route's access rules, and that stripping the route's
+/// prefix leaves a valid path.
 pub fn path(text: &str, route: &str) {
     let Ok(path) = RequestPath::parse(text) else { return };
     assert!(!text.split('/').any(|segment| matches!(segment, "." | "..")), "{text}");

@@ -39,8 +39,8 @@ pub struct ProxyOptions {
     /// The cgroup memory limit. Above 80 % of the limit, new connections stay in the listen backlog.
     pub memory: Option<MemoryLimit>,
     /// The source address of connections from this node's own tasks. Proxies on other nodes see the same tasks as
-    /// coming from [`ProxyConfig::node_address`]. To match them, this proxy reports that address as the client's,
-    /// provided that the task connected to it.
+    /// coming from [`ProxyConfig::node_address`]. For consistency, this proxy also reports the node's address as the
+    /// client address, provided that the task connected to the node's address.
     pub local_tasks_address: Option<IpAddr>,
 }
 
@@ -69,7 +69,7 @@ impl Ingress {
             upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
             unrouted_counters: StatusCounters::default(),
             local_tasks_address: options.local_tasks_address,
-            retiring: CancellationToken::new(),
+            shutdown_token: CancellationToken::new(),
             is_shutting_down: AtomicBool::new(false),
             table: Mutex::default(),
             config_lock: Mutex::default(),
@@ -93,7 +93,7 @@ impl Ingress {
     pub async fn serve(&self, listener: TcpListener, scheme: Scheme) {
         let _tracked = self.0.task_tracker.token();
         self.0.listener_count.fetch_add(1, Ordering::Relaxed);
-        self.0.retiring.run_until_cancelled(self.accept_loop(&listener, scheme)).await;
+        self.0.shutdown_token.run_until_cancelled(self.accept_loop(&listener, scheme)).await;
         // Closing a listener resets the connections in its backlog. tokio may not have seen their readiness yet, so
         // accept them directly from the kernel.
         if let Ok(listener) = listener.into_std() {
@@ -117,7 +117,7 @@ impl Ingress {
     /// requests. Returns when the last connection has closed, or after `grace`.
     pub async fn shutdown(&self, grace: Duration) {
         self.0.is_shutting_down.store(true, Ordering::Release);
-        self.0.retiring.cancel();
+        self.0.shutdown_token.cancel();
         self.0.task_tracker.close();
         let _ = tokio::time::timeout(grace, self.0.task_tracker.wait()).await;
         let shared = self.0.clone();
@@ -132,7 +132,8 @@ impl Ingress {
         self.0.table().in_flight_requests()
     }
 
-    /// Returns the counts of finished requests for each current route that has any, in a stable order.
+    /// Returns the counts of finished requests for each current route, in a stable order. Routes without requests are
+    /// omitted.
     pub fn request_counts_by_route(&self) -> Vec<RouteRequests> {
         let table = self.0.table();
         let routed = table.entries().filter_map(|entry| {

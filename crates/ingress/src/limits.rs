@@ -20,7 +20,7 @@ pub struct ProxyLimits {
     pub head_timeout: Duration,
     pub client_idle_timeout: Duration,
     /// Client idle timeout during shutdown. Idle connections are not closed at once, because a request may be in
-    /// transit. After this much idle time, that is unlikely.
+    /// transit, which is unlikely once this timeout has passed.
     pub shutdown_idle_timeout: Duration,
     /// Idle timeout of pooled connections to tasks. It is short because many applications close idle connections after
     /// 5 s, and a request that races with that close may be lost.

@@ -1,5 +1,5 @@
-//! Memory-based admission control: stops accepting connections before the OOM killer would terminate the process and
-//! all its open connections.
+//! Memory-based admission control: stops accepting connections before the OOM killer would terminate the process, which
+//! would drop all its open connections.
 
 use std::fs::File;
 use std::io;
@@ -66,11 +66,12 @@ impl UploadBudget {
         Self { free: total.into(), reserve: total / 2 }
     }
 
-    /// Takes up to `requested` bytes and returns the number granted. Only the first `minimum` bytes may come from the
-    /// reserve, which is the last half of the budget.
-    pub fn take(&self, requested: u32, minimum: u32) -> u32 {
-        let grant =
-            |free: u32| free.saturating_sub(self.reserve).max(minimum).min(requested).min(free);
+    /// Takes up to `requested` bytes and returns the number granted. Only the first `max_from_reserve` bytes may come
+    /// from the reserve, which is the last half of the budget.
+    pub fn take(&self, requested: u32, max_from_reserve: u32) -> u32 {
+        let grant = |free: u32| {
+            free.saturating_sub(self.reserve).max(max_from_reserve).min(requested).min(free)
+        };
         self.free.fetch_update(Relaxed, Relaxed, |free| Some(free - grant(free))).map_or(0, grant)
     }
 
@@ -115,7 +116,7 @@ impl AdmissionControl {
             }
         }
         // The allocator may retain the memory of closed connections, so usage may never drop. New connections reuse
-        // that memory, so admit them once half of the connections have closed.
+        // that memory, so accept again once half of the connections have closed.
         self.connections_at_limit
             .is_none_or(|at_limit| connections < at_limit / 2 || connections == 0)
     }

@@ -50,8 +50,8 @@ impl Body for ResponseBody {
     type Error = AbortReason;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> FramePoll {
-        let Self { source, record, deferred_error: pending_error } = self.get_mut();
-        if let Some(deferred_error) = *pending_error {
+        let Self { source, record, deferred_error: error_slot } = self.get_mut();
+        if let Some(deferred_error) = *error_slot {
             return Poll::Ready(Some(Err(deferred_error)));
         }
         let frame = match source {
@@ -70,14 +70,14 @@ impl Body for ResponseBody {
             (Some(Err(error)), Some(record)) => {
                 record.reason = Some(error.0);
                 if let BodySource::Task(task_body) = source
-                    && let Some(last) = task_body.end_gracefully(error)
+                    && let Some(trailers) = task_body.end_gracefully(error)
                 {
                     *source = BodySource::Bytes(None);
-                    return Poll::Ready(last.map(|trailers| Ok(Frame::trailers(trailers))));
+                    return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
                 }
                 // hyper drops its write queue on an error. Defer the error by one poll, so that the client gets the
                 // data received so far.
-                *pending_error = Some(error);
+                *error_slot = Some(error);
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }

@@ -72,6 +72,7 @@ pub fn handle(
     }
 }
 
+/// Validates, routes and authorizes a request. `Err` is any reply from the proxy itself, which may be a success.
 async fn admit(
     client: &ClientConnection,
     head: &Parts,
@@ -91,8 +92,9 @@ async fn admit(
     // Set this before routing, so that the host's access log includes rejected requests.
     record.any_host_route = routes.first().cloned();
 
-    let token = head.uri.path().strip_prefix(ACME_CHALLENGE_PATH);
-    if let Some(key_authorization) = token.and_then(|token| table.config.challenges.get(token)) {
+    let acme_token = head.uri.path().strip_prefix(ACME_CHALLENGE_PATH);
+    if let Some(key_authorization) = acme_token.and_then(|token| table.config.challenges.get(token))
+    {
         return Err(LocalReply::with_body(StatusCode::OK, "text/plain", key_authorization.clone()));
     }
     if let Some(presented) = &client.tls_identity {
@@ -124,10 +126,10 @@ async fn admit(
             .is_some_and(|identity| identity.server_config(&client.shared.tls).is_some())
     };
     if route.tls == TlsMode::Required && !client_info.is_secure {
-        // An unknown token may belong to the task's own ACME client. With a certificate, the request is redirected to
-        // HTTPS below, and the CA follows that redirect to the task. Without one, the task is unreachable, so respond
-        // with 404.
-        if token.is_some() && !has_certificate(&host.name) {
+        // An unknown ACME token may belong to the task's own ACME client. If the host has a certificate, the request is
+        // redirected to HTTPS below, and the CA follows that redirect to the task. Without a certificate, the task is
+        // unreachable, so respond with 404.
+        if acme_token.is_some() && !has_certificate(&host.name) {
             return Err(LocalReply::unknown_acme_token());
         } else if route.redirect.is_none() {
             return Err(if has_certificate(&host.name) {
@@ -141,8 +143,8 @@ async fn admit(
         record.is_paused = true;
         return Err(LocalReply::paused(message));
     }
-    for guard in routes_with_access_rules(routes, &path) {
-        authorize(client, guard, head, client_info, &host.name).await?;
+    for guarded_route in routes_with_access_rules(routes, &path) {
+        authorize(client, guarded_route, head, client_info, &host.name).await?;
     }
     if let Some(target) = &route.redirect {
         let is_https = has_certificate(target)
@@ -219,8 +221,8 @@ fn routes_with_access_rules<'a>(
     if !routes.iter().any(|entry| is_guarded(&entry.route)) {
         return Vec::new();
     }
-    let literal = routes.iter().find(|entry| path.matches_literally(&entry.prefix));
-    let applies = |entry: &&Arc<RouteEntry>| match literal {
+    let literal_match = routes.iter().find(|entry| path.matches_literally(&entry.prefix));
+    let applies = |entry: &&Arc<RouteEntry>| match literal_match {
         Some(literal) if Arc::ptr_eq(entry, literal) => true,
         Some(literal) if entry.prefix.segment_count < literal.prefix.segment_count => false,
         _ => path.may_match(&entry.prefix),
@@ -231,22 +233,22 @@ fn routes_with_access_rules<'a>(
 
 async fn authorize(
     client: &ClientConnection,
-    guard: &Route,
+    route: &Route,
     head: &Parts,
     client_info: ClientInfo,
     host: &str,
 ) -> Result<(), LocalReply> {
-    if !is_allowed(guard, client_info) {
+    if !is_allowed(route, client_info) {
         return Err(LocalReply::address_forbidden(client_info.address));
     }
-    if guard.auth.is_empty() {
+    if route.auth.is_empty() {
         return Ok(());
     }
-    if guard.tls == TlsMode::Required && !client_info.is_secure {
+    if route.tls == TlsMode::Required && !client_info.is_secure {
         // Never prompt for a password over plain HTTP.
         return Err(LocalReply::redirect(true, host, head.uri.path(), head.uri.query()));
     }
-    match Box::pin(client.shared.authenticator.check(&guard.auth, &head.headers)).await {
+    match Box::pin(client.shared.authenticator.check(&route.auth, &head.headers)).await {
         AuthOutcome::Accepted => Ok(()),
         AuthOutcome::Rejected => Err(LocalReply::login_required(host)),
         AuthOutcome::QueueFull => Err(LocalReply::too_many_logins()),

@@ -30,10 +30,11 @@ pub struct Shared {
     pub upload_budget: Arc<memory::UploadBudget>,
     /// Counts the requests that matched no route.
     pub unrouted_counters: StatusCounters,
+    /// The source address of connections from this node's own tasks.
     pub local_tasks_address: Option<IpAddr>,
     /// Cancelled when the proxy's graceful shutdown begins.
-    pub retiring: CancellationToken,
-    /// Whether graceful shutdown has begun. Unlike the token, this flag can be read without taking a lock.
+    pub shutdown_token: CancellationToken,
+    /// Whether graceful shutdown has begun. Unlike `shutdown_token`, this flag can be read without taking a lock.
     pub is_shutting_down: AtomicBool,
     pub table: Mutex<Arc<RoutingTable>>,
     /// Serializes rebuilds of the routing table. Requests never wait for this lock.

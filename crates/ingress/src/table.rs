@@ -1,7 +1,7 @@
 //! The routing table: a [`ProxyConfig`] indexed for request lookups.
 //!
-//! A table is immutable. Its successor reuses the unchanged parts, so a change of tasks costs only one comparison per
-//! service and certificate.
+//! A table is immutable. The table for the next configuration reuses the unchanged parts, so a change of tasks costs
+//! only one comparison per service and certificate.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -55,7 +55,7 @@ struct HostMap<T> {
 }
 
 impl RoutingTable {
-    /// Builds the table that succeeds this table, and updates the task lists of the load balancers.
+    /// Builds the table for a new configuration from this table, and updates the task lists of the load balancers.
     pub fn rebuild(&self, config: ProxyConfig) -> Self {
         let mut has_same_routes = config.services.len() == self.services.len();
         let mut services = HashMap::with_capacity(config.services.len());
@@ -80,20 +80,20 @@ impl RoutingTable {
         }
         let routes =
             if has_same_routes { self.routes.clone() } else { index_routes(&config, &services) };
-        let (identities, address_identity) = if config.certificates == self.config.certificates {
+        let (identities, no_sni_identity) = if config.certificates == self.config.certificates {
             (self.identities.clone(), self.no_sni_identity.clone())
         } else {
             let identities = self.index_identities(&config.certificates);
-            let address = config.certificates.keys().find(|host| host.parse::<IpAddr>().is_ok());
-            let address_identity = address.and_then(|host| identities.find(host).cloned());
-            (identities, address_identity)
+            let ip_host = config.certificates.keys().find(|host| host.parse::<IpAddr>().is_ok());
+            let no_sni_identity = ip_host.and_then(|host| identities.find(host).cloned());
+            (identities, no_sni_identity)
         };
-        Self { services, routes, identities, no_sni_identity: address_identity, config }
+        Self { services, routes, identities, no_sni_identity, config }
     }
 
-    pub fn close_removed_services(&self, next: &Self) {
+    pub fn close_removed_services(&self, new_table: &Self) {
         for (id, service_entry) in &self.services {
-            if !next.services.contains_key(id) {
+            if !new_table.services.contains_key(id) {
                 service_entry.balancer.close();
             }
         }
@@ -125,9 +125,9 @@ impl RoutingTable {
     }
 
     /// Returns the certificate for a client without SNI, which connected to an IP address. Behind NAT that address
-    /// differs from `local`, so fall back to another IP address certificate.
-    pub fn identity_without_sni(&self, local: IpAddr) -> Option<&Arc<ServerIdentity>> {
-        self.identities.exact.get(&local.to_string()).or(self.no_sni_identity.as_ref())
+    /// differs from `local_ip`, so fall back to the certificate of another IP address.
+    pub fn identity_without_sni(&self, local_ip: IpAddr) -> Option<&Arc<ServerIdentity>> {
+        self.identities.exact.get(&local_ip.to_string()).or(self.no_sni_identity.as_ref())
     }
 
     pub fn is_trusted_proxy(&self, address: IpAddr) -> bool {
@@ -139,13 +139,13 @@ impl RoutingTable {
         certificates: &BTreeMap<String, Arc<Certificate>>,
     ) -> Arc<HostMap<Arc<ServerIdentity>>> {
         let mut identities = HostMap::default();
-        for (host, source) in certificates {
+        for (host, certificate) in certificates {
             let old = self
                 .identities
                 .get_by_pattern(host)
-                .filter(|old| old.certificate == *source)
+                .filter(|old| old.certificate == *certificate)
                 .cloned();
-            let new = || Arc::new(ServerIdentity::new(host.clone(), source.clone()));
+            let new = || Arc::new(ServerIdentity::new(host.clone(), certificate.clone()));
             identities.entry_by_pattern(host).or_insert(old.unwrap_or_else(new));
         }
         Arc::new(identities)

@@ -66,28 +66,28 @@ impl OutgoingRequest {
     /// Applications also use 417 for their own errors, so a request whose body was sent may have had side effects.
     fn prepare_retry_without_expect(&mut self) -> bool {
         let Some(upload) = &self.upload else { return false };
-        let Some(send_body) = upload.continue_callback() else { return false };
+        let Some(allow_body) = upload.continue_callback() else { return false };
         let can_retry = self.headers.remove(header::EXPECT).is_some() && upload.rewind();
         if can_retry {
-            send_body();
+            allow_body();
         }
         can_retry
     }
 
     fn relay_interim_responses(&self, request: &mut Request<UploadBody>) {
-        let send_body = self.upload.as_ref().and_then(ReplayableUpload::continue_callback);
+        let allow_body = self.upload.as_ref().and_then(ReplayableUpload::continue_callback);
         if request.headers().contains_key(header::EXPECT) {
             // With `Expect`, the body may never be sent. A task that rejects the upload could then confuse the body
             // with the next request, so the connection must not be reused.
             request.headers_mut().append(header::CONNECTION, HeaderValue::from_static("close"));
         }
         let responder = self.responder.clone();
-        if send_body.is_none() && responder.is_none() {
+        if allow_body.is_none() && responder.is_none() {
             return;
         }
         hyper::ext::on_informational(request, move |response| {
-            match (response.status(), &send_body, &responder) {
-                (StatusCode::CONTINUE, Some(send_body), _) => send_body(),
+            match (response.status(), &allow_body, &responder) {
+                (StatusCode::CONTINUE, Some(allow_body), _) => allow_body(),
                 (StatusCode::CONTINUE, None, _) | (_, _, None) => {}
                 (status, _, Some(responder)) => {
                     responder.send_interim(status, response.headers().clone())
@@ -111,6 +111,7 @@ pub enum TaskConnection {
 
 /// The reason why an attempt produced no response.
 enum AttemptError {
+    /// The request was not sent, or HTTP/2 reported it as unprocessed.
     Unsent,
     ClosedBeforeResponse,
     ClosedDuringResponse,
@@ -142,9 +143,10 @@ pub async fn send(
         };
         record.task = Some(lease.task.clone());
         let pool = &lease.task.pool;
-        let idle = selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
-        let is_reused = idle.is_some();
-        let connection = match idle {
+        let pooled =
+            selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
+        let is_reused = pooled.is_some();
+        let connection = match pooled {
             Some(connection) => Some(connection),
             None => Box::pin(selection.connect(shared, entry, outgoing, &lease.task)).await,
         };
@@ -230,13 +232,13 @@ async fn send_attempt(
         TaskConnection::Http1(connection) => {
             header_case::use_conventional_case(&outgoing.headers, request.extensions_mut());
             outgoing.relay_interim_responses(&mut request);
-            let mut reads = 0;
+            let mut seen_read_count = 0;
             let mut response = pin!(connection.send(request));
             poll_fn(|cx| {
                 let response = connection.poll_response(cx, response.as_mut());
-                if response.is_pending() && reads != connection.read_count() {
+                if response.is_pending() && seen_read_count != connection.read_count() {
                     // Interim responses count as activity.
-                    reads = connection.read_count();
+                    seen_read_count = connection.read_count();
                     let now = Instant::now();
                     idle_timeout.record_activity(now);
                     client.activity.record_progress(now);
@@ -338,9 +340,9 @@ impl TaskSelection {
         // A task may have been added since the last pick.
         if balancer.pick(&[], &self.failed_tasks).is_none() {
             let has_tasks = balancer.task_count() > 0;
-            let until =
+            let wake_at =
                 if has_tasks { self.deadline.min(now + self.backoff) } else { self.deadline };
-            let _ = timeout_at(until, changed).await;
+            let _ = timeout_at(wake_at, changed).await;
             self.backoff = (2 * self.backoff).min(MAX_BACKOFF);
             self.failed_tasks.clear();
         }

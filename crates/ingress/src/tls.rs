@@ -72,8 +72,8 @@ impl ServerIdentity {
             .with_single_cert(chain.collect::<Result<_, _>>()?, key)?;
         config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        if let Some(tickets) = &settings.ticketer {
-            config.ticketer = tickets.clone();
+        if let Some(ticketer) = &settings.ticketer {
+            config.ticketer = ticketer.clone();
         }
         Ok(Arc::new(config))
     }

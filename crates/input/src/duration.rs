@@ -12,9 +12,9 @@ const UNITS: [(u64, &str, &str); 5] = [
 /// Formats milliseconds without loss, in the syntax that flags accept: `1m30s500ms`, `90days`.
 pub fn format_exact(ms: u64) -> String {
     let (mut rest, mut parts) = (ms, Vec::new());
-    for (length, suffix, name) in UNITS {
-        let count = rest / length;
-        rest %= length;
+    for (unit_ms, suffix, name) in UNITS {
+        let count = rest / unit_ms;
+        rest %= unit_ms;
         if count > 0 {
             let plural = if count > 1 && name == "day" { "s" } else { "" };
             parts.push(format!("{count}{suffix}{plural}"));
@@ -26,9 +26,9 @@ pub fn format_exact(ms: u64) -> String {
 /// Formats milliseconds in the largest unit that fits, rounded down: `0 seconds`, `1 minute`, `3 days`.
 pub fn format_rounded(ms: u64) -> String {
     let [day, hour, minute, second, _] = UNITS;
-    let (length, _, name) =
-        [day, hour, minute].into_iter().find(|(length, ..)| ms >= *length).unwrap_or(second);
-    let count = ms / length;
+    let (unit_ms, _, name) =
+        [day, hour, minute].into_iter().find(|(unit_ms, ..)| ms >= *unit_ms).unwrap_or(second);
+    let count = ms / unit_ms;
     format!("{count} {name}{}", if count == 1 { "" } else { "s" })
 }
 

@@ -75,7 +75,8 @@ pub fn parse(text: &str) -> Result<ImageName, &'static str> {
 /// Replaces the tag of an image name and removes its digest. The repository keeps its original spelling.
 pub fn with_tag(image: &str, tag: &str) -> Result<String, &'static str> {
     check_tag(tag)?;
-    let (name, _) = split_tag(image.split_once('@').map_or(image, |(named, _)| named));
+    let (name, _) =
+        split_tag(image.split_once('@').map_or(image, |(without_digest, _)| without_digest));
     Ok(format!("{name}:{tag}"))
 }
 
@@ -106,8 +107,9 @@ pub fn split_registry(name: &str) -> (&str, &str) {
 
 fn check_registry(registry: &str) -> Result<(), &'static str> {
     let (host, port) = match registry.strip_prefix('[') {
-        Some(v6) => {
-            let (host, port) = v6.split_once(']').ok_or("the registry's `[` is not closed")?;
+        Some(after_bracket) => {
+            let (host, port) =
+                after_bracket.split_once(']').ok_or("the registry's `[` is not closed")?;
             host.parse::<std::net::Ipv6Addr>()
                 .map_err(|_| "the registry's address in brackets is not IPv6")?;
             return match port.strip_prefix(':') {
@@ -157,16 +159,16 @@ fn check_repository(repository: &str) -> Result<(), &'static str> {
 
 /// Returns whether `text` consists of alphanumeric runs joined by one `.`, one or two `_`, or any number of `-`.
 fn is_valid_path_component(text: &str) -> bool {
-    let alnum = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
+    let is_alphanumeric = |b: &u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = text.as_bytes();
     let (Some(first), Some(last)) = (bytes.first(), bytes.last()) else {
         return false;
     };
-    if !alnum(first) || !alnum(last) {
+    if !is_alphanumeric(first) || !is_alphanumeric(last) {
         return false;
     }
     bytes
-        .split(alnum)
+        .split(is_alphanumeric)
         .filter(|separator| !separator.is_empty())
         .all(|s| matches!(s, b"." | b"_" | b"__") || s.iter().all(|b| *b == b'-'))
 }

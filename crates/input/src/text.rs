@@ -63,10 +63,10 @@ fn decode_utf8(bytes: &[u8]) -> Result<String, EncodingError> {
     }
 }
 
-fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
+fn decode_utf16(bytes: &[u8], to_code_unit: fn([u8; 2]) -> u16) -> Result<String, EncodingError> {
     let (pairs, rest) = bytes.as_chunks::<2>();
     let mut text = String::with_capacity(bytes.len());
-    for c in char::decode_utf16(pairs.iter().copied().map(unit)) {
+    for c in char::decode_utf16(pairs.iter().copied().map(to_code_unit)) {
         match c {
             Ok(c) => text.push(c),
             Err(_) => return Err(EncodingError::Utf16 { line: line_at(text.bytes()) }),

@@ -1,5 +1,5 @@
 //! Brings up a lab (a whole cluster on one host): first the simulated hosts, then the cluster that runs on them. A
-//! node's *agent* is its manager or worker daemon, and the *helper* is the path of `clusterctl`.
+//! node's *agent* is its manager or worker daemon. The *client* is a network namespace that simulates a user's machine.
 //!
 //! *Flow.* The switch and the client namespace are created. The first manager bootstraps the cluster and writes an
 //! admin context, which is used to fetch the join tokens. All other nodes then join concurrently, and `clusterctl` is
@@ -73,12 +73,12 @@ pub(crate) fn up_hosts_only(
         let paths = lab.paths();
         let mut state = init_lab_dir(paths, options)?;
         for node in &mut state.nodes {
-            let data = paths.data_dir(&node.name);
+            let data_dir = paths.data_dir(&node.name);
             let machine = LabMachine {
                 name: &node.name,
                 role: node.role,
                 address: node.address,
-                data_dir: &data,
+                data_dir: &data_dir,
             };
             node.argv = argv(&machine);
         }
@@ -137,16 +137,15 @@ fn create_private_dir(path: &Path) -> Result<()> {
 /// Assigns node names and addresses. The command lines are filled in once the join tokens are known.
 fn initial_state(options: &LabOptions) -> LabState {
     let addresses_for = |number| options.network.host_addresses(options.subnet, number);
-    let nodes_of_role = |role: NodeRole, count: usize, first: u8| {
+    let nodes_of_role = |role: NodeRole, count: usize, base_number: u8| {
         let env = daemon_env(options);
         (1u8..).take(count).map(move |n| {
-            let (address, interfaces) = addresses_for(first + n);
+            let (address, interfaces) = addresses_for(base_number + n);
             let name = format!("{role}-{n}");
             LabNode {
                 address,
-                // `cards` are the network interfaces. `hardware_of` is set only after an address change.
-                cards: Some(interfaces),
-                hardware_of: None,
+                nics: Some(interfaces),
+                initial_address: None,
                 clock_offset_ms: options.clock_offset_ms(&name),
                 confined: false,
                 name,
@@ -164,15 +163,14 @@ fn initial_state(options: &LabOptions) -> LabState {
         version: LabState::VERSION,
         name: options.name.clone(),
         complete: false,
-        helper: options.helper_binary.clone(),
+        helper_binary: options.helper_binary.clone(),
         bin_dir: options.bin_dir.clone(),
         client,
-        client_cards: Some(client_interfaces),
+        client_nics: Some(client_interfaces),
         nodes: managers.chain(workers).collect(),
-        // `cuts` are the network partitions, and `shapes` are the link shaping rules.
-        cuts: Vec::new(),
+        partitions: Vec::new(),
         forwarders: Vec::new(),
-        shapes: Vec::new(),
+        shaping_rules: Vec::new(),
         relays: BTreeMap::new(),
         disk: options.disk_bytes,
         worker_disk: options.worker_disk_bytes,
@@ -209,26 +207,26 @@ fn bootstrap(
     state: &mut LabState,
 ) -> Result<()> {
     let paths = lab.paths();
-    let first = state.nodes[0].clone();
-    let mut argv = manager_argv(options, paths, &first);
+    let first_manager = state.nodes[0].clone();
+    let mut argv = manager_argv(options, paths, &first_manager);
     argv.extend(bootstrap_args(options));
-    state.node_mut(&first.name)?.argv = argv;
-    power_on(lab, driver, state, &first.name)?;
+    state.node_mut(&first_manager.name)?.argv = argv;
+    power_on(lab, driver, state, &first_manager.name)?;
 
-    let admin = paths.data_dir(&first.name).join("admin.json");
+    let admin_file = paths.data_dir(&first_manager.name).join("admin.json");
     let written = wait_for(BOOTSTRAP_TIMEOUT, || {
-        if driver.agent_exit_status(&first.name).is_some() {
-            return Some(Err(agent_exit_error(driver, paths, &first.name)));
+        if driver.agent_exit_status(&first_manager.name).is_some() {
+            return Some(Err(agent_exit_error(driver, paths, &first_manager.name)));
         }
-        let text = fs::read(&admin).ok()?;
+        let text = fs::read(&admin_file).ok()?;
         serde_json::from_slice::<serde_json::Value>(&text).ok().map(Ok)
     });
     let context = written.unwrap_or_else(|| {
-        let operation = format!("writing of {}", admin.display());
+        let operation = format!("writing of {}", admin_file.display());
         Err(LabError::TimedOut {
             operation,
             timeout: BOOTSTRAP_TIMEOUT,
-            detail: log_tail(paths, &first.name),
+            detail: log_tail(paths, &first_manager.name),
         })
     })?;
 
@@ -246,7 +244,7 @@ fn join_remaining_nodes(
 ) -> Result<()> {
     let paths = lab.paths();
     // Managers join through the first manager, which is the only one running at this point.
-    let join = manager_address(&state.nodes[0]).to_string();
+    let first_manager = manager_address(&state.nodes[0]).to_string();
     let mut all_managers: Vec<_> =
         managers(state).map(|node| manager_address(node).to_string()).collect();
     let remaining: Vec<LabNode> = state.nodes[1..].to_vec();
@@ -260,15 +258,15 @@ fn join_remaining_nodes(
                 .or_insert(fetch_token(lab, driver, state, &role)?)
                 .clone(),
         };
-        let (mut argv, join) = match node.role {
-            NodeRole::Manager => (manager_argv(options, paths, node), join.clone()),
+        let (mut argv, join_addresses) = match node.role {
+            NodeRole::Manager => (manager_argv(options, paths, node), first_manager.clone()),
             NodeRole::Worker => {
                 // Rotate the list, so that worker sessions are spread across the managers.
                 all_managers.rotate_left(1);
                 (worker_argv(options, paths, node), all_managers.join(","))
             }
         };
-        argv.extend(["--join".to_owned(), join, "--token".to_owned(), token]);
+        argv.extend(["--join".to_owned(), join_addresses, "--token".to_owned(), token]);
         state.node_mut(&node.name)?.argv = argv;
     }
     for node in &remaining {
@@ -280,13 +278,13 @@ fn join_remaining_nodes(
 /// Requests a join token from the first manager. Retries, because the manager may not have elected itself yet.
 fn fetch_token(lab: &Lab, driver: &NodeDriver<'_>, state: &LabState, role: &str) -> Result<String> {
     let paths = lab.paths();
-    let first = &state.nodes[0].name;
-    let program = state.helper.display().to_string();
+    let first_manager = &state.nodes[0].name;
+    let program = state.helper_binary.display().to_string();
     let argv = [program.as_str(), "cluster", "token", "--role", role, "--quiet"];
     let mut last_error = String::new();
     let fetched = wait_for(BOOTSTRAP_TIMEOUT, || {
-        if driver.agent_exit_status(first).is_some() {
-            return Some(Err(agent_exit_error(driver, paths, first)));
+        if driver.agent_exit_status(first_manager).is_some() {
+            return Some(Err(agent_exit_error(driver, paths, first_manager)));
         }
         match readiness::run_as_client(lab, &argv) {
             Ok(text) => Some(Ok(text.trim().to_owned())),
@@ -298,9 +296,9 @@ fn fetch_token(lab: &Lab, driver: &NodeDriver<'_>, state: &LabState, role: &str)
         }
     });
     fetched.unwrap_or_else(|| {
-        let detail = format!("{last_error}\n{}", log_tail(paths, first));
+        let detail = format!("{last_error}\n{}", log_tail(paths, first_manager));
         Err(LabError::TimedOut {
-            operation: format!("a {role} token from {first}"),
+            operation: format!("a {role} token from {first_manager}"),
             timeout: BOOTSTRAP_TIMEOUT,
             detail,
         })
@@ -318,10 +316,10 @@ fn wait_ready(
     let started = Instant::now();
     let mut unready = Vec::new();
     let result = wait_for(options.ready_timeout, || {
-        if let Some(dead) =
+        if let Some(exited) =
             state.nodes.iter().find(|node| driver.agent_exit_status(&node.name).is_some())
         {
-            return Some(Err(agent_exit_error(driver, paths, &dead.name)));
+            return Some(Err(agent_exit_error(driver, paths, &exited.name)));
         }
         unready = readiness::unready_nodes(lab, state);
         if unready.is_empty() {

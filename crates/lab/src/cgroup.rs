@@ -41,24 +41,27 @@ impl CgroupHierarchy {
     fn parse(mountinfo: &str) -> Option<Self> {
         let (mut freezer, mut unified, mut all_mounts) = (None, None, Vec::new());
         for line in mountinfo.lines() {
-            let Some((left, right)) = line.split_once(" - ") else { continue };
-            let Some(point) = left.split(' ').nth(4).map(PathBuf::from) else { continue };
-            let mut right = right.split(' ');
-            let (kind, options) = (right.next().unwrap_or(""), right.nth(1).unwrap_or(""));
-            match kind {
+            let Some((mount_fields, fs_fields)) = line.split_once(" - ") else { continue };
+            let Some(mount_point) = mount_fields.split(' ').nth(4).map(PathBuf::from) else {
+                continue;
+            };
+            let mut fs_fields = fs_fields.split(' ');
+            let (fs_type, options) =
+                (fs_fields.next().unwrap_or(""), fs_fields.nth(1).unwrap_or(""));
+            match fs_type {
                 "cgroup" if options.split(',').any(|option| option == "freezer") => {
-                    freezer = Some(point.clone())
+                    freezer = Some(mount_point.clone())
                 }
                 "cgroup" => {}
-                "cgroup2" => unified = Some(point.clone()),
+                "cgroup2" => unified = Some(mount_point.clone()),
                 _ => continue,
             }
-            if !all_mounts.contains(&point) {
-                all_mounts.push(point);
+            if !all_mounts.contains(&mount_point) {
+                all_mounts.push(mount_point);
             }
         }
-        let is_unified = freezer.is_none();
-        Some(Self { main_mount: freezer.or(unified)?, is_v2: is_unified, all_mounts })
+        let is_v2 = freezer.is_none();
+        Some(Self { main_mount: freezer.or(unified)?, is_v2, all_mounts })
     }
 
     fn cgroup_dir(&self, relative: &str) -> PathBuf {
@@ -79,8 +82,8 @@ impl CgroupHierarchy {
     /// available controllers depend on the host, and the runtime reports missing controllers.
     fn enable_controllers(&self, path: &str) {
         let mut dir = self.main_mount.clone();
-        for part in std::iter::once("").chain(path.split('/')) {
-            dir.push(part);
+        for component in std::iter::once("").chain(path.split('/')) {
+            dir.push(component);
             for controller in ["+cpu", "+memory", "+pids", "+io"] {
                 let _ = fs::write(dir.join("cgroup.subtree_control"), controller);
             }
@@ -166,8 +169,8 @@ impl CgroupHierarchy {
         Ok(())
     }
 
-    fn timeout_error(&self, operation: &str, dir: &Path) -> LabError {
-        let operation = format!("waiting for cgroup {}: {operation}", dir.display());
+    fn timeout_error(&self, waiting_for: &str, dir: &Path) -> LabError {
+        let operation = format!("waiting for cgroup {}: {waiting_for}", dir.display());
         LabError::TimedOut {
             operation,
             timeout: DESTROY_TIMEOUT,
@@ -220,9 +223,9 @@ fn kill_all(root: &Path) -> io::Result<usize> {
             }
         }
         // A frozen v1 cgroup keeps even SIGKILL pending.
-        let state = dir.join("freezer.state");
-        if state.exists() {
-            ignore_missing(fs::write(state, "THAWED"))?;
+        let state_file = dir.join("freezer.state");
+        if state_file.exists() {
+            ignore_missing(fs::write(state_file, "THAWED"))?;
         }
     }
     Ok(count)

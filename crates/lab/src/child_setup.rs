@@ -85,8 +85,8 @@ impl ChildSetup {
 
     /// Registers these steps as the `pre_exec` hook of `command`.
     pub fn apply(self, command: &mut Command) {
-        // SAFETY: `run` makes system calls on data prepared before the fork and nothing else; it
-        // neither allocates nor takes locks, on the error path either.
+        // SAFETY: `run` only makes system calls on data that was prepared before the fork. It neither allocates nor
+        // takes locks, even on the error path.
         unsafe { command.pre_exec(move || self.run()) };
     }
 
@@ -121,7 +121,7 @@ impl ChildSetup {
 
 /// Makes the child start with no blocked signals, regardless of this process's signal mask.
 pub(crate) fn unblock_signals(command: &mut Command) {
-    // SAFETY: one system call on a value on the stack.
+    // SAFETY: the hook makes a single system call, whose argument is on the stack.
     unsafe {
         command.pre_exec(|| {
             sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;

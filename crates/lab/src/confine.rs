@@ -139,8 +139,8 @@ mod tests {
 
     #[test]
     fn every_unit_setting_is_accounted_for() {
-        let service = UNIT.split("[Service]").nth(1).unwrap();
-        let names = service.lines().filter(|line| !line.starts_with('#'));
+        let service_section = UNIT.split("[Service]").nth(1).unwrap();
+        let names = service_section.lines().filter(|line| !line.starts_with('#'));
         let names = names.filter_map(|line| Some(line.split_once('=')?.0));
         let known = [&APPLIED[..], &IMPLIED, &OMITTED, &SUPERVISION].concat();
         let unknown: Vec<&str> = names.filter(|name| !known.contains(name)).collect();

@@ -20,11 +20,11 @@ pub(crate) fn manager_address(node: &LabNode) -> SocketAddr {
 pub(crate) fn manager_argv(options: &LabOptions, paths: &LabPaths, node: &LabNode) -> Vec<String> {
     let address = manager_address(node).to_string();
     // Listen on all addresses, as `cluster-manager init` configures it.
-    let any: IpAddr = match node.address {
+    let wildcard: IpAddr = match node.address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    let listen = SocketAddr::new(any, MANAGER_PORT).to_string();
+    let listen = SocketAddr::new(wildcard, MANAGER_PORT).to_string();
     let binary = options.bin_dir.join("cluster-manager");
     let mut argv = vec![
         binary.display().to_string(),

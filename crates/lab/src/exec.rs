@@ -66,7 +66,7 @@ pub(crate) fn build_command<S: AsRef<OsStr>>(
             command
         }
         ExecTarget::Node(name) => {
-            let mut command = Command::new(&state.helper);
+            let mut command = Command::new(&state.helper_binary);
             command.args(["lab", "__enter", "--"]).arg(program).args(args);
             let node = state.node(name)?;
             node_setup(state, cgroups, node)?.apply(&mut command);
@@ -88,9 +88,9 @@ fn client_setup(
     let switch = LabSwitch::new(&state.name);
     switch.require_exists()?;
     let namespace = netns::path(&switch.namespace(CLIENT));
-    let leaf = cgroups.create(&state.name, CLIENT, AGENT_CGROUP)?;
+    let cgroup = cgroups.create(&state.name, CLIENT, AGENT_CGROUP)?;
     ChildSetup::default()
-        .join_cgroup(&leaf)?
+        .join_cgroup(&cgroup)?
         .join_namespace(&namespace, CloneFlags::CLONE_NEWNET)?
         .bind_mount(&paths.hosts_file(), Path::new("/etc/hosts"))
 }
@@ -107,11 +107,11 @@ fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Re
             fix: "resume it first",
         });
     }
-    let leaf = cgroups.create(&state.name, &node.name, AGENT_CGROUP)?;
+    let cgroup = cgroups.create(&state.name, &node.name, AGENT_CGROUP)?;
     let namespace = |kind: &str| PathBuf::from(format!("/proc/{}/ns/{kind}", init.pid));
     // Join the mount namespace last, because it changes how paths resolve.
     ChildSetup::default()
-        .join_cgroup(&leaf)?
+        .join_cgroup(&cgroup)?
         .join_namespace(&namespace("net"), CloneFlags::CLONE_NEWNET)?
         .join_namespace(&namespace("uts"), CloneFlags::CLONE_NEWUTS)?
         .join_namespace(&namespace("pid"), CloneFlags::CLONE_NEWPID)?

@@ -2,7 +2,7 @@
 //!
 //! *Flow.* `__forward NAMESPACE LISTEN=TARGET[,TARGET…]…` binds every LISTEN address on the host, prints the bound
 //! addresses in order followed by `ready`, and serves until it is killed. For each connection it dials the targets from
-//! the client's namespace, in round-robin order, until one accepts.
+//! the network namespace NAMESPACE, in round-robin order, until one accepts.
 //!
 //! *Guarantees.* The forwarder listens only on loopback, and the number of concurrent connections is bounded.
 
@@ -50,15 +50,15 @@ impl PortMapping {
     }
 }
 
-/// Starts a forwarder by running `helper`, which is the path of `clusterctl`. Returns the process handle and the bound
+/// Starts a forwarder by running `helper_binary`, normally `clusterctl`. Returns the process handle and the bound
 /// addresses, in the order of `mappings`.
 pub(crate) fn start(
-    helper: &Path,
+    helper_binary: &Path,
     namespace: &str,
     cgroup: &Path,
     mappings: &[PortMapping],
 ) -> Result<(ProcessHandle, Vec<SocketAddr>)> {
-    let mut command = Command::new(helper);
+    let mut command = Command::new(helper_binary);
     command
         .args(["lab", "__forward"])
         .arg(netns::path(namespace))
@@ -69,7 +69,7 @@ pub(crate) fn start(
         .stdout(Stdio::piped())
         .stderr(Stdio::null());
     ChildSetup::default().new_session().join_cgroup(cgroup)?.apply(&mut command);
-    let program = helper.display().to_string();
+    let program = helper_binary.display().to_string();
     let spawn_error = |source| LabError::Spawn { program: program.clone(), source };
     let child = command.spawn().map_err(spawn_error)?;
     let pid = child.id();
@@ -114,25 +114,25 @@ fn serve(args: &[String]) -> io::Result<()> {
         .collect::<io::Result<_>>()?;
     let namespace = Arc::new(File::open(namespace)?);
     let active = Arc::new(AtomicUsize::new(0));
-    let mut servers = Vec::new();
-    let mut bound = String::new();
+    let mut accept_threads = Vec::new();
+    let mut bound_lines = String::new();
     for mapping in mappings {
         let listener = TcpListener::bind(mapping.listen).map_err(|error| {
             io::Error::new(error.kind(), format!("listening on {}: {error}", mapping.listen))
         })?;
-        bound.push_str(&format!("{}\n", listener.local_addr()?));
+        bound_lines.push_str(&format!("{}\n", listener.local_addr()?));
         let (namespace, active) = (Arc::clone(&namespace), Arc::clone(&active));
-        servers.push(thread::spawn(move || {
+        accept_threads.push(thread::spawn(move || {
             accept_loop(&listener, &mapping.targets, &namespace, &active)
         }));
     }
-    io::stdout().lock().write_all(format!("{bound}ready\n").as_bytes())?;
+    io::stdout().lock().write_all(format!("{bound_lines}ready\n").as_bytes())?;
     let null = File::options().write(true).open("/dev/null")?;
     nix::unistd::dup2_stdout(&null)?;
     // Clear any inherited signal mask. The process has no terminal, and runs until SIGKILL or SIGTERM.
     SigSet::empty().thread_set_mask()?;
-    for server in servers {
-        let _ = server.join();
+    for accept_thread in accept_threads {
+        let _ = accept_thread.join();
     }
     Ok(())
 }
@@ -179,7 +179,7 @@ fn proxy_connection(
     targets: &[SocketAddr],
     namespace: &File,
 ) -> io::Result<()> {
-    netns::enter_thread(namespace)?;
+    netns::move_thread_into(namespace)?;
     let mut last_error = io::Error::from(io::ErrorKind::NotFound);
     for target in targets {
         match TcpStream::connect_timeout(target, CONNECT_TIMEOUT) {

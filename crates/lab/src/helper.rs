@@ -15,7 +15,7 @@ fn main() -> ExitCode {
             ExitCode::from(u8::try_from(code).unwrap_or(1))
         }
         ["serve", address] => to_exit_code(serve(address)),
-        ["probe", address, millis] => to_exit_code(probe(address, millis)),
+        ["probe", address, timeout_ms] => to_exit_code(probe(address, timeout_ms)),
         _ => ExitCode::from(2),
     }
 }
@@ -31,16 +31,16 @@ fn to_exit_code(result: std::io::Result<()>) -> ExitCode {
 }
 
 fn serve(address: &str) -> std::io::Result<()> {
-    let name = nix::unistd::gethostname()?;
+    let hostname = nix::unistd::gethostname()?;
     for stream in TcpListener::bind(address)?.incoming().flatten() {
         // Ignore a client that has disconnected, and serve the next one.
-        let _ = (&stream).write_all(name.as_encoded_bytes());
+        let _ = (&stream).write_all(hostname.as_encoded_bytes());
     }
     Ok(())
 }
 
-fn probe(address: &str, millis: &str) -> std::io::Result<()> {
-    let timeout = Duration::from_millis(millis.parse().map_err(std::io::Error::other)?);
+fn probe(address: &str, timeout_ms: &str) -> std::io::Result<()> {
+    let timeout = Duration::from_millis(timeout_ms.parse().map_err(std::io::Error::other)?);
     let address: SocketAddr = address.parse().map_err(std::io::Error::other)?;
     let mut stream = TcpStream::connect_timeout(&address, timeout)?;
     stream.set_read_timeout(Some(timeout))?;

@@ -43,7 +43,8 @@ pub(crate) struct InitSpec {
     pub clock_offset_ms: i64,
     /// If set, the agent runs sandboxed, with this path as its data directory.
     #[serde(default)]
-    pub confined: Option<PathBuf>,
+    #[serde(rename = "confined")]
+    pub sandbox_data_dir: Option<PathBuf>,
     pub log: PathBuf,
     pub hosts: PathBuf,
     pub files: InitFiles,
@@ -75,8 +76,8 @@ impl InitFiles {
 /// Entry point of `__node-init [--first] SPEC`. Returns the exit code.
 pub fn node_init_main(args: &[String]) -> i32 {
     let result = match args {
-        [flag, spec] if flag == "--first" => run_init(Path::new(spec)),
-        [spec] => spawn_init(spec),
+        [flag, spec_path] if flag == "--first" => run_init(Path::new(spec_path)),
+        [spec_path] => spawn_init(spec_path),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "usage: __node-init SPEC")),
     };
     match result {
@@ -94,9 +95,9 @@ fn print_line(line: &str) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
-fn spawn_init(spec: &str) -> io::Result<()> {
+fn spawn_init(spec_path: &str) -> io::Result<()> {
     let program = std::env::current_exe()?;
-    let child = Command::new(program).args(["lab", "__node-init", "--first", spec]).spawn()?;
+    let child = Command::new(program).args(["lab", "__node-init", "--first", spec_path]).spawn()?;
     print_line(&format!("pid {}", child.id()));
     Ok(())
 }
@@ -139,9 +140,9 @@ fn run_init(path: &Path) -> io::Result<()> {
         }
         agent.reap()?;
         if woken_by_control {
-            let mut text = [0u8; 64];
-            let count = control.read(&mut text)?;
-            if text[..count].starts_with(b"start") {
+            let mut command = [0u8; 64];
+            let count = control.read(&mut command)?;
+            if command[..count].starts_with(b"start") {
                 agent.start()?;
             }
         }
@@ -170,11 +171,11 @@ impl AgentProcess<'_> {
         let Some((program, args)) = self.spec.argv.split_first() else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "no agent to start"));
         };
-        let mut command = match &self.spec.confined {
-            Some(data) => {
+        let mut command = match &self.spec.sandbox_data_dir {
+            Some(data_dir) => {
                 // `__confine` executes the agent, so the pid stays the same.
                 let mut command = Command::new(std::env::current_exe()?);
-                command.args(["lab", "__confine"]).arg(data).args(["--", program]);
+                command.args(["lab", "__confine"]).arg(data_dir).args(["--", program]);
                 command
             }
             None => Command::new(program),
@@ -184,7 +185,7 @@ impl AgentProcess<'_> {
             .env_clear()
             .envs(self.spec.env.iter().map(|(name, value)| (name, value)))
             .envs(clock::skew_env_vars(self.spec.clock_offset_ms))
-            .envs(self.spec.confined.iter().map(|data| ("HOME", data)))
+            .envs(self.spec.sandbox_data_dir.iter().map(|data_dir| ("HOME", data_dir)))
             .current_dir("/")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -224,9 +225,9 @@ impl AgentProcess<'_> {
 
 /// Replaces a file atomically, so that readers that poll it never see partial content.
 fn write_atomic(path: &Path, text: &str) -> io::Result<()> {
-    let partial = path.with_extension("partial");
-    fs::write(&partial, text)?;
-    fs::rename(partial, path)
+    let temp_path = path.with_extension("partial");
+    fs::write(&temp_path, text)?;
+    fs::rename(temp_path, path)
 }
 
 /// Sets up the node's private mounts: /proc, /sys, an empty /run, and a hosts file that lists the other nodes.
@@ -235,7 +236,7 @@ fn prepare_mounts(spec: &InitSpec) -> io::Result<()> {
     let restricted = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     // With slave propagation, the node's mounts do not reach the host, but the host's unmounts reach the node.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-    // Inherited mounts of other nodes' namespace files would keep these namespaces alive.
+    // The node inherits the mounts of other nodes' network namespace files, which would keep these namespaces alive.
     if let Ok(entries) = fs::read_dir("/run/netns") {
         for entry in entries.flatten() {
             let _ = umount2(&entry.path(), MntFlags::MNT_DETACH);

@@ -66,24 +66,24 @@ impl Lab {
         Self::open_in(&crate::default_labs_dir(), name)
     }
 
-    /// Opens the lab `name` under `base`.
-    pub fn open_in(base: &Path, name: &str) -> Result<Self> {
-        let lab = Self::locate(base, name)?;
+    /// Opens the lab `name` under `labs_dir`.
+    pub fn open_in(labs_dir: &Path, name: &str) -> Result<Self> {
+        let lab = Self::locate(labs_dir, name)?;
         lab.load()?;
         Ok(lab)
     }
 
     /// Returns a handle to a lab that may not exist yet.
-    pub(crate) fn locate(base: &Path, name: &str) -> Result<Self> {
+    pub(crate) fn locate(labs_dir: &Path, name: &str) -> Result<Self> {
         require_root()?;
         validate_name(name)?;
-        let paths = LabPaths { root: base.join(name) };
+        let paths = LabPaths { root: labs_dir.join(name) };
         Ok(Self { name: name.to_owned(), paths, cgroups: CgroupHierarchy::detect()? })
     }
 
-    /// Returns the names of the labs under `base`.
-    pub fn names_in(base: &Path) -> Vec<String> {
-        let entries = fs::read_dir(base).into_iter().flatten().flatten();
+    /// Returns the names of the labs under `labs_dir`.
+    pub fn names_in(labs_dir: &Path) -> Vec<String> {
+        let entries = fs::read_dir(labs_dir).into_iter().flatten().flatten();
         let mut names: Vec<_> = entries
             .filter(|entry| entry.path().join("lab.json").is_file())
             .filter_map(|entry| entry.file_name().into_string().ok())
@@ -93,11 +93,11 @@ impl Lab {
         names
     }
 
-    /// Returns all labs under `base`, including incomplete labs.
-    pub fn all_in(base: &Path) -> Result<Vec<Self>> {
+    /// Returns all labs under `labs_dir`, including incomplete labs.
+    pub fn all_in(labs_dir: &Path) -> Result<Vec<Self>> {
         // Without root, the directory would wrongly appear to be empty.
         require_root()?;
-        Self::names_in(base).iter().map(|name| Self::locate(base, name)).collect()
+        Self::names_in(labs_dir).iter().map(|name| Self::locate(labs_dir, name)).collect()
     }
 
     /// Removes the lab's processes, namespaces, cgroups, mounts and directory.
@@ -106,14 +106,14 @@ impl Lab {
     }
 
     /// Removes the lab `name`, even if it is incomplete. Succeeds if the lab does not exist.
-    pub fn remove_in(base: &Path, name: &str) -> Result<()> {
-        teardown::remove(&Self::locate(base, name)?)
+    pub fn remove_in(labs_dir: &Path, name: &str) -> Result<()> {
+        teardown::remove(&Self::locate(labs_dir, name)?)
     }
 
     /// Lists the remaining cgroups, namespaces, mounts and directory of the lab `name`. The list is empty after a
     /// successful `down`.
-    pub fn leftovers_in(base: &Path, name: &str) -> Result<Vec<String>> {
-        let lab = Self::locate(base, name)?;
+    pub fn leftovers_in(labs_dir: &Path, name: &str) -> Result<Vec<String>> {
+        let lab = Self::locate(labs_dir, name)?;
         Ok(teardown::list_leftovers(name, lab.dir(), lab.cgroups.leftover_dirs(name)))
     }
 
@@ -130,7 +130,7 @@ impl Lab {
         self.paths.context_file()
     }
 
-    /// Returns the path of the context file for programs in the client namespace.
+    /// Returns the path of the context file for programs in the client namespace, which simulates a user's machine.
     pub fn client_context_file(&self) -> PathBuf {
         self.paths.client_context_file()
     }
@@ -144,8 +144,8 @@ impl Lab {
     pub fn panics(&self) -> Vec<String> {
         let node_panics = |name: &str| {
             let record = std::fs::read_to_string(self.data_path(name).join("panics.log"));
-            let lines = record.unwrap_or_default();
-            lines.lines().map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
+            let text = record.unwrap_or_default();
+            text.lines().map(|line| format!("{name}: {line}")).collect::<Vec<_>>()
         };
         // A lab that was removed has no nodes.
         let nodes = self.load().map(|state| state.nodes).unwrap_or_default();
@@ -226,11 +226,11 @@ impl Lab {
             .iter()
             .filter(|node| node.role == NodeRole::Worker && node.running_init().is_some());
         let workers: Vec<_> = workers.map(|node| node.name.as_str()).collect();
-        for group in workers.chunks(4) {
+        for batch in workers.chunks(4) {
             let loaded: Vec<Result<()>> = std::thread::scope(|scope| {
                 let load = |node: &str| self.load_image_on(&state, node, &archive);
                 let threads: Vec<_> =
-                    group.iter().map(|node| scope.spawn(move || load(node))).collect();
+                    batch.iter().map(|node| scope.spawn(move || load(node))).collect();
                 threads
                     .into_iter()
                     .map(|thread| {
@@ -244,14 +244,14 @@ impl Lab {
     }
 
     fn load_image_on(&self, state: &LabState, node: &str, archive: &Path) -> Result<()> {
-        let worker = state.bin_dir.join("cluster-worker");
-        let data = self.paths.data_dir(node);
+        let worker_binary = state.bin_dir.join("cluster-worker");
+        let data_dir = self.paths.data_dir(node);
         let argv: [&OsStr; 6] = [
-            worker.as_os_str(),
+            worker_binary.as_os_str(),
             "image".as_ref(),
             "load".as_ref(),
             "--data-dir".as_ref(),
-            data.as_os_str(),
+            data_dir.as_os_str(),
             archive.as_os_str(),
         ];
         let output = self.exec_output(node, &argv)?;

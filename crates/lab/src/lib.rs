@@ -11,8 +11,8 @@
 //!
 //! A node is a process tree in a PID namespace. Its init process ([`node_init_main`]) starts the agent (the manager or
 //! worker daemon) and reaps children. Killing init simulates a power-off. Managers run as an unprivileged user, as they
-//! do when installed from a package ([`confine_main`]). [`LabOptions::helper`] must provide five hidden commands, which
-//! [`run_hidden_command`] dispatches.
+//! do when installed from a package ([`confine_main`]). [`LabOptions::helper_binary`] must provide five hidden
+//! commands, which [`run_hidden_command`] dispatches.
 //!
 //! The API is synchronous. State is stored in `lab.json` in the lab's directory, so any process can open a lab. A lock
 //! file in the same directory serialises changes.

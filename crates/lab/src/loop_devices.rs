@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Detaches the loop devices of all images in a node's data directory. A device that is still mounted is detached when
-/// it is unmounted.
+/// Detaches the loop devices of all volume disk images (`parts/*/*.img`) in a node's data directory. A device that is
+/// still mounted is detached when it is unmounted.
 pub(crate) fn detach(data_dir: &Path) {
     let files = list_dir(&data_dir.join("parts")).into_iter().flat_map(|volume| list_dir(&volume));
     for image in files.filter(|file| file.extension() == Some("img".as_ref())) {

@@ -32,32 +32,32 @@ pub(crate) fn create(name: &str) -> Result<()> {
         .map_err(|source| LabError::system("making a shared mount of", NETNS_DIR, source))?;
     File::create_new(&file).map_err(|source| LabError::file("creating", &file, source))?;
     let target = file.clone();
-    let bound = thread::spawn(move || -> io::Result<()> {
+    let mount_thread = thread::spawn(move || -> io::Result<()> {
         unshare(CloneFlags::CLONE_NEWNET)?;
         let none = None::<&str>;
         mount(Some("/proc/thread-self/ns/net"), &target, none, MsFlags::MS_BIND, none)?;
         Ok(())
     });
-    join_thread(bound)
+    join_thread(mount_thread)
         .map_err(|source| LabError::system("creating the network namespace", name, source))
 }
 
-/// Makes the directory a shared mount point, as the first `ip netns add` since boot would. If that command ran later,
-/// it would bind the directory recursively onto itself and hide the lab's earlier mounts. A hidden mount cannot be
+/// Makes /run/netns a shared mount point, as the first `ip netns add` since boot would. Otherwise a later `ip netns
+/// add` would bind the directory recursively onto itself and hide the lab's earlier mounts. A hidden mount cannot be
 /// unmounted, so its file could not be removed.
 fn make_dir_shared() -> io::Result<()> {
     // iproute2 takes the same lock, so that the directory is bound only once.
     let dir = File::open(NETNS_DIR)?;
     let _lock = Flock::lock(dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
     let none = None::<&str>;
-    let share = || mount(none, NETNS_DIR, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
-    match share() {
+    let make_shared = || mount(none, NETNS_DIR, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
+    match make_shared() {
         // The directory is not a mount point yet.
         Err(nix::Error::EINVAL) => {
             mount(Some(NETNS_DIR), NETNS_DIR, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
-            Ok(share()?)
+            Ok(make_shared()?)
         }
-        shared => Ok(shared?),
+        result => Ok(result?),
     }
 }
 
@@ -116,7 +116,7 @@ pub(crate) fn names(prefix: &str) -> Vec<String> {
 }
 
 /// Moves the calling thread into the namespace permanently. Call this only on a dedicated thread.
-pub(crate) fn enter_thread(file: &File) -> io::Result<()> {
+pub(crate) fn move_thread_into(file: &File) -> io::Result<()> {
     Ok(setns(file, CloneFlags::CLONE_NEWNET)?)
 }
 
@@ -129,7 +129,7 @@ pub(crate) fn run_in<T: Send + 'static>(
     let namespace =
         File::open(&file).map_err(|source| LabError::file("opening namespace", file, source))?;
     let handle = thread::spawn(move || {
-        enter_thread(&namespace)?;
+        move_thread_into(&namespace)?;
         action()
     });
     join_thread(handle)

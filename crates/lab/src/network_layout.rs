@@ -42,7 +42,8 @@ pub(crate) struct InterfaceAddress {
     /// Marks an IPv6 address as deprecated, so that the kernel does not select it as the source by default. With IPv4,
     /// the order of the addresses decides instead.
     #[serde(default)]
-    pub passive: bool,
+    #[serde(rename = "passive")]
+    pub is_deprecated: bool,
 }
 
 /// The addresses of a host, grouped by interface. The first interface is in the cluster network.
@@ -53,7 +54,7 @@ impl NetworkInterfaces {
     /// Returns one interface with one address. This is the default for saved states that list no interfaces.
     pub fn single(ip: IpAddr) -> Self {
         let prefix = if ip.is_ipv4() { 24 } else { 64 };
-        Self(vec![vec![InterfaceAddress { ip, prefix, passive: false }]])
+        Self(vec![vec![InterfaceAddress { ip, prefix, is_deprecated: false }]])
     }
 
     /// Returns the address in the public network, if there is one.
@@ -90,42 +91,43 @@ impl NetworkLayout {
     ) -> (IpAddr, NetworkInterfaces) {
         let (v4, v6) = (ipv4_host(subnet, number), ipv6_host(subnet, number));
         let [a, b, c, _] = subnet.octets();
-        let mut cluster = Vec::new();
-        let ipv4_address = |ip| InterfaceAddress { ip, prefix: 24, passive: false };
-        let ipv6_address = |ip| InterfaceAddress { ip, prefix: 64, passive: false };
+        let mut cluster_addresses = Vec::new();
+        let ipv4_address = |ip| InterfaceAddress { ip, prefix: 24, is_deprecated: false };
+        let ipv6_address = |ip| InterfaceAddress { ip, prefix: 64, is_deprecated: false };
         if self.family != IpFamily::Ipv6 {
             if self.uses_secondary_address {
-                // Both addresses must be in one subnet, so that the kernel selects the first as the source.
-                let first = ipv4_host(Ipv4Addr::new(a, b, c ^ 1, 0), number);
-                cluster.push(InterfaceAddress { prefix: 23, ..ipv4_address(first.into()) });
-                cluster.push(InterfaceAddress { prefix: 23, ..ipv4_address(v4.into()) });
+                // Both addresses must be in one subnet, so that the kernel selects the primary address as the source.
+                let primary = ipv4_host(Ipv4Addr::new(a, b, c ^ 1, 0), number);
+                cluster_addresses
+                    .push(InterfaceAddress { prefix: 23, ..ipv4_address(primary.into()) });
+                cluster_addresses.push(InterfaceAddress { prefix: 23, ..ipv4_address(v4.into()) });
             } else {
-                cluster.push(ipv4_address(v4.into()));
+                cluster_addresses.push(ipv4_address(v4.into()));
             }
         }
         if self.family != IpFamily::Ipv4 {
             if self.uses_secondary_address {
                 let mut groups = v6.segments();
                 groups[6] = 1;
-                cluster.push(ipv6_address(Ipv6Addr::from(groups).into()));
+                cluster_addresses.push(ipv6_address(Ipv6Addr::from(groups).into()));
             }
-            cluster.push(InterfaceAddress {
-                passive: self.uses_secondary_address,
+            cluster_addresses.push(InterfaceAddress {
+                is_deprecated: self.uses_secondary_address,
                 ..ipv6_address(v6.into())
             });
         }
-        let mut interfaces = vec![cluster];
+        let mut interfaces = vec![cluster_addresses];
         if self.has_public_network {
-            let mut public = Vec::new();
+            let mut public_addresses = Vec::new();
             if self.family != IpFamily::Ipv6 {
-                public.push(ipv4_address(ipv4_host(PUBLIC_IPV4, number).into()));
+                public_addresses.push(ipv4_address(ipv4_host(PUBLIC_IPV4, number).into()));
             }
             if self.family != IpFamily::Ipv4 {
                 let mut groups = PUBLIC_IPV6.segments();
                 groups[7] = decimal_digits_as_hex(number);
-                public.push(ipv6_address(Ipv6Addr::from(groups).into()));
+                public_addresses.push(ipv6_address(Ipv6Addr::from(groups).into()));
             }
-            interfaces.push(public);
+            interfaces.push(public_addresses);
         }
         let advertised = if self.family == IpFamily::Ipv6 { v6.into() } else { v4.into() };
         (advertised, NetworkInterfaces(interfaces))
@@ -198,11 +200,11 @@ mod tests {
             has_public_network: false,
         };
         let (advertised, NetworkInterfaces(interfaces)) = layout.host_addresses(SUBNET, 21);
-        let passive: Vec<IpAddr> = interfaces[0]
+        let deprecated: Vec<IpAddr> = interfaces[0]
             .iter()
-            .filter(|address| address.passive)
+            .filter(|address| address.is_deprecated)
             .map(|address| address.ip)
             .collect();
-        assert_eq!((passive, interfaces[0].len()), (vec![advertised], 2));
+        assert_eq!((deprecated, interfaces[0].len()), (vec![advertised], 2));
     }
 }

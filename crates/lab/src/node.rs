@@ -47,13 +47,13 @@ impl NodeDriver<'_> {
     pub fn power_on(&self, state: &LabState, name: &str) -> Result<ProcessHandle> {
         let node = state.node(name)?;
         self.switch.attach(name, node.original_address(), &node.interfaces())?;
-        let leaf = self.cgroups.create(&state.name, name, AGENT_CGROUP)?;
+        let cgroup = self.cgroups.create(&state.name, name, AGENT_CGROUP)?;
         self.cgroups.create(&state.name, name, CONTAINERS_CGROUP)?;
-        let spec = self.write_spec(state, node)?;
-        let mut command = Command::new(&state.helper);
+        let spec_path = self.write_spec(state, node)?;
+        let mut command = Command::new(&state.helper_binary);
         command
             .args(["lab", "__node-init"])
-            .arg(&spec)
+            .arg(&spec_path)
             .env_clear()
             .current_dir("/")
             .stdin(Stdio::null())
@@ -63,11 +63,11 @@ impl NodeDriver<'_> {
             CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWPID;
         ChildSetup::default()
             .new_session()
-            .join_cgroup(&leaf)?
+            .join_cgroup(&cgroup)?
             .join_namespace(&netns::path(&self.switch.namespace(name)), CloneFlags::CLONE_NEWNET)?
             .unshare(new_namespaces)
             .apply(&mut command);
-        let program = state.helper.display().to_string();
+        let program = state.helper_binary.display().to_string();
         let output = command.output().map_err(|source| LabError::Spawn { program, source })?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let start_error = |reason: &str| LabError::StartFailed {
@@ -105,7 +105,7 @@ impl NodeDriver<'_> {
             argv: node.argv.clone(),
             env: node.env.clone(),
             clock_offset_ms: node.clock_offset_ms,
-            confined: node.confined.then(|| self.paths.data_dir(&node.name)),
+            sandbox_data_dir: node.confined.then(|| self.paths.data_dir(&node.name)),
             log: self.paths.log_file(&node.name),
             hosts: self.paths.hosts_file(),
             files,
@@ -126,8 +126,8 @@ impl NodeDriver<'_> {
             return Ok(());
         }
         let options = format!("size={bytes},mode=700");
-        let kind = Some("tmpfs");
-        mount(kind, &path, kind, MsFlags::empty(), Some(options.as_str()))
+        let fs_type = Some("tmpfs");
+        mount(fs_type, &path, fs_type, MsFlags::empty(), Some(options.as_str()))
             .map_err(|errno| LabError::file("mounting a disk at", path, errno.into()))
     }
 
@@ -198,7 +198,7 @@ impl NodeDriver<'_> {
         let text = serde_json::to_vec(&config)
             .map_err(|source| LabError::InvalidJson { path: path.clone(), source })?;
         write_root_only(&path, &text)?;
-        let mut command = Command::new(&state.helper);
+        let mut command = Command::new(&state.helper_binary);
         command
             .args(["lab", "__relay"])
             .arg(&path)
@@ -207,14 +207,14 @@ impl NodeDriver<'_> {
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::null());
-        let leaf = self.cgroups.create(&state.name, "relay", AGENT_CGROUP)?;
+        let cgroup = self.cgroups.create(&state.name, "relay", AGENT_CGROUP)?;
         let namespace = netns::path(&self.switch.namespace("switch"));
         ChildSetup::default()
             .new_session()
-            .join_cgroup(&leaf)?
+            .join_cgroup(&cgroup)?
             .join_namespace(&namespace, CloneFlags::CLONE_NEWNET)?
             .apply(&mut command);
-        let program = state.helper.display().to_string();
+        let program = state.helper_binary.display().to_string();
         let spawn_error = |source| LabError::Spawn { program: program.clone(), source };
         let mut child = command.spawn().map_err(spawn_error)?;
         let mut output = String::new();
@@ -256,8 +256,9 @@ impl NodeDriver<'_> {
 
     fn send_start(&self, name: &str) -> Result<()> {
         let control = self.init_files(name).control;
-        let sent = fs::File::options().read(true).write(true).open(&control);
-        sent.and_then(|mut fifo| fifo.write_all(b"start\n"))
+        let opened = fs::File::options().read(true).write(true).open(&control);
+        opened
+            .and_then(|mut fifo| fifo.write_all(b"start\n"))
             .map_err(|source| LabError::file("writing", control, source))
     }
 
@@ -287,7 +288,7 @@ fn relay_seed(name: &str) -> u64 {
 
 pub(crate) fn is_mount_point(path: &std::path::Path) -> bool {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    text.lines().filter_map(|line| line.split(' ').nth(4)).any(|point| path == point)
+    text.lines().filter_map(|line| line.split(' ').nth(4)).any(|mount_point| path == mount_point)
 }
 
 fn remove_if_exists(path: &std::path::Path) -> Result<()> {

@@ -47,7 +47,7 @@ pub struct LabOptions {
     /// managers.
     pub workers_with_advertise: Vec<String>,
     pub heartbeat_period: Option<Duration>,
-    /// Duration of the workers' leases, passed to the first manager as `--lease`.
+    /// Time without a heartbeat after which a worker's lease expires, passed to the first manager as `--lease`.
     pub lease: Option<Duration>,
     pub manager_args: Vec<String>,
     pub worker_args: Vec<String>,
@@ -58,7 +58,7 @@ pub struct LabOptions {
     /// Size in bytes of an in-memory disk for each node's data, which tests can fill up. With `None`, data is stored on
     /// the host's disk.
     pub disk_bytes: Option<u64>,
-    /// Same as `disk`, but only for workers. It suits workers that briefly store images with many files.
+    /// Same as `disk_bytes`, but only for workers. It suits workers that briefly store images with many files.
     pub worker_disk_bytes: Option<u64>,
     /// Timeout for all nodes together to become ready.
     pub ready_timeout: Duration,

@@ -25,8 +25,8 @@ pub(crate) fn forward_managers(
     state: &mut LabState,
     context: &Value,
 ) -> Result<()> {
-    let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let listen = vec![any; manager_addresses(state).len()];
+    let ephemeral = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
+    let listen = vec![ephemeral; manager_addresses(state).len()];
     start_manager_forwarder(driver, state, context, &listen)
 }
 
@@ -122,7 +122,7 @@ fn start_forwarder(
     mappings: &[PortMapping],
 ) -> Result<(ProcessHandle, Vec<SocketAddr>)> {
     let cgroup = driver.cgroups.create(&state.name, "forward", AGENT_CGROUP)?;
-    forwarder::start(&state.helper, &driver.switch.namespace(CLIENT), &cgroup, mappings)
+    forwarder::start(&state.helper_binary, &driver.switch.namespace(CLIENT), &cgroup, mappings)
 }
 
 fn manager_addresses(state: &LabState) -> Vec<SocketAddr> {

@@ -14,12 +14,13 @@ use crate::error::{LabError, Result};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProcessHandle {
     pub pid: i32,
-    pub started: u64,
+    #[serde(rename = "started")]
+    pub start_ticks: u64,
 }
 
 impl ProcessHandle {
     /// A placeholder that matches no process.
-    pub const NONE: Self = Self { pid: 0, started: 0 };
+    pub const NONE: Self = Self { pid: 0, start_ticks: 0 };
 
     /// Returns the process that currently has `pid`, or `None` if there is none or it is a zombie.
     pub fn from_pid(pid: i32) -> Option<Self> {
@@ -27,8 +28,8 @@ impl ProcessHandle {
         // The command name is in parentheses and may contain any character, so count fields from the last ')'.
         let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace();
         let state = fields.next()?;
-        let started = fields.nth(18)?.parse().ok()?;
-        (state != "Z" && state != "X").then_some(Self { pid, started })
+        let start_ticks = fields.nth(18)?.parse().ok()?;
+        (state != "Z" && state != "X").then_some(Self { pid, start_ticks })
     }
 
     pub fn is_alive(self) -> bool {
@@ -137,7 +138,7 @@ mod tests {
     #[test]
     fn reused_pid_does_not_match_old_handle() {
         let current = ProcessHandle::from_pid(i32::try_from(std::process::id()).unwrap()).unwrap();
-        let earlier = ProcessHandle { started: current.started - 1, ..current };
+        let earlier = ProcessHandle { start_ticks: current.start_ticks - 1, ..current };
         assert!(current.is_alive());
         assert!(!earlier.is_alive());
         earlier.kill().unwrap();

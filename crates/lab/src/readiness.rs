@@ -20,7 +20,7 @@ pub(crate) fn run_as_client(lab: &Lab, argv: &[&str]) -> Result<String, String> 
 
 /// Returns one line for each node that is not ready. The list is empty once the whole lab is ready.
 pub(crate) fn unready_nodes(lab: &Lab, state: &LabState) -> Vec<String> {
-    let program = state.helper.display().to_string();
+    let program = state.helper_binary.display().to_string();
     let workers = run_as_client(lab, &[&program, "node", "ls", "--output", "json"]);
     let managers = run_as_client(lab, &[&program, "cluster", "info", "--output", "json"]);
     let mut unready = unready_of_role(state, NodeRole::Worker, &workers, worker_is_ready);

@@ -99,8 +99,8 @@ fn serve(path: &Path) -> io::Result<()> {
             }
         }
         while let Some((direction, frame)) = queue.pop_due(Instant::now()) {
-            let to = if direction == LinkDirection::Out { &bridge } else { &node };
-            to.send(&frame)?;
+            let destination = if direction == LinkDirection::Out { &bridge } else { &node };
+            destination.send(&frame)?;
         }
         let timeout = queue
             .next_due()
@@ -182,8 +182,9 @@ impl LinkShaper {
         frame: &[u8],
         now: Instant,
     ) -> Option<Instant> {
-        let header = frame.get(VNET_HEADER_BYTES..VNET_HEADER_BYTES + 12)?;
-        let peer = if direction == LinkDirection::Out { &header[..6] } else { &header[6..] };
+        let mac_addresses = frame.get(VNET_HEADER_BYTES..VNET_HEADER_BYTES + 12)?;
+        let peer =
+            if direction == LinkDirection::Out { &mac_addresses[..6] } else { &mac_addresses[6..] };
         let peer_key = (direction, peer.try_into().ok());
         let key = if self.lanes.contains_key(&peer_key) { peer_key } else { (direction, None) };
         let Some(lane) = self.lanes.get_mut(&key) else { return Some(now) };
@@ -193,7 +194,7 @@ impl LinkShaper {
         }
         let mut due = now;
         if link.rate_kbit > 0 {
-            let start = lane.busy_until.map_or(now, |free| free.max(now));
+            let start = lane.busy_until.map_or(now, |busy_until| busy_until.max(now));
             if start - now > MAX_QUEUE_DELAY {
                 return None;
             }
@@ -238,7 +239,7 @@ mod tests {
         let mut shaper =
             new_shaper(LinkShaping { delay_ms: 20, jitter_ms: 30, ..LinkShaping::default() }, None);
         let now = Instant::now();
-        let dues: Vec<Instant> = (0..200)
+        let delivery_times: Vec<Instant> = (0..200)
             .map(|n| {
                 shaper.delivery_time(
                     LinkDirection::Out,
@@ -248,9 +249,9 @@ mod tests {
             })
             .map(|due| due.expect("nothing is lost"))
             .collect();
-        assert!(dues.is_sorted());
-        assert!(dues[0] >= now + Duration::from_millis(20));
-        assert!(dues[199] < now + Duration::from_millis(199 + 20 + 30 + 1));
+        assert!(delivery_times.is_sorted());
+        assert!(delivery_times[0] >= now + Duration::from_millis(20));
+        assert!(delivery_times[199] < now + Duration::from_millis(199 + 20 + 30 + 1));
         assert_eq!(
             shaper.delivery_time(LinkDirection::In, &frame(PEER_MAC, 100), now),
             Some(now),
@@ -260,7 +261,7 @@ mod tests {
 
     #[test]
     fn loss_rate_is_accurate_and_deterministic() {
-        let lost = || {
+        let simulate_losses = || {
             let mut shaper =
                 new_shaper(LinkShaping { loss_ppm: 300_000, ..LinkShaping::default() }, None);
             let now = Instant::now();
@@ -269,14 +270,14 @@ mod tests {
                 .map(|_| shaper.delivery_time(LinkDirection::Out, &frame, now).is_none())
                 .collect::<Vec<_>>()
         };
-        let count = lost().iter().filter(|lost| **lost).count();
+        let count = simulate_losses().iter().filter(|is_lost| **is_lost).count();
         assert!((200..400).contains(&count), "{count}");
-        assert_eq!(lost(), lost());
+        assert_eq!(simulate_losses(), simulate_losses());
     }
 
     #[test]
     fn rate_limit_delays_and_tail_drops_frames() {
-        // 1000 bytes and the header at 800 kbit/s: a little over 10 ms.
+        // At 800 kbit/s, sending 1000 bytes plus the offload header takes a little over 10 ms.
         let mut shaper = new_shaper(LinkShaping { rate_kbit: 800, ..LinkShaping::default() }, None);
         let now = Instant::now();
         let mut send = || shaper.delivery_time(LinkDirection::Out, &frame(PEER_MAC, 1000), now);

@@ -27,21 +27,25 @@ pub(crate) struct LabState {
     /// Set when `up` has finished. Until then the lab is only partly built.
     pub complete: bool,
     /// Path of `clusterctl`, or of a substitute that provides the hidden lab commands.
-    pub helper: PathBuf,
+    #[serde(rename = "helper")]
+    pub helper_binary: PathBuf,
     pub bin_dir: PathBuf,
     /// The address of the client namespace, from which commands reach the cluster.
     pub client: IpAddr,
     /// The client's network interfaces. `None` means a single interface with the address `client`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub client_cards: Option<NetworkInterfaces>,
+    #[serde(rename = "client_cards")]
+    pub client_nics: Option<NetworkInterfaces>,
     pub nodes: Vec<LabNode>,
     /// The active network partitions.
-    pub cuts: Vec<PartitionRule>,
+    #[serde(rename = "cuts")]
+    pub partitions: Vec<PartitionRule>,
     /// The forwarder processes. The first entry forwards to the managers.
     pub forwarders: Vec<ProcessHandle>,
     /// The active link shaping rules.
     #[serde(default)]
-    pub shapes: Vec<ShapingRule>,
+    #[serde(rename = "shapes")]
+    pub shaping_rules: Vec<ShapingRule>,
     /// The relay processes that apply the shaping rules, by node name.
     #[serde(default)]
     pub relays: BTreeMap<String, ProcessHandle>,
@@ -67,15 +71,17 @@ pub(crate) struct LabNode {
     pub address: IpAddr,
     /// The node's network interfaces. `None` means a single interface with `address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cards: Option<NetworkInterfaces>,
+    #[serde(rename = "cards")]
+    pub nics: Option<NetworkInterfaces>,
     /// The node's original IP address, from which its MAC address is derived. `None` if the address has never changed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hardware_of: Option<IpAddr>,
+    #[serde(rename = "hardware_of")]
+    pub initial_address: Option<IpAddr>,
     /// Offset of the node's clock. A positive offset means that the clock is ahead.
     #[serde(default)]
     pub clock_offset_ms: i64,
-    /// Whether the agent runs sandboxed under its own user, as it does when installed from a package. Otherwise it runs
-    /// as root.
+    /// Whether the node's daemon runs sandboxed under its own user, as it does when installed from a package. Otherwise
+    /// it runs as root.
     #[serde(default)]
     pub confined: bool,
     /// The daemon's command line.
@@ -100,12 +106,12 @@ impl LabNode {
     }
 
     pub fn interfaces(&self) -> NetworkInterfaces {
-        self.cards.clone().unwrap_or_else(|| NetworkInterfaces::single(self.address))
+        self.nics.clone().unwrap_or_else(|| NetworkInterfaces::single(self.address))
     }
 
     /// Returns the IP address from which the MAC address is derived. The MAC address survives address changes.
     pub fn original_address(&self) -> IpAddr {
-        self.hardware_of.unwrap_or(self.address)
+        self.initial_address.unwrap_or(self.address)
     }
 }
 
@@ -113,7 +119,7 @@ impl LabState {
     pub const VERSION: u32 = 1;
 
     pub fn client_interfaces(&self) -> NetworkInterfaces {
-        self.client_cards.clone().unwrap_or_else(|| NetworkInterfaces::single(self.client))
+        self.client_nics.clone().unwrap_or_else(|| NetworkInterfaces::single(self.client))
     }
 
     /// Returns the size in bytes of the in-memory disk of a node with this role, or `None` if it uses the host's disk.
@@ -178,7 +184,7 @@ impl LabPaths {
         self.node_dir(name).join("agent.log")
     }
 
-    /// Returns the last lines of the agent's log.
+    /// Returns the last lines of the log of the node's daemon.
     pub fn log_tail(&self, name: &str, lines: usize) -> String {
         let text = fs::read(self.log_file(name)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -263,12 +269,12 @@ pub(crate) fn host_boot_id() -> String {
 
 /// Atomically replaces a file, which only root may read.
 pub(crate) fn write_root_only(path: &Path, bytes: &[u8]) -> Result<()> {
-    let partial = path.with_extension("partial");
-    let written =
-        File::options().create(true).truncate(true).write(true).mode(0o600).open(&partial);
-    written
+    let temp_path = path.with_extension("partial");
+    let opened =
+        File::options().create(true).truncate(true).write(true).mode(0o600).open(&temp_path);
+    opened
         .and_then(|mut file| file.write_all(bytes))
-        .and_then(|()| fs::rename(&partial, path))
+        .and_then(|()| fs::rename(&temp_path, path))
         .map_err(|source| LabError::file("writing", path, source))
 }
 

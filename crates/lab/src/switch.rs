@@ -2,8 +2,8 @@
 //!
 //! The bridge is never in the host's namespace, where a firewall or Docker would drop frames. A partition is an nft
 //! rule on the bridge: both ends keep their carrier but receive nothing, as in a real network failure. A power-off
-//! deletes the node's veth pairs. Delay, random loss and rate limits are applied by a relay between the port and the
-//! bridge, on the first interface only.
+//! deletes the node's veth pairs. Delay, random loss and rate limits are applied by a relay process between the port
+//! and the bridge, on the first interface only.
 //!
 //! Nodes with two interfaces are connected to two networks, each with its own bridge.
 
@@ -276,12 +276,12 @@ pub(crate) fn mac_address(address: IpAddr) -> [u8; 6] {
 /// Returns the `ip -batch` commands that assign the addresses to an interface.
 fn address_commands(interface: &str, addresses: &[InterfaceAddress]) -> String {
     let mut batch = String::new();
-    for InterfaceAddress { ip, prefix, passive } in addresses {
+    for InterfaceAddress { ip, prefix, is_deprecated: passive } in addresses {
         // The address is unique, so skip duplicate address detection, which takes a second.
         let nodad = if ip.is_ipv6() { " nodad" } else { "" };
-        let passive = if *passive { " preferred_lft 0" } else { "" };
+        let lifetime = if *passive { " preferred_lft 0" } else { "" };
         // Writing to a String cannot fail.
-        let _ = writeln!(batch, "address add {ip}/{prefix} dev {interface}{nodad}{passive}");
+        let _ = writeln!(batch, "address add {ip}/{prefix} dev {interface}{nodad}{lifetime}");
     }
     batch
 }

@@ -44,8 +44,8 @@ pub(crate) fn stop_processes_and_network(lab: &Lab, state: Option<&LabState>) ->
     }
     // Also kill processes that are not in the state, such as commands left running by `lab exec`.
     lab.cgroups().destroy(lab.name(), None)?;
-    for node in fs::read_dir(lab.dir()).into_iter().flatten().flatten() {
-        loop_devices::detach(&lab.data_path(&node.file_name().to_string_lossy()));
+    for node_dir in fs::read_dir(lab.dir()).into_iter().flatten().flatten() {
+        loop_devices::detach(&lab.data_path(&node_dir.file_name().to_string_lossy()));
     }
     namespaces(lab.name()).iter().try_for_each(|name| netns::remove(name))
 }
@@ -81,10 +81,10 @@ fn namespaces(lab: &str) -> Vec<String> {
 }
 
 pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
-    for point in mounts_below(dir).into_iter().rev() {
-        match umount2(&point, MntFlags::MNT_DETACH) {
+    for mount_point in mounts_below(dir).into_iter().rev() {
+        match umount2(&mount_point, MntFlags::MNT_DETACH) {
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
-            Err(errno) => return Err(LabError::file("unmounting", point, errno.into())),
+            Err(errno) => return Err(LabError::file("unmounting", mount_point, errno.into())),
         }
     }
     Ok(())
@@ -93,6 +93,6 @@ pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
 /// Returns the mount points at or below `dir`, outermost first.
 fn mounts_below(dir: &Path) -> Vec<PathBuf> {
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    points.filter(|point| point.starts_with(dir)).collect()
+    let mount_points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
+    mount_points.filter(|mount_point| mount_point.starts_with(dir)).collect()
 }

@@ -12,7 +12,7 @@ use std::task::{Context, Poll};
 use cluster_identity::{PeerInfo, Role, TlsIdentity, TlsPeer};
 use cluster_model::NodeId;
 use cluster_raft::RaftNode;
-use cluster_wire::error::no_rpc;
+use cluster_wire::error::unknown_rpc;
 use cluster_wire::{ApiError, Code};
 use futures::future::{BoxFuture, Either, FutureExt as _, Ready, ready};
 use http::{Request, Response};
@@ -24,8 +24,8 @@ use tracing::Instrument as _;
 
 use self::users::{UserAuthorizer, user_name};
 
-/// Maximum number of user requests in flight on one manager. A request takes a few milliseconds without load. A higher
-/// limit would only accept requests whose users stop waiting before they are processed.
+/// Maximum number of user requests in flight on one manager. A request takes a few milliseconds without load. With a
+/// higher limit, clients would give up on the additional requests before they are processed.
 pub const USER_REQUESTS_MAX: usize = 512;
 /// Path prefix of the RPCs that users call.
 pub const CONTROL_API_PREFIX: &str = "/cluster.control.v1.Control/";
@@ -168,14 +168,14 @@ pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.raft.v1.Raft/Vote", MANAGER),
 ];
 
-/// Rejects a caller whose role the table does not allow, or whose node was removed.
+/// Rejects a caller whose role `ACCESS_TABLE` does not allow for `path`, or whose node was removed.
 fn authorize(
     path: &str,
     info: Option<&PeerInfo>,
     is_removed: impl FnOnce(&str) -> bool,
 ) -> Result<(), ApiError> {
-    let Some((_, rule)) = ACCESS_TABLE.iter().find(|(row, _)| *row == path) else {
-        return Err(no_rpc(path));
+    let Some((_, rule)) = ACCESS_TABLE.iter().find(|(rpc_path, _)| *rpc_path == path) else {
+        return Err(unknown_rpc(path));
     };
     let AccessRule::Roles(roles) = rule else { return Ok(()) };
     let Some(peer) = info.and_then(|info| info.peer.as_ref()) else {
@@ -339,9 +339,10 @@ mod tests {
 
     #[test]
     fn access_table_matches_rpc_descriptors() {
-        let set = FileDescriptorSet::decode(cluster_pb::DESCRIPTORS).expect("descriptors decode");
+        let descriptors =
+            FileDescriptorSet::decode(cluster_pb::DESCRIPTORS).expect("descriptors decode");
         let mut served = BTreeSet::new();
-        for file in &set.file {
+        for file in &descriptors.file {
             for service in &file.service {
                 for method in &service.method {
                     let (package, service) = (file.package(), service.name());

@@ -39,11 +39,11 @@ impl ManagerContext {
     }
 
     /// Records that the user read a token or a key.
-    pub fn record_secret_read(&self, secret: &str) {
+    pub fn record_secret_read(&self, secret_name: &str) {
         self.record_access(Event::new(
             self.clock.now_ms(),
             EventKind::Access,
-            secret,
+            secret_name,
             EventDetail::Read,
         ));
     }

@@ -6,9 +6,9 @@
 //! | of the state | the state's password alone |
 //!
 //! The state's repository must not accept a password that opens a volume's repository, not even the backup key. Workers
-//! know the restic master keys of the volumes' repositories and can write to the whole target. With a shared password,
-//! a worker could replace the state's repository with a copy of a volume's repository. The leader would then back up
-//! the state into a repository that the worker can decrypt.
+//! know the restic master keys of the volumes' repositories and can write anywhere in the backup target. With a shared
+//! password, a worker could replace the state's repository with a copy of a volume's repository. The leader would then
+//! back up the state into a repository that the worker can decrypt.
 
 use cluster_model::State;
 use cluster_model::volume::protection::DataSettings;
@@ -28,8 +28,8 @@ pub fn for_volumes(key: &str) -> String {
     hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key.as_bytes()), b"volumes"))
 }
 
-/// Returns the password of the state's repository. Only managers and users have it, so it only needs to differ from the
-/// key.
+/// Returns the password of the state's repository. Only managers and users get this password, so it may reveal the key,
+/// and only has to differ from it.
 pub fn for_state(key: &str) -> String {
     format!("state:{key}")
 }

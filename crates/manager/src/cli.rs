@@ -382,9 +382,9 @@ mod tests {
     fn every_option_has_an_environment_variable() {
         let exceptions =
             [("token", "CLUSTER_JOIN_TOKEN"), ("unlock-key-file", "CLUSTER_UNLOCK_KEY_FILE")];
-        let unnamed =
+        let violations =
             settings::lint_env_vars(&ManagerCommand::command(), "CLUSTER_MANAGER", &exceptions);
-        assert_eq!(unnamed, Vec::<String>::new());
+        assert_eq!(violations, Vec::<String>::new());
     }
 
     #[test]

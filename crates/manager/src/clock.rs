@@ -1,11 +1,12 @@
 //! Cluster time: a timestamp that advances with the monotonic clock, so that a jump of the host's wall clock affects
 //! neither leases nor back-offs. Schedules use the wall clock itself.
 //!
-//! Cluster time starts at this host's wall-clock time. A follower adopts the leader's time from the first response, so
+//! Cluster time starts at this host's wall-clock time. A follower adopts the time in the leader's first response, so
 //! all managers write and compare timestamps on the same clock, and the next leader continues that clock.
 //!
-//! The leader, and a manager that receives no leader's time, reset cluster time to the wall clock once the two have
-//! differed for a minute. They differ if the wall clock was corrected after the start, or if the host was suspended.
+//! The leader, and any manager that receives no time from a leader, reset cluster time to the wall clock once the two
+//! clocks have differed for a minute. They differ if the wall clock was corrected after the start, or if the host was
+//! suspended.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,9 +15,10 @@ use cluster_daemon::unix_time_ms;
 use cluster_planner::ClockAdjustment;
 use tokio::sync::watch;
 
-/// Offset that is substituted for a time that the monotonic clock cannot represent.
+/// Distance into the future that is used instead of a time that the monotonic clock cannot represent.
 const FAR_FUTURE: Duration = Duration::from_secs(365 * 24 * 3600);
-/// Largest offset that is ignored. Synchronized clocks differ by less, including the latency of a response.
+/// Largest offset between two clocks that is ignored. Synchronized clocks differ by less, including the latency of a
+/// response.
 const DRIFT_TOLERANCE_MS: u64 = 1000;
 /// Time for which the wall clock must keep the same offset before it is adopted.
 const WALL_CLOCK_SETTLE_TIME: Duration = Duration::from_secs(60);
@@ -115,15 +117,16 @@ impl ClusterClock {
         let mut drift = DriftDetector::default();
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let (now, date_ms) = (Instant::now(), self.wall_clock_ms());
+            let (now, wall_clock_ms) = (Instant::now(), self.wall_clock_ms());
             let has_leader = self
                 .leader_time_received_at
                 .borrow()
                 .is_some_and(|received| now - received < LEADER_TIME_TTL);
             if has_leader {
                 drift = DriftDetector::default();
-            } else if drift.has_persisted(now, self.now_ms(), date_ms, WALL_CLOCK_SETTLE_TIME) {
-                self.adjust_to(date_ms, "it differed from the wall clock");
+            } else if drift.has_persisted(now, self.now_ms(), wall_clock_ms, WALL_CLOCK_SETTLE_TIME)
+            {
+                self.adjust_to(wall_clock_ms, "it differed from the wall clock");
             }
         }
     }
@@ -173,8 +176,8 @@ impl DriftDetector {
             self.0 = None;
             return false;
         }
-        let unchanged = self.0.filter(|(_, before)| (offset - before).abs() <= tolerance);
-        let (since, _) = *self.0.insert(unchanged.unwrap_or((now, offset)));
+        let ongoing_drift = self.0.filter(|(_, before)| (offset - before).abs() <= tolerance);
+        let (since, _) = *self.0.insert(ongoing_drift.unwrap_or((now, offset)));
         let has_persisted = now.saturating_duration_since(since) >= settle_time;
         if has_persisted {
             self.0 = None;
@@ -191,11 +194,11 @@ mod tests {
 
     #[test]
     fn instants_round_trip_and_extreme_times_saturate() {
-        let clock = ClusterClock::start().reading();
-        let now_ms = clock.now_ms();
-        assert!(clock.at_ms(clock.instant_at(now_ms + 1500)) == now_ms + 1500);
-        assert!(clock.instant_at(0) <= Instant::now());
-        assert!(clock.instant_at(u64::MAX) > Instant::now());
+        let reading = ClusterClock::start().reading();
+        let now_ms = reading.now_ms();
+        assert!(reading.at_ms(reading.instant_at(now_ms + 1500)) == now_ms + 1500);
+        assert!(reading.instant_at(0) <= Instant::now());
+        assert!(reading.instant_at(u64::MAX) > Instant::now());
     }
 
     #[test]

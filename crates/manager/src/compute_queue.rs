@@ -18,7 +18,7 @@ const MAX_CONCURRENT_LISTS: usize = 2;
 /// Concurrency limits for the expensive requests of one manager.
 pub struct ComputeLimits {
     /// Dry runs, each of which plans on a copy of the whole state.
-    pub forecasts: ComputeQueue,
+    pub dry_runs: ComputeQueue,
     /// Scheduling explanations, each of which examines all nodes for up to 200 slots.
     pub explanations: ComputeQueue,
     /// Usage queries, each of which examines all tasks. They are separate from `scrapes`, so that users who watch the
@@ -35,7 +35,7 @@ pub struct ComputeLimits {
 impl Default for ComputeLimits {
     fn default() -> Self {
         Self {
-            forecasts: ComputeQueue::new("dry runs"),
+            dry_runs: ComputeQueue::new("dry runs"),
             explanations: ComputeQueue::new("explanations"),
             usage_queries: ComputeQueue::new("sums"),
             scrapes: ComputeQueue::new("metrics"),
@@ -75,7 +75,7 @@ impl ComputeLimits {
     }
 }
 
-/// This is not generic, so that it is not compiled once for each RPC.
+/// A wrapper that is not generic, so that Tokio's `block_in_place` is not compiled once for each RPC.
 fn block_in_place(work: &mut dyn FnMut()) {
     tokio::task::block_in_place(work);
 }
@@ -141,11 +141,11 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn permit_is_held_after_caller_is_cancelled() {
         let queue = ComputeQueue::new("sums");
-        let (release, released) = mpsc::channel::<()>();
+        let (release_tx, release_rx) = mpsc::channel::<()>();
         let (started_tx, mut started_rx) = tokio::sync::mpsc::channel(1);
         let first = queue.run(move || {
             started_tx.blocking_send(()).unwrap();
-            released.recv().unwrap();
+            release_rx.recv().unwrap();
         });
         tokio::select! {
             _ = first => panic!("the computation finished before it was released"),
@@ -156,7 +156,7 @@ mod tests {
         tokio::pin!(second);
         assert!(futures::poll!(&mut second).is_pending());
         assert_eq!(queue.semaphore.available_permits(), 0);
-        release.send(()).unwrap();
+        release_tx.send(()).unwrap();
         assert_eq!(second.await.ok(), Some(2));
     }
 }

@@ -36,15 +36,15 @@ pub struct ManagerContext {
     /// The executor on which plans are computed.
     pub background_executor: BackgroundExecutor,
     pub audit: Arc<AuditQueue>,
-    /// The user to whom events attribute proposed commands. Empty if no user is involved.
+    /// The user who is named in the events of proposed commands. Empty if no user is involved.
     pub user: Arc<str>,
 }
 
 impl ManagerContext {
     /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
     pub async fn propose(&self, command: Command) -> Result<(u64, ApplyReply), ApiError> {
-        // Events take their time from the envelope. It is omitted only for a command that has no user and carries its
-        // own timestamp, which the events then use.
+        // The command's events take their time from the envelope's `at_ms`. That field is omitted only for a command
+        // that has no user and carries its own timestamp, which the events then use.
         let at_ms =
             (!self.user.is_empty() || command.at_ms().is_none()).then(|| self.clock.now_ms());
         store::propose(

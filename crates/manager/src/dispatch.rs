@@ -1,8 +1,9 @@
 //! The dispatcher, which serves workers. Any manager can hold sessions. It computes each worker's assignments from its
 //! own applied state, forwards status reports, and keeps in memory when each node was last seen.
 //!
-//! A single loop, in the `router` module, compares consecutive views and marks the objects that each session must
-//! check. The cost of a change therefore depends on the objects that it touches, not on the number of sessions.
+//! A single loop, in the `router` module, compares consecutive views (snapshots of the state) and marks the objects
+//! that each session must check. The cost of a change therefore depends on the objects that it touches, not on the
+//! number of sessions.
 //!
 //! The router and the sessions use [`DispatchState`] as a whole. Its components depend only on each other.
 
@@ -52,8 +53,9 @@ use crate::clock::ClusterClock;
 use crate::metrics::failures::FailureCounters;
 use crate::peers::PeerClients;
 
-/// Maximum number of sessions that send their initial full sets concurrently. When thousands of workers connect at
-/// once, these sessions finish quickly, and the heartbeats of the waiting sessions still count.
+/// Maximum number of sessions that send their initial assignments and endpoints concurrently. When thousands of workers
+/// connect at once, the admitted sessions finish quickly, and the heartbeats of the waiting sessions are still
+/// recorded.
 const CONCURRENT_INITIAL_SYNCS_MAX: usize = 64;
 
 /// The in-memory state that the sessions of this manager share.
@@ -78,8 +80,8 @@ pub struct DispatchState {
     reports: mpsc::Sender<ReportBatch>,
     /// Limits the number of sessions that send their initial messages concurrently.
     initial_sync_permits: Semaphore,
-    /// Owns the tasks that outlive a handler: sessions, watches and log streams. They stop with the router, because
-    /// none of them would learn of changes without it.
+    /// Owns the async tasks that outlive a handler: sessions, watches and log streams. They stop with the router,
+    /// because none of them would learn of changes without it.
     pub request_scope: Arc<Scope>,
 }
 

@@ -37,30 +37,35 @@ impl HealthTracker {
         let mut report = lock(&self.local_report).clone();
         report.version = env!("CARGO_PKG_VERSION").to_owned();
         let now = Instant::now();
-        if let Some(OverloadPeriod { last_seen: last, total_delay: late }) =
+        if let Some(OverloadPeriod { last_seen, total_delay }) =
             lock(&self.overload).latest_overload(now)
         {
-            report.busy_age_ms = reportable_age_ms(now.saturating_duration_since(last));
-            report.busy_late_ms = u64::try_from(late.as_millis()).unwrap_or(u64::MAX);
+            report.busy_age_ms = reportable_age_ms(now.saturating_duration_since(last_seen));
+            report.busy_late_ms = u64::try_from(total_delay.as_millis()).unwrap_or(u64::MAX);
         }
         report
     }
 
-    /// Records a tick of a periodic loop whose next tick is scheduled for `due`. Returns whether this tick was late.
-    pub fn record_tick(&self, due: Instant) -> bool {
-        lock(&self.overload).record_tick(Instant::now(), due)
+    /// Records a tick of a periodic loop whose next tick is scheduled for `next_due`. Returns whether this tick was
+    /// late.
+    pub fn record_tick(&self, next_due: Instant) -> bool {
+        lock(&self.overload).record_tick(Instant::now(), next_due)
     }
 
     /// Returns the time until which missing worker heartbeats may be due to an overload of this or another manager.
     pub fn overload_grace_deadline(&self, grace: Duration) -> Option<Instant> {
-        let report = lock(&self.overload).latest_overload(Instant::now());
+        let own_overload = lock(&self.overload).latest_overload(Instant::now());
         let peers = lock(&self.peer_reports);
-        let peers = peers.values().filter_map(|(received_at, health)| {
+        let peer_overloads = peers.values().filter_map(|(received_at, health)| {
             let age = Duration::from_millis(health.busy_age_ms?);
             let delay = Duration::from_millis(health.busy_late_ms);
             Some(OverloadPeriod { last_seen: received_at.checked_sub(age)?, total_delay: delay })
         });
-        report.into_iter().chain(peers).map(|overload| overload.grace_deadline(grace)).max()
+        own_overload
+            .into_iter()
+            .chain(peer_overloads)
+            .map(|overload| overload.grace_deadline(grace))
+            .max()
     }
 
     pub fn record_disk_space(&self, disk: Option<DiskSpace>) {
@@ -92,7 +97,7 @@ impl HealthTracker {
         health
     }
 
-    /// Drops the reports of managers that are no longer in the group.
+    /// Drops the reports of managers that are no longer in the Raft group.
     pub fn retain_members(&self, is_member: impl Fn(NodeId) -> bool) {
         lock(&self.peer_reports).retain(|id, _| is_member(*id));
     }

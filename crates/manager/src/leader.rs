@@ -1,7 +1,8 @@
 //! The loops that only the leader runs, such as planning, checking leases and collecting acknowledgements.
 //!
-//! Each term of leadership has one scope. Losing leadership drops that scope, which stops all its loops. A new leader
-//! plans only after it has applied all entries of earlier terms. The followers report their live nodes to the leader.
+//! Each term of leadership has one scope, which owns its async tasks. Losing leadership drops that scope, which stops
+//! all its loops. A new leader plans only after it has applied all entries of earlier terms. The followers report their
+//! live nodes to the leader. A node's *lease* is the time without a heartbeat after which the node is declared down.
 
 mod acme;
 pub mod alerts;
@@ -29,8 +30,8 @@ use crate::managers::replace;
 
 pub use acme::{decode_binding_key, rotate_account_keys};
 
-/// Time that workers get to reconnect after a recovery: twice their longest back-off plus some handshakes on a busy
-/// host.
+/// Time that workers get to reconnect after a disaster recovery of the cluster: twice their longest back-off plus some
+/// handshakes on a busy host.
 const RECOVERY_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Longest election over which leases keep running. After a longer election the leases restart, because workers are
 /// then in back-off and need time to reconnect.
@@ -38,13 +39,13 @@ const MAX_QUICK_ELECTION: Duration = Duration::from_secs(1);
 
 /// Starts the leader's or the follower's loops on each leadership change, for as long as the manager runs. After a
 /// recovery, workers get more time to reconnect before any of them is declared down.
-pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
+pub async fn run(context: ManagerContext, scope: Scope, mut was_recovered: bool) {
     spawn_loop(
         &scope,
         "contact",
         &context,
-        |ManagerContext { raft, dispatch, health: wellbeing, .. }| async move {
-            dispatch.leader_contact.run(&raft, &dispatch.sessions, &wellbeing).await
+        |ManagerContext { raft, dispatch, health, .. }| async move {
+            dispatch.leader_contact.run(&raft, &dispatch.sessions, &health).await
         },
     );
     let mut leadership = context.raft.leadership();
@@ -61,9 +62,9 @@ pub async fn run(context: ManagerContext, scope: Scope, mut recovered: bool) {
                 leader_lost_at = Some(Instant::now());
             }
             let mut leases_start = lease_start(leader_lost_at, Instant::now());
-            if recovered && current.this_node_leads_and_caught_up {
+            if was_recovered && current.this_node_leads_and_caught_up {
                 leases_start = Instant::now() + RECOVERY_GRACE_PERIOD;
-                recovered = false;
+                was_recovered = false;
             }
             let leader_since = current.this_node_leads_and_caught_up.then(Instant::now);
             context.health.set_leader_since(leader_since);

@@ -40,7 +40,7 @@ use crate::{leader, scraping, server};
 
 pub use crate::managers::membership_check::ManagerRemovedError;
 
-/// Time that running tasks get to finish after a stop signal.
+/// Time that the manager's async tasks get to finish after a stop signal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between refusing new connections and closing the open ones, so that a client that has just connected can still
 /// send its request.
@@ -67,10 +67,11 @@ pub async fn run(cli: ManagerArgs, host: HostEnvironment) -> anyhow::Result<()> 
     };
     raft_cell.get_or_init(|| manager.context.raft.clone());
     // Serve metrics on the low-priority runtime for user requests, so that they do not delay Raft.
-    let metrics = SocketAddr::new(manager.cli.listen.ip(), manager.cli.metrics_port);
+    let metrics_address = SocketAddr::new(manager.cli.listen.ip(), manager.cli.metrics_port);
     let runtime = host.user_runtime.clone().unwrap_or_else(Handle::current);
-    let _scraping =
-        AbortOnDropHandle::new(runtime.spawn(scraping::run(manager.context.clone(), metrics)));
+    let _scraping = AbortOnDropHandle::new(
+        runtime.spawn(scraping::run(manager.context.clone(), metrics_address)),
+    );
     let _disk =
         AbortOnDropHandle::new(runtime.spawn(disk::run(manager.context.clone(), data_dir.clone())));
     systemd::notify_status("becoming a member");
@@ -123,7 +124,7 @@ pub struct RunningManager {
     name: String,
     bootstrap: Option<BootstrapRecord>,
     context: ManagerContext,
-    /// Whether this is the first start after a recovery.
+    /// Whether this is the first start after `cluster-manager recover`.
     recovered: bool,
     /// Cancelling this token makes the server refuse new connections.
     stop_accepting: CancellationToken,
@@ -151,7 +152,7 @@ impl RunningManager {
         let keys = Arc::new(unlock::open_key_store(&cli).await?);
         // Bind before bootstrapping or joining, so that a port in use leaves nothing half done.
         let cannot_listen = || format!("cannot listen on {} (--listen)", cli.listen);
-        let bound = host.net.bind(cli.listen).await.with_context(cannot_listen)?;
+        let socket = host.net.bind(cli.listen).await.with_context(cannot_listen)?;
         let (identity, bootstrap) = identity::load_or_obtain(&cli, &name, host, &keys).await?;
         keys.persist()?;
         let to_tls = |identity| {
@@ -196,6 +197,7 @@ impl RunningManager {
         // Deny removed nodes before serving. The loop that keeps this list up to date starts later.
         certificates::deny_removed(&context.identity, &context.raft.view().state);
         let scope = Arc::new(Scope::root("manager"));
+        // Stop for good if other managers detect that this manager's log was rolled back.
         scope.spawn("recall", OnError::Shutdown, {
             let (raft, data_dir) = (context.raft.clone(), cli.data_dir.clone());
             async move {
@@ -210,8 +212,8 @@ impl RunningManager {
         scope.spawn("router", OnError::Shutdown, router::run(context.dispatch.clone()));
         let stop_accepting = CancellationToken::new();
         // Listen only when requests can be served. Loading a large state takes seconds, during which workers would wait
-        // here instead of trying another manager.
-        let listener = bound.listen().with_context(cannot_listen)?;
+        // for this manager instead of trying another one.
+        let listener = socket.listen().with_context(cannot_listen)?;
         // The server shuts down gracefully: requests in flight are completed.
         scope.spawn_cooperative("server", OnError::Shutdown, |stop| {
             server::run(
@@ -264,11 +266,11 @@ impl RunningManager {
             }
         });
         let in_data_dir = cli.snapshot_dir.is_none();
-        let snapshots =
+        let snapshot_dir =
             cli.snapshot_dir.clone().unwrap_or(cli.data_dir.join(scheduled_snapshots::DEFAULT_DIR));
         scope.spawn_restarting("schedule", Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY), {
             let context = context.clone();
-            move || scheduled_snapshots::run(context.clone(), snapshots.clone(), in_data_dir)
+            move || scheduled_snapshots::run(context.clone(), snapshot_dir.clone(), in_data_dir)
         });
         scope.spawn_restarting(
             "certificates",

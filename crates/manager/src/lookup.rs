@@ -14,15 +14,15 @@ pub fn cluster(state: &State) -> Result<&Cluster, ApiError> {
         .ok_or_else(|| ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))
 }
 
-pub fn service<'a>(state: &'a State, text: &str) -> Result<&'a Service, ApiError> {
-    if let Some(service) = service_exact(state, text) {
+pub fn service<'a>(state: &'a State, reference: &str) -> Result<&'a Service, ApiError> {
+    if let Some(service) = service_exact(state, reference) {
         return Ok(service);
     }
-    if let Some(queued) = state.queued_change(text) {
+    if let Some(queued) = state.queued_change(reference) {
         return Err(not_created_error(state, queued));
     }
     let is_live = |service: &&Service| !service.removed;
-    find_by_prefix("service", text, state.services().filter(is_live), |service| {
+    find_by_prefix("service", reference, state.services().filter(is_live), |service| {
         service.id.to_string()
     })
 }
@@ -46,22 +46,22 @@ fn not_created_error(state: &State, queued: &QueuedChange) -> ApiError {
 }
 
 /// Returns the normalized host name if a route has exactly this host.
-pub fn exact_route_host(state: &State, text: &str) -> Result<String, ApiError> {
-    let first_service_route = || service_exact(state, text)?.routes().first();
-    let hint = match (matching_route_host(state, text), first_service_route()) {
-        (Some(host), _) if host == normalize_host(text) => return Ok(host),
+pub fn exact_route_host(state: &State, requested_host: &str) -> Result<String, ApiError> {
+    let first_service_route = || service_exact(state, requested_host)?.routes().first();
+    let hint = match (matching_route_host(state, requested_host), first_service_route()) {
+        (Some(host), _) if host == normalize_host(requested_host) => return Ok(host),
         (Some(wildcard), _) => format!("; the name belongs to `{wildcard}`"),
         (None, Some(route)) => format!("; give a host of that service, such as `{}`", route.host),
         (None, None) => String::new(),
     };
-    let mut failure = ApiError::not_found("route", text);
-    failure.message.push_str(&hint);
-    Err(failure)
+    let mut error = ApiError::not_found("route", requested_host);
+    error.message.push_str(&hint);
+    Err(error)
 }
 
 /// Returns the route host that matches a name: the name itself, or else the wildcard that covers it.
-pub fn matching_route_host(state: &State, text: &str) -> Option<String> {
-    let name = normalize_host(text);
+pub fn matching_route_host(state: &State, requested_host: &str) -> Option<String> {
+    let name = normalize_host(requested_host);
     let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     [Some(name), wildcard]
         .into_iter()
@@ -74,20 +74,20 @@ fn normalize_host(host: &str) -> String {
 }
 
 /// Finds a service by its full ID or exact name, without prefix matching.
-pub fn service_exact<'a>(state: &'a State, text: &str) -> Option<&'a Service> {
+pub fn service_exact<'a>(state: &'a State, reference: &str) -> Option<&'a Service> {
     let is_live = |service: &&Service| !service.removed;
-    let by_id = text.parse().ok().and_then(|id| state.service(id)).filter(is_live);
-    by_id.or_else(|| state.service_named(text).and_then(|id| state.service(id)))
+    let by_id = reference.parse().ok().and_then(|id| state.service(id)).filter(is_live);
+    by_id.or_else(|| state.service_named(reference).and_then(|id| state.service(id)))
 }
 
-pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Node, ApiError> {
-    if let Some(node) = text.parse().ok().and_then(|id| state.node(id)) {
+pub fn node<'a>(state: &'a State, reference: &str) -> Result<&'a Node, ApiError> {
+    if let Some(node) = reference.parse().ok().and_then(|id| state.node(id)) {
         return Ok(node);
     }
-    if let Some(node) = state.node_named(text).and_then(|id| state.node(id)) {
+    if let Some(node) = state.node_named(reference).and_then(|id| state.node(id)) {
         return Ok(node);
     }
-    find_by_prefix("node", text, state.nodes(), |node| node.id.to_string())
+    find_by_prefix("node", reference, state.nodes(), |node| node.id.to_string())
 }
 
 /// A cluster node of either role.
@@ -113,15 +113,15 @@ impl AnyNode<'_> {
 }
 
 /// Finds a manager or a worker. Both daemons on one host may have the same name, in which case an ID is required.
-pub fn any_node<'a>(state: &'a State, text: &str) -> Result<AnyNode<'a>, ApiError> {
+pub fn any_node<'a>(state: &'a State, reference: &str) -> Result<AnyNode<'a>, ApiError> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
     let managers = managers.map(|(id, manager)| AnyNode::Manager(*id, manager));
     let nodes: Vec<AnyNode<'a>> = managers.chain(state.nodes().map(AnyNode::Worker)).collect();
-    let id = text.parse::<NodeId>().ok();
-    let is_exact = |node: &AnyNode<'_>| Some(node.id()) == id || node.name() == text;
+    let id = reference.parse::<NodeId>().ok();
+    let is_exact = |node: &AnyNode<'_>| Some(node.id()) == id || node.name() == reference;
     match nodes.iter().filter(|node| is_exact(node)).count() {
-        0 => find_by_prefix("node", text, nodes.into_iter(), |node| node.id().to_string()),
-        1 => nodes.into_iter().find(is_exact).ok_or_else(|| ApiError::not_found("node", text)),
+        0 => find_by_prefix("node", reference, nodes.into_iter(), |node| node.id().to_string()),
+        1 => nodes.into_iter().find(is_exact).ok_or_else(|| ApiError::not_found("node", reference)),
         _ => {
             let ids: Vec<String> = nodes
                 .iter()
@@ -136,32 +136,35 @@ pub fn any_node<'a>(state: &'a State, text: &str) -> Result<AnyNode<'a>, ApiErro
 }
 
 /// Finds a manager by its ID, name or ID prefix, and returns its ID and name.
-pub fn manager(state: &State, text: &str) -> Result<(NodeId, String), ApiError> {
+pub fn manager(state: &State, reference: &str) -> Result<(NodeId, String), ApiError> {
     let managers = || state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
     let exact = managers().find(|(id, manager)| {
-        manager.name == text || text.parse::<NodeId>().is_ok_and(|parsed| parsed == **id)
+        manager.name == reference || reference.parse::<NodeId>().is_ok_and(|parsed| parsed == **id)
     });
     if let Some((id, manager)) = exact {
         return Ok((*id, manager.name.clone()));
     }
-    let entry = find_by_prefix("manager", text, managers(), |(id, _)| id.to_string())?;
+    let entry = find_by_prefix("manager", reference, managers(), |(id, _)| id.to_string())?;
     Ok((*entry.0, entry.1.name.clone()))
 }
 
-pub fn task<'a>(state: &'a State, text: &str) -> Result<&'a Task, ApiError> {
-    if let Some(task) = text.parse().ok().and_then(|id| state.task(id)) {
+pub fn task<'a>(state: &'a State, reference: &str) -> Result<&'a Task, ApiError> {
+    if let Some(task) = reference.parse().ok().and_then(|id| state.task(id)) {
         return Ok(task);
     }
-    find_by_prefix("task", text, state.tasks_with_id_prefix(text), |task| task.id.to_string())
+    find_by_prefix("task", reference, state.tasks_with_id_prefix(reference), |task| {
+        task.id.to_string()
+    })
 }
 
+/// Finds the only object whose ID starts with `text`. `kind` names the type of object in error messages.
 fn find_by_prefix<T>(
     kind: &str,
     text: &str,
     objects: impl Iterator<Item = T>,
-    id: impl Fn(&T) -> String,
+    id_of: impl Fn(&T) -> String,
 ) -> Result<T, ApiError> {
-    let mut matches = objects.filter(|object| id(object).starts_with(text));
+    let mut matches = objects.filter(|object| id_of(object).starts_with(text));
     if text.len() < MIN_PREFIX_LEN {
         let message = format!(
             "this cluster has no {kind} `{text}`; of an id at least {MIN_PREFIX_LEN} characters are needed"

@@ -149,29 +149,34 @@ cluster_daemon::metrics! {
 pub async fn render(context: &ManagerContext) -> String {
     let leadership = context.raft.leadership().borrow().clone();
     let is_leader = leadership.this_node_leads_and_caught_up;
-    let mut own = Exposition::default();
-    own.add(LEADER, &[], f64::from(is_leader));
-    own.add(TERM, &[], leadership.term as f64);
-    own.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
-    own.add(PANICS, &[], cluster_daemon::panics::read_own_record().len() as f64);
+    let mut own_metrics = Exposition::default();
+    own_metrics.add(LEADER, &[], f64::from(is_leader));
+    own_metrics.add(TERM, &[], leadership.term as f64);
+    own_metrics.add(LOG_INDEX, &[], context.raft.view().applied_index as f64);
+    own_metrics.add(PANICS, &[], cluster_daemon::panics::read_own_record().len() as f64);
     let remaining_s = context.identity.leaf().not_after as f64 - ms_to_seconds(unix_time_ms());
-    own.add(CERTIFICATE_EXPIRES, &[], remaining_s.floor());
+    own_metrics.add(CERTIFICATE_EXPIRES, &[], remaining_s.floor());
     if let at_ms @ 1.. = context.health.own_report().snapshot_at_ms {
-        own.add(SNAPSHOT_AGE, &[], ms_to_seconds(unix_time_ms().saturating_sub(at_ms)));
+        own_metrics.add(SNAPSHOT_AGE, &[], ms_to_seconds(unix_time_ms().saturating_sub(at_ms)));
     }
     if let Some(disk) = context.health.own_report().disk {
-        own.add(DISK_FREE, &[], disk.free_bytes as f64);
-        own.add(DISK_SIZE, &[], disk.size_bytes as f64);
+        own_metrics.add(DISK_FREE, &[], disk.free_bytes as f64);
+        own_metrics.add(DISK_SIZE, &[], disk.size_bytes as f64);
     }
     let mut peers = member_status::peer_statuses(context).unwrap_or_default();
     // Duplicate series from two managers with the same name would invalidate the whole scrape.
     peers.sort_by(|a, b| a.name.cmp(&b.name));
     peers.dedup_by(|a, b| a.name == b.name);
-    peers.iter().for_each(|peer| own.add(LAG, &[&peer.name], peer.lag as f64));
+    peers.iter().for_each(|peer| own_metrics.add(LAG, &[&peer.name], peer.lag as f64));
     let cluster_metrics =
         if is_leader { render_cluster_metrics(context).await } else { String::new() };
-    [own.to_string(), context.raft.metrics().render(), context.metrics.render(), cluster_metrics]
-        .concat()
+    [
+        own_metrics.to_string(),
+        context.raft.metrics().render(),
+        context.metrics.render(),
+        cluster_metrics,
+    ]
+    .concat()
 }
 
 async fn render_cluster_metrics(context: &ManagerContext) -> String {
@@ -186,22 +191,22 @@ async fn render_cluster_metrics(context: &ManagerContext) -> String {
         let reports = log_targets::gather_reports(context, &state).await;
         reports.into_iter().map(|(node, report)| (node.to_owned(), report)).collect()
     };
-    let (measured, parts, log_reports) = tokio::join!(
+    let (cluster_usage, part_usage, log_reports) = tokio::join!(
         usage::gather(context, &state, &request),
         timeout(MEASURE_TIMEOUT, measure_size_limited_parts(&context.dispatch.images, &state)),
         log_reports,
     );
     let (dispatch, clock) = (context.dispatch.clone(), context.clock.clone());
-    let text = context.computations.scrapes.run(move || {
-        let mut text = Exposition::default();
-        dispatch.failure_counters.write(&mut text, &state);
-        jobs::write(&mut text, &state, clock.now_ms());
-        volumes::write(&mut text, &state, &parts.unwrap_or_default(), clock.now_ms());
-        certificates::write(&mut text, &state, clock.wall_clock_ms());
-        targets::write(&mut text, &state, &log_reports);
-        cluster::render(&state, &measured) + &text.to_string()
+    let rendering = context.computations.scrapes.run(move || {
+        let mut page = Exposition::default();
+        dispatch.failure_counters.write(&mut page, &state);
+        jobs::write(&mut page, &state, clock.now_ms());
+        volumes::write(&mut page, &state, &part_usage.unwrap_or_default(), clock.now_ms());
+        certificates::write(&mut page, &state, clock.wall_clock_ms());
+        targets::write(&mut page, &state, &log_reports);
+        cluster::render(&state, &cluster_usage) + &page.to_string()
     });
-    text.await.unwrap_or_else(|failure| {
+    rendering.await.unwrap_or_else(|failure| {
         tracing::warn!(reason = %failure, "omitting service and node metrics from a scrape");
         String::new()
     })

@@ -8,8 +8,8 @@ use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
 use tonic::transport::Channel;
 
-/// Maximum size of a response from another manager: enough for 5000 workers with a hundred images each. A user cannot
-/// request more than that at once.
+/// Maximum size of a response from another manager. The largest response that a user's request can cause lists 5000
+/// workers with a hundred images each.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// Creates gRPC clients for the other managers. Cloning is cheap.

@@ -1,5 +1,5 @@
-//! The internal CA for routes. It is stored in the replicated state and created on first use, by the leader or by
-//! `route ca`.
+//! The internal CA that issues certificates for HTTPS routes. It is stored in the replicated state and created on first
+//! use, by the leader or by the command `clusterctl route ca`.
 
 use cluster_daemon::error_chain;
 use cluster_identity::SecretPem;
@@ -21,8 +21,8 @@ pub async fn get_or_create(
     if let Some(existing) = state.certificates().ca() {
         return Ok(existing.clone());
     }
-    let new = generate_ca(context, &lookup::cluster(state)?.id.to_string())?;
-    context.propose(Command::ChangeCertificates(CertificateChange::CreateCa(new))).await?;
+    let ca = generate_ca(context, &lookup::cluster(state)?.id.to_string())?;
+    context.propose(Command::ChangeCertificates(CertificateChange::CreateCa(ca))).await?;
     // Read the CA back, because another manager may have stored its own first.
     let stored = context.raft.view().state.certificates().ca().cloned();
     stored.ok_or_else(|| ApiError::new(Code::Internal, "the CA for routes was not stored"))
@@ -30,19 +30,22 @@ pub async fn get_or_create(
 
 /// Stores a new CA as the successor of the current one, and returns its certificate.
 pub async fn begin_rotation(context: &ManagerContext, state: &State) -> Result<String, ApiError> {
-    // The number lets users distinguish the roots in their trust stores. The first root has no number.
+    // The CA's name includes a number, so that users can distinguish the root certificates in their trust stores. The
+    // first root has no number, so the first rotation creates number 2.
     let number = u64::from(state.certificates().ca_generation()) + 2;
-    let next = generate_ca(context, &format!("{} ({number})", lookup::cluster(state)?.id))?;
-    let certificate_pem = next.certificate_pem.clone();
-    context.propose(Command::ChangeCertificates(CertificateChange::BeginCaRotation(next))).await?;
+    let next_ca = generate_ca(context, &format!("{} ({number})", lookup::cluster(state)?.id))?;
+    let certificate_pem = next_ca.certificate_pem.clone();
+    context
+        .propose(Command::ChangeCertificates(CertificateChange::BeginCaRotation(next_ca)))
+        .await?;
     Ok(certificate_pem)
 }
 
 fn generate_ca(context: &ManagerContext, owner: &str) -> Result<InternalCa, ApiError> {
-    let new = RouteCa::create(owner, context.clock.wall_clock_ms() / 1000)
+    let ca = RouteCa::create(owner, context.clock.wall_clock_ms() / 1000)
         .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?;
-    let key_pem = Secret::new(new.key_pem().expose().to_owned());
-    Ok(InternalCa { certificate_pem: new.cert_pem().to_owned(), key_pem })
+    let key_pem = Secret::new(ca.key_pem().expose().to_owned());
+    Ok(InternalCa { certificate_pem: ca.cert_pem().to_owned(), key_pem })
 }
 
 /// Issues a new key and certificate for each host.
@@ -50,22 +53,22 @@ pub fn issue_certificates(
     ca: &InternalCa,
     state: &State,
     hosts: Vec<String>,
-    date_ms: u64,
+    now_ms: u64,
 ) -> Result<Vec<IssuanceUpdate>, routes::RouteCertError> {
     let ca = RouteCa::from_pem(&ca.certificate_pem, &SecretPem::new(ca.key_pem.expose()))?;
     let ca_generation = state.certificates().ca_generation();
-    let step = |host: String| {
+    let issue_for_host = |host: String| {
         let issued =
-            to_stored_certificate(ca.issue(&host, date_ms / 1000)?, CertificateSource::Internal);
+            to_stored_certificate(ca.issue(&host, now_ms / 1000)?, CertificateSource::Internal);
         let certificate = TlsCertificate { ca_generation, ..issued }.into();
         let version = state.certificates().issuance(&host).map_or(0, |existing| existing.version);
         Ok(IssuanceUpdate {
             host,
             version,
-            step: IssuanceStep::Issued { certificate, at_ms: date_ms },
+            step: IssuanceStep::Issued { certificate, at_ms: now_ms },
         })
     };
-    hosts.into_iter().map(step).collect()
+    hosts.into_iter().map(issue_for_host).collect()
 }
 
 /// Converts a certificate chain from any source to the form that the state stores.

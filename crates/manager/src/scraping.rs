@@ -17,8 +17,8 @@ use tokio::sync::watch;
 
 use crate::context::ManagerContext;
 
-/// Minimum interval between checks of the state, which may change thousands of times a second while the token hardly
-/// ever does.
+/// Minimum interval between checks of the state, which may change thousands of times a second while the scraping
+/// settings hardly ever do.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
@@ -50,14 +50,14 @@ pub async fn propose_change(
 
 /// Keeps the endpoint's access settings up to date. Workers receive the same settings through their sessions.
 async fn sync_access_settings(context: &ManagerContext, access_tx: watch::Sender<MetricsAccess>) {
-    let (mut feed, mut seen) = (context.raft.subscribe_applied(), None);
-    feed.mark_changed();
-    while feed.changed().await.is_ok() {
+    let (mut applied_rx, mut last_sent) = (context.raft.subscribe_applied(), None);
+    applied_rx.mark_changed();
+    while applied_rx.changed().await.is_ok() {
         let (scraping, now_ms) = (&context.dispatch.scraping, context.clock.now_ms());
-        if let Some(message) =
-            scraping.config_if_changed(&context.raft.view().state, &mut seen, now_ms)
+        if let Some(config) =
+            scraping.config_if_changed(&context.raft.view().state, &mut last_sent, now_ms)
         {
-            access_tx.send_replace(MetricsAccess::from_pb(message, unix_time_ms()));
+            access_tx.send_replace(MetricsAccess::from_pb(config, unix_time_ms()));
         }
         tokio::time::sleep(MIN_CHECK_INTERVAL).await;
     }
@@ -66,7 +66,7 @@ async fn sync_access_settings(context: &ManagerContext, access_tx: watch::Sender
 /// Records this manager's metrics port, so that other managers can list it as a target. The default port needs no log
 /// entry.
 async fn register_metrics_port(context: &ManagerContext, port: u16) {
-    let (mut feed, manager) = (context.raft.subscribe_applied(), context.node_id);
+    let (mut applied_rx, manager) = (context.raft.subscribe_applied(), context.node_id);
     let mut backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
     loop {
         let is_outdated = {
@@ -82,7 +82,7 @@ async fn register_metrics_port(context: &ManagerContext, port: u16) {
             continue;
         }
         tokio::time::sleep(MIN_CHECK_INTERVAL).await;
-        if feed.changed().await.is_err() {
+        if applied_rx.changed().await.is_err() {
             return;
         }
     }

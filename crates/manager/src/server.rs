@@ -14,9 +14,9 @@
 //! that connect at once would delay the pings of open sessions, until these sessions time out and reconnect as well.
 //! The alternative, a longer Raft heartbeat interval, would slow down elections.
 //!
-//! The handshake threads keep the normal priority, because workers must reconnect within their lease. They serve the
-//! newest connection first: in arrival order, clients would time out while they are queued. An early client may
-//! therefore have to retry.
+//! The handshake threads keep the normal priority, because workers must reconnect before their lease (the heartbeat
+//! timeout) expires. These threads serve the newest connection first: in arrival order, clients would time out while
+//! they are queued. An early client may therefore have to retry.
 
 mod response_headers;
 
@@ -72,8 +72,8 @@ const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
 const UNAUTHENTICATED_CONNECTION_TTL: Duration = Duration::from_secs(30);
 /// Capacity of the accept queue for managers.
 const MANAGER_BACKLOG: usize = 64;
-/// Capacity of the accept queue for workers. It is large because a full queue also blocks the manager connections that
-/// arrive later.
+/// Capacity of the accept queue for workers. It is large because one loop fills all queues, so a full worker queue
+/// would also block the manager connections that arrive later.
 const WORKER_BACKLOG: usize = 4096;
 
 /// Serves until `stop` is cancelled, and refuses new connections once `stop_accepting` is cancelled. Users are served
@@ -89,15 +89,15 @@ pub fn run(
     let server = TlsServer::new(tls, AlpnProtocol::Grpc)
         .with_handshake_runtime(host.handshake_runtime.clone());
     let incoming = serve_tls_until(listener, server, stop_accepting.cancelled_owned());
-    let (known_users, sync_users) = UserAuthorizer::from_raft(&context.raft);
-    let access = AccessLayer::new(tls, &known_users, &context.raft);
+    let (authorizer, authorizer_sync) = UserAuthorizer::from_raft(&context.raft);
+    let access_layer = AccessLayer::new(tls, &authorizer, &context.raft);
     // Cancelled when the user and worker servers have finished. Managers are served until then, because the pending
     // requests of users and workers need consensus.
     let clients_drained = CancellationToken::new();
     let build_server = |backlog, runtime: Option<Handle>, stop: &CancellationToken| {
         let (queue, connections) = mpsc::channel(backlog);
         // The future is boxed because three of them in one future overflow the stack in unoptimised builds.
-        let future = Box::pin(serve(&context, host, &access, connections, stop.clone()));
+        let future = Box::pin(serve(&context, host, &access_layer, connections, stop.clone()));
         let future = run_on(runtime.clone(), future);
         (AcceptQueue { queue, runtime }, future)
     };
@@ -112,7 +112,7 @@ pub fn run(
     let queues = AcceptQueues { managers, workers, users };
     let acceptor = ConnectionAcceptor::new(
         tls.clone(),
-        known_users,
+        authorizer,
         queues,
         user_connection_limit(),
         MAX_UNAUTHENTICATED_CONNECTIONS,
@@ -126,7 +126,7 @@ pub fn run(
         tokio::select! {
             result = async { tokio::try_join!(manager_server, client_servers) } => result.map(|_| ()),
             never = acceptor.run(incoming) => match never {},
-            never = sync_users => match never {},
+            never = authorizer_sync => match never {},
             // Streams of other managers stay open until they notice the shutdown, so limit the wait.
             () = async { stop.cancelled().await; tokio::time::sleep(SHUTDOWN_GRACE_PERIOD).await } => Ok(()),
         }
@@ -187,7 +187,7 @@ struct AcceptQueues {
 struct ConnectionAcceptor {
     /// This manager's identity, which holds the deny list of removed nodes.
     identity: TlsIdentity,
-    users: UserAuthorizer,
+    authorizer: UserAuthorizer,
     queues: AcceptQueues,
     user_permits: Arc<Semaphore>,
     unauthenticated_permits: Arc<Semaphore>,
@@ -198,7 +198,7 @@ struct ConnectionAcceptor {
 impl ConnectionAcceptor {
     fn new(
         identity: TlsIdentity,
-        users: UserAuthorizer,
+        authorizer: UserAuthorizer,
         queues: AcceptQueues,
         max_users: usize,
         max_unauthenticated: usize,
@@ -206,7 +206,7 @@ impl ConnectionAcceptor {
         let user_permits = Arc::new(Semaphore::new(max_users));
         let unauthenticated_permits = Arc::new(Semaphore::new(max_unauthenticated));
         let log_limiter = LogRateLimiter::default();
-        Self { identity, users, queues, user_permits, unauthenticated_permits, log_limiter }
+        Self { identity, authorizer, queues, user_permits, unauthenticated_permits, log_limiter }
     }
 
     /// Routes connections until `incoming` ends, and then waits forever. Returning would close the accept queues, which
@@ -230,10 +230,13 @@ impl ConnectionAcceptor {
 
     fn accept_user(&mut self, connection: TlsConn) {
         let Some(user) = connection.info().peer.clone() else { return };
-        let is_known = self.users.is_authorized(&user);
-        let permits =
-            if is_known { self.user_permits.clone() } else { self.unauthenticated_permits.clone() };
-        let revoked = self.users.wait_until_revoked(user);
+        let is_authorized = self.authorizer.is_authorized(&user);
+        let permits = if is_authorized {
+            self.user_permits.clone()
+        } else {
+            self.unauthenticated_permits.clone()
+        };
+        let revoked = self.authorizer.wait_until_revoked(user);
         self.accept_limited(connection.expire_when(revoked), permits);
     }
 
@@ -257,7 +260,7 @@ impl ConnectionAcceptor {
 fn serve(
     context: &ManagerContext,
     host: &HostEnvironment,
-    access: &AccessLayer,
+    access_layer: &AccessLayer,
     connections: mpsc::Receiver<TlsConn>,
     stop: CancellationToken,
 ) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
@@ -273,7 +276,7 @@ fn serve(
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .layer(RequestMetricsLayer(context.metrics.clone()))
-        .layer(access.clone())
+        .layer(access_layer.clone())
         .layer(ResponseHeadersLayer::new(&context.raft, &context.clock))
         .add_service(CaServer::new(CaService { context: context.clone() }))
         .add_service(control)
@@ -336,47 +339,48 @@ mod tests {
         let (to_users, mut users) = new_queue();
         let queues = AcceptQueues { managers: to_managers, workers: to_workers, users: to_users };
         manager_identity.set_denied_nodes(["removed".to_owned()].into());
-        let (revoke, revoked) = watch::channel(0);
-        let authorizer = UserAuthorizer::denying(revoked, "a3");
+        let (revoke_tx, revoke_rx) = watch::channel(0);
+        let authorizer = UserAuthorizer::denying(revoke_rx, "a3");
         let acceptor = ConnectionAcceptor::new(manager_identity.clone(), authorizer, queues, 1, 1);
         let _acceptor = AbortOnDropHandle::new(tokio::spawn(acceptor.run(incoming)));
-        let member = |role, node| TlsClient::for_any_manager(&issue_identity(&ca, role, node));
-        let anonymous = || TlsClient::anonymous(&manager_identity).unwrap();
+        let client_as = |role, node| TlsClient::for_any_manager(&issue_identity(&ca, role, node));
+        let anonymous_client = || TlsClient::anonymous(&manager_identity).unwrap();
 
-        let _first = dial(member(Role::Admin, "a1"), &address);
+        let _first = dial(client_as(Role::Admin, "a1"), &address);
         let (role, first) = next_connection(&mut users).await;
         assert_eq!(role, Some(Role::Admin));
         // A user connection beyond the limit is closed, and does not block clients of other roles.
         let second =
-            timeout(HANG_TIMEOUT, dial(member(Role::Admin, "a2"), &address)).await.unwrap();
+            timeout(HANG_TIMEOUT, dial(client_as(Role::Admin, "a2"), &address)).await.unwrap();
         assert!(second.unwrap().is_err());
-        let _worker = dial(member(Role::Worker, "w1"), &address);
+        let _worker = dial(client_as(Role::Worker, "w1"), &address);
         assert_eq!(next_connection(&mut workers).await.0, Some(Role::Worker));
-        let _manager = dial(member(Role::Manager, "m2"), &address);
+        let _manager = dial(client_as(Role::Manager, "m2"), &address);
         assert_eq!(next_connection(&mut managers).await.0, Some(Role::Manager));
-        let _anonymous = dial(anonymous(), &address);
+        let _anonymous = dial(anonymous_client(), &address);
         let (role, anonymous_conn) = next_connection(&mut users).await;
         assert_eq!(role, None);
         // A removed node is rejected too: it counts as unauthenticated, and the only such permit is taken.
-        let removed =
-            timeout(HANG_TIMEOUT, dial(member(Role::Worker, "removed"), &address)).await.unwrap();
+        let removed = timeout(HANG_TIMEOUT, dial(client_as(Role::Worker, "removed"), &address))
+            .await
+            .unwrap();
         assert!(removed.unwrap().is_err());
         assert!(users.try_recv().is_err());
         assert!(workers.try_recv().is_err() && managers.try_recv().is_err());
         // Closing a connection releases its permit.
         drop((first, anonymous_conn));
-        let _third = dial(member(Role::Admin, "a3"), &address);
+        let _third = dial(client_as(Role::Admin, "a3"), &address);
         let (role, mut third) = next_connection(&mut users).await;
         assert_eq!(role, Some(Role::Admin));
         // Revoking a user closes the user's open connection.
-        revoke.send_replace(7);
-        let result = timeout(HANG_TIMEOUT, async {
+        revoke_tx.send_replace(7);
+        let read_until_closed = timeout(HANG_TIMEOUT, async {
             let mut bytes = [0; 1024];
             while third.read(&mut bytes).await.is_ok_and(|read| read > 0) {}
         });
-        result.await.unwrap();
+        read_until_closed.await.unwrap();
         drop(third);
-        let _removed = dial(member(Role::Worker, "removed"), &address);
+        let _removed = dial(client_as(Role::Worker, "removed"), &address);
         assert_eq!(next_connection(&mut users).await.0, Some(Role::Worker));
     }
 
@@ -392,7 +396,7 @@ mod tests {
         let connection = timeout(HANG_TIMEOUT, server.accept(socket, addr)).await.unwrap().unwrap();
         let mut connection = connection.expire_after(Duration::from_millis(20));
         // The client may send its HTTP/2 preface, but nothing after that.
-        let result = timeout(HANG_TIMEOUT, async {
+        let read_error = timeout(HANG_TIMEOUT, async {
             let mut bytes = [0; 1024];
             loop {
                 if let Err(error) = connection.read(&mut bytes).await {
@@ -400,6 +404,6 @@ mod tests {
                 }
             }
         });
-        assert_eq!(result.await.unwrap(), std::io::ErrorKind::TimedOut);
+        assert_eq!(read_error.await.unwrap(), std::io::ErrorKind::TimedOut);
     }
 }

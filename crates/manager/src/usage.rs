@@ -1,5 +1,5 @@
-//! Resource usage of the whole cluster. Collects the latest report of each worker from the manager that has its
-//! session.
+//! Resource usage of the whole cluster. Collects the latest report of each worker from the manager to which that worker
+//! is connected.
 //!
 //! *Guarantees*: each worker is counted once, with its newest report, even while two managers believe that they hold
 //! its session. A value that was not measured recently is absent, never 0. A report counts only for tasks that run on
@@ -24,7 +24,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use crate::context::ManagerContext;
 use crate::dispatch::usage::FIRST_SAMPLE_TIMEOUT;
 
-/// Timeout for the request to another manager, excluding the time that it waits for its workers.
+/// Timeout for the request to another manager, excluding the time that this peer waits for its workers' first samples.
 const PEER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of node names in a notice.
 const MAX_NAMES_IN_NOTICE: usize = 3;
@@ -106,9 +106,9 @@ impl ClusterUsage {
     /// Returns messages for users that name the ready workers among `nodes` without a report, and give the reason.
     pub fn missing_report_notices(&self, nodes: &[&Node]) -> Vec<String> {
         let missing = nodes.iter().copied().filter(|node| self.for_node(node.id).is_none());
-        let up = missing.filter(|node| node.state == NodeState::Ready);
+        let ready = missing.filter(|node| node.state == NodeState::Ready);
         let (older, unreported): (Vec<&Node>, Vec<&Node>) =
-            up.partition(|node| predates_usage_reports(node));
+            ready.partition(|node| predates_usage_reports(node));
         let mut notices = Vec::new();
         if !older.is_empty() {
             notices.push(format!("no numbers from {}: older release", format_node_names(&older)));

@@ -62,39 +62,39 @@ pub async fn gather(
 
 fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
     let WarningInputs { managers, settings, volumes, measurements, now } = inputs;
-    let mut found = nodes::membership_warnings(&managers.managers);
-    found.extend(managers.leader_warnings.iter().cloned().filter_map(warnings::from_pb));
-    found.extend(
+    let mut active = nodes::membership_warnings(&managers.managers);
+    active.extend(managers.leader_warnings.iter().cloned().filter_map(warnings::from_pb));
+    active.extend(
         managers.managers.iter().flat_map(|manager| nodes::manager_warnings(state, manager)),
     );
-    found.extend(
+    active.extend(
         state
             .nodes()
             .flat_map(|node| nodes::worker_warnings(state, node, measurements.usage.get(&node.id))),
     );
-    found.extend(routes::warnings(state));
-    found.extend(acme::typed_warnings(state, now.wall_ms));
-    found.extend(warnings::backup_settings_warning(settings, volumes, now.ms));
+    active.extend(routes::warnings(state));
+    active.extend(acme::typed_warnings(state, now.wall_ms));
+    active.extend(warnings::backup_settings_warning(settings, volumes, now.ms));
     // While a state backup fails, only the failure warning is produced. Carry over an open overdue warning, so that its
     // alert is not reported as resolved.
-    if found.iter().any(|warning| warning.kind == WarningKind::StateBackupFailed) {
-        found.extend(carry_over_warning(state, WarningKind::StateBackupOverdue, ""));
+    if active.iter().any(|warning| warning.kind == WarningKind::StateBackupFailed) {
+        active.extend(carry_over_warning(state, WarningKind::StateBackupOverdue, ""));
     }
     for volume in volumes {
-        found.extend(
+        active.extend(
             volume.parts.iter().flat_map(|part| warnings::warnings_for_part(volume, part, now.ms)),
         );
-        found.extend(space::volume_warnings(state, volume));
+        active.extend(space::volume_warnings(state, volume));
     }
-    found.extend(log_targets::warnings(state, measurements));
-    found
+    active.extend(log_targets::warnings(state, measurements));
+    active
 }
 
 /// Returns the warning of an open alert, for use while its condition cannot be checked. A missing measurement must not
 /// resolve an alert.
 pub fn carry_over_warning(state: &State, kind: WarningKind, name: &str) -> Option<ClusterWarning> {
-    let open = state.monitoring().alerts.open_warning(kind, name)?;
-    Some(ClusterWarning::new(kind, name, &open.text))
+    let alert = state.monitoring().alerts.open_warning(kind, name)?;
+    Some(ClusterWarning::new(kind, name, &alert.text))
 }
 
 #[cfg(test)]

@@ -2,7 +2,8 @@
 //! stored field names call an alert a *trouble*.
 //!
 //! A message is written to the Raft log before it is sent, so a new leader resends it under the same id. A task's
-//! output never enters the Raft log, so a message holds only the task's id, and the lines are attached on delivery.
+//! output never enters the Raft log, so a message holds only the task's id, and the task's log lines are attached on
+//! delivery.
 //!
 //! All types here are stored by field name.
 
@@ -47,12 +48,12 @@ impl AlertState {
         *self == Self::default()
     }
 
-    /// Returns the targets that accept messages.
+    /// Returns the targets that accept messages, which excludes heartbeat-only targets.
     pub fn message_targets(&self) -> impl Iterator<Item = (&String, &Arc<AlertTarget>)> {
         self.targets.iter().filter(|(_, target)| target.spec.accepts_messages())
     }
 
-    /// Returns the open alert for this kind of warning about `name`.
+    /// Returns the open alert, if any, for the warning of this kind about `name`.
     pub fn open_warning(&self, kind: WarningKind, name: &str) -> Option<&Alert> {
         if self.troubles.is_empty() {
             return None;
@@ -139,16 +140,19 @@ pub struct Alert {
     pub began_ms: u64,
     pub text: String,
     /// The CLI command that shows more details.
-    pub more: String,
+    #[serde(rename = "more")]
+    pub details_command: String,
     /// The key of the alert that caused this alert.
     pub cause: Option<String>,
     /// The revision that failed, or 0 if the alert concerns no revision.
     pub revision: u32,
     pub failures: u32,
     /// The targets that were notified of this alert individually. They also receive its reminders and its resolution.
-    pub told: BTreeSet<String>,
+    #[serde(rename = "told")]
+    pub notified_targets: BTreeSet<String>,
     /// Time of the first notification, or of the last reminder.
-    pub told_ms: u64,
+    #[serde(rename = "told_ms")]
+    pub notified_at_ms: u64,
     pub reminders: u32,
 }
 
@@ -188,7 +192,8 @@ pub struct AlertMessage {
     pub title: String,
     pub details: Vec<String>,
     /// The CLI command that shows more details.
-    pub more: String,
+    #[serde(rename = "more")]
+    pub details_command: String,
     /// The task whose last log lines are attached on delivery.
     pub task: Option<TaskId>,
 }
@@ -235,8 +240,10 @@ pub struct AlertUpdate {
     /// The new and changed alerts.
     pub troubles: Vec<Alert>,
     /// The new rate limit states, by target name.
-    pub paces: BTreeMap<String, RateLimitState>,
+    #[serde(rename = "paces")]
+    pub rate_limits: BTreeMap<String, RateLimitState>,
     pub messages: Vec<OutboxEntry>,
     /// Ids of the messages whose delivery is no longer retried.
-    pub given_up: Vec<u64>,
+    #[serde(rename = "given_up")]
+    pub abandoned_ids: Vec<u64>,
 }

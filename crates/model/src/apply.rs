@@ -55,8 +55,9 @@ pub struct ApplyOutcome {
 struct ApplyContext<'a> {
     state: &'a mut State,
     index: u64,
-    /// The user and the time that events record. `user` is empty if no user sent the command.
+    /// The user that the command's events name. Empty if no user sent the command.
     user: &'a str,
+    /// The time that the command's events record.
     at_ms: u64,
 }
 
@@ -188,20 +189,25 @@ impl ApplyContext<'_> {
 
     fn apply_service_write(&mut self, write: &ServiceWrite) -> Result<ApplyReply, ApplyError> {
         let ServiceWrite { change, volumes, contents, routing, after, at_ms } = write;
-        // Without other objects there is nothing to undo after a refusal, which saves a copy of the state.
+        // A write without volumes or file contents has nothing to undo after a refusal, so it needs no copy of the
+        // state.
         let is_standalone = volumes.is_empty() && contents.is_empty();
         match (after, routing, change) {
-            (Some(after), Some(routing), _) => {
-                self.queue_with_routes(volumes, change, after, routing, *at_ms)
+            (Some(dependencies), Some(routing), _) => {
+                self.queue_with_routes(volumes, change, dependencies, routing, *at_ms)
             }
-            (Some(after), None, _) => self.queue_change(change, volumes, after, *at_ms),
+            (Some(dependencies), None, _) => {
+                self.queue_change(change, volumes, dependencies, *at_ms)
+            }
             (None, Some(routing), _) => {
                 self.write_with_routes(volumes, contents, change, routing, *at_ms)
             }
             (None, None, ServiceChange::Create { id, spec }) if is_standalone => {
                 self.create_service(*id, spec, *at_ms)
             }
-            (None, None, ServiceChange::Update { id, version, spec, give_up }) if is_standalone => {
+            (None, None, ServiceChange::Update { id, version, spec, remove_first: give_up })
+                if is_standalone =>
+            {
                 self.update_service(*id, *version, spec, *at_ms, give_up)
             }
             (None, None, _) => self.write_with_resources(volumes, contents, change, *at_ms),
@@ -251,7 +257,8 @@ impl ApplyContext<'_> {
                 task.withdrawn_index = self.index;
             }
         } else if was_up != task.is_up() && self.has_address(&task) {
-            // Peer tasks discover each other by name before they accept connections.
+            // A task's DNS name resolves as soon as the task is running, so that peers can discover it before it
+            // accepts connections.
             self.mark_dns_changed();
         }
         if task.status.state.is_terminal() {
@@ -294,7 +301,7 @@ impl ApplyContext<'_> {
             return;
         }
         let mut task = task.clone();
-        let before = task.status.state;
+        let old_state = task.status.state;
         task.status = TaskStatus {
             started_at_ms: task.status.started_at_ms,
             details: Sparse::new(StatusDetails {
@@ -304,7 +311,7 @@ impl ApplyContext<'_> {
             ..TaskStatus::new(ObservedState::Lost, at_ms)
         };
         self.record_task_lost(&task);
-        self.mark_parts_written(&task, before);
+        self.mark_parts_written(&task, old_state);
         self.write_task(task);
     }
 
@@ -315,16 +322,16 @@ impl ApplyContext<'_> {
             if task.node != Some(*node) {
                 continue;
             }
-            let state = task.status.state;
+            let old_state = task.status.state;
             // Updates within the same state: a running task may change its readiness, and any non-terminal task may
             // change its message. `readiness` is the sequence number that orders these reports.
-            let is_newer = state == report.state
-                && !state.is_terminal()
-                && report.readiness > task.status.readiness_seq;
-            if is_newer {
+            let is_same_state_update = old_state == report.state
+                && !old_state.is_terminal()
+                && report.readiness_seq > task.status.readiness_seq;
+            if is_same_state_update {
                 let mut task = task.clone();
-                task.status.ready = report.ready && state == ObservedState::Running;
-                task.status.readiness_seq = report.readiness;
+                task.status.ready = report.ready && old_state == ObservedState::Running;
+                task.status.readiness_seq = report.readiness_seq;
                 task.status.details.edit(|details| {
                     details.set_message(report.message.clone(), report.conditions.clone())
                 });
@@ -334,7 +341,7 @@ impl ApplyContext<'_> {
                 continue;
             }
             // `is(Mutant::…)` enables a deliberate bug, with which mutation tests prove that they detect it.
-            if !state.can_advance_to(report.state) && !is(Mutant::StatusGoesBack) {
+            if !old_state.can_advance_to(report.state) && !is(Mutant::StatusGoesBack) {
                 continue;
             }
             let mut task = task.clone();
@@ -349,7 +356,7 @@ impl ApplyContext<'_> {
                 oom: report.oom,
                 started_at_ms,
                 ready: report.ready && report.state == ObservedState::Running,
-                readiness_seq: report.readiness,
+                readiness_seq: report.readiness_seq,
                 details: Sparse::new(StatusDetails {
                     message: report.message.clone(),
                     error: report.error.clone(),
@@ -358,7 +365,7 @@ impl ApplyContext<'_> {
                 }),
             };
             self.record_report_event(&task, report.at_ms);
-            self.mark_parts_written(&task, state);
+            self.mark_parts_written(&task, old_state);
             self.write_task(task);
             accepted += 1;
         }

@@ -1,8 +1,8 @@
 //! Computes the difference between two snapshots of the state.
 //!
 //! Each control loop keeps the last snapshot that it processed and compares it with the current snapshot, so a lost
-//! wake-up loses no change. The cost is proportional to the changes, because unchanged parts of the tables are shared
-//! and skipped.
+//! wake-up loses no change. The cost is proportional to the changes, because the snapshots share their unchanged table
+//! pages, which are skipped.
 
 use imbl::ordmap::DiffItem;
 
@@ -15,7 +15,7 @@ use crate::task::{DesiredState, Task};
 pub struct StateDiff {
     pub cluster: bool,
     pub endpoints: bool,
-    /// Whether the trust settings that nodes need have changed.
+    /// Whether the CAs, the certificate validity or the revoked nodes have changed.
     pub trust: bool,
     /// Whether registry credentials have changed.
     pub logins: bool,
@@ -89,20 +89,15 @@ fn diff_key<'a, K, V>(item: &DiffItem<'a, 'a, K, V>) -> &'a K {
 }
 
 fn task_change(difference: EntryDiff<'_, Task>) -> TaskChange {
-    let (task, assignment) = match difference {
+    let (task, affects_assignment) = match difference {
         EntryDiff::Added(task) | EntryDiff::Removed(task) => (task, true),
         EntryDiff::Changed { old, new } => (new, assignment_fields(old) != assignment_fields(new)),
     };
-    TaskChange {
-        task: task.id,
-        service: task.service,
-        node: task.node,
-        affects_assignment: assignment,
-    }
+    TaskChange { task: task.id, service: task.service, node: task.node, affects_assignment }
 }
 
-/// Returns the fields of a task that its worker receives. A task that managers consider terminated is sent as
-/// terminated.
+/// Returns the fields of a task that affect its worker's assignment. The last element is included because the
+/// assignment reports whether the managers consider the task terminated.
 fn assignment_fields(task: &Task) -> (Option<NodeId>, DesiredState, u64, bool) {
     (task.node, task.desired, task.withdrawn_index, task.status.state.is_terminal())
 }

@@ -30,7 +30,8 @@ pub struct Cluster {
     /// The default placement strategy. Set by users.
     pub strategy: PlacementStrategy,
     /// The managers' maintenance settings. Set by users.
-    pub upkeep: MaintenanceSettings,
+    #[serde(rename = "upkeep")]
+    pub maintenance: MaintenanceSettings,
 }
 
 /// Settings for the automatic maintenance of the managers' Raft group.
@@ -54,7 +55,7 @@ pub const MAX_SNAPSHOTS_KEPT: u32 = 1_000;
 const MAX_DURATION_MS: u64 = 366 * 24 * 3600 * 1000;
 
 impl Cluster {
-    /// Refuses a lease that would expire after a single late heartbeat.
+    /// Refuses a lease (see [`Cluster::lease_ms`]) that would expire after a single late heartbeat.
     pub fn check_lease(&self, lease_ms: u64) -> Result<(), ValidationError> {
         let min_ms = self.heartbeat_period_ms.saturating_mul(2);
         if (min_ms..=MAX_DURATION_MS).contains(&lease_ms) {
@@ -98,8 +99,8 @@ pub struct ManagerMember {
 impl ManagerMember {
     /// Returns whether the manager listens on this IP address.
     pub fn has_ip(&self, ip: &str) -> bool {
-        let own = self.address.parse::<SocketAddr>().map(|address| address.ip());
-        own.is_ok_and(|own| ip.parse::<IpAddr>() == Ok(own))
+        let own_ip = self.address.parse::<SocketAddr>().map(|address| address.ip());
+        own_ip.is_ok_and(|own_ip| ip.parse::<IpAddr>() == Ok(own_ip))
     }
 }
 

@@ -45,8 +45,8 @@ pub use service::{NewContent, NewVolume, ServiceChange, ServiceWrite};
 pub enum Command {
     /// Creates the cluster. Refused if a cluster already exists.
     Bootstrap(Box<Cluster>),
-    /// Only raises the cluster's version to that of its envelope. The leader proposes this once every manager has
-    /// reported that version.
+    /// Raises the cluster's version to the version in the command's [`Envelope`], and changes nothing else. The leader
+    /// proposes this once every manager has reported that it supports this version.
     RaiseVersion,
     WriteService(Box<ServiceWrite>),
     RemoveService {
@@ -131,7 +131,7 @@ pub enum Command {
     },
     /// Changes certificate settings, the CA, or the keys that encrypt the managers' data.
     Secure(SecurityCommand),
-    /// Stores credentials for a registry or a path within it. `None` removes them.
+    /// Stores the credentials for `scope`, which is a registry or a repository path within it. `None` removes them.
     SetLogin {
         scope: String,
         credentials: Option<LoginCredentials>,
@@ -169,7 +169,7 @@ pub enum Command {
         kind: FileKind,
         name: String,
         content: FileContent,
-        /// Whether to update the services that are not pinned to a version now.
+        /// Whether to roll out the new version at once to the services that have not pinned a version.
         roll: bool,
         at_ms: u64,
     },
@@ -284,9 +284,10 @@ pub struct StatusReport {
     pub oom: bool,
     /// Whether a running task is ready for connections.
     pub ready: bool,
-    /// Sequence number of the changes to `ready` and `message` within one state. It keeps increasing across worker
-    /// restarts.
-    pub readiness: u64,
+    /// A sequence number that orders the changes to `ready` and `message` within one state. It keeps increasing across
+    /// worker restarts.
+    #[serde(rename = "readiness")]
+    pub readiness_seq: u64,
     #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
     pub conditions: StatusConditions,
 }
@@ -303,7 +304,7 @@ impl StatusReport {
             exit_code: None,
             oom: false,
             ready: state == ObservedState::Running,
-            readiness: 0,
+            readiness_seq: 0,
             conditions: StatusConditions::NONE,
         }
     }

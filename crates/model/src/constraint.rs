@@ -66,16 +66,16 @@ impl Constraint {
     /// Returns whether a node meets the constraint.
     pub fn matches_node(&self, node: &Node) -> bool {
         let equals = |expected: &String| self.key.equals(node, expected);
-        let ordered = |expected: &str, accepts: fn(Ordering) -> bool| {
+        let compares = |expected: &str, accepts: fn(Ordering) -> bool| {
             order::compare(&self.key.value(node), expected).is_some_and(accepts)
         };
         match &self.rule {
             ConstraintRule::Equal(expected) => equals(expected),
             ConstraintRule::NotEqual(expected) => !equals(expected),
-            ConstraintRule::Less(expected) => ordered(expected, Ordering::is_lt),
-            ConstraintRule::AtMost(expected) => ordered(expected, Ordering::is_le),
-            ConstraintRule::Greater(expected) => ordered(expected, Ordering::is_gt),
-            ConstraintRule::AtLeast(expected) => ordered(expected, Ordering::is_ge),
+            ConstraintRule::Less(expected) => compares(expected, Ordering::is_lt),
+            ConstraintRule::AtMost(expected) => compares(expected, Ordering::is_le),
+            ConstraintRule::Greater(expected) => compares(expected, Ordering::is_gt),
+            ConstraintRule::AtLeast(expected) => compares(expected, Ordering::is_ge),
             ConstraintRule::In(expected) => expected.iter().any(equals),
             ConstraintRule::NotIn(expected) => !expected.iter().any(equals),
             ConstraintRule::Exists => self.key.exists(node),
@@ -89,7 +89,7 @@ impl Constraint {
     /// nodes report the kernel's names instead.
     ///
     /// Call this when a spec is admitted. [`Constraint::matches_node`] must not normalize: `apply` calls it, and
-    /// managers of the first release compare the names literally, so managers would reach different states.
+    /// managers of 0.1.0 compare the names literally, so old and new managers would reach different states.
     pub fn with_normalized_arch(&self) -> Self {
         let mut normalized = self.clone();
         if self.key != ConstraintKey::PlatformArch {
@@ -145,7 +145,7 @@ impl ConstraintKey {
             ConstraintKey::NodeId => return Cow::Owned(node.id.to_string()),
             ConstraintKey::NodeHostname => &node.name,
             ConstraintKey::NodeIp => &node.description.address,
-            ConstraintKey::MachineRole if node.is_beside_manager => "manager",
+            ConstraintKey::MachineRole if node.is_manager_host => "manager",
             ConstraintKey::NodeRole | ConstraintKey::MachineRole => "worker",
             ConstraintKey::PlatformOs => &node.description.os,
             ConstraintKey::PlatformArch => &node.description.arch,
@@ -179,18 +179,20 @@ fn label<'a>(labels: &'a BTreeMap<String, String>, name: &str) -> &'a str {
 /// Returns whether `address` equals the IP address in `expected`, or lies in its CIDR block.
 fn ip_matches(address: &str, expected: &str) -> bool {
     let Ok(address) = address.parse::<IpAddr>() else { return false };
-    let (network, bits) = match expected.split_once('/') {
-        Some((network, bits)) => (network, bits.parse::<u32>().ok()),
+    let (network, prefix_len) = match expected.split_once('/') {
+        Some((network, prefix_len)) => (network, prefix_len.parse::<u32>().ok()),
         None => (expected, Some(128)),
     };
-    let (Ok(network), Some(bits)) = (network.parse::<IpAddr>(), bits) else { return false };
+    let (Ok(network), Some(prefix_len)) = (network.parse::<IpAddr>(), prefix_len) else {
+        return false;
+    };
     match (address, network) {
         (IpAddr::V4(a), IpAddr::V4(n)) => {
-            let mask = u32::MAX.checked_shl(32 - bits.min(32)).unwrap_or(0);
+            let mask = u32::MAX.checked_shl(32 - prefix_len.min(32)).unwrap_or(0);
             u32::from(a) & mask == u32::from(n) & mask
         }
         (IpAddr::V6(a), IpAddr::V6(n)) => {
-            let mask = u128::MAX.checked_shl(128 - bits.min(128)).unwrap_or(0);
+            let mask = u128::MAX.checked_shl(128 - prefix_len.min(128)).unwrap_or(0);
             u128::from(a) & mask == u128::from(n) & mask
         }
         _ => false,

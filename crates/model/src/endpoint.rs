@@ -16,6 +16,7 @@ pub struct ServiceEndpoints {
     pub service: ServiceId,
     pub name: String,
     pub ports: Vec<PortSpec>,
+    /// The container ports to which the service's HTTP routes forward.
     pub route_ports: BTreeSet<u16>,
     pub backends: Vec<ServiceBackend>,
 }
@@ -28,7 +29,8 @@ pub struct ServiceBackend {
     pub mesh_port: u16,
 }
 
-/// Returns whether clients reach a service through the mesh, by a published port or a route.
+/// Returns whether clients reach a service through the mesh (the proxy on every worker), by a published port or a
+/// route.
 pub fn is_published(service: &Service) -> bool {
     !service.removed && service.is_exposed()
 }
@@ -46,22 +48,23 @@ pub fn for_service(state: &State, id: ServiceId) -> Option<ServiceEndpoints> {
     })
 }
 
-/// Returns whether new connections may be sent to a task: it is ready, or its service keeps unhealthy tasks and has no
-/// ready task. A task whose volume is still being restored, for example from a database dump, accepts no connections.
+/// Returns whether new connections may be sent to a task: it is ready, or its service has the option `keep_unhealthy`
+/// and no ready task. A task whose volume is still being restored, for example from a database dump, accepts no
+/// connections.
 pub fn accepts_connections(state: &State, task: &Task) -> bool {
     accepts_connections_ignoring_restore(state, task) && !state.awaits_restore(task)
 }
 
 /// Like [`accepts_connections`], but ignores restores.
 pub fn accepts_connections_ignoring_restore(state: &State, task: &Task) -> bool {
-    // A task that is running but not ready can be reached only through its own network address, so the fallback to
-    // unhealthy tasks requires one.
+    // A task that is running but not ready can be reached only through its own network address. The fallback to
+    // unhealthy tasks therefore applies only to tasks that have such an address.
     let is_addressable = || task.is_up() && state.addresses_of_task(task).next().is_some();
     task.is_serving() || is_addressable() && falls_back_to_unhealthy(state, task.service)
 }
 
-/// Returns whether any running task of a service may receive connections, because the service keeps unhealthy tasks and
-/// has no ready task.
+/// Returns whether every running task of a service may receive connections, because the service has the option
+/// `keep_unhealthy` and no ready task.
 pub fn falls_back_to_unhealthy(state: &State, service: ServiceId) -> bool {
     let options = state.service(service).map(|service| &service.spec.task.container.options);
     options.is_some_and(|options| options.keep_unhealthy)

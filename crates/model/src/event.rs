@@ -30,7 +30,8 @@ pub struct Event {
     /// The name of the object, such as `web`, `web.2` or `worker-1`. Empty for the cluster as a whole.
     pub name: String,
     /// The type of the event and its parameters.
-    pub happened: EventDetail,
+    #[serde(rename = "happened")]
+    pub detail: EventDetail,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub service: String,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -44,7 +45,8 @@ pub struct Event {
     pub user: String,
     /// The cursor of the earlier event that caused this event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub follows: Option<EventCursor>,
+    #[serde(rename = "follows")]
+    pub caused_by: Option<EventCursor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeats: Option<EventRepeats>,
 }
@@ -63,7 +65,9 @@ pub enum EventKind {
     Service,
     Rollout,
     Task,
+    /// Tasks are pending.
     Waiting,
+    /// Tasks were rescheduled to other nodes.
     Moved,
     Node,
     Manager,
@@ -127,6 +131,7 @@ pub enum EventDetail {
         why: Arc<str>,
     },
     WaitEnded,
+    /// Tasks were lost with their node.
     Lost {
         tasks: u32,
     },
@@ -137,6 +142,7 @@ pub enum EventDetail {
         to: Vec<String>,
         to_more: bool,
     },
+    /// A volume's data was moved to the node `to`.
     DataMoved {
         to: String,
     },
@@ -154,12 +160,13 @@ pub enum EventDetail {
         term: u64,
     },
     Recovered,
-    /// Many nodes became unreachable at once: `down` out of `of`.
+    /// Many nodes became unreachable at once. `down` is their number, and `of` is the total with which it is compared.
     Storm {
         down: u32,
         of: u32,
     },
     StormEnded,
+    /// A certificate was issued.
     Issued,
     NotIssued {
         why: Arc<str>,
@@ -178,13 +185,13 @@ impl Event {
             at_ms,
             kind,
             name: name.into(),
-            happened: detail,
+            detail,
             service: String::new(),
             stack: String::new(),
             node: String::new(),
             task: None,
             user: String::new(),
-            follows: None,
+            caused_by: None,
             repeats: None,
         }
     }

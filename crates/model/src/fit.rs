@@ -1,4 +1,5 @@
-//! Decides whether a task fits on a node. The scheduler and `apply` share these checks.
+//! Decides whether a task fits on a node. The scheduler and `apply` share these checks. Each `*_obstacle` function runs
+//! one check, and returns the reason why the task does not fit, or `None` if the check passes.
 //!
 //! A container counts against its node until its exit is reported. A task's requirements are compared with the node's
 //! current usage, or with a projection in which some tasks have left and others have arrived. Projections find capacity
@@ -34,13 +35,14 @@ pub enum PlacementObstacle {
     /// A service publishes the port on every worker.
     PublishedPort(NodePort),
     MaxPerNode,
-    /// The node has capacity, but reserves it for a task that has precedence and waits for more capacity to become
-    /// free. Only planners report this.
+    /// The node has free capacity, but it is reserved for another pending task, which has precedence and waits for more
+    /// capacity to become free. Only planners report this.
     Reserved,
     Unhealthy,
     Down,
     Drained,
     Paused,
+    /// The node has not sent a heartbeat yet.
     Unknown,
     /// The task is pinned to another node.
     PinnedElsewhere,
@@ -57,7 +59,7 @@ pub enum PlacementObstacle {
     RollbackFailed,
     /// The worker runs an older release, which does not support the task's spec.
     OutdatedWorker,
-    /// The task uses networks, but the worker has no router.
+    /// The task uses networks, but the worker has no router (the component that forwards its tasks' packets).
     NoRouter,
     /// The task shares the network of another service, which has no running container on the node.
     NoNetworkOwner,
@@ -232,10 +234,10 @@ pub fn capability_obstacle(
 
 fn runs_on_node(state: &State, node: NodeId, service: &str) -> bool {
     let Some(service) = state.service_named(service) else { return false };
-    let runs = |task: &Task| {
+    let is_running = |task: &Task| {
         task.desired <= DesiredState::Running && task.status.state == ObservedState::Running
     };
-    state.tasks_of_node(node).any(|task| task.service == service && runs(task))
+    state.tasks_of_node(node).any(|task| task.service == service && is_running(task))
 }
 
 /// Checks that the node has disk space for the task's new volumes, and a free address in each of the task's networks.
@@ -249,9 +251,9 @@ pub fn allocation_obstacle(
         return Some(PlacementObstacle::VolumeSpace);
     }
     let mut attachments = request.spec.container.options.networks.iter();
-    let holder = BlockOwner::Node(node);
+    let owner = BlockOwner::Node(node);
     let is_full = |name: &str| {
-        state.network_named(name).is_some_and(|network| !state.has_address_for(network, holder))
+        state.network_named(name).is_some_and(|network| !state.has_address_for(network, owner))
     };
     attachments
         .any(|attachment| is_full(&attachment.network))
@@ -266,10 +268,10 @@ pub fn btrfs_obstacle(
     node: &Node,
     request: PlacementRequest<'_>,
 ) -> Option<PlacementObstacle> {
-    let is_needed = |volume: &Volume| volume.spec.protection.needs_btrfs();
+    let needs_btrfs = |volume: &Volume| volume.spec.protection.needs_btrfs();
     let is_lacking = request.spec.uses_volumes()
         && node.description.worker.lacks_btrfs
-        && state.volumes_without_part(node.id, request).any(is_needed);
+        && state.volumes_without_part(node.id, request).any(needs_btrfs);
     is_lacking.then_some(PlacementObstacle::NoBtrfs)
 }
 
@@ -292,8 +294,8 @@ pub fn rollback_obstacle(
 /// of addresses.
 pub fn uses_fixed_subnets(state: &State, spec: &TaskSpec) -> bool {
     let mut attachments = spec.container.options.networks.iter();
-    let is_bounded = |network: &Network| !network.spec.subnets.is_empty();
-    attachments.any(|attachment| state.network_named(&attachment.network).is_some_and(is_bounded))
+    let has_subnets = |network: &Network| !network.spec.subnets.is_empty();
+    attachments.any(|attachment| state.network_named(&attachment.network).is_some_and(has_subnets))
 }
 
 /// Checks that neither the task nor its data is bound to another node.
@@ -314,7 +316,7 @@ pub fn pinning_obstacle(
     state.unavailable_volume(request).map(|_| PlacementObstacle::VolumeMoving)
 }
 
-/// Returns the node to which the task is pinned by its target or its volumes, if any.
+/// Returns the node to which the task is pinned, either directly or because its volumes' data is there.
 pub fn pinned_node(state: &State, request: PlacementRequest<'_>) -> Option<NodeId> {
     let home = || state.volume_homes(request).map(|(_, home)| home).next();
     request.task.extras.pinned_node.or_else(home)
@@ -366,9 +368,9 @@ pub fn resource_obstacle(
 fn projected_usage(state: &State, node: NodeId, projection: NodeProjection<'_>) -> Resources {
     let mut used = state.node_usage(node).reserved;
     for task in active_tasks(state, node).filter(|task| (projection.is_gone)(task)) {
-        let Some(held) = task_spec(state, task).map(|spec| spec.reservations) else { continue };
-        used.cpu_nanos = used.cpu_nanos.saturating_sub(held.cpu_nanos);
-        used.memory_bytes = used.memory_bytes.saturating_sub(held.memory_bytes);
+        let Some(reserved) = task_spec(state, task).map(|spec| spec.reservations) else { continue };
+        used.cpu_nanos = used.cpu_nanos.saturating_sub(reserved.cpu_nanos);
+        used.memory_bytes = used.memory_bytes.saturating_sub(reserved.memory_bytes);
     }
     for requested in projection.incoming.iter().map(|task| task.spec.reservations) {
         used.cpu_nanos = used.cpu_nanos.saturating_add(requested.cpu_nanos);
@@ -396,13 +398,13 @@ pub fn extra_obstacle(
         return None;
     }
     let stays = |task: &&Task| task.id != request.task.id && !(projection.is_gone)(task);
-    let held =
+    let staying_specs =
         || active_tasks(state, node.id).filter(stays).filter_map(|task| task_spec(state, task));
-    let others = || held().chain(projection.incoming.iter().map(|task| task.spec));
+    let other_specs = || staying_specs().chain(projection.incoming.iter().map(|task| task.spec));
     for (index, (kind, requested)) in spec.generic.iter().enumerate() {
-        let used: u64 = others()
+        let used: u64 = other_specs()
             .filter_map(|other| other.generic.get(kind))
-            .fold(0, |sum, held| sum.saturating_add(*held));
+            .fold(0, |sum, amount| sum.saturating_add(*amount));
         let total = node.description.generic.get(kind).map_or(0, GenericCapacity::count);
         if used.saturating_add(*requested) > total {
             return Some(PlacementObstacle::Generic(index));
@@ -412,7 +414,8 @@ pub fn extra_obstacle(
         if state.port_owner(port).is_some() {
             return Some(PlacementObstacle::PublishedPort(port));
         }
-        if others().any(|other| other.host_ports.iter().any(|held| held.node_port() == port)) {
+        if other_specs().any(|other| other.host_ports.iter().any(|bound| bound.node_port() == port))
+        {
             return Some(PlacementObstacle::HostPort(port));
         }
     }
@@ -423,37 +426,40 @@ pub fn extra_obstacle(
 
 /// Returns the unallocated amount of a generic resource on a node.
 pub fn free_generic_resource(state: &State, node: &Node, kind: &str) -> u64 {
-    let held =
+    let amounts =
         active_tasks(state, node.id).filter_map(|task| task_spec(state, task)?.generic.get(kind));
-    let used = held.fold(0u64, |sum, held| sum.saturating_add(*held));
+    let used = amounts.fold(0u64, |sum, amount| sum.saturating_add(*amount));
     node.description.generic.get(kind).map_or(0, GenericCapacity::count).saturating_sub(used)
 }
 
-/// Counts the service's tasks on a node for the per-node limit. Every other slot that is filled or still alive there
-/// counts. So does the old task that keeps running while the requesting task starts (`beside`). A stopping task of the
-/// same slot does not count, because it is being replaced. Each incoming task counts as a further slot.
+/// Counts the service's tasks on a node for the per-node limit. Every other slot that has an active task there counts,
+/// even if that task is stopping. In the requesting task's own slot, only an old task that keeps running while it
+/// starts (`overlaps_with`) counts, because any other task there is being replaced. Each incoming task counts as a
+/// further slot.
 fn count_service_tasks(
     state: &State,
     node: NodeId,
     request: PlacementRequest<'_>,
     projection: NodeProjection<'_>,
 ) -> u32 {
-    let mut filled: BTreeMap<u32, u32> = BTreeMap::new();
-    let mut beside = 0;
+    let mut tasks_by_slot: BTreeMap<u32, u32> = BTreeMap::new();
+    let mut overlapping = 0;
     for task in active_tasks(state, node).filter(|task| task.service == request.service) {
         if task.id == request.task.id || (projection.is_gone)(task) {
             continue;
         }
         if task.slot != request.task.slot {
-            *filled.entry(task.slot).or_default() += u32::from(task.fills_slot());
+            *tasks_by_slot.entry(task.slot).or_default() += u32::from(task.fills_slot());
         } else if request.task.extras.overlaps_with == Some(task.id) {
-            beside = 1;
+            overlapping = 1;
         }
     }
-    let arrivals =
-        projection.incoming.iter().filter(|arrivals| arrivals.service == request.service).count();
-    let filled = filled.values().map(|filled| (*filled).max(1)).sum::<u32>();
-    filled.saturating_add(beside).saturating_add(u32::try_from(arrivals).unwrap_or(u32::MAX))
+    let incoming_count =
+        projection.incoming.iter().filter(|incoming| incoming.service == request.service).count();
+    let filled = tasks_by_slot.values().map(|filled| (*filled).max(1)).sum::<u32>();
+    filled
+        .saturating_add(overlapping)
+        .saturating_add(u32::try_from(incoming_count).unwrap_or(u32::MAX))
 }
 
 /// Allocates the lowest free names of each named generic resource.
@@ -464,15 +470,15 @@ fn allocate_named_resources(
 ) -> Result<NamedResources, PlacementObstacle> {
     let mut chosen = NamedResources::new();
     for (index, (kind, requested)) in request.spec.generic.iter().enumerate() {
-        let Some(GenericCapacity::Named(all)) = node.description.generic.get(kind) else {
+        let Some(GenericCapacity::Named(node_names)) = node.description.generic.get(kind) else {
             continue;
         };
-        let taken = |name: &String| {
+        let is_taken = |name: &String| {
             active_tasks(state, node.id)
                 .flat_map(|task| &task.extras.generic)
-                .any(|(held, names)| held == kind && names.contains(name))
+                .any(|(held_kind, names)| held_kind == kind && names.contains(name))
         };
-        let mut free: Vec<&String> = all.iter().filter(|name| !taken(name)).collect();
+        let mut free: Vec<&String> = node_names.iter().filter(|name| !is_taken(name)).collect();
         free.sort_unstable();
         free.dedup();
         let requested = usize::try_from(*requested).unwrap_or(usize::MAX);

@@ -1,8 +1,8 @@
 //! The stored format of commands and states.
 //!
-//! The first byte is the [`ClusterVersion`] that is needed to read the rest. Since 0.4.0, values are stored as JSON, by the
-//! names of their fields, and unknown names are refused. A release may therefore add tables, fields and variants, but it
-//! must never rename or remove one.
+//! The first byte is the [`ClusterVersion`] that is needed to read the rest. Since 0.4.0, values are stored as JSON, by
+//! the names of their fields, and unknown names are refused. A release may therefore add tables, fields and variants,
+//! but it must never remove one or change its stored name.
 //!
 //! A cluster may have a million tasks, so tasks, plans and status reports are stored by position instead, with postcard.
 //! Each such *row* (one task, plan step or report) ends with an optional JSON extension, which holds the row's newer
@@ -30,7 +30,7 @@ use crate::version::ClusterVersion;
 
 /// The maximum size of one string or byte field in a state of 0.3.0. Validation keeps fields far below this.
 const MAX_LEGACY_FIELD_BYTES: usize = 16 << 20;
-/// Tasks are written in blocks of about this size, each after its length.
+/// Tasks are written in blocks of about this size. Each block is prefixed with its length.
 const TASK_BLOCK_BYTES: usize = 256 << 10;
 
 /// An error of encoding or decoding a command or a state.
@@ -91,11 +91,11 @@ pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
 
 /// Decodes a command of this or any earlier release.
 pub fn decode_command(bytes: &[u8]) -> Result<Envelope, FormatError> {
-    let (&first, rest) = bytes.split_first().ok_or(FormatError::Empty)?;
-    if (1..=legacy::command::LAST_COMMAND_SET).contains(&first) {
-        return Ok(legacy::command::decode(first, rest)?);
+    let (&version_byte, rest) = bytes.split_first().ok_or(FormatError::Empty)?;
+    if (1..=legacy::command::LAST_COMMAND_SET).contains(&version_byte) {
+        return Ok(legacy::command::decode(version_byte, rest)?);
     }
-    let version = supported_version(first)?;
+    let version = supported_version(version_byte)?;
     let StoredEnvelope { user, at_ms, body } = postcard::from_bytes(rest)?;
     let body = match body {
         StoredBody::Json(json) => serde_json::from_str(&json)?,
@@ -143,16 +143,16 @@ pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result
     }
 }
 
-/// Decodes a state of this or any earlier release, and leaves `input` at its end.
+/// Decodes a state of this or any earlier release, and leaves `input` just after the state's last byte.
 pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
-    let mut first = [0];
-    input.read_exact(&mut first)?;
-    let [first] = first;
-    if (1..=legacy::state::LAST_FORMAT).contains(&first) {
+    let mut version_byte = [0];
+    input.read_exact(&mut version_byte)?;
+    let [version_byte] = version_byte;
+    if (1..=legacy::state::LAST_FORMAT).contains(&version_byte) {
         let (layout, _) = postcard::from_io((input, &mut vec![0; MAX_LEGACY_FIELD_BYTES]))?;
-        return Ok(legacy::state::upgrade(first, layout).into());
+        return Ok(legacy::state::upgrade(version_byte, layout).into());
     }
-    supported_version(first)?;
+    supported_version(version_byte)?;
     let mut bytes = Vec::new();
     input.read_until(b'\n', &mut bytes)?;
     let mut tables: Tables = serde_json::from_slice(&bytes)?;

@@ -59,8 +59,8 @@ pub enum IngressChange {
         host: String,
         message: Option<String>,
     },
-    /// Sets or removes the key of a deploy hook (a URL that triggers a deployment). Refused if the service's current
-    /// key digest is not `before`.
+    /// Sets or removes the key of a deploy hook (a URL that triggers a deployment). `digest` is the digest of the new
+    /// key. Refused if the digest of the current key is not `before`.
     Hook {
         service: ServiceId,
         before: Option<String>,
@@ -68,12 +68,14 @@ pub enum IngressChange {
         at_ms: u64,
     },
     /// Records the error that prevents a worker from serving routes. `None` clears it.
-    Trouble {
+    #[serde(rename = "Trouble")]
+    WorkerError {
         node: NodeId,
-        trouble: Option<String>,
+        #[serde(rename = "trouble")]
+        error: Option<String>,
     },
-    /// Applies an autoscaling decision. Refused if the service no longer autoscales, or its replica count is not
-    /// `from`.
+    /// Applies an autoscaling decision that was made for `requests` in-flight requests. Refused if the service no
+    /// longer autoscales, or its replica count is not `from`.
     Scale {
         service: ServiceId,
         from: u32,

@@ -24,9 +24,8 @@ pub struct LogTarget {
     /// The log index at which the target was created.
     pub id: u64,
     pub created_at_ms: u64,
-    /// Whether the URL's host was the name of a service when the target was created. The value never changes.
-    /// Otherwise, once the service is removed, the name would be resolved through DNS, and the logs could go to another
-    /// host.
+    /// Whether the URL's host was the name of a service when the target was created. The value is never recomputed: if
+    /// it were, the name of a removed service would be resolved through DNS, and the logs could go to another host.
     pub is_service: bool,
     pub spec: LogTargetSpec,
 }
@@ -103,7 +102,8 @@ impl LogTarget {
     }
 }
 
-/// Returns the published TCP port that maps to `address.port` of the service that `address.host` names.
+/// Treats `address.host` as the name of a service, and returns the published TCP port that maps to its container port
+/// `address.port`.
 pub fn published_port(state: &State, address: &LogTargetAddress) -> Option<u16> {
     let service = state.service(state.service_named(&address.host)?)?;
     let mut ports = service.ports.iter().filter(|port| port.protocol == TransportProtocol::Tcp);
@@ -136,8 +136,8 @@ impl LogTargetFilter {
                 return Err(invalid(field, format!("give at most {PATTERNS_MAX} names")));
             }
             for pattern in patterns {
-                let example = pattern.strip_suffix('*').map(|prefix| format!("{prefix}x"));
-                if validate::name(field, example.as_ref().unwrap_or(pattern)).is_err() {
+                let sample_name = pattern.strip_suffix('*').map(|prefix| format!("{prefix}x"));
+                if validate::name(field, sample_name.as_ref().unwrap_or(pattern)).is_err() {
                     return Err(invalid(field, "use a name, or the start of one and `*`"));
                 }
             }
@@ -155,12 +155,12 @@ pub fn parse_headers(secret: &[u8]) -> Result<Vec<(&str, &str)>, String> {
     let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
     let is_value_byte = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
     let mut headers = Vec::new();
-    for (line, number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
+    for (line, line_number) in text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
         let (name, value) = line.split_once(':').unwrap_or_default();
         let value = value.trim();
         if name.is_empty() || !name.bytes().all(is_name_byte) || !value.bytes().all(is_value_byte) {
             return Err(format!(
-                "has no header in line {number}; write `Name: value`, such as `Authorization: Bearer TOKEN`"
+                "has no header in line {line_number}; write `Name: value`, such as `Authorization: Bearer TOKEN`"
             ));
         }
         headers.push((name, value));

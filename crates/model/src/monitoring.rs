@@ -25,8 +25,8 @@ pub struct MonitoringSettings {
 #[serde(rename_all = "snake_case")]
 pub enum MonitoringChange {
     /// Starts the event history and changes nothing else. Managers of older releases record no events, so recording
-    /// must not start before all managers are upgraded. The log accepts a `MonitoringChange` only from then on, so the
-    /// first `MonitoringChange` starts the history.
+    /// must not start before all managers are upgraded. No `MonitoringChange` enters the log before that upgrade, so
+    /// the first one of any variant starts the history.
     BeginEvents,
     LogTarget(LogTargetChange),
     Scraping(ScrapingChange),

@@ -84,9 +84,11 @@ pub struct Network {
     encrypted: Option<bool>,
     ranges: Vec<AddressRange>,
     /// The allocation cursor in the last range: the number of addresses that were put into blocks or skipped.
-    cut: u64,
+    #[serde(rename = "cut")]
+    cursor: u64,
     /// The blocks of removed nodes, which are free for reuse.
-    returned: Vec<AddressRange>,
+    #[serde(rename = "returned")]
+    free_blocks: Vec<AddressRange>,
     /// The allocated blocks, by owner and base address.
     #[serde(with = "crate::format::rows")]
     blocks: OrdMap<(BlockOwner, u32), AddressBlock>,
@@ -105,16 +107,18 @@ pub(crate) struct NetworkTable {
     /// The address pool from which ranges are allocated.
     pool: AddressRange,
     /// The allocation cursor in the pool: the number of addresses that have been put into ranges so far.
-    cut: u64,
+    #[serde(rename = "cut")]
+    cursor: u64,
     /// The ranges of removed networks, which are free for reuse.
-    returned: Vec<AddressRange>,
+    #[serde(rename = "returned")]
+    free_ranges: Vec<AddressRange>,
     #[serde(with = "crate::format::rows")]
     table: OrdMap<NetworkId, Network>,
 }
 
 impl NetworkTable {
     pub fn new(pool: AddressRange) -> Self {
-        Self { pool, cut: 0, returned: Vec::new(), table: OrdMap::new() }
+        Self { pool, cursor: 0, free_ranges: Vec::new(), table: OrdMap::new() }
     }
 
     pub fn pool(&self) -> AddressRange {
@@ -127,17 +131,17 @@ impl NetworkTable {
 
     /// Adds a network. Returns `false` if the pool has no free range for it.
     pub fn add(&mut self, id: NetworkId, spec: NetworkSpec, created_at_ms: u64) -> bool {
-        let first =
+        let first_range =
             spec.subnets.first().copied().or_else(|| self.allocate_range(FIRST_RANGE_PREFIX));
-        let Some(range) = first else { return false };
+        let Some(range) = first_range else { return false };
         let network = Network {
             id,
             created_at_ms,
             encrypted: spec.encrypted,
             spec,
             ranges: vec![range],
-            cut: 0,
-            returned: Vec::new(),
+            cursor: 0,
+            free_blocks: Vec::new(),
             blocks: OrdMap::new(),
             services: OrdMap::new(),
             tasks: OrdMap::new(),
@@ -146,7 +150,7 @@ impl NetworkTable {
         true
     }
 
-    /// Sets the encryption of each network that matches `is_due` and has no effective setting yet.
+    /// Sets the encryption of each network that matches `should_resolve` and has no effective setting yet.
     pub fn resolve_encryption(
         &mut self,
         encrypted: bool,
@@ -232,7 +236,7 @@ impl NetworkTable {
         if let Some(network) = self.table.remove(&id)
             && network.spec.subnets.is_empty()
         {
-            self.returned.extend(network.ranges);
+            self.free_ranges.extend(network.ranges);
         }
     }
 
@@ -243,14 +247,14 @@ impl NetworkTable {
             subnets.any(|subnet| subnet.overlaps(range))
         };
         let is_free = |range: &AddressRange| range.prefix == prefix && !overlaps_subnet(*range);
-        if let Some(index) = self.returned.iter().position(is_free) {
-            return Some(self.returned.remove(index));
+        if let Some(index) = self.free_ranges.iter().position(is_free) {
+            return Some(self.free_ranges.remove(index));
         }
-        let mut cursor = self.cut;
+        let mut cursor = self.cursor;
         loop {
             let range = allocate_subrange(self.pool, &mut cursor, prefix)?;
             if !overlaps_subnet(range) {
-                self.cut = cursor;
+                self.cursor = cursor;
                 return Some(range);
             }
         }
@@ -263,8 +267,9 @@ impl NetworkTable {
             return network.spec.subnets.get(network.ranges.len()).copied();
         }
         // Ranges double in size: the first has 4,096 addresses, and all together have up to a million.
-        let last = network.ranges.last().map_or(FIRST_RANGE_PREFIX + 1, |range| range.prefix);
-        if network.ranges.len() < RANGES_MAX { self.allocate_range(last - 1) } else { None }
+        let last_prefix =
+            network.ranges.last().map_or(FIRST_RANGE_PREFIX + 1, |range| range.prefix);
+        if network.ranges.len() < RANGES_MAX { self.allocate_range(last_prefix - 1) } else { None }
     }
 
     pub fn release_task_ips(&mut self, task: TaskId, node: Option<NodeId>) {
@@ -284,7 +289,7 @@ impl NetworkTable {
             for block in &blocks {
                 network.blocks.remove(&(BlockOwner::Node(node), block.base));
             }
-            network.returned.extend(blocks);
+            network.free_blocks.extend(blocks);
         }
     }
 
@@ -300,7 +305,7 @@ impl NetworkTable {
             && let Some(network) = self.table.get_mut(&id)
         {
             network.ranges.push(range);
-            network.cut = 0;
+            network.cursor = 0;
             network.allocate_block(owner);
         }
         self.table.get_mut(&id)?.allocate_from_blocks(owner)

@@ -25,7 +25,7 @@ pub struct Node {
     /// Reported by the worker in its hello message.
     #[serde(with = "crate::legacy::node")]
     pub description: NodeDescription,
-    /// Set by the managers, based on the node's heartbeat lease.
+    /// Set by the managers, depending on whether the worker's heartbeats arrive before its lease expires.
     pub state: NodeState,
     /// A human-readable reason for the node's state.
     pub message: Arc<str>,
@@ -37,7 +37,7 @@ pub struct Node {
     pub down_index: u64,
     /// Whether a manager runs on the same host. This is derived from their addresses, and is not stored.
     #[serde(skip)]
-    pub is_beside_manager: bool,
+    pub is_manager_host: bool,
 }
 
 impl Node {
@@ -49,7 +49,7 @@ impl Node {
     /// Whether the node's worker supports every field of the spec.
     #[inline]
     pub fn supports_spec(&self, spec: &TaskSpec) -> bool {
-        // This is evaluated for each candidate node, and nearly all of them run this release.
+        // This runs for each candidate node. Nearly all nodes run the current release, so that cheap check comes first.
         self.supports(ClusterVersion::CURRENT) || self.supports(spec.min_worker_version())
     }
 
@@ -137,7 +137,7 @@ pub struct WorkerCapabilities {
     pub version: ClusterVersion,
     /// The largest packet that the host sends to other nodes, or `None` if the worker has no router for its tasks.
     pub mtu: Option<u32>,
-    /// The disk space for volumes with a size, if the worker reports it.
+    /// The disk space that is available for fixed-size volumes, if the worker reports it.
     pub volume_capacity_bytes: Option<u64>,
     /// The configured port for metrics. `None` means the default port, and 0 disables it.
     pub metrics_port: Option<u16>,

@@ -1,7 +1,8 @@
 //! Service changes that wait for other services. This implements Compose's `depends_on`.
 //!
-//! A queued change is a complete write that has not been applied yet, so the service stays unchanged (or absent) until
-//! the planner finds that the dependencies are met. No other component needs to know about the ordering.
+//! A queued change is a complete create or update request that has not been applied yet, so the service stays unchanged
+//! (or absent) until the planner finds that the dependencies are met. No other component needs to know about the
+//! ordering.
 
 use std::sync::Arc;
 
@@ -53,9 +54,9 @@ pub struct ServiceDependency {
     pub condition: DependencyCondition,
     /// If `false`, the change is also applied when the other service fails.
     pub is_required: bool,
-    /// The log index at which the other service was written, or its change was queued. Failures of that service before
-    /// this index are ignored. If a command passes 0, `apply` stores the index of that service's waiting change, or
-    /// else the command's own index.
+    /// The log index at which the other service was written, or its change was queued. Failures of the other service
+    /// before this index are ignored. If a command passes 0, `apply` stores the index of the other service's queued
+    /// change if one is waiting, and otherwise the command's own index.
     pub since: u64,
 }
 

@@ -77,8 +77,8 @@ pub enum ScrapingChange {
         sha256: String,
         ca: MetricsCa,
     },
-    /// Rotates the token. It is rejected unless `replaces` is the current token. All previous tokens expire after
-    /// `grace_ms` at the latest.
+    /// Rotates the token. It is rejected unless `replaces` is the hash of the current token. All previous tokens expire
+    /// after `grace_ms` at the latest.
     NextToken {
         sha256: String,
         replaces: String,

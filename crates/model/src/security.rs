@@ -25,14 +25,16 @@ pub const REVOKED_MAX: usize = 4096;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SecuritySettings {
-    /// The log index of the last change that nodes must receive: to the CAs, the validity or the revoked nodes.
+    /// The log index of the last change to the CAs, the certificate validity or the revoked nodes. Nodes must receive
+    /// these changes.
     pub trust_version: u64,
     /// The validity of certificates in seconds. Written by users.
     pub cert_validity_s: u64,
     /// The key with which managers lock their data directories. Written by users.
     pub unlock_key: Option<Secret>,
     /// The log index of the last user request to rotate the data keys, with which managers encrypt their stored data.
-    pub data_keys: u64,
+    #[serde(rename = "data_keys")]
+    pub key_rotation_index: u64,
     pub rotation: Option<CaRotation>,
     /// The time at which the last CA rotation completed, or 0 if there has been none.
     pub ca_rotated_at_ms: u64,
@@ -46,7 +48,7 @@ impl Default for SecuritySettings {
             trust_version: 0,
             cert_validity_s: CERT_VALIDITY_S,
             unlock_key: None,
-            data_keys: 0,
+            key_rotation_index: 0,
             rotation: None,
             ca_rotated_at_ms: 0,
             revoked: BTreeMap::new(),
@@ -64,7 +66,8 @@ pub struct CaRotation {
     pub old_certificate: String,
     /// The certificate of the new CA, signed by the old CA, in PEM.
     pub cross_certificate: String,
-    /// The join tokens that take effect once the old CA is retired, because the previous tokens identify the old CA.
+    /// The join tokens that take effect once the old CA is retired. New tokens are needed because a token identifies
+    /// its CA.
     pub worker_token: Secret,
     pub manager_token: Secret,
     /// If set, the rotation does not wait for nodes that are down.

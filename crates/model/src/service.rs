@@ -52,7 +52,8 @@ pub struct Service {
     pub events: Vec<ServiceEvent>,
     /// The previous disconnect policy, and the log index at which it was changed. A worker that was already unreachable
     /// at that index knows only the previous policy.
-    pub disconnect_before: Option<(DisconnectPolicy, u64)>,
+    #[serde(rename = "disconnect_before")]
+    pub previous_disconnect: Option<(DisconnectPolicy, u64)>,
     /// `None` if the service has no routes.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
     pub routed: Option<Arc<RoutingState>>,
@@ -122,16 +123,17 @@ impl Service {
     }
 
     /// Whether a task of this revision on this node must be replaced by a task of the current revision: either its spec
-    /// differs, or the new placement excludes the node. For changes of the node itself, see [`Service::task_may_stay_on`].
+    /// differs, or the new placement excludes the node. If the node has changed instead of the spec, use
+    /// [`Service::task_may_stay_on`].
     pub fn is_outdated(&self, revision: u32, node: Option<&Node>) -> bool {
         if revision == self.revision {
             return false;
         }
-        let misplaced = || {
+        let is_misplaced = || {
             let current = self.task_spec(self.revision);
             node.zip(current).is_some_and(|(node, current)| !current.placement.allows_node(node))
         };
-        !self.is_current(revision) || misplaced()
+        !self.is_current(revision) || is_misplaced()
     }
 
     /// Whether the node still meets the constraints under which a task of this revision was placed there.
@@ -166,20 +168,22 @@ impl Service {
     }
 
     /// Returns the disconnect policy for a node that went down at log index `down_index`. If the policy was changed
-    /// after that, the worker knows only the previous policy. A change to `Replace`, to `Wait` or to a longer timeout
-    /// still applies. A new or shorter `StopAfter` timeout does not, because the worker would not stop its tasks in
-    /// time.
+    /// after that index, the worker knows only the previous policy. A change to `Replace`, to `Wait` or to a longer
+    /// timeout still applies. A new or shorter `StopAfter` timeout does not, because the worker would not stop its
+    /// tasks in time.
     pub fn disconnect_policy_at(&self, down_index: u64) -> DisconnectPolicy {
         let current = self.spec.disconnect;
-        let Some((before, _)) = self.disconnect_before.filter(|(_, at)| *at > down_index) else {
+        let Some((previous, _)) =
+            self.previous_disconnect.filter(|(_, changed_index)| *changed_index > down_index)
+        else {
             return current;
         };
-        match (before, current) {
+        match (previous, current) {
             (_, DisconnectPolicy::Replace | DisconnectPolicy::Wait) => current,
             (
                 DisconnectPolicy::Replace | DisconnectPolicy::Wait,
                 DisconnectPolicy::StopAfter { .. },
-            ) => before,
+            ) => previous,
             (
                 DisconnectPolicy::StopAfter { after_ms: old_ms },
                 DisconnectPolicy::StopAfter { after_ms },
@@ -195,15 +199,17 @@ impl Service {
         self.events.push(ServiceEvent { at_ms, text: text.into() });
     }
 
-    /// The rollout's message for users. After an automatic rollback, this is the cause of the update's failure. The stored
-    /// message loses the cause when the rollback completes, so it is taken from the service's history.
+    /// Returns the rollout's message for users. After an automatic rollback, this is the cause of the update's failure.
+    /// The stored message no longer has the cause once the rollback completes, so the cause is taken from the service's
+    /// history.
     pub fn rollout_message(&self) -> &str {
         let Some(rollout) = &self.rollout else { return "" };
         let rollback = self.automatic_rollback().filter(|_| rollout.state.is_over());
         rollback.map_or(&*rollout.message, |(_, cause)| cause)
     }
 
-    /// If the update policy began the last rollout as a rollback, returns the time and the cause.
+    /// If the last rollout is a rollback that the update's failure action started, returns its start time and its
+    /// cause.
     pub fn automatic_rollback(&self) -> Option<(u64, &str)> {
         let is_automatic =
             |rollout: &&Rollout| rollout.kind == RolloutKind::Rollback && self.previous.is_none();

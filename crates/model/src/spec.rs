@@ -165,8 +165,9 @@ pub struct TaskSpec {
     /// The time that open connections get to finish, between the task's removal from load balancing and its stop
     /// signal.
     pub drain_timeout_ms: u64,
-    /// The version that the newest field of this spec needs, if that is later than 0.3.0. Admission derives it from the
-    /// option `since` in the protobuf definitions. Older managers and workers never receive such a spec.
+    /// The cluster version that introduced the newest field that this spec uses, if that is later than 0.3.0. Admission
+    /// derives it from the fields' `since` option in the protobuf definitions. Older managers and workers never receive
+    /// such a spec.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
     pub min_version: Option<ClusterVersion>,
 }
@@ -260,7 +261,7 @@ pub struct Resources {
     pub memory_bytes: u64,
 }
 
-/// The policy for tasks that exit by themselves. It does not apply to a lost node, which is not the task's failure.
+/// The restart policy for tasks that exit by themselves. It does not apply to tasks that are lost with their node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestartPolicy {

@@ -71,17 +71,18 @@ pub struct State {
     /// The schedulable nodes, ordered by the number of tasks that hold resources on them. With this index, the
     /// scheduler can place a task without scanning all nodes.
     by_load: PagedTable<(u32, NodeId)>,
-    /// The disk space that sized volumes reserve on each node, including incoming transfers. The sum cannot overflow a
-    /// `u128`.
+    /// The disk space that fixed-size volumes reserve on each node, including incoming transfers. The sum cannot
+    /// overflow a `u128`.
     volume_bytes: OrdMap<NodeId, u128>,
     references: Arc<ReferenceIndex>,
 }
 
-/// The stored part of the state. A new table is a new field here, whose name is its name in snapshots.
+/// The stored part of the state. To add a table, add a field here; snapshots store it under the field's name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Tables {
-    /// The highest version of any applied entry, or the default before 0.4.0; see [`State::version`].
+    /// The highest version of any applied log entry. It keeps its default value until the cluster is at 0.4.0; see
+    /// [`State::version`].
     pub version: ClusterVersion,
     pub cluster: Option<Arc<Cluster>>,
     pub security: Option<Arc<SecuritySettings>>,
@@ -118,9 +119,11 @@ pub(crate) struct Tables {
     #[serde(with = "rows")]
     pub discards: OrdMap<(NodeId, PartCopy), u64>,
     /// Set permanently by the first write to the volumes. A write to the users, the queue, the ingress or the data
-    /// settings also sets it, because 0.3.0 does so and both releases must compute equal states.
+    /// settings also sets it, because release 0.3.0 does the same, and managers of both releases must compute equal
+    /// states.
     pub has_had_volumes: bool,
-    /// `None` until a volume has a second copy, snapshots or backups, or the settings for these are changed.
+    /// `None` until a volume has a second copy (a replica), snapshots or backups, or the settings for these are
+    /// changed.
     pub data_settings: Option<Arc<DataSettings>>,
     /// `None` until the leader has started the event history.
     pub monitoring: Option<MonitoringTables>,
@@ -165,7 +168,8 @@ impl ReservedUsage {
 impl From<Tables> for State {
     fn from(tables: Tables) -> Self {
         let mut state = State { tables, ..State::default() };
-        // The clone shares its values with the state, and the code below does not change them.
+        // The tables are cloned so that they can be iterated while `state` is written. The clone is cheap, and indexing
+        // does not change the shared values.
         let stored = state.tables.clone();
         for service in stored.services.values() {
             state.index_service(service);
@@ -276,8 +280,8 @@ impl State {
     /// Returns the jobs that a scheduled service has launched, including removed jobs whose tasks are still
     /// terminating.
     pub fn launched_jobs(&self, parent: ServiceId) -> impl Iterator<Item = &Service> {
-        let children = (parent, ServiceId(0))..=(parent, ServiceId(u64::MAX));
-        self.children.range(children).filter_map(|(_, id)| self.service(*id))
+        let range = (parent, ServiceId(0))..=(parent, ServiceId(u64::MAX));
+        self.children.range(range).filter_map(|(_, id)| self.service(*id))
     }
 
     /// Whether the task must be replaced by a task of the service's current revision.
@@ -299,7 +303,7 @@ impl State {
 /// Write access for `apply`. Each method keeps the tables and indexes consistent.
 impl State {
     pub(crate) fn put_node(&mut self, mut node: Node) {
-        node.is_beside_manager = self.shares_host_with_manager(&node);
+        node.is_manager_host = self.shares_host_with_manager(&node);
         if let Some(old) = self.tables.nodes.get(&node.id) {
             self.node_names.remove(&old.name);
         }

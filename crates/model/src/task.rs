@@ -44,7 +44,7 @@ pub struct Task {
 /// Fields that only few tasks use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TaskExtras {
-    /// A prepared replacement task waits in `DesiredState::Ready` until this cluster time.
+    /// A replacement task stays in `DesiredState::Ready` (prepared, but not started) until this cluster time.
     pub not_before_ms: u64,
     /// For global services, the only node on which the task may run.
     pub pinned_node: Option<NodeId>,
@@ -130,7 +130,7 @@ pub enum ObservedState {
     Failed,
     /// The task never started.
     Rejected,
-    /// The lease of the task's node expired, so the task's real state is unknown.
+    /// The heartbeat lease of the task's node expired, so the task's real state is unknown.
     Lost,
 }
 
@@ -159,7 +159,7 @@ pub enum TaskReason {
     ScaleDown,
     /// The previous task of the slot ended.
     Restart,
-    /// The node of the previous task was lost or drained, or no longer matches.
+    /// The node of the previous task was lost or drained, or no longer meets the constraints.
     Reschedule(RescheduleCause),
     /// The task is part of an update to a newer revision.
     Update,
@@ -220,7 +220,8 @@ pub struct StatusDetails {
 }
 
 impl StatusDetails {
-    /// Replaces the message together with the conditions that it describes. The error and its reason stay.
+    /// Replaces the message together with the conditions that it describes. `error` and the `failure` condition are
+    /// kept.
     pub(crate) fn set_message(&mut self, message: Option<Arc<str>>, conditions: StatusConditions) {
         self.message = message;
         self.conditions = StatusConditions { failure: self.conditions.failure, ..conditions };

@@ -39,7 +39,7 @@ pub fn round_trip(state: &State) -> State {
     crate::format::decode_state(&mut bytes.as_slice()).expect("the state can be decoded")
 }
 
-/// Derives the conditions of a report from its texts, as a manager does for a worker of 0.3.0.
+/// Derives the conditions of a report from its message and error, as a manager does for a worker of release 0.3.0.
 pub fn with_conditions(report: StatusReport) -> StatusReport {
     let conditions =
         crate::legacy::messages::conditions(report.message.as_deref(), report.error.as_deref());
@@ -70,6 +70,6 @@ pub fn cluster(id: u64) -> Cluster {
         lease_ms: 3000,
         managers: BTreeMap::new(),
         strategy: Default::default(),
-        upkeep: Default::default(),
+        maintenance: Default::default(),
     }
 }

@@ -12,8 +12,7 @@ use crate::id::NodeId;
 
 /// Maximum number of users in a cluster.
 pub const USERS_MAX: usize = 1024;
-/// The name under which lists and logs show the shared admin certificate from the bootstrap. No user may have this
-/// name.
+/// The name that lists and logs show for the shared admin certificate. No user may have this name.
 pub const SHARED_ADMIN_NAME: &str = "admin.json";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,8 +29,8 @@ pub struct User {
     pub cert_validity_s: Option<u64>,
 }
 
-/// The identity of the shared admin certificate after it has been replaced. Until the first replacement, every admin
-/// certificate without a user name is valid.
+/// The identity of the current shared admin certificate, which is recorded when that certificate is replaced. Until the
+/// first replacement, every admin certificate without a user name is valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SharedAdmin {
     pub id: NodeId,

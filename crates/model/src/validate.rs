@@ -39,14 +39,15 @@ const LIST_MAX: usize = 256;
 /// Maximum number of subnets of one network.
 const SUBNETS_MAX: usize = 8;
 const SUBNET_PREFIX_MIN: u8 = 12;
-/// The smallest subnet holds two blocks: one for services and one for the tasks of a node.
+/// The smallest subnet holds two address blocks: one for services and one for the tasks of a node.
 const SUBNET_PREFIX_MAX: u8 = 27;
 const TEXT_MAX: usize = 4096;
 /// The upper limit for most durations: 7 days.
 const DURATION_MAX_MS: u64 = 7 * DAY_MS;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 const PRIORITY_MAX: u8 = 100;
-/// With a shorter timeout, a worker would stop its tasks at every brief network interruption.
+/// Minimum time after which a disconnected worker stops its tasks. With less, it would stop them at every brief network
+/// interruption.
 const STOP_AFTER_MIN_MS: u64 = 1_000;
 
 /// The error for a field with an invalid value.
@@ -78,8 +79,8 @@ fn excerpt(text: &str) -> String {
 }
 
 /// Formats a duration in the largest unit that divides it. `apply` stores validation errors in the history of a
-/// service, and managers of all releases must store the same text. This therefore keeps the format of 0.3.0 instead of
-/// using `cluster_input::duration`.
+/// service, and managers of all releases must store the same text. This function therefore keeps the format of release
+/// 0.3.0 instead of using `cluster_input::duration`.
 fn format_duration(ms: u64) -> String {
     let units = [("d", DAY_MS), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)];
     let largest = units.iter().find(|(_, unit)| ms != 0 && ms.is_multiple_of(*unit));
@@ -191,10 +192,10 @@ pub fn name(field: &str, text: &str) -> Result<(), ValidationError> {
         return invalid(field, format!("is {} characters long; {rule}", text.len()));
     }
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
-    let is_valid_end = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
+    let is_alphanumeric = |c: Option<char>| c.is_some_and(|c| c.is_ascii_alphanumeric());
     if !text.chars().all(is_allowed)
-        || !is_valid_end(text.chars().next())
-        || !is_valid_end(text.chars().next_back())
+        || !is_alphanumeric(text.chars().next())
+        || !is_alphanumeric(text.chars().next_back())
     {
         return invalid(field, format!("`{}` is not a name; {rule}", excerpt(text)));
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// The feature level of a program, or the level that is needed to read a request or stored value. Each release raises it
 /// by one.
 ///
-/// Releases up to 0.3.0 used a separate counter for each kind of peer:
+/// Releases up to 0.3.0 used a separate version counter for each kind of peer:
 ///
 /// | Release | manager to manager | manager to client | worker |
 /// | --- | --- | --- | --- |
@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 /// | 0.2.0 | 4 | 3 | 3 |
 /// | 0.3.0 | 11 | 9 | 7 |
 ///
-/// Each constant is a lower bound for all counters of its release, so compare versions by order, never for equality.
+/// Each `V0_*` constant is a lower bound for all counters of its release, so compare versions by order, never for
+/// equality.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(pub u8);
 

@@ -117,10 +117,13 @@ pub struct Part {
     pub transfer: Option<PartTransfer>,
     /// The error of the last failed transfer to another node.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub trouble: Option<TransferFailure>,
-    /// The storage format of the copy. With `None`, the volume's size determines it; see [`Volume::part_storage`].
+    #[serde(rename = "trouble")]
+    pub transfer_failure: Option<TransferFailure>,
+    /// The storage format of the authoritative copy. With `None`, the volume's size determines it; see
+    /// [`Volume::part_storage`].
     #[serde(default, skip_serializing_if = "is_default")]
-    pub form: Option<StorageKind>,
+    #[serde(rename = "form")]
+    pub storage: Option<StorageKind>,
     /// The second copy: a replica on another node that can take over.
     #[serde(default, skip_serializing_if = "is_default")]
     pub second: Option<SecondCopy>,
@@ -128,7 +131,8 @@ pub struct Part {
     /// too.
     ///
     /// The replacement cannot take over before it is promoted to `second`. It can take over immediately afterwards,
-    /// because while both copies exist, the home renews its lease only if the nodes of both copies respond.
+    /// because while both copies exist, the home renews its *lease* (its permission to run the part's containers) only
+    /// if the nodes of both copies respond.
     #[serde(default, skip_serializing_if = "is_default")]
     pub replacement: Option<SecondCopy>,
     /// The snapshots as the home reports them, oldest first.
@@ -136,18 +140,22 @@ pub struct Part {
     pub snapshots: Vec<PartSnapshot>,
     /// Data that a restore, rollback or takeover has replaced, and that is kept for a limited time.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub asides: Vec<SetAsideData>,
-    /// The numbers of the set-aside data that users removed most recently. A worker deletes this data from an image
-    /// that stays in use. It keeps other unlisted data for 7 days, because recovered managers may not know about it.
+    #[serde(rename = "asides")]
+    pub set_aside: Vec<SetAsideData>,
+    /// The ids (`number`) of the set-aside data that users removed most recently. A worker deletes this data from a
+    /// disk image that stays in use. It keeps any other data that `set_aside` does not list for 7 days, because
+    /// managers that were recovered from a snapshot may not know about that data.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub removed_asides: Vec<u64>,
+    #[serde(rename = "removed_asides")]
+    pub removed_set_aside: Vec<u64>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub backups: BackupHistory,
     #[serde(default, skip_serializing_if = "is_default")]
     pub restore: Option<PartRestore>,
     /// The outcome of the last restore, or of its last attempt.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub restored: Option<OperationOutcome>,
+    #[serde(rename = "restored")]
+    pub last_restore: Option<OperationOutcome>,
     /// The home was removed, and a second copy or a backup may still recover the part. `home` then refers to no
     /// existing node.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -220,16 +228,16 @@ impl Part {
             tasks: BTreeSet::new(),
             written: false,
             transfer: None,
-            trouble: None,
-            form: None,
+            transfer_failure: None,
+            storage: None,
             second: None,
             replacement: None,
             snapshots: Vec::new(),
-            asides: Vec::new(),
-            removed_asides: Vec::new(),
+            set_aside: Vec::new(),
+            removed_set_aside: Vec::new(),
             backups: BackupHistory::default(),
             restore: None,
-            restored: None,
+            last_restore: None,
             lost: false,
             rolled_back: None,
             former_backup_target: String::new(),
@@ -254,11 +262,11 @@ impl Part {
             second,
             replacement: None,
             backups: BackupHistory { run: None, ..self.backups.clone() },
-            restore: self.restore.clone().filter(|restore| restore.is_needed),
+            restore: self.restore.clone().filter(|restore| restore.has_no_other_data),
             // The part's first task may have run since the snapshot.
             written: self.epoch > 0,
             transfer: None,
-            trouble: cancelled.or_else(|| self.trouble.clone()),
+            transfer_failure: cancelled.or_else(|| self.transfer_failure.clone()),
             ..self.clone()
         }
     }
@@ -354,12 +362,13 @@ impl TaskSpec {
     /// Whether the spec mounts the volume read-write.
     pub fn writes_volume(&self, name: &str) -> bool {
         self.container.mounts.iter().any(|mount| match &mount.kind {
-            MountKind::Volume { name: used } => used == name && !mount.read_only,
+            MountKind::Volume { name: mounted } => mounted == name && !mount.read_only,
             MountKind::Bind { .. } | MountKind::Tmpfs { .. } => false,
         })
     }
 
-    /// Whether the spec mounts any volume. This is evaluated for every service in each pass, and most have no mounts.
+    /// Whether the spec mounts any volume. This is evaluated for every service in each planning pass, and most services
+    /// have no mounts.
     #[inline]
     pub fn uses_volumes(&self) -> bool {
         !self.container.mounts.is_empty() && self.volumes().next().is_some()
@@ -387,7 +396,7 @@ mod tests;
 /// Identifies a part at the epoch that the proposer of a change observed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct PartAt {
+pub struct PartAtEpoch {
     pub volume: String,
     pub part: PartName,
     pub epoch: u64,

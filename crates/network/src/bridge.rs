@@ -101,8 +101,8 @@ pub(crate) const CONTAINER_SYSCTLS: &[Sysctl] = &[
 ];
 
 const HOST_SYSCTLS: &[Sysctl] = &[
-    // The mesh opens many connections to few addresses. Without this setting, heavy load exhausts the ephemeral ports
-    // within a minute.
+    // The mesh (the proxy for published ports) opens many connections to few addresses. Without this setting, heavy
+    // load exhausts the ephemeral ports within a minute.
     Sysctl { key: "net/ipv4/tcp_tw_reuse", value: "1", optional: true },
 ];
 
@@ -125,19 +125,19 @@ impl Bridge {
         for sysctl in HOST_SYSCTLS {
             sysctl.write().map_err(step("setting kernel parameters"))?;
         }
-        let maintenance = FirewallReconciler::new().map_err(step("listening for changes"))?;
+        let firewall = FirewallReconciler::new().map_err(step("listening for changes"))?;
         let firewall_notices =
-            maintenance.reconcile(&config, &InboundPorts::default(), &netlink).await;
+            firewall.reconcile(&config, &InboundPorts::default(), &netlink).await;
         let firewall_notices = firewall_notices.map_err(step("forwarding packets"))?;
         let attached = adopt_attachments(&config, &netlink, &bridge).await?;
-        let taken: Vec<_> = attached.values().map(|a| a.ip).collect();
+        let taken: Vec<_> = attached.values().map(|attachment| attachment.ip).collect();
         let inner = BridgeInner {
             state: Mutex::new(BridgeState { ipam: Ipam::new(config.subnet, &taken), attached }),
             id_locks: (0..LOCK_STRIPES).map(|_| tokio::sync::Mutex::new(())).collect(),
             config,
             netlink,
             bridge,
-            firewall: maintenance,
+            firewall,
             route_notices,
             notices: watch::Sender::default(),
         };
@@ -318,7 +318,7 @@ impl BridgeInner {
         };
         let added = self.netlink.add_bridge_veth(veth).await;
         added.map_err(step("creating its veth pair"))?;
-        let device = container_device(&netlink).await;
+        let device = container_device_index(&netlink).await;
         let device = device.map_err(step("finding its device"))?;
         netlink
             .add_address(device, attachment.ip, attachment.prefix_len)
@@ -362,7 +362,7 @@ impl BridgeInner {
         let step = |step| bridge_error(&self.config.bridge_name, step);
         let in_use: HashSet<String> = {
             let state = lock(&self.state);
-            let devices = state.attached.values().map(|a| a.host_device.clone());
+            let devices = state.attached.values().map(|attachment| attachment.host_device.clone());
             devices.collect()
         };
         let links = self.netlink.links().await.map_err(step("reading devices"))?;
@@ -380,7 +380,7 @@ impl BridgeInner {
     }
 }
 
-async fn container_device(netlink: &Netlink) -> io::Result<u32> {
+async fn container_device_index(netlink: &Netlink) -> io::Result<u32> {
     let device = netlink.link(CONTAINER_DEVICE).await?;
     Ok(device.ok_or(io::ErrorKind::NotFound)?.index)
 }

@@ -19,8 +19,8 @@ pub struct ContainerDialer {
 }
 
 impl ContainerDialer {
-    pub fn new(bridge: Subnet, router: RouterSockets) -> Self {
-        ContainerDialer { router: Some((bridge, router)) }
+    pub fn new(bridge_subnet: Subnet, router: RouterSockets) -> Self {
+        ContainerDialer { router: Some((bridge_subnet, router)) }
     }
 
     /// Connects to an IPv4 address for a health probe. The packets carry a special TTL, with which they also reach an
@@ -64,9 +64,9 @@ impl ContainerDialer {
     }
 
     fn router_for(&self, address: SocketAddr) -> Option<&RouterSockets> {
-        let (bridge, router) = self.router.as_ref()?;
+        let (bridge_subnet, router) = self.router.as_ref()?;
         match address.ip() {
-            IpAddr::V4(ip) if !bridge.contains(ip) && !ip.is_loopback() => Some(router),
+            IpAddr::V4(ip) if !bridge_subnet.contains(ip) && !ip.is_loopback() => Some(router),
             _ => None,
         }
     }

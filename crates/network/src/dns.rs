@@ -1,5 +1,5 @@
-//! DNS for tasks: the resolver at 169.254.1.1 in each node's router. Tasks also reach it at 127.0.0.11, the address of
-//! Docker's embedded resolver.
+//! DNS for tasks: the resolver at 169.254.1.1 in each node's *router*, the network namespace that forwards its tasks'
+//! packets. Tasks also reach the resolver at 127.0.0.11, the address of Docker's embedded resolver.
 //!
 //! An *application* is a stack: the services with the same label `com.docker.stack.namespace`. A *slot* identifies one
 //! replica of a service, across the tasks that replace each other in it.
@@ -9,14 +9,14 @@
 //! 1. Call [`DnsResolver::open`] once the [router](crate::Router) exists, then run [`DnsResolver::serve`] in the
 //!    background.
 //! 2. Call [`DnsResolver::set_directory`] with the complete [`DnsDirectory`] after every change, and before a task starts.
-//! 3. [`resolv_conf`] and [`hosts`] generate the two files of a new task.
+//! 3. [`resolv_conf`] and [`hosts_file`] generate the `resolv.conf` and `hosts` files of a new task.
 //!
 //! # Input from the managers
 //!
 //! For each service that is attached to a network, the managers send its name, its label `com.docker.stack.namespace`,
 //! its creation order (the index of its log entry is sufficient), its ordered networks with its address and aliases in
 //! each, and its running tasks: slot, creation order, readiness and addresses. Readiness and addresses come from the
-//! workers' reports. The worker fills in [`DnsDirectory::askers`] from its own tasks.
+//! workers' reports. The worker fills in [`DnsDirectory::clients`] from its own tasks.
 //!
 //! # Name resolution
 //!
@@ -30,7 +30,7 @@
 //! | `web`, `web.shop` | the service's address, or its ready tasks if it has no address |
 //! | `tasks.web` | all running tasks of the service |
 //! | `web-1` | the newest ready task of slot 1 |
-//! | `shop-web-1` | the same for `shop_web`, by the task's host name ([`hostname`]) |
+//! | `shop-web-1` | the same for `shop_web`, by the task's host name ([`task_hostname`]) |
 //! | SRV `_6379._tcp.web` | that port on every ready task |
 //! | PTR for a task's address | `web-1.web.cluster.internal` |
 //! | any other single label, `other.shop` | NXDOMAIN, as long as an application `shop` exists |
@@ -41,8 +41,8 @@
 //! `web.lan` when a program asks for `web`.
 //!
 //! If a service has only one task, that task resolves the service's names to its own address, even before it is ready.
-//! Its health check may connect to these names while the virtual IP has no ready backend, and some programs bind to the
-//! address of their own name.
+//! The task's health check may connect to these names while the virtual IP has no ready backend, and some programs bind
+//! to the address of their own name.
 
 mod connectivity_check;
 mod directory;

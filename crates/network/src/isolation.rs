@@ -1,8 +1,8 @@
 //! Isolates a running container from its clients, with firewall rules in the container's network namespace.
 //!
-//! Every path to a container ends in that namespace, so one filter covers published ports, routes, and connections from
-//! other containers. Loopback traffic, outbound connections, the container's peers and health probes are still allowed.
-//! The filter stays until [`remove`] is called or the namespace is deleted.
+//! Every path to a container ends in that namespace, so one filter covers published ports, HTTP routes, and connections
+//! from other containers. Loopback traffic, outbound connections, health probes and the addresses that the caller lists
+//! as `peers` are still allowed. The filter stays until [`remove`] is called or the namespace is deleted.
 //!
 //! This is not a security boundary. A probe is recognised by its TTL of 255, as in RFC 5082. Other packets arrive with
 //! a lower TTL, because other local sockets use the default TTL and the router decrements the TTL of the packets that
@@ -26,14 +26,15 @@ const TABLE: &str = "inet cluster_isolation";
 /// Replaces an earlier filter atomically.
 pub async fn isolate(path: &Path, peers: &BTreeSet<IpAddr>) -> io::Result<()> {
     let initial_ports = listening_ports(path).await?;
-    load(path, rules(&initial_ports, peers)).await?;
+    load_script(path, filter_script(&initial_ports, peers)).await?;
     // A program may have opened a port and accepted a client before the filter took effect.
     let ports: BTreeSet<u16> =
         listening_ports(path).await?.union(&initial_ports).copied().collect();
     if ports != initial_ports {
-        load(path, rules(&ports, peers)).await?;
+        load_script(path, filter_script(&ports, peers)).await?;
     }
-    // The filter already stops these connections, but an idle session would keep its locks in the server.
+    // The filter already blocks the clients' connections. Abort them too, or an idle session would keep its locks in
+    // the container's server, such as a database.
     let peers = peers.clone();
     let is_client = move |local: SocketAddr, remote: SocketAddr| {
         let is_local = remote.ip().is_loopback() || remote.ip() == local.ip();
@@ -44,26 +45,27 @@ pub async fn isolate(path: &Path, peers: &BTreeSet<IpAddr>) -> io::Result<()> {
 
 /// Removes the filter. Succeeds if the filter or the namespace does not exist.
 pub async fn remove(path: &Path) -> io::Result<()> {
-    load(path, removal_script()).await
+    load_script(path, removal_script()).await
 }
 
 async fn listening_ports(path: &Path) -> io::Result<BTreeSet<u16>> {
     Ok(ListeningPorts::from_netns(path).await?.unwrap_or_default().into_reachable())
 }
 
-async fn load(path: &Path, script: String) -> io::Result<()> {
+async fn load_script(path: &Path, script: String) -> io::Result<()> {
     let loaded = netns::run_in_pinned(path, move || Ok(nft::load_blocking(&script))).await?;
     let Some(Err(error)) = loaded else { return Ok(()) };
     // A task is isolated while its volume is restored. A node without working nftables must still be able to restore,
-    // so the failure is only logged there.
-    if is_nft_unusable(rules(&BTreeSet::new(), &BTreeSet::new())).await? {
+    // so such a node only logs the failure.
+    if is_nft_unusable(filter_script(&BTreeSet::new(), &BTreeSet::new())).await? {
         tracing::warn!(%error, "nftables is unusable, so clients can reach a task during its restore");
         return Ok(());
     }
     Err(io::Error::other(error))
 }
 
-/// Whether `nft` is missing, or refuses these rules even in an empty namespace, as it does without a kernel module.
+/// Returns whether `nft` is missing, or rejects `script` even in an empty namespace, as it does if a kernel module is
+/// missing.
 async fn is_nft_unusable(script: String) -> io::Result<bool> {
     Ok(match netns::run_in_scratch(move || nft::load_blocking(&script)).await? {
         Ok(()) => false,
@@ -79,7 +81,7 @@ fn removal_script() -> String {
 /// Returns the filter's nft script. Established connections are matched by local port, because conntrack does not know
 /// the direction of a connection that predates the filter. The output chain blocks the replies to requests that arrived
 /// before the filter.
-fn rules(ports: &BTreeSet<u16>, peers: &BTreeSet<IpAddr>) -> String {
+fn filter_script(ports: &BTreeSet<u16>, peers: &BTreeSet<IpAddr>) -> String {
     let removal = removal_script();
     let ports = elements_clause(ports.iter());
     let peers4 = elements_clause(peers.iter().filter(|peer| peer.is_ipv4()));
@@ -129,11 +131,11 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn filter_is_unsupported_only_if_scratch_namespace_rejects_it() {
-        let filter = rules(&BTreeSet::new(), &BTreeSet::new());
+    async fn nft_is_unusable_only_if_scratch_namespace_rejects_script() {
+        let filter = filter_script(&BTreeSet::new(), &BTreeSet::new());
         assert!(!is_nft_unusable(filter).await.expect("a scratch namespace"));
         // The kernel returns ENOENT for a missing table, as it does for a missing module.
-        let refused = format!("delete table {TABLE}\n");
-        assert!(is_nft_unusable(refused).await.expect("a scratch namespace"));
+        let bad_script = format!("delete table {TABLE}\n");
+        assert!(is_nft_unusable(bad_script).await.expect("a scratch namespace"));
     }
 }

@@ -1,9 +1,10 @@
 //! The routing mesh: every worker accepts connections on every published port and proxies them to a task on any node.
 //!
 //! The mesh runs entirely in user space and needs no privileges beyond binding the ports. It dials local containers
-//! directly, and remote containers through their worker's mesh port over mutual TLS. Its configuration arrives as
-//! complete snapshots ([`Mesh::apply`]), and local containers are registered with [`Mesh::register_container`]. Health,
-//! placement and the order of removal are decided elsewhere.
+//! directly, and remote containers over mutual TLS through their worker's *mesh port*, on which each worker listens for
+//! other workers. Its configuration arrives as complete snapshots ([`Mesh::apply`]), and local containers are
+//! registered with [`Mesh::register_container`]. Health, placement and the order in which tasks are removed are decided
+//! elsewhere.
 //!
 //! Ingress is the HTTP proxy that serves *routes*, which map host names to services. It selects tasks itself and
 //! reaches them through a Unix socket ([`TaskStream`]).
@@ -71,7 +72,7 @@ struct MeshInner {
     core: Arc<MeshCore>,
     mesh_addr: SocketAddr,
     listeners: Mutex<BTreeMap<ProtocolPort, PortListener>>,
-    /// Host ports, by the id of their task.
+    /// Host ports, which forward to one local task without load balancing, by the id of that task.
     host_ports: Mutex<HashMap<String, HostPorts>>,
     /// Keeps the ingress socket open while this node serves routes.
     ingress: Mutex<Option<DropGuard>>,
@@ -105,7 +106,7 @@ impl Mesh {
         let listener = core.listen(addr).map_err(|source| MeshError::Bind { addr, source })?;
         let bound = listener.local_addr();
         let mesh_addr = bound.map_err(|source| MeshError::Bind { addr, source })?;
-        // Use a weak reference to avoid a cycle, because the core owns the registry.
+        // Use a weak reference to avoid a cycle, because the core owns the metrics registry.
         let weak_core = Arc::downgrade(&core);
         core.config.metrics.gauge(metrics::CONNECTIONS, &[], move || {
             weak_core.upgrade().map_or(0, |core| core.table().total_open_connections()) as f64
@@ -124,7 +125,7 @@ impl Mesh {
         })))
     }
 
-    /// Applies a snapshot and returns the version that is then in effect, which is newer if the snapshot was stale.
+    /// Applies a snapshot, unless a newer one has already been applied. Returns the version that is then in effect.
     ///
     /// *Guarantees*: removed backends get no new connections (see the module documentation), and unpublished ports are
     /// closed. A port that cannot be opened does not fail the call; see [`Mesh::status`]. The call is idempotent and
@@ -139,15 +140,15 @@ impl Mesh {
             }
             (table.published_ports(), table.backend_per_node())
         };
-        let closed: Vec<PortListener> = {
+        let to_close: Vec<PortListener> = {
             let mut listeners = lock(&self.0.listeners);
             let all = std::mem::take(&mut *listeners).into_iter();
-            let (kept, closed) = all.partition(|(port, _)| published.contains(port));
+            let (kept, to_close) = all.partition(|(port, _)| published.contains(port));
             *listeners = kept;
-            let closed: BTreeMap<ProtocolPort, PortListener> = closed;
-            closed.into_values().collect()
+            let to_close: BTreeMap<ProtocolPort, PortListener> = to_close;
+            to_close.into_values().collect()
         };
-        for listener in closed {
+        for listener in to_close {
             listener.stop().await;
         }
         for port in published {
@@ -157,10 +158,10 @@ impl Mesh {
                 .or_insert_with(|| PortListener::start(core, port, PortDestination::LoadBalanced));
         }
         {
-            let mut guard = lock(&self.0.ingress);
+            let mut ingress_guard = lock(&self.0.ingress);
             let desired = core.config.ingress.as_ref().filter(|_| snapshot.serves_routes);
-            *guard =
-                desired.map(|socket| guard.take().unwrap_or_else(|| ingress::start(core, socket)));
+            *ingress_guard = desired
+                .map(|socket| ingress_guard.take().unwrap_or_else(|| ingress::start(core, socket)));
         }
         core.pools.sync_nodes(core, &nodes);
         core.wait_until(|table| !table.has_stale_dials()).await;
@@ -173,7 +174,8 @@ impl Mesh {
         self.0.core.table().register_container(task_id, ip);
     }
 
-    /// Sets the port that a route's port 0 resolves to for a [local container](Mesh::set_local).
+    /// Sets the default port of a [local container](Mesh::register_container), which is used by routes that specify
+    /// port 0.
     pub fn set_default_port(&self, task_id: &str, port: u16) {
         self.0.core.table().set_default_port(task_id, port);
     }
@@ -194,24 +196,24 @@ impl Mesh {
         if lock(&self.0.host_ports).get(task_id).is_some_and(|open| open.ports == ports) {
             return Ok(());
         }
-        let open = |port: &HostPort| {
+        let start_listener = |port: &HostPort| {
             let HostPort { target, source, .. } = *port;
-            let port_target = PortDestination::Task { task_id: task_id.to_owned(), target, source };
-            PortListener::start(&self.0.core, port.port(), port_target)
+            let destination = PortDestination::Task { task_id: task_id.to_owned(), target, source };
+            PortListener::start(&self.0.core, port.port(), destination)
         };
-        let opened: Vec<PortListener> = ports.iter().map(open).collect();
-        let failed = ports.iter().zip(&opened).find_map(|(port, listener)| {
+        let listeners: Vec<PortListener> = ports.iter().map(start_listener).collect();
+        let error = ports.iter().zip(&listeners).find_map(|(port, listener)| {
             let reason = listener.bind_error().filter(|_| !keep_retrying)?;
             Some(HostPortError { port: port.port(), reason })
         });
-        if let Some(failed) = failed {
-            for listener in opened {
+        if let Some(error) = error {
+            for listener in listeners {
                 listener.stop().await;
             }
-            return Err(failed);
+            return Err(error);
         }
-        let opened = HostPorts { ports: ports.to_vec(), listeners: opened };
-        let previous = lock(&self.0.host_ports).insert(task_id.to_owned(), opened);
+        let entry = HostPorts { ports: ports.to_vec(), listeners };
+        let previous = lock(&self.0.host_ports).insert(task_id.to_owned(), entry);
         for listener in previous.into_iter().flat_map(|previous| previous.listeners) {
             listener.stop().await;
         }
@@ -221,8 +223,8 @@ impl Mesh {
     /// Closes the task's host ports. No new connections are accepted after this returns; established connections
     /// continue.
     pub async fn close_host_ports(&self, task_id: &str) {
-        let open = lock(&self.0.host_ports).remove(task_id);
-        for listener in open.into_iter().flat_map(|open| open.listeners) {
+        let removed = lock(&self.0.host_ports).remove(task_id);
+        for listener in removed.into_iter().flat_map(|removed| removed.listeners) {
             listener.stop().await;
         }
     }
@@ -286,18 +288,18 @@ impl Mesh {
     }
 
     pub fn status(&self) -> MeshStatus {
-        let errors: Vec<_> = {
+        let bind_errors: Vec<_> = {
             let listeners = lock(&self.0.listeners);
             let entries = listeners.iter();
             entries.map(|(port, listener)| (*port, listener.bind_error())).collect()
         };
         let table = self.0.core.table();
-        let ports = errors.into_iter().filter_map(|(published, error)| {
-            let (service_name, backends) = table.service_summary(published)?;
+        let ports = bind_errors.into_iter().filter_map(|(published, error)| {
+            let (service_name, backend_count) = table.service_summary(published)?;
             Some(PortStatus {
                 published,
                 service_name: service_name.to_owned(),
-                backend_count: backends,
+                backend_count,
                 error,
             })
         });

@@ -27,12 +27,13 @@
 //!
 //! The delay of one second lets the task's last packets arrive. A node's tasks are *given up* when the managers
 //! consider the node lost. The host itself has no route to tasks. Published ports, health probes and other callers on
-//! the host reach them through [`RouterSockets`].
+//! the host reach tasks through [`RouterSockets`].
 //!
 //! # Input from the managers
 //!
-//! - Each node's ID, underlay address, MTU ([`Router::mtu`], reported by the worker), public key, and address blocks in
-//!   all networks that this node has tasks in. A node whose tasks are given up is omitted until it returns.
+//! - Each node's ID, underlay (host) address, MTU ([`Router::mtu`], reported by the worker), public key, and address
+//!   blocks in all networks that this node has tasks in. A block is a subnet from which one node assigns task
+//!   addresses. A node whose tasks are given up is omitted until it returns.
 //! - The ID, name and subnets of each network that this node has tasks in, and whether it is internal or encrypted.
 //! - The address pool from which networks are allocated, and user-defined subnets.
 //! - The virtual IP and the addresses of the ready tasks of each service, in each of these networks.
@@ -49,6 +50,7 @@
 //!
 //! Two devices connect to other nodes: `tunnel` for unencrypted networks and `wireguard` for encrypted networks. The
 //! rules accept a network's addresses only from the matching device. There is one route for each remote address block.
+//! The *fast path* (`fast_path.rs`) and the *direct path* (`direct.rs`) are optional, faster ways to reach other nodes.
 //!
 //! Dual-stack networks mirror this setup in IPv6: every address, set element and route has a counterpart under the
 //! cluster's prefix ([`Ipv6Prefix`](crate::Ipv6Prefix)). Only the uplink is limited to IPv4.
@@ -128,8 +130,9 @@ const WIREGUARD_OVERHEAD: [u32; 2] = [60, 80];
 /// The routing table that holds the router's routes. Forwarded packets need `ALLOWED_MARK` to use it.
 const ROUTE_TABLE: u8 = 100;
 const ALLOWED_MARK: u32 = 1;
-/// Marks packets from tasks that the firewall rules forbid, so that the sender gets an error immediately. An unmarked
-/// packet may have arrived while the rules were incomplete, so it is dropped silently and the sender can retransmit.
+/// Marks packets from tasks that the firewall rules forbid, so that the sender gets an error immediately. In contrast,
+/// a packet without any mark may have arrived while the rules were incomplete, so it is dropped silently and the sender
+/// can retransmit.
 const REFUSED_MARK: u32 = 4;
 const BLACKHOLE_TABLE: u8 = 102;
 /// Routing table and mark that deliver replies locally to transparent sockets, which are bound to a client's address.
@@ -140,7 +143,8 @@ const TRANSPARENT_MARK: u32 = 2;
 /// that no other program is likely to use.
 const DNAT_MARK: u32 = 0x7a5c_0003;
 
-/// Minimum delays between checks. Changes arrive in bursts, and changes on the host are often irrelevant.
+/// Minimum delays between checks of the router's ruleset and of the host's. Changes arrive in bursts, and changes on
+/// the host are often irrelevant.
 const ROUTER_DEBOUNCE: Duration = Duration::from_millis(100);
 const HOST_DEBOUNCE: Duration = Duration::from_millis(800);
 /// Delay before the fast path is updated after a change, so that task starts take priority.
@@ -167,7 +171,8 @@ pub struct RouterConfig {
     pub encrypted_port: u16,
     /// Local UDP port of the fast path's tunnel device, which only sends. No peer sends to this port.
     pub fast_path_port: u16,
-    /// TCP port on which nodes relay connections to published ports. The router only reports firewalls that block it.
+    /// TCP port on which nodes relay the connections of published ports to each other. The router does not use it, and
+    /// only reports firewalls that block it.
     pub mesh_port: u16,
     /// Name that identifies the `wireguard-go` process. Its device has the same name until it is moved into the router.
     pub wireguard_go_name: String,
@@ -220,13 +225,14 @@ pub struct Router(Arc<RouterInner>);
 #[derive(Debug)]
 struct RouterInner {
     config: RouterConfig,
-    /// Configuration that is maintained on the host's side of the uplink.
+    /// The host's side of the uplink, described as a bridge so that the bridge's firewall code can maintain its rules.
     uplink_config: BridgeConfig,
     /// Netlink socket in the host's namespace.
     host_netlink: Netlink,
     host_firewall: FirewallReconciler,
     /// Notifications of changes to the host's firewall rules and forwarding settings.
     host_changes: ChangeSubscription,
+    /// Reads the generation counter of the host's nftables ruleset, which changes with every transaction.
     host_generation: GenerationReader,
     notices: watch::Sender<Vec<NetworkNotice>>,
     router: RouterNetns,
@@ -244,15 +250,15 @@ pub type UnconnectedTasks = BTreeMap<String, RouterError>;
 impl Router {
     /// Opens the router's namespace, creating it if necessary. Must be called in the host's namespace.
     pub async fn ensure(config: RouterConfig) -> Result<Self, RouterError> {
-        let host = Netlink::open().map_err(setup_error("opening a netlink socket"))?;
-        let maintenance =
+        let host_netlink = Netlink::open().map_err(setup_error("opening a netlink socket"))?;
+        let host_firewall =
             FirewallReconciler::new().map_err(setup_error("subscribing to changes"))?;
         let router = RouterNetns::open(&config.netns).await?;
         let clone_netns = || router.netns.try_clone();
         let probes = ProbeRunner::spawn(clone_netns().map_err(setup_error("opening sockets"))?);
         let sockets = clone_netns().and_then(RouterSockets::from_netns);
         let sockets = sockets.map_err(setup_error("opening sockets"))?;
-        let uplink = BridgeConfig {
+        let uplink_config = BridgeConfig {
             bridge_name: config.host_device.clone(),
             subnet: config.uplink_subnet,
             nft_table: config.nft_table.clone(),
@@ -264,9 +270,9 @@ impl Router {
             GenerationReader::open().map_err(setup_error("subscribing to changes"))?;
         Ok(Router(Arc::new(RouterInner {
             config,
-            uplink_config: uplink,
-            host_netlink: host,
-            host_firewall: maintenance,
+            uplink_config,
+            host_netlink,
+            host_firewall,
             host_changes,
             host_generation,
             notices: watch::Sender::default(),
@@ -337,7 +343,8 @@ impl Router {
         self.0.open_fast_path(&mut *self.0.state.lock().await).await
     }
 
-    /// Watches the router's own ruleset. It has a separate, faster loop, because tasks have no connectivity without it.
+    /// Watches the router's own ruleset. This loop is separate from the resync and faster, because tasks have no
+    /// connectivity without the ruleset.
     async fn watch_ruleset(&self) {
         loop {
             let _ = self.0.router.changes.changed().await;
@@ -382,10 +389,10 @@ impl Router {
     }
 
     /// Returns the MTU for packets that this host sends from `underlay`, to be used as [`RouterNode::mtu`].
-    pub async fn mtu(&self, underlay: IpAddr) -> io::Result<u32> {
+    pub async fn mtu(&self, underlay_ip: IpAddr) -> io::Result<u32> {
         let host = &self.0.host_netlink;
         let links = host.links().await?;
-        let device_mtu = match find_link_by_address(host, &links, underlay).await? {
+        let device_mtu = match find_link_by_address(host, &links, underlay_ip).await? {
             Some(link) => link.mtu,
             None => underlay_mtu(&host.routes().await?, &links),
         };
@@ -397,9 +404,9 @@ impl Router {
 async fn find_link_by_address<'a>(
     host: &Netlink,
     links: &'a [Link],
-    underlay: IpAddr,
+    underlay_ip: IpAddr,
 ) -> io::Result<Option<&'a Link>> {
-    let index = host.link_with_address(underlay).await?;
+    let index = host.link_with_address(underlay_ip).await?;
     Ok(links.iter().find(|link| Some(link.index) == index))
 }
 
@@ -434,8 +441,8 @@ pub async fn task_addresses(path: &Path) -> io::Result<Vec<Ipv4Addr>> {
     let Some(device) = container.netlink.link(CONTAINER_DEVICE).await? else {
         return Ok(Vec::new());
     };
-    let found = container.netlink.addresses(device.index).await?;
-    Ok(found.into_iter().map(|(address, _)| address).collect())
+    let addresses = container.netlink.addresses(device.index).await?;
+    Ok(addresses.into_iter().map(|(address, _)| address).collect())
 }
 
 /// Releases a container's namespace; it may be gone already.
@@ -444,12 +451,12 @@ pub fn release_task_netns(path: &Path) -> io::Result<()> {
 }
 
 /// Returns the name of the router's end of a task's veth pair.
-fn veth_name(task: &str) -> String {
-    format!("{VETH_PREFIX}{:011x}", stable_hash(task) >> 20)
+fn veth_name(task_id: &str) -> String {
+    format!("{VETH_PREFIX}{:011x}", stable_hash(task_id) >> 20)
 }
 
 /// Returns a task's MAC address, which depends only on its ID and not on its networks.
-fn task_mac(task: &str) -> [u8; 6] {
-    let [a, b, c, d, ..] = stable_hash(task).to_be_bytes();
+fn task_mac(task_id: &str) -> [u8; 6] {
+    let [a, b, c, d, ..] = stable_hash(task_id).to_be_bytes();
     [0x02, 0x43, a, b, c, d]
 }

@@ -1,7 +1,7 @@
 //! A gRPC codec that works like tonic's, but starts with small buffers.
 //!
 //! A manager holds thousands of streams that carry only an occasional heartbeat of a few bytes, and tonic's default
-//! buffers start at 8 KiB in each direction. These buffers grow as larger messages arrive.
+//! buffers start at 8 KiB in each direction. This codec's buffers grow as larger messages arrive.
 
 use prost::Message;
 use tonic::codec::{BufferSettings, Codec};

@@ -9,7 +9,7 @@ struct VersionedField {
     message: &'static str,
     number: u32,
     name: &'static str,
-    /// The value of the option, or 0.
+    /// The value of the option `since`, or 0 if the field does not have it.
     since: u32,
     is_repeated: bool,
     /// The field's message type, or an empty string for a scalar.
@@ -39,22 +39,23 @@ pub fn min_version<M: Name>(message: &M) -> Option<VersionRequirement> {
     newest
 }
 
+/// Searches `bytes`, an encoded message of type `message`, and updates `newest`. Returns `None` if it is malformed.
 fn find_newest_field(
     message: &str,
     mut bytes: &[u8],
     prefix: &str,
     newest: &mut Option<VersionRequirement>,
 ) -> Option<()> {
-    let (mut previous, mut index) = (0, 0);
+    let (mut previous_number, mut index) = (0, 0);
     while !bytes.is_empty() {
         let (number, wire_type) = decode_key(&mut bytes).ok()?;
         let mut value = bytes;
         skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?;
-        (previous, index) = (number, if number == previous { index + 1 } else { 0 });
-        let known = VERSIONED_FIELDS
+        (previous_number, index) = (number, if number == previous_number { index + 1 } else { 0 });
+        let versioned = VERSIONED_FIELDS
             .iter()
             .find(|field| (field.number, field.message) == (number, message));
-        let Some(field) = known else { continue };
+        let Some(field) = versioned else { continue };
         let path = format!("{prefix}{}", field.name);
         if field.since > newest.as_ref().map_or(0, |newest| newest.version) {
             *newest = Some(VersionRequirement { version: field.since, path: path.clone() });

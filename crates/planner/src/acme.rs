@@ -5,8 +5,8 @@
 //! timestamps are wall-clock times.
 //!
 //! *Guarantees*: at most [`MAX_CONCURRENT_ORDERS`] orders run at once; DNS checks and renewal queries to the CA are
-//! rate-limited regardless of the number of names; an empty [`AcmeJobTracker`] only causes checks and queries to be
-//! repeated.
+//! rate-limited regardless of the number of names; losing the [`AcmeJobTracker`], as on failover, only causes checks
+//! and queries to be repeated.
 
 mod backoff;
 mod renewal;
@@ -20,7 +20,7 @@ use cluster_model::ingress::certificates::{
 use cluster_model::{Node, NodeState, State};
 
 pub use backoff::failed_order;
-pub use renewal::{CertificateIssuer, IssuanceObstacle, is_due, issuer};
+pub use renewal::{CertificateIssuer, UnissuableReason, is_due, issuer};
 pub use status::{RouteCertificateStatus, status, typed_warnings, warnings};
 pub use tracker::{AcmeJob, AcmeJobOutcome, AcmeJobTracker};
 
@@ -64,16 +64,16 @@ pub fn serving_nodes(state: &State) -> impl Iterator<Item = &Node> {
 /// Returns the compromised certificates that no route serves any more.
 pub fn due_revocations(state: &State) -> impl Iterator<Item = &PendingRevocation> {
     let is_served = |revocation: &PendingRevocation| {
-        let serving = state.certificates().served_certificate(&revocation.host);
-        serving.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
+        let served = state.certificates().served_certificate(&revocation.host);
+        served.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
             && state.routes_of_host(&revocation.host).any(|(route, _)| route.is_https())
     };
     state
         .certificates()
         .revocations()
         .iter()
-        .map(|revocation_ref| &**revocation_ref)
-        .filter(move |revocation_ref| !is_served(revocation_ref))
+        .map(|revocation| &**revocation)
+        .filter(move |revocation| !is_served(revocation))
 }
 
 pub fn plan(state: &State, tracker: &AcmeJobTracker, now_ms: u64) -> AcmePlan {
@@ -177,14 +177,18 @@ impl<'a> AcmePass<'a> {
     }
 
     fn queue_dns_check(&mut self, host: &'a str, issuance: &IssuanceState) {
-        let last_ms = self.tracker.dns_checked_ms(host);
-        let at_ms = match (&issuance.dns, last_ms) {
-            (Some(dns), Some(last_ms)) => backoff::next_dns_check_ms(dns.since_ms, last_ms),
+        let last_check_ms = self.tracker.dns_checked_ms(host);
+        let at_ms = match (&issuance.dns, last_check_ms) {
+            (Some(dns), Some(last_check_ms)) => {
+                backoff::next_dns_check_ms(dns.since_ms, last_check_ms)
+            }
             _ => 0,
         };
         if self.is_due_or_wake(at_ms) && self.is_due_or_wake(self.paused_until_ms()) {
-            // A new name goes first, so that it does not wait behind thousands that are known to fail the check.
-            self.dns_checks.push(((issuance.dns.is_some().into(), last_ms.unwrap_or(0)), host));
+            // A new name goes first, so that it does not wait behind thousands of names that have already failed the
+            // check.
+            self.dns_checks
+                .push(((issuance.dns.is_some().into(), last_check_ms.unwrap_or(0)), host));
         }
     }
 
@@ -202,8 +206,9 @@ impl<'a> AcmePass<'a> {
         issuance.certificate.as_ref().is_some_and(|certificate| certificate.is_issued_by(directory))
     }
 
-    /// Removes the state of hosts without a route. Such a host keeps its certificate and its back-off until they
-    /// expire, so that deploying it again does not count against the CA's rate limits.
+    /// Removes the issuance state of hosts that no longer need an issued certificate, such as hosts without a route.
+    /// Such a host keeps its certificate and its back-off until they expire, so that deploying it again does not count
+    /// against the CA's rate limits.
     fn clean_up_unused_hosts(&mut self) {
         let state = self.state;
         let mut retained = Vec::new();
@@ -217,18 +222,21 @@ impl<'a> AcmePass<'a> {
                 .certificate
                 .as_ref()
                 .filter(|certificate| certificate.source != CertificateSource::Uploaded);
-            let end_ms = issued.map_or(0, |certificate| certificate.not_after_ms);
-            let end_ms =
-                end_ms.max(backoff::retry_at_ms(issuance, self.settings_digest, self.now_ms));
-            if self.is_due_or_wake(end_ms) {
+            let keep_until_ms = issued.map_or(0, |certificate| certificate.not_after_ms);
+            let keep_until_ms = keep_until_ms.max(backoff::retry_at_ms(
+                issuance,
+                self.settings_digest,
+                self.now_ms,
+            ));
+            if self.is_due_or_wake(keep_until_ms) {
                 self.add_cleanup(host, issuance, IssuanceStep::Forget);
             } else if issuance.order.is_some() || issuance.is_forced {
                 self.add_cleanup(host, issuance, IssuanceStep::Abandon);
             } else {
-                retained.push((end_ms, host, issuance));
+                retained.push((keep_until_ms, host, issuance));
             }
         }
-        retained.sort_by_key(|(end_ms, ..)| std::cmp::Reverse(*end_ms));
+        retained.sort_by_key(|(keep_until_ms, ..)| std::cmp::Reverse(*keep_until_ms));
         for (_, host, issuance) in retained.into_iter().skip(MAX_UNUSED_HOSTS) {
             self.add_cleanup(host, issuance, IssuanceStep::Forget);
         }
@@ -252,7 +260,7 @@ impl<'a> AcmePass<'a> {
         if serving_nodes(self.state).next().is_none() {
             return;
         }
-        // While orders are queued, the results of further DNS checks would expire before they are used.
+        // While many orders are queued, the results of further DNS checks would expire before they are used.
         if orders.len() <= MAX_DNS_CHECKS {
             self.start_jobs(AcmeJob::CheckDns, dns_checks, MAX_DNS_CHECKS);
         }

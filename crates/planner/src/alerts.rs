@@ -5,9 +5,9 @@
 //! finding that has lasted long enough opens an alert, and an alert whose finding has been absent long enough resolves.
 //! `notifications` turns these changes into messages, and `rate_limit` holds messages back that would flood a target.
 //!
-//! *Guarantees:* an alert is written to the log when it opens, is notified, changes its cause or resolves, but not when
-//! its condition repeats. The [`AlertEvaluator`] measures durations by the leader's uptime, so a clock adjustment opens
-//! and resolves nothing; a new leader only restarts the timers.
+//! *Guarantees:* an alert is written to the Raft log when it opens, is notified, changes its cause or resolves, but not
+//! when its condition repeats. The [`AlertEvaluator`] measures durations by the leader's uptime, so a clock adjustment
+//! opens and resolves nothing; a new leader only restarts the timers.
 
 mod degraded;
 mod finding;
@@ -38,12 +38,13 @@ const RECOVERY_MS: u64 = 5 * MINUTE_MS;
 /// An alert of a service counts as the cause of another alert of that service only if it opened within this window. An
 /// outage long after the first crash needs its own notification.
 const CAUSE_WINDOW_MS: u64 = 5 * MINUTE_MS;
-/// Time that a dependent alert has to resolve after its cause did, before it gets its own notification.
+/// Time within which a dependent alert (one that another alert caused) may resolve after its cause has resolved. After
+/// that, the dependent alert gets its own notification.
 const DEPENDENT_GRACE_MS: u64 = MINUTE_MS;
 /// Duration for which the delivery of a message is retried.
 const DELIVERY_TIMEOUT_MS: u64 = HOUR_MS;
-/// Maximum number of alerts that one evaluation opens, resolves or notifies (each), so that the record fits into a log
-/// entry.
+/// Maximum number of alerts that one evaluation opens, resolves or notifies (each), so that the [`AlertUpdate`] fits
+/// into a Raft log entry.
 const MAX_CHANGES_PER_EVAL: usize = 100;
 /// Warnings and dependent alerts open only while fewer alerts than this are open. The remaining capacity is reserved
 /// for node and service alerts that have their own notifications.
@@ -131,7 +132,7 @@ impl AlertEvaluator {
         let overdue = alerts.outbox.iter().map(|outgoing| &outgoing.message);
         let overdue = overdue
             .filter(|message| now.pending_deadline(message.at_ms, DELIVERY_TIMEOUT_MS).is_none());
-        let record = AlertUpdate {
+        let update = AlertUpdate {
             version: alerts.version,
             ended: resolved,
             troubles: open_alerts
@@ -139,12 +140,12 @@ impl AlertEvaluator {
                 .filter(is_changed)
                 .map(|(_, changed)| changed)
                 .collect(),
-            paces: rate_limits,
+            rate_limits,
             messages,
-            given_up: overdue.map(|message| message.id).collect(),
+            abandoned_ids: overdue.map(|message| message.id).collect(),
         };
-        (record != AlertUpdate { version: alerts.version, ..AlertUpdate::default() })
-            .then_some(record)
+        (update != AlertUpdate { version: alerts.version, ..AlertUpdate::default() })
+            .then_some(update)
     }
 
     fn collect_findings(
@@ -154,13 +155,13 @@ impl AlertEvaluator {
     ) -> FindingMap {
         let mut findings = infrastructure::collect_findings(eval);
         self.warnings.collect_findings(eval, warnings, &mut findings);
-        let mut visited = 0;
+        let mut service_count = 0;
         for service in eval
             .state
             .services()
             .filter(|candidate| !candidate.removed && candidate.parent.is_none())
         {
-            visited += 1;
+            service_count += 1;
             if service.spec.mode.is_job() {
                 let missed =
                     self.schedules.entry(service.id).or_default().check_launches(eval, service);
@@ -170,7 +171,7 @@ impl AlertEvaluator {
                 tracker.collect_findings(eval, service, !self.has_evaluated, &mut findings);
             }
         }
-        if self.services.len() + self.schedules.len() > visited {
+        if self.services.len() + self.schedules.len() > service_count {
             let exists = |id: &ServiceId| {
                 eval.state.service(*id).is_some_and(|candidate| !candidate.removed)
             };
@@ -272,11 +273,11 @@ fn try_open_alert(
     open_alerts: &mut OpenAlertMap,
     id: u64,
 ) {
-    let explains = |cause: &Alert| {
+    let can_be_cause = |cause: &Alert| {
         is_node_outage(cause)
             || eval.now.pending_deadline(cause.began_ms, CAUSE_WINDOW_MS).is_some()
     };
-    let cause = finding.causes.iter().find(|key| open_alerts.get(*key).is_some_and(explains));
+    let cause = finding.causes.iter().find(|key| open_alerts.get(*key).is_some_and(can_be_cause));
     let is_minor = cause.is_some() || finding.kind == AlertKind::Warning;
     let limit = if is_minor { MINOR_ALERT_LIMIT } else { MAX_OPEN_ALERTS };
     // A storm alert replaces the alerts of its nodes, which may number thousands.
@@ -289,12 +290,12 @@ fn try_open_alert(
         object: finding.object.clone(),
         began_ms: eval.now.ms.saturating_sub(finding.min_duration_ms),
         text: finding.text.clone(),
-        more: finding.details_command.clone(),
+        details_command: finding.details_command.clone(),
         cause: cause.cloned(),
         revision: finding.revision,
         failures: 0,
-        told: Default::default(),
-        told_ms: 0,
+        notified_targets: Default::default(),
+        notified_at_ms: 0,
         reminders: 0,
     };
     open_alerts.insert(key.to_owned(), alert);
@@ -312,15 +313,15 @@ fn update_causes(
         let Some(cause) = open_alerts.get(key).and_then(|alert| alert.cause.as_ref()) else {
             continue;
         };
-        let explains = |other: &String| {
+        let can_be_cause = |other: &String| {
             open_alerts.get(other).is_some_and(|alert| other == cause || is_node_outage(alert))
         };
-        let cause = match finding.causes.iter().find(|other| explains(other)) {
+        let cause = match finding.causes.iter().find(|other| can_be_cause(other)) {
             Some(other) => Some(other.clone()),
             None => {
                 let since_ms = previous.get(key).copied().unwrap_or(eval.uptime_ms);
                 cause_gone_since.insert(key.clone(), since_ms);
-                // A service that is both pending and down still produces only one notification.
+                // A service that is both waiting for a node and down still produces only one notification.
                 let is_pending_alert = |other: &&String| {
                     let waiting = open_alerts
                         .get(*other)

@@ -19,19 +19,19 @@ pub(crate) fn desired_slots(service: &Service, filled: u32) -> u32 {
 }
 
 /// Returns the number of slots that may still be disrupted.
-fn remaining_budget(state: &State, service: ServiceId) -> u32 {
-    let Some(owner) = state.service(service) else { return u32::MAX };
+fn remaining_budget(state: &State, service_id: ServiceId) -> u32 {
+    let Some(service) = state.service(service_id) else { return u32::MAX };
     let mut slots = BTreeSet::new();
     let mut healthy = BTreeSet::new();
-    for task in state.tasks_of_service(service).filter(|task| task.fills_slot()) {
+    for task in state.tasks_of_service(service_id).filter(|task| task.fills_slot()) {
         slots.insert(task.slot);
         if is_healthy(state, task) {
             healthy.insert(task.slot);
         }
     }
     let count = |slots: &BTreeSet<u32>| u32::try_from(slots.len()).unwrap_or(u32::MAX);
-    let total = desired_slots(owner, count(&slots));
-    owner.spec.max_unavailable.resolve(total).saturating_sub(total - count(&healthy))
+    let total = desired_slots(service, count(&slots));
+    service.spec.max_unavailable.resolve(total).saturating_sub(total - count(&healthy))
 }
 
 /// Caches each service's remaining budget until one of its tasks is stopped.

@@ -27,7 +27,7 @@ pub use schedule::{next_after, validate};
 
 use schedule::CronCalendar;
 
-/// A last launch that is further in the future than this was recorded by a wrong clock. Smaller offsets are normal
+/// If the last launch is further in the future than this, its time came from a wrong clock. Smaller offsets are normal
 /// clock skew between managers.
 const MAX_CLOCK_SKEW_MS: u64 = 10 * 60_000;
 
@@ -47,7 +47,11 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     prune_history(&children, schedule, steps);
     let (date_ms, last_launch_ms) = (view.now.wall_ms, service.last_launch_ms);
     if last_launch_ms > date_ms.saturating_add(MAX_CLOCK_SKEW_MS) {
-        steps.add_change(PlanStep::SetBackLaunches { parent: service.id, last_launch_ms, date_ms });
+        steps.add_change(PlanStep::RewindSchedule {
+            parent: service.id,
+            last_launch_ms,
+            now_ms: date_ms,
+        });
         return;
     }
     let due = calendar.last_at_or_before(date_ms).filter(|at_ms| *at_ms > last_launch_ms);
@@ -63,7 +67,7 @@ fn launch_or_skip(
     view: &StageView<'_>,
     schedule: &JobSchedule,
     children: &[&Service],
-    at_ms: u64,
+    scheduled_at_ms: u64,
     steps: &mut StageSteps,
 ) {
     if !steps.take_quota() {
@@ -71,13 +75,9 @@ fn launch_or_skip(
     }
     let parent = view.service.id;
     let mut skip = |message: String| {
-        steps.add_change(PlanStep::SkipLaunch {
-            parent,
-            scheduled_at_ms: at_ms,
-            message: message.into(),
-        });
+        steps.add_change(PlanStep::SkipLaunch { parent, scheduled_at_ms, message: message.into() });
     };
-    let late_ms = view.now.wall_ms.saturating_sub(at_ms);
+    let late_ms = view.now.wall_ms.saturating_sub(scheduled_at_ms);
     if let Some(deadline_ms) = schedule.starting_deadline_ms.filter(|limit_ms| late_ms > *limit_ms)
     {
         return skip(format!(
@@ -99,7 +99,7 @@ fn launch_or_skip(
         }
         (OverlapPolicy::Forbid, None) | (OverlapPolicy::Allow, _) => {}
     }
-    steps.launch(at_ms);
+    steps.launch(scheduled_at_ms);
 }
 
 /// Removes the finished launches that exceed the history limits. `children` is sorted from newest to oldest.

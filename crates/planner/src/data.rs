@@ -2,7 +2,7 @@
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
 //! replica on another node. A *takeover* is a failover to that replica, and a *conversion* moves a part to btrfs. A
-//! *ticket* is the id of one operation.
+//! *ticket* is the id of one operation. A *group* is a set of parts that must stay on one node.
 //!
 //! The leader runs this planner once a second. Each change is a separate command, which `apply` checks again.
 
@@ -17,7 +17,7 @@ mod takeovers;
 use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
 
@@ -47,7 +47,7 @@ struct DataPlan<'a> {
     changes: Vec<DataChange>,
     /// Nodes that are running an operation on a backup repository.
     busy_nodes: BTreeSet<NodeId>,
-    searches_left: usize,
+    failed_searches_left: usize,
 }
 
 /// Returns the changes that are due. `new_ticket` generates the random ids of operations.
@@ -55,20 +55,21 @@ pub fn plan(state: &State, now: PlanTime, new_ticket: &mut dyn FnMut() -> u64) -
     if !state.has_had_protection() {
         return Vec::new();
     }
-    let (busy_nodes, searches_left) = (backups::busy_nodes(state).collect(), MAX_FAILED_SEARCHES);
+    let (busy_nodes, failed_searches_left) =
+        (backups::busy_nodes(state).collect(), MAX_FAILED_SEARCHES);
     let mut plan = DataPlan {
         state: state.clone(),
         now,
         new_ticket,
         changes: Vec::new(),
         busy_nodes,
-        searches_left,
+        failed_searches_left,
     };
     let groups = PartGroups::from_state(state);
     // Takeovers come first, because services wait for them.
-    let storms = std::cell::LazyCell::new(|| StormGuard::new(state, now.ms));
+    let storm_guard = std::cell::LazyCell::new(|| StormGuard::new(state, now.ms));
     for group in groups.all() {
-        takeovers::plan(&mut plan, group, &storms);
+        takeovers::plan(&mut plan, group, &storm_guard);
     }
     // Each plan starts at a different group, so that the same groups do not always use up the searches.
     let first = (now.ms / 1000) as usize * MAX_FAILED_SEARCHES % groups.all().len().max(1);
@@ -97,7 +98,7 @@ pub(crate) fn with_copies_planned(state: &State, groups: &[&PartGroup], now: Pla
         new_ticket: &mut new_ticket,
         changes: Vec::new(),
         busy_nodes: BTreeSet::new(),
-        searches_left: usize::MAX,
+        failed_searches_left: usize::MAX,
     };
     for group in groups {
         copies::plan(&mut plan, group);
@@ -124,12 +125,12 @@ impl DataPlan<'_> {
 
     /// Runs a search over all nodes, unless this plan has reached its limit of unsuccessful searches.
     fn search_node(&mut self, search: impl FnOnce() -> Option<NodeId>) -> Option<NodeId> {
-        let found = (self.searches_left > 0).then(search)?;
-        self.searches_left -= usize::from(found.is_none());
+        let found = (self.failed_searches_left > 0).then(search)?;
+        self.failed_searches_left -= usize::from(found.is_none());
         found
     }
 
-    fn change_part(&mut self, part_ref: &PartAt, change: PartChange) {
+    fn change_part(&mut self, part_ref: &PartAtEpoch, change: PartChange) {
         self.add(DataChange::Part { at: part_ref.clone(), change });
     }
 
@@ -138,7 +139,10 @@ impl DataPlan<'_> {
     }
 }
 
-pub(crate) fn find_part<'a>(state: &'a State, part_ref: &PartAt) -> Option<(&'a Volume, &'a Part)> {
+pub(crate) fn find_part<'a>(
+    state: &'a State,
+    part_ref: &PartAtEpoch,
+) -> Option<(&'a Volume, &'a Part)> {
     let volume = state.volume(&part_ref.volume)?;
     Some((volume, volume.parts.get(&part_ref.part).filter(|part| part.epoch == part_ref.epoch)?))
 }
@@ -157,10 +161,12 @@ fn supports_btrfs(node: &Node) -> bool {
     is_capable(node) && !node.description.worker.lacks_btrfs
 }
 
-fn plan_conversion(plan: &mut DataPlan<'_>, part_ref: &PartAt) {
+fn plan_conversion(plan: &mut DataPlan<'_>, part_ref: &PartAtEpoch) {
     let Some((volume, part)) = find_part(&plan.state, part_ref) else { return };
-    let is_backoff_over =
-        part.trouble.iter().all(|error| plan.has_elapsed(error.at_ms, CONVERT_RETRY_DELAY_MS));
+    let is_backoff_over = part
+        .transfer_failure
+        .iter()
+        .all(|error| plan.has_elapsed(error.at_ms, CONVERT_RETRY_DELAY_MS));
     let is_idle = part.is_settled() && part.backups.run.is_none() && is_backoff_over;
     if volume.needs_conversion(part)
         && is_idle

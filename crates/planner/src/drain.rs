@@ -1,15 +1,15 @@
 //! Drain: moves tasks off nodes that are drained or that no longer meet their constraints.
 //!
 //! A healthy task keeps running while its replacement starts on another node. It is stopped once the replacement is
-//! serving or, if the two must not run at once, prepared. The service's disruption budget determines how many slots
-//! move at the same time (`limiter`). An unhealthy task moves at once, and so do all remaining tasks when the drain is
-//! forced or its deadline has passed. Until then, running tasks of jobs are left to finish.
+//! serving or, if the two must not run at once, ready to start. The service's disruption budget determines how many
+//! slots move at the same time (`limiter`). An unhealthy task moves at once, and so do all remaining tasks when the
+//! drain is forced or its deadline has passed. Until then, running tasks of jobs are left to finish.
 //!
 //! A drain does not take a service down: a task that no other node can accept stays, and the drain reports why, unless
 //! enough other replicas run on nodes that are not drained. A task that violates its constraints leaves in any case.
 //!
-//! A replacement's `beside` field names the old task that it replaces. Tasks that are pinned to a target node are not
-//! handled here, because they cannot move.
+//! A replacement's `beside` field (stored as `overlaps_with`) names the old task that it replaces. Tasks that are
+//! pinned to a node are not handled here, because they cannot move.
 
 mod limiter;
 
@@ -121,7 +121,7 @@ pub(crate) struct DrainingTask<'a> {
     pub verdict: DrainVerdict<'a>,
 }
 
-/// The next action for a task that must leave its node.
+/// The next action for a task that must leave its node. `until_ms` is the time at which a wait ends at the latest.
 #[derive(Clone, Copy)]
 pub(crate) enum DrainVerdict<'a> {
     StopNow,
@@ -148,7 +148,7 @@ pub(crate) enum DrainVerdict<'a> {
     AwaitJob {
         until_ms: Option<u64>,
     },
-    /// The maximum of `allowed` slots are already moving, and `slot` is one of them.
+    /// The limit of `allowed` moving slots is reached, and `slot` is one of the moving slots.
     Queued {
         allowed: u32,
         slot: Option<u32>,

@@ -27,7 +27,7 @@ pub fn unrecorded_events(state: &State, leader: NodeId, term: u64, now_ms: u64) 
             EventDetail::Leads { term },
         ));
     }
-    let recorded = history.latest(&EventTopic::Storm).map(|(_, event)| &event.happened);
+    let recorded = history.latest(&EventTopic::Storm).map(|(_, event)| &event.detail);
     let storm = match (storm::detect(state, now_ms), recorded) {
         (None, Some(EventDetail::Storm { .. })) => Some(EventDetail::StormEnded),
         (None, _) | (Some(_), Some(EventDetail::Storm { .. })) => None,
@@ -49,37 +49,44 @@ fn wait_events(state: &State, history: &EventHistory, now_ms: u64) -> impl Itera
         let is_due = task.desired == DesiredState::Running || task.status.details.message.is_some();
         // The back-off between attempts is no wait either: the failure has its own event.
         if is_due && restart::delay::delayed_until_ms(state, task, now_ms).is_none() {
-            let (tasks, first) = unplaced.entry(task.service).or_insert((0, task));
-            *tasks += 1;
-            *first = std::cmp::min_by_key(*first, task, |task| waiting_since_ms(task));
+            let (count, longest_waiting) = unplaced.entry(task.service).or_insert((0, task));
+            *count += 1;
+            *longest_waiting =
+                std::cmp::min_by_key(*longest_waiting, task, |task| waiting_since_ms(task));
         }
     }
-    let mut waiting: BTreeMap<String, Option<Event>> = BTreeMap::new();
-    for (tasks, first) in unplaced.into_values() {
-        let reason =
-            first.status.details.message.clone().unwrap_or_else(|| "no suitable node".into());
+    let mut wait_started: BTreeMap<String, Option<Event>> = BTreeMap::new();
+    for (tasks, longest_waiting) in unplaced.into_values() {
+        let reason = longest_waiting
+            .status
+            .details
+            .message
+            .clone()
+            .unwrap_or_else(|| "no suitable node".into());
         let Some(event) = Event::for_task(
             state,
             now_ms,
             EventKind::Waiting,
-            first,
+            longest_waiting,
             EventDetail::Waits { tasks, why: reason },
         ) else {
             continue;
         };
-        let is_long = now_ms.saturating_sub(waiting_since_ms(first)) >= MIN_REPORTED_WAIT_MS;
-        let entry = waiting.entry(event.service.clone()).or_default();
+        let is_long =
+            now_ms.saturating_sub(waiting_since_ms(longest_waiting)) >= MIN_REPORTED_WAIT_MS;
+        let entry = wait_started.entry(event.service.clone()).or_default();
         *entry = entry.take().or(is_long.then_some(event));
     }
+    // A service whose wait is already recorded gets no second event. If it no longer waits, its wait has ended.
     let mut ended = Vec::new();
     for recorded in
-        history.pending_events().filter(|recorded| waiting.remove(&recorded.service).is_none())
+        history.pending_events().filter(|recorded| wait_started.remove(&recorded.service).is_none())
     {
         let Event { service, stack, .. } = recorded.clone();
         let event = Event::new(now_ms, EventKind::Waiting, &service, EventDetail::WaitEnded);
         ended.push(Event { service, stack, ..event });
     }
-    ended.into_iter().chain(waiting.into_values().flatten())
+    ended.into_iter().chain(wait_started.into_values().flatten())
 }
 
 fn waiting_since_ms(task: &Task) -> u64 {

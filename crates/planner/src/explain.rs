@@ -135,23 +135,23 @@ fn describe_placed(
         .iter()
         .filter(|node| node.id != current.node.id)
         .count();
-    let Some(next) = &inspection.best_other_node else {
+    let Some(alternative) = &inspection.best_other_node else {
         return match suitable {
             1 => format!("on {node}, the only suitable node"),
             _ => format!("on {node}; on the other suitable nodes its tasks did not start"),
         };
     };
-    if next.compare(current).is_lt() {
-        let reason = describe_advantage(inspection.strategy, next, current);
+    if alternative.compare(current).is_lt() {
+        let reason = describe_advantage(inspection.strategy, alternative, current);
         return format!(
             "on {node}; of {suitable} suitable nodes {} would be chosen now: {reason}; tasks that \
              run are not moved for that",
-            next.node.name
+            alternative.node.name
         );
     }
     format!(
         "on {node}, chosen from {suitable} suitable nodes: {}",
-        describe_advantage(inspection.strategy, current, next)
+        describe_advantage(inspection.strategy, current, alternative)
     )
 }
 
@@ -162,6 +162,8 @@ fn describe_advantage(
     runner_up: &RankedNode<'_>,
 ) -> String {
     let other = &runner_up.node.name;
+    // Each spread preference is a level that divides the nodes into branches, and each branch should get a share of the
+    // tasks.
     for (level, (own, rival)) in best.shares.iter().zip(&runner_up.shares).enumerate() {
         if own != rival {
             return format!(
@@ -235,10 +237,11 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
     let live: Vec<&Task> = view.tasks_of_node(node).filter(|task| task.holds_resources()).collect();
     let services: BTreeSet<ServiceId> = live.iter().map(|task| task.service).collect();
     let mut lines = Vec::new();
-    let storms = StormGuard::new(view, now_ms);
+    let storm_guard = StormGuard::new(view, now_ms);
     for service in services.into_iter().filter_map(|service| view.service(service)) {
         let slots = ServiceSlots::for_service(view, service.id);
-        let draining = assess_tasks(&StageView::new(view, service, &slots, &storms, now_ms.into()));
+        let draining =
+            assess_tasks(&StageView::new(view, service, &slots, &storm_guard, now_ms.into()));
         for task in live.iter().filter(|task| task.service == service.id) {
             let verdict = draining.iter().find(|draining| draining.task.id == task.id);
             let reason = match verdict.map(|draining| draining.verdict) {
@@ -255,7 +258,8 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
             }
         }
     }
-    // Switching the host off now would lose the latest writes.
+    // A `closed` transfer is in its last phase, in which no task may start with the data. Switching the host off before
+    // the transfer ends would lose the latest writes.
     let outgoing = view.transfers().filter(|(.., part, transfer)| {
         transfer.closed && transfer.source.is_none() && transfer.source_node(part) == node
     });

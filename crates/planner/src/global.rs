@@ -2,8 +2,8 @@
 //!
 //! A node gets a slot when it is ready, active and meets the constraints of the service's current revision. It loses
 //! its task when it is drained or removed or no longer meets the constraints, and that task is not replaced elsewhere.
-//! A node that is paused or unreachable keeps its task and gets no new one. The node of a slot is the target of its
-//! tasks; `apply` refuses a second slot for the same node.
+//! A node that is paused or unreachable keeps its task and gets no new one. A slot's tasks are pinned to its node,
+//! their *target*; `apply` refuses a second slot for the same node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ enum NodeEligibility {
     Eligible,
     /// The node keeps its task but gets no new one, for example because it is paused.
     KeepOnly,
-    /// The node keeps its task until that is declared lost.
+    /// The node keeps its task until the task is declared lost.
     Unreachable,
     Ineligible(RescheduleCause),
 }
@@ -88,7 +88,7 @@ fn eligibility(view: &StageView<'_>, node: Option<&Node>) -> NodeEligibility {
     let may_keep = || !is_rolling && view.service.spec.task.placement.allows_existing_task(node);
     match (node.spec.availability, node.state) {
         (NodeAvailability::Drain, _) => NodeEligibility::Ineligible(RescheduleCause::NodeDrained),
-        // An unknown node has not described itself yet.
+        // A node in the state `Unknown` has not sent its description yet.
         (_, NodeState::Unknown) => NodeEligibility::Unreachable,
         _ if !is_match && !may_keep() => {
             NodeEligibility::Ineligible(RescheduleCause::ConstraintsNotMet)
@@ -133,13 +133,13 @@ fn retire_slot(
         NodeEligibility::Ineligible(cause) => (DesiredState::Remove, cause),
     };
     // A completed task is kept as long as its node exists, so that the job does not run on that node again.
-    let done = view
+    let completed_id = view
         .completed_task(slot)
         .filter(|_| cause != RescheduleCause::NodeRemoved)
         .map(|task| task.id);
     let mut leaving = slot
         .tasks()
-        .filter(|task| Some(task.id) != done)
+        .filter(|task| Some(task.id) != completed_id)
         .filter(|task| match desired {
             DesiredState::Remove => task.desired != DesiredState::Remove,
             // On an unreachable node, only tasks that are lost or never started are stopped. Tasks that may still run
@@ -189,7 +189,7 @@ fn create_missing_tasks(view: &StageView<'_>, steps: &mut StageSteps) {
             return;
         }
         let reason = match slot.and_then(Slot::newest_task) {
-            // The attempts were exhausted under an older revision; the current revision gets its own.
+            // The restart attempts were exhausted under an older revision; the current revision gets new attempts.
             Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
             _ => TaskReason::ScaleUp,
         };

@@ -18,11 +18,11 @@ use crate::{cron, global};
 /// Marks completed tasks, and stops tasks that do not belong to the current run.
 pub(crate) fn mark_completions(view: &StageView<'_>, steps: &mut StageSteps) {
     for slot in view.slots.iter() {
-        let done = view.completed_task(&slot);
+        let completed = view.completed_task(&slot);
         let changes: Vec<(&Task, DesiredState, TaskReason)> = slot
             .tasks()
             .filter_map(|task| {
-                let (desired, reason) = next_desired_state(view, &slot, task, done)?;
+                let (desired, reason) = next_desired_state(view, &slot, task, completed)?;
                 Some((task, desired, reason))
             })
             .collect();
@@ -42,7 +42,7 @@ fn next_desired_state(
     view: &StageView<'_>,
     slot: &Slot<'_>,
     task: &Task,
-    done: Option<&Task>,
+    completed: Option<&Task>,
 ) -> Option<(DesiredState, TaskReason)> {
     if task.desired == DesiredState::Remove {
         return None;
@@ -55,8 +55,8 @@ fn next_desired_state(
     {
         return Some((DesiredState::Remove, TaskReason::ScaleDown));
     }
-    let done = done.filter(|_| task.should_run())?;
-    if done.id == task.id {
+    let completed = completed.filter(|_| task.should_run())?;
+    if completed.id == task.id {
         return Some((DesiredState::Complete, TaskReason::Completed));
     }
     // An earlier task that had been given up succeeded after all, so its successor is no longer needed.
@@ -112,7 +112,7 @@ fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut StageSteps) {
 
 /// Returns the outcome of the run once every slot has completed or exhausted its attempts.
 fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
-    let (mut done, mut exhausted) = (0usize, 0usize);
+    let (mut completed, mut exhausted) = (0usize, 0usize);
     for slot in view.slots.iter() {
         // Slots beyond the number of completions are being removed.
         if matches!(view.service.spec.mode, ServiceMode::ReplicatedJob { completions, .. }
@@ -121,7 +121,7 @@ fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
             continue;
         }
         if view.completed_task(&slot).is_some() {
-            done += 1;
+            completed += 1;
         } else if slot.active_or_ended_task().is_some() {
             return None;
         } else if slot.exhausted_task().is_some_and(|last| last.revision == view.service.revision) {
@@ -132,14 +132,14 @@ fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
         ServiceMode::ReplicatedJob { completions, .. } => completions as usize,
         ServiceMode::GlobalJob => {
             // A global job without any node has not succeeded yet.
-            (done + exhausted + global::count_vacant_nodes(view)).max(1)
+            (completed + exhausted + global::count_vacant_nodes(view)).max(1)
         }
         ServiceMode::Replicated { .. } | ServiceMode::Global => return None,
     };
-    if done >= required && exhausted == 0 {
+    if completed >= required && exhausted == 0 {
         Some(JobOutcome::Succeeded)
     } else {
-        (done + exhausted >= required).then_some(JobOutcome::Failed)
+        (completed + exhausted >= required).then_some(JobOutcome::Failed)
     }
 }
 

@@ -63,8 +63,8 @@ pub enum PlanScope<'a> {
     /// The services whose spec or tasks changed. Tasks that wait for a node are always scheduled, regardless of their
     /// service.
     Services(&'a BTreeSet<ServiceId>),
-    /// Like `Services`, for a forecast. Schedules launch nothing, because the forecast would never end, and queued
-    /// changes are not applied, because they are no consequence of the command.
+    /// Like `Services`, for a forecast (dry run). Schedules launch no jobs, because the forecast would never end, and
+    /// queued changes are not applied, because they are no consequence of the forecast command.
     Forecast(&'a BTreeSet<ServiceId>),
 }
 
@@ -85,8 +85,8 @@ pub struct ReconcilePlan {
 pub enum PlanNote {
     /// The pass reached its work limit, and the next pass continues.
     Truncated,
-    /// The speculative `apply` refused some changes, which always indicates a bug in a planner. Placements that the
-    /// rest of the pass did not read are validated only in debug builds.
+    /// The speculative `apply` refused some changes, which always indicates a bug in a planner. In release builds,
+    /// placements that the pass did not need to apply are not checked.
     Refused { count: u32 },
     /// Tasks of one service for which no node was found.
     Unplaced { service: ServiceId, tasks: usize, reason: Arc<str> },

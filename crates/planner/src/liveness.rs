@@ -87,16 +87,20 @@ fn possible_storm_zones<'a>(
     for (node, age_ms) in
         lease_ages.iter().filter(|(node, ms)| is_late(*ms) && storm::counts_for_storms(node))
     {
-        let (count, undecided) = zones.entry(storm::node_zone(node)).or_default();
+        let (count, has_unexpired) = zones.entry(storm::node_zone(node)).or_default();
         *count += 1;
-        *undecided |= *age_ms <= lease_ms;
+        *has_unexpired |= *age_ms <= lease_ms;
     }
-    zones.retain(|_, (count, undecided)| *undecided && *count >= MIN_LATE_NODES);
+    zones.retain(|_, (count, has_unexpired)| *has_unexpired && *count >= MIN_LATE_NODES);
     // The size of a zone is computed only for the remaining candidates.
-    let size = |zone: &str| {
+    let zone_size = |zone: &str| {
         view.nodes()
             .filter(|node| storm::counts_for_storms(node) && storm::node_zone(node) == zone)
             .count()
     };
-    zones.into_iter().filter(|(zone, (count, _))| count * 2 > size(zone)).map(|(z, _)| z).collect()
+    zones
+        .into_iter()
+        .filter(|(zone, (count, _))| count * 2 > zone_size(zone))
+        .map(|(z, _)| z)
+        .collect()
 }

@@ -34,13 +34,13 @@ enum LossWaitReason<'a> {
 /// Explains why tasks on unreachable nodes are not replaced, for one view of the state.
 pub struct UnreachableTasks<'a> {
     state: &'a State,
-    storms: StormGuard,
+    storm_guard: StormGuard,
     now: PlanTime,
 }
 
 impl<'a> UnreachableTasks<'a> {
     pub fn new(state: &'a State, now_ms: u64) -> Self {
-        Self { state, storms: StormGuard::new(state, now_ms), now: now_ms.into() }
+        Self { state, storm_guard: StormGuard::new(state, now_ms), now: now_ms.into() }
     }
 
     /// Returns `None` if the task is not on an unreachable node, or is about to be replaced.
@@ -50,7 +50,8 @@ impl<'a> UnreachableTasks<'a> {
             return None;
         }
         let (node, service) = (self.state.node(node)?, self.state.service(task.service)?);
-        let LossVerdict::Wait { reason, .. } = verdict(service, &self.storms, self.now, task, node)
+        let LossVerdict::Wait { reason, .. } =
+            verdict(service, &self.storm_guard, self.now, task, node)
         else {
             return None;
         };
@@ -107,7 +108,7 @@ fn tasks_on_down_nodes<'a>(view: &'a StageView<'_>) -> impl Iterator<Item = (&'a
 
 fn verdict<'a>(
     service: &Service,
-    storms: &'a StormGuard,
+    storm_guard: &'a StormGuard,
     now: PlanTime,
     task: &Task,
     node: &Node,
@@ -125,7 +126,7 @@ fn verdict<'a>(
             }
         }
     }
-    match storms.blocking_storm(node) {
+    match storm_guard.blocking_storm(node) {
         Some(hold) => {
             LossVerdict::Wait { until_ms: hold.ends_ms, reason: LossWaitReason::Storm(hold) }
         }

@@ -100,7 +100,7 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
         format!("{error}. Start them again; if they are lost for good: `cluster-manager recover`")
     })?;
     let name = &peer.name;
-    let after: Vec<&ManagerPeer> = match change {
+    let voters_after: Vec<&ManagerPeer> = match change {
         VoterChange::Promote(_) if peer.is_voter => return Ok(()),
         VoterChange::Promote(_) if !peer.is_reachable() => {
             let downtime = duration::format_rounded(peer.since_contact_ms);
@@ -116,32 +116,32 @@ pub fn check_change(peers: &[ManagerPeer], change: VoterChange) -> Result<(), St
             voters.iter().copied().filter(|other| other.id != id).collect()
         }
     };
-    if after.is_empty() {
+    if voters_after.is_empty() {
         return Err(format!(
             "{name} is the only voter; join another manager or promote a spare first"
         ));
     }
     let preposition = if matches!(change, VoterChange::Promote(_)) { "with" } else { "without" };
-    check_quorum(&after, &format!("{preposition} {name}"))
+    check_quorum(&voters_after, &format!("{preposition} {name}"))
         .map_err(|error| format!("{error}. Start them again, or demote or remove those first"))
 }
 
 /// Decides which spare replaces which dead voter: the most up-to-date spare replaces the voter that has been
 /// unreachable longest. Only one voter is replaced at a time, and never if too few voters would be reachable.
-pub fn plan_replacement(peers: &[ManagerPeer], after_ms: u64) -> VoterReplacement {
-    if after_ms == 0 {
+pub fn plan_replacement(peers: &[ManagerPeer], dead_after_ms: u64) -> VoterReplacement {
+    if dead_after_ms == 0 {
         return VoterReplacement::NotNeeded { recheck_in_ms: None };
     }
     let voters: Vec<&ManagerPeer> = peers.iter().filter(|peer| peer.is_voter).collect();
     let dead = voters
         .iter()
         .copied()
-        .filter(|peer| !peer.is_reachable() && peer.since_contact_ms >= after_ms)
+        .filter(|peer| !peer.is_reachable() && peer.since_contact_ms >= dead_after_ms)
         .max_by_key(|peer| (peer.since_contact_ms, peer.id));
     let Some(dead) = dead else {
         let unreachable = voters.iter().filter(|peer| !peer.is_reachable());
         let recheck_in_ms =
-            unreachable.map(|peer| after_ms.saturating_sub(peer.since_contact_ms)).min();
+            unreachable.map(|peer| dead_after_ms.saturating_sub(peer.since_contact_ms)).min();
         return VoterReplacement::NotNeeded { recheck_in_ms };
     };
     let dead_for = duration::format_rounded(dead.since_contact_ms);
@@ -156,9 +156,9 @@ pub fn plan_replacement(peers: &[ManagerPeer], after_ms: u64) -> VoterReplacemen
             dead.name
         ));
     };
-    let after: Vec<&ManagerPeer> =
+    let voters_after: Vec<&ManagerPeer> =
         voters.iter().copied().filter(|peer| peer.id != dead.id).chain([spare]).collect();
-    match check_quorum(&voters, "now").and_then(|()| check_quorum(&after, "afterwards")) {
+    match check_quorum(&voters, "now").and_then(|()| check_quorum(&voters_after, "afterwards")) {
         Ok(()) => VoterReplacement::Swap { promote: spare.id, demote: dead.id },
         Err(error) => {
             VoterReplacement::Blocked(format!("{} cannot be replaced: {error}", dead.name))

@@ -112,14 +112,14 @@ mod tests {
     #[test]
     fn timestamps_before_an_adjustment_are_shifted() {
         // Half an hour ago the clock was adjusted by five hours, one hour after the recorded timestamp.
-        let set_ms = NOW_MS - HOUR_MS / 2;
-        let began_ms = set_ms - HOUR_MS;
-        for wrong_ms in [set_ms - 5 * HOUR_MS, set_ms + 5 * HOUR_MS] {
-            let now = now(Some((wrong_ms, set_ms)));
-            assert_eq!(now.corrected_ms(wrong_ms - HOUR_MS), began_ms);
-            assert_eq!(now.pending_deadline(wrong_ms - HOUR_MS, HOUR_MS), None);
+        let adjusted_ms = NOW_MS - HOUR_MS / 2;
+        let began_ms = adjusted_ms - HOUR_MS;
+        for wrong_clock_ms in [adjusted_ms - 5 * HOUR_MS, adjusted_ms + 5 * HOUR_MS] {
+            let now = now(Some((wrong_clock_ms, adjusted_ms)));
+            assert_eq!(now.corrected_ms(wrong_clock_ms - HOUR_MS), began_ms);
+            assert_eq!(now.pending_deadline(wrong_clock_ms - HOUR_MS, HOUR_MS), None);
             assert_eq!(
-                now.pending_deadline(wrong_ms - HOUR_MS, 2 * HOUR_MS),
+                now.pending_deadline(wrong_clock_ms - HOUR_MS, 2 * HOUR_MS),
                 Some(began_ms + 2 * HOUR_MS)
             );
             assert_eq!(

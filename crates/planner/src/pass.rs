@@ -147,9 +147,9 @@ pub fn plan_with_limits(
             break;
         }
     }
-    // Queued changes are planned last and from the committed state. Each change may be refused individually, so they
-    // must not depend on other changes, nor other changes on them. The next pass handles their consequences. There are
-    // few of them, so all are checked in every scope.
+    // Queued changes (service updates that wait for their dependencies) are planned last and from the committed state.
+    // `apply` may refuse any single step, so they must not depend on other steps, nor other steps on them. The next
+    // pass handles their consequences. There are few of them, so all are checked in every scope.
     let queue_changes: Vec<PlanStep> = queue::plan(view).filter(|_| pass.allow_launches).collect();
     let unfinished = pass.truncated || !services.is_empty() || !queue_changes.is_empty();
     queue_changes.into_iter().for_each(|change| pass.draft.push(change));
@@ -174,7 +174,7 @@ fn with_parents(state: &State, services: &BTreeSet<ServiceId>) -> BTreeSet<Servi
 
 struct PlanningPass {
     draft: PlanDraft,
-    storms: Arc<StormGuard>,
+    storm_guard: Arc<StormGuard>,
     now: PlanTime,
     /// The plan without its changes, which are in the draft.
     plan: ReconcilePlan,
@@ -199,7 +199,7 @@ impl PlanningPass {
     fn new(view: &State, now: PlanTime, scan_limits: ScanLimits) -> Self {
         Self {
             draft: PlanDraft::new(view, now.ms),
-            storms: Arc::new(StormGuard::new(view, now.ms)),
+            storm_guard: Arc::new(StormGuard::new(view, now.ms)),
             now,
             plan: ReconcilePlan::default(),
             all_nodes_usable: None,
@@ -226,12 +226,12 @@ impl PlanningPass {
         if !self.allow_launches && service.spec.job.schedule.is_some() {
             return;
         }
-        let removed = service.removed;
+        let was_removed = service.removed;
         let mut stages = stages_for(service).iter();
         loop {
             let state = self.draft.state().clone();
             let previous_wake_ms = self.plan.wake_at_ms;
-            let changes = self.run_until_change(&state, id, removed, &mut stages, ids);
+            let changes = self.run_until_change(&state, id, was_removed, &mut stages, ids);
             // The state is copy-on-write, so writing to it while this view exists would copy data.
             drop(state);
             debug_assert!(
@@ -262,15 +262,15 @@ impl PlanningPass {
         &mut self,
         state: &State,
         id: ServiceId,
-        removed: bool,
+        was_removed: bool,
         stages: &mut std::slice::Iter<'_, StageFn>,
         ids: &mut IdGenerator,
     ) -> Option<Vec<PlanStep>> {
         // A stage may have removed the service.
-        let service = state.service(id).filter(|service| service.removed == removed)?;
+        let service = state.service(id).filter(|service| service.removed == was_removed)?;
         let slots = ServiceSlots::for_service(state, id);
-        let storms = self.storms.clone();
-        let view = StageView::new(state, service, &slots, &storms, self.now);
+        let storm_guard = self.storm_guard.clone();
+        let view = StageView::new(state, service, &slots, &storm_guard, self.now);
         stages.map(|stage| self.run_stage(*stage, &view, ids)).find(|changes| !changes.is_empty())
     }
 

@@ -37,8 +37,9 @@ pub fn pending_dependencies<'a>(
     state: &'a State,
     queued: &'a QueuedChange,
 ) -> impl Iterator<Item = &'a ServiceDependency> {
-    let after = queued.after.iter().filter(|_| queued.is_waiting());
-    after.filter(|dependency| dependency_status(state, dependency) == DependencyStatus::Pending)
+    let dependencies = queued.after.iter().filter(|_| queued.is_waiting());
+    dependencies
+        .filter(|dependency| dependency_status(state, dependency) == DependencyStatus::Pending)
 }
 
 /// Returns the changes that apply or abandon each queued change whose dependencies are decided.
@@ -56,13 +57,13 @@ fn plan_change(state: &State, queued: &QueuedChange) -> Option<PlanStep> {
         match dependency_status(state, dependency) {
             DependencyStatus::Failed(reason) if dependency.is_required => {
                 let reason = format!("{} {reason}", dependency.service).into();
-                return Some(PlanStep::GiveUpQueued { service, version, why: reason });
+                return Some(PlanStep::FailQueued { service, version, why: reason });
             }
             DependencyStatus::Pending => is_pending = true,
             DependencyStatus::Met | DependencyStatus::Failed(_) => {}
         }
     }
-    (!is_pending).then_some(PlanStep::MakeQueued { service, version })
+    (!is_pending).then_some(PlanStep::ApplyQueued { service, version })
 }
 
 fn dependency_status(state: &State, dependency: &ServiceDependency) -> DependencyStatus {
@@ -143,12 +144,12 @@ fn slots_status(
     slots: &ServiceSlots<'_>,
     dependency: &ServiceDependency,
 ) -> DependencyStatus {
-    let (mut met, mut nodes) = (0, BTreeSet::new());
+    let (mut met, mut met_nodes) = (0, BTreeSet::new());
     for slot in slots.iter() {
         match slot_status(state, service, &slot, dependency) {
             DependencyStatus::Met => {
                 met += 1;
-                nodes.extend(slot.tasks().filter_map(|task| task.extras.pinned_node));
+                met_nodes.extend(slot.tasks().filter_map(|task| task.extras.pinned_node));
             }
             DependencyStatus::Pending => {}
             failed @ DependencyStatus::Failed(_) => return failed,
@@ -158,7 +159,7 @@ fn slots_status(
         ServiceMode::Global => {
             let placement = &service.spec.task.placement;
             let is_eligible = |node: &&Node| node.accepts_tasks() && placement.allows_node(node);
-            state.nodes().filter(is_eligible).all(|node| nodes.contains(&node.id))
+            state.nodes().filter(is_eligible).all(|node| met_nodes.contains(&node.id))
         }
         _ => met >= service.replicas(),
     };
@@ -171,20 +172,22 @@ fn slot_status(
     slot: &Slot<'_>,
     dependency: &ServiceDependency,
 ) -> DependencyStatus {
-    let current = || {
+    let current_tasks = || {
         let retained = slot.tasks().filter(|task| task.reason != TaskReason::ScaleDown);
         retained.filter(|task| !state.is_outdated(service, task))
     };
     let failed =
         |reason: &str| DependencyStatus::Failed(format!("{reason} in slot {}", slot.number()));
     let is_reachable = |task: &&Task| task.node.is_some_and(|node| !state.is_node_down(node));
-    let serving = current()
+    let serving = current_tasks()
         .filter(is_reachable)
         .find(|task| task.is_serving() && !state.awaits_restore(task));
-    let last = slot.exhausted_task().filter(|last| current().any(|task| task.id == last.id));
-    let last = last.filter(|_| slot.active_or_ended_task().is_none());
-    match (dependency.condition, serving, last) {
-        (DependencyCondition::Started, ..) if current().any(has_run) => {
+    let exhausted = slot
+        .exhausted_task()
+        .filter(|exhausted| current_tasks().any(|task| task.id == exhausted.id));
+    let exhausted = exhausted.filter(|_| slot.active_or_ended_task().is_none());
+    match (dependency.condition, serving, exhausted) {
+        (DependencyCondition::Started, ..) if current_tasks().any(has_run) => {
             return DependencyStatus::Met;
         }
         (DependencyCondition::Healthy, Some(task), _) if task.is_unhealthy() => {
@@ -192,8 +195,8 @@ fn slot_status(
         }
         (DependencyCondition::Healthy, Some(_), _) => return DependencyStatus::Met,
         (DependencyCondition::Healthy, _, Some(_)) => return failed("has ended"),
-        // The service is no job, but its restart policy allows it to exit.
-        (.., Some(last)) if last.status.state == ObservedState::Complete => {
+        // The service is not a job, but its restart policy allows it to exit.
+        (.., Some(exhausted)) if exhausted.status.state == ObservedState::Complete => {
             return DependencyStatus::Met;
         }
         (.., Some(_)) => return failed("has used up its attempts"),
@@ -205,7 +208,7 @@ fn slot_status(
             ObservedState::Complete | ObservedState::Failed | ObservedState::Rejected
         )
     };
-    match current().filter(has_ended).filter(|task| task.version > dependency.since).count() {
+    match current_tasks().filter(has_ended).filter(|task| task.version > dependency.since).count() {
         MAX_SLOT_FAILURES.. => failed(&format!("ended {MAX_SLOT_FAILURES} times")),
         _ => DependencyStatus::Pending,
     }

@@ -15,8 +15,9 @@ const MAX_WINDOW_HISTORY: usize = 51;
 pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     let limit = history_limit(view);
     for slot in view.slots.iter() {
-        let done = view.completed_task(&slot).is_some();
-        let slot_exists = view.is_occupied(&slot) || done || global::has_known_node(view, &slot);
+        let is_complete = view.completed_task(&slot).is_some();
+        let slot_exists =
+            view.is_occupied(&slot) || is_complete || global::has_known_node(view, &slot);
         let keep = if slot_exists { limit } else { 0 };
         if slot.tasks().count() <= keep {
             continue;
@@ -55,12 +56,12 @@ fn prunable_tasks<'a>(view: &StageView<'a>, slot: &Slot<'a>, keep: usize) -> Vec
         rollout::gate_baseline(view, slot),
     ];
     let is_marker = |task: &Task| markers.iter().flatten().any(|marker| marker.id == task.id);
-    let (mut history, live): (Vec<&Task>, Vec<&Task>) = slot.tasks().partition(|task| {
+    let (mut prunable, retained): (Vec<&Task>, Vec<&Task>) = slot.tasks().partition(|task| {
         let is_needed = keep > 0 && is_marker(task);
         task.status.state.is_terminal() && task.desired > DesiredState::Running && !is_needed
     });
-    history.sort_unstable_by_key(|task| task.creation_order());
-    let excess = history.len().saturating_sub(keep.saturating_sub(live.len()));
-    history.truncate(excess);
-    history
+    prunable.sort_unstable_by_key(|task| task.creation_order());
+    let excess = prunable.len().saturating_sub(keep.saturating_sub(retained.len()));
+    prunable.truncate(excess);
+    prunable
 }

@@ -36,7 +36,7 @@ fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &
         }
         let previous = vacant.get(&number);
         let reason = match previous.and_then(Slot::newest_task) {
-            // The attempts were exhausted under an older revision; the current revision gets its own.
+            // The restart attempts were exhausted under an older revision; the current revision gets new attempts.
             Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
             _ => TaskReason::ScaleUp,
         };
@@ -48,8 +48,8 @@ fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &
     }
 }
 
-/// Removes slots in this order: not running, not ready, on the node with the most tasks of this service, and with the
-/// highest number.
+/// Removes the excess slots. The first to go are slots that are not running, then slots that are not ready, then slots
+/// on the node with the most tasks of this service, and then slots with the highest number.
 fn scale_down(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &mut StageSteps) {
     let mut node_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());

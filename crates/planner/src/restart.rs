@@ -6,13 +6,14 @@
 //!
 //! Reschedule: the task's node was lost. That is not the task's failure and costs no attempt.
 //!
-//! In both cases the successor is created at once and prepared while it waits. This stage also sets it to run when its
-//! delay has elapsed and no other task in the slot may be alive. If a task could not even start, preparation is the
-//! step that fails, so its successor is not scheduled before its delay has elapsed.
+//! In both cases the successor is created at once, and its worker prepares it (pulls the image and creates the
+//! container) while it waits. This stage also sets it to run when its delay has elapsed and no other task in the slot
+//! may be alive. If a task could not even start, preparation is the step that fails, so its successor is not scheduled
+//! before its delay has elapsed.
 //!
-//! A *replacement* is a new task that an update or drain starts while the old task still runs; its `beside` field names
-//! the old task. A replacement that ends is shut down (`Withdrawn`), or followed by another as long as the update needs
-//! one. If the old task ends, its replacement takes over.
+//! A *replacement* is a new task that an update or drain starts while the old task still runs; its `beside` field
+//! (stored as `overlaps_with`) names the old task. A replacement that ends is shut down (`Withdrawn`), or followed by
+//! another as long as the update needs one. If the old task ends, its replacement takes over.
 
 mod attempts;
 mod backoff;
@@ -101,7 +102,7 @@ fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mu
         beside: last
             .extras
             .overlaps_with
-            .filter(|beside| slot.active_task().is_some_and(|h| h.id == *beside)),
+            .filter(|old_id| slot.active_task().is_some_and(|active| active.id == *old_id)),
     };
     let mut revision = last.revision;
     if last.status.state == ObservedState::Lost {
@@ -150,8 +151,8 @@ fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mu
         new.not_before_ms = 0;
     }
     let runs_with = |old: &&Task| rollout::may_run_with(view, revision, old);
-    let beside = slot.active_task().filter(|old| new.beside == Some(old.id)).filter(runs_with);
-    if new.not_before_ms > 0 || slot.has_alive_task(beside.map(|old| old.id)) {
+    let overlapping = slot.active_task().filter(|old| new.beside == Some(old.id)).filter(runs_with);
+    if new.not_before_ms > 0 || slot.has_alive_task(overlapping.map(|old| old.id)) {
         new.desired = DesiredState::Ready;
     }
     steps.set_desired(last, DesiredState::Shutdown, new.reason.clone());
@@ -161,8 +162,8 @@ fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mu
     steps.create_task(revision, new);
 }
 
-/// Returns whether the task failed after the update had stopped its predecessor. A one-shot program would have exited
-/// by itself.
+/// Returns whether the task failed after the update had stopped its predecessor. In that case the program is
+/// long-running, because the predecessor of a one-shot program would have exited by itself.
 fn failed_after_stopping_predecessor(slot: &Slot<'_>, last: &Task) -> bool {
     let earlier = slot.tasks().filter(|task| task.revision != last.revision && task.has_started());
     let was_stopped = |task: &Task| {
@@ -177,8 +178,8 @@ fn failed_after_stopping_predecessor(slot: &Slot<'_>, last: &Task) -> bool {
 /// Returns whether there is another revision that this slot has not tried yet. This matters when the task's own policy
 /// allows no further attempt.
 fn has_untried_revision(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> bool {
-    let fresh = view.new_slot_revision();
+    let candidate = view.new_slot_revision();
     last.revision != view.service.revision
-        && last.revision != fresh
-        && slot.exhausted_task().is_none_or(|exhausted| exhausted.revision != fresh)
+        && last.revision != candidate
+        && slot.exhausted_task().is_none_or(|exhausted| exhausted.revision != candidate)
 }

@@ -20,7 +20,7 @@ mod pairs;
 mod parallelism;
 mod progress;
 
-use cluster_model::rollout_gate::is_comparable;
+use cluster_model::rollout_gate::can_be_baseline;
 use cluster_model::service::RolloutState;
 use cluster_model::spec::UpdateOrder;
 use cluster_model::{Rollout, Task};
@@ -41,7 +41,8 @@ pub(crate) fn needs_replacement(view: &StageView<'_>, slot: &Slot<'_>, active: &
         && (drain::move_reason(view.state, view.service, active).is_none()
             || updates_draining_task(view, slot, active))
         && rollout_state(view) != Some(RolloutState::Paused)
-        // A replacement that would only be prepared is created again when the rollout may advance.
+        // A stop-first replacement would only be prepared and not started, so it is not created until the rollout may
+        // advance.
         && (starts_before_stop(view) || may_advance(view))
 }
 
@@ -92,7 +93,7 @@ fn active_rollout<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
 pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     let from = active_rollout(view)?.from;
     let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());
-    let comparable = slot.tasks().filter(ran).filter(|task| is_comparable(view.state, task));
+    let comparable = slot.tasks().filter(ran).filter(|task| can_be_baseline(view.state, task));
     comparable.max_by_key(|task| (!task.open_ports().is_empty(), task.version))
 }
 

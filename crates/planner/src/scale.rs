@@ -68,8 +68,8 @@ fn needed_replicas(state: &State, service: &Service, requests: u32) -> Option<u3
     let scaling = service.scaling()?;
     let needed = scaling.clamp_replicas(requests.div_ceil(scaling.requests_per_replica.max(1)));
     // If requests pile up because no task is serving, more replicas would not help.
-    let is_broken = || !state.tasks_of_service(service.id).any(Task::is_serving);
-    Some(if needed > service.replicas() && is_broken() { service.replicas() } else { needed })
+    let none_serving = || !state.tasks_of_service(service.id).any(Task::is_serving);
+    Some(if needed > service.replicas() && none_serving() { service.replicas() } else { needed })
 }
 
 impl DemandHistory {

@@ -10,8 +10,9 @@
 //! state has changed.
 //!
 //! A task that does not fit first reserves capacity that is about to be released (`claim`), then preempts tasks of
-//! lower priority (`preempt`), and otherwise gets a pending reason (`messages`). If a task only lacks the service whose
-//! network it uses on the node of its data, that service is moved there (`colocation`).
+//! lower priority (`preempt`), and otherwise gets a pending reason (`messages`). A task may share the network namespace
+//! of another service. If the only obstacle is that this service does not run on the node that stores the task's data,
+//! the service is moved there (`colocation`).
 
 mod candidate;
 mod claim;
@@ -82,8 +83,8 @@ impl<'a> TaskGroup<'a> {
         PlacementRequest { service: self.service, spec: self.spec, task }
     }
 
-    /// Returns whether the task is pinned to no node by a target or a volume, so that a result for it also holds for
-    /// the group's other such tasks.
+    /// Returns whether neither its slot nor a volume pins the task to a node, so that a scheduling result for it also
+    /// holds for the group's other unpinned tasks.
     fn is_unpinned(&self, task: &Task) -> bool {
         task.extras.pinned_node.is_none() && !self.spec.uses_volumes()
     }
@@ -119,12 +120,12 @@ pub(crate) fn plan(
         // Tasks that may not preempt come last, so that they do not get capacity that their siblings freed. Tasks that
         // fit on only one node come before their siblings fill that node.
         let uses_volumes = group.spec.uses_volumes();
-        let has_home = |task| {
+        let is_pinned_by_data = |task| {
             let request = PlacementRequest { service: group.service, spec: group.spec, task };
             uses_volumes && fit::pinned_node(&view, request).is_some()
         };
         group.tasks.sort_unstable_by_key(|task| {
-            (!preempt::may_preempt(task), !has_home(task), task.slot, task.id)
+            (!preempt::may_preempt(task), !is_pinned_by_data(task), task.slot, task.id)
         });
         placer.place_group(&group);
         if placer.output.truncated {
@@ -399,13 +400,13 @@ impl<'a> TaskPlacer<'a> {
     fn handle_unplaced(&mut self, group: &TaskGroup<'a>, waiting: &[&'a Task]) {
         let mut explanation: Option<PendingExplanation> = None;
         let mut preemption = None;
-        let mut nothing_helps = false;
+        let mut has_no_remedy = false;
         let mut unplaced = 0;
         for task in waiting {
             // If no remedy exists for one task, none exists for identical tasks.
             let is_interchangeable =
                 group.is_unpinned(task) && group.spec.placement.max_per_node == 0;
-            let reserved = if nothing_helps && is_interchangeable {
+            let remedy_message = if has_no_remedy && is_interchangeable {
                 None
             } else {
                 let colocated = self
@@ -423,13 +424,13 @@ impl<'a> TaskPlacer<'a> {
             if self.output.truncated {
                 break;
             }
-            if let Some(message) = reserved {
+            if let Some(message) = remedy_message {
                 // Capacity was reserved, so the remaining tasks may now be pending for a different reason.
                 explanation = None;
                 self.set_pending_reason(task, &message);
                 continue;
             }
-            nothing_helps |= is_interchangeable;
+            has_no_remedy |= is_interchangeable;
             unplaced += 1;
             let message = match &explanation {
                 Some(explanation) if group.is_unpinned(task) => explanation.clone(),

@@ -4,18 +4,22 @@ use std::collections::BTreeSet;
 
 use cluster_model::{Service, ServiceId, State, StateDiff};
 
-/// Returns the services that changed since `last` or whose tasks changed, and the services that share a volume with
-/// them, because the data may have become free to move or may be moving now. If the queue changed, services with queued
-/// changes are included too.
-pub fn affected_services(last: &State, now: &State, changes: &StateDiff) -> BTreeSet<ServiceId> {
+/// Returns the services that changed since `previous` or whose tasks changed, and the services that share a volume with
+/// them, because the data may have become free to move or may be moving now. If the queue of deferred service updates
+/// changed, the services with queued updates are included too.
+pub fn affected_services(
+    previous: &State,
+    current: &State,
+    changes: &StateDiff,
+) -> BTreeSet<ServiceId> {
     let tasks = changes.tasks.iter().map(|task| task.service);
     let mut services: BTreeSet<ServiceId> = changes.services.iter().copied().chain(tasks).collect();
-    let versions = services.iter().flat_map(|id| [last.service(*id), now.service(*id)]);
+    let versions = services.iter().flat_map(|id| [previous.service(*id), current.service(*id)]);
     let mut volumes: BTreeSet<&str> = versions.flatten().flat_map(service_volumes).collect();
     volumes.extend(changes.volumes.iter().map(String::as_str));
-    services.extend(services_using(now, &volumes));
-    if !now.has_same_queue(last) {
-        services.extend(now.queue().map(|queued| queued.change.id()));
+    services.extend(services_using(current, &volumes));
+    if !current.has_same_queue(previous) {
+        services.extend(current.queue().map(|queued| queued.change.id()));
     }
     services
 }

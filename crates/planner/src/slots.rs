@@ -1,8 +1,10 @@
 //! A view of a service's tasks as slots, and the collector for the changes that a stage requests.
 //!
 //! A slot is filled by its *active task*. During an update or a drain, a *replacement* may fill the slot alongside it,
-//! and becomes the active task when the old one stops. A replacement's `beside` field names that old task. All other
-//! tasks of a slot are stopping or have ended.
+//! and becomes the active task when the old one stops. A replacement's `overlaps_with` field names that old task. All
+//! other tasks of a slot are stopping or have ended.
+//!
+//! A *stage* is one reconciler, which a planning pass runs over one service.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
@@ -211,8 +213,9 @@ impl<'a> Slot<'a> {
         })
     }
 
-    /// Returns the last task after which the restart policy allowed no further attempt. Tasks are compared by log
-    /// index, because such a task never changes again and the log order does not depend on clocks.
+    /// Returns the last task after which the restart policy allowed no further attempt. Tasks are compared by
+    /// `version`, the log index of their last change, because such a task never changes again and the log order does
+    /// not depend on clocks.
     pub fn exhausted_task(&self) -> Option<&'a Task> {
         let exhausted = self.tasks().filter(|task| task.reason == TaskReason::Exhausted);
         exhausted.max_by_key(|task| task.version)
@@ -358,7 +361,12 @@ impl StageSteps {
 
     /// Returns the stage's changes. Old tasks are stopped before new tasks are created, because a slot accepts only one
     /// task, or two if one replaces the other.
-    pub fn finish(self, quota: usize, service: ServiceId, ids: &mut IdGenerator) -> StageOutput {
+    pub fn finish(
+        self,
+        initial_quota: usize,
+        service: ServiceId,
+        ids: &mut IdGenerator,
+    ) -> StageOutput {
         let mut changes = self.changes;
         for (revision, tasks) in self.creations {
             let base = ids.allocate_range(tasks.len() as u64);
@@ -374,7 +382,7 @@ impl StageSteps {
         }
         StageOutput {
             changes,
-            changed_slots: quota - self.quota,
+            changed_slots: initial_quota - self.quota,
             truncated: self.truncated,
             wake_at_ms: self.wake_at_ms,
             notes: self.notes,

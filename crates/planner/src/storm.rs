@@ -16,7 +16,7 @@ use crate::now::upcoming_deadline;
 pub const ZONE_LABEL: &str = "zone";
 /// Minimum number of unreachable nodes in a storm.
 const MIN_DOWN_NODES: usize = 3;
-/// The nodes must have gone down within this time of each other.
+/// In a storm, at least [`MIN_DOWN_NODES`] nodes went down within this time of each other.
 const STORM_WINDOW_MS: u64 = 5_000;
 /// After some nodes have returned, the others get this much time to return before their tasks are replaced.
 pub const RETURN_GRACE_MS: u64 = 5_000;
@@ -127,10 +127,10 @@ impl ZoneStorm {
         let is_storm = |down_times_ms: &mut Vec<u64>| {
             down_times_ms.sort_unstable();
             let spread_ms = |window: &[u64]| window[MIN_DOWN_NODES - 1] - window[0];
-            let together = down_times_ms
+            let failed_together = down_times_ms
                 .windows(MIN_DOWN_NODES)
                 .any(|window| spread_ms(window) <= STORM_WINDOW_MS);
-            together && down_times_ms.len() * 2 > total
+            failed_together && down_times_ms.len() * 2 > total
         };
         let mut down_times_ms: Vec<u64> =
             nodes.iter().filter(is_down).map(|node| node.last_down_ms).collect();

@@ -27,7 +27,7 @@ use crate::slots::{StageSteps, StageView};
 
 /// Delay before a failed move is retried.
 const RETRY_DELAY_MS: u64 = 60 * 1000;
-/// Time after the retry delay by which a retry has started, if there is going to be one.
+/// Time after the end of the retry delay within which a retry starts, if one starts at all.
 const RETRY_START_GRACE_MS: u64 = 5 * 1000;
 
 pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
@@ -45,40 +45,44 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
             continue;
         }
         // Plan as if the data had no home yet.
-        let mut unbound = view.state.clone();
-        parts.iter().for_each(|(volume, part, _)| unbound.forget_part(volume, *part));
+        let mut unbound_state = view.state.clone();
+        parts.iter().for_each(|(volume, part, _)| unbound_state.forget_part(volume, *part));
         let Some(spec) = view.service.placement_spec(task.revision) else { continue };
         let request = PlacementRequest { service: view.service.id, spec, task };
-        let slot_key = (task.revision, fit::pinned_node(&unbound, request));
-        if no_destination.contains(&slot_key) {
+        let placement_key = (task.revision, fit::pinned_node(&unbound_state, request));
+        if no_destination.contains(&placement_key) {
             continue;
         }
         let incoming = incoming.get_or_insert_with(|| tasks_following_data(view.state));
-        // The destination of a failed move is used again only if no other node fits.
-        let failures = parts.iter().filter_map(|(.., part)| part.trouble.as_ref());
-        let mut tried: Vec<NodeId> = failures.map(|failure| failure.to).collect();
-        // Exclude the nodes that cannot store btrfs parts. The scheduler may not do so, because it sees the state
-        // without these parts, and their volume may no longer require btrfs.
+        // The destination of a failed move (recorded in `trouble`) is used again only if no other node fits.
+        let failures = parts.iter().filter_map(|(.., part)| part.transfer_failure.as_ref());
+        let mut avoided_nodes: Vec<NodeId> = failures.map(|failure| failure.to).collect();
+        // Exclude the nodes that cannot store btrfs parts. The scheduler might not exclude them, because it sees the
+        // state without these parts, and their volume may no longer require btrfs.
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
         let incapable = nodes.filter(|node| {
             !node.supports(ClusterVersion::V0_3) || node.description.worker.lacks_btrfs
         });
         let incapable: Vec<NodeId> = incapable.map(|node| node.id).collect();
-        tried.extend(&incapable);
-        let inspection = schedule::inspect_with(&unbound, task, incoming, &tried, view.now_ms);
+        avoided_nodes.extend(&incapable);
+        let inspection =
+            schedule::inspect_with(&unbound_state, task, incoming, &avoided_nodes, view.now_ms);
         // The node of a second copy is preferred, because it lacks only the latest writes.
-        let second = parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|copy| copy.node);
+        let second_copy_node =
+            parts.iter().find_map(|(.., part)| part.second.as_ref()).map(|copy| copy.node);
         let suitable = inspection
             .iter()
             .flat_map(|inspection| &inspection.tally.suitable_nodes)
             .map(|node| node.id);
-        let second = suitable.into_iter().find(|id| Some(*id) == second && !tried.contains(id));
-        let to = second.or(inspection
+        let preferred = suitable
+            .into_iter()
+            .find(|id| Some(*id) == second_copy_node && !avoided_nodes.contains(id));
+        let to = preferred.or(inspection
             .and_then(|inspection| inspection.best_other_node)
             .map(|next| next.node.id));
         let Some(to) = to.filter(|to| !incapable.contains(to)) else {
-            no_destination.insert(slot_key);
+            no_destination.insert(placement_key);
             continue;
         };
         if !steps.take_quota() {
@@ -135,20 +139,20 @@ fn parts_to_move<'a>(
     steps: &mut StageSteps,
 ) -> Vec<(&'a str, PartName, &'a Part)> {
     let (state, service) = (view.state, view.service);
-    let Some(rules) = service.placement_spec(task.revision) else { return Vec::new() };
+    let Some(spec) = service.placement_spec(task.revision) else { return Vec::new() };
     let mut parts = Vec::new();
     for (volume, name, part) in movable_parts(state, service, task) {
         let must_move = |part: &Part| {
             state.node(part.home).is_some_and(|home| {
                 let drained = home.spec.availability == NodeAvailability::Drain;
-                // A host whose role changes keeps its running tasks.
+                // A node whose role changes keeps its running tasks.
                 let is_kept = task.holds_resources()
                     && task.revision == service.revision
-                    && rules.placement.allows_existing_task(home);
-                // Only the owner's constraints count, because two services with different constraints would move the
-                // data back and forth.
+                    && spec.placement.allows_existing_task(home);
+                // Only the constraints of the service that owns the volume count, because two services with different
+                // constraints would move the data back and forth.
                 let unfit = || {
-                    state.is_volume_owner(volume, service.id) && !rules.placement.allows_node(home)
+                    state.is_volume_owner(volume, service.id) && !spec.placement.allows_node(home)
                 };
                 home.state == NodeState::Ready && (drained || !is_kept && unfit())
             })
@@ -156,13 +160,14 @@ fn parts_to_move<'a>(
         if !part.is_settled() || !must_move(part) {
             continue;
         }
-        let until =
-            |duration_ms| upcoming_deadline(view.now_ms, part.trouble.as_ref()?.at_ms, duration_ms);
-        if let Some(retry_at_ms) = until(RETRY_DELAY_MS) {
+        let deadline_after = |duration_ms| {
+            upcoming_deadline(view.now_ms, part.transfer_failure.as_ref()?.at_ms, duration_ms)
+        };
+        if let Some(retry_at_ms) = deadline_after(RETRY_DELAY_MS) {
             steps.wake_at(retry_at_ms);
             continue;
         }
-        until(RETRY_DELAY_MS + RETRY_START_GRACE_MS)
+        deadline_after(RETRY_DELAY_MS + RETRY_START_GRACE_MS)
             .into_iter()
             .for_each(|grace_end_ms| steps.wake_at(grace_end_ms));
         parts.push((volume, name, part));
@@ -207,12 +212,12 @@ pub(crate) fn retried_move_error<'a>(
     now_ms: u64,
 ) -> Option<&'a TransferFailure> {
     // A restore, or a backup that stops the task, does not wait for the retry.
-    let is_needed = |part: &Part| part.is_closed() && part.transfer.is_none();
-    if movable_parts(state, service, task).any(|(.., part)| is_needed(part)) {
+    let is_stop_urgent = |part: &Part| part.is_closed() && part.transfer.is_none();
+    if movable_parts(state, service, task).any(|(.., part)| is_stop_urgent(part)) {
         return None;
     }
-    let mut failures =
-        movable_parts(state, service, task).filter_map(|(_, _, part)| part.trouble.as_ref());
+    let mut failures = movable_parts(state, service, task)
+        .filter_map(|(_, _, part)| part.transfer_failure.as_ref());
     failures.find(|failure| {
         upcoming_deadline(now_ms, failure.at_ms, RETRY_DELAY_MS + RETRY_START_GRACE_MS).is_some()
     })

@@ -206,10 +206,10 @@ impl FileCipher {
         if block[0] != CIPHER_SUITE {
             return Err(KeyBlockError::UnknownSuite(block[0]));
         }
-        let (mut id, mut salt) = ([0; 8], [0; SALT_LEN]);
-        id.copy_from_slice(&block[1..9]);
+        let (mut id_bytes, mut salt) = ([0; 8], [0; SALT_LEN]);
+        id_bytes.copy_from_slice(&block[1..9]);
         salt.copy_from_slice(&block[9..9 + SALT_LEN]);
-        let key_id = u64::from_le_bytes(id);
+        let key_id = u64::from_le_bytes(id_bytes);
         let data_key =
             keys.and_then(|keys| keys.find(key_id)).ok_or(KeyBlockError::MissingKey(key_id))?;
         let key = derive_key(&data_key, &salt, key_context).ok_or(KeyBlockError::HeaderMismatch)?;
@@ -290,51 +290,55 @@ fn block_nonce(number: u64) -> [u8; NONCE_LEN] {
 mod tests {
     use super::*;
 
-    const PURPOSE: &[&[u8]] = &[b"test"];
+    const KEY_CONTEXT: &[&[u8]] = &[b"test"];
 
     #[test]
-    fn header_authenticates_only_with_its_key_and_purpose() {
+    fn header_authenticates_only_with_its_key_and_context() {
         let keys = Keyring::new(DataKey::generate(), Vec::new());
-        let cipher = FileCipher::create(&keys, PURPOSE).unwrap();
+        let cipher = FileCipher::create(&keys, KEY_CONTEXT).unwrap();
         let block = cipher.key_block(b"header");
         let open =
-            |keys: &Keyring, purpose: &[&[u8]], header: &[u8], block: &[u8; KEY_BLOCK_LEN]| {
-                FileCipher::open(Some(keys), purpose, header, block).map(|_| ())
+            |keys: &Keyring, key_context: &[&[u8]], header: &[u8], block: &[u8; KEY_BLOCK_LEN]| {
+                FileCipher::open(Some(keys), key_context, header, block).map(|_| ())
             };
-        assert_eq!(open(&keys, PURPOSE, b"header", &block), Ok(()));
+        assert_eq!(open(&keys, KEY_CONTEXT, b"header", &block), Ok(()));
         assert_eq!(open(&keys, &[b"other"], b"header", &block), Err(KeyBlockError::HeaderMismatch));
-        assert_eq!(open(&keys, PURPOSE, b"heades", &block), Err(KeyBlockError::HeaderMismatch));
-        let other = Keyring::new(DataKey::generate(), Vec::new());
-        let missing = Err(KeyBlockError::MissingKey(cipher.key_id()));
-        assert_eq!(open(&other, PURPOSE, b"header", &block), missing);
-        other.replace(DataKey::generate(), keys.all());
-        assert_eq!(open(&other, PURPOSE, b"header", &block), Ok(()), "an older key still decrypts");
+        assert_eq!(open(&keys, KEY_CONTEXT, b"heades", &block), Err(KeyBlockError::HeaderMismatch));
+        let other_keys = Keyring::new(DataKey::generate(), Vec::new());
+        let missing_key = Err(KeyBlockError::MissingKey(cipher.key_id()));
+        assert_eq!(open(&other_keys, KEY_CONTEXT, b"header", &block), missing_key);
+        other_keys.replace(DataKey::generate(), keys.all());
+        assert_eq!(
+            open(&other_keys, KEY_CONTEXT, b"header", &block),
+            Ok(()),
+            "an older key still decrypts"
+        );
         let wrong_secret =
             Keyring::new(DataKey::new(cipher.key_id(), [7; DATA_KEY_LEN]), Vec::new());
         assert_eq!(
-            open(&wrong_secret, PURPOSE, b"header", &block),
+            open(&wrong_secret, KEY_CONTEXT, b"header", &block),
             Err(KeyBlockError::HeaderMismatch)
         );
         for offset in 0..KEY_BLOCK_LEN {
-            let mut bad = block;
-            bad[offset] ^= 1;
-            assert!(open(&keys, PURPOSE, b"header", &bad).is_err(), "byte {offset}");
+            let mut corrupted = block;
+            corrupted[offset] ^= 1;
+            assert!(open(&keys, KEY_CONTEXT, b"header", &corrupted).is_err(), "byte {offset}");
         }
     }
 
     #[test]
     fn ciphertext_is_randomized_and_bound_to_its_location() {
         let keys = Keyring::new(DataKey::generate(), Vec::new());
-        let cipher = FileCipher::create(&keys, PURPOSE).unwrap();
-        let (mut one, mut two) = (Vec::new(), Vec::new());
-        cipher.seal(b"here", &mut one, |out| out.extend_from_slice(b"secret"));
-        cipher.seal(b"here", &mut two, |out| out.extend_from_slice(b"secret"));
-        assert_ne!(one, two);
-        assert_eq!(one.len(), 6 + ENCRYPTION_OVERHEAD);
-        assert_eq!(cipher.unseal(b"here", &one).unwrap(), b"secret");
-        assert!(cipher.unseal(b"there", &one).is_none());
-        one[NONCE_LEN] ^= 1;
-        assert!(cipher.unseal(b"here", &one).is_none());
+        let cipher = FileCipher::create(&keys, KEY_CONTEXT).unwrap();
+        let (mut first, mut second) = (Vec::new(), Vec::new());
+        cipher.seal(b"here", &mut first, |out| out.extend_from_slice(b"secret"));
+        cipher.seal(b"here", &mut second, |out| out.extend_from_slice(b"secret"));
+        assert_ne!(first, second);
+        assert_eq!(first.len(), 6 + ENCRYPTION_OVERHEAD);
+        assert_eq!(cipher.unseal(b"here", &first).unwrap(), b"secret");
+        assert!(cipher.unseal(b"there", &first).is_none());
+        first[NONCE_LEN] ^= 1;
+        assert!(cipher.unseal(b"here", &first).is_none());
         let mut block = b"headpayload".to_vec();
         cipher.seal_block(3, &mut block, 4);
         let mut body = block.split_off(4);

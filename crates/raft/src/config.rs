@@ -29,8 +29,8 @@ pub struct RaftConfig {
     pub timing: RaftTiming,
     /// Segment and cache sizes of the log.
     pub log: LogSettings,
-    /// Number of entries between snapshots. Each manager raises it by up to 25% of jitter, so that the managers do not
-    /// all write their snapshots at once.
+    /// Number of entries between snapshots. Each manager adds up to 25% of jitter, so that the managers do not all
+    /// write their snapshots at once.
     pub snapshot_entries: u64,
     /// Number of command bytes that trigger a snapshot. The entry count alone is not enough, because one entry can be
     /// large: a plan for thousands of tasks is a single entry.
@@ -99,7 +99,7 @@ pub struct RaftTiming {
     /// Maximum time for a new manager to replicate the log.
     pub catch_up_timeout: Duration,
     /// Timeout of the start-up check that this manager's log was not restored from an old copy (see
-    /// `rollback_detection`). It starts at the first contact with a peer.
+    /// `rollback_detection`). The timeout starts at the first contact with a peer.
     pub rollback_check_timeout: Duration,
     /// Delay before a failed snapshot is retried.
     pub snapshot_retry_delay: Duration,

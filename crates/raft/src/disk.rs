@@ -41,7 +41,8 @@ pub trait Disk: std::fmt::Debug + Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
     /// Makes creations, renames and removals in `dir` durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Returns a simulated delay before each batch is written. A real disk blocks its callers instead and returns zero.
+    /// Returns the simulated delay before each batch of log records is written. A real disk returns zero, because its
+    /// calls block instead.
     fn latency(&self) -> Duration {
         Duration::ZERO
     }
@@ -73,10 +74,11 @@ impl DiskFile for OsFile {
 
 impl Disk for OsDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        let missing = dir.ancestors().take_while(|dir| !dir.exists()).count();
+        let missing_count = dir.ancestors().take_while(|dir| !dir.exists()).count();
         std::fs::create_dir_all(dir)?;
-        // Always sync the last component: a crash may have happened between creating and syncing it.
-        for created in dir.ancestors().take(missing.max(1)) {
+        // Sync the parent of `dir` even if `dir` already existed: an earlier run may have crashed between creating and
+        // syncing it.
+        for created in dir.ancestors().take(missing_count.max(1)) {
             let parent = created.parent().filter(|parent| !parent.as_os_str().is_empty());
             self.sync_dir(parent.unwrap_or(Path::new(".")))?;
         }
@@ -107,9 +109,10 @@ impl Disk for OsDisk {
         let zeros = vec![0u8; 256 * 1024];
         let mut offset = 0;
         while offset < len {
-            let n = usize::try_from(len - offset).map_or(zeros.len(), |left| left.min(zeros.len()));
-            file.write_all_at(&zeros[..n], offset)?;
-            offset += n as u64;
+            let chunk_len =
+                usize::try_from(len - offset).map_or(zeros.len(), |left| left.min(zeros.len()));
+            file.write_all_at(&zeros[..chunk_len], offset)?;
+            offset += chunk_len as u64;
         }
         Ok(Arc::new(OsFile(file)))
     }

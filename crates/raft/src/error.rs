@@ -1,7 +1,7 @@
 //! Errors of a manager's log and snapshot files, with messages that an operator can act on.
 //!
-//! Errors about a file name that file. No error is retried: a manager that cannot trust or extend its files stops, and
-//! the other managers continue without it.
+//! Errors about a file name that file. No error is retried: a manager that cannot trust or append to its files stops,
+//! and the other managers continue without it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -132,7 +132,7 @@ pub enum StorageError {
         /// The id of the missing key.
         key_id: u64,
     },
-    /// A membership or snapshot metadata cannot be encoded or decoded.
+    /// A stored membership, or the metadata of a snapshot, cannot be encoded or decoded.
     #[error("cannot read {detail} at log index {index}")]
     InvalidPayload {
         /// A description of the payload.

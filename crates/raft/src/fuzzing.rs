@@ -1,8 +1,8 @@
 //! Entry points for fuzz targets: the decoders of bytes that come from a disk or from another manager.
 //!
 //! Random input almost never has a valid checksum, so a fuzzer alone would not reach the parsers behind the checksums,
-//! although an attacker or a bug can. The entry points can therefore supply valid checksums. The module exists only
-//! with the feature `fuzzing` and is not part of a manager.
+//! although an attacker or a bug can reach them. The entry points therefore offer to supply valid checksums. The module
+//! exists only with the feature `fuzzing` and is not part of a manager.
 
 use std::io;
 use std::path::Path;
@@ -45,18 +45,18 @@ pub enum SegmentEnd {
 /// entry encodes to the same bytes again.
 pub fn records(bytes: &[u8]) -> (usize, SegmentEnd) {
     let mut count = 0;
-    let stop = record::scan(bytes, 0, SEGMENT_NUMBER, None, |offset, record| {
+    let scan_end = record::scan(bytes, 0, SEGMENT_NUMBER, None, |offset, record| {
         count += 1;
-        // Other record types may have trailing bytes that the decoder ignores.
+        // Only entries are compared: other record types may have trailing bytes that the decoder ignores.
         if matches!(record, LogRecord::Entry(_)) {
-            let durable = record::u32_at(bytes, offset + 4).unwrap_or_default();
+            let durable_len = record::u32_at(bytes, offset + 4).unwrap_or_default();
             let mut encoded = Vec::new();
             let location = RecordLocation { segment: SEGMENT_NUMBER, offset: offset as u64 };
-            record.encode(durable, location, None, &mut encoded);
+            record.encode(durable_len, location, None, &mut encoded);
             assert!(bytes[offset..].starts_with(&encoded), "{record:?}");
         }
     });
-    let end = match stop {
+    let end = match scan_end {
         ScanEnd::Sealed | ScanEnd::Clean { .. } => SegmentEnd::Intact,
         ScanEnd::Torn { end, dirty_end } => {
             assert!(end < dirty_end && dirty_end <= bytes.len());
@@ -70,18 +70,18 @@ pub fn records(bytes: &[u8]) -> (usize, SegmentEnd) {
     (count, end)
 }
 
-/// Frames an arbitrary body as a record with valid checksums. `durable` goes into the record header: it is the number
-/// of bytes of the segment that were synced when the record was written.
-pub fn frame(body: &[u8], durable: u32) -> Vec<u8> {
+/// Frames an arbitrary body as a record with valid checksums. `durable_len` goes into the record header: it is the
+/// number of bytes of the segment that were synced when the record was written.
+pub fn frame(body: &[u8], durable_len: u32) -> Vec<u8> {
     let mut out = Vec::with_capacity(record::HEADER_LEN + body.len() + 1);
     let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    for number in [len, durable, crc32fast::hash(body)] {
+    for number in [len, durable_len, crc32fast::hash(body)] {
         out.extend_from_slice(&number.to_le_bytes());
     }
-    let mut sum = crc32fast::Hasher::new();
-    sum.update(&out);
-    sum.update(&SEGMENT_NUMBER.to_le_bytes());
-    out.extend_from_slice(&sum.finalize().to_le_bytes());
+    let mut checksum = crc32fast::Hasher::new();
+    checksum.update(&out);
+    checksum.update(&SEGMENT_NUMBER.to_le_bytes());
+    out.extend_from_slice(&checksum.finalize().to_le_bytes());
     out.extend_from_slice(body);
     out.push(0xA5);
     out
@@ -92,8 +92,8 @@ pub fn segment(bytes: &[u8], fix_checksum: bool) {
     let mut bytes = bytes.to_vec();
     if fix_checksum && bytes.len() >= 512 {
         bytes[..8].copy_from_slice(b"CLRAFTLG");
-        let sum = crc32fast::hash(&bytes[12..512]);
-        bytes[8..12].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[12..512]);
+        bytes[8..12].copy_from_slice(&checksum.to_le_bytes());
     }
     let path = segment::file_path(Path::new("/log"), SEGMENT_NUMBER);
     let disk = SingleFileDisk { name: file_name(&path), content: bytes.into() };
@@ -109,26 +109,26 @@ pub fn snapshot(bytes: &[u8], fix_checksum: bool) -> Option<State> {
         bytes[..8].copy_from_slice(b"CLRAFTSN");
         let len = record::u32_at(&bytes, 24).unwrap_or_default() as usize;
         let end = bytes.len().min(len.saturating_add(28));
-        let sum = crc32fast::hash(&bytes[12..end]);
-        bytes[8..12].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&bytes[12..end]);
+        bytes[8..12].copy_from_slice(&checksum.to_le_bytes());
     }
     let disk = SingleFileDisk { name: "1-1.snap".to_owned(), content: bytes.into() };
     let store =
         SnapshotStore::open_with(Arc::new(disk), Path::new("/snapshots"), OWNER.cluster_id, None);
     let (_, file) = store.as_ref().ok()?.current()?;
     let store = store.ok()?;
-    let read = store.read(&file);
-    if read.is_ok() {
+    let decoded = store.read(&file);
+    if decoded.is_ok() {
         assert!(store.verify(&file).is_ok(), "a readable snapshot fails verification");
     }
-    read.ok().map(|(_, state)| state)
+    decoded.ok().map(|(_, state)| state)
 }
 
 /// Parses `bytes` as the uncompressed state of a snapshot, and checks that the state survives a round trip.
 pub fn state(bytes: &[u8]) -> Option<State> {
-    let read = format::decode_state(&mut &*bytes).ok()?;
-    assert!(round_trip(&read) == read, "the state changed in a round trip");
-    Some(read)
+    let decoded = format::decode_state(&mut &*bytes).ok()?;
+    assert!(round_trip(&decoded) == decoded, "the state changed in a round trip");
+    Some(decoded)
 }
 
 /// Parses `bytes` as a message between managers. The first byte selects the message type.
@@ -150,10 +150,10 @@ pub fn envelope(bytes: &[u8]) {
 
 /// Checks that a decodable value has a stable encoding across round trips.
 fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
-    let Ok(read) = codec::decode::<T>(bytes) else { return };
-    let once = codec::encode(&read).expect("a decoded value can be encoded");
-    let read: T = codec::decode(&once).expect("an encoded value can be decoded");
-    let twice = codec::encode(&read).expect("a decoded value can be encoded");
+    let Ok(decoded) = codec::decode::<T>(bytes) else { return };
+    let once = codec::encode(&decoded).expect("a decoded value can be encoded");
+    let decoded: T = codec::decode(&once).expect("an encoded value can be decoded");
+    let twice = codec::encode(&decoded).expect("a decoded value can be encoded");
     assert_eq!(once, twice, "the encoding is not stable");
 }
 
@@ -188,7 +188,7 @@ fn file_name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-fn read_only() -> io::Error {
+fn read_only_error() -> io::Error {
     io::ErrorKind::ReadOnlyFilesystem.into()
 }
 
@@ -202,7 +202,7 @@ impl Disk for SingleFileDisk {
     }
 
     fn create(&self, _: &Path, _: u64) -> io::Result<Arc<dyn DiskFile>> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -213,11 +213,11 @@ impl Disk for SingleFileDisk {
     }
 
     fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn remove(&self, _: &Path) -> io::Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {
@@ -230,13 +230,13 @@ struct ReadOnlyFile(Arc<[u8]>);
 impl DiskFile for ReadOnlyFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
-        let part = start.checked_add(buffer.len()).and_then(|end| self.0.get(start..end));
-        buffer.copy_from_slice(part.ok_or(io::ErrorKind::UnexpectedEof)?);
+        let bytes = start.checked_add(buffer.len()).and_then(|end| self.0.get(start..end));
+        buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
         Ok(())
     }
 
     fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
-        Err(read_only())
+        Err(read_only_error())
     }
 
     fn sync(&self) -> io::Result<()> {

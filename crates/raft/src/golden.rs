@@ -46,12 +46,12 @@ fn hex(bytes: &[u8]) -> String {
 
 fn unhex(text: &str) -> Vec<u8> {
     assert!(text.len().is_multiple_of(2), "odd number of digits");
-    let digits = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
-    (0..text.len()).step_by(2).map(digits).collect()
+    let parse_byte = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
+    (0..text.len()).step_by(2).map(parse_byte).collect()
 }
 
-/// Loads a golden file as a map from name to bytes. With UPDATE_GOLDEN, values that have no line yet are appended
-/// first.
+/// Loads a golden file as a map from name to bytes. `current` has the samples as this release encodes them. With
+/// UPDATE_GOLDEN, samples that have no line yet are appended first.
 fn load_golden(file: &str, current: &[(String, Vec<u8>)]) -> BTreeMap<String, Vec<u8>> {
     let path = golden_path(file);
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -82,7 +82,7 @@ fn load_golden(file: &str, current: &[(String, Vec<u8>)]) -> BTreeMap<String, Ve
     golden
 }
 
-/// Encodes the samples for a cluster of this version.
+/// Encodes the sample commands as a cluster at `version` would write them.
 fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> {
     let encode = |(name, body): (String, Command)| {
         let mut envelope = samples::envelope(&name, body);
@@ -93,8 +93,9 @@ fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> 
     samples::commands().into_iter().map(encode).collect()
 }
 
-/// The first byte of an encoded command is its format version. A golden line has the oldest version that contains the
-/// command, whereas this release always writes 11, the version of 0.3.0. The comparison therefore replaces that byte.
+/// The first byte of an encoded command is its format version. A golden line starts with the oldest version that has
+/// the command, whereas this release always writes 11, the version of 0.3.0. The comparison therefore replaces that
+/// byte.
 #[test]
 fn commands_of_0_3_0_are_read_and_written_unchanged() {
     let mut samples = encoded_samples(ClusterVersion::V0_3);
@@ -104,8 +105,9 @@ fn commands_of_0_3_0_are_read_and_written_unchanged() {
     let golden = load_golden("commands.hex", &current);
     for (name, envelope, written) in samples {
         let bytes = &golden[&name];
-        let read = format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(read, envelope, "{name} decodes to a different value");
+        let decoded =
+            format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+        assert_eq!(decoded, envelope, "{name} decodes to a different value");
         if envelope.version < ClusterVersion::V0_4 {
             assert_eq!(
                 hex(&written),
@@ -125,9 +127,9 @@ fn commands_of_0_4_0_are_read_unchanged() {
     let golden = load_golden("commands-13.hex", &current);
     for (name, envelope, written) in samples {
         for bytes in [&golden[&name], &written] {
-            let read =
+            let decoded =
                 format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
-            assert_eq!(read, envelope, "{name} decodes to a different value");
+            assert_eq!(decoded, envelope, "{name} decodes to a different value");
         }
     }
 }
@@ -159,10 +161,10 @@ fn membership_and_snapshot_meta_match_golden_bytes() {
         ("snapshot-meta".to_owned(), codec::encode(&meta).unwrap().to_vec()),
     ];
     let golden = load_golden("consensus.hex", &current);
-    let read: Membership = codec::decode(&golden["members"]).unwrap();
-    assert_eq!(read, members);
-    let read: super::types::SnapshotMeta = codec::decode(&golden["snapshot-meta"]).unwrap();
-    assert_eq!(read, meta);
+    let decoded: Membership = codec::decode(&golden["members"]).unwrap();
+    assert_eq!(decoded, members);
+    let decoded: super::types::SnapshotMeta = codec::decode(&golden["snapshot-meta"]).unwrap();
+    assert_eq!(decoded, meta);
     for (name, bytes) in current {
         assert_eq!(hex(&golden[&name]), hex(&bytes), "{name} is encoded differently");
     }
@@ -183,12 +185,13 @@ fn applied_state_matches_golden_bytes() {
         samples::data::state(),
         samples::monitoring::state(),
     ];
-    let name = |format| if format == 1 { "state".to_owned() } else { format!("state-{format}") };
+    let line_name =
+        |format| if format == 1 { "state".to_owned() } else { format!("state-{format}") };
     let current: Vec<_> = (1..)
         .zip(&states)
-        .map(|(format, state)| (name(format), encode_state_bytes(state)))
+        .map(|(format, state)| (line_name(format), encode_state_bytes(state)))
         .collect();
-    let old = load_golden("state.hex", &current);
+    let legacy_golden = load_golden("state.hex", &current);
     let upgraded = states.clone().map(|mut state| {
         let raise = Envelope { version: ClusterVersion::V0_4, ..Command::RaiseVersion.into() };
         cluster_model::apply_entry(&mut state, u64::MAX, &raise).reply.unwrap();
@@ -196,23 +199,30 @@ fn applied_state_matches_golden_bytes() {
     });
     let named_field_bytes: Vec<_> = (1..)
         .zip(&upgraded)
-        .map(|(format, state)| (name(format), encode_state_bytes(state)))
+        .map(|(format, state)| (line_name(format), encode_state_bytes(state)))
         .collect();
-    let new = load_golden("state-13.hex", &named_field_bytes);
+    let named_field_golden = load_golden("state-13.hex", &named_field_bytes);
     let decode = |mut bytes: &[u8]| format::decode_state(&mut bytes).unwrap();
     for (((name, applied), format), upgraded) in current.iter().zip(1u8..).zip(&upgraded) {
-        let bytes = &old[name];
+        let bytes = &legacy_golden[name];
         assert_eq!(bytes.first(), Some(&format), "{name} claims another format");
-        let read = decode(bytes);
+        let decoded = decode(bytes);
         // This release writes only state format 4 (of 0.2.0) and 9 (of 0.3.0), so the expected format byte is replaced.
-        let bytes = [&[if format <= 4 { 4 } else { 9 }], &bytes[1..]].concat();
-        assert_eq!(hex(&encode_state_bytes(&read)), hex(&bytes), "{name} is encoded differently");
-        assert_eq!(hex(applied), hex(&bytes), "apply produces a different {name}");
+        let expected = [&[if format <= 4 { 4 } else { 9 }], &bytes[1..]].concat();
+        assert_eq!(
+            hex(&encode_state_bytes(&decoded)),
+            hex(&expected),
+            "{name} is encoded differently"
+        );
+        assert_eq!(hex(applied), hex(&expected), "apply produces a different {name}");
         assert!(
-            read == states[usize::from(format) - 1],
+            decoded == states[usize::from(format) - 1],
             "{name} decodes to a different state than apply produces"
         );
-        assert!(decode(&new[name]) == *upgraded, "{name} of 0.4.0 decodes to a different state");
+        assert!(
+            decode(&named_field_golden[name]) == *upgraded,
+            "{name} of 0.4.0 decodes to a different state"
+        );
         assert!(
             decode(&encode_state_bytes(upgraded)) == *upgraded,
             "{name} loses data when it is stored by field name"
@@ -246,8 +256,8 @@ fn golden_snapshot_file_is_readable() {
     let store = SnapshotStore::open(Arc::new(disk), dir, 7).unwrap();
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, snapshot_meta_at(3, 41));
-    let (_, read) = store.read(&file).unwrap();
-    assert_eq!(encode_state_bytes(&read), encode_state_bytes(&state));
+    let (_, decoded) = store.read(&file).unwrap();
+    assert_eq!(encode_state_bytes(&decoded), encode_state_bytes(&state));
 }
 
 fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
@@ -275,18 +285,18 @@ fn records() -> Vec<(&'static str, LogRecord)> {
 
 #[test]
 fn log_records_match_golden_bytes() {
-    let bytes = |record: &LogRecord| {
+    let encode = |record: &LogRecord| {
         let mut bytes = Vec::new();
         record.encode(512, LOCATION, None, &mut bytes);
         bytes
     };
     let current: Vec<_> =
-        records().iter().map(|(name, record)| ((*name).to_owned(), bytes(record))).collect();
+        records().iter().map(|(name, record)| ((*name).to_owned(), encode(record))).collect();
     let golden = load_golden("records.hex", &current);
     for (name, record) in records() {
-        let (read, end) = record::read(&golden[name], LOCATION, None).unwrap();
-        assert_eq!((read, end), (record.clone(), golden[name].len()), "{name}");
-        assert_eq!(hex(&bytes(&record)), hex(&golden[name]), "{name} is encoded differently");
+        let (decoded, end) = record::read(&golden[name], LOCATION, None).unwrap();
+        assert_eq!((decoded, end), (record.clone(), golden[name].len()), "{name}");
+        assert_eq!(hex(&encode(&record)), hex(&golden[name]), "{name} is encoded differently");
     }
 }
 
@@ -298,7 +308,7 @@ fn golden_keys() -> Keyring {
 /// Ciphertext differs on every run, so the golden files only have to be readable with the key.
 #[test]
 fn encrypted_golden_files_are_readable() {
-    let (log_dir, dir) = (Path::new("/raft/log"), Path::new("/raft/snapshots"));
+    let (log_dir, snapshot_dir) = (Path::new("/raft/log"), Path::new("/raft/snapshots"));
     let settings = LogSettings { segment_bytes: 2048, cache_bytes: 1024 };
     let open_log = |disk: &SimDisk| {
         let keys = Some(golden_keys());
@@ -327,7 +337,7 @@ fn encrypted_golden_files_are_readable() {
     let state = samples::state();
     let open_store = |disk: &SimDisk| {
         let disk = Arc::new(disk.clone());
-        SnapshotStore::open_with(disk, dir, 7, Some(golden_keys())).unwrap()
+        SnapshotStore::open_with(disk, snapshot_dir, 7, Some(golden_keys())).unwrap()
     };
     let file = open_store(&disk).write(&snapshot_meta_at(3, 41), &state).unwrap();
     let snapshot = disk.bytes(&file.path);
@@ -346,13 +356,13 @@ fn encrypted_golden_files_are_readable() {
     let store = open_store(&disk);
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, snapshot_meta_at(3, 41));
-    let (_, read) = store.read(&file).unwrap();
-    assert_eq!(encode_state_bytes(&read), encode_state_bytes(&state));
+    let (_, decoded) = store.read(&file).unwrap();
+    assert_eq!(encode_state_bytes(&decoded), encode_state_bytes(&state));
 }
 
 const OWNER: LogOwner = LogOwner { cluster_id: 7, node_id: 1 };
 
-fn open(disk: &SimDisk) -> Result<(RaftLog, super::log::LogThread), StorageError> {
+fn open_plaintext_log(disk: &SimDisk) -> Result<(RaftLog, super::log::LogThread), StorageError> {
     let settings = LogSettings { segment_bytes: 2048, cache_bytes: 1024 };
     RaftLog::open(
         Arc::new(disk.clone()),
@@ -384,7 +394,7 @@ fn entries() -> Vec<LogEntry> {
 fn log_segment_matches_golden_bytes() {
     let vote = StoredVote { term: 3, node: 1, committed: true };
     let disk = SimDisk::default();
-    let (log, thread) = open(&disk).unwrap();
+    let (log, thread) = open_plaintext_log(&disk).unwrap();
     run_and_wait(|done| log.save_vote(vote, done));
     for entry in entries() {
         run_and_wait(|done| log.append(vec![entry], done));
@@ -398,7 +408,7 @@ fn log_segment_matches_golden_bytes() {
     assert_eq!(hex(&current[0].1), hex(&golden["segment"]), "the segment is encoded differently");
     let disk = SimDisk::default();
     write_file(&disk, &path, &golden["segment"]);
-    let (log, thread) = open(&disk).unwrap();
+    let (log, thread) = open_plaintext_log(&disk).unwrap();
     assert_eq!(log.vote(), Some(vote));
     assert_eq!(log.read(0..u64::MAX, usize::MAX).unwrap(), entries());
     log.close();

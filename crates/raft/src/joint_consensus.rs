@@ -4,8 +4,8 @@
 //! and the new voters. If the client or the leader disappears after the first step, the group stays in joint consensus
 //! and tolerates fewer failures than its operators expect.
 //!
-//! *Guarantees:* whichever manager is the leader commits the second step. A change runs in its own task, which
-//! terminates by itself, so a client that disconnects does not cancel the change.
+//! *Guarantees:* whichever manager is the leader commits the second step. Each change runs in its own spawned task with
+//! a timeout, so a client that disconnects does not cancel the change.
 
 use std::collections::BTreeSet;
 use std::sync::Weak;
@@ -36,11 +36,11 @@ fn is_joint_config(metrics: &Metrics) -> bool {
 pub(super) async fn finish_joint_changes(raft: Raft, node: Weak<RaftNodeInner>) {
     let mut metrics = raft.metrics();
     loop {
-        let unfinished = {
+        let must_finish = {
             let current = metrics.borrow_watched();
             current.current_leader == Some(current.id) && is_joint_config(&current)
         };
-        if unfinished {
+        if must_finish {
             let Some(node) = node.upgrade().map(RaftNode::from) else { return };
             // The loop retries as long as this manager is the leader.
             if let Err(error) = node.finish_joint_change().await {
@@ -75,7 +75,7 @@ impl From<AttemptError> for MembersError {
     fn from(failure: AttemptError) -> Self {
         match failure {
             AttemptError::NotLeader(_) => Self::NotDone { reason: "no manager leads".into() },
-            AttemptError::NotDone(reason) | AttemptError::Unsupported(reason) => {
+            AttemptError::NoEffect(reason) | AttemptError::Unsupported(reason) => {
                 Self::NotDone { reason }
             }
             AttemptError::Unknown(reason) => Self::Unknown { reason },
@@ -94,7 +94,7 @@ impl RaftNode {
         if is_joint() {
             let deadline = Instant::now() + self.timing().quorum_timeout;
             let _guard = self.lock_membership(deadline).await?;
-            // The change that held the lock before has usually finished the second step.
+            // Check again: the previous holder of the lock has usually committed the second step by now.
             if is_joint() {
                 let no_op = ChangeMembers::AddVoterIds(BTreeSet::new());
                 self.commit_membership_change(no_op, true, deadline).await?;
@@ -158,10 +158,10 @@ impl RaftNode {
 }
 
 pub(super) fn change_in_progress() -> AttemptError {
-    AttemptError::NotDone("another change of the managers is under way; try again".into())
+    AttemptError::NoEffect("another change of the managers is under way; try again".into())
 }
 
-/// Converts an error of openraft into a failure. Returns `None` if the change should be retried shortly.
+/// Converts an error of openraft into an `AttemptError`. Returns `None` if the change should be retried shortly.
 pub(super) fn classify_change_error(
     error: RaftError<Types, ClientWriteError<Types>>,
 ) -> Option<AttemptError> {
@@ -173,7 +173,7 @@ pub(super) fn classify_change_error(
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => {
             AttemptError::Unknown("the leader was replaced meanwhile".into())
         }
-        RaftError::APIError(other) => AttemptError::NotDone(other.to_string()),
+        RaftError::APIError(other) => AttemptError::NoEffect(other.to_string()),
         RaftError::Fatal(fatal) => {
             AttemptError::Unknown(format!("the leader has stopped: {fatal}"))
         }

@@ -1,4 +1,4 @@
-//! This manager's view of the leadership, and the task that publishes it along with fatal errors.
+//! This manager's view of the leadership, and the task that publishes that view and Raft's fatal errors.
 
 use std::time::Duration;
 
@@ -49,45 +49,46 @@ fn current_leadership(metrics: &Metrics, quorum_timeout: Duration) -> Leadership
     }
 }
 
-/// Updates `leadership` and `fatal` until Raft stops.
+/// Publishes the leadership and the first fatal error until Raft stops. `failures` receives the fatal errors of the log
+/// and of the state machine.
 pub(crate) async fn watch_leadership(
     raft: Raft,
     timing: RaftTiming,
     leadership: watch::Sender<LeadershipState>,
-    fatal: watch::Sender<Option<String>>,
+    fatal_error: watch::Sender<Option<String>>,
     mut failures: [watch::Receiver<Option<String>>; 2],
 ) {
     let mut metrics = raft.metrics();
     let quorum_timeout = timing.election_max * 4;
     loop {
-        let (current, stopped) = {
+        let (current, raft_error) = {
             let metrics = metrics.borrow_watched();
             (current_leadership(&metrics, quorum_timeout), metrics.running_state.clone().err())
         };
         let failure_reason =
             failures.iter_mut().find_map(|failure| failure.borrow_and_update().clone());
-        if let Some(reason) = failure_reason.or_else(|| stopped.map(|error| error.to_string())) {
-            leadership.send_modify(|last| last.this_node_leads_and_caught_up = false);
-            fatal.send_replace(Some(reason));
+        if let Some(reason) = failure_reason.or_else(|| raft_error.map(|error| error.to_string())) {
+            leadership.send_modify(|published| published.this_node_leads_and_caught_up = false);
+            fatal_error.send_replace(Some(reason));
             return;
         }
         let leads = current.this_node_leads_and_caught_up;
-        leadership.send_if_modified(|last| {
-            let changed = *last != current;
+        leadership.send_if_modified(|published| {
+            let changed = *published != current;
             if changed {
                 tracing::info!(term = current.term, leader = ?current.leader, leads, "leadership changed");
-                *last = current;
+                *published = current;
             }
             changed
         });
-        let [log, machine] = &mut failures;
+        let [log_failure, apply_failure] = &mut failures;
         tokio::select! {
             changed = metrics.changed() => if changed.is_err() {
-                leadership.send_modify(|last| last.this_node_leads_and_caught_up = false);
+                leadership.send_modify(|published| published.this_node_leads_and_caught_up = false);
                 return;
             },
-            Ok(()) = log.changed() => {},
-            Ok(()) = machine.changed() => {},
+            Ok(()) = log_failure.changed() => {},
+            Ok(()) = apply_failure.changed() => {},
             () = tokio::time::sleep(QUORUM_CHECK_INTERVAL), if leads => {},
         }
     }

@@ -9,12 +9,13 @@
 //! - `recent_commands`: the results of recently applied commands.
 //! - `peer_versions`: the command versions that all managers support.
 //! - `leadership`: the current leader.
-//! - `state_machine`: applies commands and publishes views. `snapshot_policy` decides when to write a snapshot.
+//! - `state_machine`: applies commands and publishes read-only views of the state. `snapshot_policy` decides when to
+//!   write a snapshot.
 //! - `network` and `service`: the gRPC client and server, with `vote_request` (a wire format) and `snapshot_stall` (the
 //!   timeout of snapshot transfers).
 //! - `storage`, `log`, `snapshot` and `disk`: durable storage.
 //! - `offline`: the Raft directory of a stopped manager.
-//! - `types`: openraft's generic types, which no other crate names.
+//! - `types`: our instances of openraft's generic types. No other crate refers to them.
 //!
 //! Out of scope: the meaning of commands, TLS, authorization and running a gRPC server. An injected `Connector`
 //! provides the channels to peers, and middleware checks the caller's role before a request reaches `RaftService`.

@@ -1,14 +1,15 @@
 //! A manager's durable log: entries, votes, and commit and purge markers, appended to checksummed segments.
 //!
-//! Callers append and read, and one thread (`writer`) writes. All operations that were queued while it was busy become
-//! one write and one `fdatasync`. An append is acknowledged only after that sync. The first write or sync error stops
-//! the log: nothing is acknowledged after it, because the contents of the disk are unknown after a failed sync.
+//! Callers append and read, and one thread (`writer`) writes. All operations that were queued while the writer was busy
+//! become one write and one `fdatasync`. An append is acknowledged only after that sync. The first write or sync error
+//! stops the log: nothing is acknowledged afterwards, because the contents of the disk are unknown after a failed sync.
 //!
 //! This module does not interpret entries. `storage` connects the log to openraft.
 
 // The log is our own because raft-engine, fjall, redb, LMDB and SQLite have slower appends, write amplification or long
-// builds, and none of them distinguishes a torn tail from corruption. Votes and truncations are records like entries.
-// Segments are zero-filled, because space that `fallocate` merely reserves needs metadata updates during the sync.
+// builds, and none of them distinguishes a torn tail from corruption. Votes and truncations are appended as records,
+// just as entries are. Segments are zero-filled, because space that `fallocate` merely reserves needs metadata updates
+// during the sync.
 
 mod index;
 pub(crate) mod record;
@@ -160,14 +161,14 @@ impl RaftLog {
         disk.create_dir(dir).map_err(StorageError::io("create", dir))?;
         let mut index = EntryIndex::new();
         let files = LogFiles { disk, dir: dir.to_path_buf(), owner, settings, keys };
-        let active = recover::recover(&files, &mut index)?;
+        let active_segment = recover::recover(&files, &mut index)?;
         let shared = Arc::new(SharedLogState {
             index: Mutex::new(index),
             queued: AtomicUsize::new(0),
             failure: watch::Sender::new(None),
         });
         let (ops, queue): (_, Receiver<WriteOp>) = sync_channel(QUEUE_CAPACITY);
-        let writer = LogWriter::new(files, shared.clone(), active);
+        let writer = LogWriter::new(files, shared.clone(), active_segment);
         if threading == ThreadingMode::CallerRuntime {
             let wake = Arc::new(Notify::new());
             tokio::spawn(writer.run_as_task(queue, wake.clone()));
@@ -187,8 +188,8 @@ impl RaftLog {
 
     /// Waits until the queue can accept another operation without blocking.
     pub(crate) async fn wait_for_capacity(&self) {
-        let full = || self.shared.queued.load(Ordering::Relaxed) >= QUEUE_CAPACITY;
-        while full() && self.shared.stop_error().is_none() {
+        let is_full = || self.shared.queued.load(Ordering::Relaxed) >= QUEUE_CAPACITY;
+        while is_full() && self.shared.stop_error().is_none() {
             tokio::time::sleep(CAPACITY_POLL_INTERVAL).await;
         }
     }
@@ -284,14 +285,15 @@ impl RaftLog {
         (purged, last.or(purged))
     }
 
-    /// Reads the available entries of `range`, up to about `limit` bytes but at least one entry.
+    /// Reads the available entries of `range`, up to about `max_bytes` but at least one entry.
     pub(crate) fn read(
         &self,
         range: Range<u64>,
-        limit: usize,
+        max_bytes: usize,
     ) -> Result<Vec<LogEntry>, StorageError> {
         enum EntrySource {
             Cached(LogEntry),
+            /// An entry on disk: its segment, its offset and the maximum size of its record.
             Stored(Segment, u64, usize),
         }
         let sources = {
@@ -302,7 +304,7 @@ impl RaftLog {
             for log_index in range {
                 let Some(slot) = index.slot(log_index) else { break };
                 bytes += slot.size;
-                if bytes > limit && !sources.is_empty() {
+                if bytes > max_bytes && !sources.is_empty() {
                     break;
                 }
                 let (location, size, cached) = (slot.location, slot.size, slot.cached.clone());
@@ -334,8 +336,8 @@ impl RaftLog {
     /// Returns the ids of the data keys that existing segments use. `None` stands for a plaintext segment.
     pub(crate) fn key_ids(&self) -> BTreeSet<Option<u64>> {
         let index = self.shared.index();
-        let cipher = |segment: &Segment| segment.cipher.as_ref().map(|cipher| cipher.key_id());
-        index.segments.values().map(cipher).collect()
+        let key_id = |segment: &Segment| segment.cipher.as_ref().map(|key_id| key_id.key_id());
+        index.segments.values().map(key_id).collect()
     }
 
     /// Stops the writer after it has written and synced all queued operations, including commit markers.
@@ -347,6 +349,6 @@ impl RaftLog {
 }
 
 /// Returns the log's directory inside a manager's Raft directory.
-pub(crate) fn log_dir(dir: &Path) -> PathBuf {
-    dir.join("log")
+pub(crate) fn log_dir(raft_dir: &Path) -> PathBuf {
+    raft_dir.join("log")
 }

@@ -38,7 +38,7 @@ impl RaftNode {
         let metrics = self.raft().metrics();
         let metrics = metrics.borrow_watched();
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-        let matched = |id: &u64| {
+        let matched_index = |id: &u64| {
             if *id == metrics.id {
                 return metrics.last_log_index;
             }
@@ -50,12 +50,13 @@ impl RaftNode {
                 id: NodeId(*id),
                 address: node.addr.clone(),
                 voter: voters.contains(id),
-                matched_index: matched(id),
+                matched_index: matched_index(id),
             })
             .collect()
     }
 
-    /// Adds a running manager as a voter, or only as a learner. For an existing member it also updates the address.
+    /// Adds a running manager as a voter or, with `learner`, only as a learner. For an existing member it also updates
+    /// the address. Returns a log index at which the change is in effect.
     pub async fn add_manager(
         &self,
         id: NodeId,
@@ -63,12 +64,13 @@ impl RaftNode {
         learner: bool,
     ) -> Result<u64, MembersError> {
         let result = self
-            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
-                let Some((to, leader_address)) = leader else {
+            .run_on_leader(self.timing().quorum_timeout, |remote_leader| async move {
+                let Some((leader_id, leader_address)) = remote_leader else {
                     return self.add_manager_as_leader(id, address, learner).await;
                 };
                 let member = pb::Member { id: id.0, address: address.to_owned() };
-                let request = pb::AddManagerRequest { to: to.0, member: Some(member), learner };
+                let request =
+                    pb::AddManagerRequest { to: leader_id.0, member: Some(member), learner };
                 let mut client = self.leader_client(&leader_address)?;
                 self.await_forwarded_change(client.add_manager(request)).await
             })
@@ -79,11 +81,11 @@ impl RaftNode {
     /// Removes a manager from the group. If that manager is the leader, it gives up the leadership.
     pub async fn remove_manager(&self, id: NodeId) -> Result<u64, MembersError> {
         let result = self
-            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
-                let Some((to, leader_address)) = leader else {
+            .run_on_leader(self.timing().quorum_timeout, |remote_leader| async move {
+                let Some((leader_id, leader_address)) = remote_leader else {
                     return self.remove_manager_as_leader(id).await;
                 };
-                let request = pb::RemoveManagerRequest { to: to.0, id: id.0 };
+                let request = pb::RemoveManagerRequest { to: leader_id.0, id: id.0 };
                 let mut client = self.leader_client(&leader_address)?;
                 self.await_forwarded_change(client.remove_manager(request)).await
             })
@@ -117,7 +119,7 @@ impl RaftNode {
             Some(Outcome::NotLeader(details)) => Err(AttemptError::NotLeader(
                 details.leader.map(|leader| (NodeId(leader.id), leader.address)),
             )),
-            Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
+            Some(Outcome::NotDone(details)) => Err(AttemptError::NoEffect(details.reason)),
             Some(Outcome::Unknown(unknown)) => Err(AttemptError::Unknown(unknown.reason)),
             None => Err(AttemptError::Unknown("the leader's answer is empty".into())),
         }
@@ -130,7 +132,8 @@ impl RaftNode {
         address: &str,
         learner: bool,
     ) -> Result<u64, AttemptError> {
-        // Finish an interrupted change first. In joint consensus, `members` lists voters whose promotion is incomplete.
+        // Finish an interrupted change first. In joint consensus (between the two steps of a change of voters),
+        // `members` lists voters whose promotion is incomplete.
         self.leave_joint_config().await?;
         let existing = self.members().into_iter().find(|member| member.id == id);
         if let Some(member) = &existing
@@ -154,7 +157,7 @@ impl RaftNode {
             let _ = self.change_membership(remove, false, self.timing().quorum_timeout).await;
             // Forget its version, because the manager may be upgraded before it tries to join again.
             self.peer_versions().forget(id);
-            return Err(AttemptError::NotDone(reason));
+            return Err(AttemptError::NoEffect(reason));
         }
         if learner {
             return Ok(self.view().applied_index);
@@ -201,15 +204,15 @@ impl RaftNode {
                 return Ok(());
             }
             if let Ok(Err(_)) = tokio::time::timeout_at(deadline, metrics.changed()).await {
-                return Err(AttemptError::NotDone("consensus of this manager has stopped".into()));
+                return Err(AttemptError::NoEffect("consensus of this manager has stopped".into()));
             }
         }
         // Remove the learner, or the leader would keep trying to replicate to it.
         let remove = ChangeMembers::RemoveNodes(BTreeSet::from([id.0]));
         let removed = self.change_membership(remove, false, self.timing().quorum_timeout).await;
-        let cleanup = if removed.is_ok() { "" } else { "; it stays as a learner for now" };
-        Err(AttemptError::NotDone(format!(
-            "manager {id} at {address} did not replicate the log in time{cleanup}"
+        let learner_note = if removed.is_ok() { "" } else { "; it stays as a learner for now" };
+        Err(AttemptError::NoEffect(format!(
+            "manager {id} at {address} did not replicate the log in time{learner_note}"
         )))
     }
 
@@ -221,7 +224,7 @@ impl RaftNode {
         };
         let other_voters = members.iter().filter(|other| other.voter && other.id != id).count();
         if other_voters == 0 {
-            return Err(AttemptError::NotDone(format!(
+            return Err(AttemptError::NoEffect(format!(
                 "manager {id} is the last one; a cluster needs a manager"
             )));
         }

@@ -49,7 +49,8 @@ pub(crate) struct PeerClientFactory {
     pub(crate) pool: ConnectionPool,
     /// Records the versions that peers report.
     pub(crate) peer_versions: PeerVersions,
-    /// Records the votes that peers grant.
+    /// Records the term of each vote that a peer grants, to detect later that the peer's log was restored from an old
+    /// copy.
     pub(crate) rollback_detector: RollbackDetector,
 }
 
@@ -57,10 +58,10 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &Node) -> PeerClient {
-        let (peers, peer_versions) = (self.pool.clone(), self.peer_versions.clone());
+        let (pool, peer_versions) = (self.pool.clone(), self.peer_versions.clone());
         let (rollback_detector, address) = (self.rollback_detector.clone(), node.addr.clone());
         PeerClient {
-            pool: peers,
+            pool,
             peer_versions,
             rollback_detector,
             target_id: target,
@@ -111,11 +112,11 @@ impl PeerClient {
     async fn call<T>(
         &self,
         option: &RPCOption,
-        call: impl AsyncFnOnce(pb::raft_client::RaftClient<Channel>) -> Result<T, tonic::Status>,
+        rpc: impl AsyncFnOnce(pb::raft_client::RaftClient<Channel>) -> Result<T, tonic::Status>,
     ) -> Result<T, RpcError> {
         let client = self.client(TrafficClass::Heartbeat)?;
         let tracker = self.pool.track_request(&self.address, TrafficClass::Heartbeat);
-        match tokio::time::timeout(option.soft_ttl(), call(client)).await {
+        match tokio::time::timeout(option.soft_ttl(), rpc(client)).await {
             Ok(Ok(response)) => {
                 tracker.mark_answered();
                 Ok(response)
@@ -205,7 +206,7 @@ impl NetTransferLeader<Types> for PeerClient {
 impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        appends: S,
         _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult, RpcError>>, RpcError>>
     where
@@ -213,12 +214,12 @@ impl NetStreamAppend<Types> for PeerClient {
     {
         Box::pin(async move {
             let tracker = self.pool.track_request(&self.address, self.traffic_class);
-            let sent = Arc::new(AtomicU64::new(0));
+            let sent_count = Arc::new(AtomicU64::new(0));
             let requests = encode_appends(
-                input,
+                appends,
                 self.target_id,
                 (self.peer_versions.clone(), self.rollback_detector.clone()),
-                sent.clone(),
+                sent_count.clone(),
             );
             let responses = match self.open_append_stream(requests).await {
                 Ok(responses) => responses,
@@ -230,13 +231,13 @@ impl NetStreamAppend<Types> for PeerClient {
             let responses = AppendResponses {
                 peer: self,
                 responses,
-                sent,
-                received: 0,
+                sent_count,
+                received_count: 0,
                 tracker: Some(tracker),
             };
             let stream =
                 stream::unfold(Some(responses), |responses| async move { responses?.next().await });
-            // Fuse the stream: openraft's streams and ours panic if they are polled after their end.
+            // Fuse the stream, because `unfold` and openraft's streams panic if they are polled after their end.
             let stream: BoxStream<'s, _> = Box::pin(stream.fuse());
             Ok(stream)
         })
@@ -244,15 +245,15 @@ impl NetStreamAppend<Types> for PeerClient {
 }
 
 fn encode_appends<S>(
-    input: S,
+    appends: S,
     to: u64,
     (peer_versions, rollback_detector): (PeerVersions, RollbackDetector),
-    sent: Arc<AtomicU64>,
+    sent_count: Arc<AtomicU64>,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
     S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
 {
-    let encoded = input.fuse().scan((), move |(), request| {
+    let encoded = appends.fuse().scan((), move |(), request| {
         let body = match codec::encode(&request) {
             Ok(body) => Some(body),
             Err(error) => {
@@ -260,7 +261,7 @@ where
                 None
             }
         };
-        sent.fetch_add(1, Ordering::Relaxed);
+        sent_count.fetch_add(1, Ordering::Relaxed);
         // In the protocol, `commands` holds each manager's version, and `held` its highest acknowledged log position.
         let (commands, held) = (peer_versions.known_versions(), rollback_detector.to_pb());
         std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
@@ -272,21 +273,22 @@ where
 struct AppendResponses<'a> {
     peer: &'a PeerClient,
     responses: tonic::Streaming<pb::AppendResponse>,
-    sent: Arc<AtomicU64>,
-    received: u64,
+    sent_count: Arc<AtomicU64>,
+    received_count: u64,
     tracker: Option<super::peers::RequestTracker>,
 }
 
+/// The next response, with the stream's state if more responses can follow. `None` means that the stream has ended.
 type NextResponse<'a> = Option<(Result<StreamAppendResult, RpcError>, Option<AppendResponses<'a>>)>;
 
 impl<'a> AppendResponses<'a> {
     async fn next(mut self) -> NextResponse<'a> {
         loop {
             // A timeout is an error only if a request was already outstanding when the wait began.
-            let has_outstanding = self.sent.load(Ordering::Relaxed) > self.received;
+            let has_outstanding = self.sent_count.load(Ordering::Relaxed) > self.received_count;
             match tokio::time::timeout(STALL_TIMEOUT, self.responses.message()).await {
                 Ok(Ok(Some(response))) => {
-                    self.received += 1;
+                    self.received_count += 1;
                     self.peer.peer_versions.record(self.peer.target_id, response.commands);
                     if let Some(tracker) = self.tracker.take() {
                         tracker.mark_answered();

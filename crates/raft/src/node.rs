@@ -110,7 +110,7 @@ impl From<Arc<RaftNodeInner>> for RaftNode {
 /// The components that are loaded from the Raft directory.
 struct OpenedStorage {
     snapshots: SnapshotStore,
-    machine: StateMachine,
+    state_machine: StateMachine,
     log: RaftLog,
     log_thread: LogThread,
     rollback_detector: RollbackDetector,
@@ -124,13 +124,13 @@ impl OpenedStorage {
         let snapshot_dir = dir.join("snapshots");
         let snapshots =
             SnapshotStore::open_with(disk.clone(), &snapshot_dir, owner.cluster_id, keys.clone())?;
-        let machine =
+        let state_machine =
             StateMachine::open(snapshots.clone(), publisher, config.version, config.background)?;
         let log_dir = log::log_dir(&dir);
         let (log, log_thread) =
             RaftLog::open_with(disk.clone(), &log_dir, owner, config.log, config.threading, keys)?;
         let rollback_detector = RollbackDetector::open(node_id, disk, dir)?;
-        Ok(Self { snapshots, machine, log, log_thread, rollback_detector })
+        Ok(Self { snapshots, state_machine, log, log_thread, rollback_detector })
     }
 }
 
@@ -187,13 +187,13 @@ impl RaftNode {
 
     async fn open(config: RaftConfig, connector: Connector) -> Result<Self, StartError> {
         let lock = lock_dir(&config.dir)?;
-        let settings = Arc::new(config.to_openraft().map_err(StartError::Config)?);
+        let openraft_config = Arc::new(config.to_openraft().map_err(StartError::Config)?);
         let publisher = StatePublisher::new();
         let opening = cluster_daemon::run_blocking({
             let (config, publisher) = (config.clone(), publisher.clone());
             move || OpenedStorage::open(config, publisher)
         });
-        let OpenedStorage { snapshots, machine, log, log_thread, rollback_detector } =
+        let OpenedStorage { snapshots, state_machine: machine, log, log_thread, rollback_detector } =
             opening.await.map_err(StartError::raft)??;
 
         let runtime = match config.threading {
@@ -210,8 +210,8 @@ impl RaftNode {
         };
         let store = LogStore(log.clone());
         let id = config.node_id.0;
-        let starting =
-            handle.spawn(async move { Raft::new(id, settings, network, store, machine).await });
+        let starting = handle
+            .spawn(async move { Raft::new(id, openraft_config, network, store, machine).await });
         let raft = starting.await.map_err(StartError::raft)?.map_err(StartError::raft)?;
         handle.spawn(rollback_detection::track_positions(raft.clone(), rollback_detector.clone()));
         let storage = (log.clone(), snapshots.clone());
@@ -231,7 +231,7 @@ impl RaftNode {
         } else {
             handle.spawn(rollback_check);
         }
-        let (readers, pending_reads) = mpsc::channel(read::MAX_PENDING_READS);
+        let (read_queue, pending_reads) = mpsc::channel(read::MAX_PENDING_READS);
         let resources = Mutex::new(Some(NodeResources { runtime, log_thread, _lock: lock }));
         let inner = RaftNodeInner {
             config,
@@ -244,7 +244,7 @@ impl RaftNode {
             leadership: watch::Sender::new(LeadershipState::default()),
             fatal_error: watch::Sender::new(None),
             log,
-            read_queue: readers,
+            read_queue,
             membership_lock: tokio::sync::Mutex::default(),
             metrics: MetricsRegistry::default(),
             resources,
@@ -298,9 +298,12 @@ impl RaftNode {
         ));
     }
 
-    /// Initializes a group with this manager as its only member, and applies the cluster's first command. After a crash
-    /// it can be called again; the command is refused if it was already applied.
-    pub async fn bootstrap(&self, first: Command) -> Result<AppliedCommand, BootstrapError> {
+    /// Initializes a group with this manager as its only member, and applies the cluster's first command. This method
+    /// can be called again after a crash; the command is refused if it was already applied.
+    pub async fn bootstrap(
+        &self,
+        first_command: Command,
+    ) -> Result<AppliedCommand, BootstrapError> {
         let members =
             BTreeMap::from([(self.id().0, Node::new(&self.inner.config.advertise_address))]);
         match self.raft().initialize(members).await {
@@ -308,7 +311,7 @@ impl RaftNode {
             Err(error) => return Err(BootstrapError::Initialize(error.to_string())),
         }
         let version = self.peer_versions().own_version();
-        self.propose(cluster_model::Envelope { version, ..first.into() })
+        self.propose(cluster_model::Envelope { version, ..first_command.into() })
             .await
             .map_err(BootstrapError::FirstCommand)
     }
@@ -330,7 +333,7 @@ impl RaftNode {
         self.inner.config.node_id
     }
 
-    /// Returns the registry with the series of [`crate::metrics`].
+    /// Returns the registry that holds the metrics of [`crate::metrics`].
     pub fn metrics(&self) -> &MetricsRegistry {
         &self.inner.metrics
     }
@@ -482,8 +485,8 @@ impl RaftNode {
         self.inner.config.timing
     }
 
-    /// Returns the channel for RPCs between managers that are not part of Raft. The connection is kept open, because a
-    /// new connection would have to queue behind thousands of reconnecting workers.
+    /// Returns a channel to another manager for RPCs other than Raft's own. The connection is kept open, because a new
+    /// connection would have to queue behind thousands of reconnecting workers.
     pub fn auxiliary_channel(&self, address: &str) -> Result<Channel, ConnectorError> {
         self.peers().channel(address, TrafficClass::Auxiliary)
     }
@@ -491,7 +494,7 @@ impl RaftNode {
     pub(crate) fn leader_client(&self, address: &str) -> Result<RaftClient<Channel>, AttemptError> {
         let client = self.peers().client(address, TrafficClass::Forwarded);
         client.map_err(|error| {
-            AttemptError::NotDone(format!("cannot reach the leader at {address}: {error}"))
+            AttemptError::NoEffect(format!("cannot reach the leader at {address}: {error}"))
         })
     }
 }

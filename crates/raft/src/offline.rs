@@ -42,8 +42,8 @@ pub struct RaftDirContents {
     pub members: Vec<RaftMember>,
 }
 
-/// Reads a Raft directory. The only change to it is the recovery that every start performs, such as truncating a torn
-/// write.
+/// Reads a Raft directory. The directory is modified only by the log recovery that every start performs, such as
+/// truncating a torn write.
 pub fn read(
     dir: &Path,
     cluster: ClusterId,
@@ -76,8 +76,8 @@ fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, S
     let mut membership = Membership::default();
     let mut snapshot_index = 0;
     if let Some((_, file)) = snapshots.current() {
-        let (meta, read) = snapshots.read(&file)?;
-        state = read;
+        let (meta, snapshot_state) = snapshots.read(&file)?;
+        state = snapshot_state;
         membership = meta.last_membership.membership().clone();
         position = meta.last_log_id.map_or(position, types::to_log_position);
         snapshot_index = position.index;
@@ -89,11 +89,12 @@ fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, S
     }
     let end = last.map_or(0, |last| last.index + 1);
     // The first entry of a new group has index 0.
-    let mut next = if snapshot_index == 0 && purged.is_none() { 0 } else { position.index + 1 };
-    while next < end {
-        let entries = log.read(next..end, READ_BATCH_BYTES)?;
+    let mut next_index =
+        if snapshot_index == 0 && purged.is_none() { 0 } else { position.index + 1 };
+    while next_index < end {
+        let entries = log.read(next_index..end, READ_BATCH_BYTES)?;
         let Some(last) = entries.last().map(|entry| entry.position.index) else {
-            let reason = format!("entry {next} of the log is missing");
+            let reason = format!("entry {next_index} of the log is missing");
             return Err(StorageError::Stopped { reason });
         };
         for entry in entries {
@@ -114,7 +115,7 @@ fn replay(snapshots: &SnapshotStore, log: &RaftLog) -> Result<RaftDirContents, S
             }
             position = entry.position;
         }
-        next = last + 1;
+        next_index = last + 1;
     }
     let voters: Vec<u64> = membership.voter_ids().collect();
     let member = |(id, node): (&u64, &Node)| RaftMember {
@@ -161,10 +162,10 @@ pub fn create(
     let membership = Membership::new(vec![[node.0].into()], nodes).map_err(|error| {
         StorageError::Stopped { reason: format!("a group of one cannot be formed: {error}") }
     })?;
-    let last = types::log_id(position);
+    let last_log_id = types::log_id(position);
     let meta = SnapshotMeta {
-        last_log_id: Some(last),
-        last_membership: StoredMembership::new(Some(last), membership),
+        last_log_id: Some(last_log_id),
+        last_membership: StoredMembership::new(Some(last_log_id), membership),
     };
     let snapshot_dir = dir.join("snapshots");
     let snapshots = SnapshotStore::open_with(disk.clone(), &snapshot_dir, cluster.0, keys.clone())?;
@@ -225,9 +226,9 @@ mod tests {
         group.assert_converged(index).await;
         let survivor = &mut group.managers[1];
         let view = survivor.node().view();
-        let busy = read(&survivor.config.dir, CLUSTER, survivor.id, None);
+        let while_running = read(&survivor.config.dir, CLUSTER, survivor.id, None);
         assert!(
-            matches!(busy, Err(StorageError::DirLocked { .. })),
+            matches!(while_running, Err(StorageError::DirLocked { .. })),
             "a running manager's directory is locked"
         );
         survivor.kill().await;
@@ -237,18 +238,18 @@ mod tests {
         assert_eq!(fingerprint(&contents.state), fingerprint(&view.state));
         assert!(contents.snapshot_index > 0 && contents.commit_index <= contents.last_index);
         assert_eq!(contents.members.iter().filter(|member| member.voter).count(), 3);
-        let wrong = read(&dir, CLUSTER, NodeId(9), None);
-        assert!(matches!(wrong, Err(StorageError::OtherNode { .. })));
+        let with_wrong_id = read(&dir, CLUSTER, NodeId(9), None);
+        assert!(matches!(with_wrong_id, Err(StorageError::OtherNode { .. })));
 
-        let fresh = group.dir.path().join("fresh");
+        let new_dir = group.dir.path().join("fresh");
         let initial =
             InitialPosition { index: contents.last_index + 1000, term: contents.newest_term + 100 };
         let address = survivor.address.to_string();
-        create(&fresh, CLUSTER, (NodeId(50), &address), &contents.state, initial, None).unwrap();
-        let reread = read(&fresh, CLUSTER, NodeId(50), None).unwrap();
+        create(&new_dir, CLUSTER, (NodeId(50), &address), &contents.state, initial, None).unwrap();
+        let reread = read(&new_dir, CLUSTER, NodeId(50), None).unwrap();
         assert_eq!((reread.last_index, reread.last_term), (initial.index, initial.term));
         assert_eq!(fingerprint(&reread.state), fingerprint(&view.state));
-        let config = RaftConfig::new(fresh, CLUSTER, NodeId(50), address);
+        let config = RaftConfig::new(new_dir, CLUSTER, NodeId(50), address);
         let node = RaftNode::start(config, connector()).await.unwrap();
         let leads = || node.leadership().borrow().this_node_leads_and_caught_up.then_some(());
         poll_until(hang_timeout(), leads).await.expect("the only voter becomes leader");

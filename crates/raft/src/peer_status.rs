@@ -15,7 +15,8 @@ use super::members::RaftMember;
 use super::node::RaftNode;
 use super::types::Metrics;
 
-/// Maximum number of entries that a successor may lag. With more, the group would have no leader while it catches up.
+/// Maximum number of entries by which the next leader may lag. With more, the group would have no leader while that
+/// manager catches up.
 const MAX_HANDOVER_LAG: u64 = 10_000;
 
 /// The replication status of a manager, as seen by the leader.
@@ -114,11 +115,11 @@ impl RaftNode {
         let mut metrics = self.raft().metrics();
         let is_following =
             |metrics: &Metrics| other_leader(metrics).is_some() && is_caught_up(metrics);
-        let waiting = async {
+        let following = async {
             while !is_following(&metrics.borrow_watched()) && metrics.changed().await.is_ok() {}
         };
         // Return the current leader whether or not the wait timed out.
-        let _ = tokio::time::timeout(self.timing().quorum_timeout, waiting).await;
+        let _ = tokio::time::timeout(self.timing().quorum_timeout, following).await;
         other_leader(&self.raft().metrics().borrow_watched())
     }
 }

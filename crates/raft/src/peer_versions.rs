@@ -17,10 +17,11 @@ use cluster_daemon::lock;
 use cluster_model::{ClusterVersion, NodeId};
 use tokio::time::Instant;
 
-/// Maximum time that a newer command waits for a manager that has never reported its version.
+/// Maximum time that a command newer than the cluster's version waits for a manager that has never reported its
+/// version.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The last reported version of each manager. Clones share the table.
+/// The last reported version of each manager. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct PeerVersions {
     own_id: NodeId,
@@ -88,7 +89,8 @@ impl PeerVersions {
         }
     }
 
-    /// Returns the reported version. A manager that has reported none within the timeout counts as up to date.
+    /// Returns the reported version. A manager that has reported none within `REPORT_TIMEOUT` is assumed to have this
+    /// manager's version.
     pub(crate) fn assumed_version(&self, id: NodeId) -> Option<ClusterVersion> {
         self.reported_version(id).or_else(|| {
             match lock(&self.others)

@@ -33,7 +33,7 @@ pub(crate) enum TrafficClass {
     Forwarded,
     /// Entries and snapshots.
     Replication,
-    /// RPCs between managers that are not part of Raft.
+    /// Non-Raft RPCs between managers.
     Auxiliary,
 }
 
@@ -110,19 +110,19 @@ impl ConnectionPool {
     /// Tracks one request. The request counts as unanswered unless `mark_answered` is called, even if the caller merely
     /// stopped waiting.
     pub(crate) fn track_request(&self, address: &str, class: TrafficClass) -> RequestTracker {
-        RequestTracker { peers: self.clone(), key: Some((address.to_owned(), class)) }
+        RequestTracker { pool: self.clone(), key: Some((address.to_owned(), class)) }
     }
 }
 
 pub(crate) struct RequestTracker {
-    peers: ConnectionPool,
+    pool: ConnectionPool,
     key: Option<(String, TrafficClass)>,
 }
 
 impl RequestTracker {
     pub(crate) fn mark_answered(mut self) {
         if let Some(key) = self.key.take()
-            && let Some(connection) = self.peers.connections().get_mut(&key)
+            && let Some(connection) = self.pool.connections().get_mut(&key)
         {
             connection.unanswered_requests = 0;
         }
@@ -132,7 +132,7 @@ impl RequestTracker {
 impl Drop for RequestTracker {
     fn drop(&mut self) {
         let Some(key) = self.key.take() else { return };
-        let mut connections = self.peers.connections();
+        let mut connections = self.pool.connections();
         if let Some(connection) = connections.get_mut(&key) {
             connection.unanswered_requests += 1;
             if connection.unanswered_requests >= MAX_UNANSWERED_REQUESTS {
@@ -158,9 +158,9 @@ mod tests {
             count.fetch_add(1, Ordering::Relaxed);
             Ok(Endpoint::from_static("http://127.0.0.1:9").connect_lazy())
         });
-        let peers = ConnectionPool::new(connector, Handle::current());
+        let pool = ConnectionPool::new(connector, Handle::current());
         let mut connects_after = |class| {
-            peers.channel("one", class).unwrap();
+            pool.channel("one", class).unwrap();
             connects.load(Ordering::Relaxed)
         };
         let classes = [
@@ -170,7 +170,7 @@ mod tests {
             TrafficClass::Auxiliary,
         ];
         assert_eq!(classes.map(&mut connects_after), [1, 1, 2, 2]);
-        peers.disconnect("one", TrafficClass::Replication);
+        pool.disconnect("one", TrafficClass::Replication);
         assert_eq!(
             [TrafficClass::Auxiliary, TrafficClass::Replication].map(connects_after),
             [2, 3]

@@ -50,7 +50,7 @@ pub enum ProposeError {
     NotCommitted {
         /// The cause of the failure.
         reason: String,
-        /// The current leader, if known.
+        /// The current leader's id and address, if known.
         leader: Option<(NodeId, String)>,
     },
     /// The command was sent, but no response arrived.
@@ -81,10 +81,10 @@ pub enum ProposeError {
 /// The reason why one attempt of a request to the leader failed.
 #[derive(Debug)]
 pub(crate) enum AttemptError {
-    /// The target is not the leader or cannot be reached. Contains the actual leader, if known.
+    /// The target is not the leader or cannot be reached. Contains the actual leader's id and address, if known.
     NotLeader(Option<(NodeId, String)>),
     /// The request had no effect.
-    NotDone(String),
+    NoEffect(String),
     /// A manager runs an older release that does not support the command.
     Unsupported(String),
     /// The request may or may not have taken effect.
@@ -149,8 +149,9 @@ impl RaftNode {
             return Err(ProposeError::TooLarge { size: body.len(), limit: MAX_COMMAND_BYTES });
         }
         let start = std::time::Instant::now();
-        let after_index = self.view().applied_index;
-        // Set if an attempt had an unknown outcome, in which case that leader may have appended the command.
+        let index_before_send = self.view().applied_index;
+        // Set if an attempt had an unknown outcome, in which case the leader of that attempt may have appended the
+        // command.
         let unknown_reason: Mutex<Option<String>> = Mutex::new(None);
         let result = self
             .run_on_leader(timeout, |leader| {
@@ -178,12 +179,12 @@ impl RaftNode {
                 applied
             }
             (Ok(applied), Some(reason)) => {
-                self.first_attempt_result(applied, after_index, &body, reason).await?
+                self.first_attempt_result(applied, index_before_send, &body, reason).await?
             }
             (Err(AttemptError::Unknown(reason)), _) | (Err(_), Some(reason)) => {
                 return Err(ProposeError::Unknown { reason });
             }
-            (Err(AttemptError::NotDone(reason)), None) => {
+            (Err(AttemptError::NoEffect(reason)), None) => {
                 return Err(ProposeError::NotCommitted { reason, leader: self.leader() });
             }
             (Err(AttemptError::Unsupported(reason)), None) => {
@@ -206,12 +207,12 @@ impl RaftNode {
     async fn first_attempt_result(
         &self,
         (index, response): (u64, ApplyResponse),
-        after_index: u64,
+        index_before_send: u64,
         body: &[u8],
         unknown_reason: String,
     ) -> Result<(u64, ApplyResponse), ProposeError> {
         let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
-        match self.recent_commands().find_first(after_index, body).filter(|_| is_applied) {
+        match self.recent_commands().find_first(index_before_send, body).filter(|_| is_applied) {
             Some(first) => Ok(first),
             // The last attempt succeeded, so the outcome of the first does not matter.
             None if !matches!(response.0, Some(Err(_))) => Ok((index, response)),
@@ -231,8 +232,8 @@ impl RaftNode {
         }
     }
 
-    /// Runs `attempt` against the leader, where `None` means this manager. Retries until a leader handles the request,
-    /// for at most `timeout` or the quorum timeout, whichever is shorter.
+    /// Runs `attempt` with the leader's id and address, or with `None` if this manager is the leader. Retries until a
+    /// leader handles the request, for at most `timeout` or the quorum timeout, whichever is shorter.
     pub(crate) async fn run_on_leader<T, F>(
         &self,
         timeout: Duration,
@@ -246,7 +247,7 @@ impl RaftNode {
         let mut leader_hint = None;
         loop {
             if let Some(reason) = self.fatal_error().borrow().clone() {
-                return Err(AttemptError::NotDone(format!("this manager has stopped: {reason}")));
+                return Err(AttemptError::NoEffect(format!("this manager has stopped: {reason}")));
             }
             let leader = leader_hint.take().or_else(|| self.leader());
             let result = match &leader {
@@ -255,9 +256,9 @@ impl RaftNode {
                 None => Err(AttemptError::NotLeader(None)),
             };
             match result {
-                Err(AttemptError::NotLeader(other)) => {
+                Err(AttemptError::NotLeader(redirect)) => {
                     // Follow a redirect immediately, unless it points back to the same manager.
-                    let follow = other.is_some() && other != leader;
+                    let follow_redirect = redirect.is_some() && redirect != leader;
                     if start.elapsed() >= timeout {
                         let reason = match leader {
                             None => {
@@ -268,10 +269,10 @@ impl RaftNode {
                                  no majority of the managers can be reached"
                             ),
                         };
-                        return Err(AttemptError::NotDone(reason));
+                        return Err(AttemptError::NoEffect(reason));
                     }
-                    if follow {
-                        leader_hint = other;
+                    if follow_redirect {
+                        leader_hint = redirect;
                     } else {
                         tokio::time::sleep(LEADER_RETRY_DELAY).await;
                     }
@@ -305,7 +306,7 @@ impl RaftNode {
                     "the leader was replaced before the command was committed".into(),
                 ))
             }
-            Ok(Err(RaftError::APIError(other))) => Err(AttemptError::NotDone(other.to_string())),
+            Ok(Err(RaftError::APIError(other))) => Err(AttemptError::NoEffect(other.to_string())),
             Ok(Err(RaftError::Fatal(fatal))) => {
                 Err(AttemptError::Unknown(format!("the leader has stopped: {fatal}")))
             }
@@ -365,7 +366,7 @@ impl RaftNode {
                 Ok((applied.index, response))
             }
             Some(Outcome::NotLeader(leader)) => Err(not_leader_error(leader)),
-            Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
+            Some(Outcome::NotDone(details)) => Err(AttemptError::NoEffect(details.reason)),
             Some(Outcome::NotUnderstood(details)) => Err(AttemptError::Unsupported(details.reason)),
             Some(Outcome::Unknown(unknown)) => Err(AttemptError::Unknown(unknown.reason)),
             None => Err(AttemptError::Unknown("the leader's answer is empty".into())),

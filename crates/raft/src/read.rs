@@ -24,7 +24,7 @@ use super::state_machine::StateView;
 pub struct ReadError {
     /// The cause of the failure.
     pub reason: String,
-    /// The current leader, if known.
+    /// The current leader's id and address, if known.
     pub leader: Option<(NodeId, String)>,
 }
 
@@ -43,24 +43,25 @@ pub(super) fn stopping_error() -> ReadError {
 /// Fetches one read index for each batch of pending reads, until the channel closes. If a request takes longer than
 /// `timeout`, for example without a leader, the next request starts without waiting for it.
 pub(super) async fn batch_read_index_requests<A>(
-    mut readers: mpsc::Receiver<ReadWaiter>,
+    mut read_queue: mpsc::Receiver<ReadWaiter>,
     timeout: Duration,
     fetch_index: impl Fn() -> A,
 ) where
     A: Future<Output = ReadResult> + Send + 'static,
 {
-    let mut waiting = Vec::new();
-    while readers.recv_many(&mut waiting, MAX_PENDING_READS).await > 0 {
+    let mut batch = Vec::new();
+    while read_queue.recv_many(&mut batch, MAX_PENDING_READS).await > 0 {
         // The request starts after all reads of the batch have arrived, so its index is not stale for any of them.
-        let (request, waiting) = (fetch_index(), std::mem::take(&mut waiting));
+        let (request, batch) = (fetch_index(), std::mem::take(&mut batch));
         let task = tokio::spawn(async move {
             let result = request.await;
-            for reader in waiting {
+            for waiter in batch {
                 // The read may have been cancelled.
-                let _ = reader.send(result.clone());
+                let _ = waiter.send(result.clone());
             }
         });
-        // A slow request continues concurrently with the next. If the task fails, its readers see their channels close.
+        // A slow request continues concurrently with the next. If the task fails, its waiting reads see their channels
+        // close.
         let _ = tokio::time::timeout(timeout, task).await;
     }
 }
@@ -68,8 +69,8 @@ pub(super) async fn batch_read_index_requests<A>(
 impl RaftNode {
     /// Returns a view that includes every write that any manager acknowledged before the call.
     pub async fn linearizable_read(&self) -> Result<StateView, ReadError> {
-        let (reader, receiver) = oneshot::channel();
-        self.read_queue().send(reader).await.map_err(|_| stopping_error())?;
+        let (waiter, receiver) = oneshot::channel();
+        self.read_queue().send(waiter).await.map_err(|_| stopping_error())?;
         let index = receiver.await.map_err(|_| stopping_error())??;
         if !self.wait_applied(index, self.timing().quorum_timeout).await {
             let reason = format!("this manager is behind: it has not applied index {index} yet");
@@ -88,7 +89,7 @@ impl RaftNode {
             })
             .await;
         result.map_err(|failure| match failure {
-            AttemptError::NotDone(reason)
+            AttemptError::NoEffect(reason)
             | AttemptError::Unsupported(reason)
             | AttemptError::Unknown(reason) => ReadError { reason, leader: self.leader() },
             AttemptError::NotLeader(leader) => {
@@ -113,11 +114,11 @@ impl RaftNode {
                 Err(AttemptError::NotLeader(None))
             }
             Ok(Err(RaftError::Fatal(fatal))) => {
-                Err(AttemptError::NotDone(format!("the leader has stopped: {fatal}")))
+                Err(AttemptError::NoEffect(format!("the leader has stopped: {fatal}")))
             }
-            Err(_) => {
-                Err(AttemptError::NotDone("no majority of the managers answered the leader".into()))
-            }
+            Err(_) => Err(AttemptError::NoEffect(
+                "no majority of the managers answered the leader".into(),
+            )),
         }
     }
 
@@ -138,8 +139,8 @@ impl RaftNode {
             Some(Ok(response)) => match response.into_inner().outcome {
                 Some(Outcome::Index(index)) => Ok(index),
                 Some(Outcome::NotLeader(leader)) => Err(not_leader_error(leader)),
-                Some(Outcome::NotDone(details)) => Err(AttemptError::NotDone(details.reason)),
-                None => Err(AttemptError::NotDone("the leader's answer is empty".into())),
+                Some(Outcome::NotDone(details)) => Err(AttemptError::NoEffect(details.reason)),
+                None => Err(AttemptError::NoEffect("the leader's answer is empty".into())),
             },
             Some(Err(_)) => Err(AttemptError::NotLeader(None)),
             None => {
@@ -166,8 +167,8 @@ mod tests {
     }
 
     impl FakeLeader {
-        fn with_readers(timeout: Duration) -> (Self, mpsc::Sender<ReadWaiter>) {
-            let (readers, waiting) = mpsc::channel(MAX_PENDING_READS);
+        fn start(timeout: Duration) -> (Self, mpsc::Sender<ReadWaiter>) {
+            let (read_queue, receiver) = mpsc::channel(MAX_PENDING_READS);
             let leader = Self {
                 request_count: watch::Sender::new(0),
                 responses_allowed: Arc::new(Semaphore::new(0)),
@@ -182,31 +183,31 @@ mod tests {
                     Ok(index)
                 }
             };
-            tokio::spawn(batch_read_index_requests(waiting, timeout, fetch_index));
-            (leader, readers)
+            tokio::spawn(batch_read_index_requests(receiver, timeout, fetch_index));
+            (leader, read_queue)
         }
 
-        async fn wait_for_requests(&self, times: u64) {
+        async fn wait_for_requests(&self, min_count: u64) {
             let mut count = self.request_count.subscribe();
-            let count = count.wait_for(|count| *count >= times);
+            let count = count.wait_for(|count| *count >= min_count);
             let waited = tokio::time::timeout(crate::tests::fixture::hang_timeout(), count).await;
             waited.expect("the leader received no request").expect("open");
         }
     }
 
-    async fn read(readers: &mpsc::Sender<ReadWaiter>) -> oneshot::Receiver<ReadResult> {
-        let (reader, receiver) = oneshot::channel();
-        readers.send(reader).await.expect("the batching task is running");
+    async fn enqueue_read(read_queue: &mpsc::Sender<ReadWaiter>) -> oneshot::Receiver<ReadResult> {
+        let (waiter, receiver) = oneshot::channel();
+        read_queue.send(waiter).await.expect("the batching task is running");
         receiver
     }
 
     #[tokio::test]
     async fn reads_during_a_request_share_the_next_request() {
-        let (leader, readers) = FakeLeader::with_readers(Duration::from_secs(60));
-        let first = read(&readers).await;
+        let (leader, read_queue) = FakeLeader::start(Duration::from_secs(60));
+        let first = enqueue_read(&read_queue).await;
         leader.wait_for_requests(1).await;
-        let cancelled = read(&readers).await;
-        let others = [read(&readers).await, read(&readers).await];
+        let cancelled = enqueue_read(&read_queue).await;
+        let others = [enqueue_read(&read_queue).await, enqueue_read(&read_queue).await];
         drop(cancelled);
         leader.responses_allowed.add_permits(2);
         assert_eq!(first.await.expect("answered").expect("an index"), 0);
@@ -219,10 +220,10 @@ mod tests {
 
     #[tokio::test]
     async fn slow_request_does_not_block_the_next() {
-        let (leader, readers) = FakeLeader::with_readers(Duration::from_millis(1));
-        let slow = read(&readers).await;
+        let (leader, read_queue) = FakeLeader::start(Duration::from_millis(1));
+        let slow = enqueue_read(&read_queue).await;
         leader.wait_for_requests(1).await;
-        let next = read(&readers).await;
+        let next = enqueue_read(&read_queue).await;
         leader.wait_for_requests(2).await;
         leader.responses_allowed.add_permits(2);
         assert_eq!(slow.await.expect("answered").expect("an index"), 0);

@@ -61,15 +61,15 @@ impl RecentCommands {
         *self.window() = CommandWindow { commands: VecDeque::new(), complete_after: index };
     }
 
-    /// Returns the index and response of the first command with this body after index `since`. Returns `None` if there
+    /// Returns the index and response of the first command with this body after `after_index`. Returns `None` if there
     /// is no such command, or if it may have been evicted.
-    pub(crate) fn find_first(&self, since: u64, body: &[u8]) -> Option<(u64, ApplyResponse)> {
+    pub(crate) fn find_first(&self, after_index: u64, body: &[u8]) -> Option<(u64, ApplyResponse)> {
         let fingerprint = fingerprint(body);
         let window = self.window();
-        if window.complete_after > since {
+        if window.complete_after > after_index {
             return None;
         }
-        let mut later = window.commands.iter().filter(|command| command.index > since);
+        let mut later = window.commands.iter().filter(|command| command.index > after_index);
         let found = later.find(|command| command.fingerprint == fingerprint)?;
         Some((found.index, found.response.clone()))
     }

@@ -12,7 +12,7 @@
 //! that has lost its whole log knows no peers to query, and detects the loss from the leader's appends
 //! ([`super::uninitialized`]).
 //!
-//! *On failure:* the first contact with a peer starts a timeout, after which the manager continues without the
+//! *On failure:* the first contact with a peer starts a timeout, after which the manager stops waiting for the
 //! unreachable peers. Otherwise two of three managers could not start without the third.
 //!
 //! *Assumes:* a peer that knows the newer position is running when a restored manager starts.
@@ -178,7 +178,8 @@ impl RollbackDetector {
         *self.0.state.borrow() == CheckState::Passed
     }
 
-    /// Records a rollback: the leader knows a position of this manager, whose log is now empty.
+    /// Records a rollback: this manager's log is empty, although the leader has recorded the position `expected` for
+    /// it.
     pub(super) fn report_lost_log(&self, expected: AckedPosition) {
         let reason = rollback_message(AckedPosition::default(), expected);
         self.0.state.send_replace(CheckState::RolledBack(reason));
@@ -223,8 +224,8 @@ impl RollbackDetector {
 }
 
 /// On the leader, records the replication progress of all managers, including the leader. On every manager, persists
-/// the positions periodically. The file may lack the last few seconds. That is acceptable, because a restored copy is
-/// older than that and is still detected.
+/// the positions periodically. The file may lack the last few seconds. That is acceptable, because a copy from which a
+/// manager is restored is older than that, so its rollback is still detected.
 pub(super) async fn track_positions(raft: Raft, detector: RollbackDetector) {
     let mut metrics = raft.metrics();
     let mut next_persist = Instant::now() + PERSIST_INTERVAL;
@@ -242,8 +243,9 @@ pub(super) async fn track_positions(raft: Raft, detector: RollbackDetector) {
             }
         }
         if Instant::now() >= next_persist {
-            let to_persist = detector.clone();
-            if let Ok(Err(error)) = cluster_daemon::run_blocking(move || to_persist.persist()).await
+            let detector_clone = detector.clone();
+            if let Ok(Err(error)) =
+                cluster_daemon::run_blocking(move || detector_clone.persist()).await
             {
                 tracing::debug!(error = %error.chain(), "failed to persist the peers' log positions");
             }
@@ -270,13 +272,13 @@ pub(super) async fn check_at_startup(
     raft: Raft,
     detector: RollbackDetector,
     (log, snapshots): (RaftLog, SnapshotStore),
-    (peers, others): (ConnectionPool, Vec<(u64, String)>),
+    (pool, voters): (ConnectionPool, Vec<(u64, String)>),
     timeout: Duration,
 ) {
     let own = own_position(&log, &snapshots);
     let DetectorInner { id, state, peer_contacted: contacted_tx, .. } = &*detector.0;
     let mut queries: FuturesUnordered<_> =
-        others.into_iter().map(|other| query_peer(&peers, other, *id)).collect();
+        voters.into_iter().map(|voter| query_peer(&pool, voter, *id)).collect();
     let mut first_contact = contacted_tx.subscribe();
     let deadline = async {
         // The channel cannot close, because `detector` owns the sender.
@@ -301,7 +303,8 @@ pub(super) async fn check_at_startup(
     raft.runtime_config().elect(true);
 }
 
-/// Returns the other voters and their addresses. Reads openraft's state, because its metrics may still be empty.
+/// Returns the ids and addresses of the voters other than `id`. Reads openraft's state, because its metrics may still
+/// be empty.
 pub(super) async fn other_voters(raft: &Raft, id: u64) -> Vec<(u64, String)> {
     let voters = raft.with_raft_state(move |state| {
         let members = state.membership_state.effective().membership();
@@ -315,20 +318,20 @@ pub(super) async fn other_voters(raft: &Raft, id: u64) -> Vec<(u64, String)> {
 
 /// Requests from a peer the position that it has recorded for manager `id`. Retries until the peer responds.
 async fn query_peer(
-    peers: &ConnectionPool,
+    pool: &ConnectionPool,
     (to, address): (u64, String),
     id: u64,
 ) -> Option<AckedPosition> {
     let mut delay = MIN_RETRY_DELAY;
     loop {
-        if let Ok(mut client) = peers.client(&address, TrafficClass::Heartbeat) {
+        if let Ok(mut client) = pool.client(&address, TrafficClass::Heartbeat) {
             let request = client.recall(pb::RecallRequest { to, id });
             match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
                 Ok(Ok(response)) => return response.into_inner().held.map(AckedPosition::from),
                 // The peer runs an older release, which records no positions.
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return None,
                 Ok(Err(_)) => {}
-                Err(_) => peers.disconnect(&address, TrafficClass::Heartbeat),
+                Err(_) => pool.disconnect(&address, TrafficClass::Heartbeat),
             }
         }
         tokio::time::sleep(delay).await;

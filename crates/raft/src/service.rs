@@ -116,8 +116,8 @@ impl pb::raft_server::Raft for RaftService {
         let requests = request.into_inner().scan((), move |(), message| {
             let decoded = message.and_then(|message| {
                 check_target(own_id, message.to)?;
-                // `held` has each manager's highest acknowledged log position, and `commands` has each manager's
-                // version.
+                // The protobuf field `held` has each manager's highest acknowledged log position, and `commands` has
+                // each manager's version.
                 node.check_log_not_lost(&message.held)?;
                 peer_versions.record_all(&message.commands);
                 detector.record_all(message.held);
@@ -131,11 +131,11 @@ impl pb::raft_server::Raft for RaftService {
             });
             std::future::ready(request.ok())
         });
-        let commands = u32::from(self.node.peer_versions().own_version());
+        let own_version = u32::from(self.node.peer_versions().own_version());
         let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
             let response = response.map_err(raft_stopped_status)?;
             let body = codec::encode(&response).map_err(encode_error_status)?;
-            Ok(pb::AppendResponse { body, commands })
+            Ok(pb::AppendResponse { body, own_version })
         });
         // End with the error, so that the leader knows the cause when it opens a new stream.
         let trailing_error = stream::once(async move { stream_error.get().cloned().map(Err) });
@@ -200,8 +200,8 @@ impl pb::raft_server::Raft for RaftService {
         if incoming.len() != header.length {
             return Err(Status::data_loss("the snapshot is shorter than announced"));
         }
-        let checked = cluster_daemon::run_blocking(move || incoming.finish()).await;
-        let snapshot = checked
+        let verified = cluster_daemon::run_blocking(move || incoming.finish()).await;
+        let snapshot = verified
             .map_err(|e| Status::internal(format!("checking the snapshot failed: {e}")))?
             .map_err(|e| Status::data_loss(e.chain()))?;
         let installed =
@@ -251,7 +251,7 @@ impl pb::raft_server::Raft for RaftService {
                 Outcome::Applied(pb::Applied { index, body })
             }
             Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
-            Err(AttemptError::NotDone(reason)) => Outcome::NotDone(pb::NotDone { reason }),
+            Err(AttemptError::NoEffect(reason)) => Outcome::NotDone(pb::NotDone { reason }),
             Err(AttemptError::Unsupported(reason)) => {
                 Outcome::NotUnderstood(pb::NotDone { reason })
             }
@@ -272,7 +272,7 @@ impl pb::raft_server::Raft for RaftService {
             Ok(index) => Outcome::Index(index),
             Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
             Err(
-                AttemptError::NotDone(reason)
+                AttemptError::NoEffect(reason)
                 | AttemptError::Unsupported(reason)
                 | AttemptError::Unknown(reason),
             ) => Outcome::NotDone(pb::NotDone { reason }),
@@ -315,7 +315,7 @@ fn to_change_response(result: Result<u64, AttemptError>) -> pb::ChangeManagersRe
     let outcome = match result {
         Ok(index) => Outcome::Index(index),
         Err(AttemptError::NotLeader(leader)) => Outcome::NotLeader(not_leader(leader)),
-        Err(AttemptError::NotDone(reason) | AttemptError::Unsupported(reason)) => {
+        Err(AttemptError::NoEffect(reason) | AttemptError::Unsupported(reason)) => {
             Outcome::NotDone(pb::NotDone { reason })
         }
         Err(AttemptError::Unknown(reason)) => Outcome::Unknown(pb::Unknown { reason }),

@@ -253,8 +253,8 @@ impl SnapshotStore {
         let format = if cipher.is_some() { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
         header.extend_from_slice(&format.to_le_bytes());
         header.extend_from_slice(&self.0.cluster_id.to_le_bytes());
-        let len = u32::try_from(encoded_meta.len()).unwrap_or(u32::MAX);
-        header.extend_from_slice(&len.to_le_bytes());
+        let meta_len = u32::try_from(encoded_meta.len()).unwrap_or(u32::MAX);
+        header.extend_from_slice(&meta_len.to_le_bytes());
         header.extend_from_slice(&encoded_meta);
         if encoded_meta.len() > MAX_META_BYTES {
             return Err(StorageError::corrupted(
@@ -264,11 +264,11 @@ impl SnapshotStore {
             ));
         }
         if let Some(cipher) = cipher {
-            let block = cipher.key_block(&header[12..]);
-            header.extend_from_slice(&block);
+            let key_block = cipher.key_block(&header[12..]);
+            header.extend_from_slice(&key_block);
         }
-        let sum = crc32fast::hash(&header[12..]);
-        header[8..12].copy_from_slice(&sum.to_le_bytes());
+        let checksum = crc32fast::hash(&header[12..]);
+        header[8..12].copy_from_slice(&checksum.to_le_bytes());
         Ok(header)
     }
 
@@ -295,24 +295,24 @@ impl SnapshotStore {
         read_at(&mut fixed, 0).map_err(|_| truncated())?;
         let u32_field =
             |offset: usize| super::log::record::u32_at(&fixed, offset).unwrap_or_default();
-        let (format, len) = (u32_field(12), u32_field(24) as usize);
-        if &fixed[..8] != MAGIC || len > MAX_META_BYTES {
+        let (format, meta_len) = (u32_field(12), u32_field(24) as usize);
+        if &fixed[..8] != MAGIC || meta_len > MAX_META_BYTES {
             return Err(corrupted());
         }
-        let mut encoded_meta = vec![0; len];
+        let mut encoded_meta = vec![0; meta_len];
         read_at(&mut encoded_meta, FIXED_HEADER_LEN as u64).map_err(|_| truncated())?;
         let mut key_block = [0; KEY_BLOCK_LEN];
-        let key_offset = (FIXED_HEADER_LEN + len) as u64;
+        let key_offset = (FIXED_HEADER_LEN + meta_len) as u64;
         let key_block = match format {
             FORMAT_PLAINTEXT => &mut key_block[..0],
             _ => &mut key_block[..],
         };
         read_at(key_block, key_offset).map_err(|_| truncated())?;
-        let mut sum = crc32fast::Hasher::new();
+        let mut checksum = crc32fast::Hasher::new();
         [&fixed[12..], &encoded_meta[..], &*key_block]
             .into_iter()
-            .for_each(|part| sum.update(part));
-        if sum.finalize() != u32_field(8) {
+            .for_each(|part| checksum.update(part));
+        if checksum.finalize() != u32_field(8) {
             return Err(corrupted());
         }
         if format > FORMAT_ENCRYPTED {
@@ -327,8 +327,8 @@ impl SnapshotStore {
         let cipher = match key_block.first_chunk::<KEY_BLOCK_LEN>() {
             Some(block) => {
                 let authenticated = [&fixed[12..], &encoded_meta[..]].concat();
-                let (keys, key_purpose) = (self.0.keys.as_ref(), self.hkdf_context());
-                let opened = FileCipher::open(keys, &[&key_purpose], &authenticated, block);
+                let (keys, hkdf_context) = (self.0.keys.as_ref(), self.hkdf_context());
+                let opened = FileCipher::open(keys, &[&hkdf_context], &authenticated, block);
                 Some(opened.map_err(|error| key_block_error(path, key_offset, error))?)
             }
             None => None,
@@ -344,8 +344,8 @@ impl SnapshotStore {
         &self,
         snapshot: &SnapshotFile,
     ) -> Result<(SnapshotMeta, State), StorageError> {
-        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(snapshot)?;
-        let mut blocks = body::reader(snapshot, start, cipher);
+        let SnapshotHeader { meta, body_offset, cipher } = self.read_header(snapshot)?;
+        let mut blocks = body::reader(snapshot, body_offset, cipher);
         let state = (|| {
             let decompressor = zstd::Decoder::new(&mut blocks)?;
             format::decode_state(&mut BufReader::with_capacity(CODEC_BUFFER_BYTES, decompressor))
@@ -362,8 +362,8 @@ impl SnapshotStore {
 
     /// Verifies every block of a snapshot without decoding the state.
     pub(crate) fn verify(&self, snapshot: &SnapshotFile) -> Result<SnapshotMeta, StorageError> {
-        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(snapshot)?;
-        body::reader(snapshot, start, cipher)
+        let SnapshotHeader { meta, body_offset, cipher } = self.read_header(snapshot)?;
+        body::reader(snapshot, body_offset, cipher)
             .verify_all_blocks()
             .map_err(|error| body::to_storage_error(snapshot, error))?;
         Ok(meta)
@@ -375,10 +375,10 @@ impl SnapshotStore {
         &self,
         snapshot: SnapshotFile,
     ) -> Result<SnapshotFile, StorageError> {
-        let SnapshotHeader { meta, body_offset: start, cipher } = self.read_header(&snapshot)?;
+        let SnapshotHeader { meta, body_offset, cipher } = self.read_header(&snapshot)?;
         let Some(cipher) = cipher else { return Ok(snapshot) };
         let header = self.encode_header(&snapshot.path, &meta, None)?;
-        plaintext::view(snapshot, header, start, cipher)
+        plaintext::view(snapshot, header, body_offset, cipher)
     }
 
     /// Starts receiving a plaintext snapshot.

@@ -14,7 +14,8 @@ use super::types::Raft;
 
 /// Time after which a triggered snapshot has certainly started.
 const SNAPSHOT_START_DELAY: Duration = Duration::from_secs(1);
-/// An idle manager writes a snapshot early, once it reaches the byte limit divided by this value.
+/// An idle manager writes a snapshot early, once the command bytes since its last snapshot reach
+/// `RaftConfig::snapshot_bytes` (plus jitter) divided by this value.
 const IDLE_THRESHOLD_DIVISOR: u64 = 16;
 /// Time with few writes after which a manager counts as idle.
 const IDLE_PERIOD: Duration = Duration::from_secs(3);

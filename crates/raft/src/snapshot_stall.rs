@@ -10,10 +10,11 @@ const INSTALL_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// Returns when no bytes were sent for `timeout`. After the last byte, the timeout is extended by the receiver's
 /// installation time.
-pub(crate) async fn wait_for_stall(sent_bytes: &AtomicU64, length: u64, timeout: Duration) {
+pub(crate) async fn wait_for_stall(sent_bytes: &AtomicU64, total_bytes: u64, timeout: Duration) {
     loop {
         let before = sent_bytes.load(Ordering::Relaxed);
-        let install_secs = if before < length { 0 } else { length / INSTALL_BYTES_PER_SECOND };
+        let install_secs =
+            if before < total_bytes { 0 } else { total_bytes / INSTALL_BYTES_PER_SECOND };
         tokio::time::sleep(timeout + Duration::from_secs(install_secs)).await;
         if sent_bytes.load(Ordering::Relaxed) == before {
             return;
@@ -33,7 +34,7 @@ mod tests {
 
     /// Simulates a transfer of `rate` bytes per second that stops after `stop_at` bytes. Returns the seconds until the
     /// stall is detected.
-    async fn seconds_until_stall(rate: u64, stop_at: u64, length: u64) -> u64 {
+    async fn seconds_until_stall(rate: u64, stop_at: u64, total_bytes: u64) -> u64 {
         let sent_bytes = Arc::new(AtomicU64::new(0));
         let start = Instant::now();
         let counter = sent_bytes.clone();
@@ -43,7 +44,7 @@ mod tests {
                 counter.fetch_add(rate, Ordering::Relaxed);
             }
         };
-        tokio::join!(sending, wait_for_stall(&sent_bytes, length, STALL_TIMEOUT));
+        tokio::join!(sending, wait_for_stall(&sent_bytes, total_bytes, STALL_TIMEOUT));
         start.elapsed().as_secs()
     }
 

@@ -33,7 +33,7 @@ pub struct StateView {
     pub state: State,
     /// Index of the last applied entry.
     pub applied_index: u64,
-    /// Term of that entry.
+    /// Term of the last applied entry.
     pub term: u64,
 }
 
@@ -82,7 +82,7 @@ impl StateMachine {
     pub(crate) fn open(
         snapshots: SnapshotStore,
         publisher: StatePublisher,
-        version: ClusterVersion,
+        supported_version: ClusterVersion,
         background: BackgroundExecutor,
     ) -> Result<Self, StorageError> {
         let mut machine = Self {
@@ -91,7 +91,7 @@ impl StateMachine {
             membership: StoredMembership::default(),
             snapshots,
             publisher,
-            supported_version: version,
+            supported_version,
             background,
         };
         if let Some((_, file)) = machine.snapshots.current() {
@@ -175,14 +175,14 @@ impl RaftStateMachine<Types> for StateMachine {
         // Responses are sent after the view that includes their effect is published.
         let mut responses: Vec<(ApplyResponder<Types>, ApplyResponse)> = Vec::new();
         let mut unpublished = 0;
-        let mut bytes = 0;
+        let mut command_bytes = 0;
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
             let id = entry.log_id;
             let response = match &entry.payload {
                 EntryPayload::Blank => ApplyResponse(None),
                 EntryPayload::Normal(proposal) => {
-                    bytes += proposal.0.len() as u64;
+                    command_bytes += proposal.0.len() as u64;
                     self.apply_command(id.index, proposal).map_err(|error| self.fail(error))?
                 }
                 EntryPayload::Membership(members) => {
@@ -201,7 +201,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 unpublished = 0;
             }
         }
-        self.publisher.bytes_since_snapshot.send_modify(|total| *total += bytes);
+        self.publisher.bytes_since_snapshot.send_modify(|total| *total += command_bytes);
         self.publish();
         responses.into_iter().for_each(|(responder, response)| responder.send(response));
         Ok(())
@@ -280,7 +280,8 @@ impl RaftSnapshotBuilder<Types> for StateSnapshotBuilder {
                 return Ok(snapshot);
             }
             Ok(Err(error)) => error.chain(),
-            // The other managers have the same state, so they would panic too. Treat the panic as a failed snapshot.
+            // The other managers have the same state, so they would panic too. Treat the panic as a failed snapshot, so
+            // that it does not stop all of them.
             Err(panic) => panic.to_string(),
         };
         // A `Mutant` is a deliberate bug that only tests can enable.

@@ -28,8 +28,8 @@ impl LogStore {
         &self.0
     }
 
-    fn entries(&self, range: std::ops::Range<u64>, limit: usize) -> io::Result<Vec<Entry>> {
-        let found = self.0.read(range, limit)?;
+    fn entries(&self, range: std::ops::Range<u64>, max_bytes: usize) -> io::Result<Vec<Entry>> {
+        let found = self.0.read(range, max_bytes)?;
         found.into_iter().map(|entry| decode(entry).map_err(io::Error::from)).collect()
     }
 }
@@ -71,17 +71,17 @@ fn encode(entry: Entry) -> Result<LogEntry, StorageError> {
 /// Returns a completion callback and a future that resolves with the callback's result.
 fn completion_channel() -> (DoneCallback, impl Future<Output = io::Result<()>>) {
     let (sender, receiver) = oneshot::channel();
-    let done: DoneCallback = Box::new(move |result| {
+    let callback: DoneCallback = Box::new(move |result| {
         // The caller may have stopped waiting.
         let _ = sender.send(result);
     });
-    let wait = async move {
+    let completion = async move {
         let result = receiver
             .await
             .unwrap_or_else(|_| Err(StorageError::Stopped { reason: "its writer exited".into() }));
         Ok(result?)
     };
-    (done, wait)
+    (callback, completion)
 }
 
 impl RaftLogReader<Types> for LogStore {
@@ -131,9 +131,9 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let (done, wait) = completion_channel();
-        self.log_when_writable().await.save_vote(types::to_stored_vote(vote), done)?;
-        wait.await
+        let (callback, completion) = completion_channel();
+        self.log_when_writable().await.save_vote(types::to_stored_vote(vote), callback)?;
+        completion.await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -162,9 +162,9 @@ impl RaftLogStorage<Types> for LogStore {
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
-        let (done, wait) = completion_channel();
-        self.log_when_writable().await.truncate(from, done)?;
-        wait.await
+        let (callback, completion) = completion_channel();
+        self.log_when_writable().await.truncate(from, callback)?;
+        completion.await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {

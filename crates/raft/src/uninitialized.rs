@@ -18,7 +18,7 @@ use super::log;
 use super::node::RaftNode;
 
 impl RaftNode {
-    /// Returns whether `dir` contains a manager's log, which a start would continue.
+    /// Returns whether `dir` contains a Raft log, from which a starting manager would resume.
     pub fn dir_has_log(disk: &dyn Disk, dir: &Path) -> Result<bool, StorageError> {
         let dir = log::log_dir(dir);
         match disk.list(&dir) {
@@ -91,16 +91,16 @@ mod tests {
     async fn only_uninitialized_manager_can_be_erased() {
         let group = TestGroup::start_unjoined(2, |_| {}).await;
         let [first, joining] = &group.managers[..] else { panic!("two managers") };
-        let has_state = |manager: &TestManager| {
+        let has_log = |manager: &TestManager| {
             RaftNode::dir_has_log(&*manager.config.disk, &manager.config.dir).unwrap()
         };
-        assert!(has_state(joining) && joining.node().is_uninitialized());
+        assert!(has_log(joining) && joining.node().is_uninitialized());
         joining.node().shutdown_and_erase().await.unwrap();
-        assert!(!has_state(joining));
+        assert!(!has_log(joining));
 
         first.node().bootstrap(bootstrap_command()).await.unwrap();
         assert!(!first.node().is_uninitialized());
         first.node().shutdown_and_erase().await.unwrap_err();
-        assert!(has_state(first));
+        assert!(has_log(first));
     }
 }

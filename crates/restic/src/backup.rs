@@ -16,27 +16,27 @@ const EXIT_INCOMPLETE: i32 = 3;
 const CHUNK_BYTES: usize = 64 << 10;
 
 impl ResticRepository {
-    /// Backs up a directory, including its own owner and mode, and returns the snapshot's id. `bytes` is its
-    /// approximate size. Files may vanish during the backup, but any other unreadable file makes it fail. This requires
-    /// the privilege to mount.
+    /// Backs up a directory, including its own owner and mode, and returns the snapshot's id. `bytes` is the
+    /// directory's approximate size. Files may vanish during the backup, but any other unreadable file makes the backup
+    /// fail. The process needs the privilege to create a bind mount.
     pub async fn store_dir(
         &self,
-        label: NewSnapshotMetadata<'_>,
+        metadata: NewSnapshotMetadata<'_>,
         dir: &Path,
         bytes: u64,
     ) -> Result<String, ResticError> {
-        Box::pin(self.back_up_dir(label.to_restic_args(Some(bytes)), dir)).await
+        Box::pin(self.back_up_dir(metadata.to_restic_args(Some(bytes)), dir)).await
     }
 
     /// Like [`Self::store_dir`], for one of several snapshots that are taken at the same time (a [`SnapshotSet`]).
     pub async fn store_set_member(
         &self,
-        label: NewSnapshotMetadata<'_>,
+        metadata: NewSnapshotMetadata<'_>,
         set: &SnapshotSet,
         dir: &Path,
         bytes: u64,
     ) -> Result<String, ResticError> {
-        let args = [label.to_restic_args(Some(bytes)), set.to_restic_args()].concat();
+        let args = [metadata.to_restic_args(Some(bytes)), set.to_restic_args()].concat();
         Box::pin(self.back_up_dir(args, dir)).await
     }
 
@@ -62,29 +62,30 @@ impl ResticRepository {
     /// Backs up `bytes` as a file called `name`, and returns the snapshot's id.
     pub async fn store_bytes(
         &self,
-        label: NewSnapshotMetadata<'_>,
-        name: &str,
+        metadata: NewSnapshotMetadata<'_>,
+        file_name: &str,
         bytes: &[u8],
     ) -> Result<String, ResticError> {
-        let label = label.to_restic_args(Some(bytes.len() as u64));
-        let attempt = || self.back_up_stdin(&label, name, bytes, async { Ok(()) });
+        let metadata_args = metadata.to_restic_args(Some(bytes.len() as u64));
+        let attempt = || self.back_up_stdin(&metadata_args, file_name, bytes, async { Ok(()) });
         self.retry_while_locked(attempt).await.map(|(id, _)| id)
     }
 
     /// Backs up a stream as a file called `name`, and returns the snapshot's id and size. `completion` is awaited after
-    /// the stream ends. No snapshot is created if it fails or the stream is empty. The caller is responsible for
-    /// timeouts on both.
+    /// the stream ends. No snapshot is created if `completion` fails or the stream is empty. The caller is responsible
+    /// for timeouts on the stream and on `completion`.
     pub async fn store_stream(
         &self,
-        label: NewSnapshotMetadata<'_>,
-        name: &str,
+        metadata: NewSnapshotMetadata<'_>,
+        file_name: &str,
         stream: impl AsyncRead + Unpin,
         completion: impl Future<Output = Result<(), String>>,
     ) -> Result<(String, u64), ResticError> {
         // A stream cannot be replayed for a retry, so stale locks are removed in advance.
         self.remove_stale_locks().await?;
-        let (id, bytes) =
-            self.back_up_stdin(&label.to_restic_args(None), name, stream, completion).await?;
+        let (id, bytes) = self
+            .back_up_stdin(&metadata.to_restic_args(None), file_name, stream, completion)
+            .await?;
         // The size is known only now. Tagging is best effort, because the snapshot is valid without the tag. restic
         // gives a tagged snapshot a new id, so the id is looked up again.
         let _ = self.run(&CommandSpec::new(&["tag", "--add", &size_tag(bytes), &id])).await;
@@ -95,8 +96,8 @@ impl ResticRepository {
 
     async fn back_up_stdin(
         &self,
-        label: &[String],
-        name: &str,
+        metadata_args: &[String],
+        file_name: &str,
         mut stream: impl AsyncRead + Unpin,
         completion: impl Future<Output = Result<(), String>>,
     ) -> Result<(String, u64), ResticError> {
@@ -104,26 +105,26 @@ impl ResticRepository {
         // snapshot. Locals are dropped in reverse order, and `open_stdin` is declared before `process`. Even if this
         // future is cancelled, restic is therefore killed before its stdin is closed.
         let mut open_stdin;
-        let spec =
-            CommandSpec::new(&["backup", "--stdin", "--stdin-filename", name]).with_args(label);
+        let spec = CommandSpec::new(&["backup", "--stdin", "--stdin-filename", file_name])
+            .with_args(metadata_args);
         let (mut process, stdin, stdout) = self.spawn(&spec).await?;
         open_stdin = Some(stdin);
-        let stream_wait = StallSuspension::default();
+        let suspension = StallSuspension::default();
         let write_input = async {
             let (mut chunk, mut bytes) = (vec![0; CHUNK_BYTES], 0);
             while let Some(stdin) = &mut open_stdin {
-                let read = stream_wait.suspend_during(stream.read(&mut chunk)).await;
+                let read = suspension.suspend_during(stream.read(&mut chunk)).await;
                 let length = read.map_err(ResticError::io("reading the backup input"))?;
                 if length == 0 {
                     break;
                 }
                 if stdin.write_all(&chunk[..length]).await.is_err() {
-                    // restic is exiting, and the other future reports its error.
+                    // restic is exiting, and `wait_for_id` reports its error.
                     return std::future::pending().await;
                 }
                 bytes += length as u64;
             }
-            stream_wait.suspend_during(completion).await.map_err(ResticError::Stream)?;
+            suspension.suspend_during(completion).await.map_err(ResticError::Stream)?;
             if bytes == 0 {
                 return Err(ResticError::Stream("there was no output to store".to_owned()));
             }
@@ -131,7 +132,7 @@ impl ResticRepository {
             Ok(bytes)
         };
         let wait_for_id = async {
-            let (exit, output) = tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))?;
+            let (exit, output) = tokio::try_join!(process.wait(&suspension), read_stdout(stdout))?;
             self.check_exit(exit)?;
             parse_saved_id(&output).ok_or_else(missing_id_error)
         };

@@ -2,7 +2,8 @@
 //!
 //! A specific exit code takes precedence. restic has codes for a missing or locked repository since 0.17.0, and for a
 //! wrong password since 0.17.1. Older releases, which distributions still ship, exit with 1 in these cases. No release
-//! has a code for a full, forbidden, unreachable or damaged target, so these failures are recognized by their text.
+//! has a code for a full, forbidden, unreachable or damaged target (the repository's storage), so these failures are
+//! recognized by their text.
 
 use std::io;
 use std::time::Duration;
@@ -104,7 +105,8 @@ impl ResticError {
     }
 
     fn from_text(address: &str, message: String) -> Self {
-        // Names are removed before matching, because a volume or a file may be called `timeout`, for example.
+        // The address and file names are removed before matching, because a volume or a file may be called `timeout`,
+        // for example.
         let lower = message.replace(address, "").to_lowercase();
         let lower = lower.split("; ").map(strip_file_name).collect::<Vec<_>>().join("; ");
         let address = address.to_owned();
@@ -164,8 +166,8 @@ pub(crate) fn proves_damage(line: &str) -> bool {
 }
 
 /// Removes the name of the user's file from an error line of `restore` or `check`. `restore` does not quote the path,
-/// so a name that contains `: ` is removed only up to that point. The same applies to `; `, at which the caller has
-/// split the lines.
+/// so a name that contains `: ` is removed only up to that point. A name that contains `; ` is also removed only in
+/// part, because the caller has split the message there.
 fn strip_file_name(line: &str) -> String {
     if let Some(rest) = line.strip_prefix("ignoring error for ") {
         let (path, cause) = rest.split_once(": ").unwrap_or((rest, ""));
@@ -173,7 +175,7 @@ fn strip_file_name(line: &str) -> String {
         return cause.replace(&format!("{path}:"), ":");
     }
     let quoted = line.split_once(": file \"").or_else(|| line.split_once(": dir node \""));
-    quoted.map_or(line, |(tree, _)| tree).to_owned()
+    quoted.map_or(line, |(prefix, _)| prefix).to_owned()
 }
 
 /// Returns whether restic is retrying after a permanent error: the target is full or denies access. restic would keep

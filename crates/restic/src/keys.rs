@@ -35,7 +35,7 @@ impl ResticRepository {
         Ok(true)
     }
 
-    /// Removes all keys that `password` unlocks. It must differ from the password of `self`.
+    /// Removes all keys that `password` unlocks. `password` must differ from this handle's own password.
     pub async fn remove_password(&self, password: &str) -> Result<(), ResticError> {
         // restic cannot open a repository that has more keys than this.
         const MAX_KEYS: usize = 20;
@@ -75,8 +75,8 @@ impl ResticRepository {
         // exited and reports the cause itself.
         let _ = stdin.write_all(password.as_bytes()).await;
         drop(stdin);
-        let stream_wait = StallSuspension::default();
-        let (exit, _) = tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))?;
+        let suspension = StallSuspension::default();
+        let (exit, _) = tokio::try_join!(process.wait(&suspension), read_stdout(stdout))?;
         self.check_exit(exit)
     }
 }

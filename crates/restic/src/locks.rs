@@ -14,7 +14,7 @@ use crate::error::ResticError;
 use crate::process::CommandSpec;
 use crate::repository::ResticRepository;
 
-/// restic treats an older lock as stale without signaling its owner.
+/// restic treats a lock that is older than this as stale, without signaling its owner.
 const STALE_LOCK_AGE: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Deserialize)]

@@ -19,8 +19,8 @@ pub fn check_mounted(
     };
     let resolved = repository.ancestors().find_map(resolve).unwrap_or_default();
     let configured = configured_mounts(Path::new("/etc"));
-    if let Ok(mounts) = fs::read_to_string("/proc/self/mounts")
-        && let Some(point) = missing_mount(&resolved, &configured, &mounts)
+    if let Ok(mount_table) = fs::read_to_string("/proc/self/mounts")
+        && let Some(point) = missing_mount(&resolved, &configured, &mount_table)
     {
         return Err(io::Error::other(format!(
             "{} is in /etc/fstab or in a mount unit, but is not mounted on {machine}; mount it, so that backups do \

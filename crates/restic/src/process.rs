@@ -40,7 +40,7 @@ const INHERITED_ENV: [&str; 9] = [
 /// exceeds it only if restic needs more. With UTC, all hosts agree on the day of a backup.
 const FIXED_ENV: [(&str, &str); 4] =
     [("GOMEMLIMIT", "512MiB"), ("GOMAXPROCS", "2"), ("TZ", "UTC"), ("LC_ALL", "C")];
-/// Stall timeout of a probe, which waits for the first response of a target.
+/// Stall timeout of a probe ([`CommandSpec::is_probe`]), which waits for the first response of a target.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(45);
 const MAX_STDOUT_BYTES: u64 = 64 << 20;
 const MAX_LINE_CHARS: usize = 500;
@@ -90,13 +90,13 @@ impl ResticRepository {
         &self,
         spec: &CommandSpec<'_>,
     ) -> Result<(ResticProcess<'_>, ChildStdin, ChildStdout), ResticError> {
-        let check = || async {
+        let outdated_version_hint = || async {
             let error = check_version(&self.program).await.err();
             error
                 .filter(|error| matches!(error, ResticError::TooOld { .. }))
                 .map(|error| error.to_string())
         };
-        self.version_hint.get_or_init(check).await;
+        self.version_hint.get_or_init(outdated_version_hint).await;
         let mut command = Command::new(&self.program);
         // These files must stay open until restic has inherited them.
         let _files = self
@@ -179,8 +179,8 @@ impl ResticRepository {
         spec: &CommandSpec<'_>,
     ) -> Result<(ResticExit, String), ResticError> {
         let (mut process, _, stdout) = self.spawn(spec).await?;
-        let stream_wait = StallSuspension::default();
-        tokio::try_join!(process.wait(&stream_wait), read_stdout(stdout))
+        let suspension = StallSuspension::default();
+        tokio::try_join!(process.wait(&suspension), read_stdout(stdout))
     }
 
     /// Runs restic and returns its stdout, or an error if the run failed.
@@ -209,18 +209,18 @@ impl ResticRepository {
             secrets.extend(keys.map(|(_, value)| value));
         }
         // Short secrets are not redacted, because they would match ordinary words.
-        let long = secrets.into_iter().filter(|secret| secret.len() >= 8);
-        long.fold(line.to_owned(), |line, secret| line.replace(secret, "…"))
+        let long_secrets = secrets.into_iter().filter(|secret| secret.len() >= 8);
+        long_secrets.fold(line.to_owned(), |line, secret| line.replace(secret, "…"))
     }
 }
 
 impl ResticProcess<'_> {
-    /// Waits for restic to exit. Kills it if it stalls or starts futile retries.
-    pub async fn wait(&mut self, stream_wait: &StallSuspension) -> Result<ResticExit, ResticError> {
+    /// Waits for restic to exit. Kills it if it stalls, or starts to retry after a permanent error.
+    pub async fn wait(&mut self, suspension: &StallSuspension) -> Result<ResticExit, ResticError> {
         let Self { repository, child, stderr, is_probe } = self;
         let timeout = repository.stall_timeout;
         let timeout = if *is_probe { timeout.min(PROBE_TIMEOUT) } else { timeout };
-        let stalled = wait_for_stall(child.id().unwrap_or_default(), timeout, stream_wait);
+        let stalled = wait_for_stall(child.id().unwrap_or_default(), timeout, suspension);
         let mut tail = StderrTail::default();
         let exit = async {
             if !tail.read(stderr, repository, *is_probe).await {
@@ -232,7 +232,7 @@ impl ResticProcess<'_> {
             status = exit => Some(status.map_err(ResticError::io("waiting for restic"))?),
             () = stalled => None,
         };
-        let StderrTail { lines, skipped_files } = tail;
+        let StderrTail { lines, has_skipped_files: skipped_files } = tail;
         let message = Vec::from(lines).join("; ");
         match status {
             Some(status) => Ok(ResticExit { status, message, has_skipped_files: skipped_files }),
@@ -255,12 +255,12 @@ impl ResticProcess<'_> {
 #[derive(Default)]
 struct StderrTail {
     lines: VecDeque<String>,
-    skipped_files: bool,
+    has_skipped_files: bool,
 }
 
 impl StderrTail {
-    /// Reads stderr to its end and returns true. Returns false early if restic starts futile retries and should be
-    /// killed.
+    /// Reads stderr to its end and returns true. Returns false early if restic should be killed, because it retries
+    /// after a permanent error or during a probe.
     async fn read(
         &mut self,
         stderr: &mut ChildStderr,
@@ -269,13 +269,14 @@ impl StderrTail {
     ) -> bool {
         let mut stderr = BufReader::new(stderr);
         loop {
-            // The line limit is generous, because the cause of an error follows the path, which may be long.
+            // The limit on a line's length is generous, because the cause of an error follows the path, which may be
+            // long.
             let mut line = Vec::new();
             let Ok(1..) = (&mut stderr).take(16 << 10).read_until(b'\n', &mut line).await else {
                 return true;
             };
             let line = repository.redact_secrets(String::from_utf8_lossy(&line).trim());
-            self.skipped_files |= is_skipped_file(&line);
+            self.has_skipped_files |= is_skipped_file(&line);
             let should_abort = is_futile_retry(&line) || is_probe && is_config_retry(&line);
             self.push(&line);
             if should_abort {

@@ -28,14 +28,14 @@ impl StallSuspension {
 }
 
 /// Completes once the process has made no I/O or CPU progress for `timeout`.
-pub async fn wait_for_stall(pid: u32, timeout: Duration, stream_wait: &StallSuspension) {
+pub async fn wait_for_stall(pid: u32, timeout: Duration, suspension: &StallSuspension) {
     let (mut bytes, mut ticks, mut last_progress) = (0, 0, Instant::now());
     while last_progress.elapsed() < timeout {
         tokio::time::sleep(timeout / POLLS_PER_TIMEOUT).await;
         let current = (io_bytes(pid).unwrap_or(bytes), cpu_ticks(pid).unwrap_or(ticks));
         if current.0 >= bytes + MIN_PROGRESS_BYTES
             || current.1 >= ticks + MIN_PROGRESS_TICKS
-            || stream_wait.0.load(Ordering::Relaxed)
+            || suspension.0.load(Ordering::Relaxed)
         {
             (bytes, ticks, last_progress) = (current.0, current.1, Instant::now());
         }
@@ -49,8 +49,8 @@ fn io_bytes(pid: u32) -> Option<u64> {
 }
 
 fn cpu_ticks(pid: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // utime and stime are the 12th and 13th fields after the command name.
-    let times = status.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
+    let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|time| time.parse::<u64>().ok()).sum()
 }

@@ -109,8 +109,8 @@ impl ResticRepository {
         self.run(&CommandSpec::new(&["init"])).await.map(|_| Vec::new())
     }
 
-    /// Forgets the routine snapshots of `host` that `retention` does not keep. Their data remains until
-    /// [`Self::prune`]. Returns whether any snapshot was forgotten.
+    /// Forgets the snapshots of `host` that `retention` does not keep, if they have the tag of routine backups. Their
+    /// data remains until [`Self::prune`]. Returns whether any snapshot was forgotten.
     pub async fn forget(
         &self,
         host: &str,
@@ -143,7 +143,8 @@ impl ResticRepository {
         self.run_locked(&CommandSpec::new(&["prune", "--quiet", "--cleanup-cache"])).await.map(drop)
     }
 
-    /// Prunes a full target: deletes entirely unused packs but does not repack, which would need free space.
+    /// Prunes a target that has no free space: deletes entirely unused packs but does not repack, which would need
+    /// space.
     pub async fn prune_without_repacking(&self) -> Result<(), ResticError> {
         self.run_locked(&CommandSpec::new(&["prune", "--quiet", "--max-repack-size=0"]))
             .await
@@ -156,8 +157,8 @@ impl ResticRepository {
         self.run_locked(&CommandSpec::new(&["check", "--quiet", &subset])).await.map(drop)
     }
 
-    /// Runs a command that needs a lock. Other locks are removed only if restic considers them stale: their process has
-    /// exited on this host, or they have not been refreshed for 30 minutes.
+    /// Runs a command that needs a lock. The locks of other runs are removed only if restic considers them stale: their
+    /// process has exited on this host, or they have not been refreshed for 30 minutes.
     pub(crate) async fn run_locked(&self, spec: &CommandSpec<'_>) -> Result<String, ResticError> {
         self.retry_while_locked(|| self.run(spec)).await
     }

@@ -14,11 +14,11 @@ const CHUNK_BYTES: usize = 64 << 10;
 const NO_LOCK: [&str; 1] = ["--no-lock"];
 
 impl ResticRepository {
-    /// Restores the snapshot's directory to [`crate::SNAPSHOT_DIR_NAME`] in `target`, with owners, modes, links and
+    /// Restores the snapshot's directory to [`crate::SNAPSHOT_DIR_NAME`] in `target_dir`, with owners, modes, links and
     /// extended attributes. The files are not synced to disk.
-    pub async fn restore(&self, id: &str, target: &Path) -> Result<(), ResticError> {
+    pub async fn restore(&self, id: &str, target_dir: &Path) -> Result<(), ResticError> {
         let mut spec = CommandSpec::new(&["restore", "--quiet", id, "--target"]);
-        spec.args.push(target.as_os_str());
+        spec.args.push(target_dir.as_os_str());
         if self.supports_sparse_restore().await? {
             spec = spec.with_args(&["--sparse"]);
         }
@@ -46,24 +46,24 @@ impl ResticRepository {
     ) -> Result<u64, ResticError> {
         let path = format!("/{name}");
         let spec = CommandSpec::new(&["dump", "--quiet", id, &path]);
-        let mut bytes = 0;
-        match self.copy_stdout(&spec, sink, &mut bytes).await {
-            Err(error) if error.is_lock_failure() && bytes == 0 => {
-                self.copy_stdout(&spec.with_args(&NO_LOCK), sink, &mut bytes).await?;
+        let mut copied_bytes = 0;
+        match self.copy_stdout(&spec, sink, &mut copied_bytes).await {
+            Err(error) if error.is_lock_failure() && copied_bytes == 0 => {
+                self.copy_stdout(&spec.with_args(&NO_LOCK), sink, &mut copied_bytes).await?;
             }
             result => result?,
         }
-        Ok(bytes)
+        Ok(copied_bytes)
     }
 
     async fn copy_stdout(
         &self,
         spec: &CommandSpec<'_>,
         sink: &mut (impl AsyncWrite + Unpin),
-        bytes: &mut u64,
+        copied_bytes: &mut u64,
     ) -> Result<(), ResticError> {
         let (mut process, _, mut stdout) = self.spawn(spec).await?;
-        let stream_wait = StallSuspension::default();
+        let suspension = StallSuspension::default();
         let copy = async {
             let mut chunk = vec![0; CHUNK_BYTES];
             let sink_error =
@@ -74,14 +74,14 @@ impl ResticRepository {
                 if length == 0 {
                     return sink.flush().await.map_err(sink_error);
                 }
-                *bytes += length as u64;
-                stream_wait
+                *copied_bytes += length as u64;
+                suspension
                     .suspend_during(sink.write_all(&chunk[..length]))
                     .await
                     .map_err(sink_error)?;
             }
         };
-        let (exit, ()) = tokio::try_join!(process.wait(&stream_wait), copy)?;
+        let (exit, ()) = tokio::try_join!(process.wait(&suspension), copy)?;
         self.check_exit(exit)
     }
 }

@@ -118,8 +118,9 @@ pub(crate) fn parse(output: &str) -> Result<Vec<ResticSnapshot>, ResticError> {
 
 /// Extracts the id of the new snapshot from the output of `backup`.
 pub(crate) fn parse_saved_id(output: &str) -> Option<String> {
-    let id = |line: &str| Some(short_id(line.strip_prefix("snapshot ")?.strip_suffix(" saved")?));
-    output.lines().rev().find_map(id)
+    let parse_line =
+        |line: &str| Some(short_id(line.strip_prefix("snapshot ")?.strip_suffix(" saved")?));
+    output.lines().rev().find_map(parse_line)
 }
 
 fn short_id(id: &str) -> String {

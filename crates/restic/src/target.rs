@@ -132,16 +132,17 @@ fn parse_credentials(credentials: &[u8]) -> Result<Vec<(&'static str, &str)>, In
         let line = line.strip_prefix("export ").unwrap_or(line);
         let (key, value) = line.split_once('=').ok_or(InvalidTarget::MalformedLine(number))?;
         let (key, value) = (key.trim(), value.trim());
-        let unquoted = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
-        let value = unquoted('"').or_else(|| unquoted('\'')).unwrap_or(value);
+        let strip_quotes = |quote| value.strip_prefix(quote)?.strip_suffix(quote);
+        let value = strip_quotes('"').or_else(|| strip_quotes('\'')).unwrap_or(value);
         // Only a plausible variable name is echoed in the error, because other text before `=` may be part of a secret
         // key.
-        let is_name = key.contains('_') && key.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
+        let looks_like_var_name =
+            key.contains('_') && key.chars().all(|c| c.is_ascii_alphabetic() || c == '_');
         match S3_VARIABLES.into_iter().chain([PRIVATE_KEY, HOST_KEY]).find(|known| *known == key) {
             Some(_) if value.is_empty() => {}
             Some(PRIVATE_KEY) if value.starts_with('-') => return Err(InvalidTarget::PrivateKey),
             Some(known) => vars.push((known, value)),
-            None if is_name || key == "PATH" => {
+            None if looks_like_var_name || key == "PATH" => {
                 return Err(InvalidTarget::UnknownVariable(key.to_owned()));
             }
             None => return Err(InvalidTarget::MalformedLine(number)),
@@ -172,15 +173,16 @@ fn parse_s3(location: &str, vars: &CredentialVars<'_>) -> Result<StorageBackend,
 impl SftpConfig {
     fn new(location: &str, vars: &CredentialVars<'_>) -> Result<Self, InvalidTarget> {
         let (user, host, port) = parse_sftp_server(location).ok_or(InvalidTarget::Address)?;
-        let values = |name| vars.iter().filter(move |(key, _)| *key == name).map(|line| line.1);
-        let private_key = values(PRIVATE_KEY).next_back().and_then(|key| STANDARD.decode(key).ok());
+        let values_of = |name| vars.iter().filter(move |(key, _)| *key == name).map(|var| var.1);
+        let private_key =
+            values_of(PRIVATE_KEY).next_back().and_then(|key| STANDARD.decode(key).ok());
         let private_key = private_key.filter(|key| key.starts_with(b"-----BEGIN "));
         let mut private_key = private_key.ok_or(InvalidTarget::PrivateKey)?;
         // ssh rejects a key that lacks a final newline.
         if !private_key.ends_with(b"\n") {
             private_key.push(b'\n');
         }
-        let known_hosts: Option<String> = values(HOST_KEY).map(known_hosts_entry).collect();
+        let known_hosts: Option<String> = values_of(HOST_KEY).map(known_hosts_entry).collect();
         let known_hosts =
             known_hosts.filter(|known| !known.is_empty()).ok_or(InvalidTarget::HostKey)?;
         Ok(Self { user: user.to_owned(), host: host.to_owned(), port, private_key, known_hosts })

@@ -9,7 +9,8 @@ use tokio::process::Command;
 
 use crate::error::ResticError;
 
-/// Minimum major and minor version of restic. It introduced repository format 2, which older versions cannot open.
+/// Minimum major and minor version of restic. This release introduced repository format 2, which older versions cannot
+/// open.
 pub const MIN_VERSION: (u32, u32) = (0, 14);
 const VERSION_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,12 +33,15 @@ pub async fn check_version(program: &Path) -> Result<Option<String>, ResticError
         return Err(ResticError::Failed { message: message.trim_end().to_owned() });
     }
     match parse(&String::from_utf8_lossy(&output.stdout)) {
-        Some((version, number)) if number < MIN_VERSION => Err(ResticError::TooOld { version }),
+        Some((version, major_minor)) if major_minor < MIN_VERSION => {
+            Err(ResticError::TooOld { version })
+        }
         parsed => Ok(parsed.map(|(version, _)| version)),
     }
 }
 
-/// Parses a line such as `restic 0.14.0 compiled with go1.19.8 on linux/amd64`.
+/// Parses a line such as `restic 0.14.0 compiled with go1.19.8 on linux/amd64` into the version's text and its major
+/// and minor numbers.
 fn parse(output: &str) -> Option<(String, (u32, u32))> {
     let version = output.strip_prefix("restic ")?.split_whitespace().next()?;
     let mut numbers = version.split('.').map(|number| number.parse().ok());
@@ -56,7 +60,7 @@ mod tests {
 
     #[test]
     fn versions_are_compared_as_numbers() {
-        let is_recent = |output| parse(output).map(|(_, number)| number >= MIN_VERSION);
+        let is_recent = |output| parse(output).map(|(_, major_minor)| major_minor >= MIN_VERSION);
         assert_eq!(is_recent("restic 0.9.6 compiled with go1.12.12 on linux/amd64\n"), Some(false));
         assert_eq!(is_recent("restic 0.14.0 compiled with go1.19.8 on linux/amd64\n"), Some(true));
         assert_eq!(is_recent("restic 0.18.0-dev (compiled manually) compiled with"), Some(true));

@@ -39,28 +39,31 @@ async fn main() {
         .join("cluster-shim");
     let bench = EmbeddedBench::open(shim.to_str().expect("utf-8"), backend);
     let runtime = bench.runtime();
-    let (mut create, mut start, mut exit, mut remove) =
+    let (mut create_latencies, mut start_latencies, mut exit_latencies, mut remove_latencies) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..ROUNDS {
         let spec = shell_spec(&*bench, format!("r{round}"), "exec sleep 1000");
         let start_time = Instant::now();
         runtime.create(&spec).await.expect("create");
-        create.push(start_time.elapsed());
+        create_latencies.push(start_time.elapsed());
         let start_time = Instant::now();
         runtime.start(&spec.id).await.expect("start");
-        start.push(start_time.elapsed());
+        start_latencies.push(start_time.elapsed());
         let start_time = Instant::now();
         runtime.signal(&spec.id, cluster_runtime::Signal::KILL).await.expect("kill");
         runtime.wait(&spec.id).await.expect("wait");
-        exit.push(start_time.elapsed());
+        exit_latencies.push(start_time.elapsed());
         let start_time = Instant::now();
         runtime.remove(&spec.id, false).await.expect("remove");
-        remove.push(start_time.elapsed());
+        remove_latencies.push(start_time.elapsed());
     }
     println!("median of {ROUNDS}, {}:", backend.name());
-    for (name, times) in
-        [("create", create), ("start", start), ("kill to exit told", exit), ("remove", remove)]
-    {
+    for (name, times) in [
+        ("create", create_latencies),
+        ("start", start_latencies),
+        ("kill to exit told", exit_latencies),
+        ("remove", remove_latencies),
+    ] {
         println!("  {name:<18} {:6.1} ms", median_ms(times));
     }
     let specs: Vec<_> = (0..40)

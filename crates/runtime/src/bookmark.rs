@@ -27,7 +27,8 @@ const MAX_OPEN_ATTEMPTS: usize = 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogBookmark {
     /// Timestamp of the file's first record, which identifies the file.
-    file: u64,
+    #[serde(rename = "file")]
+    file_start_time: u64,
     offset: u64,
     /// Number of records before this position, including the records of deleted files.
     number: u64,
@@ -36,7 +37,7 @@ pub struct LogBookmark {
 impl LogBookmark {
     /// Returns the timestamp of the first record in the bookmarked file, in nanoseconds since the epoch.
     pub fn file_start_time(self) -> u64 {
-        self.file
+        self.file_start_time
     }
 }
 
@@ -61,7 +62,8 @@ impl LogSnapshot {
     /// Opens the log files in a container's directory, except files older than the one that `from` points into.
     pub fn open(dir: &Path, from: Option<LogBookmark>) -> io::Result<Self> {
         let dir = ContainerDir::new(dir);
-        let is_bookmarked = |file: &LogFile| from.is_some_and(|from| from.file == file.start_time);
+        let is_bookmarked =
+            |file: &LogFile| from.is_some_and(|from| from.file_start_time == file.start_time);
         for _ in 0..MAX_OPEN_ATTEMPTS {
             let newest = newest_file(&dir)?;
             let current = LogFile::open(&dir.log_path(0))?;
@@ -116,9 +118,11 @@ impl LogSnapshot {
 
     /// Returns the position to resume from: `position` itself or, if its file was deleted, the start of the next file.
     pub fn resume_position(&self, position: LogBookmark) -> (LogBookmark, MissedRecords) {
-        // A power failure may lose the newest file and leave older ones.
-        match self.files.iter().find(|file| file.start_time > position.file) {
-            Some(next) if self.files.iter().all(|file| file.start_time != position.file) => {
+        // A power failure may lose the newest file and leave older ones, so only a newer file counts as the next file.
+        match self.files.iter().find(|file| file.start_time > position.file_start_time) {
+            Some(next)
+                if self.files.iter().all(|file| file.start_time != position.file_start_time) =>
+            {
                 let number = self.line_numbers.records_before(next.start_time);
                 let missed = number.and_then(|number| number.checked_sub(position.number));
                 (self.bookmark_at_start(next, position.number), missed)
@@ -127,23 +131,25 @@ impl LogSnapshot {
         }
     }
 
-    /// Reads the records after a position from [`Self::find`] or [`Self::resume_position`], each paired with the position after
-    /// it. Stops once at least `bytes` bytes were read, or at the end of the log.
+    /// Reads the records after a position from [`Self::seek_time`] or [`Self::resume_position`], and pairs each record
+    /// with the position after it. Stops once at least `min_bytes` were read, or at the end of the log.
     pub fn read(
         &self,
         mut position: LogBookmark,
-        bytes: usize,
+        min_bytes: usize,
     ) -> io::Result<Vec<(LogLine, LogBookmark)>> {
         let (mut records, mut bytes_read) = (Vec::new(), 0);
-        for file in self.files.iter().skip_while(move |file| file.start_time != position.file) {
-            if file.start_time != position.file {
+        for file in
+            self.files.iter().skip_while(move |file| file.start_time != position.file_start_time)
+        {
+            if file.start_time != position.file_start_time {
                 position = self.bookmark_at_start(file, position.number);
             }
             while position.offset < file.length {
-                if bytes_read >= bytes {
+                if bytes_read >= min_bytes {
                     return Ok(records);
                 }
-                let chunk_size = (bytes - bytes_read).max(MIN_READ_BYTES) as u64;
+                let chunk_size = (min_bytes - bytes_read).max(MIN_READ_BYTES) as u64;
                 let mut chunk = vec![0; chunk_size.min(file.length - position.offset) as usize];
                 file.file.read_exact_at(&mut chunk, position.offset)?;
                 let Some(end) = chunk.iter().rposition(|byte| *byte == b'\n') else {
@@ -184,7 +190,7 @@ impl LogSnapshot {
 
     fn bookmark_at_start(&self, file: &LogFile, default_number: u64) -> LogBookmark {
         let number = self.line_numbers.records_before(file.start_time).unwrap_or(default_number);
-        LogBookmark { file: file.start_time, offset: 0, number }
+        LogBookmark { file_start_time: file.start_time, offset: 0, number }
     }
 }
 
@@ -196,9 +202,9 @@ impl LogFile {
             opened => opened?,
         };
         let mut head = [0; 256];
-        let read = file.read_at(&mut head, 0)?;
+        let head_len = file.read_at(&mut head, 0)?;
         let length = file.metadata()?.len();
-        Ok(first_timestamp(&head[..read]).map(|start_time| Self { file, start_time, length }))
+        Ok(first_timestamp(&head[..head_len]).map(|start_time| Self { file, start_time, length }))
     }
 }
 

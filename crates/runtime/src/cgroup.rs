@@ -115,8 +115,8 @@ impl CgroupHierarchies {
 
     /// Finds the `cgroup.procs` file of a process's cgroup in one hierarchy, given the content of `/proc/PID/cgroup`.
     /// Mounts and namespaces may expose a different cgroup at that path, so the file must list the process.
-    fn find_procs_file(&self, cgroups: &str, pid: &str) -> Option<PathBuf> {
-        let dir = cgroups.lines().find_map(|line| {
+    fn find_procs_file(&self, proc_cgroup: &str, pid: &str) -> Option<PathBuf> {
+        let dir = proc_cgroup.lines().find_map(|line| {
             let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
             let mount = match controllers {
                 "" => self.v2.as_ref(),
@@ -245,8 +245,8 @@ impl Cgroup {
 
 /// Extracts the part of a process's v2 cgroup path below `path` from the content of `/proc/PID/cgroup`. A cgroup
 /// namespace may add a prefix before `path`.
-fn path_below(path: &Path, cgroups: &str) -> Option<String> {
-    let full_path = cgroups.lines().find_map(|line| line.strip_prefix("0::"))?;
+fn path_below(path: &Path, proc_cgroup: &str) -> Option<String> {
+    let full_path = proc_cgroup.lines().find_map(|line| line.strip_prefix("0::"))?;
     let (_, relative) = full_path.split_once(path.to_str()?)?;
     relative.strip_prefix('/').filter(|relative| !relative.is_empty()).map(str::to_owned)
 }

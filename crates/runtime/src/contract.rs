@@ -73,9 +73,9 @@ pub async fn check_tests(tests: &[&str], bench: Arc<dyn TestBench>) {
     let caps = bench.runtime().capabilities();
     bench.clean_up().await;
     for case in cases() {
-        let (name, is_test) = (case.name, tests.contains(&case.name));
+        let (name, has_test) = (case.name, tests.contains(&case.name));
         assert_eq!(
-            is_test,
+            has_test,
             (case.applies)(&caps),
             "{name}: is it in the right group of contract_tests!?"
         );

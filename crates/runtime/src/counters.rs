@@ -20,7 +20,8 @@ pub struct ContainerCounters {
     pub process_io_bytes: Option<[u64; 2]>,
     /// Current number of threads, including zombies.
     pub threads: u64,
-    /// Counters of `eth0` in the container's network namespace. They include other users of the namespace.
+    /// Counters of `eth0` in the container's network namespace. They include the traffic of other containers that share
+    /// the namespace.
     pub network: Option<NetDeviceCounters>,
 }
 

@@ -152,8 +152,8 @@ impl EmbeddedInner {
         self.config.cgroup_parent.join(id.as_str())
     }
 
-    /// Returns the entry for the spec's ID, inserting it if needed. Fails with `Conflict` if the entry has another
-    /// spec.
+    /// Returns the entry for the spec's ID, inserting it if needed. Fails with `Conflict` if the existing entry has a
+    /// different spec.
     fn get_or_insert_entry(&self, spec: &ContainerSpec) -> Result<Arc<ContainerEntry>> {
         let mut entries = self.lock_entries();
         let entry = entries.entry(spec.id.clone()).or_insert_with(|| {
@@ -173,12 +173,12 @@ impl EmbeddedInner {
     /// toolbox still has the node's root directory, so tracing it would expose the node's files. `options.beside` is
     /// the PID of the target.
     fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
-        let Some(pid) = spec.options.beside else { return false };
+        let Some(target_pid) = spec.options.join_namespaces_of else { return false };
         // A toolbox gets the profile of the container that it joins.
         let profile = apparmor::select_profile(&spec.options);
         let entries: Vec<Arc<ContainerEntry>> = self.lock_entries().values().cloned().collect();
         entries.iter().any(|entry| {
-            entry.to_observed().is_some_and(|observed| observed.pid == Some(pid))
+            entry.to_observed().is_some_and(|observed| observed.pid == Some(target_pid))
                 && apparmor::can_trace_toolbox(&entry.spec.options, profile.as_deref())
         })
     }
@@ -435,7 +435,7 @@ impl Runtime for EmbeddedRuntime {
     }
 
     async fn stats(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>> {
-        self.read_usage(id).await
+        self.read_stats(id).await
     }
 
     async fn counters(&self) -> Result<Vec<ContainerCounters>> {

@@ -96,8 +96,9 @@ impl RuntimeError {
         matches!(self, Self::Invalid { .. } | Self::Conflict { .. } | Self::Unsupported { .. })
     }
 
-    /// Returns the exit code that a shell would use for a command that did not run: 127 if it was not found, and 126
-    /// for any other refusal. Returns `None` if the failure is due to the container or the node.
+    /// Returns the exit code that a shell would use for a command that did not run: 127 if the command was not found,
+    /// and 126 for any other `Refused` error. Returns `None` for all other errors, which are due to the container or
+    /// the node.
     pub fn shell_exit_code(&self) -> Option<u8> {
         self.classify_refusal().map(|kind| if kind.is_not_found { 127 } else { 126 })
     }

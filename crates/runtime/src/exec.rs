@@ -35,8 +35,9 @@ pub struct ExecSpec {
     pub attach_stdin: bool,
     /// If set, the process runs in a terminal of this size, which replaces all three stdio streams.
     pub terminal_size: Option<TerminalSize>,
-    /// Whether all descendants are killed when the process exits or `exit` is dropped, even if they have detached from
-    /// it. Otherwise only the process itself is killed, and only when `exit` is dropped.
+    /// Whether all descendants, including detached ones, are killed when the process exits or the future
+    /// [`ExecSession::exit`] is dropped. If false, only the process itself is killed, and only when that future is
+    /// dropped.
     pub kill_descendants: bool,
     /// Together with `kill_descendants`: whether orphaned descendants are reaped, even if the container's init process
     /// does not reap them. This needs an additional reaper process, which only the libcontainer backend provides.
@@ -62,7 +63,8 @@ impl fmt::Debug for ExecSpec {
 pub enum CopyFiles {
     /// Prints the type of a path on stdout: `folder`, `file` or `nothing`. If the path is a symlink to anything but a
     /// directory, also prints its target on stderr.
-    Look {
+    #[serde(rename = "look")]
+    Stat {
         /// The path to examine.
         path: PathBuf,
     },

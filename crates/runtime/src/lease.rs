@@ -26,9 +26,9 @@ pub struct Lease {
 impl Lease {
     /// Returns the delay until the files must be read again, or `None` if the lease has expired. Blocking.
     pub fn next_check_delay(&self) -> Option<Duration> {
-        let oldest = self.files.iter().filter_map(|file| age_ms(file)).max().unwrap_or(0);
+        let max_age_ms = self.files.iter().filter_map(|file| age_ms(file)).max().unwrap_or(0);
         let remaining =
-            self.kill_after_ms.checked_sub(oldest).filter(|remaining| *remaining > 0)?;
+            self.kill_after_ms.checked_sub(max_age_ms).filter(|remaining| *remaining > 0)?;
         Some(Duration::from_millis(remaining.min(self.kill_after_ms.div_ceil(CHECKS_PER_LEASE))))
     }
 }
@@ -50,7 +50,7 @@ impl BootInstant {
         Self(now_ms())
     }
 
-    /// Returns the instant `ms` milliseconds ago, or the boot time if that is later.
+    /// Returns the instant `ms` milliseconds ago, but not earlier than the host's boot.
     pub fn ago(ms: u64) -> Self {
         Self(now_ms().saturating_sub(ms))
     }

@@ -21,14 +21,14 @@ pub(crate) struct ShimErrorClass {
 
 impl ShimErrorClass {
     pub fn from_reason(reason: &str) -> Self {
-        let has = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
-        let is_not_in_path = has(&[NOT_IN_IMAGE, RUNC_NOT_FOUND]);
+        let mentions_any = |phrases: &[&str]| phrases.iter().any(|phrase| reason.contains(phrase));
+        let is_not_in_path = mentions_any(&[NOT_IN_IMAGE, RUNC_NOT_FOUND]);
         Self {
-            is_not_found: is_not_in_path || has(&["no such file or directory"]),
+            is_not_found: is_not_in_path || mentions_any(&["no such file or directory"]),
             is_command_error: is_not_in_path
-                || has(&[NOT_EXECUTABLE, RUNC_NOT_EXECUTABLE])
-                || has(&[WINDOWS_LINES, INTERPRETER_MISSING, CAPABILITY_MISSING]),
-            is_disk_full: has(&["No space left on device"]),
+                || mentions_any(&[NOT_EXECUTABLE, RUNC_NOT_EXECUTABLE])
+                || mentions_any(&[WINDOWS_LINES, INTERPRETER_MISSING, CAPABILITY_MISSING]),
+            is_disk_full: mentions_any(&["No space left on device"]),
         }
     }
 }

@@ -174,7 +174,7 @@ mod tests {
         let mut out = Vec::new();
         push_timestamp(951_782_400 * NANOS_PER_SECOND + 5, &mut out);
         assert_eq!(out, b"2000-02-29T00:00:00.000000005Z");
-        // Whole seconds keep their nine digits, and the largest value is still a date.
+        // A timestamp of whole seconds still has nine fractional digits, and the largest value is still a valid date.
         for unix_nanos in [0, u64::MAX] {
             out.clear();
             push_timestamp(unix_nanos, &mut out);

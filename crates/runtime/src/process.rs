@@ -111,8 +111,8 @@ fn read_stat(pid: u32) -> io::Result<ProcStat> {
     let rest = std::str::from_utf8(&text[name_end + 1..]).map_err(|_| invalid())?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next().and_then(|field| field.bytes().next()).ok_or_else(invalid)?;
-    let mut next_number = |skipped| {
-        fields.nth(skipped).and_then(|field| field.parse::<u64>().ok()).ok_or_else(invalid)
+    let mut next_number = |fields_to_skip| {
+        fields.nth(fields_to_skip).and_then(|field| field.parse::<u64>().ok()).ok_or_else(invalid)
     };
     let (user, system, starttime) = (next_number(10)?, next_number(0)?, next_number(6)?);
     Ok(ProcStat { state, cpu_ticks: user + system, starttime })

@@ -85,16 +85,16 @@ mod tests {
     fn existing_staging_directory_is_emptied_and_reused() {
         let parent = tempfile::tempdir().unwrap();
         let volume = parent.path().join("data");
-        let prepared = prepare_staging_dir(&volume).unwrap();
-        let original = fs::File::open(&prepared).unwrap();
-        fs::create_dir_all(prepared.join("half/filled")).unwrap();
-        std::os::unix::fs::symlink(parent.path(), prepared.join("link")).unwrap();
-        fs::set_permissions(&prepared, Permissions::from_mode(0o700)).unwrap();
-        let again = prepare_staging_dir(&volume).unwrap();
-        assert_eq!(fs::read_dir(&again).unwrap().count(), 0);
-        let again = again.metadata().unwrap();
+        let staging_dir = prepare_staging_dir(&volume).unwrap();
+        let original = fs::File::open(&staging_dir).unwrap();
+        fs::create_dir_all(staging_dir.join("half/filled")).unwrap();
+        std::os::unix::fs::symlink(parent.path(), staging_dir.join("link")).unwrap();
+        fs::set_permissions(&staging_dir, Permissions::from_mode(0o700)).unwrap();
+        let reused_dir = prepare_staging_dir(&volume).unwrap();
+        assert_eq!(fs::read_dir(&reused_dir).unwrap().count(), 0);
+        let metadata = reused_dir.metadata().unwrap();
         assert_eq!(
-            (again.ino(), again.mode() & 0o777),
+            (metadata.ino(), metadata.mode() & 0o777),
             (original.metadata().unwrap().ino(), 0o755)
         );
     }

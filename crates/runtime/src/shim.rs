@@ -132,7 +132,8 @@ impl ShimArgs {
 
     fn parse(mut args: impl Iterator<Item = OsString>) -> Result<Self, String> {
         let (mut container_dir, mut socket, mut cgroup) = (None, None, None);
-        let (mut backend, mut adopt, mut attempt) = (OciBackend::default(), false, String::new());
+        let (mut backend, mut adopt, mut attempt_id) =
+            (OciBackend::default(), false, String::new());
         let mut cdi_dirs = Vec::new();
         while let Some(arg) = args.next() {
             let name = arg.to_string_lossy().into_owned();
@@ -142,7 +143,7 @@ impl ShimArgs {
                 "--socket" => socket = Some(PathBuf::from(value()?)),
                 "--cgroup" => cgroup = Some(PathBuf::from(value()?)),
                 "--backend" => backend = value()?.to_string_lossy().parse()?,
-                "--attempt" => attempt = value()?.to_string_lossy().into_owned(),
+                "--attempt" => attempt_id = value()?.to_string_lossy().into_owned(),
                 "--adopt" => adopt = true,
                 "--cdi" => cdi_dirs.push(PathBuf::from(value()?)),
                 _ => {
@@ -158,7 +159,7 @@ impl ShimArgs {
             socket: socket.ok_or_else(|| missing("--socket"))?,
             cgroup: cgroup.ok_or_else(|| missing("--cgroup"))?,
             backend,
-            attempt_id: attempt,
+            attempt_id,
             adopt,
             cdi_dirs,
         })
@@ -185,11 +186,12 @@ pub fn main() -> ExitCode {
     }
     cluster_daemon::panics::record_in_inherited_file("shim");
     let result = ShimArgs::parse(std::env::args_os().skip(1))
-        .and_then(|options| setup::run(&options).map_err(|error| error.to_string()));
+        .and_then(|args| setup::run(&args).map_err(|error| error.to_string()));
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            // The runtime waits for this reply. Once the container is set up, stdout is /dev/null.
+            // During setup, the runtime waits for this reply. After setup, stdout is /dev/null, so printing it is
+            // harmless.
             print_reply(&ShimReply::Failed(reason.clone()));
             let _ = writeln!(io::stderr(), "{reason}");
             ExitCode::FAILURE

@@ -49,7 +49,7 @@ struct SimulatedRuntimeInner {
     events: broadcast::Sender<RuntimeEvent>,
     create_count: AtomicU64,
     /// Counts the `start` calls in progress through its reference count: each call holds a clone.
-    start_token: Arc<()>,
+    starts_in_progress: Arc<()>,
     peak_starts: AtomicUsize,
     /// Number of events published so far.
     event_count: AtomicU64,
@@ -67,8 +67,8 @@ pub enum ScriptedExec {
 }
 
 impl SimulatedRuntime {
-    /// Creates a runtime whose containers follow `script`, unless they run one of the contract suite's special
-    /// commands.
+    /// Creates a runtime whose containers follow `script`, unless they run one of the special commands that the
+    /// contract tests use: `exit CODE`, `run` or `ignore-stop`.
     pub fn new(script: SimulationScript) -> Self {
         let events = broadcast::channel(EVENT_BACKLOG).0;
         Self {
@@ -77,7 +77,7 @@ impl SimulatedRuntime {
                 containers: Mutex::default(),
                 events,
                 create_count: AtomicU64::new(0),
-                start_token: Arc::new(()),
+                starts_in_progress: Arc::new(()),
                 peak_starts: AtomicUsize::new(0),
                 event_count: AtomicU64::new(0),
                 scripted_execs: Mutex::default(),
@@ -138,6 +138,7 @@ impl SimulatedRuntimeInner {
         let _ = self.events.send(event);
     }
 
+    /// Marks the container as exited. Returns `false` if it has already exited or was removed.
     fn record_exit(
         &self,
         container: &SimulatedContainer,
@@ -210,12 +211,13 @@ impl Runtime for SimulatedRuntime {
                 Some(existing) if existing.spec == *spec => (existing.pid, false),
                 Some(_) => return Err(RuntimeError::Conflict { id: spec.id.clone() }),
                 None => {
-                    let number = self.inner.create_count.fetch_add(1, Ordering::Relaxed);
+                    let create_index = self.inner.create_count.fetch_add(1, Ordering::Relaxed);
                     // 7 and 1000 are coprime, so every 1000 creates produce each remainder exactly once.
-                    if number.wrapping_mul(7) % 1000 < u64::from(script.failures_per_thousand) {
+                    if create_index.wrapping_mul(7) % 1000 < u64::from(script.failures_per_thousand)
+                    {
                         return Err(create_error(&spec.id, &"the script says so"));
                     }
-                    let pid = u32::try_from(number % 4_000_000).unwrap_or(0) + 2;
+                    let pid = u32::try_from(create_index % 4_000_000).unwrap_or(0) + 2;
                     let container = Arc::new(SimulatedContainer::new(spec.clone(), pid));
                     guards::spawn_lease_guard(&self.inner, &container);
                     containers.insert(spec.id.clone(), container);
@@ -234,8 +236,8 @@ impl Runtime for SimulatedRuntime {
 
     async fn start(&self, id: &ContainerId) -> Result<StartedContainer> {
         let container = self.inner.get(id)?;
-        let token = Arc::clone(&self.inner.start_token);
-        self.inner.peak_starts.fetch_max(Arc::strong_count(&token) - 1, Ordering::Relaxed);
+        let start_guard = Arc::clone(&self.inner.starts_in_progress);
+        self.inner.peak_starts.fetch_max(Arc::strong_count(&start_guard) - 1, Ordering::Relaxed);
         let script = self.inner.script();
         if container.lifecycle().state == ContainerState::Created
             && !script.start_duration.is_zero()
@@ -243,7 +245,7 @@ impl Runtime for SimulatedRuntime {
             tokio::time::sleep(script.start_duration).await;
         }
         let now = unix_time_ms();
-        let started = container.lifecycle.send_if_modified(|lifecycle| {
+        let started_now = container.lifecycle.send_if_modified(|lifecycle| {
             let is_created = lifecycle.state == ContainerState::Created;
             if is_created {
                 lifecycle.state = ContainerState::Running;
@@ -252,22 +254,22 @@ impl Runtime for SimulatedRuntime {
             is_created
         });
         let lifecycle = container.lifecycle();
-        if !started && lifecycle.state.exit().is_some() {
+        if !started_now && lifecycle.state.exit().is_some() {
             return Err(RuntimeError::WrongState {
                 id: id.clone(),
                 state: "exited",
                 action: "start",
             });
         }
-        if started {
+        if started_now {
             self.inner.publish(RuntimeEvent::Started(id.clone()));
-            if let Some((after, code)) =
+            if let Some((run_time, code)) =
                 ContainerBehaviour::from_spec(&container.spec, &script).exit_after
             {
                 let (inner, weak_container) =
                     (Arc::downgrade(&self.inner), Arc::downgrade(&container));
                 let timer = tokio::spawn(async move {
-                    tokio::time::sleep(after).await;
+                    tokio::time::sleep(run_time).await;
                     if let (Some(inner), Some(container)) =
                         (inner.upgrade(), weak_container.upgrade())
                     {
@@ -354,15 +356,16 @@ impl Runtime for SimulatedRuntime {
         container.thaw();
         let program = exec.args.first().map(String::as_str).unwrap_or_default();
         let behaviour = lock(&self.inner.scripted_execs).get(program).cloned();
-        let (text, exit) = match behaviour.unwrap_or_else(|| ScriptedExec::Exit(0, String::new())) {
-            ScriptedExec::Exit(code, text) => {
-                (text, async move { Ok(ExecExit { code: Some(code), signal: None }) }.boxed())
+        let (stdout, exit) = match behaviour.unwrap_or_else(|| ScriptedExec::Exit(0, String::new()))
+        {
+            ScriptedExec::Exit(code, stdout) => {
+                (stdout, async move { Ok(ExecExit { code: Some(code), signal: None }) }.boxed())
             }
             ScriptedExec::Hang => (String::new(), std::future::pending().boxed()),
         };
         Ok(ExecSession {
             stdin: None,
-            stdout: Box::new(std::io::Cursor::new(text.into_bytes())),
+            stdout: Box::new(std::io::Cursor::new(stdout.into_bytes())),
             stderr: Box::new(tokio::io::empty()),
             exit,
             signals: tokio::sync::mpsc::channel(1).0,
@@ -383,9 +386,9 @@ impl Runtime for SimulatedRuntime {
             Some(id) => vec![self.inner.get(id)?],
             None => lock(&self.inner.containers).values().cloned().collect(),
         };
-        let live =
+        let not_exited =
             containers.iter().filter(|container| container.lifecycle().state.exit().is_none());
-        Ok(live
+        Ok(not_exited
             .map(|container| ContainerStats {
                 id: container.spec.id.clone(),
                 cpu_usage_nanos: 0,

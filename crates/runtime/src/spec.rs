@@ -19,8 +19,8 @@ use options::unset;
 pub use options::{RuntimeOptions, Ulimit};
 pub use signal::Signal;
 
-/// Maximum length of a container ID. Together with the run directory, it must stay well below the length limit of
-/// socket paths.
+/// Maximum length of a container ID. The ID is part of a socket path in the run directory, which must stay well below
+/// the length limit of Unix socket paths.
 pub const MAX_ID_LEN: usize = 64;
 
 /// Minimum memory limit. With less, the kernel kills the container during its setup.
@@ -125,19 +125,20 @@ pub struct ImageRoot {
 }
 
 impl From<&cluster_image::Image> for ImageRoot {
-    /// The caller must keep `image` alive for as long as the container exists, because its lease protects the layers
-    /// from garbage collection.
+    /// The caller must not drop `image` while the container exists, because `image` holds a lease that protects its
+    /// layers from garbage collection.
     fn from(image: &cluster_image::Image) -> Self {
         let config = &image.config;
-        let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        let non_empty =
+            |non_empty: &String| Some(non_empty.clone()).filter(|non_empty| !non_empty.is_empty());
         Self {
             name: image.reference.to_string(),
             layers: image.layers.clone(),
             entrypoint: config.entrypoint.clone(),
             cmd: config.cmd.clone(),
             env: config.env.clone(),
-            workdir: text(&config.working_dir).map(PathBuf::from),
-            user: text(&config.user),
+            workdir: non_empty(&config.working_dir).map(PathBuf::from),
+            user: non_empty(&config.user),
             // An unknown stop signal is ignored, so the default applies.
             stop_signal: config.stop_signal.as_deref().and_then(|name| name.parse().ok()),
             volumes: config.volumes.iter().map(PathBuf::from).collect(),
@@ -178,7 +179,8 @@ pub enum Mount {
         target: PathBuf,
         /// Maximum size in bytes; the kernel's default (half of the memory) when `None`.
         size: Option<u64>,
-        /// Mode of the directory. With `None`, the mode of the directory that it covers, or `0o1777` if there is none.
+        /// Mode of the mount's root directory. Defaults to the mode of the image's directory at `target`, or to
+        /// `0o1777` if there is no such directory.
         mode: Option<u32>,
         /// Additional mount options, such as `noexec`. Later options override earlier ones.
         #[serde(default, skip_serializing_if = "unset")]
@@ -314,9 +316,9 @@ impl ContainerSpec {
 
     /// Returns whether creating the container also creates volumes, which may take a long time.
     pub(crate) fn creates_volumes(&self) -> bool {
-        let missing =
+        let is_missing_volume =
             |mount: &Mount| matches!(mount, Mount::Volume { host_path, .. } if !host_path.exists());
-        self.mounts.iter().any(missing) || !self.image.volumes.is_empty()
+        self.mounts.iter().any(is_missing_volume) || !self.image.volumes.is_empty()
     }
 
     /// Returns all mounts, parents before nested mounts. This includes the volumes declared by the image, which are
@@ -345,11 +347,11 @@ impl ContainerSpec {
 
 impl fmt::Debug for ContainerSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let names: Vec<&str> = self.env.iter().map(|(name, _)| name.as_str()).collect();
+        let env_names: Vec<&str> = self.env.iter().map(|(name, _)| name.as_str()).collect();
         f.debug_struct("ContainerSpec")
             .field("id", &self.id)
             .field("image", &self.image.name)
-            .field("env", &names)
+            .field("env", &env_names)
             .field("mounts", &self.mounts)
             .field("limits", &self.limits)
             .field("labels", &self.labels)

@@ -81,10 +81,10 @@ pub fn attach_device_filter(cgroup: BorrowedFd<'_>, filter: BorrowedFd<'_>) -> i
     const CGROUP_DEVICE: u32 = 6;
     const ALLOW_MULTI: u32 = 2;
     let raw = |fd: BorrowedFd<'_>| fd.as_raw_fd().unsigned_abs();
-    let attach: [u32; 4] = [raw(cgroup), raw(filter), CGROUP_DEVICE, ALLOW_MULTI];
+    let attr: [u32; 4] = [raw(cgroup), raw(filter), CGROUP_DEVICE, ALLOW_MULTI];
     // SAFETY: the attribute consists of four integers, and its size is passed with it.
     let result =
-        unsafe { libc::syscall(libc::SYS_bpf, PROG_ATTACH, attach.as_ptr(), size_of_val(&attach)) };
+        unsafe { libc::syscall(libc::SYS_bpf, PROG_ATTACH, attr.as_ptr(), size_of_val(&attr)) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

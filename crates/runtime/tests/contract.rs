@@ -1,4 +1,5 @@
-//! Runs the contract suite on every runtime of this crate, along with tests that need a separate process to kill.
+//! Runs the contract suite (the tests that every `Runtime` must pass) on every runtime of this crate. Also tests
+//! node-wide privilege settings, and recovery after the process that owns the runtime is killed.
 //!
 //! The embedded runtimes need root, cgroups, overlayfs, `runc` and the Debian package busybox-static.
 

@@ -35,12 +35,12 @@ impl MetricsAccess {
     }
 
     pub(crate) fn accepts_token(&self, token: &[u8], now_ms: u64) -> bool {
-        let presented = digest(token);
+        let presented_digest = digest(token);
         let is_unexpired =
             |token: &&AcceptedToken| token.ends_at_ms.is_none_or(|expiry| now_ms < expiry);
         self.tokens
             .iter()
             .filter(is_unexpired)
-            .any(|token| is_same_digest(&token.sha256, &presented))
+            .any(|token| is_same_digest(&token.sha256, &presented_digest))
     }
 }

@@ -40,10 +40,11 @@ pub async fn serve(
         render_permits: Semaphore::new(MAX_CONCURRENT_RENDERS),
     });
     while access.wait_for(MetricsAccess::should_listen).await.is_ok() {
-        let closed = async { access.wait_for(|access| !access.should_listen()).await.is_ok() };
+        let tokens_removed =
+            async { access.wait_for(|access| !access.should_listen()).await.is_ok() };
         tokio::select! {
                     () = async { accept_loop(bind_with_retry(address).await, &tls, &state).await } => {}
-                    has_sender = closed => if has_sender {
+                    has_sender = tokens_removed => if has_sender {
         tracing::info!(%address, "closed the metrics port because there is no token")
         } else {
         return;
@@ -75,23 +76,26 @@ async fn accept_loop(
     tls: &TlsIdentity,
     state: &Arc<ServerState<impl PageProvider>>,
 ) {
-    let (mut connections, mut cache, mut log_limiter) =
+    let (mut connections, mut acceptor_cache, mut log_limiter) =
         (ConnectionSet::default(), None, LogRateLimiter::default());
     loop {
         let accepted =
             listener.accept().await.map_err(|error| error_chain(&error)).and_then(|client| {
                 let access = state.access.borrow();
-                let acceptor =
-                    current_acceptor(&mut cache, tls.identity(), &access.cross_certificates);
+                let acceptor = current_acceptor(
+                    &mut acceptor_cache,
+                    tls.identity(),
+                    &access.cross_certificates,
+                );
                 Ok((client, acceptor.map_err(|error| error_chain(&error))?))
             });
         match accepted {
             Ok(((socket, from), acceptor)) if connections.try_free_capacity() => {
                 let is_authenticated = Arc::new(AtomicBool::new(false));
-                let served =
+                let serve_future =
                     connection::serve(socket, acceptor, state.clone(), is_authenticated.clone());
                 let task = connections.tasks.spawn(async move {
-                    if let Err(error) = served.await {
+                    if let Err(error) = serve_future.await {
                         tracing::debug!(%from, %error, "metrics connection failed");
                     }
                 });

@@ -83,12 +83,14 @@ impl TestNode {
     }
 
     async fn wait_for_port_state(&self, is_open: bool) {
-        let waiting = async {
+        let poll_port = async {
             while TcpStream::connect(self.address).await.is_ok() != is_open {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        tokio::time::timeout(HANG_TIMEOUT, waiting).await.expect("timed out waiting for the port");
+        tokio::time::timeout(HANG_TIMEOUT, poll_port)
+            .await
+            .expect("timed out waiting for the port");
     }
 
     /// Sends a request from a client that trusts only the metrics CA. Returns the response head and body.
@@ -105,11 +107,14 @@ impl TestNode {
             .await?;
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await?;
-        let end = response
+        let head_end = response
             .windows(4)
             .position(|window| window == b"\r\n\r\n")
             .ok_or(io::ErrorKind::Other)?;
-        Ok((String::from_utf8_lossy(&response[..end]).into_owned(), response[end + 4..].to_vec()))
+        Ok((
+            String::from_utf8_lossy(&response[..head_end]).into_owned(),
+            response[head_end + 4..].to_vec(),
+        ))
     }
 
     async fn status(&self, request_line: &str, authorization: &str) -> u16 {
@@ -127,7 +132,7 @@ async fn only_get_with_unexpired_token_is_served() {
         accepted_token("old", unexpired),
         accepted_token("older", expired),
     ]);
-    let stored = format!("Bearer {}", digest(b"right"));
+    let digest_as_token = format!("Bearer {}", digest(b"right"));
     for (request_line, authorization, status) in [
         ("GET /metrics", "Bearer right", 200),
         ("GET /metrics?a=b", "bearer old", 200),
@@ -135,7 +140,7 @@ async fn only_get_with_unexpired_token_is_served() {
         ("GET /metrics", "Bearer ", 401),
         ("GET /metrics", "right", 401),
         ("GET /metrics", "Basic right", 401),
-        ("GET /metrics", stored.as_str(), 401),
+        ("GET /metrics", digest_as_token.as_str(), 401),
         ("GET /other", "Bearer wrong", 401),
         ("GET /other", "Bearer right", 404),
         ("POST /metrics", "Bearer right", 405),
@@ -148,10 +153,11 @@ async fn only_get_with_unexpired_token_is_served() {
     }
     let (head, _) = node.send("GET /metrics", "").await.unwrap();
     assert!(head.contains(" 401 ") && head.contains("www-authenticate: Bearer"), "{head}");
-    let long = format!("Authorization: Bearer right\r\nX-Long: {}\r\n", "x".repeat(100_000));
+    let oversized_headers =
+        format!("Authorization: Bearer right\r\nX-Long: {}\r\n", "x".repeat(100_000));
     // The error response may be lost, because the server never reads the rest of the request.
     assert!(
-        node.send("GET /metrics", &long)
+        node.send("GET /metrics", &oversized_headers)
             .await
             .ok()
             .is_none_or(|response| response.0.contains(" 431 "))
@@ -192,12 +198,12 @@ async fn bind_is_retried_and_port_closes_without_tokens() {
 async fn client_trust_survives_repeated_ca_rotations() {
     let node = TestNode::start().await;
     for _ in 0..3 {
-        let next = new_ca();
-        let both = format!("{}{}", next.cert_pem(), node.tls.identity().ca_pem);
-        let cross_signed = node.metrics_ca.cross_sign_all(&both, now_unix()).unwrap();
+        let next_ca = new_ca();
+        let new_and_old_ca = format!("{}{}", next_ca.cert_pem(), node.tls.identity().ca_pem);
+        let cross_signed = node.metrics_ca.cross_sign_all(&new_and_old_ca, now_unix()).unwrap();
         node.access.send_modify(|access| access.cross_certificates = cross_signed);
         assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "before the renewal");
-        node.tls.replace(worker_identity(&next)).unwrap();
+        node.tls.replace(worker_identity(&next_ca)).unwrap();
         assert_eq!(node.status("GET /metrics", "Bearer right").await, 200, "after the renewal");
     }
     node.tls.replace(worker_identity(&new_ca())).unwrap();
@@ -210,13 +216,13 @@ async fn client_trust_survives_repeated_ca_rotations() {
 #[tokio::test]
 async fn oldest_unauthenticated_connection_is_evicted() {
     let node = TestNode::start().await;
-    let mut idle = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..MAX_CONNECTIONS + 10 {
-        idle.push(TcpStream::connect(node.address).await.unwrap());
+        idle_connections.push(TcpStream::connect(node.address).await.unwrap());
     }
     assert_eq!(node.status("GET /metrics", "Bearer right").await, 200);
-    // The oldest connection was closed before that request was served. The socket is non-blocking, so the peek cannot
-    // pass by waiting for the server's timeout.
-    let oldest = idle.remove(0).into_std().unwrap();
+    // The server closed the oldest connection before it served the request above. The socket is non-blocking, so `peek`
+    // sees the end of the stream only after an eviction, and cannot wait for the server's read timeout.
+    let oldest = idle_connections.remove(0).into_std().unwrap();
     assert_eq!(oldest.peek(&mut [0]).unwrap(), 0);
 }

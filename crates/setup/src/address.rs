@@ -38,7 +38,8 @@ fn format_candidates(candidates: &[CandidateAddress]) -> String {
     text.trim_end().to_owned()
 }
 
-/// Returns this host's externally reachable address. Fails unless there is exactly one, where IPv4 takes precedence.
+/// Returns this host's externally reachable address. Fails unless there is exactly one. IPv6 addresses count only if
+/// there is no IPv4 address.
 pub fn detect_unique() -> Result<IpAddr, AddressError> {
     choose(list_candidates().map_err(AddressError::List)?)
 }
@@ -115,11 +116,11 @@ pub fn device_towards(peers: &[String]) -> Option<String> {
 pub fn source_ip_towards(peers: &[String]) -> Option<IpAddr> {
     let resolved = peers.iter().filter_map(|peer| peer.to_socket_addrs().ok());
     resolved.flatten().find_map(|peer| {
-        let any: SocketAddr = match peer {
+        let unspecified: SocketAddr = match peer {
             SocketAddr::V4(_) => (std::net::Ipv4Addr::UNSPECIFIED, 0).into(),
             SocketAddr::V6(_) => (std::net::Ipv6Addr::UNSPECIFIED, 0).into(),
         };
-        let socket = UdpSocket::bind(any).ok()?;
+        let socket = UdpSocket::bind(unspecified).ok()?;
         socket.connect(peer).ok()?;
         let ip = socket.local_addr().ok()?.ip();
         Some(if ip.is_ipv6() {

@@ -34,18 +34,20 @@ pub struct EnrollPlan<'a> {
     pub unit: &'a str,
     /// The command that the user ran, such as `cluster-worker join`.
     pub command: &'a str,
+    /// The environment file that enrollment writes and the unit reads.
     pub env_file: &'a Path,
-    /// The user's own environment file, whose settings override `env_file`.
-    pub defaults: &'a Path,
+    /// The user's own environment file in `/etc/default`, whose settings override `env_file`.
+    pub defaults_file: &'a Path,
     pub data_dir: &'a Path,
     /// Settings that stay in `env_file` for every start of the daemon.
     pub persistent_settings: EnvSettings,
-    /// The subset of `persistent` that the user set explicitly. Enrollment fails if an existing member has different
-    /// values.
+    /// The subset of `persistent_settings` that the user set explicitly. Enrollment fails if the host is already a
+    /// member and uses different values.
     pub explicit_settings: EnvSettings,
     /// Settings that are needed only until the host is a member: the join token and the managers' addresses.
     pub one_time_settings: EnvSettings,
-    /// Names of further settings that must be removed from `env_file` once the host is a member.
+    /// Names of one-time settings that this command does not write, but that must also be removed from `env_file` once
+    /// the host is a member.
     pub other_one_time_names: &'a [&'a str],
     /// Reads the current enrollment state from the data directory.
     pub read_state: &'a dyn Fn() -> EnrollState,
@@ -147,13 +149,13 @@ pub fn enroll(
     systemd: &SystemdClient,
     report: &mut dyn FnMut(&str),
 ) -> Result<EnrollOutcome, EnrollError> {
-    let state = systemd.state(&service_name(plan))?;
-    if state.load_state == "not-found" {
+    let unit_state = systemd.state(&service_name(plan))?;
+    if unit_state.load_state == "not-found" {
         return Err(EnrollError::NotInstalled { unit: plan.unit.to_owned() });
     }
     check_defaults_file(plan)?;
     // A daemon that is still starting holds the lock, but may not have written its pid to the lock file yet.
-    let is_unit_process = |pid: u32| state.pid != 0 && (pid == state.pid || pid == 0);
+    let is_unit_process = |pid: u32| unit_state.pid != 0 && (pid == unit_state.pid || pid == 0);
     if let Some(pid) = lock_holder(plan.data_dir).filter(|pid| !is_unit_process(*pid)) {
         let dir = plan.data_dir.to_owned();
         return Err(EnrollError::DataDirInUse { dir, pid, unit: plan.unit.to_owned() });
@@ -163,9 +165,9 @@ pub fn enroll(
     if initial_state == EnrollState::Member {
         check_member_settings(plan, previous_env.as_deref())?;
     }
-    match (state.is_active(), initial_state) {
+    match (unit_state.is_active(), initial_state) {
         (true, EnrollState::Member) => {
-            // An earlier attempt may have been interrupted before these steps.
+            // An earlier attempt may have been interrupted before it removed the one-time settings or enabled the unit.
             remove_one_time_settings(plan)?;
             systemd.enable(&service_name(plan))?;
             return Ok(EnrollOutcome::AlreadyMember);
@@ -177,14 +179,14 @@ pub fn enroll(
         _ => {}
     }
     // Cancel the pending restart, or the earlier failure would be mistaken for a failure of the new start.
-    if state.is_restart_pending() {
+    if unit_state.is_restart_pending() {
         systemd.stop(&service_name(plan))?;
     }
     write_settings(plan, initial_state, previous_env.as_deref())?;
     report(&format!("starting {}.service", plan.unit));
-    let started =
+    let start_result =
         systemd.enable(&service_name(plan)).and_then(|()| systemd.start(&service_name(plan)));
-    let ready = match started {
+    let ready = match start_result {
         Ok(()) => wait_until_ready(plan, systemd, report),
         Err(error) => Err(StartFailure {
             elapsed: Duration::ZERO,
@@ -245,15 +247,15 @@ fn service_name(plan: &EnrollPlan<'_>) -> String {
 
 /// Fails if the user's defaults file would silently override a setting of this command.
 fn check_defaults_file(plan: &EnrollPlan<'_>) -> Result<(), EnrollError> {
-    let text = env_file::read(plan.defaults)?.unwrap_or_default();
+    let text = env_file::read(plan.defaults_file)?.unwrap_or_default();
     let data_dir = plan.data_dir.to_string_lossy().into_owned();
     for (name, configured) in env_file::parse(&text) {
-        let given = plan
+        let command_setting = plan
             .explicit_settings
             .iter()
             .chain(&plan.one_time_settings)
             .find(|(other, _)| *other == name);
-        let requested = match given {
+        let requested = match command_setting {
             Some((_, requested)) => requested,
             // The daemon must use the data directory that this command inspects, even if the user passed no option.
             None if name.ends_with(DATA_DIR_SUFFIX) => &data_dir,
@@ -264,7 +266,7 @@ fn check_defaults_file(plan: &EnrollPlan<'_>) -> Result<(), EnrollError> {
                 if name.ends_with(TOKEN_SUFFIX) { REDACTED } else { value }.to_owned()
             };
             let (path, configured, requested) =
-                (plan.defaults.to_owned(), redact(&configured), redact(requested));
+                (plan.defaults_file.to_owned(), redact(&configured), redact(requested));
             return Err(EnrollError::OverriddenByDefaults { path, name, configured, requested });
         }
     }
@@ -277,7 +279,7 @@ fn check_member_settings(
     plan: &EnrollPlan<'_>,
     previous_env: Option<&str>,
 ) -> Result<(), EnrollError> {
-    let defaults = env_file::read(plan.defaults)?.unwrap_or_default();
+    let defaults = env_file::read(plan.defaults_file)?.unwrap_or_default();
     let defaults = env_file::parse(&defaults);
     for (name, configured) in env_file::parse(previous_env.unwrap_or_default()) {
         if defaults.iter().any(|(other, _)| *other == name) {
@@ -286,7 +288,7 @@ fn check_member_settings(
         }
         let requested = plan.explicit_settings.iter().find(|(other, _)| *other == name);
         if let Some((_, requested)) = requested.filter(|(_, requested)| *requested != configured) {
-            let (unit, defaults) = (plan.unit.to_owned(), plan.defaults.to_owned());
+            let (unit, defaults) = (plan.unit.to_owned(), plan.defaults_file.to_owned());
             return Err(EnrollError::MemberSettingDiffers {
                 unit,
                 defaults,
@@ -337,7 +339,8 @@ fn has_one_time_settings(plan: &EnrollPlan<'_>, text: &str) -> bool {
 /// Restores the environment file to its state before this attempt.
 fn restore_settings(plan: &EnrollPlan<'_>, previous_env: Option<&str>) -> Result<(), EnrollError> {
     match previous_env {
-        // Restore a user's or a member's file. A file left by an interrupted attempt is removed instead.
+        // Restore a file that the user wrote or that holds a member's settings. A generated file with one-time settings
+        // was left by an interrupted attempt, and is removed instead.
         Some(text) if !env_file::is_generated(text) || !has_one_time_settings(plan, text) => {
             Ok(env_file::write_raw(plan.env_file, text)?)
         }
@@ -357,13 +360,13 @@ fn wait_until_ready(
     systemd: &SystemdClient,
     report: &mut dyn FnMut(&str),
 ) -> Result<(), StartFailure> {
-    let started = Instant::now();
-    let (mut last_status, mut reported_at) = (String::new(), started);
+    let started_at = Instant::now();
+    let (mut last_status, mut reported_at) = (String::new(), started_at);
     loop {
         let state = match systemd.state(&service_name(plan)) {
             Ok(state) => state,
             // A transient D-Bus error does not mean that the unit has failed, so retry.
-            Err(_) if started.elapsed() < plan.ready_timeout => {
+            Err(_) if started_at.elapsed() < plan.ready_timeout => {
                 thread::sleep(POLL_INTERVAL);
                 continue;
             }
@@ -375,18 +378,20 @@ fn wait_until_ready(
         // A restart by systemd gets a new invocation id. The error is in the previous invocation's log, so do not
         // filter by id in that case.
         let invocation = if state.restarts == 0 { state.invocation_id.as_str() } else { "" };
-        if has_start_failed(&state, started.elapsed()) || started.elapsed() >= plan.ready_timeout {
+        if has_start_failed(&state, started_at.elapsed())
+            || started_at.elapsed() >= plan.ready_timeout
+        {
             let summary = format!("{} ({})", state.active_state, state.sub_state);
             let mut log_lines = systemd.log_tail(&service_name(plan), invocation);
             log_lines.extend(dependency_logs(plan, systemd));
-            return Err(StartFailure { elapsed: started.elapsed(), state: summary, log_lines });
+            return Err(StartFailure { elapsed: started_at.elapsed(), state: summary, log_lines });
         }
         if state.status_text != last_status && !state.status_text.is_empty() {
             report(&state.status_text);
             last_status.clone_from(&state.status_text);
             reported_at = Instant::now();
         } else if reported_at.elapsed() >= PROGRESS_INTERVAL {
-            report(&format!("waiting for {} ({} s)", plan.unit, started.elapsed().as_secs()));
+            report(&format!("waiting for {} ({} s)", plan.unit, started_at.elapsed().as_secs()));
             reported_at = Instant::now();
         }
         thread::sleep(POLL_INTERVAL);
@@ -398,8 +403,8 @@ fn wait_until_ready(
 fn dependency_logs(plan: &EnrollPlan<'_>, systemd: &SystemdClient) -> Vec<String> {
     let inactive = systemd.inactive_dependencies(&service_name(plan)).into_iter();
     let lines = inactive.flat_map(|(unit, state)| {
-        let UnitState { active_state: active, sub_state: sub, .. } = state;
-        let heading = format!("It needs {unit}, which is {active} ({sub}) and said:");
+        let UnitState { active_state, sub_state, .. } = state;
+        let heading = format!("It needs {unit}, which is {active_state} ({sub_state}) and said:");
         let mut log = systemd.log_tail(&unit, "");
         if log.is_empty() {
             log.push(format!("(nothing; see `systemctl status {unit}`)"));

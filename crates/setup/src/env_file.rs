@@ -55,7 +55,7 @@ pub fn is_generated(text: &str) -> bool {
     text.starts_with(HEADER_PREFIX)
 }
 
-/// Replaces the file atomically. The header comment names `command` as the author.
+/// Replaces the file atomically. The comment in its first line names `command` as the author.
 pub fn write(
     path: &Path,
     command: &str,
@@ -120,11 +120,11 @@ pub fn parse(text: &str) -> EnvSettings {
 
 fn unquote_value(value: &str) -> String {
     let mut text = String::new();
-    let (mut quote, mut chars) = (None, value.chars());
+    let (mut open_quote, mut chars) = (None, value.chars());
     while let Some(c) = chars.next() {
-        match (quote, c) {
-            (None, '"' | '\'') => quote = Some(c),
-            (Some(open), c) if c == open => quote = None,
+        match (open_quote, c) {
+            (None, '"' | '\'') => open_quote = Some(c),
+            (Some(open), c) if c == open => open_quote = None,
             (Some('\''), c) => text.push(c),
             (_, '\\') => text.extend(chars.next()),
             (_, c) => text.push(c),

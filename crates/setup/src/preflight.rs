@@ -88,9 +88,11 @@ pub struct PreflightFinding {
     pub role: DaemonRole,
     pub level: Severity,
     /// The state that the check observed on the host.
-    pub seen: String,
+    #[serde(rename = "seen")]
+    pub observed: String,
     /// The reason why the check matters.
-    pub why: &'static str,
+    #[serde(rename = "why")]
+    pub rationale: &'static str,
     /// Instructions that fix the problem. Empty if the check passed.
     pub fix: String,
 }
@@ -102,10 +104,10 @@ pub struct PreflightOptions {
     /// Node name. Defaults to the host name.
     pub name: Option<String>,
     pub data_dir: PathBuf,
-    /// Listen address of the manager, or of the worker's mesh.
+    /// Listen address of the manager, or of the worker's mesh (the proxy for published ports).
     pub listen: IpAddr,
     pub port: u16,
-    /// Addresses (`HOST:PORT`) of the managers to join through.
+    /// Addresses (`HOST:PORT`) of the managers through which this host joins the cluster.
     pub managers: Vec<String>,
     /// Digest of the cluster's CA, from the join token, which authenticates the managers. Clock skew is not measured
     /// without it.

@@ -11,22 +11,22 @@ fn deploy_path(path: &str) -> PathBuf {
 
 #[test]
 fn worker_and_containers_units_share_environment() {
-    let settings = |unit: &str| -> Vec<String> {
+    let environment_lines = |unit: &str| -> Vec<String> {
         let text = fs::read_to_string(deploy_path("systemd").join(unit)).unwrap();
         let lines = text.lines().filter(|line| line.starts_with("Environment"));
         lines.map(str::to_owned).collect()
     };
-    let worker = settings("cluster-worker.service");
+    let worker = environment_lines("cluster-worker.service");
     assert!(worker.iter().any(|line| line.contains("CLUSTER_WORKER_CGROUP_PARENT=")));
-    assert_eq!(settings("cluster-containers.service"), worker);
+    assert_eq!(environment_lines("cluster-containers.service"), worker);
 }
 
-/// The containers unit needs a main process. If that were a generic placeholder such as `sleep`, `killall sleep` would
-/// stop the unit, and with it every container on the node.
+/// The unit `cluster-containers.service` needs a main process. If that were a generic placeholder such as `sleep`,
+/// `killall sleep` would stop the unit, and with it every container on the node.
 #[test]
 fn containers_unit_runs_a_cluster_binary() {
-    let start = unit_values("cluster-containers.service", "ExecStart");
-    assert!(start[0].starts_with("/usr/bin/cluster-"), "{start:?}");
+    let exec_start = unit_values("cluster-containers.service", "ExecStart");
+    assert!(exec_start[0].starts_with("/usr/bin/cluster-"), "{exec_start:?}");
 }
 
 /// Returns all values that the unit file assigns to the setting `name`.
@@ -51,8 +51,8 @@ fn manager_unit_allows_netlink() {
     assert!(families[0].split(' ').any(|family| family == "AF_NETLINK"), "{families:?}");
 }
 
-/// The directory contains volumes and setuid binaries. Docker (CVE-2021-41091) and containerd (CVE-2021-41103) left
-/// theirs accessible to other users.
+/// The worker's data directory contains volumes and setuid binaries. Docker (CVE-2021-41091) and containerd
+/// (CVE-2021-41103) left their data directories accessible to other users.
 #[test]
 fn worker_data_dir_is_accessible_only_to_root() {
     assert_eq!(unit_values("cluster-worker.service", "StateDirectoryMode"), ["0700"]);

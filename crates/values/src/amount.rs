@@ -98,7 +98,8 @@ pub fn per_replica(text: &str) -> Result<u32, String> {
     })
 }
 
-/// Parses a count such as `2` or a percentage such as `25%`. An empty value selects the default, 1.
+/// Parses a count such as `2` or a percentage such as `25%`. An empty value is returned unchanged, and stands for the
+/// default of 1.
 pub fn count_or_percent(text: &str) -> Result<String, String> {
     let invalid =
         |reason: &str| format!("`{}` {reason}; write for example 2 or 25%", excerpt(text));
@@ -194,18 +195,18 @@ pub fn attempts(text: &str) -> Result<RestartAttempts, String> {
 fn parse_fixed_point(text: &str, scale: u32) -> Option<u64> {
     let (integer, fraction) = text.split_once('.').unwrap_or((text, ""));
     let is_digits = |part: &str| part.bytes().all(|b| b.is_ascii_digit());
-    let fits = fraction.len() <= usize::try_from(scale).ok()?;
+    let fits_scale = fraction.len() <= usize::try_from(scale).ok()?;
     if (integer.is_empty() && fraction.is_empty())
         || !is_digits(integer)
         || !is_digits(fraction)
-        || !fits
+        || !fits_scale
     {
         return None;
     }
-    let number = |part: &str| if part.is_empty() { Some(0u64) } else { part.parse().ok() };
+    let parse_part = |part: &str| if part.is_empty() { Some(0u64) } else { part.parse().ok() };
     let padding = scale - u32::try_from(fraction.len()).ok()?;
-    let fraction = number(fraction)?.checked_mul(10u64.checked_pow(padding)?)?;
-    number(integer)?.checked_mul(10u64.checked_pow(scale)?)?.checked_add(fraction)
+    let fraction = parse_part(fraction)?.checked_mul(10u64.checked_pow(padding)?)?;
+    parse_part(integer)?.checked_mul(10u64.checked_pow(scale)?)?.checked_add(fraction)
 }
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ pub fn constraint(text: &str) -> Result<String, String> {
     })
 }
 
-/// Parses a constraint that is to be removed. Also accepts constraints that can no longer be added.
+/// Parses a constraint that is to be removed. Also accepts constraints that older releases stored, but that
+/// [`constraint`] now rejects.
 pub fn constraint_to_remove(text: &str) -> Result<String, String> {
     parse(text).map(|parsed| parsed.to_string())
 }
@@ -32,10 +33,10 @@ pub fn constraint_to_remove(text: &str) -> Result<String, String> {
 /// Returns the entry of `list` that a request to remove the constraint `removed` refers to. Older releases stored
 /// constraints in other spellings, so the text as given is tried first, and then the canonical form from
 /// [`constraint`].
-pub fn stored_spelling(list: &[String], removed: &str) -> String {
-    let canonical = || constraint(removed).ok().filter(|canonical| list.contains(canonical));
-    if list.iter().any(|stored| stored == removed) { None } else { canonical() }
-        .unwrap_or_else(|| removed.to_owned())
+pub fn stored_spelling(list: &[String], to_remove: &str) -> String {
+    let canonical = || constraint(to_remove).ok().filter(|canonical| list.contains(canonical));
+    if list.iter().any(|stored| stored == to_remove) { None } else { canonical() }
+        .unwrap_or_else(|| to_remove.to_owned())
 }
 
 fn parse(text: &str) -> Result<Constraint, String> {

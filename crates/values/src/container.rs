@@ -10,8 +10,8 @@ pub fn capability(text: &str) -> Result<String, String> {
     Ok(upper.strip_prefix("CAP_").unwrap_or(&upper).to_owned())
 }
 
-/// Parses `--stop-signal SIGTERM`. Docker's aliases are normalized, because managers of older releases accept only one
-/// name for each signal.
+/// Parses `--stop-signal SIGTERM`. Docker's aliases, such as `CLD` for `SIGCHLD`, are normalized, because managers of
+/// older releases accept only one name for each signal.
 pub fn signal(text: &str) -> Result<String, String> {
     let upper = text.trim().to_ascii_uppercase();
     let canonical = match upper.strip_prefix("SIG").unwrap_or(&upper) {
@@ -30,13 +30,17 @@ pub fn ulimit(text: &str) -> Result<Ulimit, String> {
     let invalid = || {
         format!("`{}` is not NAME=SOFT[:HARD]; write for example nofile=65536:65536", excerpt(text))
     };
-    let limit = |text: &str| match text {
+    let parse_limit = |text: &str| match text {
         "-1" | "unlimited" => Ok(None),
         number => parse_digits(number).map(Some).ok_or_else(invalid),
     };
     let (name, limits) = text.split_once('=').ok_or_else(invalid)?;
     let (soft, hard) = limits.split_once(':').unwrap_or((limits, limits));
-    Ok(Ulimit { name: name.to_ascii_lowercase(), soft: limit(soft)?, hard: limit(hard)? })
+    Ok(Ulimit {
+        name: name.to_ascii_lowercase(),
+        soft: parse_limit(soft)?,
+        hard: parse_limit(hard)?,
+    })
 }
 
 /// Parses `--sysctl net.core.somaxconn=1024`.

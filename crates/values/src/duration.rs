@@ -39,7 +39,7 @@ pub fn millis_or_off(text: &str) -> Result<u64, String> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OptionalMillis(pub Option<u64>);
 
-/// Parses an optional duration. An empty value and 0 both mean none.
+/// Parses an optional duration. An empty value and 0 both yield `None`.
 pub fn optional_millis(text: &str) -> Result<OptionalMillis, String> {
     if text.is_empty() {
         Ok(OptionalMillis(None))
@@ -58,7 +58,7 @@ pub fn optional_nonzero_millis(text: &str) -> Result<OptionalMillis, String> {
     }
 }
 
-/// Like [`optional_millis`], but treats 0 as a duration.
+/// Like [`optional_millis`], but keeps 0 as a duration of zero.
 pub fn optional_millis_with_zero(text: &str) -> Result<OptionalMillis, String> {
     if text.is_empty() {
         Ok(OptionalMillis(None))

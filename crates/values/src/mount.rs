@@ -11,8 +11,8 @@ use cluster_pb::types::v1::{Mount, VolumeSpec};
 use super::protection::{PROTECTION_KEYS, ProtectionChange};
 use super::{amount, excerpt};
 
-/// The values of `per=`. With `slot`, each replica has separate data; with `node`, each node has; with `all`, all tasks
-/// share the data.
+/// The values of `per=`. With `slot`, each replica has its own data; with `node`, each node has its own; with `all`,
+/// all tasks share the data.
 pub const VOLUME_SCOPES: [&str; 3] = ["slot", "node", "all"];
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ struct MountFields<'a> {
     read_only: bool,
     tmpfs_size: Option<u64>,
     volume_size: Option<u64>,
-    scope: Option<&'a str>,
+    per: Option<&'a str>,
     options: BTreeMap<String, String>,
     subpath: &'a str,
     no_copy: bool,
@@ -31,7 +31,7 @@ struct MountFields<'a> {
 }
 
 pub fn mount(text: &str) -> Result<Mount, String> {
-    let parts = split_csv(text)?;
+    let pairs = split_csv(text)?;
     let MountFields {
         kind,
         source,
@@ -39,12 +39,12 @@ pub fn mount(text: &str) -> Result<Mount, String> {
         read_only,
         tmpfs_size,
         volume_size,
-        scope: per,
+        per,
         options,
         subpath,
         no_copy,
         protection,
-    } = parse_fields(&parts)?;
+    } = parse_fields(&pairs)?;
     let target = target.filter(|target| !target.is_empty());
     let target = target.ok_or("target= is missing: write where in the container to mount it")?;
     if !target.starts_with('/') {
@@ -138,21 +138,21 @@ pub fn volume_option(text: &str) -> Result<(String, String), String> {
 
 /// Splits at commas outside of double quotes, as Docker does: `"volume-opt=o=addr=10.0.0.9,rw"`.
 fn split_csv(text: &str) -> Result<Vec<String>, String> {
-    let (mut parts, mut quoted) = (vec![String::new()], false);
+    let (mut pairs, mut quoted) = (vec![String::new()], false);
     for character in text.chars() {
-        match (character, parts.last_mut()) {
+        match (character, pairs.last_mut()) {
             ('"', _) => quoted = !quoted,
-            (',', _) if !quoted => parts.push(String::new()),
-            (other, Some(part)) => part.push(other),
+            (',', _) if !quoted => pairs.push(String::new()),
+            (other, Some(pair)) => pair.push(other),
             (_, None) => {}
         }
     }
-    if quoted { Err(format!("`{}` lacks a closing quote", excerpt(text))) } else { Ok(parts) }
+    if quoted { Err(format!("`{}` lacks a closing quote", excerpt(text))) } else { Ok(pairs) }
 }
 
-fn parse_fields(parts: &[String]) -> Result<MountFields<'_>, String> {
+fn parse_fields(pairs: &[String]) -> Result<MountFields<'_>, String> {
     let mut fields = MountFields::default();
-    for pair in parts {
+    for pair in pairs {
         let (key, value) = match pair.split_once('=') {
             Some((key, value)) => (key, Some(value)),
             None => (pair.as_str(), None),
@@ -174,7 +174,7 @@ fn parse_fields(parts: &[String]) -> Result<MountFields<'_>, String> {
                 if !VOLUME_SCOPES.contains(&per) {
                     return Err(format!("per is slot, node or all, not `{}`", excerpt(per)));
                 }
-                fields.scope = Some(per);
+                fields.per = Some(per);
             }
             "volume-opt" => fields.options.extend([volume_option(required()?)?]),
             "volume-driver" if value == Some("local") => {}
@@ -269,9 +269,9 @@ mod tests {
 
     #[test]
     fn mount_accepts_subpath_and_nocopy() {
-        let partial = mount("src=db,dst=/data,volume-subpath=a/b/,nocopy").unwrap();
+        let with_subpath = mount("src=db,dst=/data,volume-subpath=a/b/,nocopy").unwrap();
         assert_eq!(
-            (partial.subpath.as_str(), partial.no_copy, partial.volume),
+            (with_subpath.subpath.as_str(), with_subpath.no_copy, with_subpath.volume),
             ("a/b", true, None)
         );
         assert!(!mount("src=db,dst=/data,volume-nocopy=false").unwrap().no_copy);

@@ -38,7 +38,7 @@ pub fn preference(text: &str) -> Result<String, String> {
 
 /// Parses `service=db[,weight=50]` or `node.labels.ssd==true[,weight=50]`.
 pub fn affinity(text: &str) -> Result<Affinity, String> {
-    let (target, weight) = match text.rsplit_once(",weight=").filter(|(_, rest)| is_number(rest)) {
+    let (target, weight) = match text.rsplit_once(",weight=").filter(|(_, rest)| is_integer(rest)) {
         Some((target, weight)) => (target, parse_weight(weight)?),
         None => (text, DEFAULT_WEIGHT),
     };
@@ -70,7 +70,7 @@ pub fn anti_affinity(text: &str) -> Result<Affinity, String> {
 
 /// Returns whether the text is an integer with an optional sign. Any other text after `weight=` is part of a
 /// constraint's value.
-fn is_number(text: &str) -> bool {
+fn is_integer(text: &str) -> bool {
     let text = text.trim();
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit())

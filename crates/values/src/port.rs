@@ -86,7 +86,7 @@ fn parse_long_form(text: &str) -> Result<PublishedPorts, String> {
 fn expand_ranges(
     published: Option<PortRange>,
     target: PortRange,
-    port: PortSpec,
+    template: PortSpec,
 ) -> Result<PublishedPorts, String> {
     let span = |(first, last): PortRange| last - first;
     if let Some(published) = published
@@ -102,7 +102,7 @@ fn expand_ranges(
     let ports = (0..=span(target)).map(|offset| PortSpec {
         published: published.map_or(0, |(first, _)| first + offset),
         target: target.0 + offset,
-        ..port
+        ..template
     });
     Ok(PublishedPorts(ports.collect()))
 }
@@ -184,14 +184,14 @@ mod tests {
             single(spec(8080, 80))
         );
         assert_eq!(publish("target=80"), single(spec(0, 80)));
-        let host = PortSpec { host: true, ..spec(8080, 80) };
-        assert_eq!(publish("mode=host,published=8080,target=80"), single(host));
+        let host_mode = PortSpec { host: true, ..spec(8080, 80) };
+        assert_eq!(publish("mode=host,published=8080,target=80"), single(host_mode));
         let udp = PortSpec { protocol: Protocol::Udp.into(), ..spec(53, 5353) };
         assert_eq!(publish("53:5353/udp"), single(udp));
         assert_eq!(publish("published=53,target=5353,protocol=UDP"), single(udp));
         assert_eq!(format_port(&udp), "53:5353/udp");
-        let node = PortSpec { source: Source::Node.into(), ..spec(80, 80) };
-        assert_eq!(publish("published=80,target=80,source=node"), single(node));
+        let node_source = PortSpec { source: Source::Node.into(), ..spec(80, 80) };
+        assert_eq!(publish("published=80,target=80,source=node"), single(node_source));
     }
 
     #[test]

@@ -44,11 +44,11 @@ pub fn http(text: &str) -> Result<ProbeCheck, String> {
             excerpt(text)
         ));
     }
-    let (number, path) = match text.find('/') {
+    let (port_text, path) = match text.find('/') {
         Some(index) => text.split_at(index),
         None => (text, "/"),
     };
-    let port = port(number).map_err(|error| format!("{error}, such as 8080/healthz"))?;
+    let port = port(port_text).map_err(|error| format!("{error}, such as 8080/healthz"))?;
     if path.contains(|c: char| c.is_whitespace() || c.is_control()) {
         return Err(format!(
             "path `{}` contains white space; write for example 8080/healthz",
@@ -80,12 +80,12 @@ mod tests {
 
     #[test]
     fn string_runs_in_shell_and_array_runs_directly() {
-        let words = |text: &str| match command(text).unwrap().0 {
+        let argv = |text: &str| match command(text).unwrap().0 {
             Some(Check::Exec(exec)) => exec.command,
             other => panic!("{other:?}"),
         };
-        assert_eq!(words("curl -f localhost || exit 1")[..2], ["/bin/sh", "-c"]);
-        assert_eq!(words(r#"["/check", "a b"]"#), ["/check", "a b"]);
+        assert_eq!(argv("curl -f localhost || exit 1")[..2], ["/bin/sh", "-c"]);
+        assert_eq!(argv(r#"["/check", "a b"]"#), ["/check", "a b"]);
         assert_eq!(command("").unwrap(), ProbeCheck(None));
         assert!(command("[]").unwrap_err().contains("no program"));
         assert!(command("[1]").unwrap_err().contains("JSON"));

@@ -121,7 +121,8 @@ pub fn snapshots(text: &str) -> Result<u32, String> {
     })
 }
 
-/// Parses a retention policy, and returns it in the order that managers use. An empty value selects the default.
+/// Parses a retention policy, and returns it in the managers' canonical form (`4w,7d` becomes `7d,4w`). An empty value
+/// selects the default.
 pub fn backup_keep(text: &str) -> Result<String, String> {
     if text.is_empty() {
         return Ok(String::new());
@@ -139,23 +140,23 @@ pub fn backup_keep(text: &str) -> Result<String, String> {
 mod tests {
     use super::*;
 
-    fn change(keys: &[(&str, &str)]) -> Result<ProtectionChange, String> {
+    fn change(settings: &[(&str, &str)]) -> Result<ProtectionChange, String> {
         let mut change = ProtectionChange::default();
-        keys.iter().try_for_each(|(key, value)| change.set(key, Some(value)))?;
+        settings.iter().try_for_each(|(key, value)| change.set(key, Some(value)))?;
         Ok(change)
     }
 
     #[test]
     fn unspecified_keys_keep_their_values() {
-        let keys = [("copies", "2"), ("backup_keep", "4w,7d"), ("backup-command", "pg_dump")];
-        let first = change(&keys).unwrap().for_new_volume().unwrap();
-        assert_eq!((first.copies, first.backup_keep.as_str()), (2, "7d,4w"));
-        let keys = [("backup-every", "6h"), ("backup-command", "")];
-        let second = change(&keys).unwrap().for_existing_volume(Some(&first));
+        let settings = [("copies", "2"), ("backup_keep", "4w,7d"), ("backup-command", "pg_dump")];
+        let created = change(&settings).unwrap().for_new_volume().unwrap();
+        assert_eq!((created.copies, created.backup_keep.as_str()), (2, "7d,4w"));
+        let settings = [("backup-every", "6h"), ("backup-command", "")];
+        let updated = change(&settings).unwrap().for_existing_volume(Some(&created));
         let backup_command = String::new();
         assert_eq!(
-            second,
-            VolumeProtection { backup_every_ms: 21_600_000, backup_command, ..first }
+            updated,
+            VolumeProtection { backup_every_ms: 21_600_000, backup_command, ..created }
         );
     }
 

@@ -31,7 +31,7 @@ pub fn route(text: &str) -> Result<Route, String> {
     let fields = split_fields(text)?;
     let (first, pairs) = fields.split_first().ok_or("is empty")?;
     let mut route = parse_host_and_path(first)?;
-    let mut seen = Vec::new();
+    let mut seen_keys = Vec::new();
     for pair in pairs.iter().filter(|pair| !pair.trim().is_empty()) {
         let (raw_key, value) = match pair.split_once('=') {
             Some((key, value)) => (key.trim(), Some(value.trim())),
@@ -39,11 +39,11 @@ pub fn route(text: &str) -> Result<Route, String> {
         };
         let lower = raw_key.to_ascii_lowercase();
         let known = ROUTE_KEYS.into_iter().find(|key| *key == lower);
-        let key = known.ok_or_else(|| unknown_key_error(raw_key, seen.last().copied()))?;
-        if seen.contains(&key) && !REPEATABLE_KEYS.contains(&key) {
+        let key = known.ok_or_else(|| unknown_key_error(raw_key, seen_keys.last().copied()))?;
+        if seen_keys.contains(&key) && !REPEATABLE_KEYS.contains(&key) {
             return Err(format!("`{key}` is given twice; keep one"));
         }
-        seen.push(key);
+        seen_keys.push(key);
         set_option(&mut route, key, value)?;
     }
     check(&route)?;
@@ -68,8 +68,8 @@ pub fn route_identity(text: &str) -> Result<Route, String> {
 pub fn host(text: &str) -> Result<String, String> {
     // Check for a URL with a path first. Otherwise `parse_host_and_path` would suggest writing `host/path`, which is
     // not a valid host name either.
-    let origin = text.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
-    if let Some((host, _)) = origin {
+    let host_and_path = text.split_once("://").and_then(|(_, rest)| rest.split_once('/'));
+    if let Some((host, _)) = host_and_path {
         return Err(format!("is about a whole host; write `{}`", excerpt(host)));
     }
     let route = parse_host_and_path(text)?;
@@ -103,8 +103,8 @@ pub fn route_name(route: &Route) -> String {
 
 /// Formats a route so that [`route`] parses it back to the same value.
 pub fn format_route(route: &Route) -> String {
-    let number = |key, value: Option<u64>, text: fn(u64) -> String| {
-        value.map(|value| format!("{key}={}", text(value)))
+    let format_number = |key, value: Option<u64>, format_value: fn(u64) -> String| {
+        value.map(|value| format!("{key}={}", format_value(value)))
     };
     let flag = |key: &str, is_on: bool| is_on.then(|| key.to_owned());
     let single_valued = [
@@ -115,10 +115,10 @@ pub fn format_route(route: &Route) -> String {
         flag("tls=internal", route.tls() == Tls::Internal),
         flag("tls=off", route.tls() == Tls::Off),
         flag("protocol=h2c", route.protocol() == Protocol::H2c),
-        number("timeout", route.timeout_ms, |ms| {
+        format_number("timeout", route.timeout_ms, |ms| {
             format_with_unit(ms, &[(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")])
         }),
-        number("max-body", route.max_body_bytes, |bytes| {
+        format_number("max-body", route.max_body_bytes, |bytes| {
             format_with_unit(bytes, &[(1 << 30, "G"), (1 << 20, "M"), (1 << 10, "K"), (1, "")])
         }),
         flag("sticky", route.sticky),
@@ -217,7 +217,7 @@ fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), S
     let with_key = |problem: String| format!("{key}: {problem}");
     let invalid =
         |choices: &str| format!("{key} is {choices}, not `{}`", excerpt(value.unwrap_or_default()));
-    let boolean = || match value.unwrap_or("true").to_ascii_lowercase().as_str() {
+    let parse_flag = || match value.unwrap_or("true").to_ascii_lowercase().as_str() {
         "true" | "1" | "on" | "yes" => Ok(true),
         "false" | "0" | "off" | "no" => Ok(false),
         _ => Err(invalid("true or false")),
@@ -227,9 +227,9 @@ fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), S
             let port = parse_digits::<u16>(required("8080")?).filter(|port| *port > 0);
             route.port = port.ok_or_else(|| invalid("the container's, 1-65535"))?.into();
         }
-        "strip" => route.strip = boolean()?,
-        "sticky" => route.sticky = boolean()?,
-        "compress" => route.compress = boolean()?,
+        "strip" => route.strip = parse_flag()?,
+        "sticky" => route.sticky = parse_flag()?,
+        "compress" => route.compress = parse_flag()?,
         "redirect" => route.redirect = host(required("example.com")?).map_err(with_key)?,
         "tls" => route.set_tls(match required("off")?.to_ascii_lowercase().as_str() {
             "auto" => Tls::Auto,

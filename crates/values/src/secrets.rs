@@ -55,7 +55,7 @@ fn parse_file_use(text: &str, kind: FileKind, base_dir: &str) -> Result<FileUse,
     };
     let mut file_use = FileUse { kind: kind.into(), ..FileUse::default() };
     for field in text.split(',').map(str::trim) {
-        let id = |value: &str| parse_digits(value).ok_or_else(|| invalid(field));
+        let parse_id = |value: &str| parse_digits(value).ok_or_else(|| invalid(field));
         let implied_key = if field == "writable" { field } else { "source" };
         let (key, value) = field.split_once('=').unwrap_or((implied_key, field));
         match key {
@@ -70,8 +70,8 @@ fn parse_file_use(text: &str, kind: FileKind, base_dir: &str) -> Result<FileUse,
             "target" | "dst" | "destination" if !value.is_empty() => {
                 value.clone_into(&mut file_use.target);
             }
-            "uid" => file_use.uid = id(value)?,
-            "gid" => file_use.gid = id(value)?,
+            "uid" => file_use.uid = parse_id(value)?,
+            "gid" => file_use.gid = parse_id(value)?,
             "mode" => {
                 let mode = u32::from_str_radix(value.trim_start_matches("0o"), 8);
                 file_use.mode = Some(mode.map_err(|_| invalid(field))?);

@@ -6,7 +6,7 @@ use cluster_pb::types::v1 as pb;
 
 /// The label that names the stack to which an object belongs. Docker uses the same label.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
-/// The service label that holds the items of `expose`, separated by commas.
+/// The service label that holds the items of the Compose key `expose`, separated by commas.
 pub const EXPOSE_LABEL: &str = "cluster.expose";
 /// Maximum number of exposed ports of one container. Without the limit, a single range could expand to 65,535 ports.
 const MAX_EXPOSED_PORTS: usize = 1024;

@@ -80,16 +80,16 @@ mod tests {
 
     #[test]
     fn relative_unix_and_rfc3339_times_are_parsed() {
-        let at = |text: &str| parse_time(text).map(|time| time.unix_ms(1_000_000_000));
-        assert_eq!(at("5m"), Some(999_700_000));
-        assert_eq!(at("1700000000"), Some(1_700_000_000_000));
-        assert_eq!(at("1700000000.5"), Some(1_700_000_000_500));
-        assert_eq!(at("1970-01-02T00:00:00Z"), Some(86_400_000));
-        assert_eq!(at("1970-01-02T02:00:00+02:00"), Some(86_400_000));
-        assert_eq!(at("1970-01-01T23:00:00-01:00"), Some(86_400_000));
-        assert_eq!(at("1970-01-02"), Some(86_400_000));
+        let parse_ms = |text: &str| parse_time(text).map(|time| time.unix_ms(1_000_000_000));
+        assert_eq!(parse_ms("5m"), Some(999_700_000));
+        assert_eq!(parse_ms("1700000000"), Some(1_700_000_000_000));
+        assert_eq!(parse_ms("1700000000.5"), Some(1_700_000_000_500));
+        assert_eq!(parse_ms("1970-01-02T00:00:00Z"), Some(86_400_000));
+        assert_eq!(parse_ms("1970-01-02T02:00:00+02:00"), Some(86_400_000));
+        assert_eq!(parse_ms("1970-01-01T23:00:00-01:00"), Some(86_400_000));
+        assert_eq!(parse_ms("1970-01-02"), Some(86_400_000));
         for text in ["", "yesterday", "-5m", "1970-13-01T00:00:00Z", "ü+02:00"] {
-            assert_eq!(at(text), None, "{text}");
+            assert_eq!(parse_ms(text), None, "{text}");
         }
     }
 }

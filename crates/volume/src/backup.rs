@@ -2,10 +2,11 @@
 //! instance of a volume, and a *copy* is the data of a part on one node.
 //!
 //! *Flow*: [`run`] starts the jobs that the managers request, and reports their results. Routine backups and checks run
-//! one at a time. Jobs that a stopped task waits for are urgent, and do not queue behind them. A job that is no longer
-//! requested is cancelled at its next step, and its restic process is killed at once.
-//! *On failure* of this worker, restic dies with it and the job runs again, unless the [`journal`] forbids repeating
-//! it.
+//! one at a time. A job that a stopped task waits for is urgent, and does not queue behind routine jobs. A job that is
+//! no longer requested is cancelled at its next step, and its restic process is killed at once.
+//!
+//! *On failure* of this worker, restic is killed too. The job runs again after the restart, unless the [`journal`]
+//! forbids repeating it.
 
 mod check;
 mod cleanup;
@@ -46,7 +47,7 @@ use crate::storage::mount_refs::MountRef;
 use crate::unwind::blocking;
 use crate::volumes::{LocalVolumes, has_backup_or_restore};
 
-/// File name of a dump inside its restic snapshot.
+/// File name, inside a restic snapshot, of a dump (the output of a volume's backup command).
 const DUMP_FILE_NAME: &str = "dump";
 /// Maximum number of concurrent urgent jobs. Each may use as much memory as a backup.
 const MAX_URGENT_JOBS: usize = 4;
@@ -56,7 +57,8 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 struct BackupJob {
     volumes: Arc<LocalVolumes>,
     ticket: u64,
-    /// Tickets of the other members of a backup set. The job is cancelled if any of them is cancelled.
+    /// Tickets of the other members of a backup set (volumes that are backed up together). The job is cancelled if any
+    /// of them is cancelled.
     partner_tickets: Vec<u64>,
 }
 
@@ -73,23 +75,23 @@ pub async fn run(volumes: Arc<LocalVolumes>) {
 async fn run_jobs(volumes: Arc<LocalVolumes>) {
     let mut desired = volumes.desired.subscribe();
     desired.mark_changed();
-    let (routine, urgent) =
+    let (routine_permits, urgent_permits) =
         (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(MAX_URGENT_JOBS)));
     let mut running = JoinSet::new();
-    let mut tickets: BTreeMap<tokio::task::Id, Vec<u64>> = BTreeMap::new();
+    let mut running_tickets: BTreeMap<tokio::task::Id, Vec<u64>> = BTreeMap::new();
     let mut cleanup_timer = tokio::time::interval(CLEANUP_INTERVAL);
     loop {
         tokio::select! {
             biased;
             _ = cleanup_timer.tick() => {
-                let (volumes, busy) = (volumes.clone(), tickets.values().flatten().copied().collect::<Vec<_>>());
+                let (volumes, busy) = (volumes.clone(), running_tickets.values().flatten().copied().collect::<Vec<_>>());
                 if let Err(error) = blocking(move || cleanup::remove_leftovers(&volumes, &busy)).await {
                     tracing::warn!(error = error_chain(&error), "failed to clean up after an earlier backup");
                 }
             }
             Some(joined) = running.join_next_with_id(), if !running.is_empty() => {
                 let task = joined.as_ref().map_or_else(|error| error.id(), |(task, _)| *task);
-                let Some(job_tickets) = tickets.remove(&task) else { continue };
+                let Some(job_tickets) = running_tickets.remove(&task) else { continue };
                 for finished in joined.map_or_else(|error| same_result_for_all(&job_tickets, &error_chain(&error)), |(_, finished)| finished) {
                     volumes.record_finished(finished);
                 }
@@ -101,31 +103,35 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
             (standalone_orders(&work), sets::group_orders_by_set(&work))
         };
         for (ticket, order) in orders {
-            if tickets.values().any(|busy| busy.contains(&ticket)) || volumes.is_finished(ticket) {
+            if running_tickets.values().any(|busy| busy.contains(&ticket))
+                || volumes.is_finished(ticket)
+            {
                 continue;
             }
             let is_routine = matches!(&order, BackupOrder::BackUp(item) if !item.stopped);
-            let permits = if is_routine { routine.clone() } else { urgent.clone() };
+            let permits = if is_routine { routine_permits.clone() } else { urgent_permits.clone() };
             let job = BackupJob { volumes: volumes.clone(), ticket, partner_tickets: Vec::new() };
-            let work = async move { Vec::from_iter(Box::pin(job.execute(order, &permits)).await) };
-            tickets.insert(running.spawn(work).id(), vec![ticket]);
+            let job_future =
+                async move { Vec::from_iter(Box::pin(job.execute(order, &permits)).await) };
+            running_tickets.insert(running.spawn(job_future).id(), vec![ticket]);
         }
         for items in sets {
             let job_tickets: Vec<u64> = items.iter().map(|item| item.ticket).collect();
             let Some((&ticket, partner_tickets)) = job_tickets.split_first() else { continue };
-            let is_running = tickets.values().flatten().any(|busy| job_tickets.contains(busy));
+            let is_running =
+                running_tickets.values().flatten().any(|busy| job_tickets.contains(busy));
             if is_running || job_tickets.iter().all(|ticket| volumes.is_finished(*ticket)) {
                 continue;
             }
             let is_routine = items.iter().all(|item| !item.stopped);
-            let permits = if is_routine { routine.clone() } else { urgent.clone() };
+            let permits = if is_routine { routine_permits.clone() } else { urgent_permits.clone() };
             let job = BackupJob {
                 volumes: volumes.clone(),
                 ticket,
                 partner_tickets: partner_tickets.to_vec(),
             };
-            let work = async move { Box::pin(job.execute_set(&items, &permits)).await };
-            tickets.insert(running.spawn(work).id(), job_tickets);
+            let job_future = async move { Box::pin(job.execute_set(&items, &permits)).await };
+            running_tickets.insert(running.spawn(job_future).id(), job_tickets);
         }
     }
 }
@@ -239,7 +245,8 @@ fn repository_from_pb<'a>(
     Ok((repository.with_work_dir(node.dirs.backups_dir()), &config.host))
 }
 
-/// Returns the backups of every host, oldest first, and the ids of the backups that another cluster created.
+/// Returns the volume backups under all restic host names, oldest first, and the ids of the backups that another
+/// cluster created.
 pub async fn list(
     node: &LocalNode,
     config: &pb::Repository,
@@ -252,7 +259,7 @@ pub async fn list(
     };
     let foreign =
         snapshots.iter().filter(|snapshot| is_from_other_cluster(&snapshot.host, &config.host));
-    let foreign = foreign.map(|snapshot| snapshot.id.clone()).collect();
+    let foreign_ids = foreign.map(|snapshot| snapshot.id.clone()).collect();
     let volume_backups =
         snapshots.into_iter().filter(|snapshot| snapshot.method.parse::<BackupMethod>().is_ok());
     let to_pb =
@@ -263,11 +270,11 @@ pub async fn list(
             method: if is_set_aside { SET_ASIDE_METHOD.to_owned() } else { method },
             set,
         };
-    Ok((volume_backups.map(to_pb).collect(), foreign))
+    Ok((volume_backups.map(to_pb).collect(), foreign_ids))
 }
 
-/// Finds the backup with this id. An empty id selects the host's newest backup, even one from before a cluster
-/// recovery.
+/// Finds the backup with this id. An empty id selects the newest backup with the restic host name `host`, even one from
+/// before a cluster recovery.
 async fn find_backup(
     repository: &ResticRepository,
     host: &str,
@@ -278,8 +285,9 @@ async fn find_backup(
         id => snapshot.matches_id(id),
     };
     let snapshots = repository.snapshots().await?;
-    let mut found = snapshots.into_iter().rev().filter(is_match);
-    let found = found.find_map(|snapshot| Some((snapshot.clone(), snapshot.method.parse().ok()?)));
+    let mut candidates = snapshots.into_iter().rev().filter(is_match);
+    let found =
+        candidates.find_map(|snapshot| Some((snapshot.clone(), snapshot.method.parse().ok()?)));
     let address = repository.target().address().to_string();
     found.ok_or_else(|| BackupError::NotFound { id: id.to_owned(), address })
 }

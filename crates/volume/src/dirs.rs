@@ -11,7 +11,7 @@ use cluster_model::volume::PartCopy;
 #[derive(Clone, Debug)]
 pub struct VolumeDirs {
     root: PathBuf,
-    /// An in-memory directory, which a reboot clears.
+    /// A directory on a tmpfs, which a reboot clears.
     runtime_dir: PathBuf,
 }
 
@@ -60,7 +60,8 @@ impl VolumeDirs {
         self.root.join("mounts/shared").join(name)
     }
 
-    /// Returns the directory with one lease file for each leased copy. Shims read these files.
+    /// Returns the directory with the lease files of replicated copies; see [`crate::replication::lease`]. Shims read
+    /// these files.
     pub fn leases_dir(&self) -> PathBuf {
         self.runtime_dir.join("leases")
     }

@@ -43,7 +43,8 @@ pub fn mount(
     let mount_options = options.volume_mounts.get(&spec.target).cloned().unwrap_or_default();
     let location = locate(volumes, task, name)?;
     if !mount_options.subpath.is_empty() {
-        let (VolumeLocation::Directory(volume) | VolumeLocation::Mounted(volume)) = &location;
+        let (VolumeLocation::Directory(volume_dir) | VolumeLocation::Mounted(volume_dir)) =
+            &location;
         let mounts = &task.container.mounts;
         let index = mounts.iter().position(|mount| mount.target == spec.target).unwrap_or(0);
         // Volume names contain no colon, so this name cannot collide with one.
@@ -52,9 +53,9 @@ pub fn mount(
         let mounted = match mount_options.file_mode {
             0 => {
                 let user = task.container.user.as_deref();
-                subpath::mount(volume, &mount_options.subpath, user, &mount_point)
+                subpath::mount(volume_dir, &mount_options.subpath, user, &mount_point)
             }
-            mode => seed_files::mount_file(volume, &mount_options.subpath, mode, &mount_point),
+            mode => seed_files::mount_file(volume_dir, &mount_options.subpath, mode, &mount_point),
         };
         mounted.map_err(|source| MountError::Subpath {
             name: name.to_owned(),
@@ -91,7 +92,8 @@ fn locate(
         };
         MountError::PartDataMissing { part: format!("{name}/{part}"), dir }
     };
-    // `written` means that earlier tasks may have stored data, so a missing copy is an error and is not recreated.
+    // `written` means that earlier tasks may have stored data, so missing data is an error, and no empty volume is
+    // created.
     if assigned.written && !backing_path.exists() {
         return Err(missing(backing_path));
     }
@@ -121,12 +123,12 @@ pub fn data_dir(
     }
 }
 
-/// Unmounts a task's volumes after its container has exited, and releases its mount references. The contents of a
-/// directory are never removed, because it may still be mounted. Blocking.
+/// Unmounts a task's volumes after its container has exited, and releases the task's mount references. The contents of
+/// a mount point are never removed, because a volume may still be mounted there. Blocking.
 pub fn unmount(dirs: &VolumeDirs, task: TaskId, mount_refs: Vec<MountRef>) {
     let dir = dirs.task_mounts_dir(task);
-    for mounted in fs::read_dir(&dir).into_iter().flatten().flatten() {
-        unmount_at(&mounted.path());
+    for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
+        unmount_at(&entry.path());
     }
     remove_mount_point(&dir);
     for mount_ref in mount_refs {

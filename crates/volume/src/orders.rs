@@ -18,7 +18,7 @@ pub struct AssignedVolume {
     pub copy: Option<PartCopy>,
     /// Earlier tasks may have written the copy, so it must already exist.
     pub written: bool,
-    /// No other task of the slot may run while this one does.
+    /// The task is exclusive: no other task of the same slot (replica) may run while it does.
     pub alone: bool,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,

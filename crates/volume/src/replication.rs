@@ -48,8 +48,8 @@ impl ReplicationService {
         tokio::join!(self.primaries.run(), self.secondaries.run());
     }
 
-    /// Stops the tasks of leased volumes and replicates their last changes before a planned stop of the worker, so that
-    /// second copies can take over without data loss. [`Self::run`] must keep running meanwhile.
+    /// Before a planned stop of the worker, stops the tasks whose volumes have a [`lease`] and replicates their last
+    /// changes, so that second copies can take over without data loss. [`Self::run`] must keep running meanwhile.
     pub async fn send_final_rounds(&self, abort: impl Future<Output = ()>) {
         self.primaries.send_final_rounds(abort).await;
     }
@@ -63,15 +63,23 @@ impl ReplicationService {
         &self,
         incoming: IncomingConnection<impl PeerConnection>,
     ) -> io::Result<()> {
-        let (sender, line) = (incoming.sender_node_id.as_deref(), &incoming.request_line);
+        let (sender_id, line) = (incoming.sender_node_id.as_deref(), &incoming.request_line);
         let (reader, mut writer) = tokio::io::split(incoming.stream);
         let mut reader = BufReader::new(reader);
         match serde_json::from_str(line) {
-            Ok(request) => self.secondaries.serve(sender, request, &mut reader, &mut writer).await,
+            Ok(request) => {
+                self.secondaries.serve(sender_id, request, &mut reader, &mut writer).await
+            }
             // A first line that is not a replication request starts an rsync transfer.
             Err(_) => {
-                receiver::serve(&self.secondaries.volumes, sender, line, &mut reader, &mut writer)
-                    .await
+                receiver::serve(
+                    &self.secondaries.volumes,
+                    sender_id,
+                    line,
+                    &mut reader,
+                    &mut writer,
+                )
+                .await
             }
         }
     }

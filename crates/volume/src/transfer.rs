@@ -21,6 +21,6 @@ pub trait PartSender: Send + Sync {
     async fn send_part(
         &self,
         volumes: &LocalVolumes,
-        item: &pb::SendPart,
+        order: &pb::SendPart,
     ) -> Result<(), TransferError>;
 }

@@ -84,10 +84,11 @@ impl LocalVolumes {
 pub(crate) struct WorkResults {
     /// The error of each transfer, keyed by [`transfer_key`]. An empty string means success.
     pub transfer_errors: BTreeMap<(u64, bool), String>,
+    /// The copies that were deleted on the managers' order.
     pub discarded: Vec<pb::PartCopy>,
     /// Tickets of the transfers that have copied all data except the latest changes, newest last. They are kept
-    /// separately from the transfer results, which are dropped when their work order disappears. That happens between
-    /// the pre-copy and the last round, while the tasks are stopping.
+    /// separately from `transfer_errors`, whose entries are dropped when their work order disappears. An order
+    /// disappears between the pre-copy and the last round, while the tasks are stopping.
     precopied: VecDeque<u64>,
     /// The results of backups, checks and restores, keyed by ticket.
     finished: BTreeMap<u64, pb::FinishedWork>,
@@ -119,7 +120,7 @@ impl LocalVolumes {
     /// Returns the results that the managers still request, or `None` if there is nothing to report.
     pub fn report(&self) -> Option<pb::VolumeReport> {
         let snapshots = snapshots::report(self);
-        let (statuses, ready) = self.replication.report(&self.desired.borrow());
+        let (replication_statuses, ready) = self.replication.report(&self.desired.borrow());
         let results = lock(&self.results);
         let copied = results.transfer_errors.iter().map(|((ticket, last), error)| {
             let (ticket, last, error) = (*ticket, *last, error.clone());
@@ -130,7 +131,7 @@ impl LocalVolumes {
             copied: copied.collect(),
             discarded: results.discarded.clone(),
             finished: results.finished.values().cloned().collect(),
-            shipped: statuses,
+            shipped: replication_statuses,
             ready,
         };
         (report != pb::VolumeReport::default()).then_some(report)
@@ -149,21 +150,22 @@ impl LocalVolumes {
     }
 
     /// Returns whether the destination already has an earlier round of this transfer.
-    pub fn is_precopied(&self, item: &pb::SendPart) -> bool {
-        lock(&self.results).precopied.contains(&item.ticket)
+    pub fn is_precopied(&self, order: &pb::SendPart) -> bool {
+        lock(&self.results).precopied.contains(&order.ticket)
     }
 
-    pub(crate) fn has_transfer_result(&self, item: &pb::SendPart) -> bool {
-        lock(&self.results).transfer_errors.contains_key(&transfer_key(item))
+    pub(crate) fn has_transfer_result(&self, order: &pb::SendPart) -> bool {
+        lock(&self.results).transfer_errors.contains_key(&transfer_key(order))
     }
 }
 
 /// Returns whether the work orders contain a backup, check or restore with this ticket.
 pub fn has_backup_or_restore(work: &pb::VolumeWork, ticket: u64) -> bool {
-    work.back_up.iter().any(|item| item.ticket == ticket)
-        || work.restore.iter().any(|item| item.ticket == ticket)
+    work.back_up.iter().any(|order| order.ticket == ticket)
+        || work.restore.iter().any(|order| order.ticket == ticket)
 }
 
-pub(crate) fn transfer_key(item: &pb::SendPart) -> (u64, bool) {
-    (item.ticket, item.last)
+/// Identifies a transfer by its ticket and by whether it is the last round, as opposed to the pre-copy.
+pub(crate) fn transfer_key(order: &pb::SendPart) -> (u64, bool) {
+    (order.ticket, order.last)
 }

@@ -2,8 +2,8 @@
 //! instance of a volume, and a *copy* is the data of a part on one node.
 //!
 //! *Flow*: each session sends the complete list of orders. [`run`] executes them, and reports each result until the
-//! managers no longer request it. *On failure* of this worker all orders are executed again, because repeating a
-//! transfer is cheap.
+//! managers no longer request it. *On failure*: after a restart, this worker executes all orders again, because
+//! repeating a transfer is cheap.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use crate::volumes::{LocalVolumes, transfer_key};
 
 /// Interval for repeating a report, and for retrying a discard.
 const RETRY_INTERVAL: Duration = Duration::from_secs(3);
-/// Maximum number of concurrent pre-copy transfers. Further transfers wait, so that draining many volumes does not slow
-/// all of them down.
+/// Maximum number of concurrent pre-copy transfers, which run while the tasks still write. Further transfers wait, so
+/// that a drain of many volumes does not slow every transfer down.
 const MAX_CONCURRENT_TRANSFERS: usize = 4;
 /// Interval for reallocating images, because tools such as `fstrim` may discard their unused blocks.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(600);
@@ -87,7 +87,7 @@ async fn run_transfers(volumes: &Arc<LocalVolumes>, sender: &Arc<dyn PartSender>
                         }
                     }
                     Some(joined) = running.join_next(), if !running.is_empty() => {
-                        // The transfer was aborted because it is no longer requested.
+                        // An error means that the transfer was aborted because it is no longer requested.
                         let Ok((key, outcome)) = joined else { continue };
                         handles.remove(&key);
                         match &outcome {
@@ -119,14 +119,14 @@ async fn run_maintenance(volumes: &LocalVolumes) {
         for part in work.sizes {
             maintain_size(volumes, part).await;
         }
-        let mut has_pending = false;
+        let mut has_pending_discard = false;
         for copy in work.discard {
             let is_done = lock(&volumes.results).discarded.contains(&copy);
-            has_pending |=
+            has_pending_discard |=
                 !is_done && (is_referenced(volumes, &copy) || !discard(volumes, copy).await);
         }
         let next_pass = async {
-            if has_pending {
+            if has_pending_discard {
                 tokio::time::sleep(RETRY_INTERVAL).await
             } else {
                 tokio::time::sleep(MAINTENANCE_INTERVAL).await
@@ -203,7 +203,7 @@ mod tests {
         let fixture = VolumeFixture::new();
         let (dir, volumes) = (fixture.copy_dir(1), fixture.volumes(fixture.file_systems.clone()));
         std::fs::create_dir(&dir).expect("created");
-        let restore = volumes.mount_refs.acquire(dir.clone(), 7);
+        let restore_ref = volumes.mount_refs.acquire(dir.clone(), 7);
         volumes.set_desired(pb::VolumeWork {
             discard: vec![fixture::pb_copy(1)],
             ..Default::default()
@@ -212,7 +212,7 @@ mod tests {
             .await
             .expect_err("the loop never returns");
         assert!(dir.exists());
-        drop(restore);
+        drop(restore_ref);
         tokio::time::timeout(RETRY_INTERVAL * 2, run_maintenance(&volumes))
             .await
             .expect_err("the loop never returns");

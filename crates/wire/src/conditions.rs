@@ -1,5 +1,5 @@
-//! Converts a task's typed conditions to and from protobuf. Older releases send no conditions, so these are then
-//! derived from the status texts.
+//! Converts a task's typed conditions to and from protobuf. Older releases send no conditions; the conditions are then
+//! derived from the status's message and error.
 
 use std::sync::Arc;
 

@@ -75,10 +75,11 @@ pub fn gate_from_pb(gate: pb::RolloutGate) -> Result<RolloutGate, DecodeError> {
 
 pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeError> {
     let task = report.task_id.parse().map_err(|error| field_error("task_id", error))?;
-    let text = |text: String| -> Option<Arc<str>> {
-        (!text.is_empty()).then(|| text.chars().take(MAX_TEXT_CHARS).collect::<String>().into())
+    let truncate = |truncate: String| -> Option<Arc<str>> {
+        (!truncate.is_empty())
+            .then(|| truncate.chars().take(MAX_TEXT_CHARS).collect::<String>().into())
     };
-    let (message, error) = (text(report.message), text(report.error));
+    let (message, error) = (truncate(report.message), truncate(report.error));
     let texts = [&message, &error].map(|text| text.as_deref().unwrap_or_default());
     Ok(StatusReport {
         conditions: conditions::from_pb(report.conditions.as_ref(), texts[0], texts[1]),
@@ -90,7 +91,7 @@ pub fn report_from_pb(report: pb::TaskReport) -> Result<StatusReport, DecodeErro
         exit_code: report.exit_code,
         oom: report.oom,
         ready: report.ready,
-        readiness: report.readiness,
+        readiness_seq: report.readiness,
     })
 }
 
@@ -107,7 +108,7 @@ pub fn report_to_pb(report: &StatusReport) -> pb::TaskReport {
         exit_code: report.exit_code,
         oom: report.oom,
         ready: report.ready,
-        readiness: report.readiness,
+        readiness: report.readiness_seq,
     }
 }
 

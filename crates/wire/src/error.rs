@@ -175,17 +175,17 @@ impl ApiError {
 
     /// Returns the suggested next step, or an empty string if the message needs no hint.
     fn hint(&self) -> Cow<'static, str> {
-        let list = match &self.subject {
+        let list_command = match &self.subject {
             Some(ErrorSubject::Kind(kind)) => {
                 LIST_COMMANDS.iter().find(|(listed, _)| listed == kind)
             }
             _ => None,
         };
-        match (self.code, list) {
+        match (self.code, list_command) {
             (Code::NotFound, Some((_, command))) => {
                 format!("`{command}` lists what there is").into()
             }
-            // The hint of this code is about services, and would mislead for volumes and secrets.
+            // The hint of `NotNow` is about services, and would mislead for volumes and secrets.
             (Code::NotNow, None) => "".into(),
             (code, _) => code.hint().into(),
         }
@@ -217,8 +217,8 @@ impl From<crate::DecodeError> for ApiError {
 }
 
 impl From<ApplyError> for ApiError {
-    fn from(refusal: ApplyError) -> Self {
-        let code = match &refusal {
+    fn from(apply_error: ApplyError) -> Self {
+        let code = match &apply_error {
             ApplyError::NotFound { .. } => Code::NotFound,
             ApplyError::NameTaken { .. } => Code::NameTaken,
             ApplyError::IdTaken(_) => Code::Internal,
@@ -240,8 +240,8 @@ impl From<ApplyError> for ApiError {
             ApplyError::CaNotNow(_) => Code::CaNotNow,
             ApplyError::AlreadyBootstrapped | ApplyError::NotBootstrapped => Code::Bootstrapped,
         };
-        let message = refusal.to_string();
-        let subject = match refusal {
+        let message = apply_error.to_string();
+        let subject = match apply_error {
             ApplyError::NotFound { kind, .. } => Some(ErrorSubject::Kind(kind)),
             ApplyError::Immutable { field }
             | ApplyError::Invalid(ValidationError { field, .. }) => {
@@ -264,7 +264,7 @@ impl From<ApiError> for Status {
         let mut status = Status::new(error.code.grpc(), error.message);
         let entries = [(CODE_KEY, error.code.as_str()), (HINT_KEY, &*hint)];
         for (key, text) in entries.into_iter().chain(subject) {
-            // A path can contain a key that the user chose, of any length and with any characters.
+            // A field path can contain a map key that the user chose, of any length and with any characters.
             if let Ok(value) = MetadataValue::try_from(text)
                 && text.is_ascii()
                 && (1..=MAX_METADATA_BYTES).contains(&text.len())
@@ -287,14 +287,14 @@ pub fn hint_of(status: &Status) -> Option<String> {
         Some(ApiError { code: Code::OlderManager, .. }) => {
             Some(Code::OlderManager.hint().to_owned())
         }
-        // Managers before 0.4.0 sent the hint about services with every error of this code.
+        // Managers before 0.4.0 sent the hint about services with every `NotNow` error.
         Some(ApiError { code: Code::NotNow, subject: None, .. }) => None,
         _ => status.metadata().get(HINT_KEY)?.to_str().ok().map(str::to_owned),
     }
 }
 
 /// Creates the error for an RPC that this manager does not implement. `path` is the request's gRPC path.
-pub fn no_rpc(path: &str) -> ApiError {
+pub fn unknown_rpc(path: &str) -> ApiError {
     let truncated: String = path.chars().take(120).collect();
     let name = truncated.rsplit('/').next().unwrap_or_default().to_owned();
     ApiError::new(Code::OlderManager, format!("there is no RPC `{truncated}` here"))
@@ -346,7 +346,7 @@ mod tests {
         let not_now = ApiError::new(Code::NotNow, "").about_service();
         let invalid = ApiError::invalid_field("ports[0]", "is taken");
         assert_eq!(split_field_error(&invalid.message), Some(("ports[0]", "is taken")));
-        for error in [invalid, ApiError::not_found("node", "a"), no_rpc("/a.B/C"), not_now] {
+        for error in [invalid, ApiError::not_found("node", "a"), unknown_rpc("/a.B/C"), not_now] {
             let sent = ApiError { message: "reworded".into(), ..error };
             assert_eq!(ApiError::from_status(&sent.clone().into()), Some(sent));
         }
@@ -358,19 +358,19 @@ mod tests {
         assert!(hint_of(&not_now("no rollout").about_service().into()).is_some());
         assert_eq!(hint_of(&not_now("volume is moving").into()), None);
         for (message, has_hint) in [("service `a` has no rollout", true), ("a/1 moves", false)] {
-            let mut from_0_3 = Status::from(not_now(message));
-            from_0_3.metadata_mut().insert(HINT_KEY, MetadataValue::from_static("inspect"));
-            assert_eq!(hint_of(&from_0_3).is_some(), has_hint);
+            let mut legacy_status = Status::from(not_now(message));
+            legacy_status.metadata_mut().insert(HINT_KEY, MetadataValue::from_static("inspect"));
+            assert_eq!(hint_of(&legacy_status).is_some(), has_hint);
         }
     }
 
     #[test]
     fn not_found_hint_names_the_list_command() {
         let hint = |error: ApiError| hint_of(&error.into()).expect("a hint");
-        for (kind, list) in LIST_COMMANDS {
-            let refusal = ApplyError::NotFound { kind: kind.into(), id: "x".into() };
-            for error in [ApiError::not_found(kind, "x"), refusal.into()] {
-                assert_eq!(hint(error), format!("`{list}` lists what there is"));
+        for (kind, command) in LIST_COMMANDS {
+            let apply_error = ApplyError::NotFound { kind: kind.into(), id: "x".into() };
+            for error in [ApiError::not_found(kind, "x"), apply_error.into()] {
+                assert_eq!(hint(error), format!("`{command}` lists what there is"));
             }
         }
         let other = ApiError::new(Code::NotFound, "volume `a` has no part `7`, but a/1");
@@ -381,7 +381,7 @@ mod tests {
     fn unknown_rpc_is_not_reported_as_not_found() {
         let path = "/cluster.control.v1.Control/ListVolumes";
         let message = format!("there is no RPC `{path}` here");
-        assert_eq!(no_rpc(path).message, message);
+        assert_eq!(unknown_rpc(path).message, message);
         // Early releases send the first code, and later ones the second.
         for code in [Code::NotFound, Code::OlderManager] {
             let status: Status = ApiError::new(code, message.clone()).into();

@@ -13,7 +13,7 @@ pub fn event(cursor: EventCursor, event: &Event) -> pb::ClusterEvent {
         cursor: cursor.to_string(),
         at_ms: event.at_ms,
         kind: event.kind.as_str().to_owned(),
-        action: event.happened.action().to_owned(),
+        action: event.detail.action().to_owned(),
         name: event.name.clone(),
         text: event.to_string(),
         service: event.service.clone(),
@@ -21,10 +21,10 @@ pub fn event(cursor: EventCursor, event: &Event) -> pb::ClusterEvent {
         node: event.node.clone(),
         task_id: event.task.map(|id| id.to_string()).unwrap_or_default(),
         user: event.user.clone(),
-        follows: event.follows.map(|cursor| cursor.to_string()).unwrap_or_default(),
+        follows: event.caused_by.map(|cursor| cursor.to_string()).unwrap_or_default(),
         count: event.occurrences(),
         first_at_ms: event.repeats.map_or(event.at_ms, |repeats| repeats.first_at_ms),
-        exit_code: match event.happened {
+        exit_code: match event.detail {
             EventDetail::Failed { exit_code, .. } => exit_code,
             _ => None,
         },
@@ -66,7 +66,7 @@ impl EventFilter {
     /// Returns whether the event meets every condition of the query. The cursor `after` is not checked here.
     pub fn matches(&self, event: &Event) -> bool {
         let pb::EventQuery { since_ms, until_ms, services, stacks, nodes, .. } = &self.query;
-        let involves_node = |node: &String| match &event.happened {
+        let involves_node = |node: &String| match &event.detail {
             _ if *node == event.node => true,
             EventDetail::Moved { to, .. } => to.contains(node),
             EventDetail::DataMoved { to } => to == node,
@@ -104,37 +104,39 @@ mod tests {
         let matches = |query| EventFilter::new(query).unwrap().matches(&event);
         let names =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
-        let all = pb::EventQuery::default;
-        assert!(matches(all()));
-        assert!(matches(pb::EventQuery { since_ms: 50, until_ms: 50, ..all() }));
-        assert!(!matches(pb::EventQuery { since_ms: 51, ..all() }));
-        assert!(!matches(pb::EventQuery { until_ms: 49, ..all() }));
+        let unfiltered = pb::EventQuery::default;
+        assert!(matches(unfiltered()));
+        assert!(matches(pb::EventQuery { since_ms: 50, until_ms: 50, ..unfiltered() }));
+        assert!(!matches(pb::EventQuery { since_ms: 51, ..unfiltered() }));
+        assert!(!matches(pb::EventQuery { until_ms: 49, ..unfiltered() }));
         assert!(matches(pb::EventQuery {
             nodes: names(&["w1", "w3"]),
             stacks: names(&["shop"]),
-            ..all()
+            ..unfiltered()
         }));
         assert!(!matches(pb::EventQuery {
             nodes: names(&["w2"]),
             kinds: names(&["task"]),
-            ..all()
+            ..unfiltered()
         }));
-        assert!(!matches(pb::EventQuery { services: names(&["web"]), ..all() }));
+        assert!(!matches(pb::EventQuery { services: names(&["web"]), ..unfiltered() }));
     }
 
     #[test]
     fn invalid_query_error_names_the_field() {
         let error_text = |query| EventFilter::new(query).unwrap_err().to_string();
-        let all = pb::EventQuery::default;
+        let unfiltered = pb::EventQuery::default;
         assert!(
-            error_text(pb::EventQuery { after: "12".into(), ..all() }).contains("`events.after`")
+            error_text(pb::EventQuery { after: "12".into(), ..unfiltered() })
+                .contains("`events.after`")
         );
         assert!(
-            error_text(pb::EventQuery { kinds: vec!["pod".into()], ..all() })
+            error_text(pb::EventQuery { kinds: vec!["pod".into()], ..unfiltered() })
                 .contains("use service, ")
         );
         assert!(
-            error_text(pb::EventQuery { nodes: vec![String::new(); 101], ..all() }).contains("100")
+            error_text(pb::EventQuery { nodes: vec![String::new(); 101], ..unfiltered() })
+                .contains("100")
         );
     }
 }

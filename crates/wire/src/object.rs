@@ -28,14 +28,16 @@ const MINUTE_MS: u64 = 60_000;
 /// Task counts of a service, derived from the service, its tasks and their nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TaskCounts {
+    /// Number of tasks that are ready and whose node is not down; see [`counts_as_running`].
     pub running: u32,
     pub outdated: u32,
     /// Number of tasks of the current revision that completed successfully.
     pub completed: u32,
+    /// Number of slots that a task occupies.
     pub slots: u32,
 }
 
-/// Counts the tasks of a service. This visits every one of them.
+/// Counts the tasks of a service. The cost is linear in the number of its tasks.
 pub fn count_tasks(state: &State, service: &Service) -> TaskCounts {
     let mut counts = TaskCounts::default();
     let mut last_slot = None;
@@ -163,7 +165,7 @@ fn job_run_to_pb(run: JobRun) -> pb::JobRun {
 
 /// Returns the retained revisions of a service, newest first.
 pub fn revisions_to_pb(state: &State, service: &Service) -> Vec<pb::Revision> {
-    let tasks = |number: u32| {
+    let task_count = |number: u32| {
         let tasks = state.tasks_of_service(service.id);
         let count = tasks.filter(|task| task.fills_slot() && task.revision == number).count();
         u32::try_from(count).unwrap_or(u32::MAX)
@@ -174,7 +176,7 @@ pub fn revisions_to_pb(state: &State, service: &Service) -> Vec<pb::Revision> {
         task: Some(task_spec_to_pb(&revision.task)),
         current: *number == service.revision,
         previous: Some(*number) == service.previous,
-        tasks: tasks(*number),
+        tasks: task_count(*number),
     };
     service.revisions.iter().rev().map(revision).collect()
 }
@@ -190,8 +192,8 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
     let text = |text: &Option<std::sync::Arc<str>>| text.as_deref().unwrap_or("").to_owned();
     let addresses: Vec<_> = state.addresses_of_task(task).map(network_address).collect();
     let details = &task.status.details;
-    // The message of a task that has exited is only used to decide whether a rollout may continue, so it is hidden from
-    // users.
+    // Once a task has exited, its message only serves to decide whether a rollout may continue, so the message is
+    // hidden from users.
     let message = if details.exit_code.is_some() { String::new() } else { text(&details.message) };
     let error = text(&details.error);
     pb::Task {
@@ -219,6 +221,7 @@ pub fn task(state: &State, task: &Task) -> pb::Task {
         not_before_ms: task.extras.not_before_ms,
         image: spec.map(|spec| spec.container.image.clone()).unwrap_or_default(),
         ready: task.status.ready && !state.awaits_restore(task),
+        // The id of the older task in the same slot, which still runs while this task starts.
         beside: task.extras.overlaps_with.map(|id| id.to_string()).unwrap_or_default(),
         crash_loop: task.reason == TaskReason::Restart
             && task.restarts > 1
@@ -354,8 +357,8 @@ pub fn empty_endpoints_delta(service: &Service) -> dispatcher::ServiceEndpoints 
     }
 }
 
-/// Returns endpoints that have only the ports set: `ports` for the kinds that every worker supports, and `newer_ports`
-/// for the rest.
+/// Returns endpoints that have only the ports set. Ports with default options go into `ports`, which every worker
+/// supports, and all others into `newer_ports`.
 fn endpoints_with_ports(specs: &[PortSpec]) -> dispatcher::ServiceEndpoints {
     let (basic, newer): (Vec<PortSpec>, Vec<PortSpec>) =
         specs.iter().partition(|port| port.has_default_options());

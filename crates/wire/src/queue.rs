@@ -72,14 +72,14 @@ mod tests {
             DependencyCondition::Healthy,
             DependencyCondition::Completed,
         ];
-        let after = all.map(|condition| ServiceDependency {
+        let dependencies = all.map(|condition| ServiceDependency {
             service: "db".into(),
             condition,
             is_required: condition != DependencyCondition::Written,
             since: 7,
         });
-        let mut sent: Vec<_> = after.iter().map(dependency_to_pb).collect();
-        assert_eq!(dependencies_from_pb(sent.clone()).unwrap(), after);
+        let mut sent: Vec<_> = dependencies.iter().map(dependency_to_pb).collect();
+        assert_eq!(dependencies_from_pb(sent.clone()).unwrap(), dependencies);
         sent[2].condition = 99;
         assert_eq!(dependencies_from_pb(sent).unwrap_err().field, "after[2].condition");
     }

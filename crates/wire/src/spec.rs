@@ -185,6 +185,7 @@ fn mount_options_by_target(
         if options == VolumeMount::default() {
             continue;
         }
+        // The only option of a bind mount is `make_source`, which creates a missing source directory.
         let bind_options = VolumeMount { make_source: true, ..VolumeMount::default() };
         let is_valid = match mount.kind() {
             pb::mount::Kind::Volume => !options.make_source,

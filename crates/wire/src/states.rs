@@ -43,7 +43,7 @@ pub enum CopyStatus {
     Late,
 }
 
-/// The manager statuses of a node that clients distinguish.
+/// The values of a node's `manager_status` that clients act on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ManagerStatus {
     Leader,

@@ -25,9 +25,9 @@ pub fn from_headers(headers: &MetadataMap) -> ClusterVersion {
 /// Rejects a request field that a manager of this version would silently ignore.
 pub fn check_supported(
     requirement: &VersionRequirement,
-    manager: ClusterVersion,
+    manager_version: ClusterVersion,
 ) -> Result<(), ApiError> {
-    if ClusterVersion::from(requirement.version) <= manager {
+    if ClusterVersion::from(requirement.version) <= manager_version {
         return Ok(());
     }
     // Report the path relative to the container, as managers do for the fields of a service.

@@ -40,19 +40,19 @@ pub fn from_pb(warning: pb::Warning) -> Option<ClusterWarning> {
 
 /// Returns a warning if the backup target is missing, or if the backup of the cluster's state failed or is overdue.
 pub fn backup_settings_warning(
-    data: &GetDataSettingsResponse,
+    response: &GetDataSettingsResponse,
     volumes: &[Volume],
     now_ms: u64,
 ) -> Option<ClusterWarning> {
     let mut protections =
         volumes.iter().filter_map(|volume| volume.spec.as_ref()?.protection.as_ref());
-    if data.settings.as_ref().is_none_or(|settings| settings.backup_to.is_empty()) {
-        let line = "volumes ask for backups, but there is no target: `clusterctl cluster update --backup-to`";
+    if response.settings.as_ref().is_none_or(|settings| settings.backup_to.is_empty()) {
+        let text = "volumes ask for backups, but there is no target: `clusterctl cluster update --backup-to`";
         return protections
             .any(|protection| protection.backup_every_ms > 0)
-            .then(|| ClusterWarning::new(Kind::BackupTargetMissing, "", line));
+            .then(|| ClusterWarning::new(Kind::BackupTargetMissing, "", text));
     }
-    let (cause, at_ms) = (&data.state_backup_error, data.state_backup_at_ms);
+    let (cause, at_ms) = (&response.state_backup_error, response.state_backup_at_ms);
     if !cause.is_empty() {
         let text = format!(
             "the last backup of the cluster's state failed: {cause}; it is tried again, and \
@@ -88,8 +88,8 @@ pub fn volume_warning_texts(volumes: &[Volume], now_ms: u64) -> Vec<String> {
 /// Builds a warning about one part. The warning's object is the volume, so that all of its parts raise a single alert.
 pub fn part_warning(volume: &Volume, part: &VolumePart, kind: Kind, text: &str) -> ClusterWarning {
     let text = format!("volume {}/{}: {text}", volume.name, part.name);
-    // A copy's node is listed only in warnings about that copy. Otherwise the loss of that node would hide an unrelated
-    // problem, such as a failed backup.
+    // The node of a second copy or of its replacement is listed only in warnings about that copy. Otherwise the loss of
+    // that node would hide an unrelated problem, such as a failed backup.
     let copy = match kind {
         Kind::SecondCopyStalled => part.second.as_ref(),
         Kind::ReplacementCopyStalled => part.replacement.as_ref(),
@@ -105,6 +105,7 @@ pub fn part_warning(volume: &Volume, part: &VolumePart, kind: Kind, text: &str) 
 pub fn warnings_for_part(volume: &Volume, part: &VolumePart, now_ms: u64) -> Vec<ClusterWarning> {
     let part_name = format!("{}/{}", volume.name, part.name);
     let protection = volume.spec.as_ref().and_then(|spec| spec.protection.as_ref());
+    // `of_node` marks a part that is tied to its node, like the parts of a global service.
     if part.of_node && protection.is_some_and(|protection| protection.backup_every_ms > 0) {
         let text = format!(
             "is never backed up, because a global service keeps separate data on each node; use a \
@@ -158,6 +159,7 @@ fn check_copies(volume: &Volume, part_name: &str, part: &VolumePart) -> WarningC
         return (Kind::VolumeNotConverted, Some(text));
     }
     let Some(second) = &part.second else {
+        // `lacks_second` is the reason why the copy is missing, and `incoming` means that data is still being imported.
         let cause = non_empty(&part.lacks_second).filter(|_| !part.incoming && !part.restoring);
         let remedy = missing_copy_remedy(&volume.name, part);
         return (
@@ -217,7 +219,7 @@ fn check_replacement(part: &VolumePart) -> Option<String> {
 }
 
 fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningCheck; 4] {
-    let failed = |operation: &str, outcome: Option<&WorkOutcome>| {
+    let failure_text = |operation: &str, outcome: Option<&WorkOutcome>| {
         let WorkOutcome { at_ms, error, .. } = outcome?;
         Some(format!(
             "{operation} failed {}: {}",
@@ -225,8 +227,8 @@ fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningChe
             non_empty(error)?
         ))
     };
-    let backup = part.backups.clone().unwrap_or_default();
-    let overdue = backup.overdue.then(|| match &backup.last {
+    let backups = part.backups.clone().unwrap_or_default();
+    let overdue = backups.overdue.then(|| match &backups.last {
         Some(last) => {
             format!(
                 "its backup is overdue: the last good one is from {}",
@@ -237,12 +239,13 @@ fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningChe
     });
     let overdue =
         overdue.map(|text| format!("{text}; `clusterctl volume backup {part_name}` makes one now"));
-    let backup_failure = failed("its last backup", backup.backed_up.as_ref())
+    let backup_failure = failure_text("its last backup", backups.backed_up.as_ref())
         .map(|text| format!("{text}; `clusterctl volume backup {part_name}` tries again"));
-    let check_failure = failed("the last check of its backups", backup.checked.as_ref())
+    let check_failure = failure_text("the last check of its backups", backups.checked.as_ref())
         .map(|text| format!("{text}; `clusterctl volume verify {part_name}` checks again"));
-    // A failed restore is retried, and the part's tasks wait in the meantime.
-    let restore_failure = failed("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
+    // `restored` is the outcome of the last restore. A failed restore is retried, and the part's tasks wait in the
+    // meantime.
+    let restore_failure = failure_text("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
         format!(
             "{text}; to try other data, choose from `clusterctl volume backups {part_name}` and run \
              `clusterctl volume restore {part_name} --backup ID`"

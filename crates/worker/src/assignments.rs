@@ -32,8 +32,8 @@ use crate::node::NetworkAssignment;
 
 /// Maximum number of tasks that can be assigned to one node.
 const TASKS_MAX: usize = 100_000;
-/// Minimum increase of the Raft term when the cluster is recovered. Ordinary elections between two messages increase
-/// the term by less.
+/// Minimum increase of the Raft term when the cluster is recovered, for example from a snapshot. Ordinary elections
+/// between two messages increase the term by less.
 const RECOVERY_TERM_GAP: u64 = 1000;
 
 /// The Raft term and state version at which a manager computed an assignments message.
@@ -67,8 +67,8 @@ pub struct Assignment {
     pub slot: u32,
     pub revision: u32,
     pub desired: DesiredState,
-    /// Version of the endpoint table that removed the task from load balancing. All workers must have applied it before
-    /// the task gets its stop signal. Zero if the task never received traffic.
+    /// Version of the endpoint table that removed the task from load balancing. All workers must have applied that
+    /// version before the task gets its stop signal. Zero if the task never received traffic.
     pub withdrawn_version: u64,
     pub target_ports: Vec<u16>,
     /// Named generic resources that are allocated to the task, by kind.
@@ -87,7 +87,7 @@ pub struct Assignment {
 
 impl Assignment {
     /// Returns the task's addresses and DNS settings, or `None` if it is attached to no cluster network.
-    pub fn network_placement(&self) -> Option<NetworkAssignment> {
+    pub fn network_assignment(&self) -> Option<NetworkAssignment> {
         let options = &self.spec.container.options;
         let has_address = !self.addresses.is_empty();
         has_address.then(|| NetworkAssignment {
@@ -152,6 +152,7 @@ pub enum AssignmentError {
 /// Builds assignment tables from the messages of one session.
 #[derive(Debug, Default)]
 pub struct AssignmentReceiver {
+    /// Sequence number of the last accepted message.
     sequence: u64,
     /// Whether this session has received a full set.
     has_full_set: bool,
@@ -189,7 +190,8 @@ impl AssignmentReceiver {
         let mut next = match self.partial_table.take() {
             Some(partial) => partial,
             None if message.full => AssignmentTable::default(),
-            // The manager confirmed that the table whose digest this node sent in its hello is up to date.
+            // `as_held` confirms that the current table is up to date. This node sent the table's digest in its hello,
+            // the first message of the session.
             None if message.as_held => {
                 let specs = current.tasks.values();
                 let specs = specs.map(|task| ((task.service, task.revision), task.spec.clone()));
@@ -231,10 +233,10 @@ impl AssignmentReceiver {
         let task: TaskId = message.task_id.parse().map_err(|error| malformed("task_id", &error))?;
         let service: ServiceId =
             message.service_id.parse().map_err(|error| malformed("service_id", &error))?;
-        let decode = |source| AssignmentError::Decode { task: task.to_string(), source };
+        let decode_error = |source| AssignmentError::Decode { task: task.to_string(), source };
         let existing = next.tasks.get(&task).or_else(|| current.tasks.get(&task));
         let key = (service, message.revision);
-        let received = match message.spec.map(task_spec_from_pb) {
+        let received_spec = match message.spec.map(task_spec_from_pb) {
             // Tasks of one revision share one spec in memory.
             Some(Ok(spec)) => match self.specs.get(&key) {
                 Some(cached) if **cached == spec => Some(cached.clone()),
@@ -250,7 +252,7 @@ impl AssignmentReceiver {
             }
             None => None,
         };
-        let spec = received
+        let spec = received_spec
             .or_else(|| existing.map(|existing| existing.spec.clone()))
             .or_else(|| self.specs.get(&key).cloned());
         let Some(spec) = spec else {
@@ -260,7 +262,7 @@ impl AssignmentReceiver {
             return Ok(None);
         };
         self.specs.insert(key, spec.clone());
-        let desired = parse_desired_state(&message.desired_state).map_err(decode)?;
+        let desired = parse_desired_state(&message.desired_state).map_err(decode_error)?;
         let addresses = match existing {
             // A task keeps its addresses for its whole lifetime.
             Some(existing) if !existing.addresses.is_empty() => existing.addresses.clone(),
@@ -296,7 +298,7 @@ impl AssignmentReceiver {
             stop_after_ms: message.stop_after_ms,
             addresses,
             volumes,
-            rollout_gate: message.gate.map(gate_from_pb).transpose().map_err(decode)?,
+            rollout_gate: message.gate.map(gate_from_pb).transpose().map_err(decode_error)?,
             spec,
         }))
     }

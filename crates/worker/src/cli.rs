@@ -341,8 +341,9 @@ mod tests {
     #[test]
     fn every_option_has_an_environment_variable() {
         let exceptions = [("token", "CLUSTER_JOIN_TOKEN")];
-        let unnamed = settings::lint_env_vars(&WorkerCli::command(), "CLUSTER_WORKER", &exceptions);
-        assert_eq!(unnamed, Vec::<String>::new());
+        let violations =
+            settings::lint_env_vars(&WorkerCli::command(), "CLUSTER_WORKER", &exceptions);
+        assert_eq!(violations, Vec::<String>::new());
     }
 
     #[test]

@@ -45,8 +45,8 @@ pub struct Companion<K: CompanionKind> {
     settings: K::Settings,
     /// A change counter, and the desired state.
     desired: Mutex<(u64, K::DesiredState)>,
-    /// The connection to the current process. It is set while `desired` is locked, so that the process misses no
-    /// change.
+    /// The connection to the current process. It is set while `desired` is locked, so that the process misses no change
+    /// to the desired state.
     link: watch::Sender<Option<Arc<CompanionLink<K>>>>,
     /// Replaced processes, which accept no new connections but still serve existing ones.
     retired: Mutex<Vec<Arc<CompanionLink<K>>>>,
@@ -59,7 +59,7 @@ impl<K: CompanionKind> Companion<K> {
     }
 
     /// Like [`Companion::start`], with an initial desired state and a callback that configures the command of a new
-    /// process. The callback is used only once: call this function again after the process has
+    /// process. The callback is used only once, so the caller must call this function again after the process has
     /// [exited](Companion::exited).
     pub async fn start_with(
         run_dir: &Path,
@@ -169,8 +169,8 @@ impl<K: CompanionKind> Companion<K> {
         let mut retired = Vec::new();
         for old in predecessors {
             // Fetch the old process's settings and desired state.
-            match old.control(ControlRequest::Recall).await {
-                Some(ControlReply::Recalled { settings, wanted })
+            match old.control(ControlRequest::GetState).await {
+                Some(ControlReply::State { settings, desired: wanted })
                     if K::node_id(&settings) == K::node_id(&self.settings) =>
                 {
                     // A worker that has just started has no desired state yet, so copy the old process's state.
@@ -186,7 +186,7 @@ impl<K: CompanionKind> Companion<K> {
         }
         // Always disable port sharing: an earlier worker may have enabled it for an upgrade, and died before disabling
         // it.
-        link.control(ControlRequest::Share { shares: false }).await;
+        link.control(ControlRequest::SharePorts { enabled: false }).await;
         *lock(&self.retired) = retired;
         Ok(())
     }
@@ -194,10 +194,10 @@ impl<K: CompanionKind> Companion<K> {
     /// Sends the full desired state to a process, then makes it the current process, which receives each change.
     async fn sync_state(&self, link: &Arc<CompanionLink<K>>) {
         loop {
-            let (changes, desired) = lock(&self.desired).clone();
+            let (change_count, desired) = lock(&self.desired).clone();
             link.replay(desired).await;
             let desired = lock(&self.desired);
-            if desired.0 == changes {
+            if desired.0 == change_count {
                 self.link.send_replace(Some(link.clone()));
                 return;
             }
@@ -218,8 +218,8 @@ impl<K: CompanionKind> Companion<K> {
     }
 }
 
-/// Stops all processes of this kind that have a socket in `run_dir`, which closes their connections. Returns their
-/// number once they have closed their links. A running worker would start a new process.
+/// Stops all processes of this kind that have a socket in `run_dir`, which closes their connections. Waits until they
+/// have closed their control connections, and returns how many there were. A running worker would start a new process.
 pub async fn stop_all<K: CompanionKind>(run_dir: &Path) -> usize {
     let sockets = SocketPaths::new::<K>(run_dir);
     let mut links = sockets.connect_replaced::<K>().await;
@@ -230,8 +230,8 @@ pub async fn stop_all<K: CompanionKind>(run_dir: &Path) -> usize {
     links.len()
 }
 
-/// Fetches the listening sockets of the processes in `run_dir`, as many as fit in one reply from each. A process that
-/// does not hand them over is killed, which frees its ports.
+/// Fetches the listening sockets of the processes in `run_dir`. Each process hands over only as many sockets as fit in
+/// one reply. A process that does not hand them over is killed, which frees its ports.
 pub async fn fetch_listeners<K: CompanionKind>(run_dir: &Path) -> Vec<TcpListener> {
     let sockets = SocketPaths::new::<K>(run_dir);
     let mut listeners = Vec::new();

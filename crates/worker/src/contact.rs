@@ -34,13 +34,13 @@ fn boot_id() -> String {
 pub struct SessionState {
     /// A session is open and has received its full set of assignments.
     pub connected: bool,
-    /// Some session of this process has received its full set, so the assignments do not just come from disk and new
-    /// containers may be created.
+    /// Whether any session of this process has received a full set of assignments. If so, the assignments do not just
+    /// come from disk, and new containers may be created.
     pub was_ever_synced: bool,
     /// The newest version of the endpoint table that every live worker has applied. Tasks that were removed from load
     /// balancing up to this version get no new connections.
     pub withdrawn_version: u64,
-    /// The task supervisors have received the open session's full set.
+    /// Whether the task supervisors have received the assignments of the open session.
     pub assignments_applied: bool,
 }
 
@@ -52,6 +52,7 @@ pub struct ManagerContact {
     was_acknowledged: AtomicBool,
     /// Notifies waiters of each acknowledgement.
     pub acknowledged: Notify,
+    /// The time of contact that was last written to disk.
     saved_ms: AtomicU64,
     /// Whether a write is in progress. If a write hangs, no further writes may pile up behind it.
     is_saving: AtomicBool,
@@ -63,7 +64,8 @@ pub struct ManagerContact {
 #[derive(Serialize, Deserialize)]
 struct StoredContact {
     boot_id: String,
-    heard_ms: u64,
+    #[serde(rename = "heard_ms")]
+    contact_ms: u64,
 }
 
 impl ManagerContact {
@@ -101,8 +103,8 @@ impl ManagerContact {
         now_ms().saturating_sub(self.last_contact_ms.load(Ordering::Acquire))
     }
 
-    /// Saves the time of contact. There is no fsync, because no task that depends on it survives a power failure. Does
-    /// nothing while another call is writing. Blocking.
+    /// Saves the time of contact. There is no fsync, because a power failure also stops every task to which the time
+    /// applies. Does nothing while another call is writing. Blocking.
     pub fn save(&self) {
         if self.is_saving.swap(true, Ordering::AcqRel) {
             return;
@@ -113,7 +115,7 @@ impl ManagerContact {
 
     fn write(&self) {
         let contact_ms = self.last_contact_ms.load(Ordering::Acquire);
-        let bytes = serde_json::to_vec(&StoredContact { boot_id: boot_id(), heard_ms: contact_ms })
+        let bytes = serde_json::to_vec(&StoredContact { boot_id: boot_id(), contact_ms })
             .unwrap_or_default();
         match atomic_file::replace_unsynced(&self.path, &bytes) {
             Ok(()) => {
@@ -157,7 +159,7 @@ fn read_stored(path: &Path) -> Option<u64> {
     };
     match serde_json::from_slice::<StoredContact>(&bytes) {
         // Ignore a time from an earlier boot: no task of that boot is still running.
-        Ok(stored) => (stored.boot_id == boot_id()).then_some(stored.heard_ms),
+        Ok(stored) => (stored.boot_id == boot_id()).then_some(stored.contact_ms),
         Err(error) => unreadable(&error),
     }
 }
@@ -233,7 +235,7 @@ mod tests {
         contact.acknowledge(long_ago);
         assert!(contact.elapsed_ms() < 1000, "an older acknowledgement is ignored");
         // A file of another boot is ignored.
-        let other = StoredContact { boot_id: "other".into(), heard_ms: 0 };
+        let other = StoredContact { boot_id: "other".into(), contact_ms: 0 };
         std::fs::write(&path, serde_json::to_vec(&other).unwrap()).unwrap();
         assert!(ManagerContact::load(path.clone()).elapsed_ms() < 1000);
         std::fs::write(&path, "{").unwrap();

@@ -2,8 +2,8 @@
 //! authorizes the task's requests.
 //!
 //! *Flow*: the socket is in a directory that only root can access, and is bind-mounted into the container, where every
-//! user may open it. The listener closes when the worker exits, and connections are refused until the next worker has
-//! mounted a new socket in its place.
+//! user may open it. The listener closes when the worker exits, and connections are refused until the restarted worker
+//! has mounted a new socket in its place.
 //!
 //! *Guarantees*: the number of open connections is bounded; further connections wait in the accept queue. All
 //! connections close when the [`DockerSocketGuard`] is dropped.
@@ -31,19 +31,19 @@ use crate::node::Node;
 use crate::node::atomic_file::{self, io_context};
 use crate::node::data_dir::DataDir;
 
-/// Maximum number of connections to one socket: the requests and streams that managers allow for it, plus some
-/// keep-alive connections.
+/// Maximum number of connections to one task's socket: as many as the concurrent requests and streams that a manager
+/// allows the task, plus some idle keep-alive connections.
 const CONNECTIONS_MAX: usize = 640;
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Keeps a task's Docker socket served until it is dropped.
+/// Serves a task's Docker socket until this guard is dropped.
 pub struct DockerSocketGuard {
     _accept_task: AbortOnDropHandle<()>,
 }
 
 /// Returns the socket path for this start of the worker. Sockets of earlier starts remain until they are unmounted.
 pub fn socket_path(node: &Node, task: TaskId) -> PathBuf {
-    node.data.docker_sockets(task).join(format!("{}.sock", node.boot_count))
+    node.data.docker_socket_dir(task).join(format!("{}.sock", node.boot_count))
 }
 
 pub fn listen(
@@ -51,7 +51,7 @@ pub fn listen(
     task: TaskId,
     manager: watch::Receiver<Option<SessionManager>>,
 ) -> Result<DockerSocketGuard, atomic_file::FileError> {
-    let dir = node.data.docker_sockets(task);
+    let dir = node.data.docker_socket_dir(task);
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.map_err(io_context("creating", &dir))?;
     let path = socket_path(node, task);
@@ -67,17 +67,17 @@ pub fn listen(
 /// Mounts the socket from [`listen`] into the container of process `pid`, replacing an earlier worker's socket.
 /// Blocking.
 pub fn remount_socket(node: &Node, task: TaskId, pid: u32, target: &Path) -> io::Result<()> {
-    let new = socket_path(node, task);
-    let paths = fs::read_dir(node.data.docker_sockets(task))?.map(|entry| Ok(entry?.path()));
+    let current = socket_path(node, task);
+    let paths = fs::read_dir(node.data.docker_socket_dir(task))?.map(|entry| Ok(entry?.path()));
     let mut stale = paths.collect::<io::Result<Vec<_>>>()?;
-    stale.retain(|path| *path != new);
-    remount::replace(pid, target, &stale, &new)?;
+    stale.retain(|path| *path != current);
+    remount::replace(pid, target, &stale, &current)?;
     stale.iter().try_for_each(fs::remove_file)
 }
 
 /// Removes a task's sockets after its container has exited. Blocking.
 pub fn remove_sockets(data: &DataDir, task: TaskId) {
-    match fs::remove_dir_all(data.docker_sockets(task)) {
+    match fs::remove_dir_all(data.docker_socket_dir(task)) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             tracing::warn!(%error, "failed to remove a task's Docker socket");
         }

@@ -4,10 +4,11 @@
 //! The latest table is saved to disk, so that published ports work after a restart before any manager is reachable. The
 //! file is only a cache, so it is written without fsync.
 //!
-//! The path of a connection: this module sends the endpoints to the traffic process. There,
-//! `network/src/mesh/listener.rs` accepts a client and `dial.rs` picks a task. It reaches a local task through the
-//! router, and a remote task through the other worker's `peer.rs`. Between tasks, `network/src/dns` resolves the
-//! name, and the kernel forwards packets by the rules of `network/src/router`.
+//! The path of a connection: this module sends the endpoints to the traffic process, which serves the published ports.
+//! There, `network/src/mesh/listener.rs` accepts a client and `dial.rs` picks a task. The connection reaches a local
+//! task through the router (the network namespace that forwards this node's task traffic), and a remote task through
+//! the other worker's `peer.rs`. Between tasks, `network/src/dns` resolves the service name, and the kernel forwards
+//! packets by the rules of `network/src/router`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -66,9 +67,10 @@ pub struct EndpointsReceiver {
 struct ServiceState {
     name: String,
     ports: Vec<PortSpec>,
-    /// UDP ports, and ports that set a client address mode. They are separate because older workers would open them
-    /// incorrectly.
+    /// UDP ports, and ports that set a client address mode (`newer_ports` in the protocol). They are separate because
+    /// older workers would open them incorrectly.
     extended_ports: Vec<PortSpec>,
+    /// The task ports to which ingress routes forward.
     route_ports: Vec<u32>,
     /// Backends by task ID.
     backends: BTreeMap<String, pb::Backend>,
@@ -203,7 +205,7 @@ pub fn mesh_protocol(protocol: spec::TransportProtocol) -> PortProtocol {
 
 pub fn client_address_mode(source: spec::SourceMode) -> ClientAddressMode {
     match source {
-        spec::SourceMode::Visitor => ClientAddressMode::Visitor,
+        spec::SourceMode::Client => ClientAddressMode::Visitor,
         spec::SourceMode::Node => ClientAddressMode::Node,
         spec::SourceMode::ProxyV1 => ClientAddressMode::ProxyV1,
         spec::SourceMode::ProxyV2 => ClientAddressMode::ProxyV2,
@@ -233,9 +235,9 @@ impl EndpointReconciler {
     /// have been removed since.
     pub fn set_desired(&self, table: EndpointTable) {
         self.desired.send_if_modified(|desired| {
-            let newer = table.endpoints.version >= desired.endpoints.version;
-            let older = if newer { std::mem::replace(desired, table) } else { table };
-            remember_removed(&mut desired.networks, &older.networks) || newer
+            let is_newer = table.endpoints.version >= desired.endpoints.version;
+            let older = if is_newer { std::mem::replace(desired, table) } else { table };
+            remember_removed(&mut desired.networks, &older.networks) || is_newer
         });
     }
 
@@ -254,42 +256,42 @@ impl EndpointReconciler {
         if let Some(stored) = load(&path) {
             self.set_desired(stored);
         }
-        let mut written = desired.borrow().clone();
-        if written.endpoints.version == 0 {
+        let mut saved = desired.borrow().clone();
+        if saved.endpoints.version == 0 {
             // No table was loaded, but routes may still be stored in their own file.
             self.ingress.apply(Arc::default(), None).await;
         }
-        let mut networks = Arc::default();
+        let mut applied_networks = Arc::default();
         loop {
             let table = desired.borrow_and_update().clone();
-            let mut is_applied = true;
+            let mut networks_ok = true;
             if table.endpoints.version > 0 {
-                if table.networks != networks {
-                    is_applied = network.apply_networks(&table.networks).await;
-                    if is_applied {
-                        networks = table.networks.clone();
+                if table.networks != applied_networks {
+                    networks_ok = network.apply_networks(&table.networks).await;
+                    if networks_ok {
+                        applied_networks = table.networks.clone();
                     }
                 }
                 let version = self.apply(&*balancers, &table).await;
                 // Advance the version only if the networks were updated too. Other nodes wait for this version, and
                 // then stop tasks to which this node would otherwise still send traffic.
                 self.applied.send_if_modified(|applied| {
-                    let newer = is_applied && version > *applied;
-                    if newer {
+                    let is_newer = networks_ok && version > *applied;
+                    if is_newer {
                         *applied = version;
                     }
-                    newer
+                    is_newer
                 });
                 // Skip the write if only the version changed: after a restart, an older version of the same table works
                 // just as well.
-                let same_ports = table.endpoints.has_same_routing(&written.endpoints);
-                if !same_ports || table.networks != written.networks {
-                    written = table.clone();
+                let same_routing = table.endpoints.has_same_routing(&saved.endpoints);
+                if !same_routing || table.networks != saved.networks {
+                    saved = table.clone();
                     save(path.clone(), table).await;
                 }
             }
             let changed = desired.changed();
-            let changed = if is_applied {
+            let changed = if networks_ok {
                 changed.await
             } else {
                 tokio::time::timeout(RETRY_DELAY, changed).await.unwrap_or(Ok(()))
@@ -301,17 +303,17 @@ impl EndpointReconciler {
     }
 
     /// Updates ingress and the load balancers, and returns the applied version. Ports 80 and 443 can move between the
-    /// two, so the component that releases them goes first: ingress if there are no routes, otherwise the load
-    /// balancers. That order also keeps ingress from picking a task that the load balancers do not know yet.
+    /// two, so the component that releases the ports is updated first: ingress if there are no routes, otherwise the
+    /// load balancers. That order also keeps ingress from picking a task that the load balancers do not know yet.
     async fn apply(&self, balancers: &dyn LoadBalancers, table: &EndpointTable) -> u64 {
-        let ingress = self.ingress.apply(table.endpoints.clone(), table.routes.clone());
-        let ports = balancers.apply(table.endpoints.clone());
+        let update_ingress = self.ingress.apply(table.endpoints.clone(), table.routes.clone());
+        let update_balancers = balancers.apply(table.endpoints.clone());
         if !table.endpoints.serves_routes {
-            ingress.await;
-            return ports.await;
+            update_ingress.await;
+            return update_balancers.await;
         }
-        let version = ports.await;
-        ingress.await;
+        let version = update_balancers.await;
+        update_ingress.await;
         version
     }
 }

@@ -1,5 +1,5 @@
-//! Runs users' commands in this node's tasks (`exec`). A manager offers an exec, and the worker opens a stream to that
-//! manager for the user's input and the command's output.
+//! Runs users' commands in this node's tasks (`exec`). A manager announces an exec with an *offer* on the worker's
+//! session, and the worker opens a stream to that manager for the user's input and the command's output.
 //!
 //! *Flow*: each exec has its own connection, so that a user who stops reading blocks neither the session nor other
 //! execs, and so that the exec outlives the session.

@@ -51,6 +51,7 @@ pub struct LogForwarder {
     /// The configuration of all log targets, or `None` until a manager has sent it.
     configs: watch::Sender<Option<pb::LogOrders>>,
     assigned_tasks: watch::Sender<AssignedTasks>,
+    /// The forwarding progress of each target, which the session sends to the managers.
     pub report: watch::Sender<pb::LogReport>,
 }
 
@@ -94,9 +95,10 @@ impl LogForwarder {
         }
     }
 
-    /// Runs a sender for each target. `listen` is the address of this node's published ports.
-    pub async fn run(self: Arc<Self>, listen: IpAddr, stop: CancellationToken) {
-        let own_address = if listen.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen };
+    /// Runs a sender for each target. `listen_ip` is the address of this node's published ports.
+    pub async fn run(self: Arc<Self>, listen_ip: IpAddr, stop: CancellationToken) {
+        let own_address =
+            if listen_ip.is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { listen_ip };
         let mut configs = self.configs.subscribe();
         let mut running: BTreeMap<String, SenderHandle> = BTreeMap::new();
         loop {

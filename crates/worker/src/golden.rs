@@ -27,8 +27,8 @@ use crate::node::data_dir::DataDir;
 use crate::node::wireguard_key;
 use crate::task::record::TaskRecord;
 
-/// Asserts that `write` produces the contents of the golden file at `path`, then copies the golden file there for the
-/// test to read.
+/// Asserts that the file that `write` creates at `path` equals the golden file `name`. Then copies the golden file to
+/// `path`, for the test to read.
 fn assert_golden(name: &str, path: &Path, write: impl FnOnce()) {
     let golden = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden").join(name);
     write();
@@ -93,7 +93,7 @@ fn assignments_match_golden_file() {
     let tasks = [task(1, DesiredState::Running), task(2, DesiredState::Shutdown)];
     let tasks: BTreeMap<_, _> = tasks.map(|task| (task.task, Arc::new(task))).into();
     let table = AssignmentTable { stamp: AssignmentStamp { term: 3, version: 41 }, tasks };
-    let path = dir.assignments();
+    let path = dir.assignments_file();
     assert_golden("assignments", &path, || store::save(&path, &table).unwrap());
     assert_eq!(store::load(&path).unwrap(), table);
 }
@@ -134,10 +134,10 @@ fn task_record_matches_golden_file() {
         created: true,
         ready: Some(false),
         failure: None,
-        doom: Some("the probe failed".into()),
-        cut_off: true,
+        termination_reason: Some("the probe failed".into()),
+        is_fenced: true,
         passed_gate: false,
-        ended: Some(ended),
+        final_report: Some(ended),
         ..TaskRecord::default()
     };
     assert_golden("record.json", &task_dir.join("record.json"), || {
@@ -192,7 +192,7 @@ fn endpoints_match_golden_file() {
     };
     let endpoints = Arc::new(Endpoints { version: 41, ports: vec![port], ..Endpoints::default() });
     let endpoints = endpoints::EndpointTable { endpoints, ..Default::default() };
-    let path = dir.endpoints();
+    let path = dir.endpoints_file();
     assert_golden("endpoints", &path, || {
         fs::write(&path, endpoints::encode(&endpoints).unwrap()).unwrap();
     });
@@ -248,13 +248,13 @@ fn newer_file_version_is_rejected_with_a_hint() {
     let body = br#"{"version": 2, "stamp": 5}"#;
     let mut bytes = format!("{:08x}\n", crc32fast::hash(body)).into_bytes();
     bytes.extend_from_slice(body);
-    fs::write(dir.assignments(), bytes).unwrap();
-    let error = store::load(&dir.assignments()).unwrap_err();
+    fs::write(dir.assignments_file(), bytes).unwrap();
+    let error = store::load(&dir.assignments_file()).unwrap_err();
     assert!(
         matches!(error, store::AssignmentStoreError::UnknownVersion { found: 2, .. }),
         "{error}"
     );
-    assert_version_error(&error.to_string(), &dir.assignments(), 1);
+    assert_version_error(&error.to_string(), &dir.assignments_file(), 1);
 }
 
 fn assert_version_error(text: &str, path: &Path, supported: u32) {

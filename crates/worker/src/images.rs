@@ -109,7 +109,7 @@ pub fn classify_pull_failure(
     error: &cluster_image::ImageError,
 ) -> Option<FailureReason> {
     match (container.options.image_digest.as_ref(), local_digest) {
-        // The pull worked, so loading the image from an archive would not help.
+        // The image was found but is for another platform, so loading it from an archive would not help.
         _ if matches!(error, cluster_image::ImageError::WrongPlatform { .. }) => None,
         (Some(pinned), Some(local)) if pinned != local => Some(FailureReason::ImageMismatch),
         _ => Some(FailureReason::PullFailed),
@@ -160,16 +160,18 @@ pub fn explain_pull_failure(
     }
 }
 
-/// Returns the images to keep: the ones that this node's containers or retained service revisions use.
-pub async fn images_to_keep(data: &DataDir, kept: &pb::KeptImages) -> KeepSet {
+/// Returns the images to keep: the ones that this node's containers use, and the ones that the managers list for
+/// retained service revisions.
+pub async fn images_to_keep(data: &DataDir, revision_images: &pb::KeptImages) -> KeepSet {
     let used = images_in_use(data).await;
-    with_revision_images(used, kept)
+    with_revision_images(used, revision_images)
 }
 
 /// Adds the images of retained revisions, both by reference and by digest: the name of a manually loaded image lacks
 /// the digest that the revisions pin.
-fn with_revision_images(mut needed: KeepSet, kept: &pb::KeptImages) -> KeepSet {
-    let images = kept.images.iter().filter_map(|image| image.parse::<ImageReference>().ok());
+fn with_revision_images(mut needed: KeepSet, revision_images: &pb::KeptImages) -> KeepSet {
+    let images =
+        revision_images.images.iter().filter_map(|image| image.parse::<ImageReference>().ok());
     needed.references.extend(images);
     needed.digests.extend(needed.references.iter().filter_map(|image| image.digest().cloned()));
     needed
@@ -233,8 +235,9 @@ mod tests {
     #[test]
     fn image_pinned_by_revision_is_kept_by_digest() {
         let digest = format!("sha256:{}", "ab".repeat(32));
-        let kept = pb::KeptImages { images: vec![format!("web:1@{digest}"), "db:2".into()] };
-        let needed = with_revision_images(KeepSet::default(), &kept);
+        let revision_images =
+            pb::KeptImages { images: vec![format!("web:1@{digest}"), "db:2".into()] };
+        let needed = with_revision_images(KeepSet::default(), &revision_images);
         assert_eq!(needed.references.len(), 2);
         assert!(needed.digests.contains(&digest.parse().unwrap()));
     }

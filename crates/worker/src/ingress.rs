@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Sessions and the endpoint reconciler share an [`IngressHandle`] with the [`supervisor`], which opens the ports, runs
-//! the process as a [companion](crate::companion) and sends it each change. [`process`] is the side of the ingress
-//! process.
+//! the process as a [companion](crate::companion) and sends it each change. The module [`process`] is the code that
+//! runs in the ingress process.
 //!
 //! The process parses input from unauthenticated clients. It runs in a [sandbox], and the worker trusts nothing that it
 //! sends or writes.
@@ -84,7 +84,7 @@ pub struct IngressHandle {
     pub error: watch::Sender<String>,
     /// Number of in-flight requests, by service.
     pub in_flight_requests: watch::Sender<BTreeMap<String, u32>>,
-    /// The channel to the manager of the open session, for deploy hooks.
+    /// The channel to the manager of the open session, for deploy hooks (HTTP requests that trigger a service update).
     pub manager_channel: watch::Sender<Option<Channel>>,
 }
 
@@ -97,8 +97,8 @@ impl IngressHandle {
         scope.spawn("routes", OnError::Shutdown, persist);
     }
 
-    /// Sets the desired endpoints and routes, and waits for at most `APPLY_TIMEOUT`. The wait ends when the process
-    /// serves them, when it has released its ports because there are no routes, or when it is known to have failed.
+    /// Sets the desired endpoints and routes, and waits for at most `APPLY_TIMEOUT`. The wait ends when the ingress
+    /// process serves the routes, has released its ports because there are no routes, or is known to have failed.
     pub async fn apply(&self, endpoints: Arc<Endpoints>, routes: Option<Arc<IngressRoutes>>) {
         if self.desired.is_closed() {
             return;
@@ -118,8 +118,8 @@ pub fn tasks_socket(data: &DataDir) -> PathBuf {
     data.ingress_dir().join(TASKS_SOCKET)
 }
 
-/// Stops the ingress processes that an exited worker left running, which closes their connections. Returns their
-/// number.
+/// Stops the ingress processes that an exited worker left running, which closes their connections. Returns the number
+/// of stopped processes.
 pub async fn stop(run_dir: &Path) -> usize {
     companion::stop_all::<IngressKind>(run_dir).await
 }

@@ -45,8 +45,8 @@ const MAX_LINE_BYTES: usize = MAX_BATCH_BYTES / 2;
 const MAX_QUEUED_MESSAGES: usize = 8;
 /// How often to check whether the container of a followed task has been created.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// When following, a task without output for this long is assumed to have sent its backlog, and no longer delays the
-/// merge.
+/// When following, a task without output for this long is assumed to have sent its existing lines, and no longer delays
+/// merging the tasks' lines by timestamp.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Log state that is shared across sessions.
@@ -55,7 +55,7 @@ pub struct LogService {
     pub last_lines_config: LastLinesConfig,
     /// The last lines that this node stores for other nodes.
     pub last_lines: LastLinesStore,
-    /// Limits the number of concurrent search steps.
+    /// Limits the number of log searches that use a blocking thread at the same time.
     search_permits: Arc<Semaphore>,
 }
 
@@ -125,8 +125,8 @@ impl LogRequests {
         let logs = self.logs.clone();
         self.scope.spawn("logs", OnError::Log, async move {
             let request_id = request.request_id.clone();
-            let published = Box::pin(publish(node, &logs, &tls, &address, request));
-            if let Some(Err(error)) = token.run_until_cancelled(published).await {
+            let publishing = Box::pin(publish(node, &logs, &tls, &address, request));
+            if let Some(Err(error)) = token.run_until_cancelled(publishing).await {
                 tracing::debug!(request_id, %error, "log stream ended");
             }
             token.cancel();

@@ -186,7 +186,11 @@ mod tests {
         }
     }
 
-    fn service(delta: bool, tasks: Vec<pb::NetworkTask>, gone: &[&str]) -> pb::Networks {
+    fn service_update(
+        delta: bool,
+        tasks: Vec<pb::NetworkTask>,
+        removed_tasks: &[&str],
+    ) -> pb::Networks {
         let service = pb::NetworkService {
             service_id: "s".into(),
             name: "db".into(),
@@ -195,7 +199,7 @@ mod tests {
                 address: "10.192.9.1".into(),
                 aliases: Vec::new(),
             }],
-            gone: gone.iter().map(|task| (*task).to_owned()).collect(),
+            gone: removed_tasks.iter().map(|task| (*task).to_owned()).collect(),
             tasks,
             delta,
             ..Default::default()
@@ -206,25 +210,25 @@ mod tests {
     #[test]
     fn updates_add_and_remove_entries() {
         let mut networks = NetworkTable::default();
-        networks.apply(service(false, vec![task("a", 1), task("b", 2)], &[])).unwrap();
-        networks.apply(service(true, vec![task("c", 3)], &["a"])).unwrap();
+        networks.apply(service_update(false, vec![task("a", 1), task("b", 2)], &[])).unwrap();
+        networks.apply(service_update(true, vec![task("c", 3)], &["a"])).unwrap();
         let tasks = |networks: &NetworkTable| -> Vec<String> {
             networks.services["s"].tasks.keys().cloned().collect()
         };
         assert_eq!(tasks(&networks), ["b", "c"]);
         let node =
             pb::NetworkNode { node_id: "n".into(), address: "::1".into(), ..Default::default() };
-        let nodes = pb::Networks { nodes: vec![node], ..Default::default() };
-        networks.apply(nodes).unwrap();
+        let node_update = pb::Networks { nodes: vec![node], ..Default::default() };
+        networks.apply(node_update).unwrap();
         assert_eq!((networks.nodes.len(), networks.pool.as_str()), (1, ""));
-        let gone = pb::Networks {
+        let removal = pb::Networks {
             nodes_gone: vec!["n".into()],
             services_gone: vec!["s".into()],
             ..Default::default()
         };
-        networks.apply(gone).unwrap();
+        networks.apply(removal).unwrap();
         assert!(networks.is_empty());
         let bad = pb::NetworkTask { addresses: vec![Default::default()], ..Default::default() };
-        assert!(networks.apply(service(false, vec![bad], &[])).is_err());
+        assert!(networks.apply(service_update(false, vec![bad], &[])).is_err());
     }
 }

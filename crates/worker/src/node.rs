@@ -56,7 +56,8 @@ pub struct AdvertisedState {
     pub address: watch::Sender<String>,
     /// Human-readable warnings about degraded functionality on this host.
     pub notices: watch::Sender<Vec<String>>,
-    /// The labels that placement constraints match. Vendor services may add devices at any time.
+    /// The labels that placement constraints match. They include the host's devices, which a vendor's service may add
+    /// at any time.
     pub labels: watch::Sender<BTreeMap<String, String>>,
     /// Notified when this node switches to a new encryption key.
     pub rekeyed: Notify,

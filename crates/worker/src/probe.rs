@@ -33,7 +33,7 @@ pub struct ProbeRunner {
     _driver: AbortOnDropHandle<()>,
 }
 
-/// A probe status, and the reason why the task is still starting, if there is one.
+/// A probe status and, if the task is still starting, an optional reason.
 type ProbeUpdate = (ProbeStatus, Option<String>);
 
 /// The container to probe.

@@ -45,6 +45,7 @@ struct OutboxState {
     pending: BTreeMap<TaskId, PendingReport>,
     /// The latest committed report of each task.
     committed: BTreeMap<TaskId, StatusReport>,
+    /// The generation of the most recently queued report.
     generation: u64,
 }
 
@@ -67,8 +68,8 @@ impl ReportOutbox {
             due += TRANSIENT_DELAY;
         }
         if let Some(pending) = state.pending.get(&report.task) {
-            let same = pending.report.state == report.state;
-            if !same && !pending.report.state.can_advance_to(report.state) {
+            let same_state = pending.report.state == report.state;
+            if !same_state && !pending.report.state.can_advance_to(report.state) {
                 return;
             }
             if !pending.sent {
@@ -127,7 +128,8 @@ impl ReportOutbox {
 pub struct ReportSender<'a> {
     outbox: &'a ReportOutbox,
     sequence: u64,
-    /// The unacknowledged messages: each sequence number, with the task and generation of the reports in the message.
+    /// The unacknowledged messages. Each entry has the message's sequence number, and the task and generation of each
+    /// of its reports.
     in_flight: VecDeque<(u64, Vec<(TaskId, u64)>)>,
 }
 
@@ -161,8 +163,8 @@ impl<'a> ReportSender<'a> {
     /// Records that the manager has committed all messages up to `sequence`.
     pub fn acknowledge(&mut self, sequence: u64) {
         let mut state = lock(&self.outbox.state);
-        while let Some((number, _)) = self.in_flight.front() {
-            if *number > sequence {
+        while let Some((oldest_sequence, _)) = self.in_flight.front() {
+            if *oldest_sequence > sequence {
                 break;
             }
             let Some((_, tasks)) = self.in_flight.pop_front() else { break };
@@ -213,75 +215,75 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn latest_state_is_sent_and_kept_until_acknowledged() {
         let outbox = ReportOutbox::default();
-        let mut session = ReportSender::new(&outbox);
+        let mut sender = ReportSender::new(&outbox);
         outbox.put(report(1, ObservedState::Preparing), ReportUrgency::Transient);
         outbox.put(report(1, ObservedState::Running), ReportUrgency::Immediate);
         outbox.put(report(1, ObservedState::Starting), ReportUrgency::Immediate);
-        let first = session.next().await;
+        let first = sender.next().await;
         assert_eq!((first.sequence, states(&first)), (1, vec!["running"]));
 
         // The task's state changes while the first report is in flight.
         outbox.put(report(1, ObservedState::Failed), ReportUrgency::Immediate);
-        session.acknowledge(1);
-        let second = session.next().await;
+        sender.acknowledge(1);
+        let second = sender.next().await;
         assert_eq!((second.sequence, states(&second)), (2, vec!["failed"]));
-        session.acknowledge(2);
+        sender.acknowledge(2);
         assert!(outbox.is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn new_session_resends_unacknowledged_reports() {
         let outbox = ReportOutbox::default();
-        let mut session = ReportSender::new(&outbox);
+        let mut sender = ReportSender::new(&outbox);
         outbox.put(report(1, ObservedState::Running), ReportUrgency::Immediate);
-        session.next().await;
+        sender.next().await;
         outbox.put(report(2, ObservedState::Running), ReportUrgency::Immediate);
-        session.next().await;
-        session.acknowledge(1);
-        drop(session);
-        let mut session = ReportSender::new(&outbox);
-        let again = session.next().await;
-        assert_eq!(again.sequence, 1);
-        assert_eq!(again.tasks[0].task_id, TaskId(2).to_string());
+        sender.next().await;
+        sender.acknowledge(1);
+        drop(sender);
+        let mut sender = ReportSender::new(&outbox);
+        let resent = sender.next().await;
+        assert_eq!(resent.sequence, 1);
+        assert_eq!(resent.tasks[0].task_id, TaskId(2).to_string());
     }
 
     #[tokio::test(start_paused = true)]
     async fn committed_reports_of_assigned_tasks_can_be_resent() {
         let outbox = ReportOutbox::default();
-        let mut session = ReportSender::new(&outbox);
+        let mut sender = ReportSender::new(&outbox);
         for task in 1..=3 {
             outbox.put(report(task, ObservedState::Running), ReportUrgency::Immediate);
         }
-        session.next().await;
-        session.acknowledge(1);
+        sender.next().await;
+        sender.acknowledge(1);
         outbox.put(report(2, ObservedState::Failed), ReportUrgency::Immediate);
         outbox.retain_committed(|task| task != TaskId(3));
-        assert_eq!(states(&session.next().await), ["failed"]);
+        assert_eq!(states(&sender.next().await), ["failed"]);
         outbox.requeue_committed();
-        assert_eq!(states(&session.next().await), ["running"], "task 2 has not been acknowledged");
-        session.acknowledge(3);
+        assert_eq!(states(&sender.next().await), ["running"], "task 2 has not been acknowledged");
+        sender.acknowledge(3);
         outbox.requeue_committed();
-        assert_eq!(states(&session.next().await), ["running", "failed"]);
+        assert_eq!(states(&sender.next().await), ["running", "failed"]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn transient_states_are_delayed_and_backlog_is_batched() {
         let outbox = ReportOutbox::default();
-        let mut session = ReportSender::new(&outbox);
+        let mut sender = ReportSender::new(&outbox);
         let start = Instant::now();
         outbox.put(report(1, ObservedState::Preparing), ReportUrgency::Transient);
-        session.next().await;
+        sender.next().await;
         assert_eq!(start.elapsed(), TRANSIENT_DELAY);
         for task in 2..5 {
             outbox.put(report(task, ObservedState::Running), ReportUrgency::Immediate);
-            session.next().await;
+            sender.next().await;
         }
         for task in 5..9 {
             outbox.put(report(task, ObservedState::Running), ReportUrgency::Immediate);
         }
-        let blocked = tokio::time::timeout(Duration::from_secs(5), session.next()).await;
+        let blocked = tokio::time::timeout(Duration::from_secs(5), sender.next()).await;
         assert!(blocked.is_err(), "no more than {MAX_IN_FLIGHT} messages may be in flight");
-        session.acknowledge(1);
-        assert_eq!(session.next().await.tasks.len(), 4);
+        sender.acknowledge(1);
+        assert_eq!(sender.next().await.tasks.len(), 4);
     }
 }

@@ -20,7 +20,8 @@ const VERSION: u32 = 1;
 /// State that the session shares with the metrics server. Clones share the same state.
 #[derive(Clone)]
 pub struct MetricsEndpoint {
-    /// The port that the worker reports in its hello. `None` selects the default port, and 0 disables metrics.
+    /// The port that the worker announces when it opens a session. `None` selects the default port, and 0 disables
+    /// metrics.
     pub configured_port: Option<u16>,
     /// The latest access configuration, or `None` until a manager has sent one.
     latest_access: watch::Sender<Option<MetricsAccess>>,
@@ -50,29 +51,29 @@ impl MetricsEndpoint {
         tls: TlsIdentity,
         stats: StatsCollector,
     ) {
-        let (access, access_rx) = watch::channel(MetricsAccess::default());
+        let (access_tx, access_rx) = watch::channel(MetricsAccess::default());
         tokio::join!(
-            self.sync_access(&path, access),
+            self.sync_access(&path, access_tx),
             cluster_scrape::serve(address, tls, access_rx, WorkerPages(stats))
         );
     }
 
     /// Publishes the persisted access configuration, and then publishes and persists each update from the managers.
-    async fn sync_access(&self, path: &Path, access: watch::Sender<MetricsAccess>) {
+    async fn sync_access(&self, path: &Path, access_tx: watch::Sender<MetricsAccess>) {
         let file = path.to_owned();
         match run_blocking(move || load(&file)).await {
-            Ok(Ok(stored)) => drop(access.send_replace(stored)),
+            Ok(Ok(stored)) => drop(access_tx.send_replace(stored)),
             Ok(Err(error)) => {
                 let error = format!("{error:#}");
                 tracing::warn!(error, path = %path.display(), "failed to load the metrics tokens; waiting for a manager to send them");
             }
             Err(_) => return,
         }
-        let mut received = self.latest_access.subscribe();
-        received.mark_changed();
-        while received.changed().await.is_ok() {
-            let Some(update) = received.borrow_and_update().clone() else { continue };
-            if access.send_replace(update.clone()) == update {
+        let mut updates = self.latest_access.subscribe();
+        updates.mark_changed();
+        while updates.changed().await.is_ok() {
+            let Some(update) = updates.borrow_and_update().clone() else { continue };
+            if access_tx.send_replace(update.clone()) == update {
                 continue;
             }
             let file = path.to_owned();

@@ -1,7 +1,7 @@
 //! In-memory store for the secrets and configs of tasks. Content is retained while an assignment references it.
 //!
-//! Containers receive the content as memory-backed files through [`mounts`], or through [`volume_files`] if a writable
-//! file is located inside a volume.
+//! Containers receive the content as memory-backed files through [`mounts`]. A writable file whose target is inside a
+//! volume is copied there by [`volume_files`] instead.
 
 pub mod mounts;
 pub mod volume_files;
@@ -56,11 +56,11 @@ impl SecretStore {
         if files.is_empty() {
             return;
         }
-        let live =
+        let may_start =
             table.tasks.values().filter(|assignment| assignment.desired < DesiredState::Shutdown);
-        let referenced = live.flat_map(|assignment| {
-            let file_uses = assignment.spec.container.options.files.iter();
-            file_uses.flat_map(|file_ref| {
+        let referenced = may_start.flat_map(|assignment| {
+            let file_refs = assignment.spec.container.options.files.iter();
+            file_refs.flat_map(|file_ref| {
                 lookup_keys(assignment.task, file_ref).map(|key| (key, file_ref.kind))
             })
         });

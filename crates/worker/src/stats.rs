@@ -60,11 +60,11 @@ struct StatsCollectorInner {
 }
 
 impl StatsCollector {
-    pub fn new(node: Arc<Node>, task_info: TaskInfoMap, node_metrics: bool) -> Self {
+    pub fn new(node: Arc<Node>, task_info: TaskInfoMap, export_host_metrics: bool) -> Self {
         Self(Arc::new(StatsCollectorInner {
             node,
             task_info,
-            export_host_metrics: node_metrics,
+            export_host_metrics,
             usage: watch::Sender::default(),
             watched_until: Mutex::default(),
             watch_started: Notify::new(),
@@ -73,13 +73,13 @@ impl StatsCollector {
         }))
     }
 
-    /// Returns a receiver that is updated with every sample except the first.
+    /// Returns a receiver for the usage between consecutive samples. The first update follows the second sample.
     pub fn subscribe(&self) -> watch::Receiver<Arc<ResourceUsage>> {
         self.0.usage.subscribe()
     }
 
-    /// Samples every [`WATCH_INTERVAL`] for the given duration, at most one minute. Samples immediately if that
-    /// interval has already passed.
+    /// Samples every [`WATCH_INTERVAL`] for the given duration, at most one minute. Samples immediately if the last
+    /// sample is older than that interval.
     pub fn sample_faster_for(&self, duration: Duration) {
         let mut until = lock(&self.0.watched_until);
         *until = until.max(Some(Instant::now() + duration.min(MAX_WATCH_DURATION)));
@@ -106,9 +106,9 @@ impl StatsCollector {
             }
             loop {
                 let is_watched = *lock(&self.0.watched_until) > Some(Instant::now());
-                let is_first = self.0.usage.borrow().at_ms == 0;
+                let has_no_usage_yet = self.0.usage.borrow().at_ms == 0;
                 let interval =
-                    if is_watched || is_first { WATCH_INTERVAL } else { SAMPLE_INTERVAL };
+                    if is_watched || has_no_usage_yet { WATCH_INTERVAL } else { SAMPLE_INTERVAL };
                 tokio::select! {
                     () = sleep_until(start + interval) => break,
                     () = self.0.watch_started.notified() => {}
@@ -123,8 +123,8 @@ impl StatsCollector {
         let inner = self.0.clone();
         let read =
             move || (HostTotals::read(Path::new("/")), inner.mounts.usage(inner.node.data.root()));
-        let (host, space) = run_blocking(read).await.ok()?;
-        Some(StatsSample { at, at_ms, containers, host, data_dir_usage: space })
+        let (host, data_dir_usage) = run_blocking(read).await.ok()?;
+        Some(StatsSample { at, at_ms, containers, host, data_dir_usage })
     }
 
     /// Returns the counters of all running task containers, sorted by task id.
@@ -162,19 +162,19 @@ impl StatsCollector {
         let _guard = self.0.scrape_lock.lock().await;
         let (containers, inner) = (self.read_containers().await, self.0.clone());
         let write = move || {
-            let (mut text, root) = (Exposition::default(), Path::new("/"));
+            let (mut exposition, root) = (Exposition::default(), Path::new("/"));
             containers::write(
-                &mut text,
+                &mut exposition,
                 &inner.node,
                 containers.as_deref(),
                 &HostTotals::read(root),
             );
-            text.add(PANICS, &[], panics::read_own_record().len() as f64);
+            exposition.add(PANICS, &[], panics::read_own_record().len() as f64);
             if inner.export_host_metrics {
-                host::write(&mut text, root);
-                inner.mounts.write(&mut text, &inner.node.data);
+                host::write(&mut exposition, root);
+                inner.mounts.write(&mut exposition, &inner.node.data);
             }
-            text.to_string()
+            exposition.to_string()
         };
         run_blocking(write).await.unwrap_or_default()
     }

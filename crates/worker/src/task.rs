@@ -61,7 +61,7 @@ impl TaskSupervisors {
     /// Recovers the existing containers and supervises the assigned tasks, before any manager is contacted.
     pub async fn adopt(
         node: Arc<Node>,
-        shared: Arc<SupervisorContext>,
+        context: Arc<SupervisorContext>,
         scope: Scope,
         table: &AssignmentTable,
     ) -> Result<Self, AdoptError> {
@@ -71,30 +71,25 @@ impl TaskSupervisors {
             .track_call("finding containers", recover)
             .await
             .map_err(AdoptError::Recover)?;
-        let live = containers
+        let live_ids = containers
             .iter()
             .filter(|container| !matches!(container.state, ContainerState::Exited(_)))
             .map(|container| container.id.as_str().to_owned())
             .collect();
         let network_entry =
-            |task: &Arc<Assignment>| Some((task.task.to_string(), task.network_placement()?));
+            |task: &Arc<Assignment>| Some((task.task.to_string(), task.network_assignment()?));
         let network_assignments = table.tasks.values().filter_map(network_entry).collect();
-        let attached = node
+        let network_attachments = node
             .drivers
             .network
-            .recover(&live, &network_assignments)
+            .recover(&live_ids, &network_assignments)
             .await
             .map_err(AdoptError::Network)?;
-        node.drivers.balancers.retain_local_tasks(&live).await;
-        shared.logs.last_lines_config.set_tasks(table);
-        let mut tasks = Self {
-            node,
-            context: shared,
-            scope,
-            supervisors: HashMap::new(),
-            orphans: HashMap::new(),
-        };
-        let mut recovered = tasks.collect_recovered(containers, attached).await;
+        node.drivers.balancers.retain_local_tasks(&live_ids).await;
+        context.logs.last_lines_config.set_tasks(table);
+        let mut supervisors =
+            Self { node, context, scope, supervisors: HashMap::new(), orphans: HashMap::new() };
+        let mut recovered = supervisors.collect_recovered(containers, network_attachments).await;
         // A `Mutant` is a deliberate bug that tests enable to verify that they detect it.
         if is(Mutant::ForgottenContainers) {
             recovered.clear();
@@ -106,7 +101,7 @@ impl TaskSupervisors {
         );
         for assignment in table.tasks.values() {
             let recovered = recovered.remove(&assignment.task).unwrap_or_default();
-            tasks
+            supervisors
                 .spawn_supervisor(
                     assignment.task,
                     DesiredTask::Assigned(assignment.clone()),
@@ -114,14 +109,14 @@ impl TaskSupervisors {
                 )
                 .await;
         }
-        tasks.orphans = recovered;
-        Ok(tasks)
+        supervisors.orphans = recovered;
+        Ok(supervisors)
     }
 
     async fn collect_recovered(
         &self,
         containers: Vec<ObservedContainer>,
-        mut attached: HashMap<String, NetworkAttachment>,
+        mut network_attachments: HashMap<String, NetworkAttachment>,
     ) -> HashMap<TaskId, RecoveredTask> {
         let mut recovered: HashMap<TaskId, RecoveredTask> = HashMap::new();
         for container in containers {
@@ -137,21 +132,19 @@ impl TaskSupervisors {
                     .attachments
                     .adopt(task, container.labels.get(attachments::LABEL));
             }
-            let attached = attached.remove(container.id.as_str());
-            if let (Some(attached), Some(owner)) =
-                (&attached, container.labels.get(container::SERVICE_LABEL))
+            let network_attachment = network_attachments.remove(container.id.as_str());
+            if let (Some(attachment), Some(service)) =
+                (&network_attachment, container.labels.get(container::SERVICE_LABEL))
             {
                 // Register the network before any supervisor starts, because tasks that share it will look it up.
                 let slot = container.labels.get(container::SLOT_LABEL);
                 let slot = slot.and_then(|slot| slot.parse().ok()).unwrap_or_default();
                 let owner =
-                    NetworkOwner { service: owner.clone(), slot, attachment: attached.clone() };
+                    NetworkOwner { service: service.clone(), slot, attachment: attachment.clone() };
                 self.context.shared_networks.register(task, owner);
             }
-            recovered.insert(
-                task,
-                RecoveredTask { container: Some(container), network_attachment: attached },
-            );
+            recovered
+                .insert(task, RecoveredTask { container: Some(container), network_attachment });
         }
         // A task whose container is gone may have left files behind.
         let task_dirs =

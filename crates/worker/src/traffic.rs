@@ -46,7 +46,7 @@ impl TrafficHandle {
 impl LoadBalancers for TrafficHandle {
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64 {
         let version = endpoints.version;
-        match self.0.apply(TrafficRequest::Follow(endpoints)).await {
+        match self.0.apply(TrafficRequest::SetEndpoints(endpoints)).await {
             Some(TrafficReply::Version(applied)) => applied,
             _ => version,
         }
@@ -66,7 +66,8 @@ impl LoadBalancers for TrafficHandle {
     }
 
     async fn unanswered_connections(&self, task: &str) -> usize {
-        let replies = self.0.broadcast(&TrafficRequest::Unanswered { task: task.to_owned() }).await;
+        let replies =
+            self.0.broadcast(&TrafficRequest::CountUnanswered { task: task.to_owned() }).await;
         let count = |reply| if let TrafficReply::Count(count) = reply { count } else { 0 };
         replies.into_iter().map(count).sum()
     }
@@ -80,7 +81,7 @@ impl LoadBalancers for TrafficHandle {
         let request = TrafficRequest::OpenHost {
             task: task.to_owned(),
             ports: ports.to_vec(),
-            insist: keep_retrying,
+            keep_retrying,
         };
         if let Some(TrafficReply::PortTaken(error)) = self.0.request_with_retry(&request).await {
             return Err(error);
@@ -95,15 +96,15 @@ impl LoadBalancers for TrafficHandle {
     }
 
     async fn wait_drained(&self, task: &str) {
-        self.0.broadcast(&TrafficRequest::Drained { task: task.to_owned() }).await;
+        self.0.broadcast(&TrafficRequest::WaitDrained { task: task.to_owned() }).await;
     }
 
     async fn wait_requests_drained(&self, task: &str) {
-        self.0.broadcast(&TrafficRequest::RequestsDrained { task: task.to_owned() }).await;
+        self.0.broadcast(&TrafficRequest::WaitRequestsDrained { task: task.to_owned() }).await;
     }
 
     async fn remove_nodes(&self, nodes: &HashSet<String>) {
-        self.0.apply(TrafficRequest::Remove { nodes: nodes.clone() }).await;
+        self.0.apply(TrafficRequest::SetRemovedNodes { nodes: nodes.clone() }).await;
     }
 }
 
@@ -118,7 +119,8 @@ impl ContainerDns for TrafficHandle {
     }
 }
 
-/// Stops the traffic processes of a stopped worker, which closes their connections. Returns the number of processes.
+/// Stops the traffic processes of a stopped worker, which closes their connections. Returns how many processes it
+/// stopped.
 pub async fn stop(run_dir: &Path) -> usize {
     companion::stop_all::<TrafficKind>(run_dir).await
 }

@@ -82,9 +82,9 @@ pub(crate) fn attachment(data: &DataDir, assignment: &Assignment) -> Option<Volu
 pub(crate) fn snapshot_before_start(volumes: &LocalVolumes, assignment: &Assignment) {
     let writer =
         ServiceRevision { service: assignment.service.to_string(), revision: assignment.revision };
-    let written =
+    let written_volumes =
         assignment.volumes.iter().filter(|volume| assignment.spec.writes_volume(&volume.name));
-    snapshots::snapshot_before_start(volumes, &writer, written);
+    snapshots::snapshot_before_start(volumes, &writer, written_volumes);
 }
 
 /// Accepts connections from other workers, which carry volume data or the last log lines of their tasks. Returns only

@@ -1,7 +1,7 @@
 //! Starts a worker from its identity and the node's drivers, and runs its session with the managers indefinitely.
 //!
 //! *Flow*: the worker first loads and supervises its persisted assignments, and then connects to a manager. Dropping
-//! the scope stops the worker and leaves its containers running.
+//! the `Scope` that owns its async tasks stops the worker and leaves its containers running.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -47,9 +47,9 @@ pub struct WorkerConfig {
     pub join_addresses: Vec<String>,
     pub description: NodeDescription,
     pub allowed_binds: Vec<PathBuf>,
-    /// Whether tasks start with the defaults of release 0.2.0 where later releases changed them.
+    /// Whether tasks start with the defaults of release 0.2.0 instead of the current defaults.
     pub legacy_defaults: bool,
-    /// The limit for backups and checks with low priority, in KiB per second.
+    /// The bandwidth limit for low-priority backups and backup checks, in KiB per second.
     pub backup_bandwidth_kib: Option<u32>,
     pub drivers: NodeDrivers,
     /// The ingress options, or `None` if this node serves no routes.
@@ -87,14 +87,14 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         data,
         tls,
         member,
-        join_addresses: join,
+        join_addresses,
         description,
         allowed_binds,
         legacy_defaults,
         backup_bandwidth_kib,
         drivers,
         ingress,
-        export_host_metrics: node_metrics,
+        export_host_metrics,
     } = config;
     let labels = description.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
@@ -114,42 +114,48 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
             rekeyed: Notify::new(),
         },
     });
-    let shared = Arc::new(SupervisorContext::new(&node));
-    let stats = StatsCollector::new(node.clone(), shared.task_info.clone(), node_metrics);
+    let supervision = Arc::new(SupervisorContext::new(&node));
+    let stats =
+        StatsCollector::new(node.clone(), supervision.task_info.clone(), export_host_metrics);
     let worker = WorkerHandle {
         node: node.clone(),
-        volumes: shared.volumes.clone(),
-        log_forwarder: shared.log_forwarder.clone(),
-        logs: shared.logs.clone(),
+        volumes: supervision.volumes.clone(),
+        log_forwarder: supervision.log_forwarder.clone(),
+        logs: supervision.logs.clone(),
         metrics_endpoint: MetricsEndpoint::new(
             description
                 .worker
                 .metrics_port
                 .filter(|port| *port != cluster_model::scrape::WORKER_PORT),
         ),
-        session: shared.session.subscribe(),
+        session: supervision.session.subscribe(),
         revision_images: Arc::default(),
         watchdog: Arc::default(),
         stats: stats.clone(),
     };
 
-    let path = data.assignments();
-    let table = cluster_daemon::run_blocking(move || load_assignments(&path));
-    let table = table.await.map_err(|_| WorkerStartError::Interrupted)?;
+    let path = data.assignments_file();
+    let assignments = cluster_daemon::run_blocking(move || load_assignments(&path));
+    let assignments = assignments.await.map_err(|_| WorkerStartError::Interrupted)?;
     let endpoints = Arc::new(EndpointReconciler::default());
     if let Some(options) = ingress {
         endpoints.ingress.start(options, &node, scope);
     }
     scope.spawn("balancers", OnError::Shutdown, {
-        let (endpoints, path) = (endpoints.clone(), data.endpoints());
+        let (endpoints, path) = (endpoints.clone(), data.endpoints_file());
         let (balancers, network) = (node.drivers.balancers.clone(), node.drivers.network.clone());
         async move { endpoints.run(balancers, network, path).await }
     });
-    let tasks =
-        TaskSupervisors::adopt(node.clone(), shared.clone(), scope.child("tasks"), &table).await?;
+    let tasks = TaskSupervisors::adopt(
+        node.clone(),
+        supervision.clone(),
+        scope.child("tasks"),
+        &assignments,
+    )
+    .await?;
 
     let trust = TrustTracker::new(tls.clone(), node.drivers.balancers.clone());
-    let managers = Arc::new(ManagerAddresses::new(data.clone(), member, join));
+    let managers = Arc::new(ManagerAddresses::new(data.clone(), member, join_addresses));
     scope.spawn(
         "renewal",
         OnError::Shutdown,
@@ -158,7 +164,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     let agent = WorkerAgent {
         last_message_at: tokio::time::Instant::now(),
         node,
-        supervision: shared,
+        supervision,
         revision_images: worker.revision_images.clone(),
         watchdog: worker.watchdog.clone(),
         stats: worker.stats.clone(),
@@ -167,7 +173,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         metrics_endpoint: worker.metrics_endpoint.clone(),
         managers,
         description: description_to_pb(&description),
-        assignments: table,
+        assignments,
         tasks,
         endpoints,
         scope: scope.child("sessions"),

@@ -127,7 +127,7 @@ impl WorkerHost {
     /// Returns the stamp of the worker's persisted assignments, which identifies the cluster state that they were
     /// computed from.
     pub fn assignments_stamp(&mut self) -> Option<AssignmentStamp> {
-        let path = DataDir::new(&self.dir).assignments();
+        let path = DataDir::new(&self.dir).assignments_file();
         let metadata = std::fs::metadata(&path).ok()?;
         let id = (metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec());
         if self.cached_stamp.is_none_or(|(cached_id, _)| cached_id != id) {
@@ -215,7 +215,7 @@ impl WorkerProcess {
             Some(identity) => identity,
             None => {
                 let timeout = Duration::from_secs(60);
-                let key = KeyAndCsr::load_or_generate(&data.join_key())?;
+                let key = KeyAndCsr::load_or_generate(&data.join_key_file())?;
                 let (managers, name) = (&self.managers, &self.name);
                 let joined = join::join(managers, &token, name, &key, timeout, &self.net).await?;
                 let initial_member =

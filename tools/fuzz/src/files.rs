@@ -63,7 +63,7 @@ pub fn worker_files(data: &[u8]) {
 }
 
 fn round_trip_assignments(dir: &DataDir, bytes: &[u8]) {
-    let path = dir.assignments();
+    let path = dir.assignments_file();
     fs::write(&path, bytes).expect("the input is written");
     if let Ok(table) = store::load(&path) {
         store::save(&path, &table).expect("a loaded table can be saved");

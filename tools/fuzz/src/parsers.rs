@@ -79,7 +79,7 @@ static NODE: LazyLock<Node> = LazyLock::new(|| Node {
     state_since_ms: 1,
     last_down_ms: 0,
     down_index: 0,
-    is_beside_manager: false,
+    is_manager_host: false,
 });
 
 /// The input is a cron schedule, optionally followed by a newline and a time zone.
@@ -207,7 +207,7 @@ pub fn dns(data: &[u8]) {
     fuzzing::fuzz_query(data);
     fuzzing::fuzz_upstream_response(data);
     if let Some(text) = text(data) {
-        fuzzing::resolv_conf(text);
+        fuzzing::fuzz_resolv_conf(text);
     }
 }
 

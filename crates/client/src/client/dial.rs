@@ -54,12 +54,12 @@ impl Client {
         };
         let mut failures: BTreeMap<usize, ConnectError> = BTreeMap::new();
         let start = Instant::now();
-        let mut next_at = start;
+        let mut next_dial_at = start;
         loop {
-            let is_due = Instant::now() >= next_at || attempts.is_empty();
+            let is_due = Instant::now() >= next_dial_at || attempts.is_empty();
             if let Some(index) = untried.next_if(|_| is_due) {
                 attempts.push(attempt(index, Duration::ZERO));
-                next_at = Instant::now() + NEXT_MANAGER_DELAY;
+                next_dial_at = Instant::now() + NEXT_MANAGER_DELAY;
             }
             if attempts.is_empty() {
                 return Err(self.unreachable_error(&failures));
@@ -72,10 +72,10 @@ impl Client {
                             attempts.push(attempt(index, REDIAL_DELAY));
                         }
                         failures.insert(index, error);
-                        next_at = Instant::now();
+                        next_dial_at = Instant::now();
                     }
                 },
-                () = sleep_until(next_at), if untried.len() > 0 => {}
+                () = sleep_until(next_dial_at), if untried.len() > 0 => {}
                 () = sleep_until(start + self.timeout) => {
                     return Err(self.unreachable_error(&failures));
                 }

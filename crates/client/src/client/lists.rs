@@ -25,8 +25,8 @@ impl Client {
         }
     }
 
-    /// Returns the queued service changes, which wait until the services that they depend on are ready, or were
-    /// abandoned. Managers before 0.3.0 have no such queue.
+    /// Returns the queued service changes: changes that wait for the services they depend on to become ready, and
+    /// abandoned changes. Managers before 0.3.0 have no such queue.
     pub async fn queued_changes(&mut self, stale: bool) -> Result<Vec<QueuedChange>, Error> {
         if !self.queues_changes() {
             return Ok(Vec::new());
@@ -42,8 +42,8 @@ impl Client {
         self.manager_version.is_none_or(|manager| manager >= version)
     }
 
-    /// Returns whether the current manager may support queued service changes. Returns false if it is known to be older
-    /// than 0.3.0, and so supports neither dependencies nor roles.
+    /// Returns false if the current manager is known to be older than 0.3.0. Such a manager supports neither queued
+    /// service changes, nor dependencies, nor roles.
     pub fn queues_changes(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)
     }
@@ -86,11 +86,11 @@ impl Client {
         service: &str,
         stale: bool,
     ) -> Result<ListRoutesResponse, Error> {
-        let page =
+        let page_request =
             |after| ListRoutesRequest { service: service.to_owned(), stale, after, limit: 0 };
-        let mut all = self.list_routes(page(String::new())).await?;
+        let mut all = self.list_routes(page_request(String::new())).await?;
         while !all.next.is_empty() {
-            let next_page = self.list_routes(page(all.next)).await?;
+            let next_page = self.list_routes(page_request(all.next)).await?;
             all.routes.extend(next_page.routes);
             all.next = next_page.next;
         }

@@ -10,7 +10,7 @@ use super::Client;
 use crate::contexts;
 use crate::error::Error;
 
-/// Timeout for an automatic renewal. If it expires, the next client retries the renewal.
+/// Timeout for an automatic renewal. After a timeout, the next process that uses the context retries the renewal.
 const AUTO_RENEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -122,10 +122,10 @@ mod tests {
         let signer = ClusterCa::from_pem(authority.cert_pem(), authority.key_pem()).unwrap();
         let server = Server::builder().add_service(CaServer::new(FakeCaServer(signer)));
         tokio::spawn(server.serve_with_incoming(incoming));
-        for (name, age, is_renewed) in [("young", 40, false), ("old", 50, true)] {
-            let issued_at = now_unix() - age * DAY.as_secs();
-            let user = authority.issue(&subject(&authority), issued_at, 90 * DAY).unwrap();
-            let context = Context::new(name, vec![address.clone()], &user).unwrap();
+        for (name, age_days, is_renewed) in [("young", 40, false), ("old", 50, true)] {
+            let issued_at = now_unix() - age_days * DAY.as_secs();
+            let user_identity = authority.issue(&subject(&authority), issued_at, 90 * DAY).unwrap();
+            let context = Context::new(name, vec![address.clone()], &user_identity).unwrap();
             store.save(&context, false)?;
             let mut client = Client::new(&context, Duration::from_secs(10))?;
             client.renew_if_due().await;

@@ -15,7 +15,7 @@ pub struct AlertTargetView {
     pub name: String,
     /// The kind of target: `webhook`, `mail` or `alive` (a heartbeat URL that is pinged periodically).
     pub kind: String,
-    /// The scheme and host of the URL; the rest is omitted.
+    /// The scheme and host of the target's URL. The remainder of the URL is omitted.
     pub url: String,
     /// The payload format: `json`, `slack`, `discord`, `teams` or `text`.
     pub format: String,
@@ -58,6 +58,7 @@ pub struct MailView {
     pub from: String,
     /// Name of the secret with the SMTP credentials.
     pub login: String,
+    /// Whether a custom CA is configured for the mail server.
     pub has_ca: bool,
 }
 

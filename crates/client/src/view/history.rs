@@ -1,5 +1,5 @@
-//! JSON views of a service's history: revisions, rollouts, job runs, events and explanations. A slot is the stable
-//! position of one replica, which successive tasks occupy.
+//! JSON views of a service's history: revisions, rollouts, job runs, events and the output of `explain`. A slot is the
+//! stable position of one replica, which successive tasks occupy.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
@@ -83,6 +83,7 @@ pub struct SlotView {
 pub struct ObstacleView {
     pub nodes: u32,
     pub why: String,
+    /// Names of some of these nodes.
     pub examples: Vec<String>,
 }
 

@@ -52,7 +52,7 @@ pub struct NodeView {
 pub struct GenericView {
     pub kind: String,
     pub count: u64,
-    /// Empty if all resources of the kind are interchangeable.
+    /// The names of the individual resources. Empty if all resources of the kind are interchangeable.
     pub names: Vec<String>,
 }
 
@@ -67,7 +67,7 @@ impl From<pb::GenericResource> for GenericView {
 }
 
 impl NodeView {
-    /// Returns the reason why the node accepts no new tasks although it is ready.
+    /// Returns the reason why a ready node accepts no new tasks, if the node is unhealthy.
     pub fn trouble(&self) -> Option<&str> {
         NoticeKind::Unhealthy.find(&self.notices).filter(|_| !self.healthy)
     }
@@ -123,6 +123,7 @@ pub struct ClusterView {
     pub term: u64,
     pub index: u64,
     pub heartbeat_period_ms: u64,
+    /// Time for which an unresponsive worker still counts as alive.
     pub lease_ms: u64,
     pub services: u32,
     pub tasks: u32,
@@ -130,15 +131,16 @@ pub struct ClusterView {
     pub workers_ready: u32,
     /// `spread` or `bin-pack`
     pub strategy: String,
-    /// The reason why tasks of unresponsive nodes are not being replaced; normally empty.
+    /// The reason why tasks of unresponsive nodes are currently not being replaced (a "storm"); normally empty.
     pub storm: String,
     pub managers: Vec<ManagerView>,
     /// SHA-256 of the state at `index`.
     pub state_hash: String,
-    /// Time after which an unreachable voter is replaced by a spare (a non-voting manager); 0 disables this.
+    /// Time after which an unreachable voter is replaced by a spare (a non-voting manager); 0 disables the replacement.
     pub replace_dead_managers_after_ms: u64,
     /// Interval of scheduled snapshots; 0 disables them.
     pub snapshot_every_ms: u64,
+    /// Number of scheduled snapshots that are retained.
     pub snapshot_keep: u32,
     /// The settings for all routes.
     pub ingress: IngressView,

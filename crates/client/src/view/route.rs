@@ -32,7 +32,7 @@ pub struct RouteView {
 }
 
 impl RouteView {
-    /// Returns the host and path in the form that users write.
+    /// Returns the route as users write it: the host, followed by the path.
     pub fn name(&self) -> String {
         format!("{}{}", self.host, self.path.trim_end_matches('/'))
     }

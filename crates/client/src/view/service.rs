@@ -34,7 +34,7 @@ pub struct ServiceView {
     pub routes: Vec<RouteView>,
     /// The autoscaling settings, or null if `replicas` determines the number of tasks.
     pub scaling: Option<ScalingView>,
-    /// Whether the service has a deploy hook.
+    /// Whether the service has a deploy hook, a URL that triggers a deployment.
     pub has_hook: bool,
     /// The address to which the service's name resolves in the cluster's network; empty until one is assigned.
     pub address: String,
@@ -50,6 +50,7 @@ pub struct ServiceView {
     pub run: Option<RunView>,
     /// Id of the scheduled service that launched this job; empty for all other services.
     pub parent_id: String,
+    /// For a scheduled job, the time of its next launch. `last_launch_ms` is the time of the previous launch.
     pub next_launch_ms: Option<u64>,
     pub last_launch_ms: Option<u64>,
     /// The service's events, oldest first.
@@ -82,6 +83,7 @@ pub struct TaskSpecView {
     pub reservations: ResourcesView,
     pub restart: RestartView,
     pub constraints: Vec<String>,
+    /// Keys such as `node.labels.rack` over whose values the tasks are spread, the most important first.
     pub spread_over: Vec<String>,
     /// Maximum number of tasks on one node; 0 means no limit.
     pub max_per_node: u32,
@@ -93,7 +95,7 @@ pub struct TaskSpecView {
     pub host_ports: Vec<PortView>,
     pub health: HealthView,
     pub drain_timeout_ms: u64,
-    /// A counter that is incremented to replace every task although nothing else changed.
+    /// A counter that is incremented to force the replacement of all tasks, even if nothing else changed.
     pub force_update: u64,
 }
 
@@ -189,7 +191,7 @@ impl From<pb::Service> for ServiceView {
         Self {
             id: service.id,
             name: spec.name.clone(),
-            mode: mode(&spec),
+            mode: mode_name(&spec),
             replicas: spec.replicas,
             desired: service.desired,
             running: service.running,
@@ -223,7 +225,7 @@ impl From<pb::Service> for ServiceView {
 }
 
 /// Returns the name of the mode, as `--mode` accepts it.
-fn mode(spec: &pb::ServiceSpec) -> &'static str {
+fn mode_name(spec: &pb::ServiceSpec) -> &'static str {
     use pb::service_spec::Mode;
     match spec.mode() {
         Mode::Replicated | Mode::Unspecified => "replicated",

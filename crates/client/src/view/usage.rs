@@ -24,7 +24,7 @@ pub struct TaskUsageView {
     pub node: String,
     #[serde(flatten)]
     pub in_use: InUseView,
-    /// The failures in the task's slot.
+    /// The failures of all tasks in this task's slot (replica position).
     pub last_hour: FailuresView,
 }
 

@@ -148,14 +148,15 @@ fn included_files_use_their_own_dir_and_variables() {
     ];
     let output = render(&[text], &files);
     assert!(output.contains("db:15") && output.contains("sub/x.env"), "{output}");
-    // Paths in the second file are relative to the first file. `env_file` is relative to the including file.
+    // Paths in the second file of `path` are relative to the directory of the first file. `env_file` is relative to the
+    // including file.
     let text = "include:\n  - {path: [sub/db.yaml, over.yaml], env_file: [a.env, b.env]}\n";
-    let more = [
+    let extra_files = [
         ("over.yaml", "services:\n  db: {volumes: ['./x:/x']}\n"),
         ("a.env", "VERSION=1\n"),
         ("b.env", "VERSION=2\n"),
     ];
-    let included = self::render(&[text], &[&files[..], &more[..]].concat());
+    let included = self::render(&[text], &[&files[..], &extra_files[..]].concat());
     assert!(included.contains("db:2") && included.contains("source: ./sub/x"), "{included}");
     let error = load_texts(&["include: [https://example.net/x.yaml]\n"], &[]).unwrap_err();
     assert!(
@@ -188,7 +189,7 @@ fn service_named_like_a_key_merges_normally() {
 
 #[test]
 fn commands_are_replaced_instead_of_merged() {
-    let commands = |word: &str| {
+    let command_keys = |word: &str| {
         format!(
             "command: [run, {word}], entrypoint: [{word}], healthcheck: {{test: [CMD, {word}], retries: 3}}"
         )
@@ -196,8 +197,8 @@ fn commands_are_replaced_instead_of_merged() {
     let text = format!(
         "services:\n  base: {{image: a, {}, logging: {{driver: x, options: {{a: b}}}}}}\n  web: {{extends: base, {}, \
          logging: {{driver: y}}}}\n",
-        commands("old"),
-        commands("new")
+        command_keys("old"),
+        command_keys("new")
     );
     let root = load_texts(&[&text], &[]).unwrap().root;
     let web = emit(root.map().unwrap().get("services").unwrap().map().unwrap().get("web").unwrap());
@@ -320,10 +321,10 @@ fn malformed_compose_files_get_specific_errors() {
 fn reset_discards_earlier_values() {
     let base = "services:\n  db: {image: a, volumes: ['old:/old']}\n";
     let reset = "services:\n  db: {volumes: !reset []}\n";
-    let again = "services:\n  db: {volumes: ['data:/data']}\n";
-    let output = render(&[base, reset, again], &[]);
+    let after_reset = "services:\n  db: {volumes: ['data:/data']}\n";
+    let output = render(&[base, reset, after_reset], &[]);
     assert!(output.contains("/data") && !output.contains("/old"), "{output}");
-    let included = "include: [base.yaml]\nservices:\n  db: {volumes: !reset []}\n---\nservices:\n  db: {volumes: ['data:/data']}\n";
-    let output = render(&[included], &[("base.yaml", base)]);
+    let with_include = "include: [base.yaml]\nservices:\n  db: {volumes: !reset []}\n---\nservices:\n  db: {volumes: ['data:/data']}\n";
+    let output = render(&[with_include], &[("base.yaml", base)]);
     assert!(output.contains("/data") && !output.contains("/old"), "{output}");
 }

@@ -10,7 +10,8 @@ use super::field::YamlField;
 
 const ADDRESS_KEYS: [&str; 2] = ["ipv4_address", "ipv6_address"];
 
-/// Replaces each use of a static address with the name of the service that owns it.
+/// Replaces each use of a static address with the name of the service that owns it. `owners` is the result of
+/// [`static_addresses`]. Entries of `dns` and `extra_hosts` that use such an address are removed.
 pub fn replace_static_addresses(
     owners: &[(&str, &str)],
     service: &YamlField<'_>,
@@ -75,14 +76,14 @@ fn replace_address(text: &str, address: &str, name: &str) -> Option<String> {
             .strip_prefix('/')
             .is_some_and(|after| after.starts_with(|c: char| c.is_ascii_digit()));
         let previous = output.chars().chain(before.chars()).next_back();
-        let is_substring = if address.contains(':') {
+        let is_in_longer_address = if address.contains(':') {
             previous.is_some_and(is_ipv6_char) || after.starts_with(is_ipv6_char)
         } else {
             let is_ipv4_char = |c: char| c.is_ascii_digit() || c == '.';
             previous.is_some_and(is_ipv4_char) || after.starts_with(is_ipv4_char)
         };
         output.push_str(before);
-        output.push_str(if is_cidr || is_substring { address } else { name });
+        output.push_str(if is_cidr || is_in_longer_address { address } else { name });
         rest = after;
     }
     output.push_str(rest);

@@ -130,18 +130,18 @@ fn command_line(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
 }
 
 fn devices(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
-    let device = |item: &YamlField<'_>| match item.node.map() {
+    let parse_device = |item: &YamlField<'_>| match item.node.map() {
         None => item.text().map(str::to_owned),
         Some(map) => {
             let parts = ["source", "target", "permissions"].iter().filter_map(|key| map.text(key));
             Ok(parts.collect::<Vec<_>>().join(":"))
         }
     };
-    field.items()?.iter().map(device).collect()
+    field.items()?.iter().map(parse_device).collect()
 }
 
 fn ulimits(field: &YamlField<'_>) -> Result<Vec<pb::Ulimit>, ComposeError> {
-    let limit = |(name, field): (&str, YamlField<'_>)| {
+    let parse_ulimit = |(name, field): (&str, YamlField<'_>)| {
         let limits = match field.node.map() {
             None => field.text()?.to_owned(),
             Some(map) => {
@@ -151,7 +151,7 @@ fn ulimits(field: &YamlField<'_>) -> Result<Vec<pb::Ulimit>, ComposeError> {
         };
         ulimit(&format!("{name}={limits}")).map_err(|error| field.error(error))
     };
-    field.entries()?.into_iter().map(limit).collect()
+    field.entries()?.into_iter().map(parse_ulimit).collect()
 }
 
 fn read_logging(
@@ -160,8 +160,8 @@ fn read_logging(
     notices: &mut Vec<StackNotice>,
 ) -> Result<(), ComposeError> {
     // The option `keep` controls whether another worker stores a copy of the log's last lines. It is read before the
-    // driver is checked: if it were ignored with an unsupported driver, log lines would leave their node despite `keep:
-    // off`.
+    // driver is checked, because the options of an unsupported driver are ignored, and log lines would then leave their
+    // node although `keep` is off.
     if let Some(keep) = field.get("options").and_then(|options| options.get("keep")) {
         match log_option(&format!("keep={}", keep.text()?)) {
             Ok(LogOption::Keep(true)) => {}

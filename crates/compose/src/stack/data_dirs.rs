@@ -89,9 +89,9 @@ impl DataDirs {
         let mut dirs = Self::default();
         for path in paths {
             let volume = volume_name(&path, objects);
-            let exists = objects.has_volume(&volume);
-            if exists || dirs.find(&path).is_none() {
-                dirs.0.insert(path, BackingVolume { volume, volume_exists: exists });
+            let volume_exists = objects.has_volume(&volume);
+            if volume_exists || dirs.find(&path).is_none() {
+                dirs.0.insert(path, BackingVolume { volume, volume_exists });
             }
         }
         dirs
@@ -106,11 +106,11 @@ impl DataDirs {
                 outer if outer == path => "",
                 outer => path.strip_prefix(outer)?.strip_prefix('/')?,
             };
-            let BackingVolume { volume, volume_exists: exists } = backing;
+            let BackingVolume { volume, volume_exists } = backing;
             Some(DataDir {
                 volume: volume.clone(),
                 subpath: subpath.to_owned(),
-                volume_exists: *exists,
+                volume_exists: *volume_exists,
             })
         })
     }
@@ -136,7 +136,7 @@ pub fn writable_dir_volume_names(
 ) -> BTreeSet<String> {
     let services = services.service_entries().unwrap_or_default();
     let mounts = services.iter().filter_map(|(_, service)| service.get("volumes")?.items().ok());
-    let writable_dir = |mount: YamlField<'_>| {
+    let writable_dir_path = |mount: YamlField<'_>| {
         let text = |key| mount.get(key)?.text().ok();
         let path = objects.relative_path(text("source").filter(|_| text("type") == Some("bind"))?);
         let is_read_only =
@@ -145,7 +145,7 @@ pub fn writable_dir_volume_names(
         let is_local_dir = !path.starts_with('/') && Path::new(&objects.local_path(&path)).is_dir();
         (is_local_dir && !is_read_only).then(|| normalize(&path))
     };
-    let paths: BTreeSet<String> = mounts.flatten().filter_map(writable_dir).collect();
+    let paths: BTreeSet<String> = mounts.flatten().filter_map(writable_dir_path).collect();
     let is_outermost = |path: &&String| {
         paths.iter().all(|other| other == *path || !Path::new(path).starts_with(other))
     };
@@ -177,7 +177,7 @@ fn volume_name_suffix(path: &str) -> String {
     format!(".{key}-{:08x}", crc32fast::hash(path.as_bytes()))
 }
 
-/// Returns the subpaths of a mount's target that other mounts cover.
+/// Returns the paths below `target`, relative to it, that other mounts of the container hide.
 pub fn hidden_subpaths(target: &str, mounts: &[YamlField<'_>]) -> Vec<String> {
     let target = target.trim_end_matches('/');
     let targets = mounts.iter().filter_map(|other| other.get("target")?.text().ok());
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn volume_keys_are_unique_and_valid() {
+    fn volume_suffixes_are_unique_and_valid() {
         assert_eq!(volume_name_suffix("data"), ".data");
         assert_eq!(volume_name_suffix("docker/data"), ".docker.data");
         let paths = ["a.b", "a/b", "a-b", "", "../a", "~/a", "a b", "data_", &"long/".repeat(20)];

@@ -1,4 +1,5 @@
-//! Parses a service's `deploy` section and the older keys with the same meaning.
+//! Parses a service's `deploy` section, and the older service keys, such as `restart`, that configure the same
+//! settings.
 
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
@@ -37,8 +38,8 @@ pub fn read(field: &YamlField<'_>, member: &mut StackService) -> Result<(), Comp
                     "replicated-job" => Mode::ReplicatedJob,
                     "global-job" => Mode::GlobalJob,
                     _ => {
-                        let modes = "is replicated, global, replicated-job or global-job";
-                        return Err(field.error(modes));
+                        let message = "is replicated, global, replicated-job or global-job";
+                        return Err(field.error(message));
                     }
                 };
                 spec.mode = mode.into();
@@ -161,8 +162,9 @@ fn read_generic_resources(
 ) -> Result<(), ComposeError> {
     for item in field.items()? {
         let spec = item.get("discrete_resource_spec");
-        let found = spec.as_ref().and_then(|spec| Some((spec.get("kind")?, spec.get("value")?)));
-        let Some((kind, value)) = found else {
+        let kind_and_value =
+            spec.as_ref().and_then(|spec| Some((spec.get("kind")?, spec.get("value")?)));
+        let Some((kind, value)) = kind_and_value else {
             return Err(item.error("write discrete_resource_spec with kind and value"));
         };
         let count = parse_digits(value.text()?).ok_or_else(|| value.error("is not a number"))?;

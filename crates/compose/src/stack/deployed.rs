@@ -7,18 +7,18 @@ use cluster_pb::types::v1 as pb;
 
 use super::StackService;
 
-/// Marks a service that follows the rules of 0.3.0: Traefik labels create routes, and a socket mount creates a Docker
-/// socket.
+/// Marks a service that follows the Compose rules of release 0.3.0: Traefik labels create routes, and a mount of
+/// `docker.sock` gives the task a Docker API socket.
 ///
-/// Release 0.2.0 ignored both, and no release before 0.4.0 wrote this label. If a deployed service lacks the label, a
-/// socket mount in the file may be either new or one that 0.2.0 ignored.
+/// Release 0.2.0 ignored Traefik labels and socket mounts, and no release before 0.4.0 wrote this label. If a deployed
+/// service lacks the label, a socket mount in the file may be either new or one that 0.2.0 ignored.
 pub const COMPOSE_RULES_LABEL: &str = "cluster.compose-rules";
 const COMPOSE_RULES_VERSION: &str = "0.3";
 
-/// Finds a service by its name in the cluster. `services` must be sorted by name.
-pub fn find<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
+/// Finds a service by its name in the cluster. `deployed` must be sorted by name.
+pub fn find<'a>(deployed: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
     let name_of = |service: &'a pb::Service| service.spec.as_ref().map(|spec| spec.name.as_str());
-    services.get(services.binary_search_by_key(&Some(name), name_of).ok()?)
+    deployed.get(deployed.binary_search_by_key(&Some(name), name_of).ok()?)
 }
 
 pub fn container(service: &pb::Service) -> Option<&pb::ContainerSpec> {
@@ -30,36 +30,36 @@ pub fn options(service: &pb::Service) -> Option<&pb::ContainerOptions> {
 }
 
 /// Finds a service that 0.2.0 may have deployed.
-fn find_legacy<'a>(services: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
-    find(services, name).filter(|service| {
+fn find_legacy<'a>(deployed: &'a [pb::Service], name: &str) -> Option<&'a pb::Service> {
+    find(deployed, name).filter(|service| {
         service.spec.as_ref().is_some_and(|spec| !spec.labels.contains_key(COMPOSE_RULES_LABEL))
     })
 }
 
 /// Returns whether 0.2.0 may have deployed the service and ignored a mount of the Docker socket.
-pub fn may_have_ignored_socket(services: &[pb::Service], name: &str) -> bool {
-    find_legacy(services, name).is_some_and(|service| {
+pub fn may_have_ignored_socket(deployed: &[pb::Service], name: &str) -> bool {
+    find_legacy(deployed, name).is_some_and(|service| {
         options(service).is_none_or(|options| options.docker_socket.is_none())
     })
 }
 
 /// Returns whether 0.2.0 may have deployed the service and ignored the Traefik labels in `spec`.
-pub fn may_have_ignored_traefik(services: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
+pub fn may_have_ignored_traefik(deployed: &[pb::Service], spec: &pb::ServiceSpec) -> bool {
     let labels = traefik_labels(spec);
     !labels.is_empty()
-        && find_legacy(services, &spec.name).is_some_and(|service| {
+        && find_legacy(deployed, &spec.name).is_some_and(|service| {
             service.routing.as_ref().is_none_or(|routing| routing.routes.is_empty())
                 && service.spec.as_ref().is_some_and(|old| traefik_labels(old) == labels)
         })
 }
 
 /// Adds [`COMPOSE_RULES_LABEL`], unless the service has Traefik labels or a socket mount that 0.2.0 may have ignored.
-/// If such a service got the label, the next deploy of the unchanged file would start to apply them.
+/// If such a service got the label, the next deploy of the unchanged file would start to apply these ignored settings.
 ///
 /// A job gets no label. A client of 0.3.0 would remove it, and that change would run the job again.
-pub fn add_rules_label(member: &mut StackService, services: &[pb::Service], mounts_socket: bool) {
-    let keeps_old_rules = may_have_ignored_traefik(services, &member.spec)
-        || (mounts_socket && may_have_ignored_socket(services, &member.spec.name));
+pub fn add_rules_label(member: &mut StackService, deployed: &[pb::Service], mounts_socket: bool) {
+    let keeps_old_rules = may_have_ignored_traefik(deployed, &member.spec)
+        || (mounts_socket && may_have_ignored_socket(deployed, &member.spec.name));
     if !keeps_old_rules && !member.is_job() {
         member.spec.labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES_VERSION.to_owned());
     }

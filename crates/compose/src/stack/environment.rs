@@ -15,8 +15,8 @@ use crate::{
     resolve_scalar,
 };
 
-/// Reads `env_file` as Compose does: quotes are removed and variables are interpolated, including the variables in
-/// `service_env`. The last file wins.
+/// Reads `env_file` as Compose does: quotes are removed and variables are interpolated. Values may also refer to
+/// `service_env`, the variables of the service's `environment` key. If several files set a variable, the last one wins.
 pub fn read_env_files(
     field: &YamlField<'_>,
     service_env: &BTreeMap<String, Option<String>>,
@@ -50,8 +50,8 @@ pub fn read_env_files(
     Ok(())
 }
 
-/// Reads `label_file`, which has the format of `env_file`. Label files can refer only to each other's variables. The
-/// `labels` key overrides them.
+/// Reads `label_file`, which has the format of `env_file`. A value can refer only to labels that label files define,
+/// not to environment variables. The service's `labels` key overrides these labels.
 pub fn read_label_files(
     field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
@@ -109,9 +109,9 @@ fn raw_variables(text: &str) -> impl Iterator<Item = String> {
     lines.filter(|line| !line.starts_with('#') && line.contains('=')).map(str::to_owned)
 }
 
-/// Reads `environment` of the service whose key in the file is `service`.
+/// Reads the `environment` of the service with this key in the file.
 pub fn read_environment(
-    service: &str,
+    service_key: &str,
     field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
     objects: &StackObjects<'_>,
@@ -121,7 +121,8 @@ pub fn read_environment(
         if key.is_empty() {
             continue;
         }
-        // A key without a value is inherited from this host's environment or else unset, even if an env file sets it.
+        // A variable without a value is inherited from this host's environment. If the host does not set it, it stays
+        // unset, even if an env file sets it.
         let Some(value) = field.canonical_text()?.or_else(|| objects.env_variable(key)) else {
             container.env.retain(|pair| key_of(pair) != key);
             notices
@@ -136,7 +137,7 @@ pub fn read_environment(
             // Release 0.2.0 passed unquoted values verbatim, so `0123` stayed `0123` instead of becoming `83`. A
             // deployed service keeps such a value, because it may be a password.
             let pair = format!("{key}={literal}");
-            if objects.deployed_env(service).contains(&pair) {
+            if objects.deployed_env(service_key).contains(&pair) {
                 notices.push(field.notice(format!(
                     "`{literal}` is kept as text, because the service already has that value; \
                      put it in quotes, or a new service gets {value}"

@@ -62,7 +62,7 @@ impl<'a> YamlField<'a> {
     pub fn check_keys(&self, known: &[&str]) -> Result<(), ComposeError> {
         let entries = self.entries()?;
         match entries.iter().find(|(key, _)| !known.contains(key)) {
-            Some((_, other)) => Err(unknown_key(other, known)),
+            Some((_, unknown)) => Err(unknown_key(unknown, known)),
             None => Ok(()),
         }
     }
@@ -73,9 +73,9 @@ impl<'a> YamlField<'a> {
             YamlValue::Null => Ok(Vec::new()),
             YamlValue::List(items) => {
                 let numbered = items.iter().enumerate();
-                let item =
+                let item_field =
                     |(index, node)| YamlField { path: format!("{}[{index}]", self.path), node };
-                Ok(numbered.map(item).collect())
+                Ok(numbered.map(item_field).collect())
             }
             YamlValue::Plain(_) | YamlValue::Quoted(_) => Ok(vec![self.clone()]),
             YamlValue::YamlMap(_) => Err(self.error("needs a list")),

@@ -39,7 +39,8 @@ pub fn read(
     Ok(devices)
 }
 
-/// Returns constraints that select the nodes whose workers report these kinds of device.
+/// Returns constraints that select the nodes whose workers report the CDI kinds of these devices. A CDI device name has
+/// the form `KIND=ID`.
 pub fn constraints(devices: &[String]) -> Vec<String> {
     let kinds = devices.iter().filter_map(|device| device.split_once('='));
     let kinds: BTreeSet<String> = kinds.map(|(kind, _)| kind.replace('/', ".")).collect();

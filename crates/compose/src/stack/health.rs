@@ -39,6 +39,7 @@ pub fn read(field: &YamlField<'_>, task: &mut pb::TaskSpec) -> Result<(), Compos
         return Ok(());
     }
     let Some(command) = command else {
+        // Without a command, the timing settings apply to the image's own HEALTHCHECK.
         let container = task.container.get_or_insert_default();
         container.options.get_or_insert_default().image_check = Some(times);
         return Ok(());
@@ -65,11 +66,11 @@ enum HealthTest {
 }
 
 fn parse_test(field: &YamlField<'_>) -> Result<HealthTest, ComposeError> {
-    let shell = |line: String| HealthTest::Command(vec!["/bin/sh".into(), "-c".into(), line]);
+    let shell_test = |line: String| HealthTest::Command(vec!["/bin/sh".into(), "-c".into(), line]);
     if !matches!(field.node.value, YamlValue::List(_)) {
         return Ok(match field.text()? {
             "" => HealthTest::ImageDefault,
-            line => shell(line.to_owned()),
+            line => shell_test(line.to_owned()),
         });
     }
     let words = field.string_items()?;
@@ -77,7 +78,7 @@ fn parse_test(field: &YamlField<'_>) -> Result<HealthTest, ComposeError> {
         None => Ok(HealthTest::ImageDefault),
         Some((first, _)) if first == "NONE" => Ok(HealthTest::Disabled),
         Some((first, line)) if first == "CMD-SHELL" && !line.is_empty() => {
-            Ok(shell(line.join(" ")))
+            Ok(shell_test(line.join(" ")))
         }
         Some((first, command)) if first == "CMD" && !command.is_empty() => {
             Ok(HealthTest::Command(command.to_vec()))

@@ -1,5 +1,5 @@
 //! Decides which services are jobs, and which other services may exit without a restart. This runs after all services
-//! are parsed, because a service may wait for another service to complete.
+//! are parsed, because the decision for one service depends on the `depends_on` entries of the others.
 
 use std::collections::BTreeSet;
 
@@ -23,8 +23,8 @@ pub fn apply_exit_policies(
         let is_server =
             has_dependents || field.get("healthcheck").is_some() || !member.spec.ports.is_empty();
         let is_job = member.is_job();
-        // A service with no replicas waits to be scaled up, as with swarm-cronjob. It cannot be a job, which runs at
-        // least once.
+        // A service with no replicas waits to be scaled up, as with swarm-cronjob. It cannot become a job, because a
+        // job runs at least once.
         let is_scaled_to_zero = member.spec.replicas == 0 && !member.is_global();
         let restart = member.spec.task.get_or_insert_default().restart.get_or_insert_default();
         match restart.condition() {

@@ -5,7 +5,8 @@ use super::container::OPTIONS;
 use super::field::{YamlField, unknown_key};
 use crate::ComposeError;
 
-/// Keys that are ignored, each with its notice. The notice is empty if users lose nothing.
+/// Keys that are ignored, each with its notice. The notice is empty if ignoring the key is harmless, or if another
+/// module handles it.
 const IGNORED_KEYS: [(&str, &str); 36] = [
     ("annotations", "not honoured: only labels are kept"),
     ("attach", ""),
@@ -122,9 +123,9 @@ pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
     if let Some((_, alternative)) = REJECTED_KEYS.iter().find(|(name, _)| *name == key) {
         return Err(field.error(format!("cannot be honoured on a cluster; {alternative}")));
     }
-    if let Some((_, ordinary)) = SANDBOX_KEYS.iter().find(|(name, _)| *name == key) {
+    if let Some((_, allowed_values)) = SANDBOX_KEYS.iter().find(|(name, _)| *name == key) {
         let value = field.text()?;
-        if !ordinary.contains(&value) && !is_runc_alternative(key, field) {
+        if !allowed_values.contains(&value) && !is_runc_alternative(key, field) {
             return Err(field.error(format!(
                 "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
                  without an additional sandbox"
@@ -143,8 +144,8 @@ fn is_runc_alternative(key: &str, field: &YamlField<'_>) -> bool {
 
 /// Adds the notice for an ignored key.
 pub fn report_ignored(key: &str, field: &YamlField<'_>, notices: &mut Vec<StackNotice>) {
-    // Every container has private namespaces anyway, so requesting one needs no notice. The exception is the user
-    // namespace.
+    // Every container has private namespaces anyway, so a request for one needs no notice. The exception is
+    // `userns_mode`, because containers get no user namespace of their own.
     let is_private = field.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
     if is_private && key != "userns_mode" {
         return;

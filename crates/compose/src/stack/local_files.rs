@@ -32,7 +32,8 @@ pub struct LocalFile {
 }
 
 impl LocalFile {
-    /// Returns the file's mode in a read-only mount, or `None` if the file is world-readable and not executable.
+    /// Returns the file's mode in a read-only mount, or `None` if the default mode applies because the file is
+    /// world-readable and not executable.
     pub fn read_only_mode(&self) -> Option<u32> {
         match self.mode & 0o555 {
             mode if mode & 0o444 != 0o444 => Some(mode),
@@ -81,8 +82,8 @@ pub fn read_entry(path: &Path, hidden: &[String]) -> Result<LocalEntry, String> 
         Ok(metadata) if metadata.is_dir() => {
             let mut files = Vec::new();
             collect_files(path, "", hidden, &mut files).map_err(read_error)?;
-            let bytes: usize = files.iter().map(|file| file.content.len()).sum();
-            if files.len() > MAX_FILES || bytes > MAX_TOTAL_BYTES {
+            let total_bytes: usize = files.iter().map(|file| file.content.len()).sum();
+            if files.len() > MAX_FILES || total_bytes > MAX_TOTAL_BYTES {
                 return Err(format!(
                     "{} has more than the {MAX_FILES} files and {} MiB that are sent along; put programs and pages \
                      into the image, and data into a volume: `clusterctl volume create --from NODE:PATH` brings it in",
@@ -143,8 +144,8 @@ fn collect_files(
 }
 
 /// Reads a file, up to one byte more than `MAX_TOTAL_BYTES`, so that the caller can detect an oversized file.
-fn read_file(file: &Path, path: String) -> io::Result<LocalFile> {
-    let opened = fs::File::open(file)?;
+fn read_file(host_path: &Path, path: String) -> io::Result<LocalFile> {
+    let opened = fs::File::open(host_path)?;
     let metadata = opened.metadata()?;
     let mode = metadata.mode() & 0o777;
     let owner = if mode & 0o444 == 0o444 { (0, 0) } else { (metadata.uid(), metadata.gid()) };
@@ -177,10 +178,10 @@ mod tests {
         };
         assert_eq!(files.len(), 1, "another mount hides conf.d");
         fs::set_permissions(path_of("run"), fs::Permissions::from_mode(0o600)).unwrap();
-        let Ok(LocalEntry::File(key)) = read_entry(&path_of("run"), &[]) else { panic!() };
+        let Ok(LocalEntry::File(private_file)) = read_entry(&path_of("run"), &[]) else { panic!() };
         let metadata = fs::metadata(path_of("run")).unwrap();
         assert_eq!(
-            (key.read_only_mode(), key.owner),
+            (private_file.read_only_mode(), private_file.owner),
             (Some(0o400), (metadata.uid(), metadata.gid()))
         );
         for number in 0..=MAX_FILES {

@@ -25,7 +25,8 @@ const UNSUPPORTED_TYPES: [(&str, &str); 3] = [
     ("cluster", "write `type: volume`: the cluster's own volumes follow their tasks"),
     ("npipe", "there are no workers on Windows"),
 ];
-/// System paths that exist on every host and are equivalent for applications.
+/// System paths that exist on every host, so that it makes no difference to an application on which node it mounts
+/// them.
 const SYSTEM_PATHS: [&str; 9] = [
     "/",
     "/dev",
@@ -184,8 +185,11 @@ fn add_docker_socket(
         );
     }
     let socket = &mut container.options.get_or_insert_default().docker_socket;
-    if let Some(first) = socket {
-        return format!("left out: a task has one Docker socket, and that is at {}", first.target);
+    if let Some(existing) = socket {
+        return format!(
+            "left out: a task has one Docker socket, and that is at {}",
+            existing.target
+        );
     }
     *socket = Some(pb::DockerSocket { target, read_only });
     let scopes = if read_only { "view" } else { "view|manage" };
@@ -244,7 +248,7 @@ fn is_system_path(source: &str) -> bool {
 /// clients use the same image.
 ///
 /// The caller warns if such a container has no volume: Docker preserves the image's anonymous volumes when it restarts
-/// a container, but here each new task starts with an empty database.
+/// a container, but in the cluster each new task starts with an empty database.
 pub fn is_database_server(container: &pb::ContainerSpec) -> bool {
     const SERVER_BINARIES: [&str; 4] = ["mariadbd", "mongod", "mysqld", "postgres"];
     const DATABASE_IMAGES: [&str; 14] = [

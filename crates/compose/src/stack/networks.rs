@@ -16,12 +16,14 @@ pub fn read(
         |name: &str| vec![pb::NetworkAttachment { network: name.to_owned(), ..Default::default() }];
     if let Some(mode) = service.get("network_mode") {
         match mode.text()? {
-            reserved @ ("host" | "none") => return Ok(single_attachment(reserved)),
+            builtin @ ("host" | "none") => return Ok(single_attachment(builtin)),
             "" | "bridge" | "default" => {}
             // This service joins the network namespace of another service. `relations` resolves that reference after
             // all services are parsed.
-            shared if shared.starts_with("service:") || shared.starts_with("container:") => {
-                return Ok(single_attachment(shared));
+            reference
+                if reference.starts_with("service:") || reference.starts_with("container:") =>
+            {
+                return Ok(single_attachment(reference));
             }
             other => {
                 return Err(mode.error(format!(
@@ -30,16 +32,16 @@ pub fn read(
             }
         }
     }
-    let listed =
+    let listed_networks =
         service.get("networks").map(|field| field.all_entries()).transpose()?.unwrap_or_default();
     let extra_aliases = container_aliases(service, notices)?;
-    if listed.is_empty() {
+    if listed_networks.is_empty() {
         let mut attachments = single_attachment(&objects.register_network("default", service)?);
         attachments[0].aliases.extend(extra_aliases);
         return Ok(attachments);
     }
     let mut attachments = Vec::new();
-    for (key, field) in listed {
+    for (key, field) in listed_networks {
         let mut attachment = pb::NetworkAttachment {
             network: objects.register_network(key, &field)?,
             ..Default::default()
@@ -76,7 +78,8 @@ pub fn read(
     Ok(attachments)
 }
 
-/// Returns `container_name` and `hostname` as network aliases, because other services use them like the service name.
+/// Returns `container_name` and `hostname` as network aliases, because other services may connect to these names as
+/// they do to the service's name.
 fn container_aliases(
     service: &YamlField<'_>,
     notices: &mut Vec<StackNotice>,

@@ -25,21 +25,23 @@ use crate::{ComposeError, YamlNode};
 /// Maximum length of an object name in the cluster.
 const MAX_NAME_LEN: usize = 63;
 
+/// The objects that the services parsed so far refer to. It also gives the parsers access to the [`StackContext`].
 pub struct StackObjects<'a> {
     top_level: &'a YamlField<'a>,
     context: &'a StackContext<'a>,
-    networks: BTreeSet<String>,
+    network_keys: BTreeSet<String>,
     files: Vec<StoredFile>,
     /// The kinds and names of `files`.
     file_names: BTreeSet<(FileKind, String)>,
     externals: Vec<ExternalObject>,
     /// The names of the secrets and configs that were created from local files, by kind and path.
-    uploaded: BTreeMap<(FileKind, String), String>,
+    uploaded_names: BTreeMap<(FileKind, String), String>,
     missing_prerequisites: Vec<ComposeError>,
     data_dirs: DataDirs,
     /// The data protection settings from `driver_opts`, by volume name.
     pub volume_protection: BTreeMap<String, ProtectionChange>,
-    /// The keys of the services that mount the Docker socket in the file, even if the mount is omitted.
+    /// The keys of the services that mount the Docker socket in the file, including services that are deployed without
+    /// it.
     pub docker_socket_users: BTreeSet<String>,
 }
 
@@ -51,11 +53,11 @@ impl<'a> StackObjects<'a> {
         let mut objects = Self {
             top_level,
             context,
-            networks: BTreeSet::new(),
+            network_keys: BTreeSet::new(),
             files: Vec::new(),
             file_names: BTreeSet::new(),
             externals: Vec::new(),
-            uploaded: BTreeMap::new(),
+            uploaded_names: BTreeMap::new(),
             missing_prerequisites: Vec::new(),
             data_dirs: DataDirs::default(),
             volume_protection: BTreeMap::new(),
@@ -99,13 +101,14 @@ impl<'a> StackObjects<'a> {
         container.map(|container| container.env.as_slice()).unwrap_or_default()
     }
 
-    /// Returns whether a mount of the Docker socket is omitted. That is the case if 0.2.0 may have deployed the service
-    /// and ignored the mount, and the file does not opt in with the Docker API label.
+    /// Returns whether the service is deployed without the Docker socket that the file mounts. That is the case if
+    /// release 0.2.0 may have deployed the service and ignored the mount, and the file does not opt in with the Docker
+    /// API label.
     pub fn omits_docker_socket(&self, key: &str) -> bool {
         let declared = self.declaration("services", key);
-        let scope =
+        let api_label =
             declared.and_then(|field| field.get("deploy")?.get("labels")?.get(DOCKER_API_LABEL));
-        scope.is_none()
+        api_label.is_none()
             && deployed::may_have_ignored_socket(
                 self.context.deployed_services,
                 &self.service_name(key),
@@ -114,15 +117,15 @@ impl<'a> StackObjects<'a> {
 
     /// Makes a path relative if it is inside the Compose file's directory: `$PWD/data` becomes `./data`.
     pub fn relative_path(&self, path: &str) -> String {
-        let inside = || {
+        let relative = || {
             let dir = self.context.dir.canonicalize().ok()?;
             let rest = Path::new(path).strip_prefix(dir).ok()?;
             Some(format!("./{}", rest.to_str()?))
         };
-        inside().unwrap_or_else(|| path.to_owned())
+        relative().unwrap_or_else(|| path.to_owned())
     }
 
-    pub fn take_missing(&mut self) -> Vec<ComposeError> {
+    pub fn take_missing_prerequisites(&mut self) -> Vec<ComposeError> {
         std::mem::take(&mut self.missing_prerequisites)
     }
 
@@ -150,7 +153,7 @@ impl<'a> StackObjects<'a> {
         let build = self.declaration("services", service).and_then(|service| service.get("build"));
         let Some(build) = build else { return false };
         let context = build.get("context").and_then(|context| context.text().ok()).unwrap_or(".");
-        // `./src` and `src` are the same, and `.` contains every path that does not leave it.
+        // Treat `./src` and `src` as equal. The context `.` contains every path that does not begin with `..`.
         let strip_dot =
             |path: &str| Path::new(path).strip_prefix(".").map_or(path.into(), PathBuf::from);
         let (context, path) = (strip_dot(context), strip_dot(path));
@@ -162,8 +165,8 @@ impl<'a> StackObjects<'a> {
         (STACK_LABEL.to_owned(), self.context.name.to_owned())
     }
 
-    /// Returns the service's name in the cluster. The key is never shortened, because services are looked up by the
-    /// text after the stack's name.
+    /// Returns the service's name in the cluster, `STACK_KEY`. Unlike in [`Self::scoped_name`], the key is never
+    /// shortened, because services are looked up by the text after the stack's name.
     pub fn service_name(&self, key: &str) -> String {
         format!("{}_{key}", self.context.name)
     }
@@ -207,9 +210,9 @@ impl<'a> StackObjects<'a> {
     ) -> Result<(String, bool), ComposeError> {
         let external = declared.get("external").map(|field| field.parse_bool()).transpose()?;
         let is_external = external.unwrap_or(false);
-        let explicit =
+        let explicit_name =
             declared.get("name").map(|field| field.text().map(str::to_owned)).transpose()?;
-        let name = match explicit {
+        let name = match explicit_name {
             Some(name) => name,
             None if is_external => key.to_owned(),
             None => self.scoped_name(key),
@@ -245,7 +248,7 @@ impl<'a> StackObjects<'a> {
             return Ok(name);
         }
         let mut content = None;
-        let mut template = false;
+        let mut is_template = false;
         for (key, field) in declared.entries()? {
             match key {
                 "name" | "external" | "labels" => {}
@@ -258,7 +261,7 @@ impl<'a> StackObjects<'a> {
                         .ok_or_else(|| field.error(format!("variable {variable} is not set")))?;
                     content = Some(value.into_bytes());
                 }
-                "template_driver" if field.text()? == "golang" => template = true,
+                "template_driver" if field.text()? == "golang" => is_template = true,
                 "driver" | "driver_opts" | "template_driver" => {
                     return Err(
                         field.error("there are no drivers; the cluster stores the content itself")
@@ -284,16 +287,10 @@ impl<'a> StackObjects<'a> {
         };
         // A secret without placeholders is not marked as a template, because it may already be stored as a plain
         // secret, which cannot become a template.
-        template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
+        is_template &= kind == FileKind::Config || content.windows(2).any(|pair| pair == b"{{");
         let location = declared.node.location.clone();
         self.file_names.insert((kind, name.clone()));
-        self.files.push(StoredFile {
-            kind,
-            name: name.clone(),
-            content,
-            is_template: template,
-            location,
-        });
+        self.files.push(StoredFile { kind, name: name.clone(), content, is_template, location });
         Ok(name)
     }
 
@@ -338,7 +335,7 @@ impl<'a> StackObjects<'a> {
     /// Returns whether a deployed service already uses the private file at this path as a config. Releases before 0.4.0
     /// stored private files as configs.
     pub fn is_deployed_as_private_config(&self, path: &str) -> bool {
-        let uploaded = self.uploaded.get(&(FileKind::Config, path.to_owned())).cloned();
+        let uploaded = self.uploaded_names.get(&(FileKind::Config, path.to_owned())).cloned();
         let name = uploaded.unwrap_or_else(|| self.unused_name(path, &["configs"]));
         let options = self.context.deployed_services.iter().filter_map(deployed::options);
         options.flat_map(|options| &options.files).any(|file_use| {
@@ -357,11 +354,11 @@ impl<'a> StackObjects<'a> {
         content: Vec<u8>,
         node: &YamlNode,
     ) -> String {
-        if let Some(name) = self.uploaded.get(&(kind, path.to_owned())) {
+        if let Some(name) = self.uploaded_names.get(&(kind, path.to_owned())) {
             return name.clone();
         }
-        // Only a writable secret also avoids the names of declared secrets. Earlier releases did not avoid them, and
-        // read-only secrets must keep the names that these releases gave them.
+        // Only a writable secret also avoids the names of declared secrets. Earlier releases did not avoid these names,
+        // and a read-only secret must keep the name that such a release gave it.
         let name = if kind == FileKind::Secret && writable {
             self.unused_name(path, &["configs", "secrets"])
         } else {
@@ -377,18 +374,18 @@ impl<'a> StackObjects<'a> {
         };
         self.files.push(file);
         self.file_names.insert((kind, name.clone()));
-        self.uploaded.insert((kind, path.to_owned()), name.clone());
+        self.uploaded_names.insert((kind, path.to_owned()), name.clone());
         name
     }
 
     /// Returns an unused object name for a local file. Names are truncated to fit, and numbered if different paths
     /// collide. The keys declared in `sections` count as used.
     fn unused_name(&self, path: &str, sections: &[&str]) -> String {
-        let (stack, path) = (self.scoped_name(""), slug(path));
+        let (stack_prefix, path) = (self.scoped_name(""), slug(path));
         let candidates = (1..).map(|number: u32| {
             let suffix = if number == 1 { String::new() } else { format!("-{number}") };
             // The end of a path is more specific than its beginning.
-            let max_len = MAX_NAME_LEN.saturating_sub(stack.len() + suffix.len());
+            let max_len = MAX_NAME_LEN.saturating_sub(stack_prefix.len() + suffix.len());
             let key = path[path.len().saturating_sub(max_len)..].trim_matches(['-', '.', '_']);
             format!("{key}{suffix}")
         });
@@ -407,7 +404,7 @@ impl<'a> StackObjects<'a> {
         self,
         notices: &mut Vec<StackNotice>,
     ) -> Result<UsedObjects, ComposeError> {
-        let networks = self.networks.iter().map(|key| self.network_request(key, notices));
+        let networks = self.network_keys.iter().map(|key| self.network_request(key, notices));
         let networks = networks.collect::<Result<_, _>>()?;
         Ok((networks, self.files, self.externals))
     }

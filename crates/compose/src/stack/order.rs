@@ -18,14 +18,16 @@ pub fn sort_by_dependency(members: Vec<StackService>) -> Result<Vec<StackService
             dependents.entry(dependency.service.clone()).or_default().push(position);
         }
     }
-    let mut unmet: Vec<usize> = members.iter().map(|member| member.dependencies.len()).collect();
-    let mut ready: BTreeSet<usize> = (0..unmet.len()).filter(|index| unmet[*index] == 0).collect();
+    let mut unmet_counts: Vec<usize> =
+        members.iter().map(|member| member.dependencies.len()).collect();
+    let mut ready: BTreeSet<usize> =
+        (0..unmet_counts.len()).filter(|index| unmet_counts[*index] == 0).collect();
     let mut waiting: Vec<Option<StackService>> = members.into_iter().map(Some).collect();
     let mut ordered = Vec::with_capacity(waiting.len());
     while let Some(member) = ready.pop_first().and_then(|position| waiting[position].take()) {
         for dependent in dependents.remove(&member.key).unwrap_or_default() {
-            unmet[dependent] -= 1;
-            ready.extend((unmet[dependent] == 0).then_some(dependent));
+            unmet_counts[dependent] -= 1;
+            ready.extend((unmet_counts[dependent] == 0).then_some(dependent));
         }
         ordered.push(member);
     }
@@ -41,17 +43,19 @@ pub fn sort_by_dependency(members: Vec<StackService>) -> Result<Vec<StackService
 /// A job gets no label, because any change of its spec may run it again. A service that depends on a job lists the
 /// job's dependencies instead.
 pub fn label_dependencies(ordered: &mut [StackService]) {
-    // Maps each service key to the service names that a dependency on it resolves to.
-    let mut resolved: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    // Maps each service key to the names that its dependents list: its own name or, for a job, its dependencies.
+    let mut names_by_key: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for member in ordered {
-        let direct =
-            member.dependencies.iter().filter_map(|dependency| resolved.get(&dependency.service));
+        let direct = member
+            .dependencies
+            .iter()
+            .filter_map(|dependency| names_by_key.get(&dependency.service));
         let names: BTreeSet<String> = direct.flatten().cloned().collect();
         if member.is_job() {
-            resolved.insert(member.key.clone(), names);
+            names_by_key.insert(member.key.clone(), names);
             continue;
         }
-        resolved.insert(member.key.clone(), BTreeSet::from([member.spec.name.clone()]));
+        names_by_key.insert(member.key.clone(), BTreeSet::from([member.spec.name.clone()]));
         let value = Vec::from_iter(names).join(",");
         if !value.is_empty() && value.len() <= MAX_LABEL_BYTES {
             member.spec.labels.insert(DEPENDS_ON_LABEL.to_owned(), value);
@@ -67,16 +71,17 @@ pub fn group_by_stop_order<'a: 'b, 'b, T>(
 ) -> Vec<Vec<&'a T>> {
     let mut groups = Vec::new();
     while !remaining.is_empty() {
-        let names: BTreeSet<&str> = remaining.iter().flat_map(|&item| dependencies(item)).collect();
-        let (needed, free): (Vec<&T>, Vec<&T>) =
-            remaining.into_iter().partition(|&item| names.contains(name(item)));
-        if free.is_empty() {
+        let depended_on: BTreeSet<&str> =
+            remaining.iter().flat_map(|&item| dependencies(item)).collect();
+        let (still_needed, stoppable): (Vec<&T>, Vec<&T>) =
+            remaining.into_iter().partition(|&item| depended_on.contains(name(item)));
+        if stoppable.is_empty() {
             // The dependencies form a cycle, so the remaining items stop together.
-            groups.push(needed);
+            groups.push(still_needed);
             break;
         }
-        groups.push(free);
-        remaining = needed;
+        groups.push(stoppable);
+        remaining = still_needed;
     }
     groups
 }

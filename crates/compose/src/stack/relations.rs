@@ -14,6 +14,9 @@ const MAX_SERVICE_LIST_LEN: usize = 100;
 
 /// Applies the references between services. A link adds a network alias and a start dependency. A service that must
 /// complete before another starts becomes a job.
+///
+/// `services` is the file's whole `services` section, `selected` has the key and definition of each enabled service,
+/// and `members` has the parsed services.
 pub fn resolve_references(
     services: &YamlField<'_>,
     selected: &[(&str, YamlField<'_>)],
@@ -25,9 +28,9 @@ pub fn resolve_references(
         if let Some(links) = field.get("links") {
             for item in links.items()? {
                 let (target, alias) = item.text()?.split_once(':').unwrap_or((item.text()?, ""));
-                let other = positions.get(target).map(|index| &mut members[*index]);
-                let other = other.ok_or_else(|| absent_service_error(&item, target, services))?;
-                let task = other.spec.task.get_or_insert_default();
+                let linked = positions.get(target).map(|index| &mut members[*index]);
+                let linked = linked.ok_or_else(|| absent_service_error(&item, target, services))?;
+                let task = linked.spec.task.get_or_insert_default();
                 let options =
                     task.container.get_or_insert_default().options.get_or_insert_default();
                 if !alias.is_empty() && alias != target {
@@ -57,12 +60,13 @@ pub fn resolve_references(
         member.dependencies.retain(|dep| dep.is_required || positions.contains_key(&dep.service));
         for ServiceDependency { service: dependency, condition, .. } in member.dependencies.clone()
         {
-            let Some(other) = positions.get(&dependency).map(|index| &mut members[*index]) else {
-                let source = field.get("depends_on").unwrap_or(field.clone());
-                return Err(absent_service_error(&source, &dependency, services));
+            let Some(prerequisite) = positions.get(&dependency).map(|index| &mut members[*index])
+            else {
+                let depends_on = field.get("depends_on").unwrap_or(field.clone());
+                return Err(absent_service_error(&depends_on, &dependency, services));
             };
             if condition == DependencyCondition::Completed {
-                deploy::convert_to_job(&mut other.spec);
+                deploy::convert_to_job(&mut prerequisite.spec);
             }
         }
     }
@@ -112,12 +116,12 @@ fn share_network(
     // The owner is the service whose network namespace is shared. It may in turn use the namespace of a third service,
     // so follow the chain to its end.
     let mut seen = vec![key];
-    while let Some((_, next)) = selected.iter().find(|(candidate, _)| *candidate == owner)
-        && let Some(next) = next.get("network_mode")
-        && let Some(next) = network_owner(next.text()?, selected)
+    while let Some((_, owner_field)) = selected.iter().find(|(candidate, _)| *candidate == owner)
+        && let Some(owner_mode) = owner_field.get("network_mode")
+        && let Some(next_owner) = network_owner(owner_mode.text()?, selected)
     {
         seen.push(owner);
-        owner = next;
+        owner = next_owner;
         if seen.contains(&owner) {
             break;
         }
@@ -171,19 +175,21 @@ fn network_owner<'a>(text: &'a str, selected: &[(&'a str, YamlField<'a>)]) -> Op
 /// Handles `volumes_from: SERVICE[:ro]`. Copies that service's mounts, except at targets that are already mounted.
 fn copy_mounts(
     item: &YamlField<'_>,
-    to: &str,
+    dest_key: &str,
     members: &mut [StackService],
     services: &YamlField<'_>,
 ) -> Result<(), ComposeError> {
-    let (from, mode) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));
-    let container = |member: &StackService| {
+    let (source_key, mode) = item.text()?.split_once(':').unwrap_or((item.text()?, "rw"));
+    let container_of = |member: &StackService| {
         member.spec.task.as_ref().and_then(|task| task.container.clone()).unwrap_or_default()
     };
-    let source = members.iter().find(|member| member.key == from).map(container);
-    let source = source.ok_or_else(|| absent_service_error(item, from, services))?;
-    let Some(member) = members.iter_mut().find(|member| member.key == to) else { return Ok(()) };
-    if member.dependencies.iter().all(|existing| existing.service != from) {
-        member.dependencies.push(ServiceDependency::on_start_of(from));
+    let source = members.iter().find(|member| member.key == source_key).map(container_of);
+    let source = source.ok_or_else(|| absent_service_error(item, source_key, services))?;
+    let Some(member) = members.iter_mut().find(|member| member.key == dest_key) else {
+        return Ok(());
+    };
+    if member.dependencies.iter().all(|existing| existing.service != source_key) {
+        member.dependencies.push(ServiceDependency::on_start_of(source_key));
     }
     let dest = member.spec.task.get_or_insert_default().container.get_or_insert_default();
     for mut mount in source.mounts {
@@ -194,13 +200,14 @@ fn copy_mounts(
     }
     let pb::ContainerOptions { files, docker_socket, .. } = *source.options.unwrap_or_default();
     let options = dest.options.get_or_insert_default();
-    let is_free = |socket: &pb::DockerSocket| {
+    let is_target_free = |socket: &pb::DockerSocket| {
         dest.mounts.iter().all(|existing| existing.target != socket.target)
     };
-    if let Some(mut socket) = docker_socket.filter(is_free) {
+    if let Some(mut socket) = docker_socket.filter(is_target_free) {
         socket.read_only |= mode == "ro";
         options.docker_socket.get_or_insert(socket);
     }
+    // Files that came from `volumes` are copied too, but not secrets in `/run/secrets` or in environment variables.
     let is_mounted = |file_use: &pb::FileUse| {
         file_use.variable.is_empty() && !file_use.target.starts_with("/run/secrets/")
     };

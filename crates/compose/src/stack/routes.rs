@@ -30,10 +30,10 @@ pub fn read(
 ) -> Result<(), ComposeError> {
     notices.extend(ineffective_key_notices(service));
     if let Some(routes) = service.get(ROUTES_KEY) {
-        // YAML reads `[a.test/api,strip]` as two items, and `strip` would pass as a host.
-        let is_split = |item: &&YamlField<'_>| matches!(&item.node.value, YamlValue::Plain(text) if is_route_option(text));
-        if let Some(key) = routes.items()?.iter().skip(1).find(is_split) {
-            return Err(key.error(
+        // YAML reads `[a.test/api,strip]` as two items, and the option `strip` would then be accepted as a host name.
+        let is_stray_option = |item: &&YamlField<'_>| matches!(&item.node.value, YamlValue::Plain(text) if is_route_option(text));
+        if let Some(option) = routes.items()?.iter().skip(1).find(is_stray_option) {
+            return Err(option.error(
                 "is a key of a route; between [ and ], a route with commas needs quotes, as in \
                  [\"app.example.com/api,strip\"]",
             ));
@@ -59,8 +59,8 @@ pub fn read(
 }
 
 fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
-    let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(typed, intended)| {
-        Some(service.get(typed)?.notice(format!("has no effect; did you mean `{intended}`?")))
+    let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(misspelled, intended)| {
+        Some(service.get(misspelled)?.notice(format!("has no effect; did you mean `{intended}`?")))
     });
     let misplaced = [ROUTES_KEY, SCALING_KEY].into_iter().filter_map(|key| {
         Some(service.get("deploy")?.get(key)?.notice("has no effect here; write it beside `image`"))
@@ -70,19 +70,21 @@ fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
 
 /// Rejects routing that managers would reject. Call it after all routes of the service are known.
 pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), ComposeError> {
-    let Some((field, problem)) = validation_error(&member.spec, &member.routing) else {
+    let Some((field_path, problem)) = validation_error(&member.spec, &member.routing) else {
         return Ok(());
     };
-    let key = if field.starts_with("scaling") { SCALING_KEY } else { ROUTES_KEY };
-    // The managers' message for autoscaling without a route suggests flags, so name the Compose key instead.
+    let key = if field_path.starts_with("scaling") { SCALING_KEY } else { ROUTES_KEY };
+    // If autoscaling has no route, the managers' error message suggests CLI flags. Replace it with a message that names
+    // the Compose key.
     let is_replicated = matches!(member.spec.mode(), Mode::Unspecified | Mode::Replicated);
     let has_only_redirects = member.routing.routes.iter().all(|route| !route.redirect.is_empty());
-    let problem = if field == "scaling" && is_replicated && has_only_redirects {
+    let problem = if field_path == "scaling" && is_replicated && has_only_redirects {
         "counts the requests of routes, and there is none; add one in `x-routes`".to_owned()
     } else {
         problem
     };
-    let key_prefix = field.split_once("].").map(|(_, key)| format!("{key} ")).unwrap_or_default();
+    let key_prefix =
+        field_path.split_once("].").map(|(_, key)| format!("{key} ")).unwrap_or_default();
     Err(service.get(key).as_ref().unwrap_or(service).error(key_prefix + &problem))
 }
 
@@ -94,7 +96,7 @@ pub fn validation_error(spec: &pb::ServiceSpec, routing: &pb::Routing) -> Option
     validate::routing(&spec, &routing).err().map(|invalid| (invalid.field, invalid.problem))
 }
 
-/// A service's use of ports 80 and 443: it either publishes one of them or has routes.
+/// A service's use of ports 80 and 443: it either publishes one of these ports, or has routes, which need both.
 #[derive(Clone, Copy)]
 pub struct WebPortUsage<'a> {
     pub published_port: Option<u32>,
@@ -136,7 +138,8 @@ impl<'a> WebPortUsage<'a> {
     }
 }
 
-/// Returns whether two routes conflict. Each host and path belongs to one service, and each host has one certificate.
+/// Returns whether two routes conflict. Only one service may serve a given host and path, and all routes of a host must
+/// use the same TLS mode, because a host has one certificate.
 pub fn routes_conflict(left: &pb::Route, right: &pb::Route) -> bool {
     let tls = |route: &pb::Route| -> Option<RouteTls> {
         route_from_pb(route.clone()).ok().map(|route| route.effective_tls())

@@ -7,7 +7,8 @@ use super::field::{YamlField, unknown_key};
 use super::objects::StackObjects;
 use crate::{ComposeError, ResolvedScalar, YamlValue, resolve_scalar};
 
-/// Adds the secrets or configs that `field` lists to the container. A `FileUse` is one such reference, with its target.
+/// Adds the secrets or configs that `field` lists to the container. A `FileUse` is a container's reference to one
+/// secret or config, with its target path.
 pub fn read_file_uses(
     kind: FileKind,
     field: &YamlField<'_>,

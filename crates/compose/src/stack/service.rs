@@ -92,7 +92,7 @@ pub fn read(
             "configs" => {
                 secrets::read_file_uses(FileKind::Config, &field, &mut container, objects)?
             }
-            "depends_on" => member.dependencies = dependencies(&field, network_owner, notices)?,
+            "depends_on" => member.dependencies = read_depends_on(&field, network_owner, notices)?,
             "pull_policy" => member.resolve_policy = Some(pull_policy(&field)?),
             "platform" => task.constraints = platform_constraints(&field)?,
             "cpus" => {
@@ -123,7 +123,7 @@ pub fn read(
     }
     let options = container.options.get_or_insert_default();
     options.networks = networks::read(field, objects, notices)?;
-    // Without Swarm, Docker never replaces unhealthy containers, so checks in such files often fail unnoticed.
+    // Without Swarm, Docker never replaces unhealthy containers, so checks in non-Swarm files often fail unnoticed.
     options.keep_unhealthy = !is_for_swarm;
     if options.networks.first().is_some_and(|net| net.network == HOST_NETWORK)
         && let Some(ports) = field.get("ports").filter(|_| !member.spec.ports.is_empty())
@@ -138,7 +138,8 @@ pub fn read(
     Ok(member)
 }
 
-/// Reads `env_file` and `label_file`. They are read before all other keys, so that the order of keys does not matter.
+/// Reads `env_file` and `label_file`. They are read before all other keys, so that `environment` and `labels` override
+/// them regardless of the order of keys.
 fn read_env_and_label_files(
     field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
@@ -168,9 +169,9 @@ fn replace_empty_entrypoint(
     field: &YamlField<'_>,
     container: &mut pb::ContainerSpec,
 ) -> Result<(), ComposeError> {
-    if let Some(empty) = field.get("entrypoint").filter(|_| container.entrypoint.is_empty()) {
+    if let Some(entrypoint) = field.get("entrypoint").filter(|_| container.entrypoint.is_empty()) {
         if container.args.is_empty() {
-            return Err(empty.error("is empty, so `command` has to say what runs"));
+            return Err(entrypoint.error("is empty, so `command` has to say what runs"));
         }
         container.entrypoint = vec![container.args.remove(0)];
     }
@@ -314,13 +315,13 @@ fn read_ports(
         let mut options = Vec::new();
         let mut address = "";
         // For a single target with a published range, Compose picks any free port of the range.
-        let is_single = item
+        let is_single_target = item
             .get("target")
             .is_some_and(|target| target.text().is_ok_and(|target| !target.contains('-')));
         for (key, field) in item.entries()? {
             let text = field.text()?;
             match key {
-                "published" if text.contains('-') && is_single => {
+                "published" if text.contains('-') && is_single_target => {
                     let first = text.split('-').next().unwrap_or_default();
                     notices.push(field.notice(format!("of the ports {text}, {first} is used")));
                     options.push(format!("published={first}"));
@@ -362,16 +363,17 @@ fn read_ports(
     Ok(())
 }
 
-fn dependencies(
+/// Parses `depends_on`. `network_owner` is the key of the service whose network this service shares, or empty.
+fn read_depends_on(
     field: &YamlField<'_>,
     network_owner: &str,
     notices: &mut Vec<StackNotice>,
 ) -> Result<Vec<ServiceDependency>, ComposeError> {
-    let mut result = Vec::new();
+    let mut dependencies = Vec::new();
     for (target, field) in field.all_entries()? {
         field.check_keys(&["condition", "restart", "required"])?;
         let condition = field.get("condition");
-        let wait_for = match condition
+        let condition_kind = match condition
             .as_ref()
             .map(|field| field.text())
             .transpose()?
@@ -395,13 +397,13 @@ fn dependencies(
         }
         let is_required =
             field.get("required").map(|field| field.parse_bool()).transpose()?.unwrap_or(true);
-        result.push(ServiceDependency {
+        dependencies.push(ServiceDependency {
             service: target.to_owned(),
-            condition: wait_for,
+            condition: condition_kind,
             is_required,
         });
     }
-    Ok(result)
+    Ok(dependencies)
 }
 
 /// Converts a platform such as `linux/amd64` to placement constraints.

@@ -16,23 +16,23 @@ use super::{StackNotice, StackService};
 pub fn configure_sharing(
     selected: &[(&str, YamlField<'_>)],
     members: &mut [StackService],
-    existing: &BTreeSet<String>,
+    existing_volumes: &BTreeSet<String>,
 ) -> Vec<StackNotice> {
     // Maps each volume name to the services that mount it, each as `(service key, replica count)`.
-    let mut users: BTreeMap<String, Vec<(String, u32)>> = BTreeMap::new();
+    let mut users_by_volume: BTreeMap<String, Vec<(String, u32)>> = BTreeMap::new();
     for member in members.iter() {
         for mount in managed_volume_mounts(member) {
             let user = (member.key.clone(), member.spec.replicas);
-            let entries = users.entry(mount.source.clone()).or_default();
+            let entries = users_by_volume.entry(mount.source.clone()).or_default();
             if entries.last() != Some(&user) {
                 entries.push(user);
             }
         }
     }
-    add_colocation_affinities(members, &users);
-    users.retain(|volume, _| !existing.contains(volume));
+    add_colocation_affinities(members, &users_by_volume);
+    users_by_volume.retain(|volume, _| !existing_volumes.contains(volume));
     let mut notices = Vec::new();
-    let global: BTreeSet<String> = members
+    let global_keys: BTreeSet<String> = members
         .iter()
         .filter(|member| member.is_global())
         .map(|member| member.key.clone())
@@ -40,9 +40,9 @@ pub fn configure_sharing(
     let fields: BTreeMap<&str, &YamlField<'_>> =
         selected.iter().map(|(key, field)| (*key, field)).collect();
     let mut shared = BTreeSet::new();
-    for (volume, users) in users {
+    for (volume, users) in users_by_volume {
         // A global service needs a separate instance of the volume on each node, so the volume cannot be shared.
-        if users.iter().any(|(key, _)| global.contains(key)) {
+        if users.iter().any(|(key, _)| global_keys.contains(key)) {
             continue;
         }
         if users.len() > 1 {
@@ -65,7 +65,7 @@ pub fn configure_sharing(
     notices
 }
 
-/// Makes all tasks share each of these volumes from the start, so that replicas added later also see the data.
+/// Sets these volumes to be shared by all tasks from their creation on, so that replicas added later also see the data.
 fn mark_shared(volumes: &BTreeSet<String>, members: &mut [StackService]) {
     let mounts = members.iter_mut().flat_map(|member| {
         let container = member.spec.task.as_mut().and_then(|task| task.container.as_mut());
@@ -81,27 +81,29 @@ fn mark_shared(volumes: &BTreeSet<String>, members: &mut [StackService]) {
 /// different services can run only on a node that has both.
 fn add_colocation_affinities(
     members: &mut [StackService],
-    users: &BTreeMap<String, Vec<(String, u32)>>,
+    users_by_volume: &BTreeMap<String, Vec<(String, u32)>>,
 ) {
     const MAX_WEIGHT: i32 = 100;
     /// Maximum number of affinities added to a service. More would not change the placement.
     const MAX_AFFINITIES: usize = 16;
-    let shared = users.values().filter(|users| users.len() > 1);
+    let shared = users_by_volume.values().filter(|users| users.len() > 1);
     let shared: Vec<BTreeSet<&str>> =
         shared.map(|users| users.iter().map(|(key, _)| key.as_str()).collect()).collect();
+    // Each group is a set of services that are connected by shared volumes, with the number of these volumes.
     let mut groups: Vec<(BTreeSet<&str>, usize)> = Vec::new();
     for keys in shared {
         let (overlapping, others): (Vec<_>, Vec<_>) =
             groups.into_iter().partition(|(group, _)| !group.is_disjoint(&keys));
-        let volumes = 1 + overlapping.iter().map(|(_, volumes)| volumes).sum::<usize>();
+        let volume_count =
+            1 + overlapping.iter().map(|(_, volume_count)| volume_count).sum::<usize>();
         let group = overlapping.into_iter().flat_map(|(group, _)| group).chain(keys).collect();
         groups = others;
-        groups.push((group, volumes));
+        groups.push((group, volume_count));
     }
     let names: BTreeMap<String, String> =
         members.iter().map(|member| (member.key.clone(), member.spec.name.clone())).collect();
     // A group with only one volume needs no affinities, because the volume's node determines the placement.
-    for (group, _) in groups.into_iter().filter(|(_, volumes)| *volumes > 1) {
+    for (group, _) in groups.into_iter().filter(|(_, volume_count)| *volume_count > 1) {
         for member in members.iter_mut().filter(|member| group.contains(member.key.as_str())) {
             let others =
                 group.iter().filter(|key| **key != member.key).filter_map(|key| names.get(*key));

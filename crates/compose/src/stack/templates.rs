@@ -74,8 +74,8 @@ fn file_uses(container: &pb::ContainerSpec) -> &[pb::FileUse] {
     container.options.as_ref().map(|options| options.files.as_slice()).unwrap_or_default()
 }
 
-/// Returns the cluster's name for the secret or config that the services call `name`. Matches by target first, then by
-/// name.
+/// Returns the cluster's name for the secret or config that the services call `name`. `name` is compared with the
+/// target paths first, and then with the objects' names in the cluster.
 fn resolve_object_name(
     kind: FileKind,
     name: &str,
@@ -83,7 +83,7 @@ fn resolve_object_name(
 ) -> Result<String, String> {
     let dir = if kind == FileKind::Secret { "/run/secrets/" } else { "/" };
     let target = if name.starts_with('/') { name.to_owned() } else { format!("{dir}{name}") };
-    let mut found = BTreeSet::new();
+    let mut resolved_names = BTreeSet::new();
     for (service, container) in containers {
         let files = || {
             file_uses(container).iter().filter(|file_use| file_use.kind == file_kind_number(kind))
@@ -91,13 +91,13 @@ fn resolve_object_name(
         let by_name = || files().find(|file_use| file_use.name == name);
         let file_use = files().find(|file_use| file_use.target == target).or_else(by_name);
         let kind = kind.name();
-        found.insert(&file_use.ok_or_else(|| {
+        resolved_names.insert(&file_use.ok_or_else(|| {
             format!("names {kind} `{name}`, which service {service} does not have; add it under its `{kind}s:`")
         })?.name);
     }
-    match found.len() {
+    match resolved_names.len() {
         0 => Ok(name.to_owned()),
-        1 => Ok(found.into_iter().next().cloned().unwrap_or_default()),
+        1 => Ok(resolved_names.into_iter().next().cloned().unwrap_or_default()),
         _ => Err(format!(
             "its services have different {}s as `{name}`; give each service a config of its own",
             kind.name()

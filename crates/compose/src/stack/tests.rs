@@ -17,7 +17,7 @@ use crate::{ComposeSource, LoadContext, load};
 
 static NO_VOLUMES: BTreeSet<String> = BTreeSet::new();
 
-/// Returns the context for the stack `shop` in an empty cluster of this release.
+/// Returns the context for the stack `shop` in an empty cluster whose managers run the current release.
 fn default_context(dir: &Path) -> StackContext<'_> {
     StackContext {
         name: "shop",
@@ -80,7 +80,7 @@ fn stack(text: &str) -> Result<Stack, ComposeError> {
     stack_in(tempfile::tempdir().unwrap().path(), text, &[])
 }
 
-/// Returns the spec of a single service with these additional keys.
+/// Returns the spec of the service `web`, whose definition has these additional YAML lines.
 fn service(keys: &str) -> pb::ServiceSpec {
     let text = format!("services:\n  web:\n    image: nginx\n{keys}volumes: {{data: }}\n");
     stack(&text).unwrap().services.remove(0).spec
@@ -116,10 +116,10 @@ fn docker_socket_mount_becomes_task_socket() {
 /// As in Docker, only `tty` allocates a terminal.
 #[test]
 fn stdin_open_does_not_allocate_a_tty() {
-    let open = container(service("    stdin_open: true\n    stop_signal: RTMIN\n"));
-    assert!(open.labels.contains_key(cluster_model::spec::OPEN_STDIN_LABEL));
-    assert!(!open.options.unwrap_or_default().tty);
-    assert_eq!(open.stop_signal.as_deref(), Some("SIGRTMIN+0"));
+    let stdin_only = container(service("    stdin_open: true\n    stop_signal: RTMIN\n"));
+    assert!(stdin_only.labels.contains_key(cluster_model::spec::OPEN_STDIN_LABEL));
+    assert!(!stdin_only.options.unwrap_or_default().tty);
+    assert_eq!(stdin_only.stop_signal.as_deref(), Some("SIGRTMIN+0"));
     let terminal = container(service("    stdin_open: true\n    tty: true\n"));
     assert!(terminal.options.unwrap_or_default().tty);
 }
@@ -294,12 +294,12 @@ fn local_files_are_uploaded() {
 fn profiles_select_services() {
     let text = "services:\n  web: {image: a}\n  debug: {image: b, profiles: [dev]}\n";
     let dir = tempfile::tempdir().unwrap();
-    let run = |profiles: &[&str]| stack_in(dir.path(), text, profiles).unwrap();
-    assert_eq!((run(&[]).services.len(), run(&["dev"]).services.len()), (1, 2));
-    assert!(run(&[]).notices[0].message.contains("debug; --profile dev"));
-    // `--prune` does not remove the services in this list.
+    let with_profiles = |profiles: &[&str]| stack_in(dir.path(), text, profiles).unwrap();
+    assert_eq!((with_profiles(&[]).services.len(), with_profiles(&["dev"]).services.len()), (1, 2));
+    assert!(with_profiles(&[]).notices[0].message.contains("debug; --profile dev"));
+    // `--prune` does not remove the services in `disabled_services`.
     assert_eq!(
-        (run(&[]).disabled_services, run(&["dev"]).disabled_services),
+        (with_profiles(&[]).disabled_services, with_profiles(&["dev"]).disabled_services),
         (vec!["shop_debug".to_owned()], vec![])
     );
 }
@@ -332,8 +332,8 @@ fn driver_opts_follow_dockers_local_driver() {
     };
     assert_eq!(volume("{size: 2G}").0.size_bytes, 2 << 30);
     // Volume plugins interpret a size without a unit as gigabytes.
-    let (bare, notices) = volume("{size: 25}");
-    assert_eq!((bare.size_bytes, bare.options.len(), notices), (0, 0, 1));
+    let (unitless, notice_count) = volume("{size: 25}");
+    assert_eq!((unitless.size_bytes, unitless.options.len(), notice_count), (0, 0, 1));
     let (nfs, _) = volume("{type: nfs, o: 'addr=10.0.0.9', device: ':/films'}");
     assert_eq!(nfs.options.len(), 3);
     let local_bind = with_options("{type: none, o: bind, device: ./data}").unwrap_err().to_string();
@@ -349,22 +349,22 @@ fn driver_opts_follow_dockers_local_driver() {
 
 #[test]
 fn chained_network_mode_resolves_to_the_last_service() {
-    let file = |extra_keys: &str| {
+    let compose_text = |extra_keys: &str| {
         format!(
             "services:\n  web: {{image: a, network_mode: 'service:app'}}\n  app: {{image: a, network_mode: \
              'container:out'}}\n  way: {{image: a, container_name: out{extra_keys}}}\n"
         )
     };
-    let stack = stack(&file("")).unwrap();
-    let networks = |key: &str| {
+    let stack = stack(&compose_text("")).unwrap();
+    let network_of = |key: &str| {
         let member = stack.services.iter().find(|member| member.key == key).unwrap();
         container(member.spec.clone()).options.unwrap().networks[0].network.clone()
     };
     assert_eq!(
-        (networks("web"), networks("app")),
+        (network_of("web"), network_of("app")),
         ("service:shop_way".into(), "service:shop_way".into())
     );
-    assert!(error_of(&file(", network_mode: 'service:web'")).contains("leads back"));
+    assert!(error_of(&compose_text(", network_mode: 'service:web'")).contains("leads back"));
 }
 
 #[test]

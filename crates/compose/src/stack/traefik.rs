@@ -9,9 +9,9 @@
 //! a URL with less protection than Traefik gave it, as far as the file shows. A Traefik that already runs in the
 //! cluster keeps running and serving its labels until the file sets `x-own-traefik: replace`.
 //!
-//! Release 0.2.0 ignored Traefik labels, so a service that it may have deployed has never been exposed by them, and a
-//! new route could publish it unexpectedly. Unless the file sets `x-own-traefik: replace`, such a service gets its
-//! first route only when its labels change.
+//! Release 0.2.0 ignored Traefik labels, so the labels of a service that it may have deployed never exposed that
+//! service, and a new route could publish it unexpectedly. Unless the file sets `x-own-traefik: replace`, such a
+//! service gets its first route only when its labels change.
 
 mod labels;
 mod middlewares;
@@ -57,14 +57,14 @@ pub fn translate(
     stack: &Stack,
     context: &StackContext<'_>,
 ) -> LabelTranslation {
-    let field = |member: &StackService| top_level.get("services")?.get(&member.key);
+    let service_field = |member: &StackService| top_level.get("services")?.get(&member.key);
     let services: Vec<LabelledService<'_>> = stack
         .services
         .iter()
-        .filter_map(|svc| Some(LabelledService::read(svc, field(svc)?)))
+        .filter_map(|svc| Some(LabelledService::read(svc, service_field(svc)?)))
         .collect();
     let proxies: Vec<&LabelledService<'_>> =
-        services.iter().filter(|service| is_traefik(&service.member.spec)).collect();
+        services.iter().filter(|service| is_traefik(&service.stack_service.spec)).collect();
     let mode = match top_level.get(MODE_KEY) {
         None => TraefikMode::Unset,
         Some(field) => match field.text() {
@@ -82,16 +82,17 @@ pub fn translate(
         return LabelTranslation::default();
     }
     let unaffected = unaffected_services(stack, context);
-    let proxy = proxies.first().map(|service| TraefikConfig::read(&service.member.spec));
+    let proxy = proxies.first().map(|service| TraefikConfig::read(&service.stack_service.spec));
     let uses_routes = stack.services.iter().any(|member| !member.routing.routes.is_empty())
         || context.deployed_services.iter().any(|service| service.routing.is_some());
-    let obstacle = match (mode, &proxy) {
+    let keep_reason = match (mode, &proxy) {
         (TraefikMode::Unset, Some(proxy)) => {
             reason_to_keep_traefik(&proxies, proxy, context, uses_routes)
         }
         _ => None,
     };
-    if let Some(reason) = obstacle.or_else(|| routing_obstacle(stack, &unaffected, mode)) {
+    if let Some(reason) = keep_reason.or_else(|| reason_routes_cannot_run(stack, &unaffected, mode))
+    {
         let message = format!("Traefik's labels make no routes: {reason}");
         return if has_routers {
             no_routes(StackNotice { location: String::new(), message })
@@ -111,14 +112,14 @@ pub fn translate(
         .map(|(name, usage)| (name, WebPortUsage { published_port: None, ..usage }));
     let mut notices = Vec::new();
     let candidates = routers::collect_candidates(&services, proxy.as_ref(), &mut notices);
-    let withheld = |index: usize| {
+    let withhold_reason = |index: usize| {
         let service = services.get(index).filter(|_| mode == TraefikMode::Unset)?;
-        reason_to_withhold_routes(service.member, context)
+        reason_to_withhold_routes(service.stack_service, context)
     };
     let accepted = overlap::select_routes(
         candidates,
         &existing_routes.collect::<Vec<_>>(),
-        &withheld,
+        &withhold_reason,
         &mut notices,
     );
     let mut translation = LabelTranslation { notices, ..LabelTranslation::default() };
@@ -126,17 +127,17 @@ pub fn translate(
         let Some(service) = services.get(index) else { continue };
         let message = format!("Traefik's labels make the route {}", format_redacted(&route));
         translation.notices.push(service.field.notice(message));
-        translation.routes.push((service.member.key.clone(), route));
+        translation.routes.push((service.stack_service.key.clone(), route));
     }
     // Traefik and routes cannot both use ports 80 and 443.
     let has_routes = uses_routes || !translation.routes.is_empty();
     for service in proxies.iter().filter(|_| has_routes || mode == TraefikMode::Replace) {
-        translation.replaced_proxies.push(service.member.key.clone());
+        translation.replaced_proxies.push(service.stack_service.key.clone());
         translation.notices.push(service.field.notice(format!(
             "left out: workers serve routes and get certificates themselves; `{MODE_KEY}: keep` at the top of the file \
              runs it instead"
         )));
-        for setting in TraefikConfig::read(&service.member.spec).unsupported_settings {
+        for setting in TraefikConfig::read(&service.stack_service.spec).unsupported_settings {
             let message = format!("routes do not take over this setting: {setting}");
             translation.notices.push(service.field.notice(message));
         }
@@ -170,7 +171,7 @@ fn reason_to_keep_traefik(
     context: &StackContext<'_>,
     uses_routes: bool,
 ) -> Option<String> {
-    let member = proxies.first()?.member;
+    let member = proxies.first()?.stack_service;
     let reason =
         if context.deployed_services.iter().any(|service| name_of(service) == member.spec.name) {
             "already runs".to_owned()
@@ -190,9 +191,9 @@ fn reason_to_keep_traefik(
     ))
 }
 
-/// Returns the reason, if any, why the cluster cannot serve routes after this deploy. In `replace` mode, such a
-/// conflict fails the deploy instead.
-fn routing_obstacle(
+/// Returns the reason, if any, why the cluster cannot serve routes after this deploy: another service uses port 80 or 443.
+/// In `replace` mode this returns `None`, and the conflict fails the deploy instead.
+fn reason_routes_cannot_run(
     stack: &Stack,
     unaffected: &[&pb::Service],
     mode: TraefikMode,
@@ -235,6 +236,8 @@ fn name_of(service: &pb::Service) -> &str {
 
 /// Formats a route without its password hashes, because notices appear in CI logs.
 fn format_redacted(route: &pb::Route) -> String {
-    let user = |login: &String| format!("{}:…", login.split(':').next().unwrap_or_default());
-    format_route(&pb::Route { auth: route.auth.iter().map(user).collect(), ..route.clone() })
+    let redact_hash = |htpasswd_line: &String| {
+        format!("{}:…", htpasswd_line.split(':').next().unwrap_or_default())
+    };
+    format_route(&pb::Route { auth: route.auth.iter().map(redact_hash).collect(), ..route.clone() })
 }

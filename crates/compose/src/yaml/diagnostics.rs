@@ -7,7 +7,8 @@ pub struct ParseFailure<'a> {
     pub column: usize,
     /// The parser's own error message.
     pub problem: &'a str,
-    /// The construct that was being parsed. `context_line` is the line on which it began.
+    /// The construct that the parser was reading, such as a quoted scalar. `context_line` is the line on which that
+    /// construct began.
     pub context: &'a str,
     pub context_line: usize,
 }
@@ -71,8 +72,8 @@ fn lacks_space_after_dash(line: &str) -> bool {
 /// Detects an unescaped quote inside single quotes, as in `'it's'`.
 fn has_unescaped_quote(value: &str) -> bool {
     let Some(quoted) = value.strip_prefix('\'') else { return false };
-    let plain = quoted.replace("''", "");
-    plain.split_once('\'').is_some_and(|(_, rest)| {
+    let without_escapes = quoted.replace("''", "");
+    without_escapes.split_once('\'').is_some_and(|(_, rest)| {
         let rest = rest.trim();
         !rest.is_empty() && !rest.starts_with(['#', ',', ']', '}', ':'])
     })
@@ -124,17 +125,17 @@ fn explain_parser_message(
 
 /// Explains a line whose indentation or syntax does not fit the preceding lines.
 fn explain_indentation(lines: &[(usize, &str)], problem: &str) -> Option<(usize, String)> {
-    let (&(number, text), before) = lines.split_last()?;
+    let (&(number, text), earlier_lines) = lines.split_last()?;
     let has_content =
         |line: &&(usize, &str)| !line.1.trim().is_empty() && !line.1.trim_start().starts_with('#');
-    let &(previous_number, previous) = before.iter().rev().find(has_content)?;
+    let &(previous_number, previous) = earlier_lines.iter().rev().find(has_content)?;
     let (indent, previous_indent) = (indentation(text), indentation(previous));
-    let entry = entry_text(previous);
+    let previous_entry = entry_text(previous);
     if problem.starts_with("mapping values") {
-        if !entry.contains([' ', ':']) && previous_indent < indent {
-            return Some((previous_number, format!("`{entry}` needs a `:` behind it")));
+        if !previous_entry.contains([' ', ':']) && previous_indent < indent {
+            return Some((previous_number, format!("`{previous_entry}` needs a `:` behind it")));
         }
-        if let Some((key, value)) = entry.split_once(':')
+        if let Some((key, value)) = previous_entry.split_once(':')
             && !key.contains(' ')
             && !value.is_empty()
             && !value.starts_with(' ')
@@ -144,13 +145,17 @@ fn explain_indentation(lines: &[(usize, &str)], problem: &str) -> Option<(usize,
     } else if !problem.contains("expected key") {
         return None;
     }
-    // Compare with the previous line or, if that is indented more, with the least indented line of its block.
+    // Compare the line's indentation with that of the previous line. If the previous line is indented more, use the
+    // least indented line of its block instead.
     let neighbour = if previous_indent > indent {
-        let block =
-            before.iter().rev().filter(has_content).take_while(|line| indentation(line.1) > indent);
+        let block = earlier_lines
+            .iter()
+            .rev()
+            .filter(has_content)
+            .take_while(|line| indentation(line.1) > indent);
         block.min_by_key(|line| indentation(line.1))?.1
     } else {
-        (previous_indent < indent && !entry.ends_with(':')).then_some(previous)?
+        (previous_indent < indent && !previous_entry.ends_with(':')).then_some(previous)?
     };
     Some((
         number,

@@ -34,10 +34,11 @@ pub fn run(args: &CompletionsArgs, invocation: &mut Invocation) -> Result<(), Er
 /// Returns the script that registers `program` as the completer in `shell`.
 pub fn script(shell: &str, program: &str) -> io::Result<Vec<u8>> {
     let shells = Shells::builtins();
-    let unknown = || io::Error::new(io::ErrorKind::NotFound, format!("no shell {shell}"));
+    let unknown_shell_error =
+        || io::Error::new(io::ErrorKind::NotFound, format!("no shell {shell}"));
     let mut script = Vec::new();
     let name = "clusterctl";
-    let completer = shells.completer(shell).ok_or_else(unknown)?;
+    let completer = shells.completer(shell).ok_or_else(unknown_shell_error)?;
     completer.write_registration(COMPLETE_ENV_VAR, name, name, program, &mut script)?;
     if shell == "zsh" {
         // If zsh autoloads the script, it runs the script at the first Tab press. The script must therefore also call

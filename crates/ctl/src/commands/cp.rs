@@ -85,7 +85,7 @@ async fn copy_from_task(
     path: &str,
     to: &CopyLocation,
 ) -> Result<String, Error> {
-    let pack = |name: String| {
+    let pack_action = |name: String| {
         Action::Pack(PackFiles { path: path.to_owned(), name, follow: args.follow_link })
     };
     let CopyLocation::Local(to) = to else {
@@ -94,7 +94,7 @@ async fn copy_from_task(
                 Error::usage("standard output is a terminal").hint("pipe the archive to tar x")
             );
         }
-        return container.copy(pack(base_name(path)), LocalEndpoint::stdout()).await;
+        return container.copy(pack_action(base_name(path)), LocalEndpoint::stdout()).await;
     };
     let dest_kind = PathKind::from_path(Path::new(to));
     // A missing destination that ends in `/` is created only if the source is a directory.
@@ -106,7 +106,9 @@ async fn copy_from_task(
     }
     let UnpackTarget { dir: target_dir, name } =
         unpack_target(path, &resolve_local_dest(to, dest_kind)?, dest_kind);
-    container.copy(pack(name), LocalEndpoint::unpack_into(target_dir.into(), args.archive)?).await
+    container
+        .copy(pack_action(name), LocalEndpoint::unpack_into(target_dir.into(), args.archive)?)
+        .await
 }
 
 /// Copies `from` to `path` in the container. Returns the warnings of a successful copy.
@@ -116,28 +118,30 @@ async fn copy_to_task(
     from: &CopyLocation,
     path: &str,
 ) -> Result<String, Error> {
-    let unpack = |dir: String| Action::Unpack(UnpackFiles { folder: dir, owners: args.archive });
+    let unpack_action =
+        |dir: String| Action::Unpack(UnpackFiles { folder: dir, owners: args.archive });
     let CopyLocation::Local(from) = from else {
         if std::io::stdin().is_terminal() {
             return Err(
                 Error::usage("standard input is a terminal").hint("pipe an archive of tar c here")
             );
         }
-        return container.copy(unpack(path.to_owned()), LocalEndpoint::stdin()).await;
+        return container.copy(unpack_action(path.to_owned()), LocalEndpoint::stdin()).await;
     };
     // Without `--follow-link`, a dangling symlink can be copied too.
-    let source = if args.follow_link { fs::metadata(from) } else { fs::symlink_metadata(from) };
-    let Ok(source) = source else {
+    let source_metadata =
+        if args.follow_link { fs::metadata(from) } else { fs::symlink_metadata(from) };
+    let Ok(source_metadata) = source_metadata else {
         return Err(Error::refused(format!("there is no {from}")));
     };
     let dest = container.stat(path).await?;
-    if source.is_dir() && dest.kind == PathKind::File {
+    if source_metadata.is_dir() && dest.kind == PathKind::File {
         return Err(Error::refused(format!("{path} is a file, and {from} is a folder")));
     }
     // A missing destination that ends in `/` is created only if the source is a directory.
     if dest.kind == PathKind::Missing
         && requires_dir(path)
-        && (is_dir_content(path) || !source.is_dir())
+        && (is_dir_content(path) || !source_metadata.is_dir())
     {
         return Err(Error::refused(format!("the container has no folder {path}")));
     }
@@ -145,13 +149,13 @@ async fn copy_to_task(
         unpack_target(&absolutize_dot_dot(from), &dest.path, dest.kind);
     container
         .copy(
-            unpack(target_dir),
+            unpack_action(target_dir),
             LocalEndpoint::pack_from(from.into(), name.into(), args.follow_link)?,
         )
         .await
 }
 
-/// Returns the local path to write to, with symlinks resolved unless it is a directory.
+/// Returns the local path to write to. Symlinks are resolved unless the destination is a directory.
 fn resolve_local_dest(to: &str, dest_kind: PathKind) -> Result<String, Error> {
     if dest_kind == PathKind::Directory {
         return Ok(to.to_owned());

@@ -77,7 +77,7 @@ pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, 
         Some(DoctorRole::Worker) => vec![DaemonRole::Worker],
         None => installed_roles(&binary_dirs()),
     };
-    let ca = args.token_file.as_deref().map(read_ca_digest).transpose()?;
+    let ca_digest = args.token_file.as_deref().map(read_ca_digest).transpose()?;
     let mut findings = Vec::new();
     for role in roles {
         let mut options = PreflightOptions::new(role);
@@ -85,7 +85,7 @@ pub async fn run(args: &DoctorArgs, invocation: &mut Invocation) -> Result<i32, 
         options.managers.clone_from(&args.join);
         options.listen = args.listen;
         options.subnet = args.subnet;
-        options.ca_digest = ca;
+        options.ca_digest = ca_digest;
         options.port = args.port.unwrap_or(options.port);
         if let Some(data_dir) = &args.data_dir {
             options.data_dir.clone_from(data_dir);

@@ -20,7 +20,7 @@ use crate::output::{OutputFormat, Printer};
 
 /// Maximum time to keep reconnecting after an established stream was lost.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of retries, without `--follow`, for streams that end early, as they do when their manager stops.
+/// Maximum number of retries, without `--follow`, after a stream ends early, which happens when its manager stops.
 const MAX_EARLY_CLOSES: u32 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
@@ -124,10 +124,10 @@ async fn build_query(args: &EventsArgs, client: &mut Client) -> Result<EventQuer
         client.get_cluster(GetClusterRequest { stale: true, ..Default::default() }).await?;
     }
     let now_ms = client.clock().now_ms();
-    let at_ms = |time: Option<TimeArg>| {
+    let to_unix_ms = |time: Option<TimeArg>| {
         time.map(|time| time.at_ms(now_ms, UserTimeZone::local)).transpose()
     };
-    let (since_ms, until_ms) = (at_ms(args.since)?.unwrap_or(0), at_ms(args.until)?);
+    let (since_ms, until_ms) = (to_unix_ms(args.since)?.unwrap_or(0), to_unix_ms(args.until)?);
     if until_ms.is_some_and(|until_ms| until_ms < since_ms) {
         return Err(
             Error::usage("--until is before --since").hint("`--since 2h --until 1h` is one hour")
@@ -157,7 +157,7 @@ struct EventReader<'a> {
 }
 
 impl EventReader<'_> {
-    /// Reads one stream to its end. Returns false if the stream ended early.
+    /// Reads one stream to its end. Returns false if the stream ended before the last requested event.
     async fn read(&mut self, client: &mut Client, printer: &mut Printer) -> Result<bool, Error> {
         let EventsArgs { follow, stale, .. } = *self.args;
         let request =
@@ -166,6 +166,7 @@ impl EventReader<'_> {
         while let Some(response) =
             stream.message().await.map_err(|status| Error::from_status(&status))?
         {
+            // `current` means that the stream has caught up with the event history.
             let is_last = response.current && !follow;
             self.print(response, client, printer).await?;
             if is_last {
@@ -203,8 +204,8 @@ impl EventReader<'_> {
             if is_first {
                 printer.message(&format!("Events are kept since {kept_since}."));
             }
-            let line_count = if current { self.args.lines } else { 0 };
-            let logs = failure_logs::fetch(client, &events, line_count).await;
+            let log_line_count = if current { self.args.lines } else { 0 };
+            let logs = failure_logs::fetch(client, &events, log_line_count).await;
             for line in events
                 .iter()
                 .flat_map(|event| self.formatter.format_event(event, logs.get(&event.cursor)))

@@ -1,5 +1,5 @@
 //! `exec [-it] [--toolbox IMAGE] TASK|SERVICE[.SLOT] [--] COMMAND…`: runs a program in a running task, attached to the
-//! local standard streams. A *toolbox* is a debug container from another image that shares the task's processes and
+//! local standard streams. A *toolbox* is a debug container that runs another image and shares the task's processes and
 //! network.
 
 pub mod streams;

@@ -69,11 +69,12 @@ pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), 
     }
 }
 
-/// Adds advice for a task whose image is missing. The client does this, because managers do not know which workers have
+/// Adds advice for a task whose image is missing. The client adds it, because managers do not know which workers have
 /// an image.
 async fn with_image_advice(mut response: ExplainResponse, client: &mut Client) -> ExplainResponse {
     for slot in &mut response.slots {
-        // Check the newest task: the running task may be the old one that a failed update was meant to replace.
+        // Check the newest task, because the running task may be the old task that a failed update was meant to
+        // replace.
         let newest = slot.task.iter().chain(&slot.history).max_by_key(|task| task.created_at_ms);
         if let Some(task) = newest.filter(|task| lacks_image(task)) {
             slot.remedies.push(image_hint(task, client).await);
@@ -100,7 +101,7 @@ async fn explain_stack(
     args: &ExplainArgs,
     client: &mut Client,
 ) -> Result<Vec<StackServiceReport>, Error> {
-    let mut members = Vec::new();
+    let mut reports = Vec::new();
     for service in client.all_services(args.stale).await? {
         if stack_of(&service) != Some(&args.object) {
             continue;
@@ -108,42 +109,38 @@ async fn explain_stack(
         let request = ExplainRequest { object: service.id.clone(), stale: args.stale };
         let response = client.explain(request).await?;
         let view = with_image_advice(response, client).await.into();
-        let is_complete = has_converged(&service);
-        let state = format_replicas(&service.into(), client.clock().now_ms());
-        members.push(StackServiceReport {
-            view,
-            replica_summary: state,
-            is_converged: is_complete,
-        });
+        let is_converged = has_converged(&service);
+        let replica_summary = format_replicas(&service.into(), client.clock().now_ms());
+        reports.push(StackServiceReport { view, replica_summary, is_converged });
     }
-    Ok(members)
+    Ok(reports)
 }
 
 /// Prints a summary line for each service, then the full explanation of each service that has not reached its desired
 /// state.
 fn print_stack(
     args: &ExplainArgs,
-    members: &[StackServiceReport],
+    reports: &[StackServiceReport],
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     if args.output == OutputFormat::Json {
-        let views: Vec<&ExplainView> = members.iter().map(|member| &member.view).collect();
+        let views: Vec<&ExplainView> = reports.iter().map(|report| &report.view).collect();
         return invocation.printer.json(&views);
     }
-    let complete = members.iter().filter(|member| member.is_converged).count();
+    let converged_count = reports.iter().filter(|report| report.is_converged).count();
     let mut lines = vec![format!(
-        "stack {}: {complete} of {} services are as they should be",
+        "stack {}: {converged_count} of {} services are as they should be",
         args.object,
-        members.len()
+        reports.len()
     )];
     lines.extend(
-        members
+        reports
             .iter()
-            .map(|member| format!("  {} {}", member.view.service, member.replica_summary)),
+            .map(|report| format!("  {} {}", report.view.service, report.replica_summary)),
     );
-    for member in members.iter().filter(|member| !member.is_converged) {
+    for report in reports.iter().filter(|report| !report.is_converged) {
         lines.push(String::new());
-        lines.extend(format_service(&member.view, invocation.clock.now_ms()));
+        lines.extend(format_service(&report.view, invocation.clock.now_ms()));
     }
     print_lines(lines, invocation)
 }

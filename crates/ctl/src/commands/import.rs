@@ -87,7 +87,7 @@ fn parse_data_source(text: &str) -> Result<(String, String), String> {
 }
 
 impl ImportDockerArgs {
-    fn host(&self) -> Result<DockerEndpoint, Error> {
+    fn docker_endpoint(&self) -> Result<DockerEndpoint, Error> {
         Ok(DockerEndpoint::resolve(self.host.as_deref(), |name| std::env::var(name).ok())?)
     }
 }

@@ -36,18 +36,18 @@ pub async fn run(args: &ObjectInspectArgs, invocation: &mut Invocation) -> Resul
     let (object, docker_args, output_args) =
         (args.object.clone(), args.docker.clone(), args.output_args.clone());
     if args.kind != Some(ObjectKind::Node) {
-        let service = service::Inspect {
+        let service_args = service::Inspect {
             services: vec![object.clone()],
             docker: docker_args.clone(),
             output_args: output_args.clone(),
         };
-        match service::inspect(&service, invocation).await {
+        match service::inspect(&service_args, invocation).await {
             Err(error) if error.code == Some(Code::NotFound) && args.kind.is_none() => {}
             result => return result,
         }
     }
-    let node = node::Inspect { nodes: vec![object], docker: docker_args, output_args };
-    node::inspect(&node, invocation).await.map_err(|error| match error.code {
+    let node_args = node::Inspect { nodes: vec![object], docker: docker_args, output_args };
+    node::inspect(&node_args, invocation).await.map_err(|error| match error.code {
         Some(Code::NotFound) if args.kind.is_none() => Error {
             message: format!("this cluster has no service or node `{}`", one_line(&args.object)),
             ..error

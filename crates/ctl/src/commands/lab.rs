@@ -106,14 +106,14 @@ fn to_cli_error(error: &cluster_lab::LabError) -> Error {
         cluster_lab::LabError::TimedOut { .. } => Exit::TimedOut,
         _ => Exit::Refused,
     };
-    let mut report = Error::caused(error);
+    let mut cli_error = Error::caused(error);
     // A message may include the tail of a log. Its additional lines become causes.
-    let lines: Vec<String> = report.message.lines().map(str::to_owned).collect();
+    let lines: Vec<String> = cli_error.message.lines().map(str::to_owned).collect();
     if let [first, rest @ ..] = lines.as_slice() {
-        report.message.clone_from(first);
-        report.causes.splice(0..0, rest.iter().cloned());
+        cli_error.message.clone_from(first);
+        cli_error.causes.splice(0..0, rest.iter().cloned());
     }
-    Error { exit, ..report }
+    Error { exit, ..cli_error }
 }
 
 fn io_error(action: &str, path: &Path, error: &std::io::Error) -> Error {

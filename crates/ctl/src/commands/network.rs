@@ -81,7 +81,8 @@ struct NetworkView {
     name: String,
     /// Whether the network has no route out of the cluster.
     internal: bool,
-    /// Whether traffic between nodes is encrypted. `None` until the first task decides it.
+    /// Whether traffic between nodes is encrypted, or `None` if that will only be decided when the network gets its
+    /// first task.
     encrypted: Option<bool>,
     /// Whether tasks also have IPv6 addresses.
     ipv6: bool,

@@ -55,7 +55,7 @@ pub struct RouteLogsArgs {
     route: RouteHostArgs,
 
     #[command(flatten)]
-    lines: logs::AccessLogArgs,
+    log_args: logs::AccessLogArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,7 +84,7 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
         RouteCommand::RotateCa(args) => rotate::rotate_ca(args, invocation).await,
         RouteCommand::RotateAcmeKey(args) => rotate::rotate_acme_key(args, invocation).await,
         RouteCommand::Cert(args) => cert::run(args, invocation).await,
-        RouteCommand::Logs(RouteLogsArgs { route, lines }) => {
+        RouteCommand::Logs(RouteLogsArgs { route, log_args: lines }) => {
             logs::print_route_logs(&route.host, lines, invocation).await
         }
         RouteCommand::Pause(RoutePauseArgs { route: RouteHostArgs { host }, message }) => {

@@ -174,6 +174,7 @@ async fn attach(
     if is_terminal(&task) {
         return Ok(Some(task.into()));
     }
+    // `own_command` starts the task's own program instead of an additional process.
     let start = ExecStart { target: task.id, own_command: true, ..start };
     exec::run_attached(start, invocation).await.map(|code| Some(RunOutcome::Exited(code)))
 }
@@ -198,8 +199,8 @@ fn build_spec(
     let mut container = task.container.take().unwrap_or_default();
     let lookup_env = |key: &str| std::env::var(key).ok();
     let env = flags::build_environment(&args.env_file, &args.env, lookup_env, input_warnings)?;
-    let key = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
-    container.env.retain(|entry| !env.iter().any(|new| key(new) == key(entry)));
+    let env_key = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
+    container.env.retain(|entry| !env.iter().any(|new| env_key(new) == env_key(entry)));
     container.env.extend(env);
     container.mounts.retain(|old| !args.mount.iter().any(|new| new.target == old.target));
     container.mounts.extend(args.mount.iter().cloned());
@@ -209,7 +210,7 @@ fn build_spec(
         options.networks.iter_mut().for_each(|network| network.aliases.clear());
     }
     // The stack label lets the job resolve the services of the same stack by their short names.
-    let stack =
+    let stack_label =
         base_spec.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
     let attached_label = args.is_attached().then(|| (ATTACHED_LABEL.to_owned(), "true".to_owned()));
     let container = pb::ContainerSpec {
@@ -243,7 +244,7 @@ fn build_spec(
         task: Some(task),
         job: Some(pb::JobPolicy { ttl_after_finished_ms: ttl, ..Default::default() }),
         priority: base_spec.priority,
-        labels: stack.into_iter().collect(),
+        labels: stack_label.into_iter().collect(),
         ..Default::default()
     })
 }
@@ -280,7 +281,7 @@ fn show_pull_progress(printer: &mut Printer, tasks: &[pb::Task]) {
     let is_preparing = |task: &&pb::Task| task.is(ObservedState::Preparing);
     let messages = tasks.iter().filter(is_preparing).map(|task| task.message.clone());
     let messages: Vec<String> = messages.filter(|message| !message.is_empty()).collect();
-    if printer.can_redraw() && (printer.has_drawn() || !messages.is_empty()) {
+    if printer.can_redraw() && (printer.has_live_display() || !messages.is_empty()) {
         printer.draw(&messages);
     }
 }
@@ -305,7 +306,8 @@ async fn wait_for_task(
                             return Ok(task);
                         }
                     }
-                    // The service was removed, or the manager is stopping: the next request shows which.
+                    // Either the service was removed or the manager is stopping. In the first case, the retry fails
+                    // with `NotFound`.
                     Ok(None) => break Error::unreachable("the manager ended the watch"),
                     Err(status) => break Error::from_status(&status),
                 }
@@ -332,10 +334,10 @@ mod tests {
     use crate::cli::Cli;
     use crate::commands::Command;
 
-    fn spec_from_args(cli_args: &[&str], template: pb::ServiceSpec) -> pb::ServiceSpec {
+    fn spec_from_args(cli_args: &[&str], base_spec: pb::ServiceSpec) -> pb::ServiceSpec {
         let line = ["clusterctl", "run"].iter().chain(cli_args);
         let Command::Run(args) = Cli::parse_from(line).command else { panic!("{cli_args:?}") };
-        build_spec(&args, template, &mut Vec::new()).expect("the spec is valid")
+        build_spec(&args, base_spec, &mut Vec::new()).expect("the spec is valid")
     }
 
     #[test]
@@ -357,10 +359,10 @@ mod tests {
         let labels = [(STACK_LABEL, "shop"), ("route", "web")]
             .map(|(key, value)| (key.into(), value.into()));
         let labels = labels.into();
-        let template =
+        let base_spec =
             pb::ServiceSpec { replicas: 5, task: Some(task), labels, ..Default::default() };
         let cli_args = ["--rm", "--name", "m", "-e", "DB=b", "web:2", "migrate", "-v", "--rm"];
-        let spec = spec_from_args(&cli_args, template);
+        let spec = spec_from_args(&cli_args, base_spec);
         assert_eq!((spec.name.as_str(), spec.replicas, spec.mode()), ("m", 1, Mode::ReplicatedJob));
         assert_eq!(spec.labels.into_values().collect::<Vec<_>>(), ["shop"]);
         let task = spec.task.expect("a task");

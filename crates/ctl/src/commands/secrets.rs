@@ -223,6 +223,7 @@ async fn update(
     let request = UpdateFileRequest { kind, name: name.clone(), content, keep_services };
     let mut client = invocation.client()?;
     let updated = client.update_file(request).await?;
+    // `left` lists the services that keep their old version, and `rolling` the services that are being updated.
     for service in &updated.left {
         let line = format!(
             "warning: service {service} keeps the version that it has; `clusterctl explain {service}` says why"
@@ -242,7 +243,7 @@ async fn update(
     .await
 }
 
-/// The output format of a secret or config.
+/// A secret or config as shown in tables and JSON output.
 #[derive(Debug, Serialize)]
 struct FileView {
     name: String,
@@ -253,6 +254,7 @@ struct FileView {
     template: bool,
     /// The stored versions, oldest first.
     versions: Vec<u32>,
+    /// The services that use the file, each with the version that it uses.
     users: Vec<FileUserView>,
 }
 

@@ -19,7 +19,7 @@ pub struct VersionArgs {
 
 /// Prints the client's version even if no manager responds.
 pub async fn run(args: &VersionArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let local = env!("CARGO_PKG_VERSION");
+    let client_version = env!("CARGO_PKG_VERSION");
     let request = GetClusterRequest { stale: true, ..Default::default() };
     let response = match invocation.client() {
         Ok(mut client) => client.get_cluster(request).await,
@@ -33,14 +33,14 @@ pub async fn run(args: &VersionArgs, invocation: &mut Invocation) -> Result<(), 
     match args.docker.custom_format() {
         Some(format) => {
             let versions =
-                json!({ "Client": { "Version": local }, "Server": { "Version": server } });
+                json!({ "Client": { "Version": client_version }, "Server": { "Version": server } });
             printer.formatted_object(&versions, format)?;
         }
         None if args.output == OutputFormat::Json => {
-            printer.json(&json!({ "client": local, "cluster": server }))?;
+            printer.json(&json!({ "client": client_version, "cluster": server }))?;
         }
         None => printer.write_stdout(
-            format_pairs(&[("client", local.to_owned()), ("cluster", server)]).as_bytes(),
+            format_pairs(&[("client", client_version.to_owned()), ("cluster", server)]).as_bytes(),
         )?,
     }
     failure.map_or(Ok(()), Err)

@@ -92,13 +92,13 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
         VolumeCommand::Move(args) => move_part::run(args, invocation).await,
         VolumeCommand::Reset(args) => {
             let mut client = invocation.client()?;
-            for_each(invocation, &args.parts, async |invocation, text| {
-                if let Some((part_name, number)) = set_aside::parse(text)? {
+            for_each(invocation, &args.parts, async |invocation, part_arg| {
+                if let Some((part_name, number)) = set_aside::parse(part_arg)? {
                     return set_aside::remove(part_name, number, invocation).await;
                 }
-                let (volume, part) = split_part_name(text);
-                let reset = client.reset_volume(ResetVolumeRequest { volume, part }).await?;
-                invocation.printer.print_line(&reset.part)
+                let (volume, part) = split_part_name(part_arg);
+                let response = client.reset_volume(ResetVolumeRequest { volume, part }).await?;
+                invocation.printer.print_line(&response.part)
             })
             .await
         }

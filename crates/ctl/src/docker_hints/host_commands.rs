@@ -1,5 +1,5 @@
 //! Hints for `docker swarm init` and `docker swarm join`. Their equivalents are not `clusterctl` commands, but run on
-//! the host that joins. Each hint gives that command, with the user's arguments.
+//! the host that founds or joins the cluster. Each hint gives the equivalent command, with the user's arguments.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -38,8 +38,8 @@ fn first_positional(args: &[String]) -> Option<&str> {
 fn address_flag(args: &[String], name: &str) -> Option<String> {
     let address = flag_value(args, name)?;
     let address = address.strip_suffix(":2377").unwrap_or(address);
-    let is_address = address.parse::<IpAddr>().is_ok() || address.parse::<SocketAddr>().is_ok();
-    Some(if is_address { address.to_owned() } else { "IP".to_owned() })
+    let is_ip = address.parse::<IpAddr>().is_ok() || address.parse::<SocketAddr>().is_ok();
+    Some(if is_ip { address.to_owned() } else { "IP".to_owned() })
 }
 
 pub fn init_hint(args: &[String]) -> String {

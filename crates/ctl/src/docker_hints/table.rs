@@ -1,6 +1,7 @@
-//! Maps Docker's commands and flags to their equivalents here.
+//! Maps Docker's commands and flags to their `clusterctl` equivalents.
 //!
-//! Remove an entry once its command or flag exists here. A test reports such commands.
+//! Remove an entry once `clusterctl` has its command or flag. A test reports obsolete entries for commands, but not for
+//! flags.
 
 use super::host_commands;
 
@@ -265,15 +266,17 @@ pub const FLAGS: &[(&str, &str, FlagMapping)] = &[
 
 /// Looks up the longest matching prefix of `path`. Returns its length in words and its mapping.
 pub fn find_command(path: &[&str]) -> Option<(usize, &'static CommandMapping)> {
-    (1..=path.len()).rev().find_map(|count| {
-        let prefix = path[..count].join(" ");
-        let found = COMMANDS.iter().find(|(word, _)| *word == prefix);
-        found.map(|(_, mapping)| (count, mapping))
+    (1..=path.len()).rev().find_map(|word_count| {
+        let prefix = path[..word_count].join(" ");
+        let found = COMMANDS.iter().find(|(entry_path, _)| *entry_path == prefix);
+        found.map(|(_, mapping)| (word_count, mapping))
     })
 }
 
-pub fn find_flag(path: &str, input: &str) -> Option<&'static FlagMapping> {
+pub fn find_flag(path: &str, flag_name: &str) -> Option<&'static FlagMapping> {
     let noun = path.split(' ').next().unwrap_or_default();
-    let lookup = |path: &str| FLAGS.iter().find(|(word, flag, _)| *word == path && *flag == input);
+    let lookup = |path: &str| {
+        FLAGS.iter().find(|(entry_path, flag, _)| *entry_path == path && *flag == flag_name)
+    };
     lookup(path).or_else(|| lookup(noun)).map(|(_, _, mapping)| mapping)
 }

@@ -110,9 +110,9 @@ fn manager_hints_name_existing_commands() {
     let root = Cli::command();
     for line in commands {
         // The words after a leaf command are its arguments.
-        let verb = line.split(' ').try_fold(&root, |command, word| {
+        let leaf = line.split(' ').try_fold(&root, |command, word| {
             if command.has_subcommands() { command.find_subcommand(word) } else { Some(command) }
         });
-        assert!(verb.is_some_and(|verb| !verb.has_subcommands()), "no `clusterctl {line}`");
+        assert!(leaf.is_some_and(|verb| !verb.has_subcommands()), "no `clusterctl {line}`");
     }
 }

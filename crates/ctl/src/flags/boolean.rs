@@ -10,5 +10,5 @@ pub fn bool_parser() -> impl TypedValueParser<Value = bool> {
     let words = [TRUE_VALUES, FALSE_VALUES]
         .map(|[word, aliases @ ..]| PossibleValue::new(word).aliases(aliases));
     PossibleValuesParser::new(words)
-        .map(|word| TRUE_VALUES.iter().any(|yes| yes.eq_ignore_ascii_case(&word)))
+        .map(|word| TRUE_VALUES.iter().any(|spelling| spelling.eq_ignore_ascii_case(&word)))
 }

@@ -52,22 +52,22 @@ pub fn build_environment(
 
 fn resolve_variable(
     text: &str,
-    flag: &str,
+    origin: &str,
     lookup_env: &impl Fn(&str) -> Option<String>,
 ) -> Result<String, Error> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
-    check_key(key, value).map_err(|problem| Error::usage(format!("{flag}: {problem}")))?;
+    check_key(key, value).map_err(|problem| Error::usage(format!("{origin}: {problem}")))?;
     if text.contains('=') {
         return Ok(text.to_owned());
     }
     lookup_env(text).map(|value| format!("{text}={value}")).ok_or_else(|| {
-        Error::usage(format!("{flag}: `{}` is not set in this environment", excerpt(text)))
+        Error::usage(format!("{origin}: `{}` is not set in this environment", excerpt(text)))
             .hint(format!("write {}=VALUE, or set it before", excerpt(text)))
     })
 }
 
 fn read_env_file(path: &Path, flag: &str) -> Result<String, Error> {
-    // A file may be larger than the environment, since comments do not count.
+    // A file may be larger than the limit for the environment, since its comments do not count towards that limit.
     let max_bytes = u64::try_from(ENVIRONMENT_BYTES_MAX).unwrap_or(u64::MAX) * 4;
     let read = File::open(path).and_then(|file| cluster_input::text::read(file, max_bytes));
     read.map_err(|error| match error.kind() {
@@ -94,18 +94,18 @@ mod tests {
         texts.iter().map(|text| (*text).to_owned()).collect()
     }
 
-    fn pairs(pairs: &[&str]) -> Result<Vec<String>, Error> {
+    fn env_from_pairs(pairs: &[&str]) -> Result<Vec<String>, Error> {
         let owned = strings(pairs);
         build_environment(NO_FILES, &owned, lookup_env, &mut Vec::new())
     }
 
     #[test]
     fn bare_key_is_read_from_process_environment() {
-        assert_eq!(pairs(&["A=1", "HOME", "A=2=3"]).unwrap(), ["A=2=3", "HOME=/root"]);
-        let error = pairs(&["NOPE"]).unwrap_err();
+        assert_eq!(env_from_pairs(&["A=1", "HOME", "A=2=3"]).unwrap(), ["A=2=3", "HOME=/root"]);
+        let error = env_from_pairs(&["NOPE"]).unwrap_err();
         assert_eq!(error.exit.code(), 2);
         assert!(error.message.contains("--env") && error.message.contains("NOPE"));
-        assert!(pairs(&["=x"]).is_err());
+        assert!(env_from_pairs(&["=x"]).is_err());
     }
 
     #[test]
@@ -147,7 +147,7 @@ mod tests {
         let error =
             build_environment(&[file.path()], &[], lookup_env, &mut Vec::new()).unwrap_err();
         assert!(error.message.contains("--env-file"), "{error}");
-        let error = pairs(&[&format!("A={}", "x".repeat(300 << 10))]).unwrap_err();
+        let error = env_from_pairs(&[&format!("A={}", "x".repeat(300 << 10))]).unwrap_err();
         assert!(error.message.contains("more than"), "{error}");
         assert!(
             build_environment(&["/nonexistent/env"], &[], lookup_env, &mut Vec::new()).is_err()

@@ -16,15 +16,15 @@ pub fn read_text_file(flag: &str, path: &Path) -> Result<String, Error> {
 }
 
 /// Returns only the file's PEM blocks of the given kind. Some tools store the private key in the certificate file, and
-/// it must not be sent as a certificate.
+/// the key must not be sent with the certificate.
 pub fn read_pem(flag: &str, path: &Path, kind: &str) -> Result<String, Error> {
-    let (mut blocks, mut is_inside) = (String::new(), false);
+    let (mut blocks, mut is_in_block) = (String::new(), false);
     for line in read_text_file(flag, path)?.lines().map(str::trim) {
-        is_inside |= line.starts_with("-----BEGIN ") && line.ends_with(&format!(" {kind}-----"));
-        if is_inside {
+        is_in_block |= line.starts_with("-----BEGIN ") && line.ends_with(&format!(" {kind}-----"));
+        if is_in_block {
             blocks.extend([line, "\n"]);
         }
-        is_inside &= !line.starts_with("-----END ");
+        is_in_block &= !line.starts_with("-----END ");
     }
     let path = path.display();
     if blocks.is_empty() {

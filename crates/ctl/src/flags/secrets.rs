@@ -27,20 +27,20 @@ pub fn read_secret_content(
         })?),
     };
     let mut content = Vec::new();
-    let max = kind.bytes_max();
+    let max_bytes = kind.bytes_max();
     // Read one byte beyond the limit to detect oversized content.
-    reader.take(max as u64 + 1).read_to_end(&mut content).map_err(|error| {
+    reader.take(max_bytes as u64 + 1).read_to_end(&mut content).map_err(|error| {
         Error::usage(format!("reading {}", path.display())).cause(error.to_string())
     })?;
     if content.is_empty() {
         return Err(Error::usage(format!("{} is empty", path.display())));
     }
-    if content.len() > max {
-        let message = format!("{} is larger than {} KiB", path.display(), max >> 10);
+    if content.len() > max_bytes {
+        let message = format!("{} is larger than {} KiB", path.display(), max_bytes >> 10);
         return Err(Error::usage(message).hint("put large files into the image or a volume"));
     }
-    let lines = content.iter().filter(|byte| **byte == b'\n').count();
-    if kind == FileKind::Secret && lines == 1 && content.ends_with(b"\n") {
+    let newline_count = content.iter().filter(|byte| **byte == b'\n').count();
+    if kind == FileKind::Secret && newline_count == 1 && content.ends_with(b"\n") {
         printer.message(
             "it ends with a line break, which is stored too; `printf %s TEXT` prints none",
         );

@@ -43,13 +43,13 @@ fn unreachable_manager_fails_over_to_the_next() {
 #[test]
 fn client_waits_for_a_starting_manager() {
     let ca = ca("c1");
-    let starting = TcpListener::bind("127.0.0.1:0").unwrap();
-    let context = context_for(&ca, &[starting.local_addr().unwrap()]);
+    let proxy = TcpListener::bind("127.0.0.1:0").unwrap();
+    let context = context_for(&ca, &[proxy.local_addr().unwrap()]);
     let manager = FakeManager::start(&ca, ManagerScript::default());
     let address = manager.address;
     std::thread::spawn(move || {
         // The first two connections are closed at once, and later ones reach the manager.
-        for client in starting.incoming().skip(2).flatten() {
+        for client in proxy.incoming().skip(2).flatten() {
             let server = TcpStream::connect(address).unwrap();
             let requests = (client.try_clone().unwrap(), server.try_clone().unwrap());
             for (mut from, mut to) in [requests, (server, client)] {
@@ -64,13 +64,13 @@ fn client_waits_for_a_starting_manager() {
 #[test]
 fn unresponsive_managers_do_not_exhaust_the_timeout() {
     let ca = ca("c1");
-    // The kernel accepts these connections but nothing responds, as with frozen managers. Dialled sequentially, for 3 s
-    // each, they would use up the whole timeout.
-    let frozen: Vec<TcpListener> =
+    // The kernel accepts these connections but nothing responds, as with managers that hang. Dialled sequentially, for
+    // 3 s each, they would use up the whole timeout.
+    let silent_listeners: Vec<TcpListener> =
         (0..21).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
     let manager = FakeManager::start(&ca, ManagerScript::default());
     let mut addresses: Vec<SocketAddr> =
-        frozen.iter().map(|listener| listener.local_addr().unwrap()).collect();
+        silent_listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
     addresses.push(manager.address);
     let output = clusterctl(
         &context_for(&ca, &addresses),
@@ -113,8 +113,8 @@ fn busy_manager_is_retried() {
 #[test]
 fn unresponsive_manager_times_out() {
     let ca = ca("c1");
-    let frozen = TcpListener::bind("127.0.0.1:0").unwrap();
-    let context = context_for(&ca, &[frozen.local_addr().unwrap()]);
+    let silent_listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let context = context_for(&ca, &[silent_listener.local_addr().unwrap()]);
     let output = clusterctl(&context, &["--timeout", "300ms", "cluster", "info"]);
     assert_eq!(output.code, 3, "{}", output.err);
     assert!(output.err.contains("did not answer within 300ms"), "{}", output.err);
@@ -135,14 +135,14 @@ fn non_tls_port_is_diagnosed() {
     let ca = ca("c1");
     let web = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = web.local_addr().unwrap();
-    let served = std::thread::spawn(move || {
+    let server_thread = std::thread::spawn(move || {
         use std::io::{Read, Write};
         let (mut stream, _) = web.accept().unwrap();
         let _ = stream.read(&mut [0; 64]);
         let _ = stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n");
     });
     let output = cluster_info(&context_for(&ca, &[address]));
-    served.join().unwrap();
+    server_thread.join().unwrap();
     assert_eq!(output.code, 3);
     assert!(
         output.err.contains("does not speak TLS") && output.err.contains("addresses"),
@@ -282,7 +282,8 @@ fn sole_manager_gets_full_timeout_despite_missed_pings() {
     assert_eq!(manager.received::<ListImagesRequest>().len(), 1);
 }
 
-/// These lists are not paginated: 100 images on each of 5,000 nodes, and a volume with parts for 50,000 tasks.
+/// The image and volume lists are not paginated. The largest cases are 100 images on each of 5,000 nodes, and a volume
+/// with one part (node-local instance) for each of 50,000 tasks.
 #[test]
 fn largest_unpaginated_responses_are_accepted() {
     let image = |number: u64| StoredImage {

@@ -56,7 +56,7 @@ pub fn parse_format(text: &str) -> Result<DockerFormat, String> {
 }
 
 fn parse(text: &str) -> Result<DockerFormat, String> {
-    // Shells pass these escape sequences on literally, so expand them here.
+    // Shells pass `\t` and `\n` on literally, so expand them here.
     let text = text.replace("\\t", "\t").replace("\\n", "\n");
     match text.trim() {
         "" | "table" | "pretty" => Ok(DockerFormat::Standard),
@@ -170,10 +170,10 @@ mod tests {
         ] {
             assert_eq!(printed(format).unwrap(), expected, "{format}");
         }
-        let first =
+        let first_row =
             r#"{"DesiredState":"running","Error":"","Hostname":"web-host","ID":"a1","Name":"web"}"#;
         for format in ["json", "{{json .}}"] {
-            assert_eq!(printed(format).unwrap().lines().next(), Some(first), "{format}");
+            assert_eq!(printed(format).unwrap().lines().next(), Some(first_row), "{format}");
         }
         assert!(printed("table").unwrap().starts_with("ID   NAME"));
     }

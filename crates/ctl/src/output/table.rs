@@ -83,21 +83,21 @@ impl Table {
 
     /// Renders the table for a terminal that is `max_width` characters wide.
     pub fn render_for_width(&self, max_width: usize) -> String {
-        let all: Vec<usize> = (0..self.header.len()).collect();
-        if self.width(&all, GAP) <= max_width {
+        let all_columns: Vec<usize> = (0..self.header.len()).collect();
+        if self.width(&all_columns, GAP) <= max_width {
             return self.to_string();
         }
-        if let Some(kept) = self.drop_until_fit(all.clone(), max_width) {
+        if let Some(kept) = self.drop_until_fit(all_columns.clone(), max_width) {
             return self.render(&kept, NARROW_GAP, None);
         }
-        let (last, others) = all.split_last().expect("a table has columns");
+        let (last, others) = all_columns.split_last().expect("a table has columns");
         if self.wrap_last_column {
             let kept = self
                 .drop_until_fit(others.to_vec(), max_width)
                 .unwrap_or_else(|| self.required_columns(others.to_vec()));
             self.render(&kept, NARROW_GAP, Some(*last))
         } else {
-            self.render(&self.required_columns(all), NARROW_GAP, None)
+            self.render(&self.required_columns(all_columns), NARROW_GAP, None)
         }
     }
 
@@ -127,14 +127,14 @@ impl Table {
     }
 
     fn width(&self, columns: &[usize], gap: usize) -> usize {
-        let cells: usize = columns.iter().map(|column| self.column_width(*column)).sum();
+        let cells_width: usize = columns.iter().map(|column| self.column_width(*column)).sum();
         // The `…` marker for dropped columns takes two more characters.
-        let marker = if columns.len() < self.header.len() { 2 } else { 0 };
-        cells + gap * columns.len().saturating_sub(1) + marker
+        let marker_width = if columns.len() < self.header.len() { 2 } else { 0 };
+        cells_width + gap * columns.len().saturating_sub(1) + marker_width
     }
 
     fn render(&self, columns: &[usize], gap: usize, wrapped_column: Option<usize>) -> String {
-        let visible = columns.len() + usize::from(wrapped_column.is_some());
+        let visible_count = columns.len() + usize::from(wrapped_column.is_some());
         let widths: Vec<usize> = columns.iter().map(|column| self.column_width(*column)).collect();
         let mut text = String::new();
         for (index, row) in self.header_and_rows().enumerate() {
@@ -144,13 +144,13 @@ impl Table {
                 line.push_str(&format!("{cell:width$}{:gap$}", ""));
             }
             text.push_str(line.trim_end());
-            if index == 0 && visible < self.header.len() {
+            if index == 0 && visible_count < self.header.len() {
                 text.push_str(" …");
             }
             text.push('\n');
-            let below =
+            let wrapped_cell =
                 wrapped_column.and_then(|column| row.get(column)).filter(|cell| !cell.is_empty());
-            if let Some(cell) = below.filter(|_| index > 0) {
+            if let Some(cell) = wrapped_cell.filter(|_| index > 0) {
                 text.push_str(&format!("{INDENT}{cell}\n"));
             }
         }
@@ -160,8 +160,8 @@ impl Table {
 
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all: Vec<usize> = (0..self.header.len()).collect();
-        f.write_str(&self.render(&all, GAP, None))
+        let all_columns: Vec<usize> = (0..self.header.len()).collect();
+        f.write_str(&self.render(&all_columns, GAP, None))
     }
 }
 

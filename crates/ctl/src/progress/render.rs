@@ -33,8 +33,8 @@ pub fn full_display(view: &ProgressView, max_lines: usize) -> Vec<String> {
     lines
 }
 
-/// Renders the changes since the previous view, for logs and pipes. Failure reasons are omitted, because the end of the
-/// wait reports them once.
+/// Renders the changes since the previous view, for logs and pipes. Failure reasons are omitted, because the command
+/// reports them once when it stops waiting.
 pub fn changed_lines(before: &ProgressView, after: &ProgressView) -> Vec<String> {
     let mut lines = Vec::new();
     if before.rollout != after.rollout && !after.rollout.is_empty() {

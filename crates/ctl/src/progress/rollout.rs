@@ -1,5 +1,5 @@
-//! Tracks a service's rollout during a wait: whether the awaited change caused it, and how its state affects the
-//! verdict.
+//! Tracks a service's rollout while the CLI waits for a change to converge: whether that change caused the rollout, and
+//! whether the rollout's state ends the wait.
 
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
@@ -25,7 +25,6 @@ pub struct ServiceBaseline {
 pub(super) struct RolloutTracker {
     baseline: ServiceBaseline,
     current: Option<pb::Rollout>,
-    /// The service's name.
     service_name: String,
     /// The reason why the managers aborted the update and rolled it back.
     rollback_reason: Option<String>,
@@ -41,7 +40,7 @@ impl RolloutTracker {
         self.service_name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
         if let Some(rollout) =
             self.current.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
-            && self.is_after_change()
+            && self.started_since_change()
             && !self.baseline.is_rollback
             && self.rollback_reason.is_none()
         {
@@ -50,7 +49,7 @@ impl RolloutTracker {
     }
 
     /// Returns whether the current rollout started with or after the awaited change.
-    fn is_after_change(&self) -> bool {
+    fn started_since_change(&self) -> bool {
         let identity = |rollout: &pb::Rollout| {
             (rollout.kind.clone(), rollout.from, rollout.to, rollout.started_at_ms)
         };
@@ -91,7 +90,7 @@ impl RolloutTracker {
             .rollout
             .as_ref()
             .is_some_and(|previous| previous.is(RolloutState::Running));
-        Some(if self.is_after_change() || (was_running && rollout.is(RolloutState::Paused)) {
+        Some(if self.started_since_change() || (was_running && rollout.is(RolloutState::Paused)) {
             let next_steps = match rollout.typed() {
                 Some(RolloutState::Completed) => ROLLED_BACK_HINT.to_owned(),
                 _ => self.next_steps(rollout),
@@ -132,11 +131,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pause_of_a_joined_rollout_fails_the_command() {
+    fn pause_of_earlier_rollout_fails_only_if_it_was_running() {
         let rollout = |state: &str| Some(pb::Rollout { state: state.into(), ..Default::default() });
-        let verdict = |before| {
+        let verdict = |old_state| {
             let mut tracker = RolloutTracker::new(ServiceBaseline {
-                rollout: rollout(before),
+                rollout: rollout(old_state),
                 ..ServiceBaseline::default()
             });
             tracker.observe(&pb::Service { rollout: rollout("paused"), ..Default::default() });

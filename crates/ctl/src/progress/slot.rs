@@ -46,7 +46,8 @@ pub struct SlotProgress {
 pub struct SlotTasks<'a> {
     /// Tasks of the current revision.
     pub current: Vec<&'a pb::Task>,
-    /// The tasks in `current` that failed, except for failures that predate the change.
+    /// The tasks in `current` that failed, except for failures that predate the service change that the CLI is waiting
+    /// for.
     pub failed: Vec<&'a pb::Task>,
     /// The task of an older revision that still occupies the slot.
     pub outdated: Option<&'a pb::Task>,
@@ -92,11 +93,11 @@ impl SlotProgress {
                 self.exited_cleanly = exited_cleanly(failed);
             }
         }
-        // During a rollback, a slot that is waiting for its turn has an old, stopped task of the current revision.
-        // Ignore that task.
-        let is_history =
+        // During a rollback, the revision that is restored is the current one. A slot that is waiting for its turn may
+        // still have a stopped task from the earlier deployment of that revision. Ignore that task.
+        let is_leftover =
             |task: &&pb::Task| tasks.outdated.is_some() && task.is(ObservedState::Shutdown);
-        let task = representative_task(&tasks.current).filter(|task| !is_history(task));
+        let task = representative_task(&tasks.current).filter(|task| !is_leftover(task));
         let progress_key = task.map(progress_key).unwrap_or_default();
         let progressed = progress_key != self.progress_key;
         if progressed {
@@ -151,7 +152,7 @@ impl SlotProgress {
     }
 }
 
-/// Returns whether the task is desired and has not terminated.
+/// Returns whether the task is meant to run, now or later, and has not terminated.
 pub fn occupies_slot(task: &pb::Task) -> bool {
     task.is_any(&[DesiredState::Ready, DesiredState::Running, DesiredState::Complete])
         && !is_terminal(task)
@@ -211,8 +212,8 @@ fn failure_reason(task: &pb::Task) -> String {
     }
 }
 
-/// Returns whether the worker is retrying a failed image pull. Otherwise the message of a preparing task reports
-/// progress.
+/// Returns whether the worker is retrying a failed image pull. This is the case if a preparing task has a message that
+/// is not a report of pull progress.
 fn is_retrying_pull(task: &pb::Task) -> bool {
     let is_progress = conditions::from_task(task).reason == Some(StatusReason::Pulling);
     task.is(ObservedState::Preparing) && !task.message.is_empty() && !is_progress

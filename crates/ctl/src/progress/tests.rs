@@ -36,8 +36,9 @@ impl TrackerFixture {
 
     fn observe(&mut self, ms: u64, tasks: &[pb::Task]) -> ProgressVerdict {
         let now = self.at(ms);
-        let old = |task: &&pb::Task| occupies_slot(task) && task.revision != self.service.revision;
-        self.service.outdated = count_u32(tasks.iter().filter(old));
+        let is_outdated =
+            |task: &&pb::Task| occupies_slot(task) && task.revision != self.service.revision;
+        self.service.outdated = count_u32(tasks.iter().filter(is_outdated));
         self.tracker.observe(&self.service, tasks, now);
         self.tracker.verdict(now)
     }
@@ -65,7 +66,7 @@ fn is_waiting(verdict: &ProgressVerdict) -> bool {
 }
 
 #[test]
-fn slot_with_history_awaits_its_turn_in_rollback() {
+fn slot_with_stopped_task_awaits_its_turn_in_rollback() {
     let mut fixture = TrackerFixture::new(1, Some(2));
     fixture.service.rollout = Some(pb::Rollout { state: "running".into(), ..Default::default() });
     let outdated = pb::Task { revision: 2, ..task("b", 1, "running", "running") };
@@ -76,18 +77,24 @@ fn slot_with_history_awaits_its_turn_in_rollback() {
 
 #[test]
 fn only_new_tasks_need_settle_time() {
-    let run = |slot: u32| task(&slot.to_string(), slot, "running", "running");
+    let running_task = |slot: u32| task(&slot.to_string(), slot, "running", "running");
     let mut created = TrackerFixture::new(2, None);
-    assert!(is_waiting(&created.observe(0, &[run(1), run(2)])));
-    assert!(is_waiting(&created.observe(99, &[run(1), run(2)])));
-    assert_eq!(created.observe(100, &[run(1), run(2)]), ProgressVerdict::Converged);
+    assert!(is_waiting(&created.observe(0, &[running_task(1), running_task(2)])));
+    assert!(is_waiting(&created.observe(99, &[running_task(1), running_task(2)])));
+    assert_eq!(
+        created.observe(100, &[running_task(1), running_task(2)]),
+        ProgressVerdict::Converged
+    );
     let mut scaled_down = TrackerFixture::new(1, Some(1));
-    assert!(is_waiting(&scaled_down.observe(0, &[run(1), run(2)])));
-    assert_eq!(scaled_down.observe(10, &[run(1)]), ProgressVerdict::Converged);
+    assert!(is_waiting(&scaled_down.observe(0, &[running_task(1), running_task(2)])));
+    assert_eq!(scaled_down.observe(10, &[running_task(1)]), ProgressVerdict::Converged);
     let mut scaled_up = TrackerFixture::new(2, Some(1));
-    assert!(is_waiting(&scaled_up.observe(0, &[run(1)])));
-    assert!(is_waiting(&scaled_up.observe(10, &[run(1), run(2)])));
-    assert_eq!(scaled_up.observe(110, &[run(1), run(2)]), ProgressVerdict::Converged);
+    assert!(is_waiting(&scaled_up.observe(0, &[running_task(1)])));
+    assert!(is_waiting(&scaled_up.observe(10, &[running_task(1), running_task(2)])));
+    assert_eq!(
+        scaled_up.observe(110, &[running_task(1), running_task(2)]),
+        ProgressVerdict::Converged
+    );
 }
 
 #[test]
@@ -127,8 +134,10 @@ fn repeated_failures_report_the_last_error() {
     assert!(is_waiting(&fixture.observe(0, &[failed("a", 7), task("b", 1, "running", "running")])));
     assert!(is_waiting(&fixture.observe(100, &[failed("a", 7), failed("b", 7)])));
     // The task history drops the oldest failure, but the tracker still counts it.
-    let third = [failed("b", 7), failed("c", 9), task("d", 1, "ready", "ready")];
-    let ProgressVerdict::Failing { reason, .. } = fixture.observe(1_000, &third) else { panic!() };
+    let later_tasks = [failed("b", 7), failed("c", 9), task("d", 1, "ready", "ready")];
+    let ProgressVerdict::Failing { reason, .. } = fixture.observe(1_000, &later_tasks) else {
+        panic!()
+    };
     assert_eq!(reason, "slot 1 failed 3 times, last: exited with code 9 (on w1)");
 }
 
@@ -179,7 +188,8 @@ fn warning_of_running_task_is_shown() {
     assert_eq!(lines[1], "1/1: running   port 9000 is published, but nothing listens on it");
 }
 
-/// An image exposes its port for all of its commands, such as a migration that ships with a web server.
+/// An image exposes its port whichever command it runs. For example, a migration that runs from a web server's image
+/// never listens on the port.
 #[test]
 fn unused_image_port_does_not_fail_the_wait() {
     let observe_in_mode = |mode: Mode| {
@@ -395,10 +405,10 @@ fn failures_are_ignored_while_rollout_is_active() {
     fixture.service.revision = 2;
     fixture.service.rollout = rollout("update", "running");
     let failed = |id: &str| pb::Task { revision: 2, ..failed(id, 7) };
-    let four = [failed("a"), failed("b"), failed("c"), failed("d")];
-    assert!(is_waiting(&fixture.observe(0, &four)));
+    let failures = [failed("a"), failed("b"), failed("c"), failed("d")];
+    assert!(is_waiting(&fixture.observe(0, &failures)));
     fixture.service.rollout = rollout("update", "completed");
-    assert!(matches!(fixture.observe(100, &four), ProgressVerdict::Failing { .. }));
+    assert!(matches!(fixture.observe(100, &failures), ProgressVerdict::Failing { .. }));
 }
 
 #[test]
@@ -434,13 +444,13 @@ fn wait_continues_until_rollout_completes() {
 #[test]
 fn unready_task_does_not_count_as_running() {
     let mut fixture = TrackerFixture::new(1, None);
-    let mut warming = task("a", 1, "running", "running");
-    warming.ready = false;
-    assert!(is_waiting(&fixture.observe(0, &[warming.clone()])));
+    let mut unready = task("a", 1, "running", "running");
+    unready.ready = false;
+    assert!(is_waiting(&fixture.observe(0, &[unready.clone()])));
     assert_eq!(fixture.tracker.view().lines[0].state, "not ready");
     assert!(matches!(fixture.tracker.verdict(fixture.at(60_000)), ProgressVerdict::Stuck { .. }));
-    warming.ready = true;
-    fixture.observe(60_000, &[warming]);
+    unready.ready = true;
+    fixture.observe(60_000, &[unready]);
     assert_eq!(fixture.tracker.verdict(fixture.at(60_100)), ProgressVerdict::Converged);
 }
 
@@ -474,8 +484,8 @@ fn job_times_out_only_while_pending() {
         fixture.tracker.verdict(fixture.at(10_000_000)),
         ProgressVerdict::Waiting { until: None }
     );
-    let backs_off = task("b", 2, "ready", "ready");
-    fixture.observe(0, &[running.clone(), backs_off]);
+    let backing_off = task("b", 2, "ready", "ready");
+    fixture.observe(0, &[running.clone(), backing_off]);
     assert!(is_waiting(&fixture.tracker.verdict(fixture.at(10_000_000))));
     fixture.observe(0, &[running, task("c", 3, "running", "pending")]);
     assert!(matches!(fixture.tracker.verdict(fixture.at(60_000)), ProgressVerdict::Stuck { .. }));

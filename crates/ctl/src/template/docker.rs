@@ -1,5 +1,5 @@
-//! Converts views to objects with the field names of Docker's API, for templates such as `{{.Spec.Name}}`. Only the
-//! common fields are included; `--output json` has all fields, under our own names.
+//! Converts the client's views (our JSON output types) to objects with the field names of Docker's API, for templates
+//! such as `{{.Spec.Name}}`. Only the common fields are included; `--output json` has all fields, under our own names.
 
 use cluster_client::view::{
     ClusterView, NodeView, PortView, ResourcesView, RolloutView, ServiceView, UpdateView,
@@ -90,16 +90,16 @@ fn mode(view: &ServiceView) -> Value {
     }
 }
 
-fn update_config(update_config: &UpdateView) -> Value {
+fn update_config(config: &UpdateView) -> Value {
     // Parallelism is a JSON number, unless it is a percentage.
-    let parallelism = update_config.parallelism.parse::<u64>().map(Value::from);
+    let parallelism = config.parallelism.parse::<u64>().map(Value::from);
     json!({
-        "Parallelism": parallelism.unwrap_or_else(|_| update_config.parallelism.as_str().into()),
-        "Delay": update_config.delay_ms * NANOS_PER_MS,
-        "Monitor": update_config.monitor_ms * NANOS_PER_MS,
-        "FailureAction": update_config.failure_action,
-        "MaxFailureRatio": update_config.max_failure_ratio,
-        "Order": update_config.order,
+        "Parallelism": parallelism.unwrap_or_else(|_| config.parallelism.as_str().into()),
+        "Delay": config.delay_ms * NANOS_PER_MS,
+        "Monitor": config.monitor_ms * NANOS_PER_MS,
+        "FailureAction": config.failure_action,
+        "MaxFailureRatio": config.max_failure_ratio,
+        "Order": config.order,
     })
 }
 
@@ -117,12 +117,12 @@ fn update_status(rollout: &RolloutView) -> Value {
     })
 }
 
-fn port_config(port_config: &PortView) -> Value {
+fn port_config(port: &PortView) -> Value {
     json!({
-        "Protocol": port_config.protocol,
-        "TargetPort": port_config.target,
-        "PublishedPort": port_config.published,
-        "PublishMode": port_config.mode,
+        "Protocol": port.protocol,
+        "TargetPort": port.target,
+        "PublishedPort": port.published,
+        "PublishMode": port.mode,
     })
 }
 

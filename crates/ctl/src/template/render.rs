@@ -6,31 +6,31 @@ use super::{Operand, PipelineCall, Template, TemplateNode};
 
 impl Template {
     pub fn render(&self, data: &Value) -> Result<String, String> {
-        let mut text = String::new();
-        render_nodes(&self.0, data, &mut text)?;
-        Ok(text)
+        let mut output = String::new();
+        render_nodes(&self.0, data, &mut output)?;
+        Ok(output)
     }
 }
 
-fn render_nodes(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Result<(), String> {
+fn render_nodes(nodes: &[TemplateNode], data: &Value, output: &mut String) -> Result<(), String> {
     for node in nodes {
         match node {
-            TemplateNode::Text(literal) => text.push_str(literal),
+            TemplateNode::Text(literal) => output.push_str(literal),
             TemplateNode::Print(pipeline) => {
-                text.push_str(&format_value(&evaluate(pipeline, data)?))
+                output.push_str(&format_value(&evaluate(pipeline, data)?))
             }
             TemplateNode::If { condition, then, otherwise } => {
                 let branch = if is_falsy(&evaluate(condition, data)?) { otherwise } else { then };
-                render_nodes(branch, data, text)?;
+                render_nodes(branch, data, output)?;
             }
             TemplateNode::Range { collection, body, otherwise } => {
                 match evaluate(collection, data)? {
-                    empty if is_falsy(&empty) => render_nodes(otherwise, data, text)?,
+                    empty if is_falsy(&empty) => render_nodes(otherwise, data, output)?,
                     Value::Array(items) => {
-                        items.iter().try_for_each(|item| render_nodes(body, item, text))?;
+                        items.iter().try_for_each(|item| render_nodes(body, item, output))?;
                     }
                     Value::Object(items) => {
-                        items.values().try_for_each(|item| render_nodes(body, item, text))?;
+                        items.values().try_for_each(|item| render_nodes(body, item, output))?;
                     }
                     other => {
                         return Err(format!(
@@ -46,7 +46,7 @@ fn render_nodes(nodes: &[TemplateNode], data: &Value, text: &mut String) -> Resu
 }
 
 fn evaluate(pipeline: &[PipelineCall], data: &Value) -> Result<Value, String> {
-    let mut last: Option<Value> = None;
+    let mut piped: Option<Value> = None;
     for PipelineCall { function, operands } in pipeline {
         let mut args = operands
             .iter()
@@ -55,13 +55,13 @@ fn evaluate(pipeline: &[PipelineCall], data: &Value) -> Result<Value, String> {
                 Operand::Literal(value) => Ok(value.clone()),
             })
             .collect::<Result<Vec<Value>, String>>()?;
-        args.extend(last.take());
-        last = match function {
+        args.extend(piped.take());
+        piped = match function {
             Some(function) => Some(function.call(&args)?),
             None => args.into_iter().next(),
         };
     }
-    Ok(last.unwrap_or_default())
+    Ok(piped.unwrap_or_default())
 }
 
 /// Resolves a field path. Capitalized names are fields and must exist; other names are user-defined keys, such as

@@ -47,7 +47,7 @@ pub struct ManagerScript {
     pub tasks: pb::ListTasksResponse,
     pub nodes: Vec<types::Node>,
     pub watch: Vec<pb::WatchServiceResponse>,
-    /// Ends watches after the last response, instead of keeping them open.
+    /// Ends a watch after its last response, as if the service had been removed. Later requests fail with "not found".
     pub watch_ends: bool,
     /// Number of initial watches that end without a response, as when a manager stops.
     pub aborted_watches: usize,
@@ -147,7 +147,7 @@ impl FakeManager {
     }
 }
 
-/// The gRPC service behind [`FakeManager`].
+/// The gRPC service behind [`FakeManager`]. In its methods, `Q` is the request type and `A` the response type.
 struct Fake(Arc<Mutex<ManagerScript>>);
 
 type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
@@ -184,9 +184,11 @@ impl Fake {
                     response.metadata_mut().insert(time::HEADER, now_ms.into());
                 }
                 if !script.is_first_release {
-                    let level =
+                    let feature_version =
                         script.feature_version.unwrap_or(cluster_model::ClusterVersion::CURRENT);
-                    response.metadata_mut().insert(version::HEADER, u32::from(level).into());
+                    response
+                        .metadata_mut()
+                        .insert(version::HEADER, u32::from(feature_version).into());
                 }
                 return Ok(response);
             }
@@ -291,7 +293,8 @@ fn watch(script: &mut ManagerScript) -> Streamed<pb::WatchServiceResponse> {
     }
 }
 
-/// Simulates an exec session: echoes its input, if any, and then sends the scripted responses.
+/// Simulates an exec session: echoes the input, if any, and then sends the scripted responses. `Credit` is flow
+/// control: it allows the client to send that many more bytes.
 fn run(
     scripted: Vec<pb::ExecResponse>,
     input: Option<Streaming<pb::ExecRequest>>,

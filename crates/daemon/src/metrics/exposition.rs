@@ -25,13 +25,18 @@ impl LabelSet {
             .fold(Self::default(), |labels, (name, value)| labels.with_label(name, value))
     }
 
-    /// Pairs the metric's label names with `values`.
+    /// Pairs the metric's label names with `label_values`.
     ///
     /// # Panics
     /// Panics if the number of label values is wrong.
-    pub(super) fn for_metric(metric: &Metric, values: &[&str]) -> Self {
-        assert_eq!(metric.labels.len(), values.len(), "wrong label count for {}", metric.name);
-        Self::new(metric.labels.iter().copied().zip(values.iter().copied()))
+    pub(super) fn for_metric(metric: &Metric, label_values: &[&str]) -> Self {
+        assert_eq!(
+            metric.labels.len(),
+            label_values.len(),
+            "wrong label count for {}",
+            metric.name
+        );
+        Self::new(metric.labels.iter().copied().zip(label_values.iter().copied()))
     }
 
     pub(super) fn with_label(mut self, name: &str, value: &str) -> Self {
@@ -47,22 +52,22 @@ impl Exposition {
     ///
     /// # Panics
     /// Panics if the number of label values is wrong.
-    pub fn add(&mut self, metric: &'static Metric, values: &[&str], value: f64) {
-        self.add_with_labels(metric, &LabelSet::default(), values, value);
+    pub fn add(&mut self, metric: &'static Metric, label_values: &[&str], value: f64) {
+        self.add_with_labels(metric, &LabelSet::default(), label_values, value);
     }
 
     /// Like [`Exposition::add`], with additional labels that many metrics share.
     pub fn add_with_labels(
         &mut self,
         metric: &'static Metric,
-        shared: &LabelSet,
-        values: &[&str],
+        shared_labels: &LabelSet,
+        label_values: &[&str],
         value: f64,
     ) {
         self.write_sample(
             metric,
             "",
-            [shared, &LabelSet::for_metric(metric, values)],
+            [shared_labels, &LabelSet::for_metric(metric, label_values)],
             PrometheusFloat(value),
         );
     }

@@ -45,16 +45,22 @@ impl Histogram {
         self.0.sum_nanos.fetch_add(nanos, Ordering::Relaxed);
     }
 
-    pub(super) fn write(&self, text: &mut Exposition, metric: &'static Metric, labels: &LabelSet) {
+    pub(super) fn write(
+        &self,
+        exposition: &mut Exposition,
+        metric: &'static Metric,
+        labels: &LabelSet,
+    ) {
         let no_labels = LabelSet::default();
         let mut count = 0;
         for (bound, bucket) in BUCKET_BOUNDS.into_iter().zip(&self.0.buckets) {
             count += bucket.load(Ordering::Relaxed);
-            let bound = LabelSet::default().with_label("le", &PrometheusFloat(bound).to_string());
-            text.write_sample(metric, "_bucket", [labels, &bound], count);
+            let le_label =
+                LabelSet::default().with_label("le", &PrometheusFloat(bound).to_string());
+            exposition.write_sample(metric, "_bucket", [labels, &le_label], count);
         }
         let sum = Duration::from_nanos(self.0.sum_nanos.load(Ordering::Relaxed));
-        text.write_sample(metric, "_sum", [labels, &no_labels], sum.as_secs_f64());
-        text.write_sample(metric, "_count", [labels, &no_labels], count);
+        exposition.write_sample(metric, "_sum", [labels, &no_labels], sum.as_secs_f64());
+        exposition.write_sample(metric, "_count", [labels, &no_labels], count);
     }
 }

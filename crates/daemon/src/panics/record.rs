@@ -20,7 +20,7 @@ pub const FILE_NAME: &str = "panics.log";
 /// of each test.
 pub const PATH_VARIABLE: &str = "CLUSTER_PANIC_LOG";
 
-/// The record is truncated when it exceeds this size.
+/// The record is emptied before the next append once it exceeds this size.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 const MAX_LINE_BYTES: usize = 300;
 /// Duration for which a node reports a panic.
@@ -72,9 +72,9 @@ impl fmt::Display for PanicEntry {
 /// Installs a hook that records a daemon's panics in its data directory, unless [`PATH_VARIABLE`] names another file.
 /// The first panic creates the file. Call this after `telemetry::init`, which replaces the panic hook.
 pub fn record_in_data_dir(data_dir: &Path, program: &'static str) {
-    let default = || data_dir.join(FILE_NAME);
+    let default_path = || data_dir.join(FILE_NAME);
     let path = record_path()
-        .unwrap_or_else(|| std::path::absolute(default()).unwrap_or_else(|_| default()));
+        .unwrap_or_else(|| std::path::absolute(default_path()).unwrap_or_else(|_| default_path()));
     RECORD_PATH.get_or_init(|| path);
     record_in_inherited_file(program);
 }
@@ -106,8 +106,8 @@ pub fn read_own_record() -> Vec<PanicEntry> {
     record_path().map(|path| read(&path)).unwrap_or_default()
 }
 
-/// Returns the first panic of the last 24 hours. The first is reported because later panics are often its consequence,
-/// and each change of a node's description costs a write to the Raft log.
+/// Returns the first panic of the last 24 hours. The first is chosen because later panics are often its consequence,
+/// and because the result is part of the node's description, each change of which costs a write to the Raft log.
 pub fn first_recent_panic() -> Option<PanicEntry> {
     first_recent(read_own_record(), unix_time_ms())
 }

@@ -102,22 +102,22 @@ async fn panic_fails_only_its_own_task() {
 async fn restarting_task_recovers_from_errors_and_panics() {
     let root = Scope::root("test");
     let runs = Arc::new(AtomicUsize::new(0));
-    let (done, done_rx) = oneshot::channel();
-    let mut done = Some(done);
+    let (done_tx, done_rx) = oneshot::channel();
+    let mut done_tx = Some(done_tx);
     let count = runs.clone();
     root.spawn_restarting("flaky", quick_backoff(), move || {
         let run = count.fetch_add(1, Ordering::SeqCst);
         assert!(run != 2, "the third run panics before it has a future");
-        let done = if run == 4 { done.take() } else { None };
+        let done_tx = if run == 4 { done_tx.take() } else { None };
         async move {
             match run {
                 0 => bail!("first"),
                 1 => panic!("second"),
                 _ => {}
             }
-            match done {
-                Some(done) => {
-                    let _ = done.send(());
+            match done_tx {
+                Some(done_tx) => {
+                    let _ = done_tx.send(());
                     Ok(())
                 }
                 None => bail!("not yet"),
@@ -135,8 +135,8 @@ async fn cancel_stops_restarting_task_during_backoff() {
     let root = Scope::root("test");
     let (tx, rx) = oneshot::channel();
     let mut tx = Some(tx);
-    let slow = Backoff::new(Duration::from_secs(3600), Duration::from_secs(3600));
-    root.spawn_restarting("slow", slow, move || {
+    let long_backoff = Backoff::new(Duration::from_secs(3600), Duration::from_secs(3600));
+    root.spawn_restarting("slow", long_backoff, move || {
         let tx = tx.take();
         async move {
             if let Some(tx) = tx {
@@ -170,8 +170,8 @@ async fn drain_aborts_and_reports_stuck_tasks() {
         let _guard = guard;
         std::future::pending::<()>().await;
     });
-    let stuck = root.drain(Duration::from_millis(20)).await.unwrap_err();
-    assert_eq!(stuck.kinds, ["stuck"]);
+    let error = root.drain(Duration::from_millis(20)).await.unwrap_err();
+    assert_eq!(error.kinds, ["stuck"]);
     with_timeout(dropped).await.unwrap_err();
 }
 

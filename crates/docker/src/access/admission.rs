@@ -1,8 +1,9 @@
-//! Admission control for requests from tasks: checks each request against the current grant, and limits concurrency.
+//! Admission control for requests from tasks: checks each request against the task's current grant (the access scope
+//! given to its service), and limits concurrency.
 //!
-//! *Guarantees*: before a request is rejected, or allowed with a scope above `discover`, the local state catches up
-//! with the leader. A grant or its revocation therefore applies to the next request. Requests that are allowed with the
-//! scope `discover` skip this step, so they put no load on the leader.
+//! *Guarantees*: before a request is rejected, or allowed with a scope above `discover` (the lowest), this manager's
+//! state catches up with the leader's. A grant or its revocation therefore applies to the next request. Requests that
+//! are allowed with the scope `discover` skip this step, so they put no load on the leader.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -24,7 +25,8 @@ const MAX_STREAMS: usize = 256;
 /// Maximum number of statistics streams per task. Dashboards open a stream for each container, and the streams of one
 /// service share their data source.
 const MAX_STATS_STREAMS: usize = 256;
-/// Maximum time that a unary request waits for a permit. Clients request many objects at once, and few clients retry.
+/// Maximum time that a unary request waits for a permit. Such requests are queued instead of rejected, because clients
+/// request many objects at once and few clients retry.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Looks up the grant of one task.

@@ -60,7 +60,11 @@ fn connect(scope: AccessScope) -> (Arc<FakeFollower>, TaskConnection) {
     (follower.clone(), TaskConnection::new(Arc::new(TaskSocket::new(follower))))
 }
 
-async fn status(connection: &TaskConnection, required: AccessScope, kind: ResponseKind) -> u16 {
+async fn admission_status(
+    connection: &TaskConnection,
+    required: AccessScope,
+    kind: ResponseKind,
+) -> u16 {
     connection.admit(required, kind).await.map_or_else(|error| error.status.as_u16(), |_| 200)
 }
 
@@ -84,28 +88,28 @@ fn label_selects_scope_and_read_only_caps_it_at_view() {
 #[tokio::test]
 async fn grant_and_revocation_apply_to_next_request() {
     let (follower, connection) = connect(AccessScope::Discover);
-    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 403);
+    assert_eq!(admission_status(&connection, AccessScope::Manage, Unary).await, 403);
     follower.leader_grant.send_replace(Some(grant(AccessScope::Manage)));
-    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 200);
+    assert_eq!(admission_status(&connection, AccessScope::Manage, Unary).await, 200);
     follower.leader_grant.send_replace(None);
-    assert_eq!(status(&connection, AccessScope::Manage, Unary).await, 503);
+    assert_eq!(admission_status(&connection, AccessScope::Manage, Unary).await, 503);
     follower.leader_grant.send_replace(Some(grant(AccessScope::Discover)));
     let (rights, _) = connection.admit(AccessScope::Discover, Unary).await.unwrap();
     assert_eq!(rights.redact_variable("KEY=secret"), "KEY=***");
     follower.leader_grant.send_replace(None);
-    assert_eq!(status(&connection, AccessScope::Discover, Unary).await, 200);
+    assert_eq!(admission_status(&connection, AccessScope::Discover, Unary).await, 200);
 }
 
 #[tokio::test]
 async fn revocation_closes_streams_but_not_idle_connections() {
     let (follower, connection) = connect(AccessScope::Manage);
     let (_, permit) = connection.admit(AccessScope::View, Stream).await.unwrap();
-    let logs = connection.attach_permit(reply::empty(StatusCode::OK), permit);
+    let stream_reply = connection.attach_permit(reply::empty(StatusCode::OK), permit);
     follower.replicated_grant.send_replace(grant(AccessScope::View));
     assert!(connection.wait_for_revocation().now_or_never().is_none());
     follower.replicated_grant.send_replace(grant(AccessScope::Discover));
     assert!(connection.wait_for_revocation().now_or_never().is_some());
-    drop(logs);
+    drop(stream_reply);
     assert!(connection.wait_for_revocation().now_or_never().is_none());
 
     let (_, permit) = connection.admit(AccessScope::Manage, Stream).await.unwrap();
@@ -121,9 +125,9 @@ async fn excess_streams_are_rejected_and_unary_requests_queue() {
     for kind in [[Stream; 256].as_slice(), &[StatsStream; 256], &[Unary; 64]].concat() {
         permits.push(connection.admit(AccessScope::Discover, kind).await.unwrap());
     }
-    assert_eq!(status(&connection, AccessScope::Discover, Stream).await, 429);
-    assert_eq!(status(&connection, AccessScope::Discover, StatsStream).await, 429);
-    let mut waiting = Box::pin(status(&connection, AccessScope::Discover, Unary));
+    assert_eq!(admission_status(&connection, AccessScope::Discover, Stream).await, 429);
+    assert_eq!(admission_status(&connection, AccessScope::Discover, StatsStream).await, 429);
+    let mut waiting = Box::pin(admission_status(&connection, AccessScope::Discover, Unary));
     assert!(tokio::time::timeout(Duration::ZERO, &mut waiting).await.is_err());
     permits.pop();
     assert_eq!(waiting.await, 200);

@@ -31,6 +31,7 @@ pub struct TaskContainer<'a> {
     pub options: &'a ContainerOptions,
 }
 
+/// The states in lifecycle order, so `state > Running` means that the container has terminated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ContainerState {
     Created,
@@ -135,12 +136,12 @@ impl<'a> TaskContainer<'a> {
 
     pub fn health(&self) -> Option<HealthStatus> {
         let Task { ready, .. } = self.task;
-        let has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
+        let spec_has_check = self.task_spec.health.as_ref().is_some_and(|checks| {
             checks.startup.is_some() || checks.liveness.is_some() || checks.readiness.is_some()
         });
         let ignores_image =
             self.task_spec.health.as_ref().is_some_and(|health| health.ignore_image);
-        let has_check = has_check || !ignores_image && self.image_config().has_health_check;
+        let has_check = spec_has_check || !ignores_image && self.image_config().has_health_check;
         let reason = cluster_wire::conditions::from_task(self.task).reason;
         let is_failing = matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotReady));
         match self.task.typed() {
@@ -169,8 +170,9 @@ impl<'a> TaskContainer<'a> {
         labels.map(|(key, value)| (key.clone(), value.clone())).chain(swarm_labels).collect()
     }
 
-    /// Returns the host ports and the ports of the routing mesh. Mesh ports reach the container too, but have `host`
-    /// unset because they are not bound for this container alone.
+    /// Returns the ports that are published on the task's own node, and the ports of the routing mesh, which every
+    /// worker serves. Mesh ports reach the container too, but their field `host` is false because they are not bound
+    /// for this container alone.
     pub fn ports(&self) -> impl Iterator<Item = &'a PortSpec> + use<'a> {
         let mesh_ports = self.service.into_iter().flat_map(|service| &service.ports);
         self.task_spec.host_ports.iter().chain(mesh_ports.filter(|port| !port.host))

@@ -29,6 +29,7 @@ pub struct UsageCounters {
 impl UsageCounterStore {
     pub fn update(&self, task_id: &str, usage: &InUse, now_ms: u64) -> UsageCounters {
         let mut by_task = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        // Evict expired counters only when the map is full, before it has to grow.
         if by_task.len() == by_task.capacity() || by_task.len() >= MAX_TRACKED_TASKS {
             by_task.retain(|_, counters| counters.updated_at_ms + COUNTER_TTL_MS > now_ms);
         }

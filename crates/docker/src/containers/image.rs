@@ -23,7 +23,7 @@ impl<'a> TaskContainer<'a> {
     }
 
     /// Returns a cache key for the image's content. A tag without a digest may refer to a different image in each
-    /// revision.
+    /// revision of the service.
     pub fn image_cache_key(&self) -> String {
         let digest_in_name = self.spec.image.split_once('@').map(|(_, digest)| digest);
         match digest_in_name.or(self.options.image_digest.as_deref()) {
@@ -49,7 +49,7 @@ impl<'a> TaskContainer<'a> {
         }
     }
 
-    /// A container with its own entrypoint does not get the image's arguments.
+    /// Returns the arguments. A container with its own entrypoint does not inherit the image's arguments.
     pub fn args(&self) -> &'a [String] {
         let uses_image = self.spec.entrypoint.is_empty() && self.spec.args.is_empty();
         if uses_image { &self.image_config().cmd } else { &self.spec.args }
@@ -69,8 +69,8 @@ impl<'a> TaskContainer<'a> {
     /// Returns the number and protocol of each port that the image or the Compose file exposes but that is not
     /// published.
     pub fn unpublished_ports(&self) -> BTreeSet<(u32, &'a str)> {
-        let spec = self.service.and_then(|service| service.spec.as_ref());
-        let mut ports = exposed_ports(&self.image_config().exposed_ports, spec);
+        let service_spec = self.service.and_then(|service| service.spec.as_ref());
+        let mut ports = exposed_ports(&self.image_config().exposed_ports, service_spec);
         for port in self.ports() {
             ports.remove(&(port.target, protocol_name(port)));
         }

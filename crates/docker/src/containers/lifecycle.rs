@@ -33,7 +33,8 @@ pub async fn wait(ctx: RequestContext) -> Result<Reply, DockerError> {
     Ok(reply::stream(reply::JSON, stream::once(wait_for_exit)))
 }
 
-/// Returns a predicate for the states that satisfy the wait condition. A wait also ends when the container is removed.
+/// Returns a predicate for the states that satisfy the wait condition. A wait also ends when the container is removed,
+/// so a predicate that is always false waits for the removal.
 fn parse_condition(
     condition: &str,
     current: ContainerState,

@@ -16,9 +16,10 @@ impl TaskContainer<'_> {
 
     /// Returns the hostname that the worker sets. See `hostname` in crate `network` and `sanitize_hostname` in crate `model`.
     pub fn hostname(&self) -> String {
-        let sanitize = |text: &str, allowed: &str, max_len: usize| -> String {
-            let sanitize_char =
-                |c: char| if c.is_ascii_alphanumeric() || allowed.contains(c) { c } else { '-' };
+        let sanitize = |text: &str, extra_chars: &str, max_len: usize| -> String {
+            let sanitize_char = |c: char| {
+                if c.is_ascii_alphanumeric() || extra_chars.contains(c) { c } else { '-' }
+            };
             text.chars().map(sanitize_char).take(max_len).collect()
         };
         let configured = self.spec.hostname.as_deref().unwrap_or_default();
@@ -59,8 +60,8 @@ impl TaskContainer<'_> {
             ".Node.ID" => task.node_id.clone(),
             other => {
                 let (key, node) = (other.strip_prefix(".Node.Labels.")?, self.node()?);
-                let reported = || node.description.as_ref()?.labels.get(key);
-                node.labels.get(key).or_else(reported).cloned().unwrap_or_default()
+                let worker_label = || node.description.as_ref()?.labels.get(key);
+                node.labels.get(key).or_else(worker_label).cloned().unwrap_or_default()
             }
         })
     }

@@ -48,11 +48,14 @@ pub fn select<'a>(
     with_stopped: bool,
 ) -> Result<Vec<TaskContainer<'a>>, DockerError> {
     validate_filters(filters)?;
-    let creation_order = |entry: &TaskContainer<'a>| (entry.task.created_at_ms, &entry.task.id);
+    let creation_order =
+        |container: &TaskContainer<'a>| (container.task.created_at_ms, &container.task.id);
     let creation_bound = |filter| {
         let reference = filters.values(filter).last();
         reference
-            .map(|name| super::find(objects, rights, name).map(|entry| creation_order(&entry)))
+            .map(|name| {
+                super::find(objects, rights, name).map(|container| creation_order(&container))
+            })
             .transpose()
     };
     let (since, before) = (creation_bound("since")?, creation_bound("before")?);
@@ -116,14 +119,17 @@ fn matches_filters(
     filters: &QueryFilters,
 ) -> bool {
     let TaskContainer { task, spec, .. } = container;
-    let has_port = |value: &str, is_published: bool| {
-        let Some((first, last, kind)) = port_range(value) else { return false };
-        let ports = container.ports().filter(|port| protocol_name(port) == kind);
-        let ports = ports.filter(|port| port.host || !is_published);
-        let numbers = ports
-            .map(|spec_port| if is_published { spec_port.published } else { spec_port.target });
+    let has_port = |value: &str, must_be_published: bool| {
+        let Some((first, last, wanted_protocol)) = port_range(value) else { return false };
+        let ports = container.ports().filter(|port| protocol_name(port) == wanted_protocol);
+        let ports = ports.filter(|port| port.host || !must_be_published);
+        let numbers =
+            ports.map(
+                |spec_port| if must_be_published { spec_port.published } else { spec_port.target },
+            );
         let exposed = container.unpublished_ports().into_iter();
-        let exposed = exposed.filter(|(_, protocol)| *protocol == kind && !is_published);
+        let exposed =
+            exposed.filter(|(_, protocol)| *protocol == wanted_protocol && !must_be_published);
         let mut numbers = numbers.chain(exposed.map(|(number, _)| number));
         container.is_running() && numbers.any(|number| (first..=last).contains(&number))
     };
@@ -165,11 +171,11 @@ fn uses_image(container: &TaskContainer, requested: &str) -> bool {
         image_name::parse(&container.task.image).ok().zip(image_name::parse(requested).ok());
     digest == Some(requested)
         || names.is_some_and(|(actual, requested)| {
-            let is_same = match requested.digest.as_deref() {
+            let is_same_version = match requested.digest.as_deref() {
                 Some(requested) => actual.digest.as_deref().or(digest) == Some(requested),
                 None => actual.tag == requested.tag,
             };
-            is_same
+            is_same_version
                 && (actual.registry, actual.repository)
                     == (requested.registry, requested.repository)
         })
@@ -187,13 +193,14 @@ mod tests {
         let failed = Task { exit_code: Some(3), ..task(3, "failed") };
         let tasks = vec![task(1, "running"), task(2, "starting"), failed, task(4, "rejected")];
         let objects = cluster(tasks);
-        let slots = |filters: &str, all| {
+        let slots = |filters: &str, with_stopped| {
             let filters = QueryFilters::parse(Some(filters), FILTERS).unwrap();
-            let selected = select(&objects, &[], &CallerRights::UNRESTRICTED, &filters, all);
+            let selected =
+                select(&objects, &[], &CallerRights::UNRESTRICTED, &filters, with_stopped);
             let selected = selected.map_err(|error| error.status.as_u16())?;
             Ok(selected.iter().map(|container| container.task.slot).collect::<Vec<_>>())
         };
-        for (filters, all, expected) in [
+        for (filters, with_stopped, expected) in [
             ("{}", false, Ok(vec![2, 1])),
             ("{}", true, Ok(vec![3, 2, 1])),
             (r#"{"status":["exited"]}"#, false, Ok(vec![3])),
@@ -210,7 +217,7 @@ mod tests {
             (r#"{"publish":["http"]}"#, true, Err(400)),
             (r#"{"since":["nobody"]}"#, true, Err(404)),
         ] {
-            assert_eq!(slots(filters, all), expected, "{filters}");
+            assert_eq!(slots(filters, with_stopped), expected, "{filters}");
         }
     }
 }

@@ -72,14 +72,15 @@ async fn take_sample(ctx: &RequestContext, id: &str) -> Result<StatsSample, Dock
         return Ok(final_sample());
     };
     let task = container.task;
-    let usage = match ctx.engine.list_cache.usage(&task.service_id).await {
+    let service_usage = match ctx.engine.list_cache.usage(&task.service_id).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => return Ok(final_sample()),
         usage => usage?,
     };
     let Some(task_usage) =
-        usage.tasks.iter().find(|entry| entry.id == task.id).and_then(|entry| entry.in_use)
+        service_usage.tasks.iter().find(|entry| entry.id == task.id).and_then(|entry| entry.in_use)
     else {
-        let reason = usage.notices.first().map_or("nothing was measured yet", String::as_str);
+        let reason =
+            service_usage.notices.first().map_or("nothing was measured yet", String::as_str);
         let message = format!("no statistics for container {}: {reason}", container.name());
         return Err(DockerError::new(StatusCode::SERVICE_UNAVAILABLE, message));
     };
@@ -103,17 +104,17 @@ fn empty_stats_json(id: &str, container: Option<&TaskContainer>) -> Value {
 }
 
 fn stats_json(container: &TaskContainer, task_usage: &InUse, counters: &UsageCounters) -> Value {
-    let node = container.node().and_then(|node| node.description.as_ref()?.capacity);
-    let node = node.unwrap_or_default();
-    let cores = node.cpu_nanos.div_ceil(NANOS_PER_CORE).max(1);
-    let cpu = |ago_ms: u64| {
+    let capacity = container.node().and_then(|capacity| capacity.description.as_ref()?.capacity);
+    let capacity = capacity.unwrap_or_default();
+    let cores = capacity.cpu_nanos.div_ceil(NANOS_PER_CORE).max(1);
+    let cpu_stats = |ago_ms: u64| {
         let used =
             counters.cpu_nanos.saturating_sub(task_usage.cpu_microcores.saturating_mul(ago_ms));
         let system_usage =
             counters.elapsed_ms.saturating_sub(ago_ms).saturating_mul(NANOS_PER_MS * cores);
         json!({ "cpu_usage": { "total_usage": used }, "system_cpu_usage": system_usage, "online_cpus": cores })
     };
-    let limit =
+    let memory_limit =
         container.task_spec.limits.map(|limits| limits.memory_bytes).filter(|bytes| *bytes > 0);
     let [received, transmitted, read, written] = counters.io_millibytes.map(|sum| sum / 1000);
     let disk = |op: &str, bytes: u64| json!({ "major": 0, "minor": 0, "op": op, "value": bytes });
@@ -122,11 +123,11 @@ fn stats_json(container: &TaskContainer, task_usage: &InUse, counters: &UsageCou
         "name": format!("/{}", container.name()),
         "read": format_time(counters.updated_at_ms),
         "preread": format_time(counters.updated_at_ms.saturating_sub(SAMPLE_INTERVAL_MS)),
-        "cpu_stats": cpu(0),
-        "precpu_stats": cpu(SAMPLE_INTERVAL_MS),
+        "cpu_stats": cpu_stats(0),
+        "precpu_stats": cpu_stats(SAMPLE_INTERVAL_MS),
         "memory_stats": {
             "usage": task_usage.memory_bytes,
-            "limit": limit.unwrap_or(node.memory_bytes),
+            "limit": memory_limit.unwrap_or(capacity.memory_bytes),
             // Clients subtract the page cache, but our value already excludes it.
             "stats": { "inactive_file": 0 },
         },

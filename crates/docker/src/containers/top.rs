@@ -45,7 +45,7 @@ pub async fn top(ctx: RequestContext) -> Result<Reply, DockerError> {
     };
     let listing = tokio::time::timeout(RESPONSE_TIMEOUT, listing).await;
     let processes = listing.map_err(|_| list_error("the worker did not answer"))??;
-    // Wait for the last message, or the worker logs the session as interrupted.
+    // Wait for the exec session's final message; otherwise the worker logs the session as interrupted.
     let _ = tokio::time::timeout(Duration::from_secs(1), responses.try_next()).await;
     let now_ms = now_ms();
     let rows: Vec<_> = processes.iter().map(|process| process_row(process, now_ms)).collect();
@@ -58,7 +58,7 @@ fn process_row(process: &Process, now_ms: u64) -> [String; 8] {
     let started =
         i64::try_from(*started_at_ms).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
     let format = if age_ms < DAY_MS { "%H:%M" } else { "%b%d" };
-    let seconds = cpu_ms / 1000;
+    let cpu_seconds = cpu_ms / 1000;
     [
         if *uid == 0 { "root".to_owned() } else { uid.to_string() },
         pid.to_string(),
@@ -67,7 +67,7 @@ fn process_row(process: &Process, now_ms: u64) -> [String; 8] {
         started.unwrap_or_default().strftime(format).to_string(),
         // The TTY is unknown, but scripts rely on the number of columns.
         "?".to_owned(),
-        format!("{:02}:{:02}:{:02}", seconds / 3600, seconds / 60 % 60, seconds % 60),
+        format!("{:02}:{:02}:{:02}", cpu_seconds / 3600, cpu_seconds / 60 % 60, cpu_seconds % 60),
         command.clone(),
     ]
 }

@@ -17,29 +17,33 @@ impl TaskContainer<'_> {
     /// Returns the container's networks, each with the container's address in that network.
     pub fn networks<'b>(
         &'b self,
-        all: &'b [Network],
+        all_networks: &'b [Network],
     ) -> impl Iterator<Item = (&'b Network, &'b NetworkAddress)> {
         self.task.addresses.iter().filter_map(|address| {
-            Some((all.iter().find(|network| network.id == address.network_id)?, address))
+            Some((all_networks.iter().find(|network| network.id == address.network_id)?, address))
         })
     }
 
+    /// Returns the name of the first network, or `container:ID` if the container shares another service's network
+    /// stack.
     pub fn network_mode(&self) -> String {
-        let first = self
+        let first_network = self
             .options
             .networks
             .first()
             .map_or("default", |attachment| attachment.network.as_str());
-        let Some(owner) = parse_service_network(first) else { return first.to_owned() };
-        let owners = self.objects.find_service(owner).into_iter();
-        let tasks = owners.flat_map(|service| self.objects.tasks_of_service(&service.id));
+        let Some(owner_name) = parse_service_network(first_network) else {
+            return first_network.to_owned();
+        };
+        let owner = self.objects.find_service(owner_name).into_iter();
+        let tasks = owner.flat_map(|service| self.objects.tasks_of_service(&service.id));
         let on_same_node = tasks.filter(|task| task.node_id == self.task.node_id);
         let running = on_same_node
             .map(|task| TaskContainer::new(self.objects, task))
             .find(TaskContainer::is_running);
         format!(
             "container:{}",
-            running.map_or_else(|| owner.to_owned(), |container| container.id())
+            running.map_or_else(|| owner_name.to_owned(), |container| container.id())
         )
     }
 
@@ -66,7 +70,7 @@ pub fn summary_json(container: &TaskContainer, networks: &[Network], now_ms: u64
     };
     let unpublished = container.unpublished_ports().into_iter().filter(|_| container.is_running());
     let unpublished =
-        unpublished.map(|(number, kind)| json!({ "PrivatePort": number, "Type": kind }));
+        unpublished.map(|(number, protocol)| json!({ "PrivatePort": number, "Type": protocol }));
     json!({
         "Id": container.id(),
         "Names": [format!("/{}", container.name())],
@@ -79,7 +83,7 @@ pub fn summary_json(container: &TaskContainer, networks: &[Network], now_ms: u64
         "State": container.state().as_str(),
         "Status": status_text(container, now_ms),
         "HostConfig": { "NetworkMode": container.network_mode() },
-        "NetworkSettings": { "Networks": endpoints(container, networks) },
+        "NetworkSettings": { "Networks": network_endpoints(container, networks) },
         "Mounts": mounts(container),
     })
 }
@@ -138,14 +142,15 @@ pub fn inspect_json(
             // This field is the address on Docker's default bridge, which does not exist here.
             "IPAddress": "",
             "Ports": ports,
-            "Networks": endpoints(container, networks),
+            "Networks": network_endpoints(container, networks),
         },
     })
 }
 
 fn state_json(container: &TaskContainer, rights: &CallerRights) -> Value {
     let task = container.task;
-    let health = |health: HealthStatus| json!({ "Status": health.as_str(), "Log": [] });
+    let health_json =
+        |health_json: HealthStatus| json!({ "Status": health_json.as_str(), "Log": [] });
     json!({
         "Status": container.state().as_str(),
         "Running": container.is_running(),
@@ -158,7 +163,7 @@ fn state_json(container: &TaskContainer, rights: &CallerRights) -> Value {
         "Error": rights.redact_message(&task.error),
         "StartedAt": format_time(container.started_at_ms()),
         "FinishedAt": format_time(container.finished_at_ms()),
-        "Health": container.health().map(health),
+        "Health": container.health().map(health_json),
     })
 }
 
@@ -209,7 +214,7 @@ fn port_bindings<'a>(ports: impl Iterator<Item = &'a PortSpec>) -> Map<String, V
     bindings
 }
 
-fn endpoints(container: &TaskContainer, networks: &[Network]) -> Map<String, Value> {
+fn network_endpoints(container: &TaskContainer, networks: &[Network]) -> Map<String, Value> {
     let endpoint = |(network, address): (&Network, &NetworkAddress)| {
         // The address of a stopped task may have been reassigned.
         let cidr =

@@ -20,9 +20,9 @@ pub fn events_between(
     at_ms: u64,
 ) -> Vec<DockerEvent> {
     let nodes =
-        diff_objects(&old.workers, &new.workers).filter_map(|entry| node_event(entry, at_ms));
-    let services =
-        diff_objects(&old.services, &new.services).filter_map(|entry| service_event(entry, at_ms));
+        diff_objects(&old.workers, &new.workers).filter_map(|change| node_event(change, at_ms));
+    let services = diff_objects(&old.services, &new.services)
+        .filter_map(|change| service_event(change, at_ms));
     let containers = diff_objects(&old.tasks, &new.tasks).flat_map(|(before, after)| {
         let [before, after] = [before, after]
             .map(|task| task.filter(|entry| rights.can_see_containers_on(&entry.node_id)));
@@ -80,6 +80,7 @@ fn container_actions(
     };
     let reached = |state: ContainerState| old_state < Some(state) && after.state() >= state;
     let has_ended = reached(ContainerState::Exited);
+    // The health before and after the change.
     let health = (before.and_then(TaskContainer::health), after.health());
     // A running container without a health status counts as healthy: a health check from the image is visible here only
     // until it passes, and proxies wait for the `healthy` event.
@@ -123,10 +124,10 @@ fn service_event(change: ObjectChange<Service>, at_ms: u64) -> Option<DockerEven
         [
             ("image", container.map(|container| container.image.clone())),
             ("replicas", spec.map(|spec| spec.replicas.to_string())),
-            ("updatestate", update_state(service).map(str::to_owned)),
+            ("updatestate", rollout_state_name(service).map(str::to_owned)),
         ]
     };
-    update_event(
+    with_attribute_changes(
         event("update")?,
         tracked_attributes(before),
         tracked_attributes(after),
@@ -134,7 +135,7 @@ fn service_event(change: ObjectChange<Service>, at_ms: u64) -> Option<DockerEven
     )
 }
 
-fn update_state(service: &Service) -> Option<&'static str> {
+fn rollout_state_name(service: &Service) -> Option<&'static str> {
     let rollout = service.rollout.as_ref()?;
     Some(match (rollout.is(RolloutKind::Rollback), rollout.typed()) {
         (false, Some(RolloutState::Running)) => "updating",
@@ -155,7 +156,7 @@ fn node_event(change: ObjectChange<Node>, at_ms: u64) -> Option<DockerEvent> {
     let tracked_attributes = |node: &Node| {
         [("availability", Some(node.availability.clone())), ("state", Some(node.state.clone()))]
     };
-    update_event(
+    with_attribute_changes(
         event("update"),
         tracked_attributes(before),
         tracked_attributes(after),
@@ -166,7 +167,7 @@ fn node_event(change: ObjectChange<Node>, at_ms: u64) -> Option<DockerEvent> {
 type TrackedAttributes<const N: usize> = [(&'static str, Option<String>); N];
 
 /// Adds `KEY.old` and `KEY.new` to the event for each changed attribute. Returns `None` if nothing changed.
-fn update_event<const N: usize>(
+fn with_attribute_changes<const N: usize>(
     mut event: DockerEvent,
     before: TrackedAttributes<N>,
     after: TrackedAttributes<N>,

@@ -56,10 +56,12 @@ impl DockerEvent {
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '@']))
         };
         // The filter `health_status` matches every action such as `health_status: healthy`.
-        let verb = self.action.split(':').next();
+        let action_prefix = self.action.split(':').next();
         filters.matches_exact("type", self.kind)
             && filters.matches_exact("scope", self.scope())
-            && filters.matches_any("event", |action| action == self.action || Some(action) == verb)
+            && filters.matches_any("event", |action| {
+                action == self.action || Some(action) == action_prefix
+            })
             && filters.matches_any("image", matches_image)
             && filters.matches_labels("label", &self.attributes)
             && OBJECT_FILTERS.iter().all(|filter| filters.matches_any(filter, matches_object))

@@ -22,8 +22,8 @@ use crate::mirror::ClusterSnapshot;
 use crate::retry::RetryState;
 use crate::shared::EngineState;
 
-/// Kinds of events about objects in the mirror, the local cache of the cluster state. Changes after the snapshot's
-/// index are derived from the mirror, not from the event log.
+/// Kinds of events about objects in the mirror, the local cache of the cluster state. For these kinds, the event log
+/// supplies only past events. Changes after the snapshot that the request started with are derived from the mirror.
 const MIRRORED_KINDS: [&str; 3] = ["service", "rollout", "node"];
 /// Event kinds that are streamed from the event log.
 const STREAMED_KINDS: [&str; 4] = ["network", "volume", "secret", "config"];
@@ -142,16 +142,16 @@ impl ObjectIds {
         Self(services.chain(nodes).collect())
     }
 
-    async fn fetch(lists: &ListCache) -> Result<Self, DockerError> {
+    async fn fetch(list_cache: &ListCache) -> Result<Self, DockerError> {
         let mut ids = HashMap::new();
-        for network in lists.networks().await?.iter() {
+        for network in list_cache.networks().await?.iter() {
             ids.insert(
                 ("network", network.name.clone()),
                 (network.id.clone(), network.created_at_ms),
             );
         }
         for (kind, type_name) in [(FileKind::Secret, "secret"), (FileKind::Config, "config")] {
-            for stored in lists.files(kind).await?.iter() {
+            for stored in list_cache.files(kind).await?.iter() {
                 ids.insert(
                     (type_name, stored.name.clone()),
                     (ids::file_id(kind, stored.id), stored.created_at_ms),
@@ -170,13 +170,14 @@ impl ObjectIds {
             (_, "created" | "joined") => "create",
             ("volume", "removed") => "destroy",
             (_, "removed") => "remove",
+            // The action `noted` records a remark about an object, not a change.
             ("volume", _) | (_, "noted") => return None,
             _ => "update",
         };
         // An object that was created after the event is a different object with the same name.
         let entry = self.0.get(&(kind, event.name.clone()));
         let id = entry
-            .filter(|(_, since_ms)| *since_ms <= event.at_ms)
+            .filter(|(_, created_at_ms)| *created_at_ms <= event.at_ms)
             .map_or(&event.name, |(id, _)| id);
         Some(DockerEvent::new(event.at_ms, kind, action, id, &event.name))
     }

@@ -49,13 +49,13 @@ pub enum ExecState {
 
 impl ExecInstance {
     pub fn new(start: ExecStart, attach_stdout: bool, attach_stderr: bool) -> Self {
-        let size = watch::Sender::new(start.terminal.unwrap_or_default());
+        let terminal_size = watch::Sender::new(start.terminal.unwrap_or_default());
         let state = watch::Sender::new(ExecState::Created);
         Self {
             start_request: start,
             attach_stdout,
             attach_stderr,
-            terminal_size: size,
+            terminal_size,
             state,
             created_at: Instant::now(),
         }
@@ -72,7 +72,8 @@ impl ExecInstance {
 }
 
 impl ExecStore {
-    /// Stores the instance and returns its ID. At the limit, the caller's longest-idle instance is evicted.
+    /// Stores the instance and returns its ID. If the caller has reached its limit, its longest-idle instance is
+    /// evicted.
     pub fn add(&self, caller: &CallerRights, exec: ExecInstance) -> Result<String, DockerError> {
         let ExecStart { args, env, user, workdir, .. } = &exec.start_request;
         let strings = args.iter().chain(env).chain([user, workdir]);

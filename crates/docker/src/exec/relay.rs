@@ -48,14 +48,14 @@ impl ExecRelay {
         control: Arc<dyn Control>,
         framing: StreamFraming,
     ) -> Result<Self, DockerError> {
-        let is_first = exec.state.send_if_modified(|state| {
+        let is_claimed = exec.state.send_if_modified(|state| {
             let is_new = *state == ExecState::Created;
             if is_new {
                 *state = ExecState::Starting;
             }
             is_new
         });
-        if !is_first {
+        if !is_claimed {
             let message = "this exec command has already run; create another";
             return Err(DockerError::new(StatusCode::CONFLICT, message));
         }
@@ -106,7 +106,8 @@ impl ExecRelay {
         let client_gone = |_| relay_error("the client disconnected");
         loop {
             let Ok(response) = timeout(PROBE_INTERVAL, responses.try_next()).await else {
-                // A read cannot distinguish a disconnect from closed input, but an empty write can.
+                // A read cannot distinguish a disconnected client from one that only closed its input, but an empty
+                // write can.
                 output.write(&[]).await.map_err(client_gone)?;
                 continue;
             };
@@ -124,10 +125,11 @@ impl ExecRelay {
                         self.exec.state.send_replace(ExecState::Running);
                         continue;
                     }
-                    Some(ResponseItem::Credit(bytes)) => {
+                    Some(ResponseItem::Credit(credit_bytes)) => {
                         let capacity = Semaphore::MAX_PERMITS - credit.available_permits();
-                        credit
-                            .add_permits(usize::try_from(bytes).unwrap_or(capacity).min(capacity));
+                        credit.add_permits(
+                            usize::try_from(credit_bytes).unwrap_or(capacity).min(capacity),
+                        );
                         continue;
                     }
                     _ => continue,
@@ -174,6 +176,7 @@ async fn send_input(
     requests: &mpsc::Sender<ExecRequest>,
 ) -> Infallible {
     let mut buffer = vec![0; INPUT_BUFFER_BYTES];
+    // The permit is acquired only to wait for credit. The bytes that are actually read are deducted below.
     while let Ok(permit) = credit.acquire().await {
         drop(permit);
         let capacity = credit.available_permits().min(INPUT_BUFFER_BYTES);

@@ -1,6 +1,8 @@
-//! Decides which configs may hold private files, such as keys, and are not shown to sockets with the scope `view`.
+//! Decides which configs may hold private files, such as keys. Their content is hidden from tasks with the read-only
+//! access scope `view`.
 //!
-//! Before 0.4.0, `stack deploy` stored all files of a writable bind mount as configs, and deployed stacks keep them.
+//! Before 0.4.0, `stack deploy` stored all files of a writable bind mount as configs, and stacks that were deployed
+//! then still have these configs.
 
 use cluster_pb::control::v1::StoredFile;
 use cluster_pb::types::v1::{FileKind, FileUse, Service};
@@ -59,7 +61,7 @@ mod tests {
             let config = StoredFile { name: name.to_owned(), labels, ..StoredFile::default() };
             assert_eq!(is_private(&config, &objects), private, "{name}");
         }
-        let outside_stacks = StoredFile { name: "unused".to_owned(), ..StoredFile::default() };
-        assert!(!is_private(&outside_stacks, &objects));
+        let non_stack_config = StoredFile { name: "unused".to_owned(), ..StoredFile::default() };
+        assert!(!is_private(&non_stack_config, &objects));
     }
 }

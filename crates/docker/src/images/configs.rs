@@ -50,11 +50,11 @@ impl ImageConfigCache {
     ) -> ClusterSnapshot {
         // For each image, the node of the container that sorts last is queried. Running containers sort last, because
         // their node must have the image.
-        containers.sort_by_key(|entry| {
-            (is_node_ready(entry), entry.is_running(), entry.task.created_at_ms)
+        containers.sort_by_key(|container| {
+            (is_node_ready(container), container.is_running(), container.task.created_at_ms)
         });
         let by_key: HashMap<_, _> =
-            containers.iter().map(|entry| (entry.image_cache_key(), *entry)).collect();
+            containers.iter().map(|container| (container.image_cache_key(), *container)).collect();
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         let mut lookups = Vec::new();
         for (key, container) in by_key {

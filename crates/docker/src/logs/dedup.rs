@@ -84,14 +84,14 @@ mod tests {
         // The last line was written after the clock was set back.
         let all =
             [line(1, 5, "a"), line(1, 7, "b"), line(1, 7, "c"), line(1, 7, "d"), line(1, 2, "e")];
-        for cut in 0..=all.len() {
-            for from in 0..=cut.min(1) {
+        for interrupted_at in 0..=all.len() {
+            for resumed_from in 0..=interrupted_at.min(1) {
                 let mut dedup = LogDeduplicator::default();
-                let before = delivered(&mut dedup, &all[..cut]);
+                let before = delivered(&mut dedup, &all[..interrupted_at]);
                 dedup.resume_positions();
-                let after = delivered(&mut dedup, &all[from..]);
-                if cut < all.len() {
-                    assert_eq!(before + &after, "abcde", "{cut} {from}");
+                let after = delivered(&mut dedup, &all[resumed_from..]);
+                if interrupted_at < all.len() {
+                    assert_eq!(before + &after, "abcde", "{interrupted_at} {resumed_from}");
                 }
             }
         }

@@ -33,8 +33,9 @@ impl LogReader {
     ) -> Result<Self, ApiError> {
         let started_ms = now_ms();
         let responses = control.logs(request.clone()).await?;
-        // Prepare the stored request for resuming: `tail` would skip lines, so it is replaced by the start time. A
-        // resumed stream then also returns the lines of tasks that had written nothing before the failure.
+        // Prepare the stored request for resuming: `tail` would skip lines, so it is replaced by the time at which this
+        // request started. A resumed stream then also returns the lines of tasks that had written nothing before the
+        // failure.
         if request.follow && request.tail.take().is_some() {
             request.since_ms = request.since_ms.max(started_ms);
         }

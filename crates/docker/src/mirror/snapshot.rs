@@ -20,8 +20,10 @@ pub struct ClusterSnapshot {
     /// All tasks, including the tasks of removed services that are still stopping.
     pub tasks: OrdMap<String, Arc<Task>>,
     pub workers: OrdMap<String, Arc<Node>>,
-    /// This is empty in the mirror itself; see [`crate::context::RequestContext::with_image_configs`].
+    /// Image configurations by cache key. The map is empty in the mirror's own snapshots, and is filled in a request's
+    /// copy by [`crate::context::RequestContext::with_image_configs`].
     pub image_configs: OrdMap<String, Arc<ImageConfig>>,
+    /// The task spec of each revision, by service ID and revision number.
     revisions: OrdMap<String, Arc<BTreeMap<u32, TaskSpec>>>,
     tasks_by_service: OrdMap<String, OrdSet<String>>,
     tasks_by_node: OrdMap<String, OrdSet<String>>,
@@ -30,15 +32,16 @@ pub struct ClusterSnapshot {
 impl ClusterSnapshot {
     pub fn apply(&mut self, changes: WatchResponse) {
         self.index = changes.index;
-        self.services
-            .extend(changes.services.into_iter().map(|entry| (entry.id.clone(), Arc::new(entry))));
+        self.services.extend(
+            changes.services.into_iter().map(|service| (service.id.clone(), Arc::new(service))),
+        );
         self.workers
-            .extend(changes.nodes.into_iter().map(|entry| (entry.id.clone(), Arc::new(entry))));
+            .extend(changes.nodes.into_iter().map(|node| (node.id.clone(), Arc::new(node))));
         let revisions = changes.revisions.into_iter();
         self.revisions.extend(revisions.map(|entry| (entry.service_id, Arc::new(entry.tasks))));
         for task in changes.tasks {
-            let siblings = self.tasks_by_service.entry(task.service_id.clone()).or_default();
-            siblings.insert(task.id.clone());
+            let service_tasks = self.tasks_by_service.entry(task.service_id.clone()).or_default();
+            service_tasks.insert(task.id.clone());
             let task = Arc::new(task);
             let before = self.tasks.insert(task.id.clone(), task.clone());
             if before.as_ref().is_none_or(|before| before.node_id != task.node_id) {
@@ -115,8 +118,8 @@ impl ClusterSnapshot {
         on_node.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
-    pub fn task_spec_at(&self, service_id: &str, number: u32) -> Option<&TaskSpec> {
-        self.revisions.get(service_id)?.get(&number)
+    pub fn task_spec_at(&self, service_id: &str, revision: u32) -> Option<&TaskSpec> {
+        self.revisions.get(service_id)?.get(&revision)
     }
 }
 

@@ -66,13 +66,15 @@ impl IpamRange {
     /// Whether the gateway is absent, or is the subnet's first address, which Docker would choose itself.
     fn has_default_gateway(&self) -> bool {
         let parse_address = |text: &str| text.parse().ok().map(Ipv4Addr::to_bits);
-        let first =
+        let first_address =
             self.subnet.split('/').next().and_then(|base| parse_address(base)?.checked_add(1));
-        self.gateway.is_empty() || first.is_some() && first == parse_address(&self.gateway)
+        self.gateway.is_empty()
+            || first_address.is_some() && first_address == parse_address(&self.gateway)
     }
 }
 
-/// Settings that have no effect here but must be returned on inspect, or Ansible and Terraform recreate the network.
+/// Settings that have no effect here but must be returned on inspect; otherwise Ansible and Terraform recreate the
+/// network.
 #[derive(Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct NetworkExtras {

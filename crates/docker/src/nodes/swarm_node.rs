@@ -18,8 +18,8 @@ pub enum SwarmNode<'a> {
     Manager(&'a ManagerStatus),
 }
 
-/// Pairs managers with workers by address. An address with several workers or managers is ambiguous, so they stay
-/// separate nodes.
+/// Pairs managers with workers by address. Workers and managers stay separate nodes if their address is ambiguous, that
+/// is, if it has several workers or several managers.
 pub fn pair_by_address<'a>(
     workers: impl Iterator<Item = &'a Node>,
     managers: &'a [ManagerStatus],
@@ -28,14 +28,14 @@ pub fn pair_by_address<'a>(
     for manager in managers {
         let address = strip_port(&manager.address);
         let is_only_manager =
-            managers.iter().filter(|entry| strip_port(&entry.address) == address).count() == 1;
-        let has_same_address = |entry: &&mut SwarmNode| {
-            entry.worker().is_some_and(|entry| worker_address(entry) == address)
+            managers.iter().filter(|other| strip_port(&other.address) == address).count() == 1;
+        let has_same_address = |candidate: &&mut SwarmNode| {
+            candidate.worker().is_some_and(|worker| worker_address(worker) == address)
         };
         let mut colocated = nodes.iter_mut().filter(has_same_address);
         match (colocated.next(), colocated.next()) {
             (Some(node), None) if is_only_manager => {
-                *node = node.worker().map_or(*node, |entry| SwarmNode::Colocated(entry, manager));
+                *node = node.worker().map_or(*node, |worker| SwarmNode::Colocated(worker, manager));
             }
             _ => nodes.push(SwarmNode::Manager(manager)),
         }
@@ -107,11 +107,12 @@ impl<'a> SwarmNode<'a> {
 
     pub fn to_json(self, cluster: &GetClusterResponse) -> Value {
         let (version, created_at_ms, updated_at_ms, state) = match self {
-            Self::Worker(member) | Self::Colocated(member, _) => {
-                (member.version, member.created_at_ms, member.state_since_ms, member.state.as_str())
+            Self::Worker(worker) | Self::Colocated(worker, _) => {
+                (worker.version, worker.created_at_ms, worker.state_since_ms, worker.state.as_str())
             }
-            Self::Manager(member) => {
-                let state = if member.heard { "ready" } else { "down" };
+            Self::Manager(manager) => {
+                // `heard` means that the manager is reachable.
+                let state = if manager.heard { "ready" } else { "down" };
                 (cluster.object_version, cluster.created_at_ms, 0, state)
             }
         };
@@ -129,7 +130,7 @@ impl<'a> SwarmNode<'a> {
             },
             "Description": self.description_json(),
             "Status": { "State": state, "Message": message, "Addr": self.address() },
-            "ManagerStatus": self.manager().map(|member| manager_status(member.leader, member.heard, &member.address)),
+            "ManagerStatus": self.manager().map(|manager| manager_status(manager.leader, manager.heard, &manager.address)),
         })
     }
 

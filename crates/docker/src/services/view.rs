@@ -20,8 +20,8 @@ pub struct ServiceRenderer<'a> {
 impl ServiceRenderer<'_> {
     pub fn render(&self, service: &Service, insert_defaults: bool) -> Value {
         let mut current = spec::to_docker_spec(service, self.networks);
-        let revision = self.objects.task_spec_at(&service.id, service.previous);
-        let mut previous = spec::previous_spec(service, &current, revision, self.networks)
+        let previous_task = self.objects.task_spec_at(&service.id, service.previous);
+        let mut previous = spec::previous_spec(service, &current, previous_task, self.networks)
             .map(|before| before.spec);
         for spec in previous.iter_mut().chain([&mut current]) {
             spec::redact(&mut spec.task_template, self.rights);
@@ -29,7 +29,7 @@ impl ServiceRenderer<'_> {
         if insert_defaults {
             spec::insert_defaults(&mut current);
         }
-        let job = service.run.as_ref().map(|run| {
+        let job_status = service.run.as_ref().map(|run| {
             json!({ "JobIteration": { "Index": service.revision }, "LastExecution": format_time(run.started_at_ms) })
         });
         let mut rendered = json!({
@@ -42,7 +42,7 @@ impl ServiceRenderer<'_> {
         rendered["Version"] = json!({ "Index": service.version });
         rendered["Endpoint"] = self.endpoint(service, &current);
         rendered["UpdateStatus"] = update_status(service, &current.name, self.rights).into();
-        rendered["JobStatus"] = job.into();
+        rendered["JobStatus"] = job_status.into();
         rendered
     }
 
@@ -51,25 +51,25 @@ impl ServiceRenderer<'_> {
         let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
         let ports = service.ports.iter().chain(task.into_iter().flat_map(|task| &task.host_ports));
         let with_name = |mut port: Port| {
-            let is_same_port = |entry: &&Port| {
-                (entry.target_port, &entry.protocol) == (port.target_port, &port.protocol)
-                    && [0, port.published_port].contains(&entry.published_port)
+            let is_same_port = |spec_port: &&Port| {
+                (spec_port.target_port, &spec_port.protocol) == (port.target_port, &port.protocol)
+                    && [0, port.published_port].contains(&spec_port.published_port)
             };
             port.name = endpoint_spec
                 .ports
                 .iter()
                 .find(is_same_port)
-                .map(|entry| entry.name.clone())
+                .map(|spec_port| spec_port.name.clone())
                 .unwrap_or_default();
             port
         };
         let ports: Vec<Port> = ports.map(spec::port).map(with_name).collect();
         let addresses = service.addresses.iter().filter(|_| endpoint_spec.mode != "dnsrr");
-        let address = |entry: &NetworkAddress| {
-            let address = spec::cidr(entry, self.networks);
-            json!({ "Addr": address, "NetworkID": entry.network_id })
+        let address_json = |entry: &NetworkAddress| {
+            let cidr = spec::cidr(entry, self.networks);
+            json!({ "Addr": cidr, "NetworkID": entry.network_id })
         };
-        let addresses: Vec<Value> = addresses.map(address).collect();
+        let addresses: Vec<Value> = addresses.map(address_json).collect();
         json!({
             "Spec": endpoint_spec,
             "Ports": (!ports.is_empty()).then_some(ports),

@@ -6,7 +6,8 @@ use crate::context::RequestContext;
 use crate::nodes::has_colocated_manager;
 use crate::spec;
 
-/// Returns the warnings for a service. The write has already succeeded, so a failed read only omits warnings.
+/// Returns the warnings for a service. The create or update has already succeeded, so a failed read only omits
+/// warnings.
 pub async fn for_service(ctx: &RequestContext, id: &str) -> Vec<String> {
     let mut warnings = Vec::new();
     let Ok(objects) = ctx.objects().await else { return warnings };

@@ -17,12 +17,14 @@ use super::{AS_SENT_LABEL, patch};
 /// Maximum size of a label's value.
 pub const MAX_LABEL_BYTES: usize = 4096;
 
-/// The objects whose fields are patched individually: each object's key prefix in the record, and its JSON pointer.
+/// The JSON objects whose fields are patched individually: each object's key prefix in [`AsSentRecord::fields`], and
+/// its JSON pointer.
 const SECTIONS: [(&str, &str); 3] =
     [("s", ""), ("t", "/TaskTemplate"), ("c", "/TaskTemplate/ContainerSpec")];
 /// Fields that are always returned as stored. Environment variables must never be copied into a label.
 const NEVER_PATCHED: [&str; 5] = ["TaskTemplate", "ContainerSpec", "Env", "Image", "Labels"];
 
+/// The value of the label [`AS_SENT_LABEL`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct AsSentRecord {
@@ -44,8 +46,8 @@ fn field_hash(derived: &Value, section: &str, field: &str) -> String {
     short_hash(derived.pointer(section).map_or(&Value::Null, |section| &section[field]))
 }
 
-/// Writes the label. If the record is too large, the largest patches are dropped, and their fields are returned as
-/// derived.
+/// Adds [`AS_SENT_LABEL`] to `labels`. If the record is too large, the largest patches are dropped, and clients then
+/// get the derived values of these fields.
 pub fn write_label(sent: &Spec, derived: &Spec, labels: &mut Labels) {
     let mut record = AsSentRecord {
         grant: sent.labels.get(DOCKER_API_LABEL).cloned(),

@@ -64,20 +64,27 @@ pub fn convert_service(
     };
     apply_mode(&sent.mode, &mut spec)?;
     let is_job = matches!(spec.mode(), ServiceMode::ReplicatedJob | ServiceMode::GlobalJob);
-    spec.update =
-        Some(converter.update_policy("UpdateConfig", sent.update_config.as_ref(), is_job)?);
-    spec.rollback =
-        Some(converter.update_policy("RollbackConfig", sent.rollback_config.as_ref(), is_job)?);
-    let mut task = converter.task(&sent.task_template)?;
+    spec.update = Some(converter.convert_update_policy(
+        "UpdateConfig",
+        sent.update_config.as_ref(),
+        is_job,
+    )?);
+    spec.rollback = Some(converter.convert_update_policy(
+        "RollbackConfig",
+        sent.rollback_config.as_ref(),
+        is_job,
+    )?);
+    let mut task = converter.convert_task(&sent.task_template)?;
     let options = task.container.get_or_insert_default().options.get_or_insert_default();
     options.networks = match sent.task_template.networks.as_slice() {
-        [] => converter.networks("Networks", &sent.networks)?,
-        networks => converter.networks("TaskTemplate.Networks", networks)?,
+        [] => converter.convert_networks("Networks", &sent.networks)?,
+        networks => converter.convert_networks("TaskTemplate.Networks", networks)?,
     };
     if let Some(endpoint) = &sent.endpoint_spec {
         let modes = [("vip", pb::EndpointMode::Unspecified), ("dnsrr", pb::EndpointMode::Dnsrr)];
         options.endpoint_mode = parse_choice("EndpointSpec.Mode", &endpoint.mode, &modes)?.into();
-        let ports = endpoint.ports.iter().enumerate().map(|(index, entry)| port(index, entry));
+        let ports =
+            endpoint.ports.iter().enumerate().map(|(index, entry)| convert_port(index, entry));
         let ports: Vec<pb::PortSpec> = ports.collect::<Result<_, _>>()?;
         if !ports.is_empty() && options.networks.iter().any(|entry| entry.network == HOST_NETWORK) {
             converter.warn_ignored(
@@ -111,7 +118,7 @@ fn apply_mode(mode: &Mode, spec: &mut pb::ServiceSpec) -> Result<(), DockerError
     Ok(())
 }
 
-fn port(index: usize, port: &Port) -> Result<pb::PortSpec, DockerError> {
+fn convert_port(index: usize, port: &Port) -> Result<pb::PortSpec, DockerError> {
     use pb::port_spec::Protocol;
     let field = |name| format!("EndpointSpec.Ports[{index}].{name}");
     let protocols = [("tcp", Protocol::Unspecified), ("udp", Protocol::Udp)];
@@ -135,7 +142,7 @@ fn port(index: usize, port: &Port) -> Result<pb::PortSpec, DockerError> {
     })
 }
 
-fn restart_policy(policy: &RestartPolicy) -> Result<pb::RestartPolicy, DockerError> {
+fn convert_restart_policy(policy: &RestartPolicy) -> Result<pb::RestartPolicy, DockerError> {
     let conditions = [
         ("any", Condition::Unspecified),
         ("on-failure", Condition::OnFailure),
@@ -167,17 +174,17 @@ fn apply_placement(placement: &Placement, task: &mut pb::TaskSpec) -> Result<(),
         (!values.first()?.is_empty())
             .then(|| format!("node.platform.{key} in ({})", values.join(", ")))
     };
-    let platforms = [
+    let platform_constraints = [
         platform_constraint("os", |entry| &entry.os),
         platform_constraint("arch", |entry| &entry.architecture),
     ];
-    for text in placement.constraints.iter().chain(platforms.iter().flatten()) {
+    for text in placement.constraints.iter().chain(platform_constraints.iter().flatten()) {
         match text.parse::<Constraint>() {
             Ok(constraint) => task.constraints.push(constraint.with_normalized_arch().to_string()),
             Err(error) => return reject("TaskTemplate.Placement.Constraints", error.to_string()),
         }
     }
-    let spreads = placement.preferences.iter().filter_map(|entry| entry.spread.as_ref());
+    let spreads = placement.preferences.iter().filter_map(|preference| preference.spread.as_ref());
     // Spreading by node ID is equivalent to spreading by hostname.
     task.spread_over = spreads
         .filter(|spread| is_node_attribute(spread))
@@ -227,7 +234,7 @@ impl SpecConverter<'_> {
             .push(format!("service {}: {field} is not honoured: {reason}", self.service_name));
     }
 
-    fn update_policy(
+    fn convert_update_policy(
         &mut self,
         field: &str,
         config: Option<&UpdateConfig>,
@@ -264,18 +271,22 @@ impl SpecConverter<'_> {
         })
     }
 
-    fn task(&mut self, sent: &Task) -> Result<pb::TaskSpec, DockerError> {
+    fn convert_task(&mut self, sent: &Task) -> Result<pb::TaskSpec, DockerError> {
         parse_choice("TaskTemplate.Runtime", &sent.runtime, &[("container", ())])?;
         let Some(container) = &sent.container_spec else {
             return reject("TaskTemplate.ContainerSpec", "is missing; give one with an Image");
         };
         let mut task = pb::TaskSpec { force_update: sent.force_update, ..Default::default() };
         self.convert_container(container, &mut task)?;
-        task.restart =
-            sent.restart_policy.as_ref().map(restart_policy).transpose()?.and_then(non_empty);
-        sent.resources.iter().try_for_each(|entry| apply_resources(entry, &mut task))?;
-        sent.placement.iter().try_for_each(|entry| apply_placement(entry, &mut task))?;
-        let preferences = sent.placement.iter().flat_map(|entry| &entry.preferences);
+        task.restart = sent
+            .restart_policy
+            .as_ref()
+            .map(convert_restart_policy)
+            .transpose()?
+            .and_then(non_empty);
+        sent.resources.iter().try_for_each(|resources| apply_resources(resources, &mut task))?;
+        sent.placement.iter().try_for_each(|placement| apply_placement(placement, &mut task))?;
+        let preferences = sent.placement.iter().flat_map(|placement| &placement.preferences);
         for spread in preferences
             .filter_map(|entry| entry.spread.as_ref())
             .filter(|entry| !is_node_attribute(entry))
@@ -285,11 +296,11 @@ impl SpecConverter<'_> {
         }
         let options = task.container.get_or_insert_default().options.get_or_insert_default();
         options.log =
-            sent.log_driver.as_ref().map(|driver| self.log_options(driver)).transpose()?;
+            sent.log_driver.as_ref().map(|driver| self.convert_log_driver(driver)).transpose()?;
         Ok(task)
     }
 
-    fn log_options(&mut self, driver: &Driver) -> Result<pb::LogOptions, DockerError> {
+    fn convert_log_driver(&mut self, driver: &Driver) -> Result<pb::LogOptions, DockerError> {
         let mut log = pb::LogOptions::default();
         let is_supported = ["", "json-file", "local"].contains(&driver.name.as_str());
         if !is_supported {
@@ -302,7 +313,8 @@ impl SpecConverter<'_> {
                 Ok(LogOption::MaxSize(size)) => log.max_size_bytes = size,
                 Ok(LogOption::MaxFile(files)) => log.max_files = files,
                 Ok(LogOption::Keep(keep)) => log.keep_off = !keep,
-                // Ignoring this option would let log lines leave their node against the user's intent.
+                // `keep=off` disables the copy of the task's last log lines on a second worker. Ignoring an invalid
+                // value would let log lines leave their node against the user's intent.
                 Err(problem) if key == "keep" => {
                     return reject("TaskTemplate.LogDriver.Options", problem);
                 }
@@ -315,7 +327,7 @@ impl SpecConverter<'_> {
         Ok(log)
     }
 
-    fn networks(
+    fn convert_networks(
         &mut self,
         field: &str,
         sent: &[Attachment],

@@ -36,8 +36,8 @@ pub fn merge_service(
     base: pb::ServiceSpec,
     mut new: pb::ServiceSpec,
 ) {
-    // This label grants the service access to the Docker socket. Docker's clients see the label only if it was set
-    // through the Docker API, and only then can they remove it.
+    // `DOCKER_API_LABEL` grants the service access to the Docker socket. Docker's clients see the label only if it was
+    // set through the Docker API, and only then can they remove it.
     if !base.labels.contains_key(DOCKER_API_LABEL)
         && let Some((label, grant)) = stored.labels.remove_entry(DOCKER_API_LABEL)
     {
@@ -192,6 +192,7 @@ impl MountEntry {
         }
     }
 
+    /// Copies the fields that are not returned to Docker's clients from `stored`, if it mounts the same source.
     fn inherit_hidden_fields(&mut self, stored: &Self) {
         if let (Self::Mount(new), Self::Mount(stored)) = (self, stored)
             && (new.kind, &new.source, &new.subpath)
@@ -203,7 +204,7 @@ impl MountEntry {
     }
 }
 
-/// Whether two lists differ in more than their order. Docker's CLI sorts several of them with every update.
+/// Whether two lists differ in more than their order. Docker's CLI sorts several of the spec's lists with every update.
 fn differs_ignoring_order<T: PartialEq, K: Ord>(
     left: &[T],
     right: &[T],
@@ -232,7 +233,7 @@ fn replace_list_if_changed<T: PartialEq, K: Ord>(
 /// Merges a list with items or item fields that Docker cannot represent. `inherit` copies such fields from the stored
 /// item to a changed item.
 fn merge_partial_list<T: Clone + PartialEq, K: Ord>(
-    current: &mut Vec<T>,
+    stored: &mut Vec<T>,
     base: &[T],
     mut new: Vec<T>,
     key: impl Fn(&T) -> K,
@@ -241,20 +242,20 @@ fn merge_partial_list<T: Clone + PartialEq, K: Ord>(
     if !differs_ignoring_order(base, &new, &key) {
         return;
     }
-    let mut unmatched: BTreeMap<K, &T> = current.iter().map(|item| (key(item), item)).collect();
+    let mut stored_only: BTreeMap<K, &T> = stored.iter().map(|item| (key(item), item)).collect();
     for item in &mut new {
-        match unmatched.remove(&key(item)) {
+        match stored_only.remove(&key(item)) {
             Some(existing) if base.contains(item) => item.clone_from(existing),
             Some(existing) => inherit(item, existing),
             None => {}
         }
     }
     for item in base {
-        unmatched.remove(&key(item));
+        stored_only.remove(&key(item));
     }
-    new.extend(current.iter().filter(|item| unmatched.contains_key(&key(item))).cloned());
+    new.extend(stored.iter().filter(|item| stored_only.contains_key(&key(item))).cloned());
     // Keep the stored order, because reordering alone would replace the tasks.
-    let positions: BTreeMap<K, usize> = current.iter().map(&key).zip(0..).collect();
+    let positions: BTreeMap<K, usize> = stored.iter().map(&key).zip(0..).collect();
     new.sort_by_cached_key(|item| positions.get(&key(item)).copied().unwrap_or(usize::MAX));
-    *current = new;
+    *stored = new;
 }

@@ -4,20 +4,20 @@
 use serde_json::{Map, Value};
 
 pub fn diff(from: &Value, to: &Value) -> Value {
-    let changed =
+    let diff_if_changed =
         |(key, from, to): (String, &Value, &Value)| (from != to).then(|| (key, diff(from, to)));
     match (from, to) {
         (Value::Object(old), Value::Object(new)) => {
             let keys = old.keys().chain(new.keys().filter(|key| !old.contains_key(*key)));
             keys.map(|key| (key.clone(), &from[key], &to[key]))
-                .filter_map(changed)
+                .filter_map(diff_if_changed)
                 .collect::<Map<_, _>>()
                 .into()
         }
         (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
             let pairs = old.iter().zip(new).enumerate();
             let pairs = pairs.map(|(index, (from, to))| (index.to_string(), from, to));
-            pairs.filter_map(changed).collect::<Map<_, _>>().into()
+            pairs.filter_map(diff_if_changed).collect::<Map<_, _>>().into()
         }
         _ => to.clone(),
     }

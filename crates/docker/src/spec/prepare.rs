@@ -50,15 +50,15 @@ pub fn create(mut sent: Spec, refs: &ReferencedObjects<'_>) -> Result<PreparedSp
     Ok(PreparedSpec { spec, warnings, resolve_tag: false })
 }
 
-/// Prepares an update of `service`. `version` is the client's minor API version.
+/// Prepares an update of `service`. `api_version` is the client's minor API version.
 pub fn update(
     mut sent: Spec,
     service: &pb::Service,
-    version: u32,
+    api_version: u32,
     refs: &ReferencedObjects<'_>,
 ) -> Result<PreparedSpec, DockerError> {
     let current = super::to_docker_spec(service, refs.networks);
-    defaults::preserve_newer_fields(&mut sent, &current, version);
+    defaults::preserve_newer_fields(&mut sent, &current, api_version);
     // Docker defaults a missing replica count to 1, but omitting the count must not undo autoscaling.
     if let Some(replicated) =
         sent.mode.replicated.as_mut().filter(|_| super::is_autoscaled(service))
@@ -69,7 +69,8 @@ pub fn update(
 }
 
 /// Prepares the update that completes a rollback, because our rollback restores only the task spec. `original` is the
-/// service before the rollback, and `target` is its previous spec. Returns `None` if no update is needed.
+/// service before the rollback, `target` is its previous spec, and `service` is the service with its task spec already
+/// rolled back. Returns `None` if no update is needed.
 pub fn finish_rollback(
     target: Spec,
     original: &pb::Service,
@@ -94,8 +95,8 @@ fn merge_update(
     }
     normalize(&mut sent, refs)?;
     let (new, mut warnings) = from_docker::convert_service(&sent, refs)?;
-    // An earlier release may have stored a spec that is now rejected. In that case, every field that the client sent
-    // counts as changed.
+    // `base` is the stored spec after a round trip through Docker's format. That conversion can fail for a spec that an
+    // earlier release stored. In that case, every field that the client sent counts as changed.
     let (base, old_warnings) =
         from_docker::convert_service(&super::to_docker_spec(service, refs.networks), refs)
             .unwrap_or_default();
@@ -106,10 +107,10 @@ fn merge_update(
             && merge::is_same_image(&existing.image, &new.image)
     });
     merge::merge_service(&mut spec, base, new);
-    let stored = validate_and_normalize(&spec)?;
-    let derived = derive_docker_spec(&stored, refs);
+    let normalized = validate_and_normalize(&spec)?;
+    let derived = derive_docker_spec(&normalized, refs);
     as_sent::write_label(&sent, &derived, &mut spec.labels);
-    let is_same_task = original.spec.as_ref().is_some_and(|before| before.task == stored.task);
+    let is_same_task = original.spec.as_ref().is_some_and(|before| before.task == normalized.task);
     let (before, after) =
         (super::to_docker_spec(original, refs.networks), as_sent::restore(derived, &spec.labels));
     previous::write_label(original.revision, is_same_task, &before, &after, &mut spec.labels);

@@ -20,6 +20,7 @@ use super::{PREVIOUS_LABEL, patch};
 pub struct UpdateRecord {
     /// The service's revision before the update.
     revision: u32,
+    /// Whether the update left the task spec unchanged.
     pub is_same_task: bool,
     /// Hash of the service-level fields after the update.
     hash: String,
@@ -27,8 +28,8 @@ pub struct UpdateRecord {
     patch: Value,
 }
 
-/// Returns the fields outside the task spec. The grant label, which gives access to the Docker socket, is excluded, so
-/// that a rollback cannot restore revoked access.
+/// Returns the service-level fields, which are the fields outside the task spec. `DOCKER_API_LABEL`, which grants
+/// access to the Docker socket, is excluded, so that a rollback cannot restore revoked access.
 fn service_fields(spec: &Spec) -> Value {
     let mut labels = spec.labels.clone();
     labels.remove(DOCKER_API_LABEL);
@@ -42,7 +43,7 @@ fn service_fields(spec: &Spec) -> Value {
     })
 }
 
-/// Returns `spec` with the service-level fields of `other`, except for the grant label.
+/// Returns `spec` with the service-level fields of `other`, except for `DOCKER_API_LABEL`.
 pub fn with_service_fields_of(spec: Spec, other: Spec) -> Spec {
     let Spec { mut labels, mode, update_config, rollback_config, endpoint_spec, .. } = other;
     labels.remove(DOCKER_API_LABEL);
@@ -54,7 +55,8 @@ pub fn with_service_fields_of(spec: Spec, other: Spec) -> Spec {
     Spec { labels, mode, update_config, rollback_config, endpoint_spec, ..spec }
 }
 
-/// Records an update in the label. `before` and `after` are the specs as Docker's clients see them.
+/// Records an update in [`PREVIOUS_LABEL`]. `revision` is the service's revision before the update. `before` and
+/// `after` are the specs as Docker's clients see them.
 pub fn write_label(
     revision: u32,
     is_same_task: bool,

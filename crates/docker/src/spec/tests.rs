@@ -56,9 +56,9 @@ fn apply_spec(service: &pb::Service, spec: pb::ServiceSpec) -> pb::Service {
 fn try_update(
     service: &pb::Service,
     sent: &Value,
-    version: u32,
+    api_version: u32,
 ) -> Result<PreparedSpec, DockerError> {
-    with_refs(|refs| update(lenient::from_value(sent)?, service, version, refs))
+    with_refs(|refs| update(lenient::from_value(sent)?, service, api_version, refs))
 }
 
 fn update_service(service: &pb::Service, sent: &Value) -> pb::Service {

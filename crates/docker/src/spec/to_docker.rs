@@ -23,10 +23,11 @@ fn ms_to_nanos(ms: u64) -> u64 {
 pub fn service(spec: &pb::ServiceSpec, task: &pb::TaskSpec, networks: &[Network]) -> Spec {
     let policy = |policy: Option<&pb::UpdatePolicy>| {
         Some(update_config(policy?, spec.replicas))
-            .filter(|value| *value != default_update_config())
+            .filter(|config| *config != default_update_config())
     };
     let options = task.container.as_ref().and_then(|container| container.options.as_ref());
-    let is_dnsrr = options.is_some_and(|value| value.endpoint_mode() == pb::EndpointMode::Dnsrr);
+    let is_dnsrr =
+        options.is_some_and(|options| options.endpoint_mode() == pb::EndpointMode::Dnsrr);
     Spec {
         name: spec.name.clone(),
         labels: super::user_labels(spec),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+/// A string map, which is also used for driver options and sysctls.
 pub type Labels = BTreeMap<String, String>;
 
 /// Defines Docker's JSON structs. Like Go's `omitempty`, an empty field is omitted unless it is listed under `always`.
@@ -41,7 +42,7 @@ records! {
         name: String,
         update_config: Option<UpdateConfig>,
         rollback_config: Option<UpdateConfig>,
-        /// The location of networks before API 1.25. This field applies only if the task template lists no networks.
+        /// Before API 1.25, networks were listed here. This field applies only if the task template lists no networks.
         networks: Vec<Attachment>,
         endpoint_spec: Option<Endpoint>,
     }, always { labels: Labels, task_template: Task, mode: Mode, };

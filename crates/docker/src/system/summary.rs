@@ -1,7 +1,7 @@
 //! Renders the cluster for `/info` and `/swarm`.
 //!
 //! Totals cover only the nodes whose containers the caller may see, so that clients compute correct CPU and memory
-//! shares.
+//! usage percentages.
 
 use std::collections::BTreeSet;
 
@@ -39,24 +39,24 @@ pub fn info_json(
     now_ms: u64,
 ) -> Value {
     let swarm_nodes = nodes::swarm_nodes(objects, cluster);
-    let local = nodes::local_node(&swarm_nodes, rights);
-    let visible = swarm_nodes.iter().filter(|node| rights.can_see_containers_on(node.id()));
-    let visible: Vec<_> = visible.filter_map(|node| node.description()).collect();
-    let capacities = || visible.iter().filter_map(|description| description.capacity);
-    let arch = local.and_then(SwarmNode::description).or(visible.first().copied());
+    let local_node = nodes::local_node(&swarm_nodes, rights);
+    let visible_nodes = swarm_nodes.iter().filter(|node| rights.can_see_containers_on(node.id()));
+    let descriptions: Vec<_> = visible_nodes.filter_map(|node| node.description()).collect();
+    let capacities = || descriptions.iter().filter_map(|description| description.capacity);
+    let arch_source = local_node.and_then(SwarmNode::description).or(descriptions.first().copied());
     let containers: Vec<_> = containers::all(objects, rights).collect();
     let running = containers.iter().filter(|container| container.is_running()).count();
     // Count only the images in use: counting all images would require querying every worker.
     let images: BTreeSet<&str> = containers.iter().map(|entry| entry.task.image.as_str()).collect();
-    let labels = local.into_iter().flat_map(SwarmNode::engine_labels);
+    let labels = local_node.into_iter().flat_map(SwarmNode::engine_labels);
     let mut info = json!({
         "ID": rights.node_id.as_ref().unwrap_or(&cluster.id),
-        "Name": local.map_or(cluster.name.as_str(), SwarmNode::name),
+        "Name": local_node.map_or(cluster.name.as_str(), SwarmNode::name),
         "Labels": labels.map(|(key, value)| format!("{key}={value}")).collect::<Value>(),
         "ServerVersion": SERVER_VERSION,
         "OperatingSystem": PRODUCT,
         "OSType": "linux",
-        "Architecture": kernel_arch(arch.map_or(std::env::consts::ARCH, |description| &description.arch)),
+        "Architecture": kernel_arch(arch_source.map_or(std::env::consts::ARCH, |description| &description.arch)),
         "NCPU": capacities().map(|entry| entry.cpu_nanos).sum::<u64>().div_ceil(NANOS_PER_CORE),
         "MemTotal": capacities().map(|entry| entry.memory_bytes).sum::<u64>(),
         "Containers": containers.len(),
@@ -65,7 +65,7 @@ pub fn info_json(
         "ContainersStopped": containers.len() - running,
         "Images": images.len(),
         "SystemTime": format_time(now_ms),
-        "Swarm": swarm_info(&swarm_nodes, local, cluster),
+        "Swarm": swarm_info(&swarm_nodes, local_node, cluster),
         "Warnings": cluster.warnings.iter().map(|entry| format!("WARNING: {entry}")).collect::<Value>(),
     });
     if let (Some(fields), Value::Object(fixed)) = (info.as_object_mut(), static_fields()) {
@@ -106,19 +106,19 @@ fn static_fields() -> Value {
 
 fn swarm_info(
     swarm_nodes: &[SwarmNode],
-    local: Option<SwarmNode>,
+    local_node: Option<SwarmNode>,
     cluster: &GetClusterResponse,
 ) -> Value {
-    let remote =
+    let remote_manager =
         |node: &SwarmNode| Some(json!({ "NodeID": node.id(), "Addr": node.manager()?.address }));
     json!({
-        "NodeID": local.map_or("", SwarmNode::id),
-        "NodeAddr": local.map(SwarmNode::address).unwrap_or_default(),
+        "NodeID": local_node.map_or("", SwarmNode::id),
+        "NodeAddr": local_node.map(SwarmNode::address).unwrap_or_default(),
         "LocalNodeState": "active",
         // This is true even on a worker, because `docker stack deploy` and Portainer query services only if it is.
         "ControlAvailable": true,
         "Error": "",
-        "RemoteManagers": swarm_nodes.iter().filter_map(remote).collect::<Value>(),
+        "RemoteManagers": swarm_nodes.iter().filter_map(remote_manager).collect::<Value>(),
         "Nodes": swarm_nodes.len(),
         "Managers": cluster.managers.len(),
         "Cluster": swarm_json(cluster),

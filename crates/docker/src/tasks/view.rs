@@ -16,6 +16,7 @@ use crate::{ids, networks, spec};
 pub struct TaskRenderer<'a> {
     networks: &'a [Network],
     rights: &'a CallerRights,
+    /// Rendered specs, keyed by service ID and revision.
     specs: HashMap<(String, u32), Value>,
 }
 
@@ -48,7 +49,7 @@ impl<'a> TaskRenderer<'a> {
 
     fn spec(&mut self, container: &TaskContainer) -> Value {
         let task = container.task;
-        let template = || {
+        let render_template = || {
             let mut template = spec::task_template(container.task_spec, self.networks, self.rights);
             // The spec of a removed service may be unavailable, in which case only the task's image is known.
             if container.spec.image.is_empty() {
@@ -56,7 +57,10 @@ impl<'a> TaskRenderer<'a> {
             }
             template
         };
-        self.specs.entry((task.service_id.clone(), task.revision)).or_insert_with(template).clone()
+        self.specs
+            .entry((task.service_id.clone(), task.revision))
+            .or_insert_with(render_template)
+            .clone()
     }
 
     fn attachment(&self, address: &NetworkAddress) -> Option<Value> {

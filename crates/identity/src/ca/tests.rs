@@ -78,34 +78,34 @@ fn reloaded_ca_signs_under_the_same_root() {
 #[test]
 fn corrupt_or_mismatched_ca_fails_to_load() {
     let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let error = |cert: &str, key: &SecretPem| ClusterCa::from_pem(cert, key).err().unwrap();
-    assert!(matches!(error(one.cert_pem(), two.key_pem()), CaError::RootKeyMismatch));
-    assert!(matches!(error("garbage", one.key_pem()), CaError::RootCertificate(_)));
+    let load_error = |cert: &str, key: &SecretPem| ClusterCa::from_pem(cert, key).err().unwrap();
+    assert!(matches!(load_error(one.cert_pem(), two.key_pem()), CaError::RootKeyMismatch));
+    assert!(matches!(load_error("garbage", one.key_pem()), CaError::RootCertificate(_)));
     let bad_key = SecretPem::new("garbage");
-    assert!(matches!(error(one.cert_pem(), &bad_key), CaError::RootKey(_)));
-    let leaf = one.issue(&subject(&one, Role::Manager, "node1"), now_unix(), DAY).unwrap();
-    assert!(matches!(error(&leaf.chain_pem, &leaf.key_pem), CaError::NotClusterCa));
+    assert!(matches!(load_error(one.cert_pem(), &bad_key), CaError::RootKey(_)));
+    let identity = one.issue(&subject(&one, Role::Manager, "node1"), now_unix(), DAY).unwrap();
+    assert!(matches!(load_error(&identity.chain_pem, &identity.key_pem), CaError::NotClusterCa));
 }
 
 #[test]
 fn invalid_csrs_are_rejected() {
     let ca = ca("clusterone");
     let worker = subject(&ca, Role::Worker, "node1");
-    let error = |csr: &[u8]| ca.sign(csr, &worker, now_unix(), DAY).unwrap_err();
-    assert!(matches!(error(b"garbage"), CaError::BadRequest(_)));
-    assert!(matches!(error(b""), CaError::BadRequest(_)));
-    assert!(matches!(error(b"-----BEGIN nothing"), CaError::RequestNotPem(_)));
-    assert!(matches!(error(&vec![b'x'; 20_000]), CaError::RequestTooLarge { bytes: 20_000 }));
+    let sign_error = |csr: &[u8]| ca.sign(csr, &worker, now_unix(), DAY).unwrap_err();
+    assert!(matches!(sign_error(b"garbage"), CaError::BadRequest(_)));
+    assert!(matches!(sign_error(b""), CaError::BadRequest(_)));
+    assert!(matches!(sign_error(b"-----BEGIN nothing"), CaError::RequestNotPem(_)));
+    assert!(matches!(sign_error(&vec![b'x'; 20_000]), CaError::RequestTooLarge { bytes: 20_000 }));
 
     // A CSR with an invalid signature does not prove possession of the key.
     let mut forged = pem::parse(csr()).unwrap().into_contents();
     let last = forged.len() - 1;
     forged[last] ^= 1;
-    assert!(matches!(error(&forged), CaError::BadRequest(_)));
+    assert!(matches!(sign_error(&forged), CaError::BadRequest(_)));
 
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
     let request = CertificateParams::default().serialize_request(&key).unwrap().pem().unwrap();
-    assert!(matches!(error(request.as_bytes()), CaError::UnsupportedKeyType));
+    assert!(matches!(sign_error(request.as_bytes()), CaError::UnsupportedKeyType));
 }
 
 #[test]
@@ -127,12 +127,12 @@ fn cross_signed_ca_issues_valid_identities() {
     let (old, new) = (ca("0000000000001"), ca("0000000000001"));
     assert_ne!(old.common_name, new.common_name);
     let cross = old.cross_sign(&new, now_unix()).unwrap();
-    let leaf = member(&new, Role::Worker, "0000000000002");
-    assert!(leaf.is_issued_by(new.cert_pem()) && !leaf.is_issued_by(old.cert_pem()));
+    let worker = member(&new, Role::Worker, "0000000000002");
+    assert!(worker.is_issued_by(new.cert_pem()) && !worker.is_issued_by(old.cert_pem()));
     let trusted_cas = format!("{}{}", new.cert_pem(), old.cert_pem());
-    let chain = format!("{}{cross}{}", leaf.chain_pem, old.cert_pem());
-    let leaf = Identity::new(chain, leaf.key_pem.clone(), trusted_cas).unwrap();
-    assert_eq!(leaf.ca_digests(), [new.digest(), old.digest()]);
+    let chain = format!("{}{cross}{}", worker.chain_pem, old.cert_pem());
+    let worker = Identity::new(chain, worker.key_pem.clone(), trusted_cas).unwrap();
+    assert_eq!(worker.ca_digests(), [new.digest(), old.digest()]);
     let other = ca("0000000000009");
     assert!(matches!(old.cross_sign(&other, now_unix()), Err(CaError::ClusterMismatch { .. })));
     let reloaded = ClusterCa::from_pem(new.cert_pem(), new.key_pem()).unwrap();
@@ -186,11 +186,11 @@ fn join_key_is_reused_unless_corrupt() {
 
 #[test]
 fn node_id_depends_on_key_name_and_csr() {
-    let (key, other) = (ca("one").key_pem().clone(), ca("one").key_pem().clone());
+    let (key, other_key) = (ca("one").key_pem().clone(), ca("one").key_pem().clone());
     let id = derive_node_id(&key, "w1", b"request");
     assert_eq!(id, derive_node_id(&key, "w1", b"request"));
     for changed in [
-        derive_node_id(&other, "w1", b"request"),
+        derive_node_id(&other_key, "w1", b"request"),
         derive_node_id(&key, "w", b"1request"),
         derive_node_id(&key, "w1", b"another"),
     ] {
@@ -202,10 +202,10 @@ fn node_id_depends_on_key_name_and_csr() {
 fn user_certificate_has_name_and_admin_subject() {
     let ca = ca("clusterone");
     let subject = subject(&ca, Role::Admin, "user1");
-    let signed =
+    let chain =
         ca.sign_for_user(csr().as_bytes(), &subject, Some("anna.b"), now_unix(), DAY).unwrap();
-    let leaf = LeafCertificate::from_pem(&signed).unwrap();
+    let leaf = LeafCertificate::from_pem(&chain).unwrap();
     assert_eq!((leaf.user.as_deref(), leaf.subject), (Some("anna.b"), subject.clone()));
-    let signed = ca.sign(csr().as_bytes(), &subject, now_unix(), DAY).unwrap();
-    assert_eq!(LeafCertificate::from_pem(&signed).unwrap().user, None);
+    let chain = ca.sign(csr().as_bytes(), &subject, now_unix(), DAY).unwrap();
+    assert_eq!(LeafCertificate::from_pem(&chain).unwrap().user, None);
 }

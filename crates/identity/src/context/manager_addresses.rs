@@ -3,8 +3,8 @@
 use super::{Context, MAX_MANAGERS};
 
 impl Context {
-    /// Returns the manager addresses in the order in which to try them: configured addresses that the last response
-    /// confirmed, then the other learned addresses, then the remaining configured addresses.
+    /// Returns the manager addresses in the order in which to try them: configured addresses that a manager has also
+    /// reported, then addresses that were only reported, then the remaining configured addresses.
     pub fn contacts(&self) -> Vec<String> {
         let is_learned = |address: &&String| self.learned.contains(address);
         let (confirmed, unconfirmed): (Vec<&String>, Vec<&String>) =
@@ -16,19 +16,19 @@ impl Context {
     /// Records the manager addresses from a manager's response. Returns whether the context changed.
     ///
     /// `managers` is never modified. The reported list is ignored if it shares no address with this context. In that
-    /// case the user reaches the cluster through custom host names or tunnels, so the managers' own addresses would be
+    /// case the user reaches the cluster through custom host names or tunnels, so the reported addresses would be
     /// unreachable.
     pub fn learn(&mut self, reported: &[String]) -> bool {
         let known = self.contacts();
         let previous = if self.learned.is_empty() { &self.managers } else { &self.learned };
-        let changed = reported.len() != previous.len()
+        let differs = reported.len() != previous.len()
             || reported.iter().any(|address| !previous.contains(address));
         let has_known_address = reported.iter().any(|address| known.contains(address));
-        let changed = changed && has_known_address && reported.len() <= MAX_MANAGERS;
-        if changed {
+        let should_update = differs && has_known_address && reported.len() <= MAX_MANAGERS;
+        if should_update {
             self.learned = reported.to_vec();
         }
-        changed
+        should_update
     }
 }
 

@@ -77,9 +77,9 @@ fn bit_flips_never_load_a_different_identity() {
         // Some bit flips are harmless, such as in a PEM line break. The loaded identity must then be unchanged.
         if let Ok(loaded) = Identity::load(dir.path()) {
             assert_eq!(loaded.subject(), identity.subject(), "byte {offset}");
-            let ders =
+            let der_chain =
                 |identity: &Identity| certificate::pem_to_der_chain(&identity.chain_pem).unwrap();
-            assert_eq!(ders(&loaded)[0], ders(&identity)[0], "byte {offset}");
+            assert_eq!(der_chain(&loaded)[0], der_chain(&identity)[0], "byte {offset}");
         }
     }
 }

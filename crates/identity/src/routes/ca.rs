@@ -12,7 +12,7 @@ use rcgen::{
 };
 
 use super::chain::{CertificateChain, RouteCertError};
-use super::key::generate;
+use super::key::generate_key_pair;
 use crate::ca::{BACKDATE_PERIOD, ROOT_VALIDITY, base_params};
 use crate::certificate::certificate_pem;
 use crate::secret::SecretPem;
@@ -20,8 +20,8 @@ use crate::secret::SecretPem;
 const LEAF_VALIDITY: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum length of a common name (`ub-common-name` in RFC 5280).
 const MAX_COMMON_NAME_LEN: usize = 64;
-/// Organization (O) of the certificates. A cluster CA has its cluster id there. A cluster id cannot contain a space, so
-/// this root cannot be mistaken for a cluster CA.
+/// Organization (O) of the route CA's certificates. A cluster CA has its cluster id in that attribute. A cluster id
+/// cannot contain a space, so this root cannot be mistaken for a cluster CA.
 const ORGANIZATION: &str = "Cluster routes";
 
 pub struct RouteCa {
@@ -32,7 +32,7 @@ pub struct RouteCa {
 impl RouteCa {
     /// Creates a root CA whose common name includes `owner`.
     pub fn create(owner: &str, now_unix: u64) -> Result<Self, RouteCertError> {
-        let key = generate()?;
+        let key = generate_key_pair()?;
         let mut params = base_params(now_unix, ROOT_VALIDITY);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         // Browsers distinguish the roots of different clusters by name.
@@ -60,7 +60,7 @@ impl RouteCa {
     /// Issues a key and a certificate for a host name or wildcard. The chain omits the root, which clients already
     /// have.
     pub fn issue(&self, host: &str, now_unix: u64) -> Result<CertificateChain, RouteCertError> {
-        let key = generate()?;
+        let key = generate_key_pair()?;
         let mut params = base_params(now_unix, LEAF_VALIDITY - BACKDATE_PERIOD);
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         if host.len() <= MAX_COMMON_NAME_LEN {

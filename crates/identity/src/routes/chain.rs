@@ -1,4 +1,5 @@
-//! Parses a certificate chain and its key, from a user or a CA, and validates that workers can serve a host with them.
+//! Parses a certificate chain and its key, supplied by a user or a CA, and validates that workers can serve a host name
+//! with them.
 
 use rustls::server::ParsedCertificate;
 use rustls::{RootCertStore, SignatureAlgorithm};
@@ -29,6 +30,7 @@ pub enum RouteCertError {
     )]
     NoCertificate,
     #[error("certificate {0} in it is damaged")]
+    /// The certificate at this position in the file, counted from 1, cannot be parsed.
     Damaged(usize),
     #[error("there is no private key in PEM in it; certbot calls that file privkey.pem")]
     NoKey,
@@ -111,11 +113,11 @@ impl CertificateChain {
             return Err(RouteCertError::KeyTooLarge);
         }
         let ders = parse_certificates(chain)?;
-        let (key, key_pem) = key::parse(&strip_bom(key))?;
+        let (signing_key, key_pem) = key::parse(&strip_bom(key))?;
         let parsed =
             ders.iter().zip(1..).map(|(der, n)| parse(der).map_err(|_| RouteCertError::Damaged(n)));
         let certs = parsed.collect::<Result<Vec<_>, _>>()?;
-        let public_key = key.public_key().ok_or(RouteCertError::UnsupportedKey)?;
+        let public_key = signing_key.public_key().ok_or(RouteCertError::UnsupportedKey)?;
         let Some(leaf_index) =
             certs.iter().position(|cert| cert.public_key().raw == public_key.as_ref())
         else {
@@ -127,7 +129,7 @@ impl CertificateChain {
         ParsedCertificate::try_from(&ders[leaf_index]).map_err(RouteCertError::Unusable)?;
         let order = chain_order(&certs, leaf_index);
         let mut warnings = chain_warnings(&certs, &order, now_unix);
-        if key.algorithm() == SignatureAlgorithm::ED25519 {
+        if signing_key.algorithm() == SignatureAlgorithm::ED25519 {
             warnings.push(ChainWarning::Ed25519);
         }
         let chain_pem: String = order.iter().map(|index| certificate_pem(&ders[*index])).collect();
@@ -135,12 +137,16 @@ impl CertificateChain {
         if chain_pem.len() > MAX_PEM_BYTES {
             return Err(RouteCertError::ChainTooLarge);
         }
-        let issuer = leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
+        let issuer_names =
+            leaf.issuer().iter_organization().chain(leaf.issuer().iter_common_name());
         Ok(Self {
             chain_pem,
             key_pem,
             issuer: sanitize(
-                issuer.filter_map(|attribute| attribute.as_str().ok()).next().unwrap_or("unnamed"),
+                issuer_names
+                    .filter_map(|attribute| attribute.as_str().ok())
+                    .next()
+                    .unwrap_or("unnamed"),
             ),
             not_before: u64::try_from(leaf.validity().not_before.timestamp()).unwrap_or(0),
             not_after: not_after(leaf),
@@ -163,12 +169,12 @@ pub fn trusted_roots(text: &str) -> Result<RootCertStore, RouteCertError> {
 pub fn acme_renewal_id(chain_pem: &str) -> Option<(Vec<u8>, Vec<u8>)> {
     let der = CertificateDer::from_pem_slice(chain_pem.as_bytes()).ok()?;
     let leaf = parse(&der).ok()?;
-    let issuer =
+    let authority_key_id =
         leaf.iter_extensions().find_map(|extension| match extension.parsed_extension() {
             ParsedExtension::AuthorityKeyIdentifier(authority) => authority.key_identifier.as_ref(),
             _ => None,
         })?;
-    Some((issuer.0.to_vec(), leaf.raw_serial().to_vec()))
+    Some((authority_key_id.0.to_vec(), leaf.raw_serial().to_vec()))
 }
 
 /// Parses the certificates in a PEM text and removes duplicates. Fails if there are none.
@@ -215,8 +221,8 @@ fn check_leaf(host: &str, leaf: &X509Certificate<'_>, now_unix: u64) -> Result<(
     Ok(())
 }
 
-/// Returns indexes into `certs` in chain order: the leaf, then each issuer of an earlier entry. A CA may appear twice
-/// if two roots signed it.
+/// Returns indexes into `certs` in chain order: the leaf, then each issuer of an earlier entry. A CA may have two
+/// entries if two roots signed it.
 fn chain_order(certs: &[X509Certificate<'_>], leaf_index: usize) -> Vec<usize> {
     let mut order = vec![leaf_index];
     loop {

@@ -11,7 +11,7 @@ use super::chain::RouteCertError;
 use crate::secret::SecretPem;
 
 pub fn new_key() -> Result<SecretPem, RouteCertError> {
-    Ok(SecretPem::new(generate()?.serialize_pem()))
+    Ok(SecretPem::new(generate_key_pair()?.serialize_pem()))
 }
 
 /// Creates a CSR for `host`, in DER. The subject is empty, because a common name is limited to 64 characters and CAs do
@@ -23,11 +23,12 @@ pub fn signing_request(host: &str, key_pem: &SecretPem) -> Result<Vec<u8>, Route
     Ok(params.serialize_request(&key).map_err(RouteCertError::Generate)?.der().to_vec())
 }
 
-pub(super) fn generate() -> Result<KeyPair, RouteCertError> {
+pub(super) fn generate_key_pair() -> Result<KeyPair, RouteCertError> {
     KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(RouteCertError::Generate)
 }
 
-/// Parses the first key in `text` in the same way as workers do. Also returns that key alone as PEM.
+/// Parses the first key in `text` in the same way as workers do. Also returns that key as PEM, without the other blocks
+/// of `text`.
 pub(super) fn parse(text: &str) -> Result<(Arc<dyn SigningKey>, SecretPem), RouteCertError> {
     if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         return Err(RouteCertError::EncryptedKey);

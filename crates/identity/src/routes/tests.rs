@@ -36,6 +36,7 @@ impl PkiFixture {
         self.openssl(&format!("{request} -addext basicConstraints=CA:FALSE {options}"));
     }
 
+    /// Concatenates the files in `names`, a space-separated list.
     fn read_files(&self, names: &str) -> String {
         let read = |name| std::fs::read_to_string(self.0.path().join(name)).unwrap();
         names.split(' ').map(read).collect()
@@ -44,14 +45,19 @@ impl PkiFixture {
     fn parse(
         &self,
         host: &str,
-        chain: &str,
-        key: &str,
+        chain_files: &str,
+        key_files: &str,
     ) -> Result<CertificateChain, RouteCertError> {
-        CertificateChain::parse(host, &self.read_files(chain), &self.read_files(key), now_unix())
+        CertificateChain::parse(
+            host,
+            &self.read_files(chain_files),
+            &self.read_files(key_files),
+            now_unix(),
+        )
     }
 
-    fn parse_error(&self, host: &str, chain: &str, key: &str) -> String {
-        self.parse(host, chain, key).err().expect("parsing should fail").to_string()
+    fn parse_error(&self, host: &str, chain_files: &str, key_files: &str) -> String {
+        self.parse(host, chain_files, key_files).err().expect("parsing should fail").to_string()
     }
 }
 

@@ -39,8 +39,11 @@ pub struct TlsClient {
 
 #[derive(Clone, Debug)]
 enum ClientAuth {
+    /// The client presents its certificate. `role` and `node_id` describe the expected server; `None` accepts any node.
     Member { identity: TlsIdentity, protocol: AlpnProtocol, role: Role, node_id: Option<String> },
+    /// The client has no certificate, and trusts the CA whose digest its join token pins.
     Pinned { config: Arc<ClientConfig>, verifier: Arc<PinnedVerifier> },
+    /// The client presents no certificate, and trusts the CAs of its identity.
     Anonymous { config: Arc<ClientConfig>, cluster_id: String },
 }
 
@@ -61,9 +64,9 @@ impl TlsClient {
         Self::member(identity, AlpnProtocol::Mesh, Role::Worker, Some(node_id))
     }
 
-    /// Creates a routing mesh client that accepts any worker of the cluster. Sessions are cached by server name, which
-    /// this client uses for all workers alike, so [`TlsClient::for_mesh_peer`] resumes sessions more reliably and reconnects
-    /// faster.
+    /// Creates a routing mesh client that accepts any worker of the cluster. TLS sessions are cached by server name,
+    /// and this client uses one name for all workers. A client from [`TlsClient::for_mesh_peer`] therefore resumes
+    /// sessions more reliably and reconnects faster.
     pub fn for_any_mesh_peer(identity: &TlsIdentity) -> Self {
         Self::member(identity, AlpnProtocol::Mesh, Role::Worker, None)
     }
@@ -139,10 +142,10 @@ impl TlsClient {
         if !is_valid_address(address) {
             return Err(ConnectError::BadAddress { address: address.chars().take(80).collect() });
         }
-        let timed_out = |_| ConnectError::Timeout { address: address.into(), after: timeout };
+        let timeout_error = |_| ConnectError::Timeout { address: address.into(), after: timeout };
         tokio::time::timeout(timeout, self.dial_without_timeout(address))
             .await
-            .map_err(timed_out)?
+            .map_err(timeout_error)?
     }
 
     async fn dial_without_timeout(&self, address: &str) -> Result<ClientStream, ConnectError> {
@@ -154,11 +157,16 @@ impl TlsClient {
         let to_error =
             |error| ConnectError::from_tls(address, &params.expected_server, params.pinned, error);
         let tls = TlsConnector::from(params.config)
-            .connect(params.name, socket)
+            .connect(params.server_name, socket)
             .await
             .map_err(to_error)?;
-        let leaf =
-            check_peer(address, &tls, params.role, params.protocol, &params.expected_server)?;
+        let leaf = check_peer(
+            address,
+            &tls,
+            params.server_role,
+            params.protocol,
+            &params.expected_server,
+        )?;
         if let ClientAuth::Member { identity, .. } = &self.auth
             && identity.is_denied(&leaf.subject.node_id)
         {
@@ -213,17 +221,25 @@ impl TlsClient {
             address: address.into(),
             expected: expected.clone(),
         })?;
-        Ok(HandshakeParams { config, name, role, protocol, expected_server: expected, pinned })
+        Ok(HandshakeParams {
+            config,
+            server_name: name,
+            server_role: role,
+            protocol,
+            expected_server: expected,
+            pinned,
+        })
     }
 }
 
 struct HandshakeParams {
     config: Arc<ClientConfig>,
-    name: ServerName<'static>,
-    role: Role,
+    server_name: ServerName<'static>,
+    server_role: Role,
     protocol: AlpnProtocol,
     /// Description of the expected server, for error messages.
     expected_server: String,
+    /// Whether the trusted CA comes from a join token.
     pinned: bool,
 }
 
@@ -313,7 +329,7 @@ impl AsyncRead for ClientStream {
 forward_async_write!(ClientStream);
 
 /// Timeouts and flow control of a gRPC channel. The defaults detect a dead peer within a few seconds, which suits a
-/// worker's lease.
+/// worker: it must reach a manager again before its heartbeat lease expires.
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
     /// Timeout of each connection attempt, including TCP, TLS and the server's first bytes.

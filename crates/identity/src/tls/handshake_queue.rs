@@ -1,8 +1,8 @@
 //! A LIFO queue of connections that wait for a TLS handshake.
 //!
 //! Clients time out after a few seconds and retry. If thousands arrived at once and were served in FIFO order, each
-//! would time out before its turn, and no handshake would complete until the burst was over. The newest client has the
-//! most time left.
+//! would time out before its turn, and no handshake would complete until the burst was over. The newest client is
+//! served first, because it has the most time left.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -31,8 +31,8 @@ impl<T> HandshakeQueue<T> {
     }
 
     pub fn pop(&mut self, now: Instant) -> Option<T> {
-        let (arrived, client) = self.clients.pop_back()?;
-        if now.saturating_duration_since(arrived) > MAX_WAIT {
+        let (arrived_at, client) = self.clients.pop_back()?;
+        if now.saturating_duration_since(arrived_at) > MAX_WAIT {
             // All remaining clients are older, so they have timed out too.
             self.clients.clear();
             return None;

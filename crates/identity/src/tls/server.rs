@@ -81,8 +81,8 @@ impl TlsPeer {
     /// presented.
     pub fn is_issued_by(&self, ca_pem: &str) -> bool {
         let roots = crate::certificate::pem_to_der_chain(ca_pem).unwrap_or_default();
-        let first = &roots[..roots.len().min(1)];
-        crate::certificate::check_issued_by(&self.certificate, first).is_ok()
+        let first_root = &roots[..roots.len().min(1)];
+        crate::certificate::check_issued_by(&self.certificate, first_root).is_ok()
     }
 }
 
@@ -288,10 +288,10 @@ pub(crate) fn serve_with_handshake_limit(
     max_handshakes: usize,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> TlsIncoming {
-    let (ready, connections) = mpsc::channel(MAX_READY_CONNECTIONS);
+    let (established_tx, connections) = mpsc::channel(MAX_READY_CONNECTIONS);
     let accept_loop = AcceptLoop {
         server,
-        established_tx: ready,
+        established_tx,
         max_handshakes,
         queue: HandshakeQueue::new(),
         handshakes: JoinSet::new(),
@@ -398,12 +398,12 @@ impl AcceptLoop {
     }
 
     fn start_handshake(&mut self, socket: NetSocket, addr: SocketAddr) {
-        let (server, ready) = (self.server.clone(), self.established_tx.clone());
+        let (server, established_tx) = (self.server.clone(), self.established_tx.clone());
         let runtime = server.handshake_runtime.clone().unwrap_or_else(Handle::current);
         let handshake = async move {
             let connection = server.accept(socket, addr).await.map_err(|error| (addr, error))?;
             // The receiver is closed only when the server shuts down, which also stops this task.
-            let _ = ready.send(connection).await;
+            let _ = established_tx.send(connection).await;
             Ok(())
         };
         let handshake = self.handshakes.spawn_on(handshake, &runtime);

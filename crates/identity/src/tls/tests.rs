@@ -57,8 +57,8 @@ async fn start_bounded_server(identity: &TlsIdentity, max_handshakes: usize) -> 
     let incoming =
         serve_with_handshake_limit(listener.into(), server, max_handshakes, std::future::pending());
     let service = tower::service_fn(|request: http::Request<Body>| async move {
-        let peer = request.extensions().get::<PeerInfo>().unwrap();
-        let caller = match &peer.peer {
+        let peer_info = request.extensions().get::<PeerInfo>().unwrap();
+        let caller = match &peer_info.peer {
             Some(peer) => {
                 format!("{} {} {} {}", peer.role, peer.node_id, peer.cluster_id, peer.not_after)
             }
@@ -66,7 +66,7 @@ async fn start_bounded_server(identity: &TlsIdentity, max_handshakes: usize) -> 
         };
         let response = http::Response::builder()
             .header("who", caller)
-            .header("addr", peer.addr.to_string())
+            .header("addr", peer_info.addr.to_string())
             .body(Body::empty())
             .unwrap();
         Ok::<_, Infallible>(response)

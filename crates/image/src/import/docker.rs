@@ -25,8 +25,8 @@ struct DockerManifestEntry {
     layers: Option<Vec<String>>,
 }
 
-/// Returns the images whose configuration passes `filter`. If the OCI index already yielded images (`has_oci_images`),
-/// an image that is missing or built for another platform is skipped instead of failing the import.
+/// Returns the images whose configuration passes `is_new_config`. If the OCI index already yielded images
+/// (`has_oci_images`), an image that is missing or built for another platform is skipped instead of failing the import.
 pub(super) fn find_images(
     context: &ImportContext<'_>,
     is_new_config: impl Fn(&[u8]) -> bool,
@@ -34,22 +34,22 @@ pub(super) fn find_images(
 ) -> Result<Vec<ArchiveImage>> {
     let mut images = Vec::new();
     for entry in read_entries(context)? {
-        let config = match context
+        let config_bytes = match context
             .members
             .open_member(&entry.config)
             .and_then(|c| context.members.read_bounded(&c))
         {
-            Ok(config) => config,
+            Ok(config_bytes) => config_bytes,
             Err(_) if has_oci_images => continue,
             Err(error) => return Err(error),
         };
-        let digest = Digest::sha256(&config);
-        if !is_new_config(&config)
-            || images.iter().any(|image: &ArchiveImage| image.config_digest == digest)
+        let config_digest = Digest::sha256(&config_bytes);
+        if !is_new_config(&config_bytes)
+            || images.iter().any(|image: &ArchiveImage| image.config_digest == config_digest)
         {
             continue;
         }
-        match read_image(context, &entry, config, &digest) {
+        match read_image(context, &entry, config_bytes, &config_digest) {
             Err(ImageError::WrongPlatform { .. }) if has_oci_images => {}
             image => images.push(image?),
         }
@@ -60,15 +60,17 @@ pub(super) fn find_images(
 /// Returns the tags that `manifest.json`, if present, lists for the configuration with this digest.
 pub(super) fn tags_for_config(
     context: &ImportContext<'_>,
-    config: &Digest,
+    config_digest: &Digest,
 ) -> Result<Vec<ImageReference>> {
     if !context.members.contains("manifest.json") {
         return Ok(Vec::new());
     }
     for entry in read_entries(context)? {
         // The configuration of another platform's image may be missing.
-        let Ok(content) = context.members.open_member(&entry.config) else { continue };
-        if config.hash_with_same_algorithm(&context.members.read_bounded(&content)?) == *config {
+        let Ok(member) = context.members.open_member(&entry.config) else { continue };
+        if config_digest.hash_with_same_algorithm(&context.members.read_bounded(&member)?)
+            == *config_digest
+        {
             return parse_tags(&entry);
         }
     }
@@ -94,36 +96,42 @@ fn read_entries(context: &ImportContext<'_>) -> Result<Vec<DockerManifestEntry>>
 fn read_image(
     context: &ImportContext<'_>,
     entry: &DockerManifestEntry,
-    config: Vec<u8>,
-    digest: &Digest,
+    config_bytes: Vec<u8>,
+    config_digest: &Digest,
 ) -> Result<ArchiveImage> {
-    let parsed = ConfigDocument::parse(&config, &entry.config)?;
+    let config = ConfigDocument::parse(&config_bytes, &entry.config)?;
     let layer_names = entry.layers.iter().flatten();
-    let contents: Result<Vec<_>> =
+    let layer_files: Result<Vec<_>> =
         layer_names.map(|name| context.members.open_member(name)).collect();
-    let contents = contents?;
+    let layer_files = layer_files?;
     let mut layers: Vec<Descriptor> = Vec::new();
-    for (i, content) in contents.iter().enumerate() {
+    for (i, layer_file) in layer_files.iter().enumerate() {
         // The digest of an uncompressed layer equals its diff ID, which the configuration lists.
-        let known_digest = parsed
+        let known_digest = config
             .diff_ids()
             .get(i)
-            .filter(|_| matches!(content.compression(), Ok(CompressionFormat::Uncompressed)));
+            .filter(|_| matches!(layer_file.compression(), Ok(CompressionFormat::Uncompressed)));
         let digest = match known_digest {
             Some(diff_id) => diff_id.clone(),
-            None => content.compute_digest(context.cancel)?,
+            None => layer_file.compute_digest(context.cancel)?,
         };
-        layers.push(descriptor(OCI_LAYER_TYPE, &digest, content.size));
+        layers.push(descriptor(OCI_LAYER_TYPE, &digest, layer_file.size));
     }
     let manifest = ImageManifest {
         schema_version: 2,
         media_type: OCI_MANIFEST_TYPE.to_owned(),
-        config: descriptor(OCI_CONFIG_TYPE, digest, config.len() as u64),
+        config: descriptor(OCI_CONFIG_TYPE, config_digest, config_bytes.len() as u64),
         layers,
     };
-    let bytes = serde_json::to_vec(&manifest)
+    let manifest_bytes = serde_json::to_vec(&manifest)
         .map_err(|e| malformed_json_error("manifest.json", "no manifest can be made from it", e))?;
-    context.assemble_image(parse_tags(entry)?, &manifest, bytes, config, Ok(contents))
+    context.assemble_image(
+        parse_tags(entry)?,
+        &manifest,
+        manifest_bytes,
+        config_bytes,
+        Ok(layer_files),
+    )
 }
 
 fn parse_tags(entry: &DockerManifestEntry) -> Result<Vec<ImageReference>> {

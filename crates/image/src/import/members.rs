@@ -102,14 +102,15 @@ impl ArchiveMembers {
 
     /// Returns the member with this name, following links within the archive.
     pub(super) fn open_member(&self, name: &str) -> Result<MemberFile> {
-        let missing = || ImageError::malformed(name, "it is named in the archive but not in it");
+        let missing_error =
+            || ImageError::malformed(name, "it is named in the archive but not in it");
         let normalized = normalize_name(name)?;
         let (file, members) = match &self.storage {
             MemberStorage::Archive { file, members } => (file, members),
             MemberStorage::Directory(root) => {
                 let path = root.join(&normalized);
                 let file = match File::open(&path) {
-                    Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(missing()),
+                    Err(e) if e.kind() == io::ErrorKind::NotFound => return Err(missing_error()),
                     file => file.io_context("opening", &path)?,
                 };
                 let size = file.metadata().io_context("inspecting", &path)?.len();
@@ -118,7 +119,7 @@ impl ArchiveMembers {
         };
         let mut current = normalized.as_str();
         for _ in 0..MAX_LINK_DEPTH {
-            match members.get(current).ok_or_else(missing)? {
+            match members.get(current).ok_or_else(missing_error)? {
                 ArchiveMember::File { offset, size } => {
                     let file = Arc::clone(file);
                     return Ok(MemberFile { name: normalized, size: *size, file, offset: *offset });
@@ -131,13 +132,13 @@ impl ArchiveMembers {
 
     /// Returns the blob that a descriptor references. The caller must verify its digest while reading it.
     pub(super) fn open_blob(&self, descriptor: &Descriptor) -> Result<MemberFile> {
-        let content = self.open_member(&blob_name(&descriptor.digest))?;
-        if content.size != descriptor.size {
-            let (expected, actual) = (descriptor.size, content.size);
+        let member = self.open_member(&blob_name(&descriptor.digest))?;
+        if member.size != descriptor.size {
+            let (expected, actual) = (descriptor.size, member.size);
             let reason = format!("it should have {expected} bytes and has {actual}");
-            return Err(ImageError::malformed(content.name, reason));
+            return Err(ImageError::malformed(member.name, reason));
         }
-        Ok(content)
+        Ok(member)
     }
 
     pub(super) fn has_blob(&self, descriptor: &Descriptor) -> bool {
@@ -146,28 +147,28 @@ impl ArchiveMembers {
 
     /// Reads a manifest, an index or a configuration, and verifies its digest.
     pub(super) fn read_document(&self, descriptor: &Descriptor) -> Result<Vec<u8>> {
-        let content = self.open_blob(descriptor)?;
-        let bytes = self.read_bounded(&content)?;
+        let member = self.open_blob(descriptor)?;
+        let bytes = self.read_bounded(&member)?;
         let actual = descriptor.digest.hash_with_same_algorithm(&bytes);
         if actual == descriptor.digest {
             return Ok(bytes);
         }
         Err(ImageError::DigestMismatch {
-            subject: format!("`{}` in the archive", content.name),
+            subject: format!("`{}` in the archive", member.name),
             expected: descriptor.digest.to_string(),
             actual: actual.to_string(),
         })
     }
 
     /// Reads a whole member into memory, up to the size limit for documents.
-    pub(super) fn read_bounded(&self, content: &MemberFile) -> Result<Vec<u8>> {
+    pub(super) fn read_bounded(&self, member: &MemberFile) -> Result<Vec<u8>> {
         let limit = self.limits.max_document_bytes;
-        if content.size > limit {
-            let subject = format!("`{}`", content.name);
+        if member.size > limit {
+            let subject = format!("`{}`", member.name);
             return Err(ImageError::TooLarge { subject, limit, unit: "bytes" });
         }
         let mut bytes = Vec::new();
-        content.reader().read_to_end(&mut bytes).io_context("reading", &content.name)?;
+        member.reader().read_to_end(&mut bytes).io_context("reading", &member.name)?;
         Ok(bytes)
     }
 
@@ -232,15 +233,15 @@ fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result
     let mut entries =
         TarReader::new(SeekingSource::new(Arc::clone(&file), length), limits.max_header_bytes);
     let mut members = HashMap::new();
-    let (mut count, mut name_bytes) = (0, 0);
-    let mut bad_link = None;
+    let (mut entry_count, mut name_bytes) = (0, 0);
+    let mut first_link_error = None;
     while let Some(meta) = entries.next_entry()? {
         check_cancelled(cancel)?;
-        count += 1;
-        if count > limits.max_archive_entries && looks_like_root_fs(&members) {
+        entry_count += 1;
+        if entry_count > limits.max_archive_entries && looks_like_root_fs(&members) {
             return Err(root_fs_error());
         }
-        if count > limits.max_archive_entries {
+        if entry_count > limits.max_archive_entries {
             return Err(ImageError::TooLarge {
                 subject: "the archive".to_owned(),
                 limit: limits.max_archive_entries,
@@ -262,28 +263,28 @@ fn index_archive(file: File, limits: ImageLimits, cancel: &CancelFlag) -> Result
                 unit: "bytes of names",
             });
         }
-        let link = || {
+        let raw_link_target = || {
             String::from_utf8_lossy(meta.link_target.as_deref().unwrap_or_default()).into_owned()
         };
         let member = match meta.kind {
             EntryType::Regular | EntryType::Continuous if meta.extents.is_none() => {
                 ArchiveMember::File { offset: entries.data_position(), size: meta.size }
             }
-            EntryType::Symlink => match link_target(&name, &link()) {
+            EntryType::Symlink => match resolve_link_target(&name, &raw_link_target()) {
                 Ok(target) => ArchiveMember::Link(target),
                 Err(error) => {
-                    bad_link.get_or_insert(error);
+                    first_link_error.get_or_insert(error);
                     continue;
                 }
             },
-            EntryType::Link => ArchiveMember::Link(normalize_name(&link())?),
+            EntryType::Link => ArchiveMember::Link(normalize_name(&raw_link_target())?),
             // Image archives need no other entry types.
             _ => continue,
         };
         // Some tools repeat a blob that two images share. As in tar, the last occurrence wins.
         members.insert(name, member);
     }
-    match bad_link {
+    match first_link_error {
         // An archive of a root file system has many absolute symlinks. Accept them here, so that the caller can report
         // that the archive is not an image.
         Some(error) if !looks_like_root_fs(&members) => Err(error),
@@ -297,7 +298,7 @@ fn normalize_name(name: &str) -> Result<String> {
 }
 
 /// Resolves a symlink's target to a member name. `docker save` links identical layers as `../<other>/layer.tar`.
-fn link_target(name: &str, target: &str) -> Result<String> {
+fn resolve_link_target(name: &str, target: &str) -> Result<String> {
     let escape_error = || ImageError::UnsafePath {
         entry: name.to_owned(),
         reason: "it is a symbolic link out of the archive",
@@ -325,9 +326,9 @@ mod tests {
 
     #[test]
     fn link_targets_cannot_escape_the_archive() {
-        assert_eq!(link_target("a/layer.tar", "../b/layer.tar").unwrap(), "b/layer.tar");
+        assert_eq!(resolve_link_target("a/layer.tar", "../b/layer.tar").unwrap(), "b/layer.tar");
         for bad in ["/etc/passwd", "../../x"] {
-            assert!(matches!(link_target("a/l", bad), Err(ImageError::UnsafePath { .. })));
+            assert!(matches!(resolve_link_target("a/l", bad), Err(ImageError::UnsafePath { .. })));
         }
     }
 }

@@ -27,7 +27,7 @@ pub(super) fn find_images(context: &ImportContext<'_>) -> Result<Vec<ArchiveImag
             }
             Err(e) => return Err(e),
         };
-        match images.iter_mut().find(|f| f.digest == image.digest) {
+        match images.iter_mut().find(|known| known.digest == image.digest) {
             // The index has a separate entry for each name of an image.
             Some(existing) => existing.add_names(image.names),
             None => images.push(image),
@@ -55,11 +55,12 @@ fn read_image(context: &ImportContext<'_>, entry: &Descriptor) -> Result<Option<
     context.read_image(names, &manifest, bytes).map(Some)
 }
 
-/// Returns whether the archive may contain the entry's image. For platforms that it has not pulled, Docker writes only
-/// the manifest.
+/// Returns whether the archive may contain the configuration and layers of the entry's image. For platforms that it has
+/// not pulled, Docker writes only the manifest.
 fn has_image_content(context: &ImportContext<'_>, entry: &Descriptor) -> bool {
-    let document = || ManifestOrIndex::parse(&context.members.read_document(entry).ok()?, "").ok();
-    match context.members.has_blob(entry).then(document) {
+    let parse_document =
+        || ManifestOrIndex::parse(&context.members.read_document(entry).ok()?, "").ok();
+    match context.members.has_blob(entry).then(parse_document) {
         None => false,
         Some(Some(ManifestOrIndex::Manifest(manifest))) => {
             context.members.has_blob(&manifest.config)
@@ -76,7 +77,7 @@ fn select_manifest(
     entry: &Descriptor,
 ) -> Result<(ImageManifest, Vec<u8>)> {
     let (name, host) = (display_name(entry), Platform::host());
-    let choose = |index: &ImageIndex| {
+    let select_entry = |index: &ImageIndex| {
         let any_present =
             index.manifests.iter().any(|d| !d.is_attestation() && has_image_content(context, d));
         index
@@ -85,24 +86,24 @@ fn select_manifest(
     };
     let single_entry_index =
         ImageIndex { schema_version: 2, media_type: String::new(), manifests: vec![entry.clone()] };
-    let mut entry = choose(&single_entry_index)?;
+    let mut entry = select_entry(&single_entry_index)?;
     for _ in 0..MAX_INDEX_DEPTH {
         let bytes = context.members.read_document(&entry)?;
         match ManifestOrIndex::parse(&bytes, &entry.digest.to_string())? {
             ManifestOrIndex::Manifest(manifest) => return Ok((manifest, bytes)),
-            ManifestOrIndex::Index(index) => entry = choose(&index)?,
+            ManifestOrIndex::Index(index) => entry = select_entry(&index)?,
         }
     }
     Err(ImageError::malformed(name, "its indexes point to further ones without end"))
 }
 
 /// Returns the entry's full name if it has one. Otherwise returns its OCI ref name, unless that is a bare tag, which
-/// does not identify an image.
+/// does not identify an image. The result has at most one element.
 fn parse_names(entry: &Descriptor) -> Result<Vec<ImageReference>> {
-    let full = entry.annotation(FULL_NAME_ANNOTATION);
-    let short = entry.annotation(REF_NAME_ANNOTATION);
-    let short = short.filter(|name| name.contains([':', '/', '@']));
-    full.or(short).map(str::parse).into_iter().collect()
+    let full_name = entry.annotation(FULL_NAME_ANNOTATION);
+    let ref_name = entry.annotation(REF_NAME_ANNOTATION);
+    let ref_name = ref_name.filter(|name| name.contains([':', '/', '@']));
+    full_name.or(ref_name).map(str::parse).into_iter().collect()
 }
 
 fn display_name(entry: &Descriptor) -> String {

@@ -57,8 +57,8 @@ pub(super) async fn download_blob(
         let resumed = partial.received_bytes > 0;
         let baseline = *bytes_at_last_progress.get_or_insert(partial.received_bytes);
         on_progress(saturating_i64(partial.received_bytes));
-        let fetched = fetch(registry, descriptor, &mut partial, on_progress).await;
-        let bytes = partial.received_bytes;
+        let fetched = fetch_remaining(registry, descriptor, &mut partial, on_progress).await;
+        let received_bytes = partial.received_bytes;
         // Keep the bytes that arrived before an error, so that the next attempt can resume.
         let flushed = partial.flush().await;
         let result = match (fetched, flushed) {
@@ -66,20 +66,20 @@ pub(super) async fn download_blob(
             (Err(e), _) | (_, Err(e)) => Err(e),
         };
         let Err(error) = result else { return Ok(path) };
-        if bytes > baseline + descriptor.size / PROGRESS_DIVISOR {
-            (attempt, bytes_at_last_progress) = (1, Some(bytes));
+        if received_bytes > baseline + descriptor.size / PROGRESS_DIVISOR {
+            (attempt, bytes_at_last_progress) = (1, Some(received_bytes));
         }
         let partial_was_corrupt = resumed && matches!(error, ImageError::DigestMismatch { .. });
         if (error.is_permanent() && !partial_was_corrupt) || attempt == MAX_ATTEMPTS {
             return Err(error);
         }
-        on_progress(-saturating_i64(bytes));
+        on_progress(-saturating_i64(received_bytes));
         tracing::debug!(digest = %descriptor.digest, attempt, %error, "retrying the download");
         tokio::time::sleep(RETRY_DELAY * attempt).await;
     }
 }
 
-async fn fetch(
+async fn fetch_remaining(
     registry: &RegistryClient,
     descriptor: &Descriptor,
     partial: &mut PartialDownload,
@@ -96,7 +96,7 @@ async fn fetch(
     while let Some(chunk) = registry.next_chunk(&mut blob).await? {
         partial.received_bytes += chunk.len() as u64;
         if partial.received_bytes > descriptor.size {
-            partial.discard()?;
+            partial.remove_file()?;
             return Err(ImageError::DigestMismatch {
                 subject: registry.describe_blob(descriptor),
                 expected: format!("{} of {} bytes", descriptor.digest, descriptor.size),
@@ -119,7 +119,7 @@ impl PartialDownload {
             let mut options = File::options();
             options.create(true).read(true).write(true).truncate(false);
             let mut file = options.open(&path).io_context("opening", &path)?;
-            let (mut hasher, mut bytes) = (initial_hasher.clone(), 0);
+            let (mut hasher, mut received_bytes) = (initial_hasher.clone(), 0);
             let mut buffer = vec![0; BUFFER_BYTES];
             loop {
                 let n = file.read(&mut buffer).io_context("reading", &path)?;
@@ -127,11 +127,11 @@ impl PartialDownload {
                     break;
                 }
                 hasher.update(&buffer[..n]);
-                bytes += n as u64;
+                received_bytes += n as u64;
             }
             buffer.clear();
             let output = Arc::new(Mutex::new(HashedFile { file, hasher }));
-            Ok(Self { path, output, initial_hasher, received_bytes: bytes, buffer })
+            Ok(Self { path, output, initial_hasher, received_bytes, buffer })
         })
         .await
     }
@@ -160,7 +160,7 @@ impl PartialDownload {
         Ok(())
     }
 
-    fn discard(&self) -> Result<()> {
+    fn remove_file(&self) -> Result<()> {
         std::fs::remove_file(&self.path).io_context("removing", &self.path)
     }
 
@@ -170,7 +170,7 @@ impl PartialDownload {
         if actual == descriptor.digest {
             return Ok(());
         }
-        self.discard()?;
+        self.remove_file()?;
         Err(ImageError::DigestMismatch {
             subject: format!("the downloaded blob of {} bytes", self.received_bytes),
             expected: descriptor.digest.to_string(),

@@ -34,7 +34,8 @@ pub(crate) struct PullKey {
 #[derive(Debug)]
 pub(crate) struct ActivePulls {
     in_flight: Mutex<HashMap<PullKey, Weak<SharedPull>>>,
-    /// Limits concurrent pulls. Waiting callers hold no permit, so many tasks of one image do not block other images.
+    /// Limits concurrent pulls. Callers that join a running pull hold no permit, so many tasks of one image do not
+    /// block other images.
     permits: Semaphore,
     /// Rate limits that registries imposed on earlier pulls.
     pub(super) rate_limits: Arc<RateLimits>,
@@ -71,7 +72,7 @@ impl ActivePulls {
         let mut pulls = lock(&self.in_flight);
         let running = pulls.get(&key).and_then(Weak::upgrade);
         // The result of a finished pull is stale, so a new caller starts a new pull.
-        if let Some(shared) = running.filter(|f| f.outcome.borrow().is_none()) {
+        if let Some(shared) = running.filter(|pull| pull.outcome.borrow().is_none()) {
             return shared;
         }
         pulls.retain(|_, shared| shared.strong_count() > 0);

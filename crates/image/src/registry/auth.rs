@@ -24,6 +24,7 @@ const MAX_REDIRECTS: u32 = 5;
 /// The authentication state for each origin that a pull contacts. The user's credentials are used only for the
 /// registry. A redirect target may require its own token, which is fetched anonymously.
 pub(super) struct AuthenticatorMap {
+    /// The registry's `HOST[:PORT]`.
     registry: String,
     repository: String,
     by_origin: StdMutex<HashMap<String, Arc<HostAuthenticator>>>,
@@ -34,12 +35,13 @@ impl AuthenticatorMap {
     /// registry that is itself insecure.
     pub(super) fn new(
         url: &Url,
-        auth: Option<RegistryCredentials>,
+        credentials: Option<RegistryCredentials>,
         repository: &str,
         allow_plaintext: bool,
     ) -> Self {
         let registry = host_and_port(url);
-        let registry_auth = HostAuthenticator::new(auth, &registry, repository, allow_plaintext);
+        let registry_auth =
+            HostAuthenticator::new(credentials, &registry, repository, allow_plaintext);
         let by_origin = HashMap::from([(origin(url), Arc::new(registry_auth))]);
         Self { registry, repository: repository.to_owned(), by_origin: StdMutex::new(by_origin) }
     }
@@ -60,6 +62,7 @@ fn origin(url: &Url) -> String {
     url.origin().ascii_serialization()
 }
 
+/// The credentials and the current `Authorization` header for one origin.
 pub(super) struct HostAuthenticator {
     credentials: Option<RegistryCredentials>,
     registry: String,
@@ -86,24 +89,18 @@ impl TokenResponse {
 
 impl HostAuthenticator {
     fn new(
-        auth: Option<RegistryCredentials>,
+        credentials: Option<RegistryCredentials>,
         registry: &str,
         repository: &str,
         allow_plaintext: bool,
     ) -> Self {
-        let header = match &auth {
+        let header = match &credentials {
             Some(RegistryCredentials::RegistryToken(token)) => bearer_header(token).ok(),
             _ => None,
         };
         let scope = format!("repository:{repository}:pull");
         let registry = registry.to_owned();
-        Self {
-            credentials: auth,
-            registry,
-            scope,
-            allow_plaintext,
-            auth_header: Mutex::new(header),
-        }
+        Self { credentials, registry, scope, allow_plaintext, auth_header: Mutex::new(header) }
     }
 
     pub(super) async fn auth_header(&self) -> Option<HeaderValue> {
@@ -115,8 +112,9 @@ impl HostAuthenticator {
         self.credentials.is_some() && self.auth_header.lock().await.is_none()
     }
 
-    /// Replaces the `Authorization` header after the registry rejected `rejected`. Returns `false` if there is no other
-    /// header to try. If several concurrent requests are rejected, only the first one renews the header.
+    /// Replaces the `Authorization` header after the registry refused a request with the header `rejected`. Returns
+    /// `false` if there is no other header to try. If several concurrent requests are refused, only the first one
+    /// renews the header.
     pub(super) async fn renew(
         &self,
         client: &Client,
@@ -130,19 +128,20 @@ impl HostAuthenticator {
         }
         let find_challenge =
             |scheme: &str| challenges.iter().find(|challenge| challenge.scheme == scheme);
-        let fresh = match (find_challenge("bearer"), find_challenge("basic"), &self.credentials) {
-            (_, _, Some(RegistryCredentials::RegistryToken(_))) => return Ok(false),
-            (Some(challenge), _, _) => {
-                Some(bearer_header(&self.fetch_token(client, timeouts, challenge).await?)?)
-            }
-            (None, Some(_), Some(RegistryCredentials::Basic { username, password })) => {
-                Some(basic_header(client, username, password)?)
-            }
-            // Drop the stale token: some registries send a challenge only to requests that carry none.
-            (None, _, _) => None,
-        };
-        let is_new = fresh.as_ref() != rejected;
-        *header = fresh;
+        let new_header =
+            match (find_challenge("bearer"), find_challenge("basic"), &self.credentials) {
+                (_, _, Some(RegistryCredentials::RegistryToken(_))) => return Ok(false),
+                (Some(challenge), _, _) => {
+                    Some(bearer_header(&self.fetch_token(client, timeouts, challenge).await?)?)
+                }
+                (None, Some(_), Some(RegistryCredentials::Basic { username, password })) => {
+                    Some(basic_header(client, username, password)?)
+                }
+                // Drop the stale token: some registries send a challenge only to requests that carry none.
+                (None, _, _) => None,
+            };
+        let is_new = new_header.as_ref() != rejected;
+        *header = new_header;
         Ok(is_new)
     }
 
@@ -173,14 +172,14 @@ impl HostAuthenticator {
             let remote = RemoteHost::new(host_and_port(&url), &self.registry);
             let request = self.token_request(client, url.clone(), service, scope);
             let mut response = RegistryResponse::send(request, remote.clone(), timeouts).await?;
-            if let Some(next) = response.redirect_url() {
+            if let Some(redirect_url) = response.redirect_url() {
                 // This is usually a redirect to the same URL over HTTPS.
-                if self.credentials.is_some() && next.host_str() != url.host_str() {
+                if self.credentials.is_some() && redirect_url.host_str() != url.host_str() {
                     return Err(auth_failure(
                         "its token server sends to another host with the login",
                     ));
                 }
-                url = next;
+                url = redirect_url;
                 continue;
             }
             if !response.status().is_success() {
@@ -192,9 +191,9 @@ impl HostAuthenticator {
                 });
             }
             let body = response.read_body_prefix(MAX_TOKEN_BYTES).await;
-            let issued =
+            let token =
                 serde_json::from_slice::<TokenResponse>(&body).ok().and_then(TokenResponse::token);
-            return issued.ok_or_else(|| remote.failure("sent something else than a token"));
+            return token.ok_or_else(|| remote.failure("sent something else than a token"));
         }
         Err(auth_failure("its token server sends from one address to the next"))
     }

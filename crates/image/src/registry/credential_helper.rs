@@ -14,7 +14,7 @@ use super::options::RegistryCredentials;
 /// Time limit for one run. A helper queries its cloud provider's own service, which responds promptly or not at all.
 const HELPER_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_MESSAGE_CHARS: usize = 300;
-/// The server URL under which helpers know Docker Hub.
+/// The server URL by which helpers identify Docker Hub.
 const DOCKER_HUB_SERVER_URL: &str = "https://index.docker.io/v1/";
 /// The user name that marks the secret as an identity token.
 const TOKEN_USER: &str = "<token>";
@@ -67,11 +67,11 @@ impl CredentialHelper {
 
     /// Runs the helper and returns its credentials, or `None` if it has none. Error messages never contain a secret.
     pub(super) async fn credentials(&self) -> Result<Option<RegistryCredentials>, String> {
-        let failed = |problem: String| format!("`{}` {problem}", self.program);
+        let to_message = |problem: String| format!("`{}` {problem}", self.program);
         let output = tokio::time::timeout(HELPER_TIMEOUT, self.run()).await;
-        let output = output.map_err(|_| failed("does not answer in time".to_owned()))?;
-        let output = output.map_err(|error| failed(format!("cannot be run: {error}")))?;
-        parse_output(&output).map_err(failed)
+        let output = output.map_err(|_| to_message("does not answer in time".to_owned()))?;
+        let output = output.map_err(|error| to_message(format!("cannot be run: {error}")))?;
+        parse_output(&output).map_err(to_message)
     }
 
     async fn run(&self) -> std::io::Result<Output> {
@@ -98,7 +98,8 @@ impl CredentialHelper {
 
 fn parse_output(output: &Output) -> Result<Option<RegistryCredentials>, String> {
     if !output.status.success() {
-        // Helpers print errors and credentials alike to standard output, so text that may be JSON is not quoted.
+        // Helpers print both errors and credentials to standard output. Text that may be JSON could contain a secret,
+        // so the error message omits it.
         let text = String::from_utf8_lossy(&output.stdout);
         let text: String = text.trim().chars().take(MAX_MESSAGE_CHARS).collect();
         return match text.contains(NO_CREDENTIALS_MESSAGE) {
@@ -145,10 +146,10 @@ mod tests {
     }
 
     fn script_helper(dir: &Path, registry: &str, script: &str) -> CredentialHelper {
-        let (program, partial) = (dir.join("helper"), dir.join("partial"));
-        std::fs::write(&partial, format!("#!/bin/sh\nread server\n{script}\n")).unwrap();
-        std::fs::set_permissions(&partial, std::fs::Permissions::from_mode(0o755)).unwrap();
-        std::fs::rename(&partial, &program).unwrap();
+        let (program, temp_path) = (dir.join("helper"), dir.join("partial"));
+        std::fs::write(&temp_path, format!("#!/bin/sh\nread server\n{script}\n")).unwrap();
+        std::fs::set_permissions(&temp_path, std::fs::Permissions::from_mode(0o755)).unwrap();
+        std::fs::rename(&temp_path, &program).unwrap();
         CredentialHelper { registry: registry.to_owned(), program: program.display().to_string() }
     }
 
@@ -158,16 +159,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let run_script =
             async |script: &str| script_helper(dir.path(), "r.example", script).credentials().await;
-        let user = run_script(
+        let basic_result = run_script(
             r#"echo "{\"ServerURL\":\"$server\",\"Username\":\"AWS\",\"Secret\":\"$server\"}""#,
         );
         let basic = RegistryCredentials::Basic {
             username: "AWS".to_owned(),
             password: "r.example".to_owned(),
         };
-        assert!(user.await == Ok(Some(basic)));
-        let token = run_script(r#"echo '{"Username":"<token>","Secret":"s"}'"#).await;
-        assert!(token == Ok(Some(RegistryCredentials::IdentityToken("s".to_owned()))));
+        assert!(basic_result.await == Ok(Some(basic)));
+        let token_result = run_script(r#"echo '{"Username":"<token>","Secret":"s"}'"#).await;
+        assert!(token_result == Ok(Some(RegistryCredentials::IdentityToken("s".to_owned()))));
         for none in [NOT_FOUND, r#"echo '{"Username":"","Secret":""}'"#] {
             assert!(run_script(none).await == Ok(None), "{none}");
         }
@@ -189,8 +190,9 @@ mod tests {
         let credential_helpers = vec![script_helper(dir.path(), &registry.address, NOT_FOUND)];
         let options = RegistryOptions { credential_helpers, ..RegistryOptions::default() };
         let store = ImageStore::open(&dir.path().join("images")).unwrap();
-        let name = format!("{}/library/app:1", registry.address).parse().unwrap();
-        let pulled = store.ensure_image(&name, PullPolicy::Missing, &options, None, None).await;
+        let reference = format!("{}/library/app:1", registry.address).parse().unwrap();
+        let pulled =
+            store.ensure_image(&reference, PullPolicy::Missing, &options, None, None).await;
         let error = pulled.unwrap_err();
         assert!(!error.is_permanent());
         assert!(error.to_string().contains("helper` gives none"), "{error}");

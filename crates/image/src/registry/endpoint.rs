@@ -51,7 +51,7 @@ pub(super) struct RegistryRequest {
     pub(super) path: String,
     /// Whether the request is for a manifest rather than a blob.
     pub(super) is_manifest: bool,
-    /// Offset of the first requested byte of a blob. The response may start earlier.
+    /// Offset of the first requested byte of a blob. The response may start at offset 0 instead.
     pub(super) offset: u64,
 }
 
@@ -72,27 +72,30 @@ impl RegistryEndpoint {
         options: &RegistryOptions,
         rate_limits: &Arc<RateLimits>,
     ) -> Result<Self, RequestFailure> {
-        let (name, cert_dirs) = (target.host_port.to_owned(), options.cert_dirs.clone());
-        let is_plain = target.url.starts_with("http:");
-        let skip_verify = target.skip_verify || is_plain;
+        let (host_port, cert_dirs) = (target.host_port.to_owned(), options.cert_dirs.clone());
+        let is_plain_http = target.url.starts_with("http:");
+        let skip_verify = target.skip_verify || is_plain_http;
         // Loading the system's certificates blocks.
-        let tls =
-            tokio::task::spawn_blocking(move || tls::client_config(&name, &cert_dirs, skip_verify))
-                .await;
-        let unreachable = |reason: String| RequestFailure::Unreachable { reason };
-        let tls =
-            tls.map_err(|e| unreachable(e.to_string()))?.map_err(|e| unreachable(e.to_string()))?;
-        let address = target.url.split_once("://").map_or(target.url.as_str(), |(_, rest)| rest);
-        let address = address.split('/').next().unwrap_or_default();
-        let (host, port) = split_host(address);
-        let port = port.unwrap_or(if is_plain { 80 } else { 443 });
-        let unresolvable =
-            |reason: &str| unreachable(format!("the name `{host}` cannot be resolved: {reason}"));
+        let tls = tokio::task::spawn_blocking(move || {
+            tls::client_config(&host_port, &cert_dirs, skip_verify)
+        })
+        .await;
+        let unreachable_error = |reason: String| RequestFailure::Unreachable { reason };
+        let tls = tls
+            .map_err(|e| unreachable_error(e.to_string()))?
+            .map_err(|e| unreachable_error(e.to_string()))?;
+        let authority = target.url.split_once("://").map_or(target.url.as_str(), |(_, rest)| rest);
+        let authority = authority.split('/').next().unwrap_or_default();
+        let (host, port) = split_host(authority);
+        let port = port.unwrap_or(if is_plain_http { 80 } else { 443 });
+        let unresolvable_error = |reason: &str| {
+            unreachable_error(format!("the name `{host}` cannot be resolved: {reason}"))
+        };
         if ServerName::try_from(host).is_err() {
-            return Err(unresolvable("it is no name that a host can have"));
+            return Err(unresolvable_error("it is no name that a host can have"));
         }
-        let url =
-            Url::parse(&format!("{}/v2/", target.url)).map_err(|e| unresolvable(&e.to_string()))?;
+        let url = Url::parse(&format!("{}/v2/", target.url))
+            .map_err(|e| unresolvable_error(&e.to_string()))?;
         let mut client = Client::builder()
             .tls_backend_preconfigured(tls)
             .dns_resolver(HappyEyeballsResolver { host: host.to_owned(), port })
@@ -101,11 +104,11 @@ impl RegistryEndpoint {
             // that failed.
             .redirect(Policy::none())
             .user_agent(concat!("cluster-image/", env!("CARGO_PKG_VERSION")));
-        if is_loopback(address) {
+        if is_loopback(authority) {
             // A proxy cannot reach a loopback address.
             client = client.no_proxy();
         }
-        let client = client.build().map_err(|e| unreachable(e.to_string()))?;
+        let client = client.build().map_err(|e| unreachable_error(e.to_string()))?;
         let idle = options.read_timeout;
         Ok(Self {
             client,
@@ -118,7 +121,7 @@ impl RegistryEndpoint {
         })
     }
 
-    /// Checks that a server at this endpoint serves its URL scheme (HTTP or HTTPS).
+    /// Checks that the server speaks the protocol (HTTP or HTTPS) that this endpoint's URL names.
     pub(super) async fn probe(&self) -> Result<(), RequestFailure> {
         let response = self.get_api_root().await?;
         // A redirect to HTTPS rules out plain HTTP, because the credentials would not follow the redirect.
@@ -147,13 +150,10 @@ impl RegistryEndpoint {
         &self,
         request: &RegistryRequest,
     ) -> Result<RegistryResponse, RequestFailure> {
-        if let Some((detail, remaining)) =
+        if let Some((response, remaining)) =
             self.rate_limits.active_limit(&self.rate_limit_key, Instant::now())
         {
-            return Err(RequestFailure::Transient {
-                response: detail,
-                retry_after: Some(remaining),
-            });
+            return Err(RequestFailure::Transient { response, retry_after: Some(remaining) });
         }
         let mut attempts = 0;
         loop {
@@ -161,20 +161,25 @@ impl RegistryEndpoint {
                 Ok(response) => return Ok(response),
                 Err(failure) => failure,
             };
-            let RequestFailure::Transient { response: said, retry_after } = &failure else {
+            let RequestFailure::Transient { response, retry_after } = &failure else {
                 return Err(failure);
             };
             attempts += 1;
             let delay = match retry_after {
                 Some(requested) if *requested > MAX_RETRY_DELAY => {
-                    self.rate_limits.record(&self.rate_limit_key, said, *requested, Instant::now());
+                    self.rate_limits.record(
+                        &self.rate_limit_key,
+                        response,
+                        *requested,
+                        Instant::now(),
+                    );
                     return Err(failure);
                 }
                 Some(requested) if attempts < MAX_RETRY_AFTER_ATTEMPTS => *requested,
                 None if attempts < MAX_ATTEMPTS => BASE_RETRY_DELAY * 2u32.pow(attempts),
                 _ => return Err(failure),
             };
-            tracing::debug!(registry = %self.url, %said, ?delay, "retrying the request");
+            tracing::debug!(registry = %self.url, %response, ?delay, "retrying the request");
             tokio::time::sleep(delay).await;
         }
     }
@@ -201,16 +206,16 @@ impl RegistryEndpoint {
             if response.status().is_success() {
                 return Ok(response);
             }
-            if let Some(next) = response.redirect_url() {
+            if let Some(redirect_url) = response.redirect_url() {
                 redirects += 1;
                 if redirects > MAX_REDIRECTS {
                     let remote = self.authenticators.remote_host(&url);
                     return Err(remote.failure("sends from one address to the next without end"));
                 }
-                if next.origin() != url.origin() {
+                if redirect_url.origin() != url.origin() {
                     renewals = 0;
                 }
-                url = next;
+                url = redirect_url;
                 continue;
             }
             // A token that was just fetched for this request cannot have expired.
@@ -253,8 +258,8 @@ impl RegistryEndpoint {
         authenticator.renew(&self.client, self.manifest_timeouts, challenges, sent_header).await
     }
 
-    /// Authenticates with the challenge from `/v2/`, ignoring its scope because that is not specific to the repository.
-    /// Returns `false` if `/v2/` sends no challenge.
+    /// Authenticates with the challenge from `/v2/`, but ignores the challenge's scope, which is not specific to the
+    /// repository. Returns `false` if `/v2/` sends no challenge.
     async fn authenticate_via_root(
         &self,
         authenticator: &HostAuthenticator,
@@ -298,12 +303,12 @@ impl RegistryEndpoint {
 /// Classifies an error response. An error from external blob storage does not mean that the image is missing or the
 /// credentials are wrong, because the registry itself redirected the request there.
 async fn classify_failure(request: &RegistryRequest, response: RegistryResponse) -> RequestFailure {
-    let is_storage = !request.is_manifest && response.external_host().is_some();
+    let is_external_storage = !request.is_manifest && response.external_host().is_some();
     match RequestFailure::from_response(response).await {
         RequestFailure::Unauthorized(detail)
         | RequestFailure::NotFound(detail)
         | RequestFailure::Other { response: detail, .. }
-            if is_storage =>
+            if is_external_storage =>
         {
             RequestFailure::ExternalHostFailed { reason: detail.to_string() }
         }

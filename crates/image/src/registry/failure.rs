@@ -19,7 +19,7 @@ pub(super) enum RequestFailure {
     Unreachable {
         reason: String,
     },
-    /// A host that the registry delegates blobs or tokens to failed. `reason` names the host.
+    /// The registry delegates blobs or tokens to another host, and that host failed. `reason` names the host.
     ExternalHostFailed {
         reason: String,
     },
@@ -70,27 +70,29 @@ impl ErrorResponse {
 
 impl RequestFailure {
     pub(super) async fn from_response(mut response: RegistryResponse) -> Self {
-        let (status, delay) =
+        let (status, retry_after) =
             (response.status(), parse_retry_after(response.headers(), SystemTime::now()));
         let body = response.read_body_prefix(MAX_BODY_BYTES).await;
         let ErrorBody { codes, message } = ErrorBody::parse(&body, status);
-        let detail = ErrorResponse {
+        let error_response = ErrorResponse {
             external_host: response.external_host(),
             status: Some(status),
             message,
         };
         let has_code = |known: &[&str]| codes.iter().any(|code| known.contains(&code.as_str()));
         match status.as_u16() {
-            401 | 403 => Self::Unauthorized(detail),
-            404 => Self::NotFound(detail),
-            408 | 429 | 500 | 502..=504 => Self::Transient { response: detail, retry_after: delay },
-            501.. => Self::Other { response: detail, permanent: false },
-            _ if has_code(&["UNAUTHORIZED", "DENIED"]) => Self::Unauthorized(detail),
-            _ if has_code(&["NAME_UNKNOWN", "MANIFEST_UNKNOWN"]) => Self::NotFound(detail),
-            _ if has_code(&["TOOMANYREQUESTS"]) => {
-                Self::Transient { response: detail, retry_after: delay }
+            401 | 403 => Self::Unauthorized(error_response),
+            404 => Self::NotFound(error_response),
+            408 | 429 | 500 | 502..=504 => {
+                Self::Transient { response: error_response, retry_after }
             }
-            _ => Self::Other { response: detail, permanent: true },
+            501.. => Self::Other { response: error_response, permanent: false },
+            _ if has_code(&["UNAUTHORIZED", "DENIED"]) => Self::Unauthorized(error_response),
+            _ if has_code(&["NAME_UNKNOWN", "MANIFEST_UNKNOWN"]) => Self::NotFound(error_response),
+            _ if has_code(&["TOOMANYREQUESTS"]) => {
+                Self::Transient { response: error_response, retry_after }
+            }
+            _ => Self::Other { response: error_response, permanent: true },
         }
     }
 }
@@ -99,11 +101,12 @@ impl RequestFailure {
 /// server's `Date` header if there is one, and otherwise with `now`.
 fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
-    let date = |text: &str| httpdate::parse_http_date(text.trim()).ok();
+    let parse_date = |text: &str| httpdate::parse_http_date(text.trim()).ok();
     let seconds = text.parse().ok().map(Duration::from_secs);
     seconds.or_else(|| {
-        let server_now = headers.get(DATE).and_then(|server_now| date(server_now.to_str().ok()?));
-        Some(date(text)?.duration_since(server_now.unwrap_or(now)).unwrap_or_default())
+        let server_now =
+            headers.get(DATE).and_then(|server_now| parse_date(server_now.to_str().ok()?));
+        Some(parse_date(text)?.duration_since(server_now.unwrap_or(now)).unwrap_or_default())
     })
 }
 
@@ -130,24 +133,27 @@ impl ErrorBody {
             }
             _ => Self { message: text.to_owned(), ..Self::default() },
         };
-        let adds_to_status = !message.starts_with(status.as_str());
-        let message = message.chars().take(if adds_to_status { MAX_MESSAGE_CHARS } else { 0 });
+        // A message that only repeats the status, such as "403 Forbidden", is dropped.
+        let is_informative = !message.starts_with(status.as_str());
+        let message = message.chars().take(if is_informative { MAX_MESSAGE_CHARS } else { 0 });
         Self { codes, message: message.collect() }
     }
 
     fn from_json(json: &Value) -> Self {
-        let text = |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
+        let string_field =
+            |value: &Value, name: &str| value[name].as_str().unwrap_or_default().to_owned();
         let errors = json["errors"].as_array().map(Vec::as_slice).unwrap_or_default();
-        let codes = errors.iter().map(|error| text(error, "code")).collect();
+        let codes = errors.iter().map(|error| string_field(error, "code")).collect();
         let message = match errors.first() {
             Some(error) => {
-                let (code, message) = (text(error, "code").to_lowercase(), text(error, "message"));
+                let (code, message) =
+                    (string_field(error, "code").to_lowercase(), string_field(error, "message"));
                 let parts = [code, message].into_iter().filter(|part| !part.is_empty());
                 parts.collect::<Vec<_>>().join(": ")
             }
             None => {
-                let names = ["message", "details", "error_description", "error"];
-                let mut candidates = names.iter().map(|name| text(json, name));
+                let field_names = ["message", "details", "error_description", "error"];
+                let mut candidates = field_names.iter().map(|name| string_field(json, name));
                 candidates.find(|candidate| !candidate.is_empty()).unwrap_or_default()
             }
         };
@@ -211,10 +217,10 @@ mod tests {
             );
         }
         // The server's clock is an hour ahead.
-        let (date, until) = ("Sat, 01 Jan 2000 00:59:00 GMT", "Sat, 01 Jan 2000 00:59:05 GMT");
-        let headers = [(DATE, date), (RETRY_AFTER, until)];
+        let (date, retry_date) = ("Sat, 01 Jan 2000 00:59:00 GMT", "Sat, 01 Jan 2000 00:59:05 GMT");
+        let headers = [(DATE, date), (RETRY_AFTER, retry_date)];
         let headers = headers.map(|(name, text)| (name, text.parse().unwrap()));
-        let after = parse_retry_after(&HeaderMap::from_iter(headers), now);
-        assert_eq!(after, Some(Duration::from_secs(5)));
+        let delay = parse_retry_after(&HeaderMap::from_iter(headers), now);
+        assert_eq!(delay, Some(Duration::from_secs(5)));
     }
 }

@@ -18,7 +18,7 @@ pub struct RegistryOptions {
     /// Directories with per-registry certificates, in the layout of Docker's `certs.d`. The first directory that has an
     /// entry for a registry is used.
     pub cert_dirs: Vec<PathBuf>,
-    /// Helpers that provide short-lived credentials. These take precedence over the credentials passed with a pull.
+    /// Helpers that provide short-lived credentials, which take precedence over the credentials passed with a pull.
     pub credential_helpers: Vec<CredentialHelper>,
     /// Timeout for name resolution, TCP connect and TLS handshake together.
     pub connect_timeout: Duration,
@@ -62,7 +62,7 @@ impl InsecureRegistry {
 
     pub(super) fn contains_ip(&self, ip: IpAddr) -> bool {
         let Self::Cidr { address, prefix } = self else { return false };
-        let (network, candidate, bits) = match (address, ip.to_canonical()) {
+        let (network, candidate, address_bits) = match (address, ip.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => {
                 (u128::from(a.to_bits()), u128::from(b.to_bits()), 32)
             }
@@ -70,7 +70,7 @@ impl InsecureRegistry {
             _ => return false,
         };
         // For a /0 prefix the shift can overflow; every address matches then.
-        (network ^ candidate).checked_shr(bits - u32::from(*prefix)).unwrap_or(0) == 0
+        (network ^ candidate).checked_shr(address_bits - u32::from(*prefix)).unwrap_or(0) == 0
     }
 }
 

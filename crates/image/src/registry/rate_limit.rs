@@ -1,6 +1,6 @@
 //! Back-off for registries that limit our request rate.
 //!
-//! Without it, restarted tasks and services with many tasks would keep sending requests.
+//! Without a back-off, restarted tasks and services with many tasks would keep sending requests.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -19,14 +19,14 @@ const MAX_BACKOFF: Duration = Duration::from_secs(300);
 type RateLimitKey = (String, Option<RegistryCredentials>);
 
 #[derive(Debug, Default)]
-pub(crate) struct RateLimits(Mutex<HashMap<RateLimitKey, RetryAfter>>);
+pub(crate) struct RateLimits(Mutex<HashMap<RateLimitKey, ActiveRateLimit>>);
 
 #[derive(Debug)]
-struct RetryAfter {
+struct ActiveRateLimit {
     response: ErrorResponse,
     /// The end of the delay that the registry requested.
     requested_until: Instant,
-    /// The time from which requests are sent again, even if `until` is later.
+    /// The time from which requests are sent again, even if `requested_until` is later.
     retry_at: Instant,
 }
 
@@ -41,11 +41,11 @@ impl RateLimits {
         let mut limits = lock(&self.0);
         limits.retain(|_, limit| limit.retry_at > now);
         let far_future = now + Duration::from_secs(365 * 24 * 3600);
-        let until = now.checked_add(delay).unwrap_or(far_future).min(far_future);
+        let requested_until = now.checked_add(delay).unwrap_or(far_future).min(far_future);
         let retry_at = now + delay.min(MAX_BACKOFF);
         limits.insert(
             key.clone(),
-            RetryAfter { response: response.clone(), requested_until: until, retry_at },
+            ActiveRateLimit { response: response.clone(), requested_until, retry_at },
         );
     }
 
@@ -69,21 +69,26 @@ mod tests {
     #[test]
     fn backoff_is_per_credentials_and_capped() {
         let (rate_limits, now) = (RateLimits::default(), Instant::now());
-        let anonymous = ("https://r.example".to_owned(), None);
+        let anonymous_key = ("https://r.example".to_owned(), None);
         let token = RegistryCredentials::RegistryToken("t".to_owned());
-        let user = ("https://r.example".to_owned(), Some(token));
+        let user_key = ("https://r.example".to_owned(), Some(token));
         rate_limits.record(
-            &anonymous,
+            &anonymous_key,
             &ErrorResponse::from_message("come back"),
             Duration::from_secs(3600),
             now,
         );
         let minute_later = now + Duration::from_secs(60);
-        let (response, remaining) = rate_limits.active_limit(&anonymous, minute_later).unwrap();
+        let (response, remaining) = rate_limits.active_limit(&anonymous_key, minute_later).unwrap();
         assert_eq!((response.to_string().as_str(), remaining.as_secs()), ("come back", 3540));
-        assert!(rate_limits.active_limit(&user, minute_later).is_none());
-        assert!(rate_limits.active_limit(&anonymous, now + MAX_BACKOFF).is_none());
-        rate_limits.record(&anonymous, &ErrorResponse::from_message("never"), Duration::MAX, now);
-        assert!(rate_limits.active_limit(&anonymous, now).is_some());
+        assert!(rate_limits.active_limit(&user_key, minute_later).is_none());
+        assert!(rate_limits.active_limit(&anonymous_key, now + MAX_BACKOFF).is_none());
+        rate_limits.record(
+            &anonymous_key,
+            &ErrorResponse::from_message("never"),
+            Duration::MAX,
+            now,
+        );
+        assert!(rate_limits.active_limit(&anonymous_key, now).is_some());
     }
 }

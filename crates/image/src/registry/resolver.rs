@@ -25,15 +25,15 @@ pub(super) struct ResolveError {
 
 /// Delay between the starts of two connection attempts.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Time limit for the race. After it, the client tries the addresses in DNS order.
+/// Time limit for the race. If no connection succeeds in time, the client tries the addresses in DNS order.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Environment variables from which the HTTP client reads its proxy.
 const PROXY_ENV_VARS: [&str; 6] =
     ["HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy", "ALL_PROXY", "all_proxy"];
 
 pub(super) struct HappyEyeballsResolver {
-    /// The registry's host, which is probed on `port`. A proxy is probed on its own port, and any other host on port
-    /// 443.
+    /// The registry's host, which is probed on `port`. The resolver also receives other names: a proxy is probed on its
+    /// own port, and any other host on port 443.
     pub(super) host: String,
     pub(super) port: u16,
 }
@@ -53,9 +53,9 @@ impl Resolve for HappyEyeballsResolver {
                 .map_err(|error| ResolveError { host: host.clone(), error })?;
             let mut addresses: Vec<SocketAddr> = addresses.collect();
             if addresses.len() > 1
-                && let Some(first) = first_reachable(&addresses).await
+                && let Some(reachable) = first_reachable(&addresses).await
             {
-                addresses.sort_by_key(|address| *address != first);
+                addresses.sort_by_key(|address| *address != reachable);
             }
             // The client fills in the port from the request URL.
             let without_port = addresses.into_iter().map(|a| SocketAddr::new(a.ip(), 0));
@@ -81,7 +81,7 @@ async fn first_reachable(addresses: &[SocketAddr]) -> Option<SocketAddr> {
         TcpStream::connect(address).await.ok().map(|_| *address)
     });
     let mut attempts: FuturesUnordered<_> = attempts.collect();
-    let first = async {
+    let race = async {
         while let Some(connected) = attempts.next().await {
             if connected.is_some() {
                 return connected;
@@ -89,7 +89,7 @@ async fn first_reachable(addresses: &[SocketAddr]) -> Option<SocketAddr> {
         }
         None
     };
-    timeout(PROBE_TIMEOUT, first).await.ok().flatten()
+    timeout(PROBE_TIMEOUT, race).await.ok().flatten()
 }
 
 #[cfg(test)]

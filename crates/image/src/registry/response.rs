@@ -114,6 +114,7 @@ impl RemoteHost {
         Self { host, is_external }
     }
 
+    /// Returns a connection failure whose message is the host followed by `problem`.
     pub(super) fn failure(&self, problem: &str) -> RequestFailure {
         self.connection_failure(format!("`{}` {problem}", self.host))
     }
@@ -153,8 +154,8 @@ impl RemoteHost {
 fn content_range_start(headers: &HeaderMap) -> Option<u64> {
     let range = headers.get(CONTENT_RANGE)?.to_str().ok()?;
     let (unit, range) = range.trim().split_once(' ')?;
-    let (first, _) = range.trim().split_once('-')?;
-    first.parse().ok().filter(|_| unit.eq_ignore_ascii_case("bytes"))
+    let (start, _) = range.trim().split_once('-')?;
+    start.parse().ok().filter(|_| unit.eq_ignore_ascii_case("bytes"))
 }
 
 fn root_cause<'a>(error: &'a (dyn StdError + 'static)) -> &'a (dyn StdError + 'static) {
@@ -168,8 +169,8 @@ fn is_plaintext_reply(error: &(dyn StdError + 'static)) -> bool {
     while let Some(wrapped) = cause.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
         cause = wrapped;
     }
-    let tls = cause.downcast_ref::<rustls::Error>();
-    matches!(tls, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)))
+    let tls_error = cause.downcast_ref::<rustls::Error>();
+    matches!(tls_error, Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType)))
 }
 
 #[cfg(test)]

@@ -26,7 +26,8 @@ struct RegistryCerts {
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 }
 
-/// Builds the TLS configuration for the registry whose `certs.d` entry is `host`. Blocking.
+/// Builds the TLS configuration for a registry. `host` is its `HOST[:PORT]`, which names its directory in `certs.d`.
+/// Blocking.
 pub(super) fn client_config(
     host: &str,
     cert_dirs: &[PathBuf],
@@ -81,10 +82,10 @@ impl RegistryCerts {
             match file.extension().and_then(|extension| extension.to_str()) {
                 Some("crt") => certs.trusted.extend(read_certificates(&file)?),
                 Some("cert") => {
-                    let key = file.with_extension("key");
-                    let pem = read_pem(&key)?;
+                    let key_path = file.with_extension("key");
+                    let pem = read_pem(&key_path)?;
                     let key = PrivateKeyDer::from_pem_slice(&pem)
-                        .map_err(|e| invalid_pem_error(&key, &e))?;
+                        .map_err(|e| invalid_pem_error(&key_path, &e))?;
                     certs.identity = Some((read_certificates(&file)?, key));
                 }
                 _ => {}
@@ -182,20 +183,20 @@ impl ServerCertVerifier for RegistryCertVerifier {
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls12_signature(message, certificate, signed, algorithms)
+        verify_tls12_signature(message, certificate, signature, algorithms)
     }
 
     fn verify_tls13_signature(
         &self,
         message: &[u8],
         certificate: &CertificateDer<'_>,
-        signed: &DigitallySignedStruct,
+        signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
         let algorithms = &self.provider.signature_verification_algorithms;
-        verify_tls13_signature(message, certificate, signed, algorithms)
+        verify_tls13_signature(message, certificate, signature, algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -221,21 +222,21 @@ mod tests {
     }
 
     fn handshake(
-        client: ClientConfig,
+        client_tls: ClientConfig,
         name: &str,
         (certificate, _, key): &(CertificateDer<'static>, String, KeyPair),
     ) -> Result<(), rustls::Error> {
         let key = PrivateKeyDer::try_from(key.serialize_der()).unwrap();
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let server = ServerConfig::builder_with_provider(provider)
+        let server_tls = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
             .with_single_cert(vec![certificate.clone()], key)
             .unwrap();
         let name = ServerName::try_from(name.to_owned()).unwrap();
-        let mut client = ClientConnection::new(Arc::new(client), name).unwrap();
-        let mut server = ServerConnection::new(Arc::new(server)).unwrap();
+        let mut client = ClientConnection::new(Arc::new(client_tls), name).unwrap();
+        let mut server = ServerConnection::new(Arc::new(server_tls)).unwrap();
         while client.is_handshaking() {
             let mut wire = Vec::new();
             client.write_tls(&mut wire).unwrap();
@@ -254,18 +255,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let cert_dirs = [dir.path().join("none"), dir.path().to_path_buf()];
         for is_ca in [true, false] {
-            let generated = self_signed(is_ca);
+            let server_cert = self_signed(is_ca);
             let registry_dir = dir.path().join("r.example:5000");
             fs::create_dir_all(&registry_dir).unwrap();
             // Editors on Windows add a byte order mark.
-            fs::write(registry_dir.join("ca.crt"), format!("\u{feff}{}", generated.1)).unwrap();
+            fs::write(registry_dir.join("ca.crt"), format!("\u{feff}{}", server_cert.1)).unwrap();
             let registry_config = || client_config("r.example:5000", &cert_dirs, false).unwrap();
-            handshake(registry_config(), "r.example", &generated).unwrap();
-            assert!(handshake(registry_config(), "other.example", &generated).is_err());
-            let other = self_signed(is_ca);
-            assert!(handshake(registry_config(), "r.example", &other).is_err());
-            let skip_verify = client_config("other", &cert_dirs, true).unwrap();
-            handshake(skip_verify, "r.example", &generated).unwrap();
+            handshake(registry_config(), "r.example", &server_cert).unwrap();
+            assert!(handshake(registry_config(), "other.example", &server_cert).is_err());
+            let untrusted_cert = self_signed(is_ca);
+            assert!(handshake(registry_config(), "r.example", &untrusted_cert).is_err());
+            let insecure_config = client_config("other", &cert_dirs, true).unwrap();
+            handshake(insecure_config, "r.example", &server_cert).unwrap();
         }
         fs::write(dir.path().join("r.example:5000/client.cert"), "").unwrap();
         let error = client_config("r.example:5000", &cert_dirs, false).unwrap_err();

@@ -1,5 +1,6 @@
-//! Garbage collection: removes unused references, then runs mark and sweep over the content. References, live images
-//! and the caller's keep set protect content from the sweep.
+//! Garbage collection: removes unused references, then runs mark and sweep over the content. Content is protected from
+//! the sweep by references, by the caller's keep set, and by leases, which running pulls, imports and images in use
+//! hold.
 
 use std::collections::HashSet;
 use std::fs;
@@ -32,13 +33,14 @@ pub(super) fn prune(
 /// Removes untagged images and all unreferenced content.
 pub(super) fn prune_untagged(store: &StoreInner, keep: &KeepSet) -> Result<PruneStats> {
     prune_matching(store, keep, |name, entry| {
-        // Keep an image that was imported without a tag: this is its only reference, and it may exist nowhere else.
+        // Keep an image that was imported without a tag: `name` is its only reference, and the image may exist nowhere
+        // else.
         name.digest().is_some() && (is_replaced(name, entry) || !entry.is_from_archive())
     })
 }
 
 /// Returns whether the image was loaded from an archive and another image has since taken over its tag. The store then
-/// keeps it under `name:tag@digest`.
+/// keeps the replaced image under `name:tag@digest`.
 fn is_replaced(name: &ImageReference, entry: &RefEntry) -> bool {
     entry.is_from_archive() && name.tag().is_some() && name.digest().is_some()
 }
@@ -66,9 +68,9 @@ pub(super) fn reclaim_space(
 ) -> Result<PruneStats> {
     let mut freed = PruneStats::default();
     collect_garbage(store, keep, &mut freed)?;
-    let mut names = store.refs.all();
-    names.sort_by_key(|(_, entry)| entry.last_used());
-    for (name, _) in names {
+    let mut entries = store.refs.all();
+    entries.sort_by_key(|(_, entry)| entry.last_used());
+    for (name, _) in entries {
         if store.layout.capacity()?.free_bytes >= min_free_bytes {
             break;
         }
@@ -116,11 +118,12 @@ fn mark_and_sweep(
     let generation = store.refs.generation();
     let marked = mark(store, keep)?;
     let scratch = layout.create_scratch()?;
-    let sweep = |digest: &Digest, path: &Path| sweep(store, digest, path, &scratch, generation);
+    let try_remove =
+        |digest: &Digest, path: &Path| sweep(store, digest, path, &scratch, generation);
     for digest in layers.iter().filter(|d| !marked.layers.contains(d)) {
         let path = layout.layer_dir(digest);
         let bytes = layout.layer_record(digest).map_or(0, |r| r.unpacked_bytes);
-        match sweep(digest, &path)? {
+        match try_remove(digest, &path)? {
             SweepOutcome::Removed => {
                 freed.layers += 1;
                 freed.bytes += bytes;
@@ -132,7 +135,7 @@ fn mark_and_sweep(
     for digest in blobs.iter().filter(|d| !marked.blobs.contains(d)) {
         let path = layout.blob_path(digest);
         let bytes = fs::metadata(&path).map_or(0, |m| m.len());
-        match sweep(digest, &path)? {
+        match try_remove(digest, &path)? {
             SweepOutcome::Removed => {
                 freed.blobs += 1;
                 freed.bytes += bytes;
@@ -157,7 +160,7 @@ fn mark(store: &StoreInner, keep: &HashSet<Digest>) -> Result<MarkedContent> {
     let roots: HashSet<Digest> = referenced.chain(keep.iter().cloned()).collect();
     let mut marked = MarkedContent { blobs: roots.clone(), layers: keep.clone() };
     for root in &roots {
-        let documents = match store.read_documents(root, None) {
+        let documents = match store.read_manifest_and_config(root, None) {
             Ok(Some(documents)) => documents,
             Ok(None) => continue,
             // The content that this image needs is unknown, so nothing can be removed safely.
@@ -191,16 +194,16 @@ fn sweep(
     scratch: &ScratchDir,
     generation: u64,
 ) -> Result<SweepOutcome> {
-    let removed = store.leases.run_unless_leased(digest, || {
-        // Content gets its reference before its lease ends, so this check detects any reference that the mark phase
-        // missed.
+    let outcome = store.leases.run_unless_leased(digest, || {
+        // A pull or import saves its reference before it releases its lease. This check therefore detects any reference
+        // that the mark phase missed.
         if store.refs.generation() != generation {
             return Ok(SweepOutcome::StaleMarks);
         }
         store.layout.move_to_scratch(path, scratch)?;
         Ok(SweepOutcome::Removed)
     });
-    removed.unwrap_or(Ok(SweepOutcome::Leased))
+    outcome.unwrap_or(Ok(SweepOutcome::Leased))
 }
 
 fn list_digests(dir: &Path) -> Result<Vec<Digest>> {

@@ -32,13 +32,14 @@ impl StoreInner {
         let name = reference.clone();
         let found = run_blocking("looking up the image", move || {
             let referenced = store.refs.lookup(&store.layout, &name);
-            let Some(manifest) = referenced.or_else(|| store.find_unreferenced(&name)) else {
+            let Some(manifest_digest) = referenced.or_else(|| store.find_unreferenced(&name))
+            else {
                 return Ok(None);
             };
             let lease = store.leases.new_lease();
-            lease.add(&manifest);
-            let documents = store.read_documents(&manifest, Some(&lease))?;
-            let missing: Vec<_> = match &documents {
+            lease.add(&manifest_digest);
+            let documents = store.read_manifest_and_config(&manifest_digest, Some(&lease))?;
+            let missing_layers: Vec<_> = match &documents {
                 Some(documents) => documents
                     .layers
                     .iter()
@@ -47,18 +48,18 @@ impl StoreInner {
                     .collect(),
                 None => Vec::new(),
             };
-            Ok(documents.map(|documents| (manifest, documents, lease, missing)))
+            Ok(documents.map(|documents| (manifest_digest, documents, lease, missing_layers)))
         });
-        let Some((manifest, documents, lease, missing)) = found.await? else {
+        let Some((manifest_digest, documents, lease, missing_layers)) = found.await? else {
             return Ok(None);
         };
         // A missing layer can be restored only from its compressed blob, which only earlier releases stored. Without
         // the blob, the image counts as absent.
-        if missing.iter().any(|(blob, _)| !self.layout.blob_path(&blob.digest).exists()) {
+        if missing_layers.iter().any(|(blob, _)| !self.layout.blob_path(&blob.digest).exists()) {
             return Ok(None);
         }
         let mut staged = Vec::new();
-        for (blob, diff_id) in &missing {
+        for (blob, diff_id) in &missing_layers {
             staged.push(self.unpack_legacy_blob(&blob.digest, diff_id).await?);
         }
         let store = Arc::clone(self);
@@ -68,7 +69,7 @@ impl StoreInner {
                 store.commit(&staged, [])?;
                 implicit_dirs::inherit_attributes(&store.layout, &documents.diff_ids())?;
             }
-            store.assemble_image(reference, manifest, documents, lease)
+            store.assemble_image(reference, manifest_digest, documents, lease)
         });
         image.await.map(Some)
     }
@@ -77,11 +78,12 @@ impl StoreInner {
     /// another image took over its tag.
     fn find_unreferenced(&self, reference: &ImageReference) -> Option<Digest> {
         let digest = reference.digest()?;
-        matches!(self.read_documents(digest, None), Ok(Some(_))).then(|| digest.clone())
+        matches!(self.read_manifest_and_config(digest, None), Ok(Some(_))).then(|| digest.clone())
     }
 
-    /// Reads and verifies an image's manifest and configuration. Returns `None` if either is missing.
-    pub(crate) fn read_documents(
+    /// Reads and verifies an image's manifest and configuration. Returns `None` if either is missing. Adds the digests
+    /// of the configuration and the layers to `lease`, which protects them from garbage collection.
+    pub(crate) fn read_manifest_and_config(
         &self,
         manifest: &Digest,
         lease: Option<&Lease>,
@@ -90,24 +92,25 @@ impl StoreInner {
             return Ok(None);
         };
         let name = manifest.to_string();
-        let ManifestOrIndex::Manifest(parsed) = ManifestOrIndex::parse(&bytes, &name)? else {
+        let ManifestOrIndex::Manifest(manifest) = ManifestOrIndex::parse(&bytes, &name)? else {
             return Ok(None);
         };
         if let Some(lease) = lease {
-            lease.add(&parsed.config.digest);
+            lease.add(&manifest.config.digest);
         }
-        let Some(config) = self.layout.read_blob(&parsed.config.digest)? else {
+        let Some(config_bytes) = self.layout.read_blob(&manifest.config.digest)? else {
             return Ok(None);
         };
-        let config = ConfigDocument::parse(&config, &name)?;
-        let layers = layers_with_diff_ids(&parsed, &config, &name, self.layout.limits.max_layers)?;
+        let config = ConfigDocument::parse(&config_bytes, &name)?;
+        let layers =
+            layers_with_diff_ids(&manifest, &config, &name, self.layout.limits.max_layers)?;
         if let Some(lease) = lease {
             for (blob, diff_id) in &layers {
                 lease.add(&blob.digest);
                 lease.add(diff_id);
             }
         }
-        Ok(Some(ImageDocuments { config_digest: parsed.config.digest, config, layers }))
+        Ok(Some(ImageDocuments { config_digest: manifest.config.digest, config, layers }))
     }
 
     fn assemble_image(
@@ -141,10 +144,11 @@ impl StoreInner {
         let mut summaries = Vec::new();
         for (reference, entry) in self.refs.all() {
             // One unreadable image must not fail the whole listing.
-            let documents = self.read_documents(&entry.manifest, None).unwrap_or_else(|error| {
-                tracing::warn!(image = %reference, %error, "failed to read the image");
-                None
-            });
+            let documents =
+                self.read_manifest_and_config(&entry.manifest, None).unwrap_or_else(|error| {
+                    tracing::warn!(image = %reference, %error, "failed to read the image");
+                    None
+                });
             let diff_ids = documents.map(|d| d.diff_ids()).unwrap_or_default();
             summaries.push(ImageSummary {
                 reference,
@@ -161,12 +165,13 @@ impl StoreInner {
     /// Unpacks a layer from a blob that an earlier version kept.
     async fn unpack_legacy_blob(
         self: &Arc<Self>,
-        blob: &Digest,
+        blob_digest: &Digest,
         diff_id: &Digest,
     ) -> Result<Arc<StagedLayer>> {
         let guard = self.layer_locks.lock(diff_id).await;
         let store = Arc::clone(self);
-        let (path, blob, diff_id) = (self.layout.blob_path(blob), blob.clone(), diff_id.clone());
+        let (path, blob, diff_id) =
+            (self.layout.blob_path(blob_digest), blob_digest.clone(), diff_id.clone());
         let cancel_guard = CancelOnDrop::default();
         let cancel = Arc::clone(&cancel_guard.0);
         run_blocking("unpacking", move || {

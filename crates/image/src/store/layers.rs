@@ -51,16 +51,17 @@ impl StoreInner {
         let scratch = self.layout.create_scratch()?;
         let diff_id = layer.diff_id.clone();
         let dir = scratch.path().join(diff_id.hex());
-        let fs = dir.join("fs");
-        std::fs::create_dir_all(&fs).io_context("creating", &fs)?;
-        let record = unpack::unpack_layer(layer, &fs, self.layout.limits, cancel)?;
+        let fs_dir = dir.join("fs");
+        std::fs::create_dir_all(&fs_dir).io_context("creating", &fs_dir)?;
+        let record = unpack::unpack_layer(layer, &fs_dir, self.layout.limits, cancel)?;
         self.layout.write_record(&dir, &record)?;
         let staged = Arc::new(StagedLayer { diff_id, dir, _scratch: scratch });
         self.staged_layers.insert(&staged);
         Ok(staged)
     }
 
-    /// Durably moves layers and documents to their final paths. The caller must hold leases on them.
+    /// Durably moves layers and documents (manifests and configurations) to their final paths. The caller must hold
+    /// leases on them, which protect them from garbage collection.
     pub(crate) fn commit<'a>(
         &self,
         layers: &'a [Arc<StagedLayer>],

@@ -6,9 +6,9 @@
 //! - `partial/<hex>`: incomplete downloads.
 //! - `tmp/`: all content that is not committed yet.
 //!
-//! Content is synced and then renamed to its final path, so a final path always holds complete content. Layer blobs
-//! were written by earlier versions: they are used while they exist, and become garbage once the layer is unpacked.
-//! Content with a SHA-512 digest is stored in the same directories, under 128 hex digits.
+//! Content is synced and then renamed to its final path, so a final path always holds complete content. Only earlier
+//! releases stored compressed layers in `blobs`. Such a blob is used if it exists, and becomes garbage once the layer
+//! is unpacked. Content with a SHA-512 digest is stored in the same directories, under 128 hex digits.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{Read, Write};
@@ -43,7 +43,8 @@ pub(crate) struct LayerRecord {
     pub(crate) entries: u64,
     /// Hex-encoded paths of the directories that had no archive entry of their own.
     #[serde(default)]
-    pub(crate) implicit: Vec<String>,
+    #[serde(rename = "implicit")]
+    pub(crate) implicit_dirs: Vec<String>,
 }
 
 impl StoreLayout {
@@ -59,16 +60,16 @@ impl StoreLayout {
             ImageError::errno("locking (does another worker use it?)", &path, e)
         })?;
         let layout = Self { root, limits, scratch_count: AtomicU64::new(0), _lock: lock };
-        layout.sweep_leftovers()?;
+        layout.remove_leftovers()?;
         Ok(layout)
     }
 
     pub(crate) fn capacity(&self) -> Result<StoreCapacity> {
         let stats = nix::sys::statvfs::statvfs(&self.root).io_context("inspecting", &self.root)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
+        let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
         Ok(StoreCapacity {
-            total_bytes: bytes(stats.blocks()),
-            free_bytes: bytes(stats.blocks_available()),
+            total_bytes: to_bytes(stats.blocks()),
+            free_bytes: to_bytes(stats.blocks_available()),
         })
     }
 
@@ -120,9 +121,9 @@ impl StoreLayout {
         Ok(ScratchDir { path })
     }
 
-    /// Moves layers (directories that hold `fs` and the layer record) and documents to their final paths. A rename
-    /// alone does not make content survive a power loss, so their files are flushed first. There may be thousands, so a
-    /// single `syncfs` is used.
+    /// Moves layers (directories that hold `fs` and the layer record) and documents (manifests and configurations) to
+    /// their final paths. A rename alone does not make content survive a power loss, so the files are flushed first.
+    /// There may be thousands of files, so a single `syncfs` is used.
     pub(crate) fn commit<'a>(
         &self,
         layers: impl Iterator<Item = (&'a Digest, &'a Path)>,
@@ -198,16 +199,16 @@ impl StoreLayout {
         fs::rename(path, scratch.path().join(n.to_string())).io_context("removing", path)
     }
 
-    fn sweep_leftovers(&self) -> Result<()> {
+    fn remove_leftovers(&self) -> Result<()> {
         let tmp = self.root.join("tmp");
         for entry in fs::read_dir(&tmp).io_context("listing", &tmp)? {
             let path = entry.io_context("listing", &tmp)?.path();
             tracing::info!(path = %path.display(), "removing temporary files of a previous run");
             remove_path(&path).io_context("removing", &path)?;
         }
-        let partial = self.root.join("partial");
-        for entry in fs::read_dir(&partial).io_context("listing", &partial)? {
-            let entry = entry.io_context("listing", &partial)?;
+        let partial_dir = self.root.join("partial");
+        for entry in fs::read_dir(&partial_dir).io_context("listing", &partial_dir)? {
+            let entry = entry.io_context("listing", &partial_dir)?;
             let modified = entry.metadata().and_then(|m| m.modified());
             let age = modified.map(|at| SystemTime::now().duration_since(at).unwrap_or_default());
             if age.is_ok_and(|age| age > PARTIAL_DOWNLOAD_TTL) {

@@ -1,7 +1,8 @@
-//! Leases protect content that is being fetched or used from garbage collection.
+//! Leases prevent garbage collection of content that is being fetched or used.
 //!
-//! A digest is leased *before* its presence is checked, and the sweep holds the lease table's lock while it removes a
-//! file. So either the sweep sees the lease, or the file is already gone when the lease holder checks for it.
+//! A digest is leased *before* its presence is checked, and the garbage collector holds the lease table's lock while it
+//! removes a file. So either the collector sees the lease, or the file is already gone when the lease holder checks for
+//! it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,6 +11,7 @@ use cluster_daemon::lock;
 
 use crate::digest::Digest;
 
+/// The number of leases on each digest.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LeaseTable(Arc<Mutex<HashMap<Digest, usize>>>);
 

@@ -31,10 +31,12 @@ pub(crate) struct RefEntry {
     /// Digest of the multi-platform index that the manifest was selected from, if any. Registries and users identify
     /// the image by this digest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    index: Option<Digest>,
+    #[serde(rename = "index")]
+    index_digest: Option<Digest>,
     /// Whether the image was loaded from an archive, in which case it may not exist in any registry.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    loaded: bool,
+    #[serde(rename = "loaded")]
+    from_archive: bool,
     /// The time at which the image was loaded. Earlier versions did not record it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     loaded_at_ms: Option<u64>,
@@ -54,18 +56,18 @@ impl RefEntry {
     }
 
     pub(crate) fn is_from_archive(&self) -> bool {
-        self.loaded
+        self.from_archive
     }
 
     /// Returns the digest that is reported to managers: the index digest if there is one, so that nodes of every
     /// platform can use it.
     fn repo_digest(&self) -> &Digest {
-        self.index.as_ref().unwrap_or(&self.manifest)
+        self.index_digest.as_ref().unwrap_or(&self.manifest)
     }
 
     /// Returns whether `digest` is the digest of the image's manifest or index.
     pub(crate) fn matches_digest(&self, digest: &Digest) -> bool {
-        self.manifest == *digest || self.index.as_ref() == Some(digest)
+        self.manifest == *digest || self.index_digest.as_ref() == Some(digest)
     }
 }
 
@@ -97,12 +99,12 @@ impl RefStore {
             let document: RefsFile = serde_json::from_slice(&bytes)
                 .map_err(|e| ImageError::io("reading image names from", &path, e.into()))?;
             if document.version > FORMAT_VERSION {
-                let newer = std::io::Error::other(format!(
+                let version_error = std::io::Error::other(format!(
                     "it has version {}, and this program knows version {FORMAT_VERSION}: start the newer \
                      cluster-worker that wrote it",
                     document.version
                 ));
-                return Err(ImageError::io("reading image names from", &path, newer));
+                return Err(ImageError::io("reading image names from", &path, version_error));
             }
             document
         } else {
@@ -120,17 +122,17 @@ impl RefStore {
     /// Returns the digest and load time if this reference points to an image that was loaded from an archive.
     pub(crate) fn loaded_image(&self, reference: &ImageReference) -> Option<LoadedImage> {
         let state = lock(&self.state);
-        let entry = state.refs.get(reference).filter(|entry| entry.loaded)?;
+        let entry = state.refs.get(reference).filter(|entry| entry.from_archive)?;
         Some(LoadedImage { digest: entry.repo_digest().clone(), loaded_at_ms: entry.loaded_at_ms })
     }
 
     /// Returns whether this reference points to an image that was pulled from a registry.
     pub(crate) fn is_pulled(&self, reference: &ImageReference) -> bool {
-        lock(&self.state).refs.get(reference).is_some_and(|entry| !entry.loaded)
+        lock(&self.state).refs.get(reference).is_some_and(|entry| !entry.from_archive)
     }
 
-    /// Returns the manifest digest for a reference and updates its last-use time. A pinned reference also matches any
-    /// other reference with the same content.
+    /// Returns the manifest digest for a reference and updates its last-use time. A reference that is pinned to a
+    /// digest also matches any other reference with the same content.
     pub(crate) fn lookup(
         &self,
         layout: &StoreLayout,
@@ -147,8 +149,8 @@ impl RefStore {
         let entry = state.refs.get_mut(&key)?;
         entry.last_used_s = since_epoch().as_secs();
         let manifest = entry.manifest.clone();
-        let stale = state.saved_at.elapsed().unwrap_or_default() > LAST_USED_SAVE_INTERVAL;
-        if stale && let Err(error) = save(&mut state, layout) {
+        let is_save_due = state.saved_at.elapsed().unwrap_or_default() > LAST_USED_SAVE_INTERVAL;
+        if is_save_due && let Err(error) = save(&mut state, layout) {
             tracing::warn!(%error, "failed to save the last-use times of images");
         }
         Some(manifest)
@@ -161,13 +163,13 @@ impl RefStore {
     ) -> Result<()> {
         let mut state = lock(&self.state);
         let previous = state.refs.clone();
-        for (name, RefTarget { manifest, index_digest: index, from_archive: loaded }) in names {
-            let loaded_at_ms = loaded.then(unix_time_ms);
+        for (name, RefTarget { manifest, index_digest, from_archive }) in names {
+            let loaded_at_ms = from_archive.then(unix_time_ms);
             let entry = RefEntry {
                 manifest,
                 last_used_s: since_epoch().as_secs(),
-                index,
-                loaded,
+                index_digest,
+                from_archive,
                 loaded_at_ms,
             };
             set_ref(&mut state.refs, name, entry);
@@ -230,7 +232,7 @@ fn set_ref(refs: &mut BTreeMap<ImageReference, RefEntry>, name: &ImageReference,
     }
     refs.entry(name.pinned(previous.repo_digest().clone())).or_insert(previous);
     // An image that regains its tag no longer needs its pinned reference.
-    if refs.get(&pinned_name).is_some_and(|matching| matching.loaded) {
+    if refs.get(&pinned_name).is_some_and(|matching| matching.from_archive) {
         refs.remove(&pinned_name);
     }
 }

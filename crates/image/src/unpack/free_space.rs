@@ -7,7 +7,8 @@ use std::os::fd::AsFd;
 use nix::errno::Errno;
 use nix::sys::statvfs::fstatvfs;
 
-/// Space that must stay free, or 1% of the disk if that is smaller. With less free space, a node accepts no new tasks.
+/// Space that must stay free. On a small disk the reserve is 1% of its size instead. With less free space, a node
+/// accepts no new tasks.
 const RESERVED_BYTES: u64 = 100 << 20;
 /// Number of bytes written between two checks of the free space.
 const CHECK_INTERVAL_BYTES: u64 = 16 << 20;
@@ -28,8 +29,8 @@ impl FreeSpaceGuard {
         }
         self.unchecked_bytes = 0;
         let space = fstatvfs(file)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(space.fragment_size());
-        if has_reserve(bytes(space.blocks_available()), bytes(space.blocks())) {
+        let to_bytes = |blocks: u64| blocks.saturating_mul(space.fragment_size());
+        if has_reserve(to_bytes(space.blocks_available()), to_bytes(space.blocks())) {
             Ok(())
         } else {
             Err(Errno::ENOSPC.into())

@@ -4,8 +4,8 @@
 //! the attributes of the topmost directory, so these defaults would hide the mode set by a lower layer. The attributes
 //! are therefore copied up from the lower layer once all layers of the image are present.
 //!
-//! A layer is stored only once. If two images share it and their lower layers disagree, the most recently added image
-//! wins.
+//! A layer is stored only once. If two images share a layer and their lower layers give a directory different
+//! attributes, the most recently added image wins.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -26,14 +26,15 @@ use crate::store::layout::StoreLayout;
 pub(crate) fn inherit_attributes(layout: &StoreLayout, diff_ids: &[Digest]) -> Result<()> {
     for (i, diff_id) in diff_ids.iter().enumerate().skip(1) {
         let record = layout.layer_record(diff_id)?;
-        for path in &record.implicit {
-            let bytes = hex::decode(path).map_err(|e| {
+        for hex_path in &record.implicit_dirs {
+            let bytes = hex::decode(hex_path).map_err(|e| {
                 let e = std::io::Error::other(e);
                 ImageError::io("reading the layer record of", layout.layer_dir(diff_id), e)
             })?;
             let path = PathBuf::from(OsString::from_vec(bytes));
-            let lower = diff_ids[..i].iter().rev();
-            let lower_dir = lower.filter_map(|id| open_dir(&layout.layer_fs_dir(id), &path)).next();
+            let lower_layers = diff_ids[..i].iter().rev();
+            let lower_dir =
+                lower_layers.filter_map(|id| open_dir(&layout.layer_fs_dir(id), &path)).next();
             let implicit_dir = open_dir(&layout.layer_fs_dir(diff_id), &path);
             if let (Some(from), Some(to)) = (lower_dir, implicit_dir) {
                 copy_owner_and_mode(&from, &to).io_context("copying attributes to", &path)?;

@@ -82,21 +82,23 @@ impl EntryMetadata {
         let raw_path = path.unwrap_or_else(|| header.path_bytes().into_owned());
         let name = String::from_utf8_lossy(&raw_path).into_owned();
         let path = split(&raw_path, &name)?;
-        let link = extended.value("linkpath").or(extended.link.as_deref()).map(<[u8]>::to_vec);
-        let link = link.or_else(|| header.link_name_bytes().map(|link| link.into_owned()));
-        let old = header.as_old();
-        let id = |key: &str, field: &[u8], label: &str| {
+        let link_target =
+            extended.value("linkpath").or(extended.link.as_deref()).map(<[u8]>::to_vec);
+        let link_target = link_target
+            .or_else(|| header.link_name_bytes().map(|link_target| link_target.into_owned()));
+        let base_header = header.as_old();
+        let parse_id = |key: &str, field: &[u8], label: &str| {
             let id = extended.numeric_value(key).or_else(|| parse_unsigned(field));
             let id = id.and_then(|id| u32::try_from(id).ok());
             id.ok_or_else(|| {
                 ImageError::malformed(&name, format!("its {label} is no number of 32 bits"))
             })
         };
-        let mode = parse_unsigned(&old.mode);
+        let mode = parse_unsigned(&base_header.mode);
         let mode = mode.ok_or_else(|| ImageError::malformed(&name, "its mode is no number"))?;
         let mtime = match extended.value("mtime").and_then(parse_timestamp) {
             Some(mtime) => mtime,
-            None => (parse_signed(&old.mtime).unwrap_or_default(), 0),
+            None => (parse_signed(&base_header.mtime).unwrap_or_default(), 0),
         };
         let kind = match header.entry_type() {
             // Old archives have no directory type and mark directories with a trailing slash.
@@ -106,10 +108,10 @@ impl EntryMetadata {
         Ok(Self {
             kind,
             path,
-            link_target: link,
+            link_target,
             mode: (mode & 0o7777) as u32,
-            uid: id("uid", &old.uid, "owner")?,
-            gid: id("gid", &old.gid, "group")?,
+            uid: parse_id("uid", &base_header.uid, "owner")?,
+            gid: parse_id("gid", &base_header.gid, "group")?,
             mtime: (mtime.0.clamp(-MAX_TIMESTAMP, MAX_TIMESTAMP), mtime.1),
             xattrs: allowed_xattrs(&extended.records),
             size: 0,
@@ -150,7 +152,7 @@ impl EntryMetadata {
     }
 }
 
-/// Splits a path into components relative to the root. Rejects `..`.
+/// Splits a path into components relative to the root. Rejects `..`. `name` identifies the entry in errors.
 pub(crate) fn split(path: &[u8], name: &str) -> Result<PathComponents> {
     if path.len() > MAX_PATH_BYTES || path.contains(&0) {
         let reason = "its path is longer than 4096 bytes or holds a zero byte";
@@ -197,15 +199,15 @@ fn parse_records(
 ) -> Result<(), &'static str> {
     const MALFORMED: &str = "its extended header is malformed";
     while !data.is_empty() && data[0] != 0 {
-        let space = data.iter().take(20).position(|b| *b == b' ').ok_or(MALFORMED)?;
-        let length = std::str::from_utf8(&data[..space]).map_err(|_| MALFORMED)?;
+        let space_index = data.iter().take(20).position(|b| *b == b' ').ok_or(MALFORMED)?;
+        let length = std::str::from_utf8(&data[..space_index]).map_err(|_| MALFORMED)?;
         let length: usize = length.parse().map_err(|_| MALFORMED)?;
-        if length <= space + 1 || length > data.len() || data[length - 1] != b'\n' {
+        if length <= space_index + 1 || length > data.len() || data[length - 1] != b'\n' {
             return Err(MALFORMED);
         }
-        let record = &data[space + 1..length - 1];
-        let equals = record.iter().position(|b| *b == b'=').ok_or(MALFORMED)?;
-        records.push((record[..equals].to_vec(), record[equals + 1..].to_vec()));
+        let record = &data[space_index + 1..length - 1];
+        let equals_index = record.iter().position(|b| *b == b'=').ok_or(MALFORMED)?;
+        records.push((record[..equals_index].to_vec(), record[equals_index + 1..].to_vec()));
         data = &data[length..];
     }
     Ok(())
@@ -214,12 +216,13 @@ fn parse_records(
 /// Parses a PAX timestamp such as `1700000000.25` or `-1`.
 fn parse_timestamp(text: &[u8]) -> Option<Timestamp> {
     let text = std::str::from_utf8(text).ok()?;
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let whole: i64 = whole.parse().ok()?;
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let seconds: i64 = seconds.parse().ok()?;
     let digits: String = fraction.chars().chain("000000000".chars()).take(9).collect();
-    // Before the epoch the fraction would count backwards. That precision does not matter, so it is dropped.
-    let nanos = if whole < 0 { 0 } else { digits.parse().ok()? };
-    Some((whole, nanos))
+    // For a time before the epoch, the fraction would have to be subtracted. Such precision does not matter, so the
+    // fraction is dropped.
+    let nanos = if seconds < 0 { 0 } else { digits.parse().ok()? };
+    Some((seconds, nanos))
 }
 
 /// Parses a non-negative numeric header field.
@@ -236,7 +239,7 @@ fn parse_signed(field: &[u8]) -> Option<i64> {
         let mut value = sign_fill;
         for (i, byte) in field.iter().enumerate() {
             let byte = if i == 0 && !is_negative { byte & 0x3f } else { *byte };
-            // The value overflows unless only sign bits are shifted out.
+            // Shifting out anything other than sign bits would overflow.
             if value >> 55 != sign_fill {
                 return None;
             }

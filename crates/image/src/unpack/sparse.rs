@@ -1,6 +1,7 @@
 //! Parses the PAX records with which GNU tar and bsdtar describe sparse files.
 //!
-//! Format 0.0 repeats records for each extent, 0.1 has a single list, and 1.0 stores the list before the file's data.
+//! The sparse map lists the extents of a file that hold data. Format 0.0 has two records for each extent, format 0.1
+//! has the whole map in one record, and format 1.0 stores the map inline, before the file's data.
 
 use crate::unpack::metadata::{DataExtent, ExtendedHeaders};
 use crate::unpack::tar_reader::BLOCK_BYTES;
@@ -58,7 +59,7 @@ fn parse_decimal(text: &[u8]) -> Option<u64> {
 #[derive(Default)]
 pub(crate) struct InlineMapParser {
     text: Vec<u8>,
-    lines: usize,
+    line_count: usize,
 }
 
 impl InlineMapParser {
@@ -68,16 +69,17 @@ impl InlineMapParser {
         block: &[u8; BLOCK_BYTES],
     ) -> Result<Option<Vec<DataExtent>>, &'static str> {
         self.text.extend_from_slice(block);
-        self.lines += block.iter().filter(|byte| **byte == b'\n').count();
+        self.line_count += block.iter().filter(|byte| **byte == b'\n').count();
         let mut lines = self.text.split(|byte| *byte == b'\n');
-        if self.lines == 0 {
+        if self.line_count == 0 {
             return Err(MALFORMED);
         }
-        let count = lines.next().and_then(parse_decimal).ok_or(MALFORMED)?;
-        let count = usize::try_from(count).ok().and_then(|n| n.checked_mul(2)).ok_or(MALFORMED)?;
-        if self.lines <= count {
+        let extent_count = lines.next().and_then(parse_decimal).ok_or(MALFORMED)?;
+        let number_count =
+            usize::try_from(extent_count).ok().and_then(|n| n.checked_mul(2)).ok_or(MALFORMED)?;
+        if self.line_count <= number_count {
             return Ok(None);
         }
-        parse_extents(lines.take(count)).map(Some)
+        parse_extents(lines.take(number_count)).map(Some)
     }
 }

@@ -37,9 +37,9 @@ pub(crate) struct LayerStream {
     full_buffers: Receiver<Result<Vec<u8>>>,
     empty_buffers: Sender<Vec<u8>>,
     chunk: Vec<u8>,
-    offset: usize,
+    chunk_offset: usize,
     position: u64,
-    worker: JoinHandle<DigestHasher>,
+    producer_thread: JoinHandle<DigestHasher>,
 }
 
 impl LayerStream {
@@ -48,13 +48,13 @@ impl LayerStream {
         let counted = CountingReader { inner: input, bytes: Arc::clone(&compressed_bytes) };
         let (_, decompressed) =
             compression::decompress(counted).map_err(|e| read_error(&config.name, e))?;
-        // The channel has capacity for every buffer of the pool, so the producer never blocks when it sends a filled
-        // one.
-        let (filled_tx, filled) = sync_channel(BUFFER_COUNT);
-        let (emptied, buffers) = channel();
+        // The channel has capacity for every buffer of the pool, so the producer never blocks when it sends a full
+        // buffer.
+        let (full_tx, full_buffers) = sync_channel(BUFFER_COUNT);
+        let (empty_buffers, empty_rx) = channel();
         for _ in 0..BUFFER_COUNT {
             // The send cannot fail, because the receiver is still in scope.
-            let _ = emptied.send(Vec::new());
+            let _ = empty_buffers.send(Vec::new());
         }
         let producer = ChunkProducer {
             decompressed,
@@ -63,48 +63,48 @@ impl LayerStream {
             nonzero_bytes: 0,
             total_bytes: 0,
         };
-        let worker = std::thread::Builder::new()
+        let producer_thread = std::thread::Builder::new()
             .name("image-stream".to_owned())
             .stack_size(512 << 10)
-            .spawn(move || producer.run(&filled_tx, &buffers))
+            .spawn(move || producer.run(&full_tx, &empty_rx))
             .map_err(|e| ImageError::io("starting a thread for", "an archive", e))?;
         Ok(Self {
-            full_buffers: filled,
-            empty_buffers: emptied,
+            full_buffers,
+            empty_buffers,
             chunk: Vec::new(),
-            offset: 0,
+            chunk_offset: 0,
             position: 0,
-            worker,
+            producer_thread,
         })
     }
 
     /// Reads the rest of the stream and returns the digest of the whole archive.
     pub(crate) fn finish(mut self) -> Result<Digest> {
         while !self.fill_buf()?.is_empty() {
-            self.consume(self.chunk.len() - self.offset);
+            self.consume(self.chunk.len() - self.chunk_offset);
         }
         drop((self.full_buffers, self.empty_buffers));
-        let hasher = self.worker.join();
+        let hasher = self.producer_thread.join();
         Ok(hasher.map_err(|_| ImageError::Interrupted { action: "reading an archive" })?.finalize())
     }
 }
 
 impl TarSource for LayerStream {
     fn fill_buf(&mut self) -> Result<&[u8]> {
-        if self.offset == self.chunk.len() {
+        if self.chunk_offset == self.chunk.len() {
             // The send fails only if the thread has exited, and then the buffer is not needed.
             let _ = self.empty_buffers.send(std::mem::take(&mut self.chunk));
-            self.offset = 0;
+            self.chunk_offset = 0;
             // A closed channel marks the end of the stream.
             if let Ok(chunk) = self.full_buffers.recv() {
                 self.chunk = chunk?;
             }
         }
-        Ok(&self.chunk[self.offset..])
+        Ok(&self.chunk[self.chunk_offset..])
     }
 
     fn consume(&mut self, bytes: usize) {
-        self.offset += bytes;
+        self.chunk_offset += bytes;
         self.position += bytes as u64;
     }
 
@@ -125,11 +125,11 @@ struct ChunkProducer {
 impl ChunkProducer {
     fn run(
         mut self,
-        filled: &SyncSender<Result<Vec<u8>>>,
-        buffers: &Receiver<Vec<u8>>,
+        full_buffers: &SyncSender<Result<Vec<u8>>>,
+        empty_buffers: &Receiver<Vec<u8>>,
     ) -> DigestHasher {
         let mut hasher = self.config.hasher.clone();
-        while let Ok(buffer) = buffers.recv() {
+        while let Ok(buffer) = empty_buffers.recv() {
             let chunk = self.read_chunk(buffer);
             if let Ok(chunk) = &chunk {
                 if chunk.is_empty() {
@@ -138,7 +138,7 @@ impl ChunkProducer {
                 hasher.update(chunk);
             }
             let failed = chunk.is_err();
-            if filled.send(chunk).is_err() || failed {
+            if full_buffers.send(chunk).is_err() || failed {
                 break;
             }
         }

@@ -95,7 +95,7 @@ impl<S: TarSource> TarReader<S> {
                     let data = self.read_extension(size)?;
                     extended.add(kind, data).map_err(|reason| self.header_error(reason))?;
                 }
-                // Skip global PAX headers, which hold a commit ID or the like, and volume labels (`V`).
+                // Skip volume labels (type `V`) and global PAX headers, which hold data such as a commit ID.
                 EntryType::XGlobalHeader => self.skip_entry(size)?,
                 kind if kind.as_byte() == b'V' => self.skip_entry(size)?,
                 _ => return self.parse_entry(&header, &extended, size).map(Some),
@@ -248,6 +248,7 @@ impl<S: TarSource> TarReader<S> {
         size.ok_or_else(|| self.header_error("the size of what follows is no number"))
     }
 
+    /// Returns an error about the header that follows the most recently parsed entry.
     fn header_error(&self, reason: impl Into<String>) -> ImageError {
         ImageError::malformed(format!("after `{}`", self.last_entry_name), reason)
     }
@@ -263,8 +264,8 @@ impl<S: TarSource> TarReader<S> {
             return Err(self.entry_error("it is sparse in no known way"));
         };
         let mut extents = Vec::new();
-        let mut more = gnu.is_extended();
-        let read = |extents: &mut Vec<DataExtent>, list: &[tar::GnuSparseHeader]| {
+        let mut has_extension = gnu.is_extended();
+        let append_extents = |extents: &mut Vec<DataExtent>, list: &[tar::GnuSparseHeader]| {
             for extent in list.iter().filter(|extent| !extent.is_empty()) {
                 let (offset, bytes) =
                     (parse_unsigned(&extent.offset)?, parse_unsigned(&extent.numbytes)?);
@@ -272,17 +273,17 @@ impl<S: TarSource> TarReader<S> {
             }
             Some(())
         };
-        let mut is_valid = read(&mut extents, &gnu.sparse).is_some();
-        while more && is_valid {
+        let mut is_valid = append_extents(&mut extents, &gnu.sparse).is_some();
+        while has_extension && is_valid {
             // Each extent takes 24 bytes in the sparse map.
             if extents.len() as u64 * 24 > self.max_header_bytes {
                 return Err(self.entry_error("it has too many holes"));
             }
             let Some(block) = self.read_block()? else { break };
-            let mut next = GnuExtSparseHeader::new();
-            next.as_mut_bytes().copy_from_slice(&block);
-            is_valid = read(&mut extents, next.sparse()).is_some();
-            more = next.is_extended();
+            let mut extension = GnuExtSparseHeader::new();
+            extension.as_mut_bytes().copy_from_slice(&block);
+            is_valid = append_extents(&mut extents, extension.sparse()).is_some();
+            has_extension = extension.is_extended();
         }
         if is_valid {
             Ok(extents)
@@ -293,15 +294,15 @@ impl<S: TarSource> TarReader<S> {
 
     /// Reads a PAX 1.0 sparse map, which precedes the entry's data and is padded to a whole block.
     fn read_inline_sparse_map(&mut self) -> Result<Vec<DataExtent>> {
-        let (mut parser, mut read) = (sparse::InlineMapParser::default(), 0);
+        let (mut parser, mut map_bytes) = (sparse::InlineMapParser::default(), 0);
         loop {
-            if read > self.max_header_bytes || self.remaining_data_bytes < BLOCK_BYTES as u64 {
+            if map_bytes > self.max_header_bytes || self.remaining_data_bytes < BLOCK_BYTES as u64 {
                 return Err(self.entry_error("the map of its holes is malformed"));
             }
             let Some(block) = self.read_block()? else {
                 return Err(self.entry_error("the archive is cut off there"));
             };
-            read += BLOCK_BYTES as u64;
+            map_bytes += BLOCK_BYTES as u64;
             self.remaining_data_bytes -= BLOCK_BYTES as u64;
             match parser.push_block(&block) {
                 Ok(Some(extents)) => return Ok(extents),
@@ -314,15 +315,15 @@ impl<S: TarSource> TarReader<S> {
 
 /// Verifies the header checksum. The standard sums unsigned bytes, but some old writers summed signed bytes.
 fn has_valid_checksum(header: &Header) -> bool {
-    let field = 148..156;
+    let checksum_range = 148..156;
     let bytes = header.as_bytes().iter().enumerate();
-    let (mut unsigned, mut signed) = (0i64, 0i64);
+    let (mut unsigned_sum, mut signed_sum) = (0i64, 0i64);
     for (i, byte) in bytes {
-        let byte = if field.contains(&i) { b' ' } else { *byte };
-        unsigned += i64::from(byte);
-        signed += i64::from(byte.cast_signed());
+        let byte = if checksum_range.contains(&i) { b' ' } else { *byte };
+        unsigned_sum += i64::from(byte);
+        signed_sum += i64::from(byte.cast_signed());
     }
     let stored =
         parse_unsigned(&header.as_old().cksum).and_then(|stored| i64::try_from(stored).ok());
-    stored == Some(unsigned) || stored == Some(signed)
+    stored == Some(unsigned_sum) || stored == Some(signed_sum)
 }

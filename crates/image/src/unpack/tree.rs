@@ -36,7 +36,8 @@ pub(crate) struct ConfinedTree {
     implicit_stats: ImplicitDirStats,
 }
 
-/// Totals for all directories that were created implicitly, including any that later got an entry or were removed.
+/// Totals for all directories that were created implicitly, as parents of other entries. They include directories that
+/// later got their own archive entry or were removed.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ImplicitDirStats {
     pub(crate) count: u64,
@@ -79,12 +80,12 @@ impl ConfinedTree {
     pub(crate) fn locate<'a>(
         &mut self,
         components: &'a [Vec<u8>],
-        entry: &str,
+        entry_name: &str,
     ) -> Result<EntryLocation<'a>> {
         let (name, parents) = components
             .split_last()
-            .ok_or_else(|| ImageError::malformed(entry, "it has no name"))?;
-        let parent = self.open_parent(parents, entry)?;
+            .ok_or_else(|| ImageError::malformed(entry_name, "it has no name"))?;
+        let parent = self.open_parent(parents, entry_name)?;
         Ok(EntryLocation { parent, name: OsStr::from_bytes(name) })
     }
 
@@ -92,19 +93,21 @@ impl ConfinedTree {
     pub(crate) fn locate_existing<'a>(
         &self,
         components: &'a [Vec<u8>],
-        entry: &str,
+        entry_name: &str,
     ) -> Result<EntryLocation<'a>> {
-        let missing = || ImageError::malformed(entry, "it links to what is not in its layer");
-        let (name, parents) = components.split_last().ok_or_else(missing)?;
-        let parent = self.open_dir_in_root(&join(parents)).map_err(|_| missing())?;
+        let missing_error =
+            || ImageError::malformed(entry_name, "it links to what is not in its layer");
+        let (name, parents) = components.split_last().ok_or_else(missing_error)?;
+        let parent =
+            self.open_dir_in_root(&join_components(parents)).map_err(|_| missing_error())?;
         Ok(EntryLocation { parent: Rc::new(parent), name: OsStr::from_bytes(name) })
     }
 
-    fn open_parent(&mut self, components: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
+    fn open_parent(&mut self, components: &[Vec<u8>], entry_name: &str) -> Result<Rc<OwnedFd>> {
         if components.is_empty() {
             return Ok(self.root());
         }
-        let path = join(components);
+        let path = join_components(components);
         if let Some((last, fd)) = &self.last_parent
             && *last == path
         {
@@ -112,8 +115,8 @@ impl ConfinedTree {
         }
         let fd = match self.open_dir_in_root(&path) {
             Ok(fd) => Rc::new(fd),
-            Err(Errno::ENOENT | Errno::ENOTDIR) => self.create_parents(components, entry)?,
-            Err(e) => return Err(self.resolve_error(entry, e)),
+            Err(Errno::ENOENT | Errno::ENOTDIR) => self.create_parents(components, entry_name)?,
+            Err(e) => return Err(self.resolve_error(entry_name, e)),
         };
         self.last_parent = Some((path, Rc::clone(&fd)));
         Ok(fd)
@@ -121,13 +124,13 @@ impl ConfinedTree {
 
     /// Creates the parent directories that the archive omitted. A symlink in the path may point to a directory that
     /// exists only in a lower layer (`var/run` to `/run`); that directory is then created at the symlink's target.
-    fn create_parents(&mut self, components: &[Vec<u8>], entry: &str) -> Result<Rc<OwnedFd>> {
+    fn create_parents(&mut self, components: &[Vec<u8>], entry_name: &str) -> Result<Rc<OwnedFd>> {
         let mut components: Vec<Vec<u8>> = components.to_vec();
-        let mut links = 0;
+        let mut symlink_count = 0;
         let mut current = self.root();
         let mut depth = 0;
         while depth < components.len() {
-            let path = join(&components[..=depth]);
+            let path = join_components(&components[..=depth]);
             match self.open_dir_in_root(&path) {
                 Ok(fd) => current = Rc::new(fd),
                 Err(Errno::ENOENT | Errno::ENOTDIR) => {
@@ -135,23 +138,25 @@ impl ConfinedTree {
                         parent: current,
                         name: OsStr::from_bytes(&components[depth]),
                     };
-                    if let Some(target) = location.read_link().io_context("inspecting", entry)? {
-                        links += 1;
-                        if links > MAX_SYMLINK_DEPTH {
-                            return Err(self.resolve_error(entry, Errno::ELOOP));
+                    if let Some(target) =
+                        location.read_link().io_context("inspecting", entry_name)?
+                    {
+                        symlink_count += 1;
+                        if symlink_count > MAX_SYMLINK_DEPTH {
+                            return Err(self.resolve_error(entry_name, Errno::ELOOP));
                         }
                         components = expand_symlink(&components, depth, target.as_bytes());
                         (current, depth) = (self.root(), 0);
                         continue;
                     }
-                    self.create_missing_dir(&location, entry)?;
+                    self.create_missing_dir(&location, entry_name)?;
                     self.implicit_stats.count += 1;
                     self.implicit_stats.path_bytes += path.as_os_str().len() as u64;
                     self.implicit_dirs.insert(path.clone());
                     let created = self.open_dir_in_root(&path);
-                    current = Rc::new(created.map_err(|e| self.resolve_error(entry, e))?);
+                    current = Rc::new(created.map_err(|e| self.resolve_error(entry_name, e))?);
                 }
-                Err(e) => return Err(self.resolve_error(entry, e)),
+                Err(e) => return Err(self.resolve_error(entry_name, e)),
             }
             depth += 1;
         }
@@ -159,66 +164,72 @@ impl ConfinedTree {
     }
 
     /// Creates a directory for a path component that did not resolve.
-    fn create_missing_dir(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<()> {
-        match location.stat().io_context("inspecting", entry)? {
-            None => location.create_dir(false).io_context("creating", entry),
+    fn create_missing_dir(&mut self, location: &EntryLocation<'_>, entry_name: &str) -> Result<()> {
+        match location.stat().io_context("inspecting", entry_name)? {
+            None => location.create_dir(false).io_context("creating", entry_name),
             Some(stat) if is_whiteout(&stat) => {
-                self.remove(location, entry)?;
-                location.create_dir(true).io_context("creating", entry)
+                self.remove(location, entry_name)?;
+                location.create_dir(true).io_context("creating", entry_name)
             }
-            Some(_) => Err(ImageError::malformed(entry, "a part of its path is not a directory")),
+            Some(_) => {
+                Err(ImageError::malformed(entry_name, "a part of its path is not a directory"))
+            }
         }
     }
 
     /// Removes the file or directory at `location`, if there is one.
-    pub(crate) fn remove(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<()> {
+    pub(crate) fn remove(&mut self, location: &EntryLocation<'_>, entry_name: &str) -> Result<()> {
         self.last_parent = None;
         match unlinkat(&*location.parent, location.name, UnlinkatFlags::NoRemoveDir) {
             Ok(()) | Err(Errno::ENOENT) => Ok(()),
             // `remove_dir_all` does not follow symlinks either.
             Err(Errno::EISDIR | Errno::EPERM) => {
-                std::fs::remove_dir_all(location.proc_path()).io_context("replacing", entry)
+                std::fs::remove_dir_all(location.proc_path()).io_context("replacing", entry_name)
             }
-            Err(e) => Err(ImageError::errno("replacing", entry, e)),
+            Err(e) => Err(ImageError::errno("replacing", entry_name, e)),
         }
     }
 
-    /// Runs `create`, replacing any existing entry at `location`. Conflicts are rare, so the function tries first and
-    /// removes the entry only on `EEXIST`.
+    /// Runs `create`, replacing any existing entry at `location`. Conflicts are rare, so `create` runs first, and the
+    /// existing entry is removed only after `EEXIST`.
     pub(crate) fn create_or_replace<T>(
         &mut self,
         location: &EntryLocation<'_>,
-        entry: &str,
+        entry_name: &str,
         create: impl Fn(&EntryLocation<'_>) -> nix::Result<T>,
     ) -> Result<T> {
         match create(location) {
             Err(Errno::EEXIST) => {
-                self.remove(location, entry)?;
-                create(location).io_context("creating", entry)
+                self.remove(location, entry_name)?;
+                create(location).io_context("creating", entry_name)
             }
-            created => created.io_context("creating", entry),
+            created => created.io_context("creating", entry_name),
         }
     }
 
     /// Creates and opens the directory for a directory entry, keeping an existing directory.
-    pub(crate) fn ensure_dir(&mut self, location: &EntryLocation<'_>, entry: &str) -> Result<File> {
+    pub(crate) fn ensure_dir(
+        &mut self,
+        location: &EntryLocation<'_>,
+        entry_name: &str,
+    ) -> Result<File> {
         match mkdirat(&*location.parent, location.name, DIR_MODE) {
-            Ok(()) => return location.open_dir().io_context("opening", entry),
+            Ok(()) => return location.open_dir().io_context("opening", entry_name),
             Err(Errno::EEXIST) => {}
-            Err(e) => return Err(ImageError::errno("creating", entry, e)),
+            Err(e) => return Err(ImageError::errno("creating", entry_name, e)),
         }
-        let existing = location.stat().io_context("inspecting", entry)?;
+        let existing = location.stat().io_context("inspecting", entry_name)?;
         if let Some(stat) = existing.filter(|stat| file_type(stat) != SFlag::S_IFDIR) {
-            self.remove(location, entry)?;
+            self.remove(location, entry_name)?;
             // A directory that replaces a whiteout is opaque, so that the lower layers' content stays hidden.
-            location.create_dir(is_whiteout(&stat)).io_context("creating", entry)?;
+            location.create_dir(is_whiteout(&stat)).io_context("creating", entry_name)?;
         }
-        location.open_dir().io_context("opening", entry)
+        location.open_dir().io_context("opening", entry_name)
     }
 
     /// Records that a directory has its own archive entry and is therefore not implicit. Returns its path.
     pub(crate) fn mark_explicit(&mut self, components: &[Vec<u8>]) -> PathBuf {
-        let path = join(components);
+        let path = join_components(components);
         self.implicit_dirs.remove(&path);
         path
     }
@@ -233,14 +244,14 @@ impl ConfinedTree {
     pub(crate) fn create_whiteout(
         &mut self,
         location: &EntryLocation<'_>,
-        entry: &str,
+        entry_name: &str,
     ) -> Result<()> {
-        match location.stat().io_context("inspecting", entry)? {
+        match location.stat().io_context("inspecting", entry_name)? {
             None => mknodat(&*location.parent, location.name, SFlag::S_IFCHR, Mode::empty(), 0)
-                .io_context("marking as deleted", entry),
+                .io_context("marking as deleted", entry_name),
             Some(stat) if file_type(&stat) == SFlag::S_IFDIR => {
-                let dir = location.open_dir().io_context("opening", entry)?;
-                set_opaque(&dir).io_context("marking as opaque", entry)
+                let dir = location.open_dir().io_context("opening", entry_name)?;
+                set_opaque(&dir).io_context("marking as opaque", entry_name)
             }
             Some(_) => Ok(()),
         }
@@ -261,13 +272,13 @@ impl ConfinedTree {
         openat2(&*self.root, path, how)
     }
 
-    fn resolve_error(&self, entry: &str, e: Errno) -> ImageError {
+    fn resolve_error(&self, entry_name: &str, e: Errno) -> ImageError {
         match e {
             Errno::ELOOP => ImageError::UnsafePath {
-                entry: entry.to_owned(),
+                entry: entry_name.to_owned(),
                 reason: "symbolic links on its path form a loop",
             },
-            e => ImageError::errno("resolving in the layer", self.path.join(entry), e),
+            e => ImageError::errno("resolving in the layer", self.path.join(entry_name), e),
         }
     }
 }
@@ -344,6 +355,6 @@ fn expand_symlink(components: &[Vec<u8>], index: usize, target: &[u8]) -> Vec<Ve
     expanded
 }
 
-fn join(components: &[Vec<u8>]) -> PathBuf {
+fn join_components(components: &[Vec<u8>]) -> PathBuf {
     components.iter().map(|component| OsStr::from_bytes(component)).collect()
 }

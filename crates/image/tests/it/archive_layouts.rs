@@ -24,7 +24,7 @@ fn hex(bytes: &[u8]) -> String {
     Digest::sha256(bytes).hex().to_owned()
 }
 
-fn json_file(value: &Value) -> Vec<u8> {
+fn json_bytes(value: &Value) -> Vec<u8> {
     serde_json::to_vec(value).unwrap()
 }
 
@@ -40,19 +40,19 @@ impl TarBuilderExt for TarBuilder {
     }
 
     fn json(self, name: &str, value: &Value) -> Self {
-        self.file(name, &json_file(value))
+        self.file(name, &json_bytes(value))
     }
 }
 
-/// Builds an entry of `manifest.json`. `file` maps a layer to its member name.
+/// Builds an entry of `manifest.json`. `layer_name` maps a layer to its member name.
 fn docker_entry(
     image: &TestImage,
-    config: &str,
+    config_name: &str,
     tags: &Value,
-    file: impl Fn(&[u8]) -> String,
+    layer_name: impl Fn(&[u8]) -> String,
 ) -> Value {
-    let layers: Vec<String> = image.layers.iter().map(|layer| file(layer)).collect();
-    json!({"Config": config, "RepoTags": tags, "Layers": layers})
+    let layers: Vec<String> = image.layers.iter().map(|layer| layer_name(layer)).collect();
+    json!({"Config": config_name, "RepoTags": tags, "Layers": layers})
 }
 
 fn docker_blob_entry(image: &TestImage, tags: &Value) -> Value {
@@ -71,41 +71,45 @@ fn platform_field(platform: &Platform) -> Value {
     json!({"platform": {"os": platform.os, "architecture": platform.architecture}})
 }
 
-/// Returns `docker save` archives from several Docker versions, each with a label and the expected image names.
+/// Returns `docker save` archives from several Docker versions, each with a label and the expected image names. The
+/// name `""` stands for an untagged image, which is named by its digest.
 fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let image = app_image("docker", <[u8]>::to_vec, &Platform::host());
-    let content = || image.blobs().chain([&image.manifest]);
+    let all_blobs = || image.blobs().chain([&image.manifest]);
     let layout = json!({"imageLayoutVersion": "1.0.0"});
 
-    let old_config = format!("{}.json", hex(&image.config));
-    let mut old = TarBuilder::new().file(&old_config, &image.config);
+    let v24_config_name = format!("{}.json", hex(&image.config));
+    let mut v24 = TarBuilder::new().file(&v24_config_name, &image.config);
     for layer in &image.layers {
         let dir = &hex(layer)[..12];
-        old = old
+        v24 = v24
             .dir(&format!("{dir}/"), 0o755)
             .file(&format!("{dir}/VERSION"), b"1.0")
             .json(&format!("{dir}/json"), &json!({"id": dir}))
             .file(&format!("{dir}/layer.tar"), layer);
     }
-    let old_entry = docker_entry(&image, &old_config, &json!(["app:1"]), |layer| {
+    let v24_entry = docker_entry(&image, &v24_config_name, &json!(["app:1"]), |layer| {
         format!("{}/layer.tar", &hex(layer)[..12])
     });
-    let old = old.json("manifest.json", &json!([old_entry])).json("repositories", &json!({}));
+    let v24 = v24.json("manifest.json", &json!([v24_entry])).json("repositories", &json!({}));
 
     // Docker 25.0.0 omits the layers from the manifest that the index references.
-    let mut bare: Value = serde_json::from_slice(&image.manifest).unwrap();
-    bare["layers"] = json!([]);
-    let bare = json_file(&bare);
+    let mut layerless: Value = serde_json::from_slice(&image.manifest).unwrap();
+    layerless["layers"] = json!([]);
+    let layerless = json_bytes(&layerless);
     let v25 = TarBuilder::new()
-        .blobs(image.blobs().chain([&bare]))
+        .blobs(image.blobs().chain([&layerless]))
         .file(
             "index.json",
-            &index_json(&[descriptor(&bare, full_name_annotations("docker.io/library/app:1"))]),
+            &index_json(&[descriptor(
+                &layerless,
+                full_name_annotations("docker.io/library/app:1"),
+            )]),
         )
         .json("manifest.json", &json!([docker_blob_entry(&image, &json!(["app:1"]))]))
         .json("oci-layout", &layout);
     let v25_by_id = TarBuilder::new()
-        .blobs(image.blobs().chain([&bare]))
+        .blobs(image.blobs().chain([&layerless]))
         .json("index.json", &json!({"schemaVersion": 2, "manifests": null}))
         .json("manifest.json", &json!([docker_blob_entry(&image, &Value::Null)]))
         .json("oci-layout", &layout);
@@ -114,19 +118,19 @@ fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let entries = names.map(|name| descriptor(&image.manifest, full_name_annotations(name)));
     let tags = json!(["app:1", "registry.example:5000/team/app:2"]);
     let current = TarBuilder::new()
-        .blobs(content())
+        .blobs(all_blobs())
         .file("index.json", &index_json(&entries))
         .json("manifest.json", &json!([docker_blob_entry(&image, &tags)]))
         .json("oci-layout", &layout)
         .json("repositories", &json!({"app": {"1": "x"}}));
     let by_id = TarBuilder::new()
-        .blobs(content())
+        .blobs(all_blobs())
         .file("index.json", &index_json(&[descriptor(&image.manifest, json!({}))]))
         .json("manifest.json", &json!([docker_blob_entry(&image, &Value::Null)]))
         .json("oci-layout", &layout);
 
     vec![
-        ("Docker 24", old.bytes(), vec!["app:1"]),
+        ("Docker 24", v24.bytes(), vec!["app:1"]),
         ("Docker 25.0.0", v25.bytes(), vec!["app:1"]),
         ("Docker 25.0.0, by id", v25_by_id.bytes(), vec![""]),
         ("Docker, two names", current.bytes(), vec!["app:1", "registry.example:5000/team/app:2"]),
@@ -134,11 +138,12 @@ fn docker_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     ]
 }
 
-/// Builds an index with the host platform, a foreign platform and a BuildKit attestation.
+/// Builds a multi-platform image. Returns the image for the host platform, an image for a foreign platform, a BuildKit
+/// attestation, and the index that lists all three.
 fn multi_platform_image(marker: &str) -> (TestImage, TestImage, Vec<u8>, Vec<u8>) {
     let (native, foreign) =
         (app_image(marker, gzip, &Platform::host()), app_image("other", gzip, &other_platform()));
-    let attestation = json_file(&json!({
+    let attestation = json_bytes(&json!({
         "schemaVersion": 2, "config": descriptor(b"{}", json!({})),
         "layers": [descriptor(b"{}", json!({"mediaType": "application/vnd.in-toto+json"}))],
     }));
@@ -158,31 +163,32 @@ fn multi_platform_image(marker: &str) -> (TestImage, TestImage, Vec<u8>, Vec<u8>
 fn containerd_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let (native, foreign, attestation, index) = multi_platform_image("containerd");
     let layout = json!({"imageLayoutVersion": "1.0.0"});
-    let named = full_name_annotations("docker.io/library/app:1");
-    let image = || native.blobs().chain([&native.manifest, &index, &attestation]);
+    let name_fields = full_name_annotations("docker.io/library/app:1");
+    let native_blobs = || native.blobs().chain([&native.manifest, &index, &attestation]);
     let native_only = TarBuilder::new()
-        .blobs(image().chain([&foreign.manifest]))
-        .file("index.json", &index_json(&[descriptor(&index, named.clone())]))
+        .blobs(native_blobs().chain([&foreign.manifest]))
+        .file("index.json", &index_json(&[descriptor(&index, name_fields.clone())]))
         .json("manifest.json", &json!([docker_blob_entry(&native, &json!(["app:1"]))]))
         .json("oci-layout", &layout);
-    let everything =
-        || TarBuilder::new().blobs(image().chain(foreign.blobs()).chain([&foreign.manifest]));
-    let created =
+    let all_platforms = || {
+        TarBuilder::new().blobs(native_blobs().chain(foreign.blobs()).chain([&foreign.manifest]))
+    };
+    let created_fields =
         json!({"annotations": {"org.opencontainers.image.created": "2024-01-01T00:00:00Z"}});
     let buildkit = |entry: Value| {
-        let tar = everything().file("index.json", &index_json(&[descriptor(&index, entry)]));
+        let tar = all_platforms().file("index.json", &index_json(&[descriptor(&index, entry)]));
         tar.json("oci-layout", &layout).bytes()
     };
     vec![
         ("containerd, pulled platform only", native_only.bytes(), vec!["app:1"]),
-        ("BuildKit, type=oci,name=", buildkit(named), vec!["app:1"]),
-        ("BuildKit, type=oci", buildkit(created), vec![""]),
+        ("BuildKit, type=oci,name=", buildkit(name_fields), vec!["app:1"]),
+        ("BuildKit, type=oci", buildkit(created_fields), vec![""]),
     ]
 }
 
 fn podman_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let image = app_image("podman", <[u8]>::to_vec, &Platform::host());
-    let config = format!("{}.json", hex(&image.config));
+    let config_name = format!("{}.json", hex(&image.config));
     let mut tar = TarBuilder::new();
     for layer in &image.layers {
         tar = tar.file(&format!("{}.tar", hex(layer)), layer);
@@ -194,12 +200,12 @@ fn podman_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
             .file(&format!("{dir}/VERSION"), b"1.0")
             .json(&format!("{dir}/json"), &json!({"id": dir}));
     }
-    let file = |layer: &[u8]| format!("{}.tar", hex(layer));
+    let layer_name = |layer: &[u8]| format!("{}.tar", hex(layer));
     let docker = tar
-        .file(&config, &image.config)
+        .file(&config_name, &image.config)
         .json(
             "manifest.json",
-            &json!([docker_entry(&image, &config, &json!(["localhost/app:1"]), file)]),
+            &json!([docker_entry(&image, &config_name, &json!(["localhost/app:1"]), layer_name)]),
         )
         .json("repositories", &json!({"localhost/app": {"1": "x"}}));
     let compressed = app_image("podman", gzip, &Platform::host());
@@ -222,12 +228,13 @@ fn podman_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
 /// Returns archives from go-containerregistry, which Kaniko, ko and rules_docker use.
 fn go_containerregistry_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let image = app_image("google", gzip, &Platform::host());
-    let config = Digest::sha256(&image.config).to_string();
-    let file = |layer: &[u8]| format!("{}.tar.gz", hex(layer));
+    let config_name = Digest::sha256(&image.config).to_string();
+    let layer_name = |layer: &[u8]| format!("{}.tar.gz", hex(layer));
     let tarball = |tags: Value| {
-        let tar = TarBuilder::new().file(&config, &image.config);
-        let tar = image.layers.iter().fold(tar, |tar, layer| tar.file(&file(layer), layer));
-        tar.json("manifest.json", &json!([docker_entry(&image, &config, &tags, file)])).bytes()
+        let tar = TarBuilder::new().file(&config_name, &image.config);
+        let tar = image.layers.iter().fold(tar, |tar, layer| tar.file(&layer_name(layer), layer));
+        tar.json("manifest.json", &json!([docker_entry(&image, &config_name, &tags, layer_name)]))
+            .bytes()
     };
     let layout = TarBuilder::new()
         .json("oci-layout", &json!({"imageLayoutVersion": "1.0.0"}))
@@ -243,14 +250,14 @@ fn go_containerregistry_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static s
 
 fn rules_oci_archives() -> Vec<(&'static str, Vec<u8>, Vec<&'static str>)> {
     let image = app_image("bazel", gzip, &Platform::host());
-    let config = blob_name(&image.config);
-    let file = |layer: &[u8]| format!("{}.tar.gz", blob_name(layer));
+    let config_name = blob_name(&image.config);
+    let layer_name = |layer: &[u8]| format!("{}.tar.gz", blob_name(layer));
     // Earlier releases turned a trailing newline into an empty tag.
     let tags = json!(["app:1", "app:2", ""]);
     let tar = TarBuilder::new()
-        .json("manifest.json", &json!([docker_entry(&image, &config, &tags, file)]))
-        .file(&config, &image.config);
-    let docker = image.layers.iter().fold(tar, |tar, layer| tar.file(&file(layer), layer));
+        .json("manifest.json", &json!([docker_entry(&image, &config_name, &tags, layer_name)]))
+        .file(&config_name, &image.config);
+    let docker = image.layers.iter().fold(tar, |tar, layer| tar.file(&layer_name(layer), layer));
 
     let (native, foreign, _, _) = multi_platform_image("bazel");
     let index = index_json(&[
@@ -318,13 +325,19 @@ async fn every_tool_archive_imports_with_expected_names() {
 /// layers, in one `manifest.json`.
 #[tokio::test]
 async fn multi_image_archive_imports_untagged_images() {
-    let (one, two) =
+    let (tagged, untagged) =
         (app_image("1", gzip, &Platform::host()), app_image("2", gzip, &Platform::host()));
-    let entries =
-        json!([docker_blob_entry(&one, &json!(["app:1"])), docker_blob_entry(&two, &Value::Null)]);
-    let both = || TarBuilder::new().blobs(one.blobs().chain(two.blobs()).chain([&one.manifest]));
-    let index =
-        index_json(&[descriptor(&one.manifest, full_name_annotations("docker.io/library/app:1"))]);
+    let entries = json!([
+        docker_blob_entry(&tagged, &json!(["app:1"])),
+        docker_blob_entry(&untagged, &Value::Null)
+    ]);
+    let both = || {
+        TarBuilder::new().blobs(tagged.blobs().chain(untagged.blobs()).chain([&tagged.manifest]))
+    };
+    let index = index_json(&[descriptor(
+        &tagged.manifest,
+        full_name_annotations("docker.io/library/app:1"),
+    )]);
     for archive in [both().file("index.json", &index), both()] {
         let imported =
             TestStore::new().import(archive.json("manifest.json", &entries).bytes()).await;
@@ -338,11 +351,11 @@ async fn multi_image_archive_imports_untagged_images() {
 #[tokio::test]
 async fn signatures_next_to_an_image_are_skipped() {
     let image = app_image("1", gzip, &Platform::host());
-    let (config, payload) = (json_file(&json!({"rootfs": {"diff_ids": []}})), b"{}".to_vec());
-    let kind = json!({"mediaType": "application/vnd.dev.cosign.simplesigning.v1+json"});
-    let signature = json_file(&json!({
+    let (config, payload) = (json_bytes(&json!({"rootfs": {"diff_ids": []}})), b"{}".to_vec());
+    let media_type = json!({"mediaType": "application/vnd.dev.cosign.simplesigning.v1+json"});
+    let signature = json_bytes(&json!({
         "schemaVersion": 2, "config": descriptor(&config, json!({})),
-        "layers": [descriptor(&payload, kind)],
+        "layers": [descriptor(&payload, media_type)],
     }));
     let entries = [
         descriptor(&signature, json!({})),
@@ -371,7 +384,7 @@ async fn sha512_content_is_imported_and_verified() {
     };
     let layers: Vec<Value> =
         image.layers.iter().map(|layer| sha512_descriptor(layer, json!({}))).collect();
-    let manifest = json_file(&json!({
+    let manifest = json_bytes(&json!({
         "schemaVersion": 2, "config": sha512_descriptor(&image.config, json!({})), "layers": layers,
     }));
     let index = index_json(&[sha512_descriptor(&manifest, ref_name_annotation("app:1"))]);
@@ -397,14 +410,14 @@ async fn sha512_content_is_imported_and_verified() {
 #[tokio::test]
 async fn unusable_archives_fail_with_helpful_errors() {
     let (native, foreign, attestation, index) = multi_platform_image("1");
-    let top = index_json(&[descriptor(&index, ref_name_annotation("app:1"))]);
+    let top_index = index_json(&[descriptor(&index, ref_name_annotation("app:1"))]);
     let foreign_only = TarBuilder::new()
         .blobs(foreign.blobs().chain([&foreign.manifest, &native.manifest, &index, &attestation]))
-        .file("index.json", &top);
-    let dir = TarBuilder::new().file("version", b"Directory Transport Version: 1.1\n");
+        .file("index.json", &top_index);
+    let skopeo_dir = TarBuilder::new().file("version", b"Directory Transport Version: 1.1\n");
     for (archive, expected) in [
         (foreign_only, "is for linux/s390x, this node needs"),
-        (dir.file("manifest.json", &native.manifest), "`docker-archive`"),
+        (skopeo_dir.file("manifest.json", &native.manifest), "`docker-archive`"),
         (TarBuilder::new().file("manifest.json", b"null"), "lists no images"),
         (TarBuilder::new().file("index.json", &index_json(&[])), "lists no images"),
     ] {

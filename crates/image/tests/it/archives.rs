@@ -7,7 +7,7 @@ use crate::fixture::{
     other_platform, reference, zstd,
 };
 
-fn sample() -> TestImage {
+fn sample_image() -> TestImage {
     let one = TarBuilder::new().file("one", b"1").bytes();
     let two = TarBuilder::new().file("two", b"2").bytes();
     TestImage::new(vec![one.clone(), two, one])
@@ -15,7 +15,7 @@ fn sample() -> TestImage {
 
 #[tokio::test]
 async fn oci_and_docker_archives_import_the_same_image() {
-    let image = sample();
+    let image = sample_image();
     let oci = oci_archive(&[("web:1", &image)]);
     let docker = docker_archive(&["web:1"], &image);
     for archive in [oci.clone(), gzip(&oci), zstd(&oci), docker.clone(), gzip(&docker)] {
@@ -38,7 +38,7 @@ async fn oci_and_docker_archives_import_the_same_image() {
 
 #[tokio::test]
 async fn all_images_and_tags_are_imported() {
-    let (a, b) = (sample(), TestImage::new(vec![TarBuilder::new().file("b", b"").bytes()]));
+    let (a, b) = (sample_image(), TestImage::new(vec![TarBuilder::new().file("b", b"").bytes()]));
     let fixture = TestStore::new();
     let archive = oci_archive(&[("r.example/a:1", &a), ("b:1", &b)]);
     assert_eq!(fixture.import(archive).await.unwrap().len(), 2);
@@ -55,7 +55,7 @@ async fn all_images_and_tags_are_imported() {
 
 #[tokio::test]
 async fn import_selects_the_host_platform() {
-    let native = sample();
+    let native = sample_image();
     let foreign = TestImage::build(vec![Vec::new()], <[u8]>::to_vec, &other_platform());
     let fixture = TestStore::new();
     let archive = oci_archive(&[("web:1", &foreign), ("web:1", &native)]);
@@ -79,12 +79,12 @@ async fn import_selects_the_host_platform() {
 
 #[tokio::test]
 async fn malformed_archives_leave_the_store_untouched() {
-    let image = sample();
+    let image = sample_image();
     let good = oci_archive(&[("web:1", &image)]);
     let truncated = good[..good.len() / 2].to_vec();
     let compressed = gzip(&good);
     let truncated_gzip = compressed[..compressed.len() / 2].to_vec();
-    let no_layers =
+    let index_only =
         TarBuilder::new().file("index.json", &image_index(&[("web:1", &image)])).bytes();
     for (archive, case) in [
         (b"nonsense".repeat(200), "no archive"),
@@ -92,7 +92,7 @@ async fn malformed_archives_leave_the_store_untouched() {
         (TarBuilder::new().file("x", b"").bytes(), "no index"),
         (TarBuilder::new().file("index.json", b"{").bytes(), "bad JSON"),
         (TarBuilder::new().file("manifest.json", b"[]").bytes(), "no images"),
-        (no_layers, "missing blobs"),
+        (index_only, "missing blobs"),
         (truncated, "cut off"),
         (truncated_gzip, "cut off inside gzip"),
     ] {
@@ -106,7 +106,7 @@ async fn malformed_archives_leave_the_store_untouched() {
 
 #[tokio::test]
 async fn paths_escaping_the_archive_are_rejected() {
-    let good = oci_archive(&[("web:1", &sample())]);
+    let good = oci_archive(&[("web:1", &sample_image())]);
     for bad in [
         TarBuilder::new().file("../x", b""),
         TarBuilder::new().file("blobs/../../x", b""),
@@ -114,7 +114,8 @@ async fn paths_escaping_the_archive_are_rejected() {
         TarBuilder::new().symlink("index.json", "/etc/passwd"),
         TarBuilder::new().symlink("a/b", "../../x"),
     ] {
-        // A valid archive follows the unsafe entry, and must not be imported either.
+        // Append a valid archive to the unsafe entry, without the 1024-byte end marker between them. The valid image
+        // must not be imported either.
         let bad = bad.bytes();
         let archive = [&bad[..bad.len() - 1024], &good].concat();
         let fixture = TestStore::new();
@@ -126,7 +127,7 @@ async fn paths_escaping_the_archive_are_rejected() {
 
 #[tokio::test]
 async fn blob_with_wrong_digest_is_rejected() {
-    let image = sample();
+    let image = sample_image();
     let good = oci_archive(&[("web:1", &image)]);
     let needle = image.layers[1].clone();
     let offset = good.windows(needle.len()).position(|w| w == needle).unwrap();
@@ -148,7 +149,7 @@ async fn blob_with_wrong_digest_is_rejected() {
 
 #[tokio::test]
 async fn one_bad_image_fails_the_whole_import() {
-    let good = sample();
+    let good = sample_image();
     let bad = TestImage::new(vec![TarBuilder::new().file("../x", b"").bytes()]);
     let fixture = TestStore::new();
     let archive = oci_archive(&[("good:1", &good), ("bad:1", &bad)]);
@@ -159,7 +160,7 @@ async fn one_bad_image_fails_the_whole_import() {
 
 #[tokio::test]
 async fn archive_limits_are_enforced() {
-    let archive = oci_archive(&[("web:1", &sample())]);
+    let archive = oci_archive(&[("web:1", &sample_image())]);
     for limits in [
         ImageLimits { max_archive_entries: 3, ..ImageLimits::default() },
         ImageLimits { max_archive_bytes: 2048, ..ImageLimits::default() },
@@ -176,7 +177,7 @@ async fn archive_limits_are_enforced() {
 
 #[tokio::test]
 async fn concurrent_imports_return_the_same_result() {
-    let archive = oci_archive(&[("web:1", &sample())]);
+    let archive = oci_archive(&[("web:1", &sample_image())]);
     let fixture = TestStore::new();
     let (a, b) = tokio::join!(fixture.import(archive.clone()), fixture.import(archive));
     assert_eq!(a.unwrap(), b.unwrap());

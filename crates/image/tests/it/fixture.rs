@@ -103,19 +103,19 @@ pub fn bzip2(bytes: &[u8]) -> Vec<u8> {
 
 /// Compresses like `pigz`: several concatenated gzip members.
 pub fn pigz(bytes: &[u8]) -> Vec<u8> {
-    let (one, two) = bytes.split_at(bytes.len() / 2);
-    [gzip(one), gzip(two)].concat()
+    let (first_half, second_half) = bytes.split_at(bytes.len() / 2);
+    [gzip(first_half), gzip(second_half)].concat()
 }
 
 /// Compresses like `pzstd`: a skippable frame before each frame holds that frame's length.
 pub fn pzstd(bytes: &[u8]) -> Vec<u8> {
-    let (one, two) = bytes.split_at(bytes.len() / 2);
+    let (first_half, second_half) = bytes.split_at(bytes.len() / 2);
     let frame = |bytes: &[u8]| {
         let compressed = zstd(bytes);
         let length = u32::try_from(compressed.len()).unwrap().to_le_bytes();
         [&[0x50, 0x2a, 0x4d, 0x18, 4, 0, 0, 0][..], &length, &compressed].concat()
     };
-    [frame(one), frame(two)].concat()
+    [frame(first_half), frame(second_half)].concat()
 }
 
 pub type CompressFn = fn(&[u8]) -> Vec<u8>;

@@ -62,13 +62,14 @@ struct SampleEntry {
     path: String,
     link: String,
     mode: u32,
+    /// The owner's uid. The gid is one higher.
     id: u64,
     content: Vec<u8>,
 }
 
-fn samples(id: u64) -> Vec<SampleEntry> {
+fn sample_entries(id: u64) -> Vec<SampleEntry> {
     let deep = format!("d/{}", "l".repeat(60));
-    let new = |kind, path: &str, link: &str, mode, content: &[u8]| SampleEntry {
+    let entry = |kind, path: &str, link: &str, mode, content: &[u8]| SampleEntry {
         kind,
         path: path.to_owned(),
         link: link.to_owned(),
@@ -77,14 +78,14 @@ fn samples(id: u64) -> Vec<SampleEntry> {
         content: content.to_vec(),
     };
     vec![
-        new(EntryType::Directory, "d/", "", 0o711, b""),
-        new(EntryType::Regular, "d/su", "", 0o4755, &[7; 700]),
-        new(EntryType::Directory, &format!("{deep}/"), "", 0o750, b""),
-        new(EntryType::Regular, &format!("{deep}/{}", "n".repeat(90)), "", 0o600, &[8; 10_000]),
-        new(EntryType::Regular, "empty", "", 0o644, b""),
-        new(EntryType::Symlink, "d/link", "../somewhere", 0o777, b""),
-        new(EntryType::Link, "d/again", "d/su", 0o4755, b""),
-        new(EntryType::Regular, "last", "", 0o644, b"end"),
+        entry(EntryType::Directory, "d/", "", 0o711, b""),
+        entry(EntryType::Regular, "d/su", "", 0o4755, &[7; 700]),
+        entry(EntryType::Directory, &format!("{deep}/"), "", 0o750, b""),
+        entry(EntryType::Regular, &format!("{deep}/{}", "n".repeat(90)), "", 0o600, &[8; 10_000]),
+        entry(EntryType::Regular, "empty", "", 0o644, b""),
+        entry(EntryType::Symlink, "d/link", "../somewhere", 0o777, b""),
+        entry(EntryType::Link, "d/again", "d/su", 0o4755, b""),
+        entry(EntryType::Regular, "last", "", 0o644, b"end"),
     ]
 }
 
@@ -100,7 +101,7 @@ fn fill_header(mut header: Header, sample: &SampleEntry) -> Header {
 
 fn gnu_archive(id: u64) -> Vec<u8> {
     let mut tar = Builder::new(Vec::new());
-    for sample in samples(id) {
+    for sample in sample_entries(id) {
         let mut header = fill_header(Header::new_gnu(), &sample);
         match sample.link.as_str() {
             "" => tar.append_data(&mut header, &sample.path, &sample.content[..]),
@@ -113,7 +114,7 @@ fn gnu_archive(id: u64) -> Vec<u8> {
 
 fn ustar_archive(id: u64) -> Vec<u8> {
     let mut tar = Builder::new(Vec::new());
-    for sample in samples(id) {
+    for sample in sample_entries(id) {
         let mut header = fill_header(Header::new_ustar(), &sample);
         header.set_path(&sample.path).unwrap();
         if !sample.link.is_empty() {
@@ -129,7 +130,7 @@ fn ustar_archive(id: u64) -> Vec<u8> {
 fn pax_archive(id: u64) -> Vec<u8> {
     let mut tar = Builder::new(Vec::new());
     tar.append_pax_extensions([("comment", &b"nothing"[..])]).unwrap();
-    for sample in samples(id) {
+    for sample in sample_entries(id) {
         let (uid, gid) = (sample.id.to_string(), (sample.id + 1).to_string());
         let (time, size) = (format!("{MTIME}.25"), sample.content.len().to_string());
         let mut records = vec![
@@ -200,26 +201,31 @@ fn sparse_file() -> (Vec<u8>, Vec<(u64, Vec<u8>)>) {
     (content, extents)
 }
 
-fn pax_sparse(records: &[(&str, String)], prefix: &[u8]) -> Vec<u8> {
+fn pax_sparse_archive(records: &[(&str, String)], inline_map: &[u8]) -> Vec<u8> {
     let data: Vec<u8> = sparse_file().1.into_iter().flat_map(|(_, extent)| extent).collect();
     let records: Vec<_> = records.iter().map(|(key, value)| (*key, value.as_bytes())).collect();
-    TarBuilder::new().pax(&records).file("GNUSparseFile.1/db", &[prefix, &data].concat()).bytes()
+    TarBuilder::new()
+        .pax(&records)
+        .file("GNUSparseFile.1/db", &[inline_map, &data].concat())
+        .bytes()
 }
 
-fn gnu_sparse() -> Vec<u8> {
+fn gnu_sparse_archive() -> Vec<u8> {
     let (content, extents) = sparse_file();
     let data: Vec<u8> = extents.iter().flat_map(|(_, extent)| extent.clone()).collect();
-    let number = |n: u64| format!("{n:011o}\0").into_bytes();
+    let octal_field = |n: u64| format!("{n:011o}\0").into_bytes();
     let map: Vec<u8> = extents
         .iter()
-        .flat_map(|(offset, extent)| [number(*offset), number(extent.len() as u64)].concat())
+        .flat_map(|(offset, extent)| {
+            [octal_field(*offset), octal_field(extent.len() as u64)].concat()
+        })
         .collect();
     let mut header = Header::new_gnu();
     header.set_entry_type(EntryType::GNUSparse);
     header.set_mode(0o644);
     header.set_size(data.len() as u64);
     header.set_path("db").unwrap();
-    header.as_gnu_mut().unwrap().realsize.copy_from_slice(&number(content.len() as u64));
+    header.as_gnu_mut().unwrap().realsize.copy_from_slice(&octal_field(content.len() as u64));
     // Four extents fit in the header, and the rest follow in an extension block.
     let bytes = header.as_mut_bytes();
     bytes[386..482].copy_from_slice(&map[..96]);
@@ -241,13 +247,13 @@ async fn sparse_files_unpack_correctly_in_every_format() {
         .collect();
     let size = ("GNU.sparse.size", content.len().to_string());
     let name = ("GNU.sparse.name", "db".to_owned());
-    let mut repeated = vec![size.clone(), ("path", "db".to_owned())];
+    let mut records_0_0 = vec![size.clone(), ("path", "db".to_owned())];
     for pair in pairs.chunks(2) {
-        repeated.push(("GNU.sparse.offset", pair[0].clone()));
-        repeated.push(("GNU.sparse.numbytes", pair[1].clone()));
+        records_0_0.push(("GNU.sparse.offset", pair[0].clone()));
+        records_0_0.push(("GNU.sparse.numbytes", pair[1].clone()));
     }
-    let list = [size, name.clone(), ("GNU.sparse.map", pairs.join(","))];
-    let inline = [
+    let records_0_1 = [size, name.clone(), ("GNU.sparse.map", pairs.join(","))];
+    let records_1_0 = [
         ("GNU.sparse.major", "1".to_owned()),
         ("GNU.sparse.minor", "0".to_owned()),
         ("GNU.sparse.realsize", content.len().to_string()),
@@ -256,10 +262,10 @@ async fn sparse_files_unpack_correctly_in_every_format() {
     let mut map = format!("{}\n{}\n", extents.len(), pairs.join("\n")).into_bytes();
     map.resize(512, 0);
     for (format, layer) in [
-        ("0.0", pax_sparse(&repeated, b"")),
-        ("0.1", pax_sparse(&list, b"")),
-        ("1.0", pax_sparse(&inline, &map)),
-        ("GNU", gnu_sparse()),
+        ("0.0", pax_sparse_archive(&records_0_0, b"")),
+        ("0.1", pax_sparse_archive(&records_0_1, b"")),
+        ("1.0", pax_sparse_archive(&records_1_0, &map)),
+        ("GNU", gnu_sparse_archive()),
     ] {
         let image = TestImage::new(vec![layer]);
         let fixture = TestStore::new();

@@ -14,10 +14,10 @@ use crate::fixture::{
     other_platform, reference,
 };
 
-/// Upper bound that only stops a hung test.
+/// Timeout that is reached only if a test hangs.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn sample() -> TestImage {
+fn sample_image() -> TestImage {
     let noise: Vec<u8> = (0..200_000u32).map(|i| (i.wrapping_mul(i) >> 7) as u8).collect();
     let big = TarBuilder::new().file("big", &noise).bytes();
     let small = TarBuilder::new().file("small", b"s").bytes();
@@ -49,7 +49,7 @@ async fn pull_without_timeouts(
     tokio::time::timeout(HANG_TIMEOUT, pulling).await.expect("the pull hangs")
 }
 
-/// Starts an empty registry without quirks.
+/// Starts an empty registry that imitates the reference implementation, Distribution 2.
 fn empty_registry() -> MockRegistry {
     MockRegistry::start_with("distribution2", ImageCatalog::default())
 }
@@ -69,7 +69,7 @@ fn web_reference(registry: &MockRegistry) -> ImageReference {
 
 #[tokio::test]
 async fn successful_pull_returns_image_and_reports_progress() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let (progress_tx, progress_rx) = watch::channel(PullProgress::default());
     let name = web_reference(&registry);
@@ -79,10 +79,13 @@ async fn successful_pull_returns_image_and_reports_progress() {
     let pulled = pulled.await.unwrap();
     assert_eq!(pulled.manifest_digest, image.digest());
     assert_eq!(pulled.layers.len(), 2);
-    let last = *progress_rx.borrow();
-    assert_eq!((last.phase, last.layers_done, last.layers_total), (PullPhase::Done, 2, 2));
-    assert_eq!(last.bytes_done, last.bytes_total);
-    assert_eq!(last.bytes_total, image.blobs().map(|b| b.len() as u64).sum::<u64>());
+    let final_progress = *progress_rx.borrow();
+    assert_eq!(
+        (final_progress.phase, final_progress.layers_done, final_progress.layers_total),
+        (PullPhase::Done, 2, 2)
+    );
+    assert_eq!(final_progress.bytes_done, final_progress.bytes_total);
+    assert_eq!(final_progress.bytes_total, image.blobs().map(|b| b.len() as u64).sum::<u64>());
     // The image is now local, so the registry is no longer needed.
     drop(registry);
     assert!(pull(&fixture, &name).await.is_ok());
@@ -92,7 +95,7 @@ async fn successful_pull_returns_image_and_reports_progress() {
 
 #[tokio::test]
 async fn tag_resolves_to_manifest_or_index_digest() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let (name, options) = (web_reference(&registry), short_timeouts());
     let resolve = |name: ImageReference| {
@@ -116,7 +119,7 @@ async fn tag_resolves_to_manifest_or_index_digest() {
 
 #[tokio::test]
 async fn loaded_image_resolves_without_a_registry() {
-    let (fixture, image) = (TestStore::new(), sample());
+    let (fixture, image) = (TestStore::new(), sample_image());
     let name = reference("registry.invalid/web:1");
     fixture.import(oci_archive(&[("registry.invalid/web:1", &image)])).await.unwrap();
     let digest = fixture.store.resolve_digest(&name, &short_timeouts(), None).await.unwrap();
@@ -127,16 +130,16 @@ async fn loaded_image_resolves_without_a_registry() {
 /// Podman's `localhost/web:1` is also imported as `web:1`, unless a pulled image already has that name.
 #[tokio::test]
 async fn localhost_alias_does_not_replace_pulled_image() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let pulled = pull(&fixture, &web_reference(&registry)).await.unwrap();
     fixture.store.tag(&web_reference(&registry), &reference("web:1")).await.unwrap();
-    let built = TestImage::build(
+    let podman_image = TestImage::build(
         vec![TarBuilder::new().file("own", b"o").bytes()],
         gzip,
         &Platform::host(),
     );
-    let archive = docker_archive(&["localhost/web:1", "localhost/own:1"], &built);
+    let archive = docker_archive(&["localhost/web:1", "localhost/own:1"], &podman_image);
     let imported = fixture.import(archive).await.unwrap();
     let expected = ["localhost/web:1", "localhost/own:1", "own:1"].map(reference);
     assert_eq!(imported[0].names, expected);
@@ -146,14 +149,14 @@ async fn localhost_alias_does_not_replace_pulled_image() {
 
 #[tokio::test]
 async fn concurrent_callers_share_one_pull_and_result() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let name = web_reference(&registry);
     let results =
         futures::future::join_all((0..8).map(|_| pull_without_timeouts(&fixture, &name))).await;
     assert!(results.iter().all(Result::is_ok), "{results:?}");
-    let blobs = image.blobs().count();
-    assert_eq!(registry.requests("/blobs/").len(), blobs);
+    let blob_count = image.blobs().count();
+    assert_eq!(registry.requests("/blobs/").len(), blob_count);
 
     registry.stub_response("/v2/silent/manifests/1", StubResponse::Hang);
     let unresponsive = reference(&format!("{}/silent:1", registry.address));
@@ -179,7 +182,7 @@ async fn concurrent_callers_share_one_pull_and_result() {
 
 #[tokio::test]
 async fn blob_with_wrong_content_is_rejected() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     let mut forged = image.layers[0].clone();
     forged[100] ^= 1;
     let longer = [&image.layers[0][..], b"more"].concat();
@@ -198,7 +201,7 @@ async fn blob_with_wrong_content_is_rejected() {
 
 #[tokio::test]
 async fn pinned_manifest_with_wrong_digest_is_rejected() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     let other = TestImage::new(vec![TarBuilder::new().file("x", b"").bytes()]);
     serve_as_web(&registry, &image);
     let path = format!("/v2/web/manifests/{}", image.digest());
@@ -210,6 +213,7 @@ async fn pinned_manifest_with_wrong_digest_is_rejected() {
 
 #[tokio::test]
 async fn interrupted_download_resumes_with_range_request() {
+    // The mock "quirk-cut" closes the connection in the middle of a blob.
     let (registry, fixture) = (MockRegistry::start("quirk-cut"), TestStore::new());
     let name = reference(&format!("{}/library/app:1", registry.address));
     pull(&fixture, &name).await.unwrap();
@@ -220,7 +224,7 @@ async fn interrupted_download_resumes_with_range_request() {
 
 #[tokio::test]
 async fn corrupt_partial_download_is_discarded() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let digest = cluster_image::Digest::sha256(&image.layers[0]);
     let partial = fixture.dir.path().join("partial").join(digest.hex());
@@ -236,7 +240,7 @@ async fn corrupt_partial_download_is_discarded() {
 
 #[tokio::test]
 async fn pull_selects_the_host_platform_from_index() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     let foreign = TestImage::build(vec![Vec::new()], <[u8]>::to_vec, &other_platform());
     serve_as_web(&registry, &image);
     let both = image_index(&[("x", &foreign), ("x", &image)]);
@@ -252,7 +256,7 @@ async fn pull_selects_the_host_platform_from_index() {
         let text = error.to_string();
         assert!(matches!(error, ImageError::WrongPlatform { .. }), "{text}");
         assert!(text.contains("s390x") && text.contains(&Platform::host().architecture), "{text}");
-        // The second iteration has no index, so the configuration reveals the platform.
+        // The second iteration is served a manifest without an index, so only the configuration reveals the platform.
         serve_as_web(&registry, &foreign);
     }
 }
@@ -305,7 +309,7 @@ async fn unreachable_registry_fails_fast_with_a_hint() {
 
 #[tokio::test]
 async fn pull_is_cancelled_when_last_caller_leaves() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     registry.stub_response(&blob_path(&image.layers[0]), StubResponse::Hang);
     let name = web_reference(&registry);
@@ -318,7 +322,7 @@ async fn pull_is_cancelled_when_last_caller_leaves() {
 
 #[tokio::test]
 async fn corrupt_image_is_pulled_again() {
-    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample());
+    let (registry, fixture, image) = (empty_registry(), TestStore::new(), sample_image());
     serve_as_web(&registry, &image);
     let name = web_reference(&registry);
     let layers = pull(&fixture, &name).await.unwrap().layers;

@@ -68,15 +68,15 @@ impl RegistryProcess {
         if features.auth {
             config += &format!("auth:\n  htpasswd:\n    realm: test\n    path: {root}/htpasswd\n");
         }
-        let signed = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
-        let ca = signed.cert.pem().into_bytes();
+        let self_signed = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
+        let ca = self_signed.cert.pem().into_bytes();
         std::fs::write(dir.path().join("cert"), &ca).unwrap();
-        std::fs::write(dir.path().join("key"), signed.signing_key.serialize_pem()).unwrap();
-        let file = dir.path().join("config.yml");
-        std::fs::write(&file, config).unwrap();
+        std::fs::write(dir.path().join("key"), self_signed.signing_key.serialize_pem()).unwrap();
+        let config_path = dir.path().join("config.yml");
+        std::fs::write(&config_path, config).unwrap();
         let child = Command::new(cluster_test_programs::require(REGISTRY_BINARY))
             .arg("serve")
-            .arg(&file)
+            .arg(&config_path)
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -96,10 +96,10 @@ impl RegistryProcess {
     }
 
     async fn push(&self, image: &TestImage, auth: RegistryAuth, tls: bool) {
-        let pem = Certificate { encoding: CertificateEncoding::Pem, data: self.ca.clone() };
+        let ca_cert = Certificate { encoding: CertificateEncoding::Pem, data: self.ca.clone() };
         let client = Client::new(ClientConfig {
             protocol: if tls { ClientProtocol::Https } else { ClientProtocol::Http },
-            extra_root_certificates: vec![pem],
+            extra_root_certificates: vec![ca_cert],
             ..ClientConfig::default()
         });
         let name: oci_client::Reference = format!("{}/web:1", self.address).parse().unwrap();
@@ -113,7 +113,7 @@ impl RegistryProcess {
     }
 }
 
-fn sample(compress: fn(&[u8]) -> Vec<u8>) -> TestImage {
+fn sample_image(compress: fn(&[u8]) -> Vec<u8>) -> TestImage {
     let layers = (0..5).map(|i: u8| TarBuilder::new().file(&format!("f{i}"), &[i]).bytes());
     TestImage::build(layers.collect(), compress, &Platform::host())
 }
@@ -123,7 +123,7 @@ async fn pull_honors_policy_and_pinned_digest() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let Some(registry) = RegistryProcess::start(RegistryFeatures::default()).await else { return };
     for (i, compress) in [gzip, zstd].into_iter().enumerate() {
-        let image = sample(compress);
+        let image = sample_image(compress);
         registry.push(&image, RegistryAuth::Anonymous, false).await;
         let fixture = TestStore::new();
         let name = reference(&format!("{}/web:1", registry.address));
@@ -134,20 +134,27 @@ async fn pull_honors_policy_and_pinned_digest() {
         for (n, layer) in pulled.layers.iter().enumerate() {
             assert_eq!(std::fs::read(layer.join(format!("f{n}"))).unwrap(), [n as u8]);
         }
-        // `Always` picks up the moved tag, while `Missing` keeps the local image.
+        // The tag now moves to a newer image. `Always` pulls that image, while `Missing` keeps the local one.
         let newer = TestImage::new(vec![TarBuilder::new().file("new", &[i as u8]).bytes()]);
         registry.push(&newer, RegistryAuth::Anonymous, false).await;
-        let same = ensure(PullPolicy::Missing).await.unwrap();
-        assert_eq!(same.manifest_digest, image.digest());
-        let moved = ensure(PullPolicy::Always).await.unwrap();
-        assert_eq!(moved.manifest_digest, newer.digest());
-        let pinned = reference(&format!("{}/web@{}", registry.address, image.digest()));
-        let other = TestStore::new();
-        let pinned = other.store.ensure_image(&pinned, PullPolicy::Missing, &options, None, None);
-        assert_eq!(pinned.await.unwrap().manifest_digest, image.digest());
-        let missing = reference(&format!("{}/web:none", registry.address));
-        let missing = other.store.ensure_image(&missing, PullPolicy::Missing, &options, None, None);
-        assert!(matches!(missing.await, Err(ImageError::NotInRegistry { .. })));
+        let cached = ensure(PullPolicy::Missing).await.unwrap();
+        assert_eq!(cached.manifest_digest, image.digest());
+        let updated = ensure(PullPolicy::Always).await.unwrap();
+        assert_eq!(updated.manifest_digest, newer.digest());
+        let pinned_name = reference(&format!("{}/web@{}", registry.address, image.digest()));
+        let empty_store = TestStore::new();
+        let pinned_pull =
+            empty_store.store.ensure_image(&pinned_name, PullPolicy::Missing, &options, None, None);
+        assert_eq!(pinned_pull.await.unwrap().manifest_digest, image.digest());
+        let missing_name = reference(&format!("{}/web:none", registry.address));
+        let missing_pull = empty_store.store.ensure_image(
+            &missing_name,
+            PullPolicy::Missing,
+            &options,
+            None,
+            None,
+        );
+        assert!(matches!(missing_pull.await, Err(ImageError::NotInRegistry { .. })));
     }
 }
 
@@ -160,19 +167,19 @@ async fn private_registry_requires_valid_credentials() {
     else {
         return;
     };
-    let image = sample(gzip);
-    let login = |password: &str| RegistryCredentials::Basic {
+    let image = sample_image(gzip);
+    let credentials = |password: &str| RegistryCredentials::Basic {
         username: "ali".to_owned(),
         password: password.to_owned(),
     };
-    let valid = RegistryAuth::Basic("ali".to_owned(), "open sesame".to_owned());
-    registry.push(&image, valid, false).await;
+    let push_auth = RegistryAuth::Basic("ali".to_owned(), "open sesame".to_owned());
+    registry.push(&image, push_auth, false).await;
     let fixture = TestStore::new();
     let name = reference(&format!("{}/web:1", registry.address));
     let options = RegistryOptions::default();
-    for auth in [None, Some(login("wrong"))] {
-        let refused = fixture.store.ensure_image(&name, PullPolicy::Missing, &options, auth, None);
-        let error = refused.await.unwrap_err();
+    for auth in [None, Some(credentials("wrong"))] {
+        let attempt = fixture.store.ensure_image(&name, PullPolicy::Missing, &options, auth, None);
+        let error = attempt.await.unwrap_err();
         assert!(matches!(error, ImageError::Unauthorized { .. }), "{error}");
         assert!(!format!("{error:?}").contains("wrong"), "{error:?}");
     }
@@ -180,7 +187,7 @@ async fn private_registry_requires_valid_credentials() {
         &name,
         PullPolicy::Missing,
         &options,
-        Some(login("open sesame")),
+        Some(credentials("open sesame")),
         None,
     );
     assert_eq!(pulled.await.unwrap().manifest_digest, image.digest());
@@ -192,7 +199,7 @@ async fn loopback_registry_may_use_self_signed_certificate() {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let features = RegistryFeatures { tls: true, ..RegistryFeatures::default() };
     let Some(registry) = RegistryProcess::start(features).await else { return };
-    let image = sample(gzip);
+    let image = sample_image(gzip);
     registry.push(&image, RegistryAuth::Anonymous, true).await;
     let fixture = TestStore::new();
     let name = reference(&format!("{}/web:1", registry.address));

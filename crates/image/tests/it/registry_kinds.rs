@@ -1,4 +1,5 @@
-//! Pulls from every kind of simulated registry, with the credentials that each of its test cases specifies.
+//! Pulls from every kind of mock registry (Docker Hub, GHCR, Harbor and others). Each kind defines its own test cases,
+//! which specify the image, the credentials and the expected outcome.
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -13,7 +14,8 @@ use futures::StreamExt;
 use crate::fixture::{TestStore, reference};
 
 const CONCURRENT_CASES: usize = 12;
-/// Response delay of a simulated cache. It exceeds the timeouts for all responses except blobs.
+/// Delay before a mock pull-through cache serves a layer. It exceeds every timeout in [`options`] except the blob
+/// timeout.
 const CACHE_DELAY: Duration = Duration::from_secs(4);
 
 fn options() -> RegistryOptions {
@@ -25,7 +27,7 @@ fn options() -> RegistryOptions {
     }
 }
 
-fn auth(login: &PullLogin) -> Option<RegistryCredentials> {
+fn to_credentials(login: &PullLogin) -> Option<RegistryCredentials> {
     match login.clone() {
         PullLogin::Anonymous => None,
         PullLogin::Password { username, password } => {
@@ -44,7 +46,7 @@ async fn pull(
     fixture.store.ensure_image(name, PullPolicy::Missing, options, auth, None).await
 }
 
-fn outcome(pulled: &Result<Image, ImageError>) -> PullOutcome {
+fn to_outcome(pulled: &Result<Image, ImageError>) -> PullOutcome {
     match pulled {
         Ok(_) => PullOutcome::Pulled,
         Err(ImageError::Unauthorized { .. }) => PullOutcome::Unauthorized,
@@ -80,8 +82,9 @@ fn error_chain(error: &ImageError) -> String {
 /// Runs one case and returns a description of any unexpected result.
 async fn check_case(registry: &MockRegistry, kind: &str, case: PullCase) -> Result<(), String> {
     let fixture = TestStore::new();
-    let pulled = pull(&fixture, &reference(&case.image), &options(), auth(&case.login)).await;
-    if outcome(&pulled) != case.outcome {
+    let pulled =
+        pull(&fixture, &reference(&case.image), &options(), to_credentials(&case.login)).await;
+    if to_outcome(&pulled) != case.outcome {
         return Err(format!(
             "not {:?} but {:?}",
             case.outcome,
@@ -91,8 +94,8 @@ async fn check_case(registry: &MockRegistry, kind: &str, case: PullCase) -> Resu
     let message = pulled.err().as_ref().map(error_chain).unwrap_or_default();
     let is_expired =
         matches!(&case.login, PullLogin::Password { password, .. } if password == "expired");
-    let expired = is_expired.then_some(&"Your authorization token has expired");
-    let mut phrases = expected_phrases(kind, case.outcome).iter().chain(expired);
+    let expiry_phrase = is_expired.then_some(&"Your authorization token has expired");
+    let mut phrases = expected_phrases(kind, case.outcome).iter().chain(expiry_phrase);
     if let Some(missing) = phrases.find(|phrase| !message.contains(**phrase)) {
         return Err(format!("`{message}` does not contain `{missing}`"));
     }
@@ -105,22 +108,22 @@ async fn check_case(registry: &MockRegistry, kind: &str, case: PullCase) -> Resu
 #[tokio::test(flavor = "multi_thread")]
 async fn every_registry_kind_yields_its_expected_outcome() {
     let cases = PROFILES.iter().flat_map(|kind| (0..kind.case_count()).map(|n| (kind.name, n)));
-    let checked = futures::stream::iter(cases).map(|(kind, n)| {
+    let runs = futures::stream::iter(cases).map(|(kind, n)| {
         tokio::spawn(async move {
             // Each case gets its own registry, because some kinds keep state between requests.
             let registry = MockRegistry::start(kind);
             registry.set_layer_delay(CACHE_DELAY);
             let case = registry.cases().swap_remove(n);
             let name = format!("{kind}: {} as {:?}", case.image, case.login);
-            let checked = match case.mirror {
+            let result = match case.mirror {
                 None => check_case(&registry, kind, case).await,
                 Some(_) => check_mirror(&registry, case).await,
             };
-            checked.map_err(|failure| format!("{name}: {failure}"))
+            result.map_err(|failure| format!("{name}: {failure}"))
         })
     });
-    let checked: Vec<_> = checked.buffer_unordered(CONCURRENT_CASES).collect().await;
-    let failures: Vec<String> = checked.into_iter().filter_map(|c| c.unwrap().err()).collect();
+    let results: Vec<_> = runs.buffer_unordered(CONCURRENT_CASES).collect().await;
+    let failures: Vec<String> = results.into_iter().filter_map(|c| c.unwrap().err()).collect();
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
@@ -133,15 +136,15 @@ async fn check_mirror(registry: &MockRegistry, case: PullCase) -> Result<(), Str
     let options = RegistryOptions { mirrors: vec![first, second], ..options() };
     let (_, path) = case.image.split_once('/').unwrap();
     let name = reference(&format!("docker.io/{path}"));
-    let secret = RegistryCredentials::RegistryToken("secret".to_owned());
+    let credentials = RegistryCredentials::RegistryToken("secret".to_owned());
     let fixture = TestStore::new();
-    let digest = fixture.store.resolve_digest(&name, &options, Some(secret.clone())).await;
-    let pulled = pull(&fixture, &name, &options, Some(secret)).await;
+    let digest = fixture.store.resolve_digest(&name, &options, Some(credentials.clone())).await;
+    let pulled = pull(&fixture, &name, &options, Some(credentials)).await;
     digest.and(pulled).map_err(|error| error_chain(&error))?;
     let expected_source = if case.outcome == PullOutcome::Pulled { registry } else { &fallback };
-    if [registry, &fallback].iter().any(|other| {
-        let served_blobs = !other.requests("/blobs/").is_empty();
-        served_blobs != (other.address == expected_source.address)
+    if [registry, &fallback].iter().any(|source| {
+        let served_blobs = !source.requests("/blobs/").is_empty();
+        served_blobs != (source.address == expected_source.address)
     }) {
         return Err("the layers came from the wrong mirror".to_owned());
     }
@@ -160,7 +163,7 @@ async fn rate_limited_registry_receives_no_further_requests() {
         let resolved = fixture.store.resolve_digest(&name, &options(), None).await;
         assert!(matches!(resolved, Err(ImageError::RegistryThrottled { .. })), "{resolved:?}");
         let pulled = pull(&fixture, &name, &options(), None).await;
-        assert_eq!(outcome(&pulled), PullOutcome::RateLimited);
+        assert_eq!(to_outcome(&pulled), PullOutcome::RateLimited);
     }
     assert_eq!(registry.requests("/v2/library/").len(), 1);
 }
@@ -168,11 +171,11 @@ async fn rate_limited_registry_receives_no_further_requests() {
 /// Concurrent layer downloads share one token.
 #[tokio::test]
 async fn tokens_are_reused_across_requests() {
-    for (kind, tokens) in [("hub", 1), ("quirk-token-expires", 2), ("harbor", 2)] {
+    for (kind, token_requests) in [("hub", 1), ("quirk-token-expires", 2), ("harbor", 2)] {
         let (registry, fixture) = (MockRegistry::start(kind), TestStore::new());
         let name = reference(&format!("{}/library/app:1", registry.address));
         pull(&fixture, &name, &options(), None).await.unwrap();
-        assert_eq!(registry.requests("/token?").len(), tokens, "{kind}");
+        assert_eq!(registry.requests("/token?").len(), token_requests, "{kind}");
     }
 }
 
@@ -182,7 +185,7 @@ async fn registry_token_is_sent_unchanged() {
     let name = reference(&format!("{}/private/app:1", registry.address));
     let token = |text: &str| Some(RegistryCredentials::RegistryToken(text.to_owned()));
     let refused = pull(&fixture, &name, &options(), token("other")).await;
-    assert_eq!(outcome(&refused), PullOutcome::Unauthorized);
+    assert_eq!(to_outcome(&refused), PullOutcome::Unauthorized);
     pull(&fixture, &name, &options(), token(STATIC_TOKEN)).await.unwrap();
     assert_eq!(registry.requests("/token?").len(), 0);
 }

@@ -8,7 +8,8 @@ use cluster_image::{ImageError, ImageStore, KeepSet, PullPolicy, RegistryOptions
 
 use crate::fixture::{TarBuilder, TestImage, TestStore, file_names, oci_archive, reference};
 
-fn sample(content: &[u8]) -> TestImage {
+/// Builds an image with two layers: a base layer that all samples share, and a layer whose file `own` has `content`.
+fn sample_image(content: &[u8]) -> TestImage {
     let shared = TarBuilder::new().file("shared", b"s").bytes();
     TestImage::new(vec![shared, TarBuilder::new().file("own", content).bytes()])
 }
@@ -16,10 +17,10 @@ fn sample(content: &[u8]) -> TestImage {
 #[tokio::test]
 async fn images_survive_a_restart() {
     let fixture = TestStore::new();
-    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    fixture.import(oci_archive(&[("web:1", &sample_image(b"1"))])).await.unwrap();
     let TestStore { store, dir } = fixture;
-    let locked = ImageStore::open(dir.path()).unwrap_err();
-    assert!(locked.to_string().contains("another worker"), "{locked}");
+    let lock_error = ImageStore::open(dir.path()).unwrap_err();
+    assert!(lock_error.to_string().contains("another worker"), "{lock_error}");
     drop(store);
     // Simulate the leftovers of a crash during an import.
     fs::create_dir_all(dir.path().join("tmp/17/half/fs/etc")).unwrap();
@@ -42,20 +43,24 @@ fn convert_to_legacy_format(fixture: TestStore, image: &TestImage) -> TestStore 
         let digest = cluster_image::Digest::sha256(layer);
         fs::write(dir.path().join("blobs/sha256").join(digest.hex()), layer).unwrap();
     }
-    let names = format!(
+    let refs_json = format!(
         r#"{{"version":1,"refs":{{"docker.io/library/web:1":{{"manifest":"{}","last_used_s":1}}}}}}"#,
         image.digest()
     );
-    fs::write(dir.path().join("refs.json"), names).unwrap();
+    fs::write(dir.path().join("refs.json"), refs_json).unwrap();
     TestStore { store: ImageStore::open(dir.path()).unwrap(), dir }
 }
 
 #[tokio::test]
 async fn legacy_store_works_and_its_blobs_are_pruned() {
-    let (fixture, image) = (TestStore::new(), sample(b"1"));
+    let (fixture, image) = (TestStore::new(), sample_image(b"1"));
     fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
-    let stored = file_names(&fixture.dir.path().join("blobs/sha256"));
-    assert_eq!(stored.len(), 2, "only the manifest and the configuration are stored as blobs");
+    let initial_blobs = file_names(&fixture.dir.path().join("blobs/sha256"));
+    assert_eq!(
+        initial_blobs.len(),
+        2,
+        "only the manifest and the configuration are stored as blobs"
+    );
     let fixture = convert_to_legacy_format(fixture, &image);
     let resolve = || async { fixture.store.find_local(&reference("web:1")).await };
     let found = resolve().await.unwrap().unwrap();
@@ -67,13 +72,13 @@ async fn legacy_store_works_and_its_blobs_are_pruned() {
     drop(found);
     let freed = fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
     assert_eq!((freed.references, freed.blobs, freed.layers), (0, 2, 0));
-    assert_eq!(file_names(&fixture.dir.path().join("blobs/sha256")), stored);
+    assert_eq!(file_names(&fixture.dir.path().join("blobs/sha256")), initial_blobs);
     assert!(resolve().await.unwrap().is_some());
 }
 
 #[tokio::test]
 async fn corruption_error_names_the_file() {
-    let image = sample(b"1");
+    let image = sample_image(b"1");
     let fixture = TestStore::new();
     fixture.import(oci_archive(&[("web:1", &image)])).await.unwrap();
     let fixture = convert_to_legacy_format(fixture, &image);
@@ -81,15 +86,15 @@ async fn corruption_error_names_the_file() {
     let in_use = resolve().await.unwrap().unwrap();
     let layer = in_use.layers[1].parent().unwrap().to_owned();
     fs::remove_dir_all(&layer).unwrap();
-    let blob =
+    let blob_path =
         |digest: &cluster_image::Digest| fixture.dir.path().join("blobs/sha256").join(digest.hex());
-    let damaged = blob(&cluster_image::Digest::sha256(&image.layers[1]));
+    let damaged = blob_path(&cluster_image::Digest::sha256(&image.layers[1]));
     let mut bytes = fs::read(&damaged).unwrap();
     bytes[3] ^= 0x40;
     fs::write(&damaged, bytes).unwrap();
     let error = resolve().await.unwrap_err();
     assert!(matches!(&error, ImageError::Corrupt { path, .. } if *path == damaged), "{error}");
-    let manifest = blob(&image.digest());
+    let manifest = blob_path(&image.digest());
     fs::write(&manifest, b"{}").unwrap();
     let error = resolve().await.unwrap_err();
     assert!(matches!(&error, ImageError::Corrupt { path, .. } if *path == manifest), "{error}");
@@ -101,7 +106,7 @@ async fn corruption_error_names_the_file() {
 #[tokio::test]
 async fn unreadable_refs_file_prevents_opening() {
     let fixture = TestStore::new();
-    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    fixture.import(oci_archive(&[("web:1", &sample_image(b"1"))])).await.unwrap();
     let TestStore { store, dir } = fixture;
     drop(store);
     fs::write(dir.path().join("refs.json"), b"{\"version\":1,").unwrap();
@@ -120,7 +125,7 @@ async fn never_policy_uses_only_local_images() {
     let error = ensure().await.unwrap_err();
     assert!(matches!(error, ImageError::NotInStore { .. }));
     assert!(error.to_string().contains("`web:1`"), "{error}");
-    fixture.import(oci_archive(&[("web:1", &sample(b"1"))])).await.unwrap();
+    fixture.import(oci_archive(&[("web:1", &sample_image(b"1"))])).await.unwrap();
     assert!(ensure().await.is_ok());
 }
 
@@ -133,19 +138,19 @@ async fn gc_removes_only_unneeded_content() {
         async move { store.prune(keep, Duration::from_secs(3600)).await.unwrap() }
     };
     for (name, content) in [("a:1", b"a"), ("b:1", b"b"), ("c:1", b"c")] {
-        fixture.import(oci_archive(&[(name, &sample(content))])).await.unwrap();
+        fixture.import(oci_archive(&[(name, &sample_image(content))])).await.unwrap();
     }
     assert_eq!(gc(HashSet::new()).await, cluster_image::PruneStats::default());
-    let c = fixture.store.find_local(&reference("c:1")).await.unwrap().unwrap();
-    let kept = c.diff_ids.clone();
-    drop(c);
+    let image_c = fixture.store.find_local(&reference("c:1")).await.unwrap().unwrap();
+    let kept_layers = image_c.diff_ids.clone();
+    drop(image_c);
     let in_use = fixture.store.find_local(&reference("b:1")).await.unwrap().unwrap();
     for name in ["a:1", "b:1", "c:1"] {
         assert!(fixture.store.remove(&reference(name)).await.unwrap());
         assert!(!fixture.store.remove(&reference(name)).await.unwrap());
     }
     // Only a's own layer is removed: b is in use, c's layers are in the keep set, and all three share the base layer.
-    let freed = gc(kept.into_iter().collect()).await;
+    let freed = gc(kept_layers.into_iter().collect()).await;
     assert_eq!(freed.layers, 1);
     assert_eq!(file_names(&fixture.dir.path().join("layers")).len(), 3);
     assert!(in_use.layers.iter().all(|l| l.is_dir()));
@@ -157,9 +162,9 @@ async fn gc_removes_only_unneeded_content() {
 }
 
 #[tokio::test]
-async fn prune_expires_references_unless_kept_or_leased() {
+async fn prune_expires_references_unless_kept_or_in_use() {
     let fixture = TestStore::new();
-    let images: Vec<_> = [b"a", b"b", b"c", b"d"].map(|content| sample(content)).into();
+    let images: Vec<_> = [b"a", b"b", b"c", b"d"].map(|content| sample_image(content)).into();
     let names = ["a:1", "b:1", "c:1", "d:1"];
     let pairs: Vec<_> = names.into_iter().zip(&images).collect();
     fixture.import(oci_archive(&pairs)).await.unwrap();
@@ -185,7 +190,10 @@ async fn prune_expires_references_unless_kept_or_leased() {
 #[tokio::test]
 async fn images_are_evicted_only_when_space_is_needed() {
     let fixture = TestStore::new();
-    fixture.import(oci_archive(&[("a:1", &sample(b"a")), ("b:1", &sample(b"b"))])).await.unwrap();
+    fixture
+        .import(oci_archive(&[("a:1", &sample_image(b"a")), ("b:1", &sample_image(b"b"))]))
+        .await
+        .unwrap();
     let space = fixture.store.capacity().await.unwrap();
     assert!(space.free_bytes > 0 && space.free_bytes <= space.total_bytes);
     let freed = fixture.store.reclaim_space(KeepSet::default(), 0).await.unwrap();
@@ -200,7 +208,7 @@ async fn images_are_evicted_only_when_space_is_needed() {
 #[tokio::test]
 async fn second_tag_keeps_the_image_alive() {
     let fixture = TestStore::new();
-    fixture.import(oci_archive(&[("a:1", &sample(b"a"))])).await.unwrap();
+    fixture.import(oci_archive(&[("a:1", &sample_image(b"a"))])).await.unwrap();
     fixture.store.tag(&reference("a:1"), &reference("r.example/b:2")).await.unwrap();
     assert!(fixture.store.remove(&reference("a:1")).await.unwrap());
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
@@ -213,49 +221,49 @@ async fn second_tag_keeps_the_image_alive() {
 #[tokio::test]
 async fn replaced_image_stays_available_by_digest() {
     let fixture = TestStore::new();
-    let (old, new) = (sample(b"old"), sample(b"new"));
+    let (old, new) = (sample_image(b"old"), sample_image(b"new"));
     let name = reference("app:1");
-    let (old_name, new_name) = (name.pinned(old.digest()), name.pinned(new.digest()));
+    let (old_pinned, new_pinned) = (name.pinned(old.digest()), name.pinned(new.digest()));
     let content = async |name: &cluster_image::ImageReference| {
         let image = fixture.store.find_local(name).await.unwrap()?;
         Some(String::from_utf8(fs::read(image.layers[1].join("own")).unwrap()).unwrap())
     };
-    let mut before_ms = 1;
+    let mut previous_load_ms = 1;
     for image in [&old, &new, &old, &new] {
         fixture.import(oci_archive(&[("app:1", image)])).await.unwrap();
         let loaded = fixture.store.loaded_image(&name).unwrap();
         assert_eq!(loaded.digest, image.digest());
-        assert!(loaded.loaded_at_ms.unwrap() >= before_ms);
-        before_ms = loaded.loaded_at_ms.unwrap();
+        assert!(loaded.loaded_at_ms.unwrap() >= previous_load_ms);
+        previous_load_ms = loaded.loaded_at_ms.unwrap();
     }
     let names: Vec<_> =
         fixture.store.list().await.unwrap().into_iter().map(|i| i.reference).collect();
-    assert_eq!(names, [name.clone(), old_name.clone()]);
-    for (name, expected) in [(&name, "new"), (&old_name, "old"), (&new_name, "new")] {
+    assert_eq!(names, [name.clone(), old_pinned.clone()]);
+    for (name, expected) in [(&name, "new"), (&old_pinned, "old"), (&new_pinned, "new")] {
         assert_eq!(content(name).await.as_deref(), Some(expected), "{name}");
     }
 
-    // A retained revision may need the old image again, even if no container uses it now.
-    let kept = KeepSet {
-        references: HashSet::from([old_name.clone()]),
+    // A rollback to an earlier service revision may need the old image again, even if no container uses it now.
+    let keep_old = KeepSet {
+        references: HashSet::from([old_pinned.clone()]),
         keep_loaded_images: true,
         ..KeepSet::default()
     };
-    fixture.store.reclaim_space(kept.clone(), u64::MAX).await.unwrap();
-    fixture.store.prune_untagged(kept).await.unwrap();
+    fixture.store.reclaim_space(keep_old.clone(), u64::MAX).await.unwrap();
+    fixture.store.prune_untagged(keep_old).await.unwrap();
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
-    assert_eq!(content(&old_name).await.as_deref(), Some("old"));
+    assert_eq!(content(&old_pinned).await.as_deref(), Some("old"));
     // Once no revision needs it, the old image is evicted, and the tagged image stays.
-    let loaded = KeepSet { keep_loaded_images: true, ..KeepSet::default() };
-    let freed = fixture.store.reclaim_space(loaded, u64::MAX).await.unwrap();
+    let keep_loaded = KeepSet { keep_loaded_images: true, ..KeepSet::default() };
+    let freed = fixture.store.reclaim_space(keep_loaded, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));
-    assert_eq!(content(&old_name).await, None);
+    assert_eq!(content(&old_pinned).await, None);
     assert_eq!(content(&name).await.as_deref(), Some("new"));
 }
 
 #[tokio::test]
 async fn unreferenced_legacy_image_is_found_by_digest() {
-    let (fixture, old) = (TestStore::new(), sample(b"old"));
+    let (fixture, old) = (TestStore::new(), sample_image(b"old"));
     fixture.import(oci_archive(&[("app:1", &old)])).await.unwrap();
     let TestStore { store, dir } = fixture;
     drop(store);
@@ -264,15 +272,15 @@ async fn unreferenced_legacy_image_is_found_by_digest() {
     let pinned = reference("app:1").pinned(old.digest());
     assert!(store.find_local(&pinned).await.unwrap().is_some());
     // The digest of a configuration does not identify an image.
-    let config = reference("app:1").pinned(cluster_image::Digest::sha256(&old.config));
-    assert!(store.find_local(&config).await.unwrap().is_none());
+    let by_config_digest = reference("app:1").pinned(cluster_image::Digest::sha256(&old.config));
+    assert!(store.find_local(&by_config_digest).await.unwrap().is_none());
 }
 
 #[tokio::test]
 async fn prune_untagged_keeps_tagged_and_unnamed_imports() {
-    let (fixture, image) = (TestStore::new(), sample(b"a"));
+    let (fixture, image) = (TestStore::new(), sample_image(b"a"));
     // The first image has only a bare tag, as some tools write it, so it is named by its digest.
-    fixture.import(oci_archive(&[("latest", &image), ("b:1", &sample(b"b"))])).await.unwrap();
+    fixture.import(oci_archive(&[("latest", &image), ("b:1", &sample_image(b"b"))])).await.unwrap();
     let freed = fixture.store.prune_untagged(KeepSet::default()).await.unwrap();
     assert_eq!(freed, cluster_image::PruneStats::default());
 }

@@ -11,7 +11,7 @@ use crate::fixture::{
     reference,
 };
 
-fn sample(content: &[u8]) -> TestImage {
+fn sample_image(content: &[u8]) -> TestImage {
     TestImage::new(vec![TarBuilder::new().file("x", content).bytes()])
 }
 
@@ -50,7 +50,7 @@ async fn import_names(archive: Vec<u8>) -> Result<Vec<Vec<ImageReference>>, Imag
 
 #[tokio::test]
 async fn archives_import_with_every_compression_format() {
-    let image = sample(b"1");
+    let image = sample_image(b"1");
     for (compression, compress) in COMPRESSORS {
         for archive in [oci_archive(&[("web:1", &image)]), docker_archive(&["web:1"], &image)] {
             let archive = compress(&archive);
@@ -66,7 +66,7 @@ async fn archives_import_with_every_compression_format() {
 
 #[tokio::test]
 async fn extracted_archive_imports_from_a_directory() {
-    let image = sample(b"1");
+    let image = sample_image(b"1");
     for archive in [oci_archive(&[("web:1", &image)]), docker_archive(&["web:1"], &image)] {
         let fixture = TestStore::new();
         let dir = fixture.dir.path().join("layout");
@@ -79,13 +79,13 @@ async fn extracted_archive_imports_from_a_directory() {
 
 #[tokio::test]
 async fn non_image_input_is_identified_in_the_error() {
-    let files = TarBuilder::new()
+    let rootfs = TarBuilder::new()
         .file("etc/passwd", b"")
         .file("usr/bin/x", b"")
         .symlink("etc/mtab", "/proc/mounts")
         .raw_entry(EntryType::Char, "dev/null", "", 0o666, b"");
     for (archive, expected) in [
-        (files.bytes(), "docker export"),
+        (rootfs.bytes(), "docker export"),
         ([&b"PK\x03\x04"[..], &[1; 2000]].concat(), "zip"),
         (b"\x04\x22\x4d\x18 lz4".to_vec(), "lz4"),
         (vec![b'x'; 4000], "no tar archive"),
@@ -96,14 +96,14 @@ async fn non_image_input_is_identified_in_the_error() {
     }
 }
 
-/// Docker 24 and older write four members for each layer.
+/// Docker 24 and older write four tar entries for each layer.
 #[tokio::test]
-async fn archive_with_thousands_of_members_imports() {
-    let image = docker_archive(&["many:1"], &sample(b"1"));
-    let many =
+async fn archive_with_thousands_of_entries_imports() {
+    let image = docker_archive(&["many:1"], &sample_image(b"1"));
+    let filler =
         (0..5000).fold(TarBuilder::new(), |tar, i| tar.file(&format!("{i}/VERSION"), b"1.0"));
-    let many = many.bytes();
-    let archive = [&many[..many.len() - 1024], &image].concat();
+    let filler = filler.bytes();
+    let archive = [&filler[..filler.len() - 1024], &image].concat();
     assert_eq!(import_names(archive).await.unwrap(), [[reference("many:1")]]);
 }
 
@@ -112,16 +112,18 @@ async fn archive_with_thousands_of_members_imports() {
 #[tokio::test]
 async fn archive_saved_on_another_platform_is_rejected() {
     let (native, foreign) =
-        (sample(b"1"), image_with_platform(&json!({"os": "linux", "architecture": "s390x"})));
+        (sample_image(b"1"), image_with_platform(&json!({"os": "linux", "architecture": "s390x"})));
     let platform =
         |architecture: &str| json!({"platform": {"os": "linux", "architecture": architecture}});
-    let both = index_json(&[
+    let platform_index = index_json(&[
         descriptor(&native.manifest, platform(&Platform::host().architecture)),
         descriptor(&foreign.manifest, platform("s390x")),
     ]);
-    let top = index_json(&[descriptor(&both, ref_name_annotation("mac:1"))]);
-    let archive =
-        layout_archive(&top, &[&both, &foreign.manifest, &foreign.config, &foreign.layers[0]]);
+    let top_index = index_json(&[descriptor(&platform_index, ref_name_annotation("mac:1"))]);
+    let archive = layout_archive(
+        &top_index,
+        &[&platform_index, &foreign.manifest, &foreign.config, &foreign.layers[0]],
+    );
     let error = import_names(archive).await.unwrap_err();
     let text = error.to_string();
     assert!(matches!(error, ImageError::WrongPlatform { .. }), "{text}");
@@ -130,9 +132,9 @@ async fn archive_saved_on_another_platform_is_rejected() {
 
 #[tokio::test]
 async fn incomplete_platform_fields_are_tolerated() {
-    let host = Platform::host().architecture;
+    let host_arch = Platform::host().architecture;
     for accepted in
-        [json!({}), json!({"os": "", "architecture": ""}), json!({"architecture": host})]
+        [json!({}), json!({"os": "", "architecture": ""}), json!({"architecture": host_arch})]
     {
         let image = image_with_platform(&accepted);
         import_names(docker_archive(&["p:1"], &image))
@@ -140,30 +142,37 @@ async fn incomplete_platform_fields_are_tolerated() {
             .unwrap_or_else(|e| panic!("{accepted}: {e}"));
     }
     // An incomplete platform in another index entry must not cause the image to be rejected.
-    let image = sample(b"1");
-    let good = json!({"os": "linux", "architecture": host});
+    let image = sample_image(b"1");
+    let complete_platform = json!({"os": "linux", "architecture": host_arch});
     let mut entry = descriptor(&image.manifest, ref_name_annotation("half:1"));
-    entry["platform"] = good;
+    entry["platform"] = complete_platform;
     let other = image_with_platform(&json!({"os": "windows"}));
-    let odd = descriptor(&other.manifest, json!({"platform": {"architecture": "none"}}));
+    let incomplete_entry =
+        descriptor(&other.manifest, json!({"platform": {"architecture": "none"}}));
     let blobs = [&image.manifest, &image.config, &image.layers[0]];
     assert_eq!(
-        import_names(layout_archive(&index_json(&[odd, entry]), &blobs)).await.unwrap().len(),
+        import_names(layout_archive(&index_json(&[incomplete_entry, entry]), &blobs))
+            .await
+            .unwrap()
+            .len(),
         1
     );
 }
 
-/// The variant for newer processors is listed first.
+/// The baseline is chosen even though the index lists the variant for newer processors first.
 #[tokio::test]
 async fn baseline_cpu_variant_is_preferred() {
-    let (newer, baseline) = (sample(b"v3"), sample(b"v1"));
-    let host = Platform::host().architecture;
+    let (newer, baseline) = (sample_image(b"v3"), sample_image(b"v1"));
+    let host_arch = Platform::host().architecture;
     let variants = index_json(&[
         descriptor(
             &newer.manifest,
-            json!({"platform": {"os": "linux", "architecture": host, "variant": "v99"}}),
+            json!({"platform": {"os": "linux", "architecture": host_arch, "variant": "v99"}}),
         ),
-        descriptor(&baseline.manifest, json!({"platform": {"os": "linux", "architecture": host}})),
+        descriptor(
+            &baseline.manifest,
+            json!({"platform": {"os": "linux", "architecture": host_arch}}),
+        ),
     ]);
     let top = index_json(&[descriptor(&variants, ref_name_annotation("variants:1"))]);
     // Add an extra level of index nesting.

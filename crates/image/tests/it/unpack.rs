@@ -61,29 +61,32 @@ async fn file_attributes_are_preserved() {
     assert!(pipe.file_type().is_fifo());
     assert_eq!(pipe.permissions().mode() & 0o7777, 0o620);
     let ping = root.join("bin/ping");
-    let get = |name: &str| xattr::get(&ping, name).unwrap();
-    assert_eq!(get("security.capability").as_deref(), Some(&capability[..]));
-    if let Some(note) = get("user.note") {
+    let get_xattr = |name: &str| xattr::get(&ping, name).unwrap();
+    assert_eq!(get_xattr("security.capability").as_deref(), Some(&capability[..]));
+    if let Some(note) = get_xattr("user.note") {
         assert_eq!(note, b"two\nlines"); // some file systems lack user xattrs
     }
-    assert_eq!(get("trusted.overlay.redirect"), None);
+    assert_eq!(get_xattr("trusted.overlay.redirect"), None);
 }
 
 /// The tar format pads each file to 512 bytes. The next entry must be found after a file of any size.
 #[tokio::test]
 async fn long_names_parse_after_any_file_size() {
-    let long = |size: usize| format!("{}/{size}-Főtanúsítvány.crt", "d".repeat(120));
+    let long_name = |size: usize| format!("{}/{size}-Főtanúsítvány.crt", "d".repeat(120));
     let (mut pax, mut gnu) = (TarBuilder::new(), TarBuilder::new());
     for size in 0..=512 {
-        let (before, name) = (vec![b'b'; size], long(size));
-        pax = pax.file("before", &before).pax(&[("path", name.as_bytes())]).file("short", b"pax");
-        gnu = gnu.file("before", &before).gnu_long_file(&name, b"gnu");
+        let (preceding_file, name) = (vec![b'b'; size], long_name(size));
+        pax = pax
+            .file("before", &preceding_file)
+            .pax(&[("path", name.as_bytes())])
+            .file("short", b"pax");
+        gnu = gnu.file("before", &preceding_file).gnu_long_file(&name, b"gnu");
     }
     let fixture = TestStore::new();
     let dirs = unpack_layers(&fixture, vec![pax.bytes(), gnu.bytes()]).await.unwrap();
     for (dir, content) in dirs.iter().zip(["pax", "gnu"]) {
         for size in 0..=512 {
-            let found = fs::read(dir.join(long(size))).unwrap();
+            let found = fs::read(dir.join(long_name(size))).unwrap();
             assert_eq!(found, content.as_bytes(), "after {size} bytes");
         }
     }
@@ -161,7 +164,8 @@ async fn links_cannot_escape_the_layer() {
     assert_eq!(fs::read(dirs[0].join("etc/one")).unwrap(), b"1");
     assert_eq!(fs::read(dirs[0].join("etc/two")).unwrap(), b"2");
 
-    // A target directory that this layer lacks is created inside the layer, never on the host.
+    // If a symlink points to a directory that the layer lacks, that directory is created inside the layer, never on the
+    // host.
     let outside = tempfile::tempdir().unwrap();
     let target = outside.path().to_str().unwrap();
     for target in [target.to_owned(), format!("../../../../../../../..{target}")] {
@@ -224,22 +228,22 @@ async fn layer_limits_are_enforced() {
         max_path_bytes: 600,
         ..ImageLimits::default()
     };
-    let many = (0..4).fold(TarBuilder::new(), |tar, i| tar.file(&format!("f{i}"), b""));
-    let big = TarBuilder::new().file("big", &vec![7; 2 << 20]);
-    let long = "x".repeat(32 << 10);
-    let header = TarBuilder::new().pax(&[("comment", long.as_bytes())]).file("a", b"");
-    let bomb = TarBuilder::new().file("sevens", &vec![7; 1023 << 10]);
+    let too_many_entries = (0..4).fold(TarBuilder::new(), |tar, i| tar.file(&format!("f{i}"), b""));
+    let too_large = TarBuilder::new().file("big", &vec![7; 2 << 20]);
+    let long_value = "x".repeat(32 << 10);
+    let huge_header = TarBuilder::new().pax(&[("comment", long_value.as_bytes())]).file("a", b"");
+    let gzip_bomb = TarBuilder::new().file("sevens", &vec![7; 1023 << 10]);
     // A single tiny entry implies a directory for each parent component of its path.
-    let deep = TarBuilder::new().file("a/b/c/f", b"");
+    let deep_path = TarBuilder::new().file("a/b/c/f", b"");
     let component = "w".repeat(250);
-    let wide = TarBuilder::new().gnu_long_file(&format!("{component}/{component}/f"), b"");
+    let long_path = TarBuilder::new().gnu_long_file(&format!("{component}/{component}/f"), b"");
     for (layer, compress) in [
-        (many, <[u8]>::to_vec as fn(&[u8]) -> Vec<u8>),
-        (big, <[u8]>::to_vec),
-        (header, <[u8]>::to_vec),
-        (bomb, gzip),
-        (deep, <[u8]>::to_vec),
-        (wide, <[u8]>::to_vec),
+        (too_many_entries, <[u8]>::to_vec as fn(&[u8]) -> Vec<u8>),
+        (too_large, <[u8]>::to_vec),
+        (huge_header, <[u8]>::to_vec),
+        (gzip_bomb, gzip),
+        (deep_path, <[u8]>::to_vec),
+        (long_path, <[u8]>::to_vec),
     ] {
         let image = TestImage::build(vec![layer.bytes()], compress, &Platform::host());
         let fixture = TestStore::with_limits(limits);

@@ -45,12 +45,12 @@ pub fn convert_replicas(writer: &mut DraftWriter<'_>, replicas: &[ApplicationMem
             );
         }
     }
-    let policy = json_str(&first.json["HostConfig"]["RestartPolicy"]["Name"]);
+    let restart_policy = json_str(&first.json["HostConfig"]["RestartPolicy"]["Name"]);
     let has_completed = first.json["State"]["Status"] == "exited"
         && first.json["State"]["ExitCode"] == 0
-        && ["", "no", "on-failure"].contains(&policy);
+        && ["", "no", "on-failure"].contains(&restart_policy);
     match running.len() {
-        // A stopped application is imported only if the user names it, so assume that it should run.
+        // A fully stopped application is imported only if the user requests it by name, so assume that it should run.
         0 if writer.application.is_stopped() => {}
         0 if has_completed => {
             if !service.contains_key("restart") {
@@ -82,7 +82,7 @@ fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -
         writer.report(Severity::Difference, &["image"], text);
     }
     let mut config = JsonFields::new("Config", &member.json["Config"]);
-    let mut host = JsonFields::new("HostConfig", &member.json["HostConfig"]);
+    let mut host_fields = JsonFields::new("HostConfig", &member.json["HostConfig"]);
     let mut service = yaml_map();
     config.skip(&IGNORED_FIELDS);
     service
@@ -94,27 +94,27 @@ fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -
     service.pairs("labels", labels);
     service.nested("depends_on", &mut convert_depends_on(writer, member));
 
-    let mode = if config.take_bool("NetworkDisabled") {
+    let network_mode = if config.take_bool("NetworkDisabled") {
         "none"
     } else {
-        json_str(host.peek("NetworkMode"))
+        json_str(host_fields.peek("NetworkMode"))
     }
     .to_owned();
-    host.skip(&["NetworkMode"]);
+    host_fields.skip(&["NetworkMode"]);
     // Unless the user set a hostname, Docker uses the container's short ID or the hostname of the network namespace's
     // owner.
     let hostname = config.take_string("Hostname");
     let is_user_set = member.id.get(..12) != Some(&hostname)
-        && !mode.starts_with("container:")
-        && !(mode == "host" && hostname == writer.docker.hostname());
+        && !network_mode.starts_with("container:")
+        && !(network_mode == "host" && hostname == writer.docker.hostname());
     service.string("hostname", if is_user_set { &hostname } else { "" });
     service
         .string("domainname", config.take_string("Domainname"))
         .string("mac_address", config.take_string("MacAddress"));
-    let links = networks::convert_container_networks(writer, member, &mode, &mut service);
-    host_config::convert_links(writer, links, &mut host, &mut service);
+    let links = networks::convert_container_networks(writer, member, &network_mode, &mut service);
+    host_config::convert_links(writer, links, &mut host_fields, &mut service);
     let exposed = config.take("ExposedPorts");
-    host_config::convert_ports(writer, member, &exposed, &mut host, &mut service);
+    host_config::convert_ports(writer, member, &exposed, &mut host_fields, &mut service);
     let is_extra_port = |port: &&str| {
         image["Config"]["ExposedPorts"][*port].is_null()
             && member.json["HostConfig"]["PortBindings"].get(*port).is_none()
@@ -123,32 +123,35 @@ fn convert_container(writer: &mut DraftWriter<'_>, member: &ApplicationMember) -
 
     // The container's top-level `Mounts` list already includes these volumes.
     config.skip(&["Volumes"]);
-    mounts::add_mounts(mounts::convert_container_mounts(writer, member, &mut host), &mut service);
-    host_config::convert_host_config(writer, &mut host, &mut service);
+    mounts::add_mounts(
+        mounts::convert_container_mounts(writer, member, &mut host_fields),
+        &mut service,
+    );
+    host_config::convert_host_config(writer, &mut host_fields, &mut service);
     writer.report_unconverted(&["services", &member.key], config);
-    writer.report_unconverted(&["services", &member.key], host);
+    writer.report_unconverted(&["services", &member.key], host_fields);
     service
 }
 
-fn convert_process(config: &mut JsonFields, image: &Value, service: &mut YamlMapBuilder) {
+fn convert_process(config: &mut JsonFields, image_config: &Value, service: &mut YamlMapBuilder) {
     let (mut entrypoint, command) = (config.take_strings("Entrypoint"), config.take_strings("Cmd"));
     if entrypoint == [""] {
         entrypoint.clear();
     }
     // Setting an entrypoint is the only way to clear the image's command.
-    let drops_command = command.is_empty() && !json_strings(&image["Cmd"]).is_empty();
-    if entrypoint != json_strings(&image["Entrypoint"]) || drops_command {
+    let drops_command = command.is_empty() && !json_strings(&image_config["Cmd"]).is_empty();
+    if entrypoint != json_strings(&image_config["Entrypoint"]) || drops_command {
         service
             .put("entrypoint", new_node(Yaml::List(Vec::new())))
             .strings("entrypoint", entrypoint);
     }
-    if service.contains_key("entrypoint") || command != json_strings(&image["Cmd"]) {
+    if service.contains_key("entrypoint") || command != json_strings(&image_config["Cmd"]) {
         service.strings("command", command);
     }
     for field in ["WorkingDir", "User", "StopSignal", "Healthcheck"] {
-        config.skip_if_equal(field, image[field].clone());
+        config.skip_if_equal(field, image_config[field].clone());
     }
-    if json_str(&image["WorkingDir"]).is_empty() {
+    if json_str(&image_config["WorkingDir"]).is_empty() {
         config.skip_if_equal("WorkingDir", "/");
     }
     // Compose cannot express a timeout of -1 (wait forever). That value is left in `config`, so that it is later
@@ -170,12 +173,14 @@ fn convert_process(config: &mut JsonFields, image: &Value, service: &mut YamlMap
 /// Builds `depends_on` from the label in which Compose 2 records dependencies as `db:service_healthy:false,…`.
 fn convert_depends_on(writer: &DraftWriter<'_>, member: &ApplicationMember) -> YamlMapBuilder {
     let mut depends_on = yaml_map();
-    let keys = writer.application.service_keys();
+    let service_keys = writer.application.service_keys();
     for entry in
         json_str(&member.json["Config"]["Labels"]["com.docker.compose.depends_on"]).split(',')
     {
         let mut parts = entry.split(':');
-        if let Some(key) = parts.next().filter(|key| keys.contains(key) && *key != member.key) {
+        if let Some(key) =
+            parts.next().filter(|key| service_keys.contains(key) && *key != member.key)
+        {
             depends_on.nested(
                 key,
                 yaml_map().string("condition", parts.next().unwrap_or("service_started")),

@@ -25,7 +25,7 @@ pub(super) fn report_daemon_settings(writer: &mut DraftWriter<'_>) {
             "Docker {reason}; here a container's users are the machine's, so the files in its mounts have the \
              wrong owners, and `--go` copies no data"
         );
-        writer.diagnostics.push(Diagnostic::new(Severity::NeedsYou, &[], text));
+        writer.diagnostics.push(Diagnostic::new(Severity::ActionRequired, &[], text));
     }
     if security_option(info, "no-new-privileges").is_some() {
         let text =

@@ -28,8 +28,8 @@ pub fn convert_deploy(
             "restart_policy",
             &mut spec.with_object("TaskTemplate.RestartPolicy", restart_policy),
         )
-        .nested("update_config", &mut spec.with_object("UpdateConfig", convert_rollout))
-        .nested("rollback_config", &mut spec.with_object("RollbackConfig", convert_rollout));
+        .nested("update_config", &mut spec.with_object("UpdateConfig", convert_update_config))
+        .nested("rollback_config", &mut spec.with_object("RollbackConfig", convert_update_config));
     let labels = &member.json["Spec"]["Labels"];
     if labels["swarm.cronjob.enable"] == "true" {
         report_cron_schedule(writer, json_str(&labels["swarm.cronjob.schedule"]));
@@ -76,22 +76,22 @@ fn has_completed(member: &ApplicationMember) -> bool {
 }
 
 fn report_cron_schedule(writer: &mut DraftWriter<'_>, schedule: &str) {
-    let fields: Vec<&str> = schedule.split_whitespace().collect();
+    let cron_fields: Vec<&str> = schedule.split_whitespace().collect();
     // A swarm-cronjob schedule may start with a seconds field, which the cluster's schedules do not have.
-    let converted = match fields.as_slice() {
+    let converted = match cron_fields.as_slice() {
         [seconds, rest @ ..] if rest.len() == 5 && seconds.parse::<u8>().is_ok() => rest.join(" "),
-        [_] | [_, _, _, _, _] => fields.join(" "),
+        [_] | [_, _, _, _, _] => cron_fields.join(" "),
         _ => "MINUTE HOUR DAY MONTH WEEKDAY".to_owned(),
     };
     let text = format!(
         "swarm-cronjob starts it at `{schedule}`, which the cluster does not read; make it with \
          `clusterctl service create --schedule \"{converted}\"`"
     );
-    writer.report(Severity::NeedsYou, &["deploy", "labels", "swarm.cronjob.schedule"], text);
+    writer.report(Severity::ActionRequired, &["deploy", "labels", "swarm.cronjob.schedule"], text);
 }
 
 fn convert_placement(writer: &mut DraftWriter<'_>, fields: &mut JsonFields) -> YamlMapBuilder {
-    // The Docker CLI copies the platforms from the image.
+    // `Platforms` is not a user setting: the Docker CLI copies it from the image.
     fields.skip(&["Platforms"]);
     let constraints = fields.take_strings("Constraints").into_iter();
     let constraints: Vec<String> =
@@ -119,28 +119,28 @@ fn convert_constraint(writer: &mut DraftWriter<'_>, original: String) -> String 
         .find_map(|operator| Some((operator, original.split_once(operator)?)));
     let Some((operator, (key, value))) = parsed else { return original };
     let (key, value) = (key.trim(), value.trim());
-    let path = |constraint| ["deploy", "placement", "constraints", constraint];
+    let constraint_path = |constraint| ["deploy", "placement", "constraints", constraint];
     if !key.eq_ignore_ascii_case("node.id") {
-        report_node_label(writer, Severity::NeedsYou, key, &path(&original));
+        report_node_label(writer, Severity::ActionRequired, key, &constraint_path(&original));
         return original;
     }
     let Some(node) = writer.docker.node(value) else {
         let text = "names a node that the Swarm does not have, and no node here has that id";
-        writer.report(Severity::NeedsYou, &path(&original), text);
+        writer.report(Severity::ActionRequired, &constraint_path(&original), text);
         return original;
     };
     let converted =
         format!("node.hostname{operator}{}", json_str(&node["Description"]["Hostname"]));
     writer.report(
         Severity::Note,
-        &path(&converted),
+        &constraint_path(&converted),
         format!("is `{original}` on Docker; nodes have other ids here"),
     );
     converted
 }
 
-/// Reports the node labels that `key` refers to. They belong to Swarm nodes, not to an application, and are not
-/// imported.
+/// Reports the Swarm nodes that have the label to which `key`, such as `node.labels.zone`, refers. Node labels belong
+/// to no application, so they are not imported.
 fn report_node_label(writer: &mut DraftWriter<'_>, severity: Severity, key: &str, path: &[&str]) {
     let (name, pointer, instruction) = match key.split_once(".labels.") {
         Some(("node", name)) => (name, "/Spec/Labels", "with `clusterctl node update --label-add`"),
@@ -193,7 +193,7 @@ fn restart_policy(fields: &mut JsonFields) -> YamlMapBuilder {
     policy
 }
 
-fn convert_rollout(fields: &mut JsonFields) -> YamlMapBuilder {
+fn convert_update_config(fields: &mut JsonFields) -> YamlMapBuilder {
     // Docker stores the ratio as a 32-bit float, while the cluster stores millionths.
     let ratio = fields.take("MaxFailureRatio").as_f64().filter(|ratio| *ratio > 0.0);
     let mut rollout = yaml_map();

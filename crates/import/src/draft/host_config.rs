@@ -47,32 +47,32 @@ const DEFAULT_SHM_BYTES: i64 = 64 << 20;
 
 pub fn convert_host_config(
     writer: &mut DraftWriter<'_>,
-    host: &mut JsonFields,
+    host_config: &mut JsonFields,
     service: &mut YamlMapBuilder,
 ) {
-    skip_defaults(&writer.docker.info, host);
-    let options = security_options(host);
+    skip_defaults(&writer.docker.info, host_config);
+    let options = security_options(host_config);
     service.unique_strings("security_opt", options);
     for (field, key) in BOOL_FIELDS {
-        service.flag(key, host.take_bool(field));
+        service.flag(key, host_config.take_bool(field));
     }
     for (field, key) in NUMBER_FIELDS {
-        service.number(key, host.take_nonzero(field));
+        service.number(key, host_config.take_nonzero(field));
     }
     for (field, key) in STRING_FIELDS {
-        service.string(key, host.take_string(field));
+        service.string(key, host_config.take_string(field));
     }
     for (field, key) in LIST_FIELDS {
-        service.unique_strings(key, host.take_strings(field));
+        service.unique_strings(key, host_config.take_strings(field));
     }
     let restart = match (
-        host.take_string("RestartPolicy.Name"),
-        host.take_nonzero("RestartPolicy.MaximumRetryCount"),
+        host_config.take_string("RestartPolicy.Name"),
+        host_config.take_nonzero("RestartPolicy.MaximumRetryCount"),
     ) {
         (name, Some(count)) if name == "on-failure" => format!("{name}:{count}"),
         (name, _) => name,
     };
-    let devices = host.map_items("Devices", |device| {
+    let devices = host_config.map_items("Devices", |device| {
         device.skip_if_equal("CgroupPermissions", "rwm");
         let parts = ["PathOnHost", "PathInContainer", "CgroupPermissions"]
             .map(|field| device.take_string(field));
@@ -80,70 +80,70 @@ pub fn convert_host_config(
     });
     service
         .string("restart", restart)
-        .cpu_cores("cpus", host.take_nonzero("NanoCpus"))
-        .bytes("mem_limit", host.take_nonzero("Memory"))
-        .bytes("mem_reservation", host.take_nonzero("MemoryReservation"))
-        .number("memswap_limit", host.take_nonzero("MemorySwap"))
-        .number("mem_swappiness", host.take_i64("MemorySwappiness"))
-        .bytes("shm_size", host.take_nonzero("ShmSize"))
+        .cpu_cores("cpus", host_config.take_nonzero("NanoCpus"))
+        .bytes("mem_limit", host_config.take_nonzero("Memory"))
+        .bytes("mem_reservation", host_config.take_nonzero("MemoryReservation"))
+        .number("memswap_limit", host_config.take_nonzero("MemorySwap"))
+        .number("mem_swappiness", host_config.take_i64("MemorySwappiness"))
+        .bytes("shm_size", host_config.take_nonzero("ShmSize"))
         .unique_strings("devices", devices)
-        .pairs("sysctls", host.take_pairs("Sysctls"))
-        .pairs("storage_opt", host.take_pairs("StorageOpt"))
-        .nested("ulimits", &mut process::ulimits(host))
+        .pairs("sysctls", host_config.take_pairs("Sysctls"))
+        .pairs("storage_opt", host_config.take_pairs("StorageOpt"))
+        .nested("ulimits", &mut process::ulimits(host_config))
         .nested(
             "logging",
             &mut process::logging(
-                &host.take_string("LogConfig.Type"),
-                host.take_pairs("LogConfig.Config"),
+                &host_config.take_string("LogConfig.Type"),
+                host_config.take_pairs("LogConfig.Config"),
             ),
         )
-        .nested("deploy", &mut device_requests(host));
+        .nested("deploy", &mut device_requests(host_config));
 }
 
 /// Consumes the fields that hold the daemon's default values.
-fn skip_defaults(info: &Value, host: &mut JsonFields) {
-    host.skip(&["ConsoleSize", "ContainerIDFile"]);
+fn skip_defaults(info: &Value, host_config: &mut JsonFields) {
+    host_config.skip(&["ConsoleSize", "ContainerIDFile"]);
     // With cgroup v2 the default is `private`, so `host` is an explicit choice and is reported.
-    host.skip_if_equal("CgroupnsMode", "private");
+    host_config.skip_if_equal("CgroupnsMode", "private");
     if info["CgroupVersion"] != "2" {
-        host.skip_if_equal("CgroupnsMode", "host");
+        host_config.skip_if_equal("CgroupnsMode", "host");
     }
-    host.skip_if_equal("IpcMode", "private");
-    host.skip_if_equal("IpcMode", "shareable");
-    host.skip_if_equal("Isolation", "default");
-    host.skip_if_equal("MemorySwappiness", -1);
-    host.skip_if_equal("RestartPolicy.Name", "no");
-    host.skip_if_equal("Runtime", "runc");
-    host.skip_if_equal("Runtime", "io.containerd.runc.v2");
-    host.skip_if_equal("ShmSize", DEFAULT_SHM_BYTES);
-    let memory = host.peek("Memory").as_i64().unwrap_or(0);
-    host.skip_if_equal("MemorySwap", memory.saturating_mul(2));
+    host_config.skip_if_equal("IpcMode", "private");
+    host_config.skip_if_equal("IpcMode", "shareable");
+    host_config.skip_if_equal("Isolation", "default");
+    host_config.skip_if_equal("MemorySwappiness", -1);
+    host_config.skip_if_equal("RestartPolicy.Name", "no");
+    host_config.skip_if_equal("Runtime", "runc");
+    host_config.skip_if_equal("Runtime", "io.containerd.runc.v2");
+    host_config.skip_if_equal("ShmSize", DEFAULT_SHM_BYTES);
+    let memory = host_config.peek("Memory").as_i64().unwrap_or(0);
+    host_config.skip_if_equal("MemorySwap", memory.saturating_mul(2));
     if memory == 0 || info["SwapLimit"] == false {
-        host.skip_if_equal("MemorySwap", -1);
+        host_config.skip_if_equal("MemorySwap", -1);
     }
 }
 
-fn security_options(host: &mut JsonFields) -> Vec<String> {
-    let mut options = host.take_strings("SecurityOpt");
-    let is_empty = |field| host.peek(field).as_array().is_some_and(Vec::is_empty);
+fn security_options(host_config: &mut JsonFields) -> Vec<String> {
+    let mut options = host_config.take_strings("SecurityOpt");
+    let is_empty = |field| host_config.peek(field).as_array().is_some_and(Vec::is_empty);
     if is_empty("MaskedPaths") && is_empty("ReadonlyPaths") {
         options.push("systempaths=unconfined".to_owned());
     }
     // Docker's default path lists grow with each release, so they cannot be compared exactly. A list counts as the
     // default if it has one well-known path and only paths below `/proc` and `/sys`.
     for (field, marker_path) in [("MaskedPaths", "/proc/kcore"), ("ReadonlyPaths", "/proc/sys")] {
-        let paths = json_strings(host.peek(field));
+        let paths = json_strings(host_config.peek(field));
         let is_kernel_path =
             |path: &String| path.starts_with("/proc/") || path.starts_with("/sys/");
         if paths.iter().any(|path| path == marker_path) && paths.iter().all(is_kernel_path) {
-            host.skip(&[field]);
+            host_config.skip(&[field]);
         }
     }
     options
 }
 
-fn device_requests(host: &mut JsonFields) -> YamlMapBuilder {
-    let devices = host.map_items("DeviceRequests", |request| {
+fn device_requests(host_config: &mut JsonFields) -> YamlMapBuilder {
+    let devices = host_config.map_items("DeviceRequests", |request| {
         let mut device = yaml_map();
         device
             .string("driver", request.take_string("Driver"))
@@ -154,8 +154,8 @@ fn device_requests(host: &mut JsonFields) -> YamlMapBuilder {
         };
         // Compose cannot express alternative capability sets. Several sets are left in `request`, so that they are
         // later reported as not converted.
-        if let [only] = json_array(request.peek("Capabilities")) {
-            device.strings("capabilities", json_strings(only));
+        if let [capability_set] = json_array(request.peek("Capabilities")) {
+            device.strings("capabilities", json_strings(capability_set));
             request.skip(&["Capabilities"]);
         }
         Some(device.build())
@@ -172,10 +172,10 @@ pub fn convert_ports(
     writer: &mut DraftWriter<'_>,
     member: &ApplicationMember,
     exposed: &Value,
-    host: &mut JsonFields,
+    host_config: &mut JsonFields,
     service: &mut YamlMapBuilder,
 ) {
-    let bindings = host.take("PortBindings");
+    let bindings = host_config.take("PortBindings");
     let mut mappings: Vec<(&str, &str, &str)> = Vec::new();
     for port in json_keys(&bindings) {
         mappings.extend(
@@ -184,7 +184,7 @@ pub fn convert_ports(
             }),
         );
     }
-    if host.take_bool("PublishAllPorts") {
+    if host_config.take_bool("PublishAllPorts") {
         mappings.extend(
             json_keys(exposed)
                 .filter(|port| json_array(&bindings[*port]).is_empty())
@@ -217,11 +217,11 @@ pub fn convert_ports(
 pub fn convert_links(
     writer: &DraftWriter<'_>,
     network_links: Vec<String>,
-    host: &mut JsonFields,
+    host_config: &mut JsonFields,
     service: &mut YamlMapBuilder,
 ) {
     let (mut internal, mut external) = (Vec::new(), Vec::new());
-    for link in network_links.into_iter().chain(host.take_strings("Links")) {
+    for link in network_links.into_iter().chain(host_config.take_strings("Links")) {
         let (name, alias) = link.split_once(':').unwrap_or((&link, &link));
         let (name, alias) =
             (name.trim_start_matches('/'), alias.rsplit('/').next().unwrap_or_default());

@@ -36,14 +36,14 @@ pub fn add_image(writer: &mut DraftWriter<'_>, name: &str, image: &Value) {
     writer.application.images.push(DockerImage { name: name.to_owned(), id, is_in_registry });
 }
 
-/// Returns a reference to the exact image that a container runs, whose tag may point to a newer image by now.
+/// Returns a reference to the exact image that a container runs. The tag in `name` may point to a newer image by now.
 pub fn pin_container_image(writer: &mut DraftWriter<'_>, name: &str, image: &Value) -> String {
     let id = json_str(&image["Id"]);
-    let is_id = |name: &str| {
+    let is_image_id = |name: &str| {
         id.trim_start_matches("sha256:").starts_with(name.trim_start_matches("sha256:"))
     };
     let name = match json_array(&image["RepoTags"]).first() {
-        Some(tag) if is_id(name) => json_str(tag),
+        Some(tag) if is_image_id(name) => json_str(tag),
         _ => name,
     };
     let pinned = match published_digest(name, image) {
@@ -55,18 +55,19 @@ pub fn pin_container_image(writer: &mut DraftWriter<'_>, name: &str, image: &Val
         let text = format!("{name} is no longer the image that the container runs");
         match pinned.contains('@') {
             true => writer.report(Severity::Note, &["image"], text),
-            // A newer version of the software may upgrade the data to a format that the old version cannot read.
+            // The migration would use the newer image, which may upgrade the data to a format that the old image cannot
+            // read.
             false if writer.docker.image(name).is_object() => {
                 let text = format!(
                     "{text}, and `--go` takes the later one; `docker tag {id} {name}` keeps this one"
                 );
-                writer.report(Severity::NeedsYou, &["image"], text);
+                writer.report(Severity::ActionRequired, &["image"], text);
             }
             false => writer.report(Severity::Difference, &["image"], text),
         }
-    } else if is_id(name) {
+    } else if is_image_id(name) {
         let text = format!("the image has no name; give it one with `docker tag {name} NAME`");
-        writer.report_generated_only(Severity::NeedsYou, &["image"], text);
+        writer.report_generated_only(Severity::ActionRequired, &["image"], text);
     }
     add_image(writer, &pinned, image);
     pinned

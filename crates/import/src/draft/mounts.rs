@@ -16,27 +16,27 @@ pub enum ComposeMount {
 }
 
 pub fn add_mounts(mounts: Vec<ComposeMount>, service: &mut YamlMapBuilder) {
-    let (mut long, mut tmpfs) = (Vec::new(), Vec::new());
+    let (mut volume_entries, mut tmpfs) = (Vec::new(), Vec::new());
     for mount in mounts {
         match mount {
-            ComposeMount::Long(node) => long.push(node),
+            ComposeMount::Long(node) => volume_entries.push(node),
             ComposeMount::Tmpfs(text) => tmpfs.push(text),
         }
     }
-    service.list("volumes", long).unique_strings("tmpfs", tmpfs);
+    service.list("volumes", volume_entries).unique_strings("tmpfs", tmpfs);
 }
 
 pub fn convert_container_mounts(
     writer: &mut DraftWriter<'_>,
     member: &ApplicationMember,
-    host: &mut JsonFields,
+    host_config: &mut JsonFields,
 ) -> Vec<ComposeMount> {
     // The container's top-level `Mounts` list has the mounts that resulted from these fields.
-    host.skip(&["Binds", "VolumesFrom", "VolumeDriver"]);
-    let tmpfs = host.take_pairs("Tmpfs");
+    host_config.skip(&["Binds", "VolumesFrom", "VolumeDriver"]);
+    let tmpfs = host_config.take_pairs("Tmpfs");
     let mut runtime_mounts: Vec<&Value> = json_array(&member.json["Mounts"]).iter().collect();
     runtime_mounts.sort_by_key(|mount| json_str(&mount["Destination"]));
-    let mut mounts = host.map_items("Mounts", |mount| {
+    let mut mounts = host_config.map_items("Mounts", |mount| {
         let target = json_str(mount.peek("Target")).trim_end_matches('/');
         let index = runtime_mounts.iter().position(|entry| entry["Destination"] == target);
         convert_mount(
@@ -104,7 +104,7 @@ pub fn convert_mount(
             .and_then(|runtime_mount| runtime_mount["Name"].as_str())
             .unwrap_or(&source)
             .to_owned();
-        source = volumes::volume_key(writer, &name, &target, mount);
+        source = volumes::declare_volume_once(writer, &name, &target, mount);
     }
     if kind == "bind" {
         report_bind_source(writer, &source, &target);
@@ -148,12 +148,12 @@ fn short_tmpfs_mount(
 }
 
 fn report_bind_source(writer: &mut DraftWriter<'_>, source: &str, target: &str) {
-    let root = json_str(&writer.docker.info["DockerRootDir"]);
+    let docker_root = json_str(&writer.docker.info["DockerRootDir"]);
     let system_paths =
         ["/dev", "/etc/localtime", "/etc/timezone", "/lib", "/proc", "/run", "/sys", "/var/run"];
     let source_is_under =
         |dir: &str| !dir.is_empty() && std::path::Path::new(source).starts_with(dir);
-    if source_is_under(root) {
+    if source_is_under(docker_root) {
         let text = format!("{source} is Docker's own, and has nothing of the cluster's containers");
         writer.report(Severity::Difference, &["volumes", target], text);
     } else if !writer.application.kind.is_swarm() && !system_paths.into_iter().any(source_is_under)

@@ -46,10 +46,10 @@ pub fn convert_service_networks(
     spec: &mut JsonFields,
     service: &mut YamlMapBuilder,
 ) {
-    let cluster_name = format!("{}_{}", writer.application.name, member.key);
-    if cluster_name != member.name {
+    let name_in_cluster = format!("{}_{}", writer.application.name, member.key);
+    if name_in_cluster != member.name {
         let text = format!(
-            "is called {cluster_name} here; in its networks {} leads to it, too",
+            "is called {name_in_cluster} here; in its networks {} leads to it, too",
             member.name
         );
         writer.report(Severity::Note, &[], text);
@@ -70,11 +70,13 @@ pub fn convert_service_networks(
             return None;
         }
         let mut aliases = attachment.take_strings("Aliases");
-        if cluster_name != member.name && network["Name"] != "host" {
+        if name_in_cluster != member.name && network["Name"] != "host" {
             aliases.push(member.name.clone());
         }
-        networks
-            .put(&network_key(writer, network), build_attachment(writer, network, aliases).build());
+        networks.put(
+            &declare_network_once(writer, network),
+            build_attachment(writer, network, aliases).build(),
+        );
         Some(())
     });
     service.nested("networks", &mut networks);
@@ -119,7 +121,7 @@ pub fn convert_container_networks(
                         "link_local_ips",
                         endpoint.take_strings("IPAMConfig.LinkLocalIPs"),
                     );
-                networks.put(&network_key(writer, network), attachment.build());
+                networks.put(&declare_network_once(writer, network), attachment.build());
             }
         }
         writer.report_unconverted(&["services", &member.key, "networks"], endpoint);
@@ -131,12 +133,12 @@ pub fn convert_container_networks(
 }
 
 fn network_mode(writer: &DraftWriter<'_>, mode: &str) -> String {
-    let Some(other) = mode.strip_prefix("container:") else {
+    let Some(target) = mode.strip_prefix("container:") else {
         return if ["host", "none"].contains(&mode) { mode } else { "bridge" }.to_owned();
     };
     let is_target = |json: &Value| {
-        json_str(&json["Name"]).trim_start_matches('/') == other
-            || json_str(&json["Id"]).starts_with(other)
+        json_str(&json["Name"]).trim_start_matches('/') == target
+            || json_str(&json["Id"]).starts_with(target)
     };
     if let Some(member) = writer.application.members.iter().find(|member| is_target(&member.json)) {
         return format!("service:{}", member.key);
@@ -144,7 +146,7 @@ fn network_mode(writer: &DraftWriter<'_>, mode: &str) -> String {
     let container = writer.docker.containers.iter().find(|json| is_target(json));
     format!(
         "container:{}",
-        container.map_or(other, |json| json_str(&json["Name"]).trim_start_matches('/'))
+        container.map_or(target, |json| json_str(&json["Name"]).trim_start_matches('/'))
     )
 }
 
@@ -165,7 +167,8 @@ fn build_attachment(
     attachment
 }
 
-fn network_key(writer: &mut DraftWriter<'_>, network: &Value) -> String {
+/// Declares the network on its first use, and returns its key in the Compose file.
+fn declare_network_once(writer: &mut DraftWriter<'_>, network: &Value) -> String {
     let name = json_str(&network["Name"]);
     let is_external = !writer.is_owned_by_app(&network["Labels"]);
     let preferred_key = if is_external { name } else { writer.strip_app_prefix(name) };
@@ -183,12 +186,12 @@ fn network_key(writer: &mut DraftWriter<'_>, network: &Value) -> String {
         if is_external {
             yaml_map().string("name", name).flag("external", true).build()
         } else {
-            declare_network(writer, key, network)
+            build_declaration(writer, key, network)
         }
     })
 }
 
-fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> YamlNode {
+fn build_declaration(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> YamlNode {
     let mut fields = JsonFields::new("Network", network);
     fields.skip(&["Id", "Created", "Scope", "Containers", "Peers", "Services", "Status"]);
     fields.skip_if_equal(
@@ -211,11 +214,12 @@ fn declare_network(writer: &mut DraftWriter<'_>, key: &str, network: &Value) -> 
         let (info, raw_config) = (&writer.docker.info, config.remaining());
         let is_preserved = subnets::is_preserved(info, writer.application, network, raw_config);
         let subnet = config.take_string("Subnet");
-        if let Some((start, _)) = subnet.split_once('/') {
-            let first = start.parse::<Ipv4Addr>().map(|start| Ipv4Addr::from(start.to_bits() | 1));
+        if let Some((base, _)) = subnet.split_once('/') {
+            let default_gateway =
+                base.parse::<Ipv4Addr>().map(|base| Ipv4Addr::from(base.to_bits() | 1));
             config.skip_if_equal(
                 "Gateway",
-                first.map_or(format!("{start}1"), |address| address.to_string()),
+                default_gateway.map_or(format!("{base}1"), |address| address.to_string()),
             );
         }
         is_preserved.then(|| yaml_map().string("subnet", subnet).build())

@@ -8,8 +8,8 @@ use crate::Severity;
 use crate::fields::{JsonFields, json_strings};
 use crate::tree::{YamlMapBuilder, yaml_map};
 
-/// Converts environment variables. If `includes_image_env` is set, the image's own variables are omitted: Docker copies
-/// them into a container's list.
+/// Converts environment variables. `includes_image_env` is true for a plain container, whose `variables` also contain
+/// the image's own variables. These are omitted.
 pub fn convert_environment(
     writer: &mut DraftWriter<'_>,
     variables: Vec<String>,
@@ -18,10 +18,13 @@ pub fn convert_environment(
     service: &mut YamlMapBuilder,
 ) {
     let image_env = json_strings(&image["Config"]["Env"]);
-    let name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
+    let variable_name = |pair: &str| pair.split('=').next().unwrap_or_default().to_owned();
     let mut pairs = Vec::new();
     for (index, variable) in variables.iter().enumerate() {
-        if variables[index + 1..].iter().any(|later| name(later) == name(variable)) {
+        if variables[index + 1..]
+            .iter()
+            .any(|later| variable_name(later) == variable_name(variable))
+        {
             continue;
         }
         match variable.split_once('=') {
@@ -29,7 +32,9 @@ pub fn convert_environment(
             Some((key, value)) => pairs.push((key.to_owned(), value.to_owned())),
             // A name without a value unsets the variable on Docker. It cannot be written to a Compose file, where it
             // would take its value from the shell, so the difference is reported.
-            None if image.is_null() || image_env.iter().any(|pair| name(pair) == *variable) => {
+            None if image.is_null()
+                || image_env.iter().any(|pair| variable_name(pair) == *variable) =>
+            {
                 let text =
                     format!("{variable} is unset on Docker; here it has the image's value, if any");
                 writer.report(Severity::Difference, &["environment"], text);
@@ -48,18 +53,18 @@ pub fn convert_environment(
 }
 
 pub fn healthcheck(check: &mut JsonFields) -> YamlMapBuilder {
-    let mut map = yaml_map();
-    map.strings("test", check.take_strings("Test"));
+    let mut healthcheck = yaml_map();
+    healthcheck.strings("test", check.take_strings("Test"));
     for (field, key) in [
         ("Interval", "interval"),
         ("Timeout", "timeout"),
         ("StartPeriod", "start_period"),
         ("StartInterval", "start_interval"),
     ] {
-        map.duration(key, check.take_nonzero(field));
+        healthcheck.duration(key, check.take_nonzero(field));
     }
-    map.number("retries", check.take_nonzero("Retries"));
-    map
+    healthcheck.number("retries", check.take_nonzero("Retries"));
+    healthcheck
 }
 
 pub fn ulimits(fields: &mut JsonFields) -> YamlMapBuilder {

@@ -68,7 +68,7 @@ fn convert_process(
     images::add_image(writer, &name, image);
     service.string("image", &name);
     match container.take_strings("Command").as_slice() {
-        [only] if only.is_empty() => service.put("entrypoint", new_node(Yaml::List(Vec::new()))),
+        [word] if word.is_empty() => service.put("entrypoint", new_node(Yaml::List(Vec::new()))),
         words => service.strings("entrypoint", words),
     };
     service.strings("command", container.take_strings("Args"));
@@ -125,7 +125,8 @@ fn security_options(privileges: &mut JsonFields) -> Vec<String> {
             options.push(format!("{key}=unconfined"));
         }
     }
-    // The cluster does not use SELinux labels, so the other fields of the context stay unconsumed and are reported.
+    // The cluster does not use SELinux labels, so the other fields of `SELinuxContext` stay unconsumed and are
+    // reported.
     if privileges.take_bool("SELinuxContext.Disable") {
         options.push("label=disable".to_owned());
     }

@@ -36,7 +36,8 @@ pub(super) fn is_preserved(
         || is_referenced(application, network, subnet)
 }
 
-/// Reports each subnet that is not preserved, and each of its addresses that a setting mentions.
+/// Reports each subnet that is not preserved, and each address in such a subnet that the application's settings
+/// mention.
 ///
 /// Settings often contain addresses that Docker assigned, especially the gateway, to reach the host or to name a
 /// trusted proxy.
@@ -45,14 +46,14 @@ pub(super) fn report_dropped_subnets(writer: &mut DraftWriter<'_>, key: &str, ne
     let dropped =
         ipam_configs(network).filter(|config| !is_preserved(info, application, network, config));
     for subnet in dropped.map(|config| json_str(&config["Subnet"])) {
-        let Some((start, bits)) = parse_ipv4_cidr(subnet) else { continue };
+        let Some((base, prefix_len)) = parse_ipv4_cidr(subnet) else { continue };
         let note = format!(
             "the subnet {subnet} looks like Docker's own choice, so the cluster chooses another unless \
              `ipam.config` names it; check whether a file such as pg_hba.conf relies on it"
         );
         writer.diagnostics.push(Diagnostic::new(Severity::Note, &["networks", key], note));
         let is_in_subnet = |address: &Ipv4Addr| {
-            address.to_bits() != start && (address.to_bits() ^ start).leading_zeros() >= bits
+            address.to_bits() != base && (address.to_bits() ^ base).leading_zeros() >= prefix_len
         };
         let mut mentioned = BTreeSet::new();
         for ApplicationMember { json, .. } in &application.members {
@@ -82,13 +83,13 @@ fn ipam_configs(network: &Value) -> impl Iterator<Item = &Value> {
 
 /// Returns the base address and the prefix length, or `None` if the subnet is not IPv4.
 fn parse_ipv4_cidr(subnet: &str) -> Option<(u32, u32)> {
-    let (start, bits) = subnet.split_once('/')?;
-    Some((start.parse::<Ipv4Addr>().ok()?.to_bits(), bits.parse().ok()?))
+    let (base, prefix_len) = subnet.split_once('/')?;
+    Some((base.parse::<Ipv4Addr>().ok()?.to_bits(), prefix_len.parse().ok()?))
 }
 
 /// Whether Docker could have allocated the subnet from one of its default address pools.
 fn is_from_default_pool(info: &Value, subnet: &str) -> bool {
-    let Some((start, bits)) = parse_ipv4_cidr(subnet) else { return false };
+    let Some((base, prefix_len)) = parse_ipv4_cidr(subnet) else { return false };
     let swarm = &info["Swarm"]["Cluster"];
     let swarm_pools = json_array(&swarm["DefaultAddrPool"])
         .iter()
@@ -98,19 +99,20 @@ fn is_from_default_pool(info: &Value, subnet: &str) -> bool {
         .map(|pool| (json_str(&pool["Base"]), pool["Size"].as_u64()));
     let builtin_pools =
         [("10.0.0.0/8", Some(24)), ("172.16.0.0/12", Some(16)), ("192.168.0.0/16", Some(20))];
-    swarm_pools.chain(daemon_pools).chain(builtin_pools).any(|(pool, size)| {
-        parse_ipv4_cidr(pool).is_some_and(|(first, pool_bits)| {
+    swarm_pools.chain(daemon_pools).chain(builtin_pools).any(|(pool, subnet_prefix_len)| {
+        parse_ipv4_cidr(pool).is_some_and(|(pool_base, pool_prefix_len)| {
             // Docker allocates subnets in order, and few installations have more than 256 networks, so only the first
             // 256 subnets of a pool count as automatic.
-            let max_offset = 1_u64 << 32_u32.saturating_sub(pool_bits.max(bits.saturating_sub(8)));
-            size == Some(bits.into())
-                && start.checked_sub(first).is_some_and(|offset| u64::from(offset) < max_offset)
+            let max_offset =
+                1_u64 << 32_u32.saturating_sub(pool_prefix_len.max(prefix_len.saturating_sub(8)));
+            subnet_prefix_len == Some(prefix_len.into())
+                && base.checked_sub(pool_base).is_some_and(|offset| u64::from(offset) < max_offset)
         })
     })
 }
 
-/// Whether a container has a static address in the network, or a setting mentions the subnet, as a list of trusted
-/// proxies does.
+/// Whether a container has a static address in the network, or a setting (such as a list of trusted proxies) mentions
+/// the subnet.
 fn is_referenced(application: &Application, network: &Value, subnet: &str) -> bool {
     application.members.iter().any(|ApplicationMember { json, .. }| {
         let static_config =

@@ -13,9 +13,9 @@ use crate::{DockerSnapshot, DockerVolume, Severity, VolumeLocation};
 
 const MAX_VOLUME_NAME_LEN: usize = 63;
 
-/// Returns the Compose key of the volume that a mount uses, or an empty string if each task gets a new anonymous
-/// volume.
-pub fn volume_key(
+/// Declares the volume that a mount uses, and returns its Compose key. Returns an empty string if each task gets a new
+/// anonymous volume.
+pub fn declare_volume_once(
     writer: &mut DraftWriter<'_>,
     name: &str,
     target: &str,
@@ -32,7 +32,7 @@ pub fn volume_key(
         writer.strip_app_prefix(name).to_owned()
     };
     let key = writer.declare_once("volumes", name, &preferred_key, |writer, key| {
-        declare_volume(writer, key, name, mount)
+        build_declaration(writer, key, name, mount)
     });
     // These options apply only to the mount that creates the volume.
     mount.skip(&["VolumeOptions.Labels", "VolumeOptions.DriverConfig"]);
@@ -43,7 +43,7 @@ fn is_anonymous(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-fn declare_volume(
+fn build_declaration(
     writer: &mut DraftWriter<'_>,
     key: &str,
     docker_name: &str,
@@ -78,7 +78,7 @@ fn declare_volume(
     if name.contains("{{") {
         let text = "each task has a volume of its own name on Docker, whose data is not moved; write one \
                     name, of which each replica gets a part";
-        report(Severity::NeedsYou, text.to_owned());
+        report(Severity::ActionRequired, text.to_owned());
     } else if slug(&name, MAX_VOLUME_NAME_LEN) != name {
         let full_name = format!("{}_{key}", writer.application.name);
         name = if full_name.len() > MAX_VOLUME_NAME_LEN {
@@ -94,7 +94,7 @@ fn declare_volume(
     }
     if driver != "local" {
         report(
-            Severity::NeedsYou,
+            Severity::ActionRequired,
             format!("its data is with the plugin {driver}, and is not moved"),
         );
     }
@@ -106,13 +106,7 @@ fn declare_volume(
     let has_local_dir = driver == "local" && options.iter().all(|(key, _)| key != "device");
     let locations = if has_local_dir { find_locations(writer, docker_name) } else { Vec::new() };
     let docker_name = docker_name.to_owned();
-    writer.application.volumes.push(DockerVolume {
-        name,
-        docker_name,
-        driver,
-        options,
-        holders: locations,
-    });
+    writer.application.volumes.push(DockerVolume { name, docker_name, driver, options, locations });
     declaration.build()
 }
 

@@ -57,16 +57,16 @@ mod tests {
     fn changed_files_are_found_regardless_of_mtime() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path();
-        let time = |name: &str| change_time_ms(&fs::metadata(root.join(name)).unwrap());
+        let ctime_ms = |name: &str| change_time_ms(&fs::metadata(root.join(name)).unwrap());
         fs::create_dir(root.join(".git")).unwrap();
         for name in [".git/HEAD", "compose.yaml", "untouched"] {
             fs::write(root.join(name), "old").unwrap();
         }
-        let migrated_at = time("untouched");
+        let migrated_at = ctime_ms("untouched");
         assert!(changed_since(root, migrated_at, 10).unwrap().is_empty());
 
         // The file system's clock advances in ticks.
-        while time("compose.yaml") <= migrated_at {
+        while ctime_ms("compose.yaml") <= migrated_at {
             fs::write(root.join("compose.yaml"), "new").unwrap();
         }
         fs::write(root.join(".git/HEAD"), "new").unwrap();

@@ -23,8 +23,8 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// Returns the helper image's name, which cannot exist in any registry. It avoids `localhost`, because workers would
-/// give such an image a second name.
+/// Returns the helper image's name, whose host `registry.invalid` cannot exist. The host is not `localhost`, because
+/// workers would give such an image a second name.
 pub fn image_name(application: &str) -> String {
     format!("registry.invalid/clusterctl-import:{application}")
 }
@@ -80,16 +80,21 @@ pub(super) fn strip_after_segments(executable: &[u8]) -> &[u8] {
         usize::try_from(bytes.iter().rev().fold(0, |value, byte| value << 8 | u64::from(*byte)))
             .ok()
     };
-    let end = || {
+    let segments_end = || {
         executable.starts_with(b"\x7fELF\x02\x01").then_some(())?;
-        let (table, size, count) = (read_uint(0x20, 8)?, read_uint(0x36, 2)?, read_uint(0x38, 2)?);
-        (0..count).try_fold(table.checked_add(size * count)?, |end, index| {
-            let entry = table + index * size;
-            let (offset, length) = (read_uint(entry + 0x08, 8)?, read_uint(entry + 0x20, 8)?);
-            Some(end.max(offset.checked_add(length)?))
-        })
+        // The ELF header has the offset of the program header table, the size of one entry, and the number of entries.
+        let (header_table, header_size, header_count) =
+            (read_uint(0x20, 8)?, read_uint(0x36, 2)?, read_uint(0x38, 2)?);
+        (0..header_count).try_fold(
+            header_table.checked_add(header_size * header_count)?,
+            |end, index| {
+                let header = header_table + index * header_size;
+                let (offset, length) = (read_uint(header + 0x08, 8)?, read_uint(header + 0x20, 8)?);
+                Some(end.max(offset.checked_add(length)?))
+            },
+        )
     };
-    end().and_then(|end| executable.get(..end)).unwrap_or(executable)
+    segments_end().and_then(|end| executable.get(..end)).unwrap_or(executable)
 }
 
 fn append_file(archive: &mut tar::Builder<Vec<u8>>, path: &str, bytes: &[u8]) -> io::Result<()> {

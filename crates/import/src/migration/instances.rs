@@ -66,12 +66,13 @@ pub enum MountSource {
     Unresolved,
 }
 
-/// Returns an instance for each container of the application, or for each of its services' [`tasks_locating_data`].
+/// Returns an instance for each of the application's plain containers. For a Swarm application, returns an instance for
+/// each task that [`tasks_with_data`] selects.
 pub fn list_instances(
     application: &Application,
     env: &DockerEnvironment,
 ) -> Vec<ContainerInstance> {
-    let mut result = Vec::new();
+    let mut instances = Vec::new();
     for member in &application.members {
         let instance = |host, is_running, mounts, all_mounts_known| ContainerInstance {
             key: member.key.clone(),
@@ -83,7 +84,7 @@ pub fn list_instances(
         };
         if !application.kind.is_swarm() {
             let mounts = container_mounts(&member.json, application);
-            result.push(instance(
+            instances.push(instance(
                 env.local_host(),
                 specs::is_container_active(&member.json),
                 mounts,
@@ -91,11 +92,11 @@ pub fn list_instances(
             ));
             continue;
         }
-        for task in tasks_locating_data(member) {
+        for task in tasks_with_data(member) {
             let (host, is_running) =
                 (env.host_by_node_id(json_str(&task["NodeID"])), specs::is_task_active(task));
             let spec = &task["Spec"]["ContainerSpec"];
-            result.push(match env.containers.get(task_container_id(task)) {
+            instances.push(match env.containers.get(task_container_id(task)) {
                 Some(json) => instance(host, is_running, container_mounts(json, application), true),
                 None => {
                     let image = env.images.get(json_str(&spec["Image"]));
@@ -106,12 +107,12 @@ pub fn list_instances(
             });
         }
     }
-    result
+    instances
 }
 
 /// Returns the tasks that show where a service stores its data: the active tasks, or else the latest task that had a
 /// container.
-pub fn tasks_locating_data(member: &ApplicationMember) -> Vec<&Value> {
+pub fn tasks_with_data(member: &ApplicationMember) -> Vec<&Value> {
     let started = || member.tasks.iter().filter(|task| !task_container_id(task).is_empty());
     let running: Vec<&Value> = started().filter(|task| specs::is_task_active(task)).collect();
     if running.is_empty() {
@@ -201,16 +202,20 @@ fn spec_mounts(
         };
         Some(InstanceMount { target: normalize_target(json_str(&mount["Target"])), source })
     };
-    let explicit = json_array(&spec["Mounts"]);
-    let declared = image.and_then(|image| image["Config"]["Volumes"].as_object());
-    let declared =
-        declared.into_iter().flat_map(|volumes| volumes.keys()).map(|path| normalize_target(path));
-    let anonymous = declared
+    let explicit_mounts = json_array(&spec["Mounts"]);
+    let image_volumes = image.and_then(|image| image["Config"]["Volumes"].as_object());
+    let image_volumes = image_volumes
+        .into_iter()
+        .flat_map(|volumes| volumes.keys())
+        .map(|path| normalize_target(path));
+    let anonymous = image_volumes
         .filter(|target| {
-            explicit.iter().all(|mount| normalize_target(json_str(&mount["Target"])) != *target)
+            explicit_mounts
+                .iter()
+                .all(|mount| normalize_target(json_str(&mount["Target"])) != *target)
         })
         .map(|target| InstanceMount { target, source: MountSource::Unresolved });
-    explicit.iter().filter_map(to_mount).chain(anonymous).collect()
+    explicit_mounts.iter().filter_map(to_mount).chain(anonymous).collect()
 }
 
 /// Returns the source of a volume whose driver or options store the data outside Docker's volume directory.
@@ -244,7 +249,8 @@ pub struct ClusterWorker {
 }
 
 impl DockerHost {
-    /// Returns the name of the worker on this host. Matches by address first, then by locality, then by hostname.
+    /// Returns the name of the worker on this host. Matches by address first, then by both being local, then by
+    /// hostname.
     pub fn find_worker<'a>(&self, workers: &'a [ClusterWorker]) -> Option<&'a str> {
         let find_unique = |predicate: &dyn Fn(&ClusterWorker) -> bool| {
             let mut matching = workers.iter().filter(|worker| predicate(worker));

@@ -1,12 +1,12 @@
 //! Mirrors a directory tree, including contents, owners, modes, times, extended attributes, links and deletions.
 //!
-//! A file with the same size and modification time is considered unchanged, as in the `rsync` run that imported it. For
-//! other files, only the blocks that differ are written. A file's modification time is set only after its content is
-//! synced, so a run can be repeated after a kill or a power loss.
+//! A file with the same size and modification time is considered unchanged. The `rsync` run that copied the data into
+//! the cluster uses the same rule. For other files, only the blocks that differ are written. A file's modification time
+//! is set only after its content is synced, so a run can be repeated after a kill or a power loss.
 //!
 //! *Assumes* that no other process writes to the source, or to a target file while it is being copied.
-//! [`ChangeProtection`] preserves other changes in the target. Symbolic links are never followed; sockets and devices
-//! are not copied.
+//! [`ChangeProtection`] backs up target files that the user has changed. Symbolic links are never followed; sockets and
+//! devices are not copied.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsString;
@@ -122,8 +122,8 @@ impl MirrorState {
             result => Some(result?),
         };
         let first_link = self.first_link_paths.get(&inode_id(&source)).cloned();
-        if let Some(old) = &target
-            && self.prepare_target(from, &source, to, old, first_link.as_deref())?
+        if let Some(existing) = &target
+            && self.prepare_target(from, &source, to, existing, first_link.as_deref())?
         {
             target = None;
         }
@@ -131,7 +131,7 @@ impl MirrorState {
             return self.mirror_dir(from, to, target.is_some()).map(Some);
         }
         let needs_write = kind.is_file()
-            && !target.as_ref().is_some_and(|old| has_same_size_and_mtime(&source, old));
+            && !target.as_ref().is_some_and(|existing| has_same_size_and_mtime(&source, existing));
         match (first_link, &target) {
             (Some(_), Some(_)) => return Ok(None),
             (Some(first_link), None) => return fs::hard_link(first_link, to).map(|()| None),
@@ -155,21 +155,21 @@ impl MirrorState {
         copy_metadata(from, &source, to).map(|()| None)
     }
 
-    /// Backs up the target if the copy would destroy a change in it, or removes it if it cannot be updated in place.
-    /// Returns whether the target is gone.
+    /// Moves the target to a backup if the copy would destroy a user's change in it. Otherwise removes the target if it
+    /// cannot be updated in place. Returns whether the target is gone.
     fn prepare_target(
         &mut self,
         from: &Path,
         source: &Metadata,
         to: &Path,
-        old: &Metadata,
+        existing: &Metadata,
         first_link: Option<&Path>,
     ) -> io::Result<bool> {
-        self.protection.record_and_check_change(to, old);
-        let is_reusable = self.can_reuse_target(from, source, to, old, first_link)?;
-        let are_files = source.is_file() && old.is_file();
+        self.protection.record_and_check_change(to, existing);
+        let is_reusable = self.can_reuse_target(from, source, to, existing, first_link)?;
+        let are_files = source.is_file() && existing.is_file();
         let is_overwritten =
-            are_files && first_link.is_none() && !has_same_size_and_mtime(source, old);
+            are_files && first_link.is_none() && !has_same_size_and_mtime(source, existing);
         if is_reusable && !is_overwritten {
             return Ok(false);
         }
@@ -191,18 +191,20 @@ impl MirrorState {
         from: &Path,
         source: &Metadata,
         to: &Path,
-        old: &Metadata,
+        existing: &Metadata,
         first_link: Option<&Path>,
     ) -> io::Result<bool> {
         Ok(match first_link {
-            _ if old.file_type() != source.file_type() => false,
-            _ if old.is_dir() => true,
-            Some(first_link) => inode_id(&fs::symlink_metadata(first_link)?) == inode_id(old),
-            None if old.is_symlink() && fs::read_link(from)? != fs::read_link(to)? => false,
-            // The target's other hard links must not change with it: they may be separate files in the source, or be
-            // outside the tree.
-            None if old.nlink() > 1 => {
-                has_same_size_and_mtime(source, old) && self.claimed_inodes.insert(inode_id(old))
+            _ if existing.file_type() != source.file_type() => false,
+            _ if existing.is_dir() => true,
+            Some(first_link) => inode_id(&fs::symlink_metadata(first_link)?) == inode_id(existing),
+            None if existing.is_symlink() && fs::read_link(from)? != fs::read_link(to)? => false,
+            // A write to the target would also change its other hard links, which may be separate files in the source,
+            // or be outside the tree. Reuse it only if it needs no write and no other source file has claimed its
+            // inode.
+            None if existing.nlink() > 1 => {
+                has_same_size_and_mtime(source, existing)
+                    && self.claimed_inodes.insert(inode_id(existing))
             }
             None => true,
         })
@@ -309,8 +311,8 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Copies the owner, extended attributes, mode and times. The owner comes first, because `chown` clears the setuid bit
 /// and file capabilities.
 fn copy_metadata(from: &Path, source: &Metadata, to: &Path) -> io::Result<()> {
-    let old = fs::symlink_metadata(to)?;
-    if (old.uid(), old.gid()) != (source.uid(), source.gid()) {
+    let existing = fs::symlink_metadata(to)?;
+    if (existing.uid(), existing.gid()) != (source.uid(), source.gid()) {
         std::os::unix::fs::lchown(to, Some(source.uid()), Some(source.gid()))?;
     }
     if !source.is_symlink() {

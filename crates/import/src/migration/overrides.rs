@@ -35,13 +35,14 @@ pub struct ServiceOverride {
     pub volumes: BTreeSet<String>,
     /// The workers that the service is pinned to, because it uses paths, devices or ports of their hosts.
     pub pinned_workers: BTreeSet<String>,
-    /// Whether `restart` must be written, because adding a `deploy` key would change the default restart policy.
+    /// Whether `restart` must be set explicitly, because the `deploy` key that pins the service would change its
+    /// default restart policy.
     pub needs_explicit_restart: bool,
     pub image: Option<String>,
 }
 
-/// Computes the overrides for a stack. `sole_host` is the host on which Docker would start a service that has no
-/// container now, if only one host is possible.
+/// Computes the overrides for a stack. `sole_host` is set if Docker has only one host for the application. It lets a
+/// service be pinned even if the service currently has no container.
 pub fn compute_overrides(
     stack: &Stack,
     instances: &[ContainerInstance],

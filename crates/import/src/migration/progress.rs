@@ -26,40 +26,46 @@ const FORMAT_VERSION: u64 = 1;
 pub struct MigrationProgress {
     pub phase: MigrationPhase,
     /// The cluster's ID. A migration can resume only against the same cluster.
-    pub cluster: String,
+    #[serde(rename = "cluster")]
+    pub cluster_id: String,
     /// The ID of the Swarm or Docker daemon. A migration can resume only against the same one.
-    pub docker: String,
+    #[serde(rename = "docker")]
+    pub docker_id: String,
     pub kind: ApplicationKind,
     /// The application's Swarm services or containers, as they were before they were stopped.
     pub members: Vec<ApplicationMember>,
     /// The ID of the Swarm node that has the anonymous volumes.
     pub node_id: String,
     /// The Docker data directories that are copied into volumes.
-    pub folders: Vec<DataDir>,
+    #[serde(rename = "folders")]
+    pub data_dirs: Vec<DataDir>,
     /// The dependencies between the application's services. Release 0.3.0 did not record them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub depends_on: ServiceDependencies,
     /// The names of the application's services in the cluster.
     pub services: Vec<String>,
     /// The arguments for `stack deploy`, which the user also needs for later deploys.
-    pub deploy: Vec<String>,
+    #[serde(rename = "deploy")]
+    pub deploy_args: Vec<String>,
     /// An override file that pins the images that ran on Docker by digest. Only the migration's own deploy uses it.
-    pub digests: Option<PathBuf>,
+    #[serde(rename = "digests")]
+    pub digests_file: Option<PathBuf>,
     /// The time at which the application had stopped on Docker, in milliseconds since the epoch. Changes to Docker's
     /// directories after this time may be missing from the cluster. Release 0.3.0 did not record this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stopped_at_ms: Option<u64>,
-    /// The directories, by [`DataDir::location`], that the rollback of a failed migration does not overwrite, because
-    /// files in them were changed.
+    /// The directories, by [`DataDir::location`], that the rollback of a failed migration skips, because files in them
+    /// were changed after the application stopped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub kept_folders: Vec<String>,
+    #[serde(rename = "kept_folders")]
+    pub skipped_dirs: Vec<String>,
 }
 
 impl MigrationProgress {
     /// Returns the directories that receive the cluster's data during a rollback.
     pub fn dirs_to_copy_back(&self) -> Vec<DataDir> {
-        let is_copied = |dir: &&DataDir| !self.kept_folders.contains(&dir.location());
-        self.folders.iter().filter(is_copied).cloned().collect()
+        let is_copied = |dir: &&DataDir| !self.skipped_dirs.contains(&dir.location());
+        self.data_dirs.iter().filter(is_copied).cloned().collect()
     }
 
     /// Returns the time after which changes to Docker's directories may be missing from the cluster. If it was not
@@ -78,19 +84,19 @@ impl MigrationProgress {
 const PROGRESS_FILES: [&str; 2] =
     [<MigrationProgress as StateFile>::FILE_NAME, <CopiedObjects as StateFile>::FILE_NAME];
 
-/// Returns the paths of the progress files relative to `root`, if the migration's canonical directory `dir` is inside
-/// `root`.
-pub fn progress_files_within(root: &Path, dir: &Path) -> Vec<PathBuf> {
-    // The path may exist only on another host.
+/// Returns the paths of the progress files relative to `root`, or no paths if `migration_dir` is outside `root`.
+/// `migration_dir` must be canonical.
+pub fn progress_files_within(root: &Path, migration_dir: &Path) -> Vec<PathBuf> {
+    // `root` may exist only on another host, in which case it cannot be canonicalized.
     let root = root.canonicalize().unwrap_or_else(|_| root.to_owned());
-    let Ok(relative) = dir.strip_prefix(root) else { return Vec::new() };
+    let Ok(relative) = migration_dir.strip_prefix(root) else { return Vec::new() };
     PROGRESS_FILES.iter().map(|name| relative.join(name)).collect()
 }
 
-/// Whether `path` is the migration's directory `dir` or one of its progress files. `dir` may be inside a project
-/// directory that a container mounts.
-pub fn is_progress_path(path: &Path, dir: &Path) -> bool {
-    path == dir || PROGRESS_FILES.iter().any(|name| path == dir.join(name))
+/// Whether `path` is `migration_dir` or one of its progress files. `migration_dir` may be inside a project directory
+/// that a container mounts.
+pub fn is_progress_path(path: &Path, migration_dir: &Path) -> bool {
+    path == migration_dir || PROGRESS_FILES.iter().any(|name| path == migration_dir.join(name))
 }
 
 /// Converts a time to milliseconds since the epoch.
@@ -105,13 +111,15 @@ pub enum MigrationPhase {
     /// Docker's containers are being stopped.
     Stopping,
     /// Docker's containers have stopped, and the final changes are being copied.
-    Finishing,
+    #[serde(rename = "finishing")]
+    FinalSync,
     /// The stack is being deployed. From this phase on, the cluster may have data that Docker lacks.
     Starting,
     /// The application runs in the cluster.
     Moved,
     /// The rollback has started, and the stack is being removed from the cluster.
-    Leaving,
+    #[serde(rename = "leaving")]
+    RemovingStack,
     /// Docker's directories are being overwritten, and are inconsistent until the copy completes.
     CopyingBack,
     /// Docker's containers are being started. From this phase on, the migration must not write to their directories.
@@ -120,12 +128,12 @@ pub enum MigrationPhase {
 
 impl MigrationPhase {
     pub fn is_rollback(self) -> bool {
-        matches!(self, Self::Leaving | Self::CopyingBack | Self::Restoring)
+        matches!(self, Self::RemovingStack | Self::CopyingBack | Self::Restoring)
     }
 
     /// Whether the cluster may have data that Docker lacks.
     pub fn cluster_may_have_newer_data(self) -> bool {
-        matches!(self, Self::Starting | Self::Moved | Self::Leaving | Self::CopyingBack)
+        matches!(self, Self::Starting | Self::Moved | Self::RemovingStack | Self::CopyingBack)
     }
 }
 
@@ -134,9 +142,10 @@ impl MigrationPhase {
 pub struct CopiedObjects {
     /// Maps each image name to its ID on Docker and its digest in the cluster.
     pub images: BTreeMap<String, (String, String)>,
-    /// The cluster volumes that hold only data that Docker also has, with their creation times. The next migration
+    /// The cluster volumes whose data Docker also has in full, as a map from name to creation time. The next migration
     /// replaces these volumes.
-    pub spare_volumes: BTreeMap<String, u64>,
+    #[serde(rename = "spare_volumes")]
+    pub replaceable_volumes: BTreeMap<String, u64>,
 }
 
 /// A versioned JSON state file in the application's directory.

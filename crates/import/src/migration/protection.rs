@@ -26,7 +26,8 @@ pub struct ChangeProtection {
     /// replaces one link, the file's ctime advances, so without this record its other links would look changed by the
     /// user.
     unchanged_links: BTreeSet<(u64, u64, i64, i64)>,
-    /// Directories that may have been renamed into place, which does not update the change times of their files.
+    /// Directories that may have been renamed after `since_ms`. A rename does not update the ctime of the files inside,
+    /// so all of them count as changed.
     renamed_dirs: BTreeSet<PathBuf>,
 }
 
@@ -56,11 +57,11 @@ impl ChangeProtection {
             }
             return is_changed;
         }
-        let link = (metadata.dev(), metadata.ino(), seconds, nanoseconds);
+        let link_id = (metadata.dev(), metadata.ino(), seconds, nanoseconds);
         if !is_changed && metadata.nlink() > 1 {
-            self.unchanged_links.insert(link);
+            self.unchanged_links.insert(link_id);
         }
-        is_changed && !self.unchanged_links.contains(&link)
+        is_changed && !self.unchanged_links.contains(&link_id)
     }
 
     /// Whether `path` or anything below it has changed.

@@ -48,8 +48,8 @@ pub fn stopped_spec(service: &Value, dir: &str) -> Value {
     spec
 }
 
-/// Returns the original spec, with the ports that the Swarm had assigned. A new task would get new anonymous volumes,
-/// so the `preserved` volumes are mounted by name, and the service is pinned to their node.
+/// Returns the service's spec from before the migration, with the ports that the Swarm had assigned. A new task would
+/// get new anonymous volumes, so the `preserved` volumes are mounted by name, and the service is pinned to their node.
 pub fn restored_spec(service: &Value, preserved: &[&AnonymousVolume], node_id: &str) -> Value {
     let mut spec = service["Spec"].clone();
     let ports = spec.pointer_mut("/EndpointSpec/Ports").and_then(Value::as_array_mut);
@@ -77,22 +77,22 @@ pub fn restored_spec(service: &Value, preserved: &[&AnonymousVolume], node_id: &
 /// start a new task on any node with an empty volume. Returns `None` if the service's constraints already select its
 /// nodes.
 pub fn node_to_pin<'a>(member: &'a ApplicationMember, dirs: &[DataDir]) -> Option<&'a str> {
-    let (spec, task) = (&member.json["Spec"], &member.json["Spec"]["TaskTemplate"]);
-    let has_data = json_array(&task["ContainerSpec"]["Mounts"]).iter().any(|mount| {
+    let (spec, template) = (&member.json["Spec"], &member.json["Spec"]["TaskTemplate"]);
+    let has_data = json_array(&template["ContainerSpec"]["Mounts"]).iter().any(|mount| {
         let suffix = format!("/{}/_data", json_str(&mount["Source"]));
         mount["Type"] == "volume" && dirs.iter().any(|dir| dir.path.ends_with(&suffix))
     });
-    let is_pinned = json_array(&task["Placement"]["Constraints"]).iter().any(|constraint| {
+    let is_pinned = json_array(&template["Placement"]["Constraints"]).iter().any(|constraint| {
         let key = json_str(constraint).split_once("==").map_or("", |(key, _)| key.trim());
         ["node.id", "node.hostname"].contains(&key) || key.contains(".labels.")
     });
     let mut nodes = member
         .tasks
         .iter()
-        .filter(|other_task| is_task_active(other_task))
-        .map(|other_task| json_str(&other_task["NodeID"]));
-    let node = nodes.next().filter(|first| nodes.all(|other| other == *first));
-    node.filter(|_| has_data && !is_pinned && spec["Mode"]["Replicated"].is_object())
+        .filter(|task| is_task_active(task))
+        .map(|task| json_str(&task["NodeID"]));
+    let sole_node = nodes.next().filter(|first| nodes.all(|other| other == *first));
+    sole_node.filter(|_| has_data && !is_pinned && spec["Mode"]["Replicated"].is_object())
 }
 
 pub fn add_constraint(spec: &mut Value, constraint: &str) {

@@ -20,7 +20,7 @@ use super::volume_plan::{self, AnonymousVolume, PlannedVolume, VolumePlanInput};
 use super::{helper_image, order, specs};
 use crate::{Application, ApplicationKind, ApplicationMember};
 
-/// Parses Compose files as `--go` does, treating the directories next to them as imported volumes.
+/// Parses Compose files as a migration (`--go`) does, treating the directories next to them as imported volumes.
 fn parse_stack(dir: &Path, files: &[&str]) -> Stack {
     let source =
         |text: &&str| ComposeSource { name: "compose.yaml".into(), text: (*text).to_owned() };
@@ -94,7 +94,7 @@ fn task(node: &str, state: &str, image: &str, mounts: &Value) -> Value {
 }
 
 /// Plans the volumes with the override file applied, as `--go` does.
-fn plan(
+fn plan_with_overrides(
     dir: &Path,
     file: &str,
     (application, env): (&Application, &DockerEnvironment),
@@ -147,7 +147,8 @@ fn project_keeps_bind_dirs_and_anonymous_volumes() {
     let web = container(json!([bind(&format!("{base}/data/films"), "/films")]));
     let project =
         application(ApplicationKind::Project, vec![("db", db, vec![]), ("web", web, vec![])]);
-    let (stack, volumes) = plan(dir.path(), file, (&project, &docker_env()), &[]).unwrap();
+    let (stack, volumes) =
+        plan_with_overrides(dir.path(), file, (&project, &docker_env()), &[]).unwrap();
     assert_eq!(
         summarize(&volumes),
         [
@@ -170,7 +171,8 @@ fn service_without_container_is_pinned_by_bind_mount() {
     let file = "services:\n  db:\n    image: web:1\n    volumes: [/srv/rows:/rows]\n";
     let constraints = |kind: ApplicationKind, env: &DockerEnvironment| {
         let application = application(kind, Vec::new());
-        let (stack, _) = plan(Path::new("/none"), file, (&application, env), &[]).unwrap();
+        let (stack, _) =
+            plan_with_overrides(Path::new("/none"), file, (&application, env), &[]).unwrap();
         stack.services[0].spec.task.clone().unwrap().constraints
     };
     let single_node = DockerEnvironment { nodes: Vec::new(), ..docker_env() };
@@ -193,24 +195,25 @@ fn volume_on_several_nodes_requires_a_choice() {
     let file =
         "services:\n  web:\n    image: web:1\n    volumes: [pages:/pages]\nvolumes:\n  pages:\n";
     let mounts = json!([{ "Type": "volume", "Source": "shop_pages", "Target": "/pages" }]);
-    let planned = |states: [&str; 2], choices: &[(&str, &str)]| {
+    let plan_summary = |states: [&str; 2], choices: &[(&str, &str)]| {
         let tasks =
             vec![task("A", states[0], "web:1", &mounts), task("B", states[1], "web:1", &mounts)];
         let stack = application(ApplicationKind::Stack, vec![("web", json!({}), tasks)]);
-        let planned = plan(Path::new("/none"), file, (&stack, &docker_env()), choices);
-        planned
+        let result =
+            plan_with_overrides(Path::new("/none"), file, (&stack, &docker_env()), choices);
+        result
             .map(|(_, volumes)| summarize(&volumes).concat())
             .unwrap_or_else(|error| error.message)
     };
-    let on_two = "shop_pages per= two:/docker/volumes/shop_pages/_data";
-    assert_eq!(planned(["shutdown", "running"], &[]), on_two);
-    let both = ["running", "running"];
-    assert!(planned(both, &[]).contains("several places"));
-    assert_eq!(planned(both, &[("shop_pages", "b")]), on_two);
-    assert_eq!(planned(both, &[("shop_pages", "two")]), on_two);
-    assert_eq!(planned(both, &[("shop_pages", "none")]), "shop_pages per= nothing");
-    assert!(planned(both, &[("shop_pages", "c")]).contains("no data on c"));
-    assert!(planned(both, &[("pages", "b")]).contains("no volume `pages`"));
+    let copied_from_b = "shop_pages per= two:/docker/volumes/shop_pages/_data";
+    assert_eq!(plan_summary(["shutdown", "running"], &[]), copied_from_b);
+    let both_running = ["running", "running"];
+    assert!(plan_summary(both_running, &[]).contains("several places"));
+    assert_eq!(plan_summary(both_running, &[("shop_pages", "b")]), copied_from_b);
+    assert_eq!(plan_summary(both_running, &[("shop_pages", "two")]), copied_from_b);
+    assert_eq!(plan_summary(both_running, &[("shop_pages", "none")]), "shop_pages per= nothing");
+    assert!(plan_summary(both_running, &[("shop_pages", "c")]).contains("no data on c"));
+    assert!(plan_summary(both_running, &[("pages", "b")]).contains("no volume `pages`"));
 }
 
 #[test]
@@ -223,7 +226,8 @@ fn anonymous_volume_migrates_only_from_the_local_node() {
     let plan_on_node = |node| {
         let tasks = vec![task(node, "running", "db:1", &Value::Null)];
         let stack = application(ApplicationKind::Stack, vec![("db", json!({}), tasks)]);
-        plan(Path::new("/none"), file, (&stack, &env), &[]).map(|(_, volumes)| volumes)
+        plan_with_overrides(Path::new("/none"), file, (&stack, &env), &[])
+            .map(|(_, volumes)| volumes)
     };
     let preserved =
         AnonymousVolume { service: "id-db".into(), name: "f00".into(), target: "/data".into() };
@@ -282,16 +286,17 @@ fn restored_service_keeps_its_ports_and_volumes() {
 
 #[test]
 fn service_stops_before_its_dependencies() {
-    let labelled = |dependency: &str| json!({ "Config": { "Labels": { "com.docker.compose.depends_on": dependency } } });
+    let with_depends_on = |dependency: &str| json!({ "Config": { "Labels": { "com.docker.compose.depends_on": dependency } } });
     let members = vec![
-        ("app", labelled("db:service_healthy:false,gone:service_started:false"), vec![]),
-        ("db", labelled(""), vec![]),
+        ("app", with_depends_on("db:service_healthy:false,gone:service_started:false"), vec![]),
+        ("db", with_depends_on(""), vec![]),
         ("other", json!({}), vec![]),
         ("proxy", json!({}), vec![]),
     ];
     let project = application(ApplicationKind::Project, members);
-    // Only the file has this dependency, as with Compose 1.
-    let groups = |service: &str, dependency: &str| {
+    // The dependency passed to `stop_groups` is declared only in the Compose file and not in a label, as with Compose
+    // 1.
+    let stop_groups = |service: &str, dependency: &str| {
         let file = format!(
             "services:\n  {dependency}:\n    image: web:1\n  {service}:\n    image: web:1\n    depends_on: [{dependency}]\n"
         );
@@ -301,9 +306,9 @@ fn service_stops_before_its_dependencies() {
         };
         order::stop_order(&project.members, &declared).into_iter().map(keys).collect::<Vec<_>>()
     };
-    assert_eq!(groups("proxy", "app"), ["other proxy", "app", "db"]);
+    assert_eq!(stop_groups("proxy", "app"), ["other proxy", "app", "db"]);
     // The members of a cycle stop together.
-    assert_eq!(groups("db", "app"), ["other proxy", "app db"]);
+    assert_eq!(stop_groups("db", "app"), ["other proxy", "app db"]);
 }
 
 /// A progress file in format version 1, which must remain readable.
@@ -337,14 +342,14 @@ fn state_files_round_trip_and_reject_invalid_content() {
         assert!(MigrationProgress::read(dir).unwrap_err().message.contains(expected_error));
     }
     std::fs::write(dir.join("copies.json"), COPIES_V1).unwrap();
-    assert_eq!(CopiedObjects::read(dir).unwrap().unwrap().spare_volumes["v"], 7);
+    assert_eq!(CopiedObjects::read(dir).unwrap().unwrap().replaceable_volumes["v"], 7);
 
     let _lock = DirLock::acquire(dir).unwrap();
     assert!(DirLock::acquire(dir).is_err_and(|error| error.message.contains("another import")));
 }
 
 #[test]
-fn kept_dir_is_not_copied_back_after_resume() {
+fn skipped_dir_is_not_copied_back_after_resume() {
     let dir = tempfile::tempdir().unwrap();
     let mut progress: MigrationProgress = serde_json::from_str(PROGRESS_V1).unwrap();
     let data_dir = |path: &str| volume_plan::DataDir {
@@ -353,8 +358,8 @@ fn kept_dir_is_not_copied_back_after_resume() {
         path: path.into(),
         anonymous: None,
     };
-    progress.folders = vec![data_dir("/site"), data_dir("/rows")];
-    progress.kept_folders = vec![data_dir("/site").location()];
+    progress.data_dirs = vec![data_dir("/site"), data_dir("/rows")];
+    progress.skipped_dirs = vec![data_dir("/site").location()];
     progress.write(dir.path()).unwrap();
     let read = MigrationProgress::read(dir.path()).unwrap().unwrap();
     assert_eq!(read.dirs_to_copy_back(), [data_dir("/rows")]);
@@ -381,8 +386,8 @@ fn helper_image_maps_libraries_and_strips_the_binary() {
     assert!(
         (4096..executable.len()).contains(&helper_image::strip_after_segments(&executable).len())
     );
-    for other in [&executable[..100], b"#!/bin/sh"] {
-        assert_eq!(helper_image::strip_after_segments(other), other);
+    for non_elf in [&executable[..100], b"#!/bin/sh"] {
+        assert_eq!(helper_image::strip_after_segments(non_elf), non_elf);
     }
 }
 
@@ -391,18 +396,19 @@ fn unpinned_service_returns_to_its_data_node() {
     let path = "/docker/volumes/rows/_data".to_owned();
     let dirs =
         [volume_plan::DataDir { volume: "rows".into(), node: "two".into(), path, anonymous: None }];
-    let pinned_node = |volume: &str, constraints: &[&str], nodes: &[(&str, &str)]| {
+    let pinned_node = |volume: &str, constraints: &[&str], task_states: &[(&str, &str)]| {
         let mounts = json!([{ "Type": "volume", "Source": volume, "Target": "/rows" }]);
         let template = json!({ "ContainerSpec": { "Mounts": mounts }, "Placement": { "Constraints": constraints } });
         let service = json!({ "Spec": { "Mode": { "Replicated": {} }, "TaskTemplate": template } });
-        let tasks = nodes.iter().map(|(node, state)| task(node, state, "db:1", &mounts)).collect();
+        let tasks =
+            task_states.iter().map(|(node, state)| task(node, state, "db:1", &mounts)).collect();
         let stack = application(ApplicationKind::Stack, vec![("db", service, tasks)]);
         specs::node_to_pin(&stack.members[0], &dirs).map(str::to_owned)
     };
-    let on_b = [("A", "shutdown"), ("B", "running")];
-    assert_eq!(pinned_node("rows", &[], &on_b).as_deref(), Some("B"));
-    assert_eq!(pinned_node("rows", &["node.role == manager"], &on_b).as_deref(), Some("B"));
-    assert_eq!(pinned_node("rows", &["node.labels.db == true"], &on_b), None);
-    assert_eq!(pinned_node("nfs", &[], &on_b), None);
+    let running_on_b = [("A", "shutdown"), ("B", "running")];
+    assert_eq!(pinned_node("rows", &[], &running_on_b).as_deref(), Some("B"));
+    assert_eq!(pinned_node("rows", &["node.role == manager"], &running_on_b).as_deref(), Some("B"));
+    assert_eq!(pinned_node("rows", &["node.labels.db == true"], &running_on_b), None);
+    assert_eq!(pinned_node("nfs", &[], &running_on_b), None);
     assert_eq!(pinned_node("rows", &[], &[("A", "running"), ("B", "running")]), None);
 }

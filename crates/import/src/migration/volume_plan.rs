@@ -1,7 +1,8 @@
 //! Selects the host directory that each volume of the stack is copied from.
 //!
-//! A volume receives the data that the Docker containers of its services mount at the same target. If there are several
-//! such directories, or the directory is inaccessible, the user must choose: the planner never guesses.
+//! A volume is copied from the directory that a service's Docker containers have at the path where the service mounts
+//! the volume. If there are several such directories, or the directory is inaccessible, the user must choose: the
+//! planner never guesses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -128,10 +129,10 @@ fn plan_volume(
     };
     let reason = format!("volume {name} has its data");
     let node = first.host.require_worker(input.workers, &reason)?.to_owned();
-    // `per` sets how many parts the volume has: `node` gives one for each node, and `all` gives one for all tasks.
+    // A part is one node-local instance of a volume. `per` sets how many parts exist: `node` gives one for each node,
+    // and `all` gives one for all tasks.
     if spec.per.is_empty() && candidates.len() > 1 {
-        // The containers shared one directory on Docker, so all tasks share one part (node-local instance) of the
-        // volume.
+        // Several containers shared one directory on Docker, so all tasks share one part.
         "all".clone_into(&mut spec.per);
     }
     let source =
@@ -175,7 +176,7 @@ fn find_candidates(
         }
     }
     let volume = input.application.volumes.iter().find(|volume| volume.name == name);
-    for location in volume.into_iter().flat_map(|volume| &volume.holders) {
+    for location in volume.into_iter().flat_map(|volume| &volume.locations) {
         let (hostname, address) = (location.hostname.clone(), location.address.clone());
         // No container on this host mounts the volume now. This candidate is used if no running container has the data,
         // or if the user selects it.
@@ -202,7 +203,7 @@ fn select_candidates(
     mut candidates: Vec<DataCandidate>,
     input: &VolumePlanInput<'_>,
 ) -> Result<Vec<DataCandidate>, Error> {
-    let locations = |candidates: &[DataCandidate]| {
+    let list_locations = |candidates: &[DataCandidate]| {
         let location = |candidate: &DataCandidate| {
             format!("{}:{}", candidate.host.hostname, candidate.path.as_deref().unwrap_or("?"))
         };
@@ -216,7 +217,7 @@ fn select_candidates(
     match input.choices.get(name).map(String::as_str) {
         Some(NO_SOURCE) => return Ok(Vec::new()),
         Some(node) => {
-            let known_locations = locations(&candidates).join(", ");
+            let known_locations = list_locations(&candidates).join(", ");
             candidates.retain(|candidate| {
                 candidate.host.hostname == node
                     || candidate.host.find_worker(input.workers) == Some(node)
@@ -233,7 +234,7 @@ fn select_candidates(
     if candidates.iter().any(|candidate| candidate.is_running) {
         candidates.retain(|candidate| candidate.is_running);
     }
-    match locations(&candidates).as_slice() {
+    match list_locations(&candidates).as_slice() {
         [] | [_] => Ok(candidates),
         conflicting => Err(Error::refused(format!(
             "volume {name} has data in several places, and only one can be copied: {}",

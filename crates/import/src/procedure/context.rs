@@ -34,6 +34,7 @@ pub struct MigrationOptions {
 
 /// The state of one run of `--go` or `--back`.
 pub struct MigrationContext<'a> {
+    /// The application's name.
     pub name: &'a str,
     pub options: &'a MigrationOptions,
     /// The absolute path of the application's directory.
@@ -49,20 +50,20 @@ pub struct MigrationContext<'a> {
 impl MigrationContext<'_> {
     /// Fails if the migration in `progress` was started with another cluster or another Docker.
     pub fn ensure_same_endpoints(&self, progress: &MigrationProgress) -> Result<(), Error> {
-        let (side, hint) = if progress.cluster != self.cluster_id {
+        let (mismatched, hint) = if progress.cluster_id != self.cluster_id {
             ("cluster", "choose its context with --context")
-        } else if progress.docker != self.docker_id(progress.kind) {
+        } else if progress.docker_id != self.docker_id(progress.kind) {
             ("Docker", "run this where the move began, or name that Docker with --host")
         } else {
             return Ok(());
         };
         let message =
-            format!("the move in {} was begun with another {side}", self.app_dir.display());
+            format!("the move in {} was begun with another {mismatched}", self.app_dir.display());
         Err(Error::refused(message).hint(hint))
     }
 
-    /// Returns the Swarm's ID for Swarm applications, so that any manager can resume a migration, and otherwise the
-    /// daemon's ID.
+    /// Returns the ID of the Docker installation. For a Swarm application this is the Swarm's ID, so that any Swarm
+    /// manager can resume a migration. Otherwise it is the daemon's ID.
     pub fn docker_id(&self, kind: crate::ApplicationKind) -> &str {
         json_str(if kind.is_swarm() {
             &self.info["Swarm"]["Cluster"]["ID"]

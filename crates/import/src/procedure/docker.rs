@@ -20,8 +20,8 @@ use crate::migration::{IMPORT_LABEL, json_array, json_str, specs};
 const MAX_CONFLICT_RETRIES: u32 = 10;
 /// Docker's stop grace period for containers that do not set their own.
 const DEFAULT_STOP_GRACE_PERIOD: Duration = Duration::from_secs(10);
-/// Time limit for retrying a container start. The cluster may still hold its ports, or it may share the namespaces of a
-/// container that is not running yet.
+/// Time limit for retrying a container start. A start can fail temporarily because the cluster still holds the
+/// container's ports, or because the container shares the namespaces of another that is not running yet.
 const START_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Lists the Swarm's services. Returns an empty list if this Docker is not a Swarm manager.
@@ -33,7 +33,7 @@ pub async fn list_services(ctx: &MigrationContext<'_>) -> Result<Vec<Value>, Err
 }
 
 fn stop_timeout(ctx: &MigrationContext<'_>, progress: &MigrationProgress) -> Duration {
-    let grace = |member: &ApplicationMember| {
+    let grace_period = |member: &ApplicationMember| {
         let service_grace =
             &member.json["Spec"]["TaskTemplate"]["ContainerSpec"]["StopGracePeriod"];
         let container_grace =
@@ -45,7 +45,7 @@ fn stop_timeout(ctx: &MigrationContext<'_>, progress: &MigrationProgress) -> Dur
             .unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
     };
     ctx.wait_timeout()
-        + progress.members.iter().map(grace).max().unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
+        + progress.members.iter().map(grace_period).max().unwrap_or(DEFAULT_STOP_GRACE_PERIOD)
 }
 
 /// Returns when all containers of the application have stopped. A service stops before its dependencies, so that
@@ -77,8 +77,8 @@ pub async fn stop(ctx: &MigrationContext<'_>, progress: &MigrationProgress) -> R
         join_all(stops).await.into_iter().collect::<Result<(), Error>>()?;
         let poller = BoundedPoller::new(timeout);
         loop {
-            let names = running_members(ctx, progress).await?;
-            let Some(member) = names.iter().find(|name| stopped.contains(name)) else { break };
+            let running = running_members(ctx, progress).await?;
+            let Some(member) = running.iter().find(|name| stopped.contains(name)) else { break };
             poller.sleep_or_time_out(|| format!("{member} still runs on Docker")).await?;
         }
     }
@@ -99,12 +99,14 @@ pub async fn finish_interrupted_stop(
     }
     let poller = BoundedPoller::new(stop_timeout(ctx, progress));
     let services = list_services(ctx).await?;
-    let is_stopped = |name: &&str| {
+    let was_asked_to_stop = |name: &&str| {
         services.iter().any(|service| {
             service["Spec"]["Name"] == *name && specs::migration_dir(service).is_some()
         })
     };
-    while let Some(member) = running_members(ctx, progress).await?.into_iter().find(is_stopped) {
+    while let Some(member) =
+        running_members(ctx, progress).await?.into_iter().find(was_asked_to_stop)
+    {
         poller.sleep_or_time_out(|| format!("{member} is still stopping on Docker")).await?;
     }
     Ok(())
@@ -153,7 +155,7 @@ pub async fn restore(
             let preserved: Vec<&AnonymousVolume> =
                 anonymous_volumes(progress).filter(|volume| volume.service == member.id).collect();
             // An interrupted stop may not have modified this service.
-            let spec = |current: &Value| match specs::migration_dir(current) {
+            let build_spec = |current: &Value| match specs::migration_dir(current) {
                 Some(_) => {
                     let mut spec =
                         specs::restored_spec(&member.json, &preserved, &progress.node_id);
@@ -164,7 +166,7 @@ pub async fn restore(
                 }
                 None => current["Spec"].clone(),
             };
-            return update_service(docker, member, spec).await;
+            return update_service(docker, member, build_spec).await;
         }
         set_restart_policy(docker, member, &member.json["HostConfig"]["RestartPolicy"]).await?;
         if !specs::is_container_active(&member.json) {
@@ -199,7 +201,7 @@ fn pinned_node<'a>(
     progress: &MigrationProgress,
     member: &'a ApplicationMember,
 ) -> Option<&'a str> {
-    specs::node_to_pin(member, &progress.folders).filter(|_| ctx.info["Swarm"]["Nodes"] != 1)
+    specs::node_to_pin(member, &progress.data_dirs).filter(|_| ctx.info["Swarm"]["Nodes"] != 1)
 }
 
 /// Waits until each service that had a running task before the migration has one again.
@@ -320,7 +322,7 @@ fn mount_host_path(ctx: &MigrationContext<'_>, mount: &Value, name_field: &str) 
 async fn update_service(
     docker: &DockerClient,
     member: &ApplicationMember,
-    spec: impl Fn(&Value) -> Value,
+    build_spec: impl Fn(&Value) -> Value,
 ) -> Result<(), Error> {
     if specs::is_job(&member.json) {
         return Ok(());
@@ -328,7 +330,7 @@ async fn update_service(
     let mut conflicts = 0;
     loop {
         let current = docker.get(&api_path(true, member, "")).await?;
-        let desired = spec(&current);
+        let desired = build_spec(&current);
         if desired == current["Spec"] {
             return Ok(());
         }
@@ -364,7 +366,7 @@ fn api_path(is_service: bool, member: &ApplicationMember, suffix: &str) -> Strin
 }
 
 fn anonymous_volumes(progress: &MigrationProgress) -> impl Iterator<Item = &AnonymousVolume> {
-    progress.folders.iter().filter_map(|dir| dir.anonymous.as_ref())
+    progress.data_dirs.iter().filter_map(|dir| dir.anonymous.as_ref())
 }
 
 fn placeholder_name(volume: &AnonymousVolume) -> String {
@@ -385,14 +387,14 @@ async fn retain_anonymous_volume(
     // Check that the volume exists, or Docker would create an empty volume with this name.
     ctx.docker.get(&format!("/volumes/{}", percent_encode(&volume.name))).await?;
     let filter = percent_encode(&json!({ "volume": [volume.name] }).to_string());
-    let users = ctx.docker.get(&format!("/containers/json?all=1&filters={filter}")).await?;
+    let volume_users = ctx.docker.get(&format!("/containers/json?all=1&filters={filter}")).await?;
     let service_volumes =
         anonymous_volumes(progress).filter(|other| other.service == volume.service);
     let mounts: Vec<Value> = service_volumes
-        .map(|mount| json!({ "Type": "volume", "Source": mount.name, "Target": mount.target }))
+        .map(|service_volume| json!({ "Type": "volume", "Source": service_volume.name, "Target": service_volume.target }))
         .collect();
     let container = json!({
-        "Image": users[0]["ImageID"],
+        "Image": volume_users[0]["ImageID"],
         "Entrypoint": ["/never-runs"],
         "Labels": { IMPORT_LABEL: ctx.name },
         "HostConfig": { "Mounts": mounts, "NetworkMode": "none" },

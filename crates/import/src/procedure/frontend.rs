@@ -27,7 +27,7 @@ pub trait MigrationFrontend: ProgressReporter {
     async fn connect_docker(&self) -> Result<DockerClient, Error>;
     fn connect_cluster(&self) -> Result<Client, Error>;
     /// Writes and reviews the application's Compose files, as `import docker APPLICATION` does.
-    async fn review(&self, docker: &DockerClient) -> Result<Option<Application>, Error>;
+    async fn write_and_review(&self, docker: &DockerClient) -> Result<Option<Application>, Error>;
     async fn read_cluster(&self, client: &mut Client) -> Result<Box<dyn ClusterView>, Error>;
     /// Runs `stack deploy` with these arguments.
     async fn deploy_stack(&mut self, args: &[String]) -> Result<(), Error>;
@@ -48,11 +48,11 @@ pub trait MigrationFrontend: ProgressReporter {
 pub trait ClusterView {
     fn services(&self) -> &[Service];
     fn volumes(&self) -> &[Volume];
-    fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
+    fn secret_or_config(&self, kind: FileKind, name: &str) -> Option<&StoredFile>;
     /// Whether the cluster has an object of this kind with this name.
     fn has_object(&self, kind: ExternalKind, name: &str) -> bool;
-    /// Parses the files that these `stack deploy` arguments refer to. Volumes of an earlier attempt are ignored, and
-    /// the directories next to the files are treated as imported volumes.
+    /// Parses the files that these `stack deploy` arguments refer to. Volumes that an earlier migration attempt created
+    /// are ignored, and the directories next to the files are treated as imported volumes.
     fn read_stack(&self, args: &[String]) -> Result<Stack, Error>;
     /// Runs the checks of `stack deploy` without changing the cluster.
     async fn check_stack(&self, client: &mut Client, stack: &mut Stack) -> Result<(), Error>;

@@ -1,4 +1,5 @@
-//! The helper jobs that a migration runs in the cluster.
+//! The helper jobs that a migration runs in the cluster. They test whether the services can start, check Docker's data
+//! directories for changes, and copy data back into these directories.
 //!
 //! Their containers wait for a client to attach before they run their command. A job to which no client attaches
 //! therefore proves that its container can be created, without running anything. A command that this process executes
@@ -34,8 +35,8 @@ const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A job's container exits with this code if no command is run in it for a minute.
 const EXIT_CODE_IDLE_TIMEOUT: i32 = 124;
 
-/// Returns a short identifier for an application, which is safe inside other names regardless of the name's length and
-/// characters.
+/// Returns a short identifier for an application name of any length and with any characters. The identifier can be
+/// embedded in service names.
 pub fn short_id(name: &str) -> String {
     let hash =
         name.bytes().fold(0, |hash: u32, byte| hash.wrapping_mul(257).wrapping_add(byte.into()));
@@ -167,22 +168,22 @@ async fn run_checks(
     let mut changed_dirs = Vec::new();
     for dir in dirs {
         let (location, task) = (dir.location(), helper_task(ctx, dir, false));
-        let service = start_single_job(ctx, format!("{location} cannot be written"), task).await?;
+        let service_id =
+            start_single_job(ctx, format!("{location} cannot be written"), task).await?;
         let Some(since_ms) = since_ms else { continue };
-        let age_ms = age_argument(since_ms);
-        let args = [helper_image::BINARY_PATH, HELPER_COMMAND, CHANGED, "/to", age_ms.as_str()]
+        let age_arg = age_argument(since_ms);
+        let args = [helper_image::BINARY_PATH, HELPER_COMMAND, CHANGED, "/to", age_arg.as_str()]
             .map(str::to_owned)
             .into();
-        let exec = ExecStart { target: service, args, ..Default::default() };
-        let changed = ctx.frontend.exec(&mut ctx.client, exec).await.map_err(|error| Error {
+        let exec = ExecStart { target: service_id, args, ..Default::default() };
+        let output = ctx.frontend.exec(&mut ctx.client, exec).await.map_err(|error| Error {
             message: format!("looking for changed files in {location}: {error}"),
             ..error
         })?;
         let root = Path::new(&dir.path);
-        let paths =
-            changed.lines().filter(|path| !is_progress_path(&root.join(path), &ctx.app_dir));
+        let paths = output.lines().filter(|path| !is_progress_path(&root.join(path), &ctx.app_dir));
         let mut lines: Vec<String> = paths.map(|path| format!("{location}/{path}")).collect();
-        if changed.lines().count() >= MAX_PRINTED_PATHS {
+        if output.lines().count() >= MAX_PRINTED_PATHS {
             lines.push(format!("{location} may have more changed files"));
         }
         if !lines.is_empty() {
@@ -220,7 +221,7 @@ async fn run_mirror_jobs(
         |dir: &DataDir| format!("volume {} was not copied to {}", dir.volume, dir.location());
     for dir in dirs {
         let task = helper_task(ctx, dir, true);
-        let service = start_single_job(ctx, error_context(dir), task).await?;
+        let service_id = start_single_job(ctx, error_context(dir), task).await?;
         let mut args: Vec<String> =
             [helper_image::BINARY_PATH, HELPER_COMMAND, MIRROR, "/from", "/to"]
                 .map(str::to_owned)
@@ -228,7 +229,7 @@ async fn run_mirror_jobs(
         args.push(since_ms.map_or_else(|| OVERWRITE.to_owned(), age_argument));
         let excluded = progress_files_within(Path::new(&dir.path), &ctx.app_dir);
         args.extend(excluded.iter().map(|file| file.display().to_string()));
-        let exec = ExecStart { target: service, args, ..Default::default() };
+        let exec = ExecStart { target: service_id, args, ..Default::default() };
         let output = ctx.frontend.exec(&mut ctx.client, exec).await.map_err(|error| {
             let causes = std::iter::once(error.message).chain(error.causes).collect();
             Error { message: error_context(dir), causes, ..error }
@@ -276,8 +277,8 @@ fn helper_task(ctx: &MigrationContext<'_>, dir: &DataDir, with_volume: bool) -> 
     }
 }
 
-/// Removes earlier jobs, starts one job and returns its ID. Jobs are started one at a time, because a job that waited
-/// for its turn would exit after a minute without a command.
+/// Removes earlier jobs, starts one job and returns its ID. Jobs are started one at a time, because a job's container
+/// exits if it waits a minute for a command, as it might while another job is in use.
 async fn start_single_job(
     ctx: &mut MigrationContext<'_>,
     error_context: String,
@@ -324,8 +325,8 @@ fn job_spec(
         Some(pb::RestartPolicy { condition: Condition::None.into(), ..Default::default() });
     task.health = Some(pb::Health { ignore_image: true, ..Default::default() });
     let run_max_ms = MAX_JOB_DURATION.as_secs() * 1000;
-    // Dry-run jobs are checked one after another, so a finished job must be retained while an earlier job still pulls
-    // its image.
+    // Global jobs are the dry runs. They are checked one after another, so a finished job must be retained while an
+    // earlier job still pulls its image.
     let ttl_ms = if mode == Mode::GlobalJob { run_max_ms } else { FINISHED_JOB_TTL_MS };
     let policy = pb::JobPolicy {
         ttl_after_finished_ms: Some(ttl_ms),
@@ -343,20 +344,20 @@ fn job_spec(
     }
 }
 
-/// Whether the task's container was started. It may already have exited unused while another node or job was still
-/// pulling its image.
+/// Whether the task's container was started. It may already have exited with the idle timeout while another node or job
+/// was still pulling its image.
 fn has_started(task: &pb::Task) -> bool {
     task.is(ObservedState::Running) || task.exit_code == Some(EXIT_CODE_IDLE_TIMEOUT)
 }
 
-async fn await_start(ctx: &mut MigrationContext<'_>, service: &str) -> Result<(), Error> {
+async fn await_start(ctx: &mut MigrationContext<'_>, service_id: &str) -> Result<(), Error> {
     let (placement_poller, mut poller, mut last_status) = (
         BoundedPoller::new(PLACEMENT_TIMEOUT),
         BoundedPoller::new(ctx.wait_timeout()),
         String::new(),
     );
     loop {
-        let tasks = ctx.client.all_tasks(service, "", false).await?;
+        let tasks = ctx.client.all_tasks(service_id, "", false).await?;
         let describe = |task: &pb::Task| {
             let reason = if task.error.is_empty() { &task.message } else { &task.error };
             format!("its task is {} on {}: {reason}", task.observed_state, task.node_name)

@@ -16,8 +16,8 @@ pub const CHANGED: &str = "changed";
 /// The maximum number of paths that [`CHANGED`] or [`MIRROR`] prints.
 pub const MAX_PRINTED_PATHS: usize = 20;
 
-/// Extracts the file that [`PRINT`] wrote from the multiplexed stream of Docker's `exec`. The error never contains the
-/// file's content.
+/// Extracts the file that [`PRINT`] wrote from the multiplexed stream of Docker's `exec`. The file is a secret, so a
+/// returned error never contains its content.
 pub fn decode_printed_file(mut frames: &[u8]) -> Result<Vec<u8>, String> {
     let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
     while let Some(([stream, _, _, _, length @ ..], rest)) = frames.split_first_chunk::<8>() {

@@ -34,7 +34,7 @@ pub struct ImageSources {
     /// Images that must be copied from Docker, as a map from name to Docker image ID.
     pub unpublished: BTreeMap<String, String>,
     /// Digest pins for registry images, whose tags may point to other images by now.
-    pub digests: ComposeOverrides,
+    pub digest_pins: ComposeOverrides,
 }
 
 pub async fn inspect(ctx: &MigrationContext<'_>, image: &str) -> Result<Option<Value>, Error> {
@@ -53,12 +53,9 @@ pub async fn resolve_sources(
             continue;
         }
         // A container runs the image that its tag pointed to when the container was created.
-        let mut docker_member =
-            application.members.iter().filter(|docker_member| docker_member.key == service.key);
-        let docker_member =
-            docker_member.find(|docker_member| docker_member.json["Config"]["Image"] == name);
-        let running_image =
-            docker_member.map_or(name, |docker_member| json_str(&docker_member.json["Image"]));
+        let mut members = application.members.iter().filter(|member| member.key == service.key);
+        let member = members.find(|member| member.json["Config"]["Image"] == name);
+        let running_image = member.map_or(name, |member| json_str(&member.json["Image"]));
         // With the containerd image store, a rebuild deletes the image that a container runs.
         let image = match inspect(ctx, running_image).await? {
             None if running_image != name => inspect(ctx, name).await?,
@@ -78,7 +75,7 @@ pub async fn resolve_sources(
                     image: Some(format!("{name}@{digest}")),
                     ..ServiceOverride::default()
                 };
-                sources.digests.0.insert(service.key.clone(), pinned);
+                sources.digest_pins.0.insert(service.key.clone(), pinned);
             }
             None => {
                 let tagged = inspect(ctx, name).await?;
@@ -106,28 +103,29 @@ async fn is_in_registry(
     Ok(!resolved.loaded && resolved.digest == digest)
 }
 
-/// Loads the images that no registry has on the workers, unless an earlier attempt already did.
+/// Loads onto the workers each image that is in no registry, unless an earlier attempt has already loaded it.
 pub async fn load_unpublished(
     ctx: &mut MigrationContext<'_>,
     plan: &MigrationPlan,
 ) -> Result<(), Error> {
-    let mut copies = ctx.read_copied_objects()?;
-    for (name, id) in &plan.unpublished {
-        let loaded = digest_on_all_workers(ctx, name).await?.map(|digest| (id.clone(), digest));
-        if loaded.is_some() && loaded.as_ref() == copies.images.get(name) {
+    let mut copied = ctx.read_copied_objects()?;
+    for (name, id) in &plan.unpublished_images {
+        let id_and_digest =
+            digest_on_all_workers(ctx, name).await?.map(|digest| (id.clone(), digest));
+        if id_and_digest.is_some() && id_and_digest.as_ref() == copied.images.get(name) {
             continue;
         }
         let sent = stream_image(ctx, name).await;
         sent.map_err(|error| Error { message: format!("image {name}: {error}"), ..error })?;
         ctx.print_progress(format!("image {name} is loaded on the workers that are ready; deploys do not ask a registry for this name"));
         if let Some(digest) = digest_on_all_workers(ctx, name).await? {
-            if loaded.is_some_and(|(_, previous)| previous != digest) {
+            if id_and_digest.is_some_and(|(_, previous)| previous != digest) {
                 ctx.print_progress(format!(
                     "notice: on the workers, {name} was another image until now"
                 ));
             }
-            copies.images.insert(name.clone(), (id.clone(), digest));
-            copies.write(&ctx.app_dir)?;
+            copied.images.insert(name.clone(), (id.clone(), digest));
+            copied.write(&ctx.app_dir)?;
         }
     }
     Ok(())
@@ -171,7 +169,7 @@ async fn stream_image(ctx: &MigrationContext<'_>, name: &str) -> Result<(), Erro
     let fetch = async move {
         let mut download = docker.download(&path).await?;
         while let Some(chunk) = download.next_chunk().await? {
-            // The upload reports the reason why it stopped reading.
+            // A write fails only if the upload has stopped reading, and the upload then returns its own error.
             if writer.write_all(&chunk).await.is_err() {
                 break;
             }
@@ -195,7 +193,7 @@ pub fn helper_archive(name: &str) -> Result<Vec<u8>, Error> {
     })
 }
 
-/// Loads the helper image on the workers that have these directories.
+/// Loads the helper image on the workers whose hosts have these directories.
 pub async fn load_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) -> Result<(), Error> {
     let archive = helper_archive(&helper_image::image_name(ctx.name))?;
     for node in nodes_of(dirs) {
@@ -211,8 +209,9 @@ pub async fn load_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) -> Re
     Ok(())
 }
 
-/// Removes the helper image. A worker rejects the removal until it has cleaned up the last container, so the request is
-/// retried. If the retries time out, the image stays on the worker until the worker needs the disk space.
+/// Removes the helper image. A worker rejects the removal until it has cleaned up the last container that used the
+/// image, so the request is retried. If the retries time out, the image stays on the worker until the worker needs the
+/// disk space.
 pub async fn unload_helper(ctx: &mut MigrationContext<'_>, dirs: &[DataDir]) {
     let poller = BoundedPoller::new(HELPER_REMOVAL_TIMEOUT);
     for node in nodes_of(dirs) {

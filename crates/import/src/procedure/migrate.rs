@@ -40,7 +40,7 @@ pub async fn run(
             print_next_steps(ctx, &progress);
             Ok(())
         }
-        // The migration succeeded, and only printing the result failed because stdout was closed.
+        // The migration succeeded. Only printing its result failed, because stdout was closed.
         Err(error) if error.exit == Exit::ReaderLeft => {
             ctx.enter_phase(&mut progress, MigrationPhase::Moved)
         }
@@ -66,9 +66,9 @@ async fn ensure_stack_exists(
     if services.iter().any(|service| stack_of(service) == Some(name)) {
         return Ok(());
     }
-    let deploy = shell_join(progress.deploy.iter().map(String::as_str));
+    let deploy_args = shell_join(progress.deploy_args.iter().map(String::as_str));
     Err(Error::refused(format!("the stack {name} was removed from the cluster")).hint(format!(
-        "`clusterctl stack deploy {deploy}` starts it here, `{back_command}` on Docker"
+        "`clusterctl stack deploy {deploy_args}` starts it here, `{back_command}` on Docker"
     )))
 }
 
@@ -89,7 +89,7 @@ async fn ensure_resumable(
         }
         // This check also detects a container that Compose has recreated. The new container has another ID, so it
         // counts as an unrelated writer.
-        _ => docker::ensure_no_other_writers(ctx, &progress.members, &progress.folders).await,
+        _ => docker::ensure_no_other_writers(ctx, &progress.members, &progress.data_dirs).await,
     }
 }
 
@@ -122,18 +122,18 @@ async fn prepare(ctx: &mut MigrationContext<'_>) -> Result<MigrationProgress, Er
         plan.inspect_err(|_| ctx.print_progress(format!("{} runs on Docker as before", ctx.name)))?;
     let mut progress = MigrationProgress {
         phase: MigrationPhase::Stopping,
-        cluster: ctx.cluster_id.clone(),
-        docker: ctx.docker_id(plan.application.kind).to_owned(),
+        cluster_id: ctx.cluster_id.clone(),
+        docker_id: ctx.docker_id(plan.application.kind).to_owned(),
         kind: plan.application.kind,
         node_id: crate::migration::json_str(&ctx.info["Swarm"]["NodeID"]).to_owned(),
-        folders: plan.data_dirs().cloned().collect(),
+        data_dirs: plan.data_dirs().cloned().collect(),
         services: plan.stack.services.iter().map(|service| service.spec.name.clone()).collect(),
         depends_on: order::dependencies(&plan.stack),
         members: plan.application.members,
-        deploy: plan.deploy_args,
-        digests: plan.digests,
+        deploy_args: plan.deploy_args,
+        digests_file: plan.digests_file,
         stopped_at_ms: None,
-        kept_folders: Vec::new(),
+        skipped_dirs: Vec::new(),
     };
     ctx.enter_phase(&mut progress, MigrationPhase::Stopping)?;
     Ok(progress)
@@ -165,18 +165,20 @@ async fn cut_over(
         docker::stop(ctx, progress).await?;
         ctx.print_progress(format!("it has stopped, after {}", format_elapsed(started)));
         progress.stopped_at_ms = Some(unix_ms(SystemTime::now()));
-        ctx.enter_phase(progress, MigrationPhase::Finishing)?;
+        ctx.enter_phase(progress, MigrationPhase::FinalSync)?;
     }
     ctx.print_progress(format!(
         "step 5 of 5: the rest of the data, and starting {} here",
         ctx.name
     ));
-    if progress.phase == MigrationPhase::Finishing {
-        volumes::run_final_sync(ctx, &progress.folders).await?;
+    if progress.phase == MigrationPhase::FinalSync {
+        volumes::run_final_sync(ctx, &progress.data_dirs).await?;
         ctx.enter_phase(progress, MigrationPhase::Starting)?;
     }
-    let mut args = progress.deploy.clone();
-    args.extend(progress.digests.iter().flat_map(|file| ["-c".into(), file.display().to_string()]));
+    let mut args = progress.deploy_args.clone();
+    args.extend(
+        progress.digests_file.iter().flat_map(|file| ["-c".into(), file.display().to_string()]),
+    );
     args.push(format!("--wait-timeout={}ms", ctx.wait_timeout().as_millis()));
     ctx.frontend.deploy_stack(&args).await?;
     ctx.enter_phase(progress, MigrationPhase::Moved)
@@ -184,11 +186,11 @@ async fn cut_over(
 
 fn print_next_steps(ctx: &mut MigrationContext<'_>, progress: &MigrationProgress) {
     let name = ctx.name;
-    let deploy = shell_join(progress.deploy.iter().map(String::as_str));
+    let deploy_args = shell_join(progress.deploy_args.iter().map(String::as_str));
     ctx.print_progress(format!(
         "{name} runs in the cluster. On Docker it is stopped, and its old data is still there."
     ));
     ctx.print_progress(format!("  see it:     clusterctl stack ps {name}"));
-    ctx.print_progress(format!("  change it:  clusterctl stack deploy {deploy}"));
+    ctx.print_progress(format!("  change it:  clusterctl stack deploy {deploy_args}"));
     ctx.print_progress(format!("  go back:    {}", ctx.command_with_flag("--back")));
 }

@@ -1,8 +1,8 @@
 //! Creates the secrets, configs and networks that the Compose files expect to exist in the cluster.
 //!
-//! Docker's API never returns a secret's content. A temporary service on the local Swarm node therefore mounts the
-//! secrets as in-memory files, and `exec` streams each file to this process, which sends it to the managers. Logging is
-//! disabled for the service.
+//! Docker's API never returns a secret's content. A temporary service on the local Swarm node, the *secret reader*,
+//! therefore mounts the secrets as in-memory files, and `exec` streams each file to this process, which sends it to the
+//! cluster's managers. Logging is disabled for the secret reader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -64,8 +64,8 @@ pub async fn ensure_copyable(
     plan: &MigrationPlan,
 ) -> Result<(), Error> {
     let is_absent = |name: &&String| {
-        let files = [FileKind::Secret, FileKind::Config].map(ExternalKind::File);
-        files
+        let file_kinds = [FileKind::Secret, FileKind::Config].map(ExternalKind::File);
+        file_kinds
             .into_iter()
             .chain([ExternalKind::Volume])
             .all(|kind| !plan.cluster.has_object(kind, name))
@@ -81,7 +81,9 @@ pub async fn ensure_copyable(
             let is_same = match kind {
                 // Docker secrets are immutable, so the same ID means the same content.
                 FileKind::Secret => {
-                    plan.cluster.file(kind, name).and_then(|file| file.labels.get(IMPORT_LABEL))
+                    plan.cluster
+                        .secret_or_config(kind, name)
+                        .and_then(|file| file.labels.get(IMPORT_LABEL))
                         == Some(&object.id)
                 }
                 FileKind::Config => {
@@ -148,10 +150,10 @@ async fn copy_secrets(
     ctx: &mut MigrationContext<'_>,
     secrets: &[&DockerObject],
 ) -> Result<(), Error> {
-    let container = start_secret_reader(ctx, secrets).await?;
+    let container_id = start_secret_reader(ctx, secrets).await?;
     for (index, secret) in secrets.iter().enumerate() {
         let result =
-            tokio::time::timeout(ctx.wait_timeout(), read_secret(ctx, &container, index)).await;
+            tokio::time::timeout(ctx.wait_timeout(), read_secret(ctx, &container_id, index)).await;
         let content = result.unwrap_or_else(|_| Err(Error::timed_out("Docker does not answer")));
         let content =
             content.map_err(|error| with_object_context(FileKind::Secret, secret, error))?;
@@ -169,14 +171,15 @@ async fn start_secret_reader(
     ctx: &MigrationContext<'_>,
     secrets: &[&DockerObject],
 ) -> Result<String, Error> {
-    let (docker, name) =
+    let (docker, image_name) =
         (ctx.docker.with_timeout(ctx.wait_timeout()), helper_image::image_name(ctx.name));
-    let response = docker.post_tar("/images/load?quiet=1", images::helper_archive(&name)?).await?;
-    let Some(image) = images::inspect(ctx, &name).await? else {
+    let response =
+        docker.post_tar("/images/load?quiet=1", images::helper_archive(&image_name)?).await?;
+    let Some(image) = images::inspect(ctx, &image_name).await? else {
         let error = Error::refused("Docker did not load the image that reads secrets");
         return Err(error.cause(String::from_utf8_lossy(&response).trim()));
     };
-    let file = |(index, secret): (usize, &&DockerObject)| {
+    let secret_reference = |(index, secret): (usize, &&DockerObject)| {
         let file = json!({ "Name": index.to_string(), "UID": "0", "GID": "0", "Mode": 0o400 });
         json!({ "SecretID": secret.id, "SecretName": secret.json["Spec"]["Name"], "File": file })
     };
@@ -184,7 +187,7 @@ async fn start_secret_reader(
         // Refer to the image by ID, so that Docker does not contact a registry.
         "Image": image["Id"],
         "Args": [HELPER_COMMAND, WAIT],
-        "Secrets": secrets.iter().enumerate().map(file).collect::<Vec<_>>(),
+        "Secrets": secrets.iter().enumerate().map(secret_reference).collect::<Vec<_>>(),
         "StopSignal": "SIGKILL",
         "ReadOnly": true,
     });
@@ -216,16 +219,18 @@ async fn start_secret_reader(
 
 async fn read_secret(
     ctx: &MigrationContext<'_>,
-    container: &str,
+    container_id: &str,
     index: usize,
 ) -> Result<Vec<u8>, Error> {
     let command =
         [helper_image::BINARY_PATH, HELPER_COMMAND, PRINT, &format!("/run/secrets/{index}")];
-    let exec = json!({ "Cmd": command, "AttachStdout": true, "AttachStderr": true });
-    let exec =
-        ctx.docker.post(&format!("/containers/{}/exec", percent_encode(container)), &exec).await?;
-    let start = format!("/exec/{}/start", percent_encode(json_str(&exec["Id"])));
-    let stream = ctx.docker.upgrade(&start, &json!({})).await?;
+    let exec_config = json!({ "Cmd": command, "AttachStdout": true, "AttachStderr": true });
+    let exec = ctx
+        .docker
+        .post(&format!("/containers/{}/exec", percent_encode(container_id)), &exec_config)
+        .await?;
+    let start_path = format!("/exec/{}/start", percent_encode(json_str(&exec["Id"])));
+    let stream = ctx.docker.upgrade(&start_path, &json!({})).await?;
     let mut frames = Vec::new();
     let result = stream.take(MAX_EXEC_OUTPUT_BYTES).read_to_end(&mut frames).await;
     result.map_err(|error| Error::caused(&error))?;
@@ -234,8 +239,8 @@ async fn read_secret(
 
 /// Removes the secret reader service and its image, including leftovers of a killed run.
 pub async fn remove_secret_reader(ctx: &MigrationContext<'_>) -> Result<(), Error> {
-    let name = helper_image::image_name(ctx.name);
-    if images::inspect(ctx, &name).await?.is_none() {
+    let image_name = helper_image::image_name(ctx.name);
+    if images::inspect(ctx, &image_name).await?.is_none() {
         return Ok(());
     }
     docker::delete_if_exists(&ctx.docker, &format!("/services/{}", reader_service_name(ctx)))
@@ -253,7 +258,7 @@ pub async fn remove_secret_reader(ctx: &MigrationContext<'_>) -> Result<(), Erro
             })
             .await?;
     }
-    docker::delete_if_exists(&ctx.docker, &format!("/images/{}", percent_encode(&name))).await
+    docker::delete_if_exists(&ctx.docker, &format!("/images/{}", percent_encode(&image_name))).await
 }
 
 pub async fn copy_missing_configs(

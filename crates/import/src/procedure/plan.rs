@@ -17,9 +17,9 @@ pub struct MigrationPlan {
     /// The arguments for `stack deploy`.
     pub deploy_args: Vec<String>,
     /// The override file that pins images by digest, if one is needed.
-    pub digests: Option<PathBuf>,
+    pub digests_file: Option<PathBuf>,
     /// Images that only Docker has, as a map from name to Docker image ID.
-    pub unpublished: BTreeMap<String, String>,
+    pub unpublished_images: BTreeMap<String, String>,
     pub volumes: Vec<PlannedVolume>,
     pub cluster: Box<dyn ClusterView>,
     pub notices: Vec<String>,

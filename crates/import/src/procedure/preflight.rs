@@ -57,9 +57,10 @@ pub async fn build_plan(ctx: &mut MigrationContext<'_>) -> Result<MigrationPlan,
     ));
     let sources = Box::pin(images::resolve_sources(ctx, &base_stack, &application)).await?;
     let comment = "The images that ran on Docker. Only the move uses this file.";
-    let digests = write_or_remove(ctx, DIGESTS_FILE, sources.digests.to_compose_file(comment))?;
+    let digests_file =
+        write_or_remove(ctx, DIGESTS_FILE, sources.digest_pins.to_compose_file(comment))?;
     let mut stack = cluster
-        .read_stack(&[deploy_args.clone(), compose_file_args(digests.as_deref())].concat())?;
+        .read_stack(&[deploy_args.clone(), compose_file_args(digests_file.as_deref())].concat())?;
 
     let (instances, workers, choices) = (&instances, &workers, &choices);
     let input =
@@ -71,13 +72,13 @@ pub async fn build_plan(ctx: &mut MigrationContext<'_>) -> Result<MigrationPlan,
     stack.externals.retain(|external| !is_created_by_migration(&application, &volumes, external));
     cluster.check_stack(&mut ctx.client, &mut stack).await?;
     stack.externals = externals;
-    let unpublished = sources.unpublished;
+    let unpublished_images = sources.unpublished;
     let mut plan = MigrationPlan {
         application,
         stack,
         deploy_args,
-        digests,
-        unpublished,
+        digests_file,
+        unpublished_images,
         volumes,
         cluster,
         notices,
@@ -98,18 +99,22 @@ pub async fn revalidate_plan(
     earlier: &MigrationPlan,
 ) -> Result<MigrationPlan, Error> {
     let current = Box::pin(build_plan(ctx)).await?;
-    let specs = |plan: &MigrationPlan| -> Vec<serde_json::Value> {
+    let member_specs = |plan: &MigrationPlan| -> Vec<serde_json::Value> {
         let members = plan.application.members.iter();
         members.map(|member| serde_json::json!([member.id, member.json["Spec"]])).collect()
     };
-    if let Some(name) =
-        current.unpublished.keys().find(|name| !earlier.unpublished.contains_key(*name))
+    if let Some(name) = current
+        .unpublished_images
+        .keys()
+        .find(|name| !earlier.unpublished_images.contains_key(*name))
     {
         let message = format!("image {name} is no longer found in its registry");
         return Err(Error::refused(message)
             .hint("repeat the command; copies that are still valid are reused"));
     }
-    if current.data_dirs().eq(earlier.data_dirs()) && specs(&current) == specs(earlier) {
+    if current.data_dirs().eq(earlier.data_dirs())
+        && member_specs(&current) == member_specs(earlier)
+    {
         return Ok(current);
     }
     let message = format!("{} has changed on Docker while its data was copied", ctx.name);
@@ -117,7 +122,8 @@ pub async fn revalidate_plan(
 }
 
 async fn review_application(ctx: &MigrationContext<'_>) -> Result<Application, Error> {
-    // Check this first: the review would regenerate the files from stopped specs, which have no ports or replicas.
+    // Check for a migration in progress first. The review below would regenerate the Compose files from the specs of
+    // the stopped services, which have no ports or replicas.
     for service in docker::list_services(ctx).await? {
         let namespace = &service["Spec"]["Labels"][stack::STACK_LABEL];
         let is_in_app = *namespace == ctx.name || service["Spec"]["Name"] == ctx.name;
@@ -126,7 +132,7 @@ async fn review_application(ctx: &MigrationContext<'_>) -> Result<Application, E
             return Err(Error::refused(message).hint("pass its parent directory as --dir"));
         }
     }
-    let reviewed = ctx.frontend.review(&ctx.docker).await?;
+    let reviewed = ctx.frontend.write_and_review(&ctx.docker).await?;
     let reviewed = reviewed
         .ok_or_else(|| Error::refused(format!("Docker has no application {}", ctx.name)))?;
     if reviewed.name == ctx.name {
@@ -150,7 +156,7 @@ fn check_findings(
         unresolved().filter(|finding| finding.blocks).map(format_finding).collect();
     if causes.is_empty() {
         return Ok(unresolved()
-            .filter(|finding| finding.weight == Severity::NeedsYou)
+            .filter(|finding| finding.severity == Severity::ActionRequired)
             .map(format_finding)
             .collect());
     }
@@ -166,7 +172,7 @@ async fn inspect_environment(
         return Ok(env);
     }
     env.nodes = json_array(&ctx.docker.get("/nodes").await?).to_vec();
-    for task in application.members.iter().flat_map(instances::tasks_locating_data) {
+    for task in application.members.iter().flat_map(instances::tasks_with_data) {
         let (id, image) =
             (instances::task_container_id(task), json_str(&task["Spec"]["ContainerSpec"]["Image"]));
         if task["NodeID"] == ctx.info["Swarm"]["NodeID"] {
@@ -259,7 +265,7 @@ fn ensure_no_uid_remap(
 }
 
 fn ready_workers(ctx: &MigrationContext<'_>, nodes: &[pb::Node]) -> Vec<ClusterWorker> {
-    // The Docker socket may be forwarded from another host.
+    // The Docker socket may be forwarded from another host, so compare the hostnames as well.
     let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let is_docker_local =
         matches!(ctx.docker.host(), DockerEndpoint::Unix(_)) && ctx.info["Name"] == hostname.trim();
@@ -344,11 +350,11 @@ fn ensure_app_dir_not_copied(
 }
 
 fn architecture_notices(dirs: &[DataDir], nodes: &[pb::Node]) -> Vec<String> {
-    let names: BTreeSet<&str> = dirs.iter().map(|dir| dir.node.as_str()).collect();
+    let data_nodes: BTreeSet<&str> = dirs.iter().map(|dir| dir.node.as_str()).collect();
     let notice = |node: &pb::Node| {
         let architecture = &node.description.as_ref()?.arch;
         let is_mismatch = node.is(NodeRole::Worker) && architecture != helper_image::architecture();
-        (is_mismatch && names.contains(node.name.as_str())).then(|| {
+        (is_mismatch && data_nodes.contains(node.name.as_str())).then(|| {
             format!("only a clusterctl for {architecture} can copy data back to {}", node.name)
         })
     };

@@ -64,7 +64,7 @@ pub async fn roll_back(
             format_elapsed(started)
         ));
     }
-    Box::pin(images::unload_helper(ctx, &progress.folders)).await;
+    Box::pin(images::unload_helper(ctx, &progress.data_dirs)).await;
     running
 }
 
@@ -76,7 +76,7 @@ async fn run_steps(
     let name = ctx.name;
     let needs_copy = progress.phase.cluster_may_have_newer_data()
         && !keep_old_data
-        && !progress.folders.is_empty();
+        && !progress.data_dirs.is_empty();
     if needs_copy {
         // Release 0.3.0 did not record the stop time, so the progress file's mtime is used in its place. Record that
         // time now, because the next phase rewrites the file and changes its mtime.
@@ -100,7 +100,7 @@ async fn run_steps(
             progress.services.extend(stack_services);
             progress.services.sort();
             progress.services.dedup();
-            ctx.enter_phase(progress, MigrationPhase::Leaving)?;
+            ctx.enter_phase(progress, MigrationPhase::RemovingStack)?;
         }
         volumes::report_uncopied_volumes(ctx, progress).await?;
         Box::pin(remove_dependents(ctx, progress)).await?;
@@ -142,24 +142,25 @@ fn guard_changed_dirs(
     if !ctx.options.go && !changed.is_empty() {
         let causes = changed.into_iter().flat_map(|dir| dir.lines).collect();
         let message = "going back would overwrite or delete files that were changed after the move";
-        let back = ctx.command_with_flag("--back");
+        let back_command = ctx.command_with_flag("--back");
         return Err(Error { causes, ..Error::refused(message) }.hint(format!(
-            "copy the ones that you need to another folder, then run `{back} --overwrite-changes`; \
-             `{back} --keep-old-data` keeps them, but does not copy the cluster's data back"
+            "copy the ones that you need to another folder, then run `{back_command} --overwrite-changes`; \
+             `{back_command} --keep-old-data` keeps them, but does not copy the cluster's data back"
         )));
     }
-    for ChangedDir { location: place, lines } in changed {
+    for ChangedDir { location, lines } in changed {
         ctx.print_progress(format!(
-            "warning: {place} does not get the cluster's data, because files in it were changed during the move: {}",
+            "warning: {location} does not get the cluster's data, because files in it were changed during the move: {}",
             lines.join(", ")
         ));
-        progress.kept_folders.push(place);
+        progress.skipped_dirs.push(location);
     }
     Ok(())
 }
 
 /// Removes the services that depend on others and waits for their tasks, so that they can flush their last writes.
-/// `stack rm` cannot do that for a stack that 0.3.0 deployed, whose services have no label with their dependencies.
+/// `stack rm` cannot keep this order for a stack that release 0.3.0 deployed, whose services have no label with their
+/// dependencies.
 async fn remove_dependents(
     ctx: &mut MigrationContext<'_>,
     progress: &MigrationProgress,
@@ -207,12 +208,12 @@ async fn run_preflight_checks(
             "stop it there and add --overwrite-changes to get the cluster's data, or keep Docker's with --keep-old-data",
         ));
     }
-    docker::ensure_no_other_writers(ctx, &progress.members, &progress.folders).await?;
+    docker::ensure_no_other_writers(ctx, &progress.members, &progress.data_dirs).await?;
     let cluster = ctx.frontend.read_cluster(&mut ctx.client).await?;
-    volumes::ensure_can_copy_back(&*cluster, ctx.name, &progress.folders)?;
-    Box::pin(images::load_helper(ctx, &progress.folders)).await?;
-    // Skip the scan after an interrupted copy, which has changed files itself. The copy still backs up files that were
-    // changed after the first scan.
+    volumes::ensure_can_copy_back(&*cluster, ctx.name, &progress.data_dirs)?;
+    Box::pin(images::load_helper(ctx, &progress.data_dirs)).await?;
+    // After an interrupted copy, do not scan for changed files, because the copy has changed files itself. The resumed
+    // copy still backs up files that were changed after the first attempt's scan.
     let since_ms = since_ms.filter(|_| progress.phase != MigrationPhase::CopyingBack);
     let dirs = progress.dirs_to_copy_back();
     Box::pin(helper_jobs::check_dirs(ctx, &dirs, since_ms)).await

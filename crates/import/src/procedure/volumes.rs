@@ -44,25 +44,25 @@ enum VolumeAction {
 fn choose_action(
     planned: &PlannedVolume,
     existing: Option<&Volume>,
-    copies: &CopiedObjects,
+    copied: &CopiedObjects,
     use_existing: bool,
 ) -> VolumeAction {
     let Some(existing) = existing else { return VolumeAction::Create };
     if use_existing {
         return VolumeAction::Reuse;
     }
-    if copies.spare_volumes.get(&existing.name) == Some(&existing.created_at_ms) {
+    if copied.replaceable_volumes.get(&existing.name) == Some(&existing.created_at_ms) {
         return VolumeAction::Replace;
     }
     let location = planned.source.as_ref().map_or(NO_SOURCE.to_owned(), DataDir::location);
     let is_unused = existing.parts.iter().all(|part| part.incoming);
     match import_source(existing) {
-        Some(origin) if is_unused => {
+        Some(source_label) if is_unused => {
             let is_healthy = existing
                 .parts
                 .first()
                 .map_or(planned.source.is_none(), |first_part| first_part.trouble.is_empty());
-            if origin == location && is_healthy {
+            if source_label == location && is_healthy {
                 VolumeAction::Resume
             } else {
                 VolumeAction::Replace
@@ -81,7 +81,7 @@ fn plan_actions<'a>(
     ctx: &MigrationContext<'_>,
     plan: &'a MigrationPlan,
 ) -> Result<Vec<(&'a PlannedVolume, VolumeAction)>, Error> {
-    let copies = ctx.read_copied_objects()?;
+    let copied = ctx.read_copied_objects()?;
     // Skip templated names: the managers create one such volume for each task.
     let untemplated = plan.volumes.iter().filter(|planned| !planned.name.contains("{{"));
     let with_action = |planned: &'a PlannedVolume| {
@@ -91,7 +91,7 @@ fn plan_actions<'a>(
             choose_action(
                 planned,
                 existing,
-                &copies,
+                &copied,
                 ctx.options.use_existing.contains(&planned.name),
             ),
         )
@@ -122,9 +122,9 @@ pub async fn run_initial_copy(
             ctx.print_progress(format!("volume {name} of an earlier attempt is removed"));
         }
         // From now on the volume may receive data that is never copied back to Docker, so it must not be replaced.
-        let mut copies = ctx.read_copied_objects()?;
-        if copies.spare_volumes.remove(name).is_some() {
-            copies.write(&ctx.app_dir)?;
+        let mut copied = ctx.read_copied_objects()?;
+        if copied.replaceable_volumes.remove(name).is_some() {
+            copied.write(&ctx.app_dir)?;
         }
         if matches!(action, VolumeAction::Create | VolumeAction::Replace) {
             let created = ctx.client.create_volume(create_request(planned)).await;
@@ -149,6 +149,7 @@ fn create_request(planned: &PlannedVolume) -> CreateVolumeRequest {
     );
     let (from_node, from_path) =
         planned.source.clone().map(|dir| (dir.node, dir.path)).unwrap_or_default();
+    // A `live` import copies the directory while it is in use, and the remaining changes after `FinishVolume`.
     let live = planned.source.is_some();
     CreateVolumeRequest { name: planned.name.clone(), spec: Some(spec), from_node, from_path, live }
 }
@@ -184,12 +185,12 @@ fn find_imported_part<'a>(
     });
     let found = volume.and_then(|volume| {
         let per = volume.spec.as_ref().map_or("", |spec| spec.per.as_str());
-        let name = match per {
+        let part_name = match per {
             "node" => dir.node.as_str(),
             "all" => "all",
             _ => "1",
         };
-        Some((volume, volume.parts.iter().find(|part| part.name == name && !part.lost)?))
+        Some((volume, volume.parts.iter().find(|part| part.name == part_name && !part.lost)?))
     });
     found.ok_or_else(|| {
         Error::refused(format!("volume {} no longer has the data of {location}", dir.volume))
@@ -214,6 +215,8 @@ async fn await_copies(
             if part.node_down {
                 return Err(error.cause(format!("{} is down", part.node)));
             }
+            // A part that is not incoming is being moved back. That move has failed if the part no longer has a
+            // destination.
             let has_failed =
                 if part.incoming { !part.trouble.is_empty() } else { part.moves_to.is_empty() };
             if has_failed {
@@ -230,7 +233,8 @@ async fn await_copies(
     Ok(())
 }
 
-/// Fails if a volume cannot be copied back. For example, an empty volume would erase Docker's directory.
+/// Fails if a volume cannot be copied back. For example, copying a volume that has lost its data would erase Docker's
+/// directory.
 pub fn ensure_can_copy_back(
     cluster: &dyn ClusterView,
     stack: &str,
@@ -304,11 +308,11 @@ pub async fn mark_replaceable(
     dirs: &[DataDir],
     docker_has_all_data: bool,
 ) -> Result<(), Error> {
-    let (volumes, mut copies) = (list_volumes(ctx).await?, ctx.read_copied_objects()?);
+    let (volumes, mut copied) = (list_volumes(ctx).await?, ctx.read_copied_objects()?);
     for (volume, _) in dirs.iter().filter_map(|dir| find_imported_part(&volumes, dir).ok()) {
         let name = &volume.name;
         if docker_has_all_data && volume.parts.len() == 1 {
-            copies.spare_volumes.insert(name.clone(), volume.created_at_ms);
+            copied.replaceable_volumes.insert(name.clone(), volume.created_at_ms);
             ctx.print_progress(format!(
                 "volume {name} has nothing that Docker lacks; the next --go replaces it"
             ));
@@ -318,7 +322,7 @@ pub async fn mark_replaceable(
             ));
         }
     }
-    copies.write(&ctx.app_dir)
+    copied.write(&ctx.app_dir)
 }
 
 #[cfg(test)]
@@ -333,12 +337,12 @@ mod tests {
             DataDir { volume: "v".into(), node: "a".into(), path: "/p".into(), anonymous: None };
         let planned =
             PlannedVolume { name: "v".into(), spec: VolumeSpec::default(), source: Some(dir) };
-        let existing = |origin: Option<&str>, incoming: bool, error: &str| Volume {
+        let existing = |source_label: Option<&str>, incoming: bool, error: &str| Volume {
             name: "v".into(),
             created_at_ms: 7,
             spec: Some(VolumeSpec {
-                labels: origin
-                    .map(|origin| (IMPORT_LABEL.to_owned(), origin.to_owned()))
+                labels: source_label
+                    .map(|source_label| (IMPORT_LABEL.to_owned(), source_label.to_owned()))
                     .into_iter()
                     .collect(),
                 ..Default::default()
@@ -346,12 +350,12 @@ mod tests {
             parts: vec![VolumePart { incoming, trouble: error.into(), ..Default::default() }],
             ..Default::default()
         };
-        let spare = |created_at| CopiedObjects {
-            spare_volumes: [("v".to_owned(), created_at)].into(),
+        let replaceable = |created_at| CopiedObjects {
+            replaceable_volumes: [("v".to_owned(), created_at)].into(),
             ..CopiedObjects::default()
         };
-        let action_for = |existing: Volume, spare_at| {
-            choose_action(&planned, Some(&existing), &spare(spare_at), false)
+        let action_for = |existing: Volume, recorded_created_at| {
+            choose_action(&planned, Some(&existing), &replaceable(recorded_created_at), false)
         };
         assert_eq!(action_for(existing(Some("a:/p"), true, ""), 0), VolumeAction::Resume);
         assert_eq!(
@@ -363,7 +367,7 @@ mod tests {
         assert_eq!(action_for(existing(Some("a:/p"), false, ""), 6), VolumeAction::Conflict);
         assert_eq!(action_for(existing(None, true, ""), 0), VolumeAction::Conflict);
         assert_eq!(
-            choose_action(&planned, Some(&existing(None, false, "")), &spare(7), true),
+            choose_action(&planned, Some(&existing(None, false, "")), &replaceable(7), true),
             VolumeAction::Reuse
         );
     }

@@ -37,7 +37,7 @@ fn every_container_setting_is_converted_or_reported() {
         "StdinOnce",
     ];
     // The effects of most of these fields are read from `Mounts` and `NetworkSettings` instead.
-    let others = [
+    let other_fields = [
         "Volumes/~1v",
         "Binds",
         "ConsoleSize",
@@ -46,7 +46,7 @@ fn every_container_setting_is_converted_or_reported() {
         "VolumeDriver",
         "VolumesFrom",
     ];
-    assert_eq!(ignored, [client_fields, others].concat());
+    assert_eq!(ignored, [client_fields, other_fields].concat());
 }
 
 #[test]
@@ -98,7 +98,8 @@ fn image_is_pinned_and_anonymous_volume_is_named() {
     let (_, spec) = deployed_spec(&app, "one");
     assert_eq!((spec.image.as_str(), app.images[0].is_in_registry), ("web:1@sha256:22", true));
     assert_eq!([&spec.mounts[0].source, &app.volumes[0].name], ["one_one-var-data"; 2]);
-    assert_eq!(app.volumes[0].holders[0].folder, Path::new("/there"));
+    // `holders` lists the locations of the volume's data.
+    assert_eq!(app.volumes[0].locations[0].folder, Path::new("/there"));
 }
 
 fn blog_container(dir: &Path, key: &str, number: u32, overrides: Value) -> Value {
@@ -156,9 +157,9 @@ fn project_files_are_kept_and_drift_is_reported() {
     let blog = import(&docker, "blog", &dir.path().join("import"));
     assert_eq!((&blog.files, &blog.profiles), (&vec![file], &vec!["data".to_owned()]));
     assert!(!blog.folder.exists());
-    let differs =
+    let drift_text =
         "blog-web-1 differs from the file in environment (PASSWORD), image, volumes (/srv);";
-    assert_eq!(finding(&blog, differs).1, "web:");
+    assert_eq!(finding(&blog, drift_text).1, "web:");
     assert_eq!(finding(&blog, "has no container on Docker").1, "later:");
     assert_eq!(finding(&blog, "blog-web-1 names blog-db-1").1, "db:");
     assert!(finding(&blog, "blog-gone-1 is in no file").0.blocks);
@@ -205,12 +206,16 @@ fn service_without_container_keeps_its_docker_data() {
 
     docker.volumes[0]["Driver"] = json!("rexray");
     let blog = import(&docker, "blog", &dir.path().join("import"));
-    let (plugin, _) = finding(&blog, "--data-from blog_rows=none");
-    assert!(plugin.blocks);
-    // A choice resolves only the finding about that volume, even if its name also occurs in another finding's text.
+    let (plugin_finding, _) = finding(&blog, "--data-from blog_rows=none");
+    assert!(plugin_finding.blocks);
+    // A `--data-from` choice resolves only the finding about the volume that it names. The word "device" in this
+    // finding's text must not make a choice for a volume named `device` resolve it.
     let choice = |volume: &str| BTreeMap::from([(volume.to_owned(), "none".to_owned())]);
-    assert!(plugin.is_resolved_by(&choice("blog_rows")));
-    assert!(plugin.text.contains(" device,") && !plugin.is_resolved_by(&choice("device")));
+    assert!(plugin_finding.is_resolved_by(&choice("blog_rows")));
+    assert!(
+        plugin_finding.text.contains(" device,")
+            && !plugin_finding.is_resolved_by(&choice("device"))
+    );
 }
 
 #[test]
@@ -236,7 +241,7 @@ fn written_single_file_mount_blocks_migration() {
 }
 
 #[test]
-fn served_loopback_port_blocks_migration_until_removed() {
+fn loopback_port_in_use_blocks_migration() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("blog/docker-compose.yml");
     fs::create_dir(file.parent().unwrap()).unwrap();
@@ -265,6 +270,7 @@ fn copied_secret_blocks_migration_until_declared() {
         {"Type": "bind", "Source": "/keys", "Destination": "/var/run/secrets/keys", "RW": true},
     ]);
     let web = blog_container(dir.path(), "web", 1, json!({"Mounts": mounts}));
+    // Docker's kinds of change are 0 (modified), 1 (added) and 2 (deleted).
     let changes = [
         ("/run", 0),
         ("/run/secrets", 1),

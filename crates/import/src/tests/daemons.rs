@@ -57,11 +57,11 @@ fn tag_moved_to_newer_image_needs_user_action() {
     docker.images.insert("sha256:bb".to_owned(), json!({"Id": "sha256:bb"}));
     let dir = tempfile::tempdir().unwrap();
     let app = import(&docker, "one", dir.path());
-    assert_eq!(finding(&app, "`docker tag sha256:bb web:1`").0.weight, Severity::NeedsYou);
+    assert_eq!(finding(&app, "`docker tag sha256:bb web:1`").0.severity, Severity::ActionRequired);
 }
 
 #[test]
-fn digest_equal_to_id_is_pinned_only_if_pulled() {
+fn digest_equal_to_image_id_is_pinned_only_if_pulled() {
     let name = "registry.test/team/app:latest";
     let is_pinned_with = |identity: Value| {
         let image = json!({

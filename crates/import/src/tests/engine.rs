@@ -62,8 +62,9 @@ async fn api_protocol_and_timeout_errors_are_distinguished() {
     assert!(matches!(connect_error(None).await, EngineError::Timeout { .. }));
 }
 
-/// Starts a mock server that serves `responses` by request path, and status 500 for all other paths.
-async fn serve(dir: &std::path::Path, responses: Value) -> DockerReader {
+/// Starts a mock server and returns a client for it. The server serves `responses` by request path, and status 500 for
+/// all other paths.
+async fn connect_to_mock(dir: &std::path::Path, responses: Value) -> DockerReader {
     let path = dir.join("docker.sock");
     let listener = UnixListener::bind(&path).unwrap();
     tokio::spawn(async move {
@@ -90,7 +91,7 @@ async fn registry_lookup_uses_digest_instead_of_tag() {
         "/version": {},
         "/distribution/postgres:17@sha256:aa/json": {"Descriptor": {"digest": "sha256:aa"}},
     });
-    let docker = serve(dir.path(), responses).await;
+    let docker = connect_to_mock(dir.path(), responses).await;
     assert!(is_in_public_registry(&docker, "postgres:17", "sha256:aa").await);
     assert!(!is_in_public_registry(&docker, "postgres:17", "sha256:bb").await);
 }
@@ -105,7 +106,8 @@ async fn snapshot_lists_layer_files_and_tolerates_failures() {
         "/containers/b/json": {"Id": "b", "State": {"Running": true}},
         "/containers/a/changes": [{"Path": "/inline", "Kind": 1}],
     });
-    let snapshot = DockerSnapshot::read(&serve(dir.path(), responses).await).await.unwrap();
+    let snapshot =
+        DockerSnapshot::read(&connect_to_mock(dir.path(), responses).await).await.unwrap();
     assert_eq!(snapshot.layer_files["a"], Ok(vec!["/inline".to_owned()]));
     assert!(snapshot.layer_files["b"].is_err());
 }

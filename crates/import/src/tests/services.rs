@@ -51,7 +51,8 @@ fn all_errors_and_unknown_fields_have_line_numbers() {
         let (matched, actual_line) = finding(&shop, needle);
         assert_eq!((actual_line.as_str(), matched.blocks), (line, blocks), "{needle}");
     }
-    assert!(shop.volumes[0].holders.is_empty());
+    // `holders` lists the locations of the volume's data.
+    assert!(shop.volumes[0].locations.is_empty());
 }
 
 #[test]
@@ -123,8 +124,8 @@ fn standalone_service_keeps_assigned_port_and_name() {
         ("shop_default", &["db".to_owned()][..])
     );
     assert!(db.networks[0].is_external);
-    let (shared, _) = finding(&db, "is also used by shop");
-    assert_eq!((shared.weight, shared.blocks), (Severity::NeedsYou, false));
+    let (shared_network, _) = finding(&db, "is also used by shop");
+    assert_eq!((shared_network.severity, shared_network.blocks), (Severity::ActionRequired, false));
 }
 
 #[test]
@@ -142,7 +143,7 @@ fn volume_locations_are_inferred_from_tasks() {
     };
     let dir = tempfile::tempdir().unwrap();
     let shop = import(&docker, "shop", dir.path());
-    let [location] = &shop.volumes[0].holders[..] else { panic!("{:?}", shop.volumes) };
+    let [location] = &shop.volumes[0].locations[..] else { panic!("{:?}", shop.volumes) };
     assert_eq!((location.hostname.as_str(), location.is_in_use), ("two", true));
     assert_eq!(location.folder.to_str(), Some("/var/lib/docker/volumes/shop_data/_data"));
     assert_eq!(shop.findings, []);
@@ -170,14 +171,14 @@ fn cron_labels_and_docker_socket_need_user_action() {
 
 #[test]
 fn subnet_is_preserved_unless_allocated_by_docker() {
-    for (subnet, variable, is_preserved) in [
+    for (subnet, env_entry, is_preserved) in [
         ("10.0.3.0/24", "A=b", false),
         ("10.0.3.0/24", "TRUSTED=10.0.3.0/24", true),
         ("10.20.0.0/24", "A=b", true),
         ("172.18.0.0/16", "A=b", false),
         ("172.18.0.0/24", "A=b", true),
     ] {
-        let overrides = json!({"TaskTemplate": {"Networks": [{"Target": "w1"}], "ContainerSpec": {"Env": [variable]}}});
+        let overrides = json!({"TaskTemplate": {"Networks": [{"Target": "w1"}], "ContainerSpec": {"Env": [env_entry]}}});
         let mut docker =
             DockerSnapshot { services: vec![service("shop", "web", overrides)], ..base_snapshot() };
         docker.networks[0]["IPAM"] = json!({"Driver": "default", "Config": [{"Subnet": subnet}]});

@@ -33,8 +33,8 @@ impl AccessLogEntry<'_> {
         // A deploy hook's URL contains its secret key. Redact everything after `HOOK_PATH`, wherever it occurs in the
         // path, because a mistyped URL contains the key too.
         match self.path.contains(HOOK_PATH).then(|| self.path.split_once(HOOK_PATH)).flatten() {
-            Some((start, _)) => {
-                write_escaped(out, "\",\"path\":\"", start);
+            Some((path_prefix, _)) => {
+                write_escaped(out, "\",\"path\":\"", path_prefix);
                 write_escaped(out, HOOK_PATH, "KEY");
             }
             None => write_escaped(out, "\",\"path\":\"", self.path),

@@ -25,7 +25,8 @@ pub struct AccessLogLine {
     pub json: String,
 }
 
-/// Reads and follows the access log. Calls block, and each call reads at most two or three log files.
+/// Reads and follows the access log. Its methods block. One call reads at most three files: the file that was read
+/// last, the rotated file and the current file.
 pub struct AccessLogReader {
     dir: PathBuf,
     host: String,
@@ -53,12 +54,12 @@ impl AccessLogReader {
         // Open the current file first: a concurrent rotation then yields the same file twice instead of skipping a
         // file.
         let current = self.open(CURRENT_FILE)?;
-        let previous = self.open(ROTATED_FILE)?;
+        let rotated = self.open(ROTATED_FILE)?;
         let mut files = Vec::from_iter(self.position.take());
         // If the file that was read last is still the current file, the rotated file is older and has already been
         // read.
         let is_at_current = matches!((files.first(), &current), (Some((last_read, _)), Some(latest)) if is_same_file(last_read, latest));
-        for file in previous.into_iter().chain(current).filter(|_| !is_at_current) {
+        for file in rotated.into_iter().chain(current).filter(|_| !is_at_current) {
             if !files.iter().any(|(listed, _)| is_same_file(listed, &file)) {
                 files.push((file, 0));
             }
@@ -85,7 +86,7 @@ impl AccessLogReader {
         }
         file.seek(SeekFrom::Start(offset))?;
         let mut reader = BufReader::with_capacity(64 * 1024, file.take(MAX_FILE_BYTES));
-        let route = format!("\"route\":\"{}", self.host);
+        let route_needle = format!("\"route\":\"{}", self.host);
         let mut line = Vec::new();
         loop {
             line.clear();
@@ -94,7 +95,7 @@ impl AccessLogReader {
                 return Ok(offset);
             }
             offset += length;
-            let text = str::from_utf8(&line).ok().filter(|text| text.contains(&route));
+            let text = str::from_utf8(&line).ok().filter(|text| text.contains(&route_needle));
             lines.extend(text.and_then(|text| self.parse(text)));
             if lines.len() > max_lines {
                 lines.pop_front();

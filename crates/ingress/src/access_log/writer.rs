@@ -19,8 +19,8 @@ const MAX_QUEUED_BYTES: usize = 2 * 1024 * 1024;
 const BATCH_DELAY: Duration = Duration::from_millis(25);
 
 pub struct AccessLogWriter {
-    log: Arc<WriterState>,
-    // Must be dropped after `log`, so that the woken thread fails to upgrade its weak reference and exits.
+    state: Arc<WriterState>,
+    // Must be dropped after `state`, so that the woken thread fails to upgrade its weak reference and exits.
     thread: WakeOnDrop,
 }
 
@@ -41,19 +41,19 @@ struct LineQueue {
 
 impl AccessLogWriter {
     pub fn start(dir: PathBuf) -> Option<Self> {
-        let log =
+        let state =
             Arc::new(WriterState { dir, queue: Mutex::default(), is_failing: Mutex::default() });
-        let weak = Arc::downgrade(&log);
+        let weak = Arc::downgrade(&state);
         let thread =
             thread::Builder::new().name("access-log".into()).spawn(move || flush_loop(&weak));
         let thread =
             thread.inspect_err(|error| tracing::warn!(%error, "failed to start the access log"));
-        Some(Self { log, thread: WakeOnDrop(thread.ok()?.thread().clone()) })
+        Some(Self { state, thread: WakeOnDrop(thread.ok()?.thread().clone()) })
     }
 
     pub fn write(&self, entry: &AccessLogEntry<'_>) {
-        let mut queue = lock(&self.log.queue);
-        let is_first = queue.buffer.is_empty();
+        let mut queue = lock(&self.state.queue);
+        let was_empty = queue.buffer.is_empty();
         // The timestamp is taken under the lock, so lines are in chronological order.
         if queue.buffer.len() >= MAX_QUEUED_BYTES
             || entry.write_json(&mut queue.buffer, SystemTime::now()).is_err()
@@ -61,14 +61,14 @@ impl AccessLogWriter {
             queue.dropped_lines += 1;
         }
         drop(queue);
-        if is_first {
+        if was_empty {
             self.thread.0.unpark();
         }
     }
 
     /// Blocks until all queued lines are written.
     pub fn flush(&self) {
-        self.log.flush();
+        self.state.flush();
     }
 }
 
@@ -78,12 +78,12 @@ impl Drop for WakeOnDrop {
     }
 }
 
-fn flush_loop(log: &Weak<WriterState>) {
+fn flush_loop(state: &Weak<WriterState>) {
     loop {
         thread::park();
         thread::sleep(BATCH_DELAY);
-        let Some(log) = log.upgrade() else { return };
-        log.flush();
+        let Some(state) = state.upgrade() else { return };
+        state.flush();
     }
 }
 
@@ -98,11 +98,11 @@ impl WriterState {
         if lines.is_empty() {
             return;
         }
-        let written = self.append(&lines);
-        if let (Err(error), false) = (&written, *is_failing) {
+        let result = self.append(&lines);
+        if let (Err(error), false) = (&result, *is_failing) {
             tracing::warn!(folder = %self.dir.display(), %error, "failed to write the access log");
         }
-        *is_failing = written.is_err();
+        *is_failing = result.is_err();
     }
 
     /// Appends `lines`, rotating the file first if necessary. Two processes write the log during an upgrade, so each

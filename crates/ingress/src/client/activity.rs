@@ -130,8 +130,8 @@ impl ConnectionActivity {
     ) -> (Instant, ClientTimeout) {
         let state = lock(&self.0);
         if state.active_requests > 0 || state.is_write_blocked {
-            // Each request has its own timer, which produces an error page. The margin makes the connection timer fire
-            // later, so that the client receives that page instead of a closed connection.
+            // Each request has its own timer, which produces an error page. Adding twice the queue timeout makes the
+            // connection timer fire later, so that the client receives that page instead of a closed connection.
             let timeout = if state.idle_timeout.is_zero() {
                 limits.request_idle_timeout
             } else {

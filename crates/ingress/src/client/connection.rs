@@ -41,16 +41,17 @@ pub async fn serve(shared: Arc<Shared>, socket: TcpStream, scheme: Scheme) {
     });
     if accepted.is_http2 {
         Box::pin(http2::serve(&client, accepted.stream)).await;
-    } else if let Some((stream, unread)) = Box::pin(serve_http1(&client, accepted.stream)).await {
+    } else if let Some((stream, read_ahead)) = Box::pin(serve_http1(&client, accepted.stream)).await
+    {
         let tunnel = lock(&client.tunnel).take();
         match tunnel {
-            Some(tunnel) => Box::pin(tunnel.run(stream, unread)).await,
+            Some(tunnel) => Box::pin(tunnel.run(stream, read_ahead)).await,
             None => Box::pin(lingering_close(&client, stream)).await,
         }
     }
     // A tunnel holds a reference to `client`, so a tunnel that never ran must be dropped to break the reference cycle.
-    let unused = lock(&client.tunnel).take();
-    drop(unused);
+    let unused_tunnel = lock(&client.tunnel).take();
+    drop(unused_tunnel);
 }
 
 /// Serves HTTP/1 requests. Returns the stream and its read-ahead bytes, or `None` if the connection must be aborted.
@@ -83,7 +84,7 @@ async fn serve_http1(
     let monitored = parts.io.into_inner();
     let needs_error_page = monitored.has_discarded_error_response;
     let (mut stream, head) = monitored.into_parts();
-    let linger = client.shared.limits.linger_timeout;
+    let linger_timeout = client.shared.limits.linger_timeout;
     match outcome {
         Ok(Ok(())) => {}
         Ok(Err(error)) if error.is_parse() => {
@@ -96,7 +97,7 @@ async fn serve_http1(
             );
             if needs_error_page {
                 let response = parse_error::response(&error, &head);
-                timeout(linger, stream.write_all(response.as_bytes())).await.ok()?.ok()?;
+                timeout(linger_timeout, stream.write_all(response.as_bytes())).await.ok()?.ok()?;
             }
         }
         // Abort the connection, because an orderly close could make a truncated response look complete.
@@ -108,7 +109,7 @@ async fn serve_http1(
                 StatusCode::REQUEST_TIMEOUT,
                 "client-silent",
             );
-            timeout(linger, stream.write_all(HEAD_TIMEOUT_RESPONSE)).await.ok()?.ok()?;
+            timeout(linger_timeout, stream.write_all(HEAD_TIMEOUT_RESPONSE)).await.ok()?.ok()?;
         }
         Err(ClientTimeout::RequestHead | ClientTimeout::Idle) => {}
     }

@@ -44,6 +44,8 @@ pub async fn accept(
     let mut peer = canonical_address(socket.peer_addr().ok()?);
     let mut read_ahead = BytesMut::new();
     let table = shared.table();
+    // A connection from a task on this node is reported as coming from the node's address. In that case,
+    // `original_source` keeps the source address from before this rewrite.
     let original_source = shared.local_tasks_address.filter(|source| {
         *source == peer.ip()
             // Do not rewrite a source that is listed as a trusted proxy, because it would lose that trust.
@@ -112,23 +114,23 @@ async fn accept_tls(
     peer: SocketAddr,
     original_source: Option<IpAddr>,
 ) -> Option<AcceptedConnection> {
-    let mut start = LazyConfigAcceptor::new(Acceptor::default(), stream).await.ok()?;
-    let identity = match start.client_hello().server_name() {
+    let mut handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await.ok()?;
+    let identity = match handshake.client_hello().server_name() {
         Some(name) => {
             host::parse(name).and_then(|host| shared.table().tls_identity(&host.name).cloned())
         }
         None => {
-            let local = canonical_address(start.io.stream.local_addr().ok()?);
-            shared.table().identity_without_sni(local.ip()).cloned()
+            let local_address = canonical_address(handshake.io.stream.local_addr().ok()?);
+            shared.table().identity_without_sni(local_address.ip()).cloned()
         }
     };
     let Some(config) = identity.as_ref().and_then(|selected| selected.server_config(&shared.tls))
     else {
-        let _ = start.io.write_all(UNRECOGNIZED_NAME_ALERT).await;
+        let _ = handshake.io.write_all(UNRECOGNIZED_NAME_ALERT).await;
         return None;
     };
-    let server_name = start.client_hello().server_name().unwrap_or_default().to_owned();
-    let stream = start.into_stream(config.clone()).await.ok()?;
+    let server_name = handshake.client_hello().server_name().unwrap_or_default().to_owned();
+    let stream = handshake.into_stream(config.clone()).await.ok()?;
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
     Some(AcceptedConnection {
         stream: Box::new(stream),

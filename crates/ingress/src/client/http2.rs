@@ -30,11 +30,11 @@ use crate::limits::{MAX_BUFFER_BYTES, MAX_HEAD_BYTES, MAX_HTTP2_STREAMS};
 use crate::request::RequestBody;
 use crate::{ByteStream, memory, request};
 
-/// h2 closes a connection on which the overhead of small buffered frames exceeds this. At this size, a stream can fill
-/// its window with messages of 16 bytes.
+/// Limit on the memory overhead of small buffered DATA frames, above which h2 closes the connection. It is large enough
+/// for a stream to fill its window with messages of 16 bytes.
 const SMALL_FRAME_BUDGET: usize = 4 << 20;
-/// Streams served per connection under memory pressure. Further requests wait or are refused, because each response
-/// needs buffers.
+/// Maximum number of concurrent streams per connection under memory pressure. Further requests wait or are refused,
+/// because each response needs buffers.
 const STREAMS_UNDER_MEMORY_PRESSURE: usize = 8;
 
 pub async fn serve(client: &Arc<ClientConnection>, mut stream: Box<dyn ByteStream>) {
@@ -98,15 +98,16 @@ impl Future for Http2Server<'_> {
 
 impl Http2Server<'_> {
     fn spawn_request(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) {
-        // git uses HTTP/2 only over TLS, and does not retry a request whose reset arrives together with GOAWAY.
+        // git uses HTTP/2 only over TLS. Do not force a downgrade during shutdown, because git does not retry a request
+        // whose reset arrives together with GOAWAY.
         if downgrade::needs_http1(&request)
             && self.client.tls_identity.is_some()
             && !self.client.shared.is_shutting_down()
         {
             return respond.send_reset(Reason::HTTP_1_1_REQUIRED);
         }
-        // An upload must not wait, because its unread data would fill the connection window that the active uploads
-        // need.
+        // A request with a body must not wait for the stream limit, because its unread data would fill the connection
+        // window that the active uploads need.
         let may_wait = request.body().is_end_stream();
         if !may_wait && is_over_stream_limit(self.client, &self.active_streams) {
             return respond.send_reset(Reason::REFUSED_STREAM);

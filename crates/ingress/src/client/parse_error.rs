@@ -19,7 +19,7 @@ pub fn status(error: &hyper::Error) -> StatusCode {
     }
 }
 
-/// Returns the complete HTTP/1.1 error response, which replaces hyper's response without a body.
+/// Returns the complete HTTP/1.1 error response. It replaces hyper's own error response, which has no body.
 pub fn response(error: &hyper::Error, head: &[u8]) -> String {
     let status = status(error);
     let hint = if error.is_parse_too_large() {
@@ -62,11 +62,11 @@ pub fn log_rejected_request(
     let authority = fields.find(|(name, _)| name.eq_ignore_ascii_case("host"));
     let authority = authority.map_or(client.server_name.as_str(), |(_, value)| value.trim());
     let table = client.shared.table();
-    let entry = host::parse(authority)
+    let host_route = host::parse(authority)
         .and_then(|host| table.routes(&host.name, client.tls_identity.is_none()).first());
     log.write(&AccessLogEntry {
         host: authority,
-        route_host: entry.map_or("", |entry| &entry.route.host),
+        route_host: host_route.map_or("", |entry| &entry.route.host),
         route_path: "",
         method,
         path: target.split([' ', '?', '#']).next().unwrap_or_default(),

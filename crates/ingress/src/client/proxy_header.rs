@@ -39,6 +39,7 @@ pub fn parse(bytes: &[u8]) -> ParseOutcome {
     }
 }
 
+/// Returns `None` for an invalid line, and `Some(None)` for a valid line without a source address.
 fn parse_v1(line: &[u8]) -> Option<Option<SocketAddr>> {
     if line.starts_with(b"UNKNOWN") {
         return Some(None);
@@ -47,11 +48,11 @@ fn parse_v1(line: &[u8]) -> Option<Option<SocketAddr>> {
     let [family @ ("TCP4" | "TCP6"), source, target, source_port, target_port] = words[..] else {
         return None;
     };
-    let address =
+    let parse_ip =
         |word: &str| word.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"));
-    let port = |word: &str| word.parse::<u16>().ok().filter(|_| !word.starts_with('+'));
-    address(target).and(port(target_port))?;
-    Some(Some(SocketAddr::new(address(source)?, port(source_port)?)))
+    let parse_port = |word: &str| word.parse::<u16>().ok().filter(|_| !word.starts_with('+'));
+    parse_ip(target).and(parse_port(target_port))?;
+    Some(Some(SocketAddr::new(parse_ip(source)?, parse_port(source_port)?)))
 }
 
 fn parse_v2(bytes: &[u8]) -> ParseOutcome {
@@ -65,6 +66,7 @@ fn parse_v2(bytes: &[u8]) -> ParseOutcome {
         return ParseOutcome::Incomplete;
     };
     let length = V2_SIGNATURE.len() + 4 + body.len();
+    // The address families are 0 (unspecified), 1 (IPv4), 2 (IPv6) and 3 (Unix).
     let source = match (*command, family >> 4) {
         (LOCAL, _) | (_, 0 | 3) => return ParseOutcome::Complete { length, source: None },
         (_, 1) => parse_v2_source::<4>(body),

@@ -79,7 +79,7 @@ pub struct MonitoredStream {
     is_write_blocked: bool,
     head_prefix: Vec<u8>,
     /// Whether all earlier responses had been written when the current request head started.
-    was_flushed: bool,
+    was_flushed_before_head: bool,
     /// Whether hyper's response to an unparsable head was discarded. That response has no explanation, so the caller
     /// sends an error page instead.
     pub has_discarded_error_response: bool,
@@ -92,15 +92,15 @@ impl MonitoredStream {
             client,
             is_write_blocked: false,
             head_prefix: Vec::new(),
-            was_flushed: true,
+            was_flushed_before_head: true,
             has_discarded_error_response: false,
         }
     }
 
     /// Returns the stream, and the prefix of the last head if that head was incomplete or invalid.
     pub fn into_parts(self) -> (Box<dyn ByteStream>, Vec<u8>) {
-        let is_current = self.client.activity.is_reading_head();
-        (self.stream, if is_current { self.head_prefix } else { Vec::new() })
+        let is_reading_head = self.client.activity.is_reading_head();
+        (self.stream, if is_reading_head { self.head_prefix } else { Vec::new() })
     }
 
     fn record_read(&mut self, bytes: &[u8]) {
@@ -109,7 +109,7 @@ impl MonitoredStream {
             ReadPhase::ContinuedHead => {}
             ReadPhase::StartOfHead => {
                 self.head_prefix.clear();
-                self.was_flushed = !self.is_write_blocked;
+                self.was_flushed_before_head = !self.is_write_blocked;
             }
         }
         let free_space = HEAD_PREFIX_BYTES - self.head_prefix.len();
@@ -120,7 +120,7 @@ impl MonitoredStream {
     /// hyper's own error response.
     fn should_discard(&mut self, bytes: &[u8]) -> bool {
         self.has_discarded_error_response |= bytes.starts_with(b"HTTP/1.1 4")
-            && self.was_flushed
+            && self.was_flushed_before_head
             && self.client.activity.is_reading_head();
         self.has_discarded_error_response
     }
@@ -140,12 +140,12 @@ impl AsyncRead for MonitoredStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if buf.filled().len() > before {
-            self.record_read(&buf.filled()[before..]);
+        let filled_before = buf.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > filled_before {
+            self.record_read(&buf.filled()[filled_before..]);
         }
-        read
+        result
     }
 }
 

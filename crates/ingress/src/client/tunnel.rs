@@ -22,6 +22,7 @@ pub struct UpgradeTunnel {
     pub task_stream: Box<dyn ByteStream>,
     /// Bytes that the task sent directly after its response head.
     pub read_ahead: Bytes,
+    /// Keeps the tunnel registered with its task, and signals the end of the drain period once the task is removed.
     pub lease: TaskLease,
     pub idle_timeout: Duration,
     pub record: RequestRecord,
@@ -33,24 +34,24 @@ impl UpgradeTunnel {
         let mut downstream = TunnelHalf::new(std::mem::take(&mut self.read_ahead));
         let mut idle_timeout = IdleTimeout::new(self.idle_timeout);
         let mut drained = self.lease.wait_for_drain();
-        let linger = self.record.client.shared.limits.linger_timeout;
+        let linger_timeout = self.record.client.shared.limits.linger_timeout;
         let reason = poll_fn(|cx| {
-            let before = upstream.bytes_copied + downstream.bytes_copied;
-            let sent = upstream.poll(cx, &mut client, &mut self.task_stream);
-            let received = downstream.poll(cx, &mut self.task_stream, &mut client);
-            match (sent, received) {
+            let copied_before = upstream.bytes_copied + downstream.bytes_copied;
+            let upstream_poll = upstream.poll(cx, &mut client, &mut self.task_stream);
+            let downstream_poll = downstream.poll(cx, &mut self.task_stream, &mut client);
+            match (upstream_poll, downstream_poll) {
                 // Wait for both directions, because a peer may half-close its side and keep reading.
                 (Poll::Ready(Ok(())), Poll::Ready(Ok(()))) => return Poll::Ready(None),
                 (Poll::Ready(Err(_)), _) | (_, Poll::Ready(Err(_))) => return Poll::Ready(None),
                 _ => {}
             }
-            if upstream.bytes_copied + downstream.bytes_copied > before {
+            if upstream.bytes_copied + downstream.bytes_copied > copied_before {
                 idle_timeout.record_activity(Instant::now());
             }
-            if downstream.is_closed && idle_timeout.duration() > linger {
+            if downstream.is_closed && idle_timeout.duration() > linger_timeout {
                 // The task has closed its side. Shorten the timeout, so that a client that never closes does not hold
                 // the tunnel for the full idle timeout (one hour by default).
-                idle_timeout = IdleTimeout::new(linger);
+                idle_timeout = IdleTimeout::new(linger_timeout);
             }
             if drained.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(Some("task-left"));

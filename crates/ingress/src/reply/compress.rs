@@ -30,7 +30,7 @@ pub enum ContentEncoding {
 pub struct BodyCompressor {
     /// The encoder, or `None` after the body has ended.
     encoder: Option<StreamEncoder>,
-    has_unflushed: bool,
+    needs_flush: bool,
     bytes_since_yield: usize,
     trailers: Option<HeaderMap>,
     _permit: OwnedSemaphorePermit,
@@ -43,9 +43,9 @@ enum StreamEncoder {
 
 impl BodyCompressor {
     /// Chooses an encoding by the weights in `Accept-Encoding`. zstd wins a tie because it is cheaper.
-    pub fn negotiate(request: &HeaderMap) -> Option<ContentEncoding> {
-        let weight = |name: &str| {
-            list_items(request, &header::ACCEPT_ENCODING).find_map(|item| {
+    pub fn negotiate(request_headers: &HeaderMap) -> Option<ContentEncoding> {
+        let weight_of = |name: &str| {
+            list_items(request_headers, &header::ACCEPT_ENCODING).find_map(|item| {
                 let item = str::from_utf8(item).ok()?;
                 let (coding, weight) = item.split_once(';').unwrap_or((item, "q=1"));
                 let weight =
@@ -53,8 +53,8 @@ impl BodyCompressor {
                 coding.trim().eq_ignore_ascii_case(name).then(|| weight.unwrap_or(0.0))
             })
         };
-        let gzip = weight("gzip").or_else(|| weight("*")).unwrap_or(0.0);
-        match weight("zstd") {
+        let gzip = weight_of("gzip").or_else(|| weight_of("*")).unwrap_or(0.0);
+        match weight_of("zstd") {
             Some(zstd) if zstd > 0.0 && zstd >= gzip => Some(ContentEncoding::Zstd),
             _ => (gzip > 0.0).then_some(ContentEncoding::Gzip),
         }
@@ -73,7 +73,7 @@ impl BodyCompressor {
             || response.status == StatusCode::PARTIAL_CONTENT
             || headers.contains_key(header::CONTENT_ENCODING)
             || has_item(headers, &header::CACHE_CONTROL, "no-transform")
-            || !is_text(&media_type(headers).to_ascii_lowercase())
+            || !is_compressible(&media_type(headers).to_ascii_lowercase())
         {
             return None;
         }
@@ -108,7 +108,7 @@ impl BodyCompressor {
         let encoder = Some(encoder);
         Some(Box::new(Self {
             encoder,
-            has_unflushed: false,
+            needs_flush: false,
             bytes_since_yield: 0,
             trailers: None,
             _permit: permit,
@@ -120,7 +120,7 @@ impl BodyCompressor {
         cx: &mut Context<'_>,
         task_body: &mut TaskBody,
     ) -> FramePoll {
-        let failed = |_: io::Error| AbortReason("compression-failed");
+        let to_abort_reason = |_: io::Error| AbortReason("compression-failed");
         while let Some(encoder) = &mut self.encoder {
             if self.bytes_since_yield >= YIELD_AFTER_BYTES {
                 self.bytes_since_yield = 0;
@@ -129,19 +129,19 @@ impl BodyCompressor {
             }
             match task_body.poll_frame(cx)?.map(|frame| frame.map(Frame::into_data)) {
                 Poll::Ready(Some(Ok(chunk))) => {
-                    encoder.writer().write_all(&chunk).map_err(failed)?;
-                    self.has_unflushed = true;
+                    encoder.writer().write_all(&chunk).map_err(to_abort_reason)?;
+                    self.needs_flush = true;
                     self.bytes_since_yield += chunk.len();
                 }
                 Poll::Ready(end) => {
                     self.trailers = end.and_then(|frame| frame.err()?.into_trailers().ok());
-                    let rest = encoder.finish().map_err(failed)?;
+                    let rest = encoder.finish().map_err(to_abort_reason)?;
                     self.encoder = None;
                     return Poll::Ready(Some(Ok(Frame::data(rest.into()))));
                 }
                 // Flush while the task has no more data, so that data already received is not delayed.
-                Poll::Pending if std::mem::take(&mut self.has_unflushed) => {
-                    encoder.writer().flush().map_err(failed)?;
+                Poll::Pending if std::mem::take(&mut self.needs_flush) => {
+                    encoder.writer().flush().map_err(to_abort_reason)?;
                 }
                 Poll::Pending => return Poll::Pending,
             }
@@ -178,7 +178,7 @@ impl StreamEncoder {
     }
 }
 
-fn is_text(media_type: &[u8]) -> bool {
+fn is_compressible(media_type: &[u8]) -> bool {
     let suffixes = [&b"json"[..], b"/xml", b"+xml", b"javascript", b"yaml", b"/wasm"];
     media_type.starts_with(b"text/") || suffixes.iter().any(|suffix| media_type.ends_with(suffix))
 }

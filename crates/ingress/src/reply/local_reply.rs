@@ -172,8 +172,8 @@ impl LocalReply {
         Self::error(StatusCode::BAD_GATEWAY, "bad-response", text)
     }
 
-    /// The page for an invalid HTTP response. The task uses the right protocol, so the route's settings are not the
-    /// cause.
+    /// Returns the error page for a task that speaks HTTP but sent an invalid response. Unlike `not_http`, it does not
+    /// point to the route's settings.
     pub fn bad_response(service: &str, cause: impl Display) -> Self {
         let text = format!(
             "The application's answer cannot be forwarded: {cause}.\n\

@@ -30,7 +30,8 @@ pub struct RequestRecord {
     pub status: u16,
     pub response_bytes: u64,
     pub reason: Option<&'static str>,
-    /// Whether the host is paused. Its 503 responses are not counted, because alert rules would treat them as failures.
+    /// Whether the host is in maintenance mode. The resulting 503 responses are not counted, because alert rules would
+    /// treat them as failures.
     pub is_paused: bool,
 }
 

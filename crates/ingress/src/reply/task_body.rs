@@ -25,6 +25,7 @@ pub struct TaskBody {
     pub has_ended: bool,
     /// Time for which the connection stays in the pool after the response.
     pub pool_idle_timeout: Duration,
+    /// Counts this request as active on its task.
     pub lease: TaskLease,
     pub _in_flight: Option<InFlightGuard>,
 }
@@ -37,10 +38,10 @@ impl TaskBody {
         if self.drain_deadline.take_if(|drained| drained.as_mut().poll(cx).is_ready()).is_some() {
             return Poll::Ready(Some(Err(AbortReason(TASK_REMOVED_REASON))));
         }
-        let mut poll = |cx: &mut Context<'_>| Pin::new(&mut self.body).poll_frame(cx);
+        let mut poll_body = |cx: &mut Context<'_>| Pin::new(&mut self.body).poll_frame(cx);
         let polled = match &mut self.connection {
-            Some(TaskConnection::Http1(connection)) => connection.drive(cx, poll),
-            _ => poll(cx),
+            Some(TaskConnection::Http1(connection)) => connection.drive(cx, poll_body),
+            _ => poll_body(cx),
         };
         let Poll::Ready(frame) = polled else {
             let timed_out = self.idle_timeout.poll_with_upload(cx, self.upload.as_ref());

@@ -50,11 +50,11 @@ impl Default for BasicAuthenticator {
 }
 
 impl BasicAuthenticator {
-    pub async fn check(&self, users: &[String], headers: &HeaderMap) -> AuthOutcome {
+    pub async fn check(&self, htpasswd_lines: &[String], headers: &HeaderMap) -> AuthOutcome {
         let Some((user, password)) = parse_credentials(headers) else {
             return AuthOutcome::Rejected;
         };
-        let mut users = users.iter().filter_map(|line| line.split_once(':'));
+        let mut users = htpasswd_lines.iter().filter_map(|line| line.split_once(':'));
         let matching_user = users.clone().find(|(name, _)| name.as_bytes() == user);
         // Verify an unknown user against another user's hash, so that timing does not reveal which users exist.
         let Some((_, hash)) = matching_user.or_else(|| users.next()) else {
@@ -67,6 +67,7 @@ impl BasicAuthenticator {
         }
     }
 
+    /// Returns whether the password matches `hash`, or `None` if the check could not run, as when the queue is full.
     async fn verify(&self, user: &[u8], password: Vec<u8>, hash: &str) -> Option<bool> {
         let key_material = [hash.as_bytes(), user, &password].join(&b':');
         let key: [u8; 32] =
@@ -82,8 +83,9 @@ impl BasicAuthenticator {
         }
         let hash = hash.to_owned();
         // The permit moves into the blocking task, which keeps running if the client disconnects.
-        let work = tokio::task::spawn_blocking(move || (verify_password(&password, &hash), permit));
-        let (result, _permit) = work.await.ok()?;
+        let verification =
+            tokio::task::spawn_blocking(move || (verify_password(&password, &hash), permit));
+        let (result, _permit) = verification.await.ok()?;
         let mut cache = lock(&self.cache);
         if cache.len() >= MAX_CACHE_ENTRIES {
             // Evict failed and expired entries only, so that wrong guesses cannot push out authenticated users.
@@ -137,15 +139,15 @@ fn apr1(password: &[u8], salt: &[u8]) -> String {
     /// The order in which the digest's bytes are encoded.
     const ORDER: [usize; 16] = [12, 6, 0, 13, 7, 1, 14, 8, 2, 15, 9, 3, 5, 10, 4, 11];
 
-    let mixed = Md5::digest([password, salt, password].concat());
-    let mut first = [password, b"$apr1$", salt].concat();
-    first.extend(mixed.iter().cycle().take(password.len()));
-    let mut bits = password.len();
-    while bits > 0 {
-        first.push(if bits & 1 == 1 { 0 } else { password[0] });
-        bits >>= 1;
+    let alternate_sum = Md5::digest([password, salt, password].concat());
+    let mut initial_input = [password, b"$apr1$", salt].concat();
+    initial_input.extend(alternate_sum.iter().cycle().take(password.len()));
+    let mut length_bits = password.len();
+    while length_bits > 0 {
+        initial_input.push(if length_bits & 1 == 1 { 0 } else { password[0] });
+        length_bits >>= 1;
     }
-    let mut sum = Md5::digest(first);
+    let mut sum = Md5::digest(initial_input);
     for round in 0..1000 {
         let (start, end) = if round % 2 == 1 { (password, &sum[..]) } else { (&sum[..], password) };
         let salt = if round % 3 == 0 { &[] } else { salt };

@@ -36,9 +36,9 @@ impl ForwardedResponse {
         record.status = self.0.status().as_u16();
         self.0.map(|payload| match payload {
             ResponsePayload::Body(source) => ResponseBody::new(source, Some(record)),
-            ResponsePayload::Tunnel(tunnel) => {
+            ResponsePayload::Tunnel(build_tunnel) => {
                 let client = record.client.clone();
-                *crate::lock(&client.tunnel) = Some(Box::new(tunnel(record)));
+                *crate::lock(&client.tunnel) = Some(Box::new(build_tunnel(record)));
                 ResponseBody::new(BodySource::Bytes(None), None)
             }
         })
@@ -49,12 +49,13 @@ impl ForwardedResponse {
 /// send requests through such a tunnel that bypass all route checks.
 pub fn offered_upgrade(head: &Parts) -> Option<&HeaderValue> {
     let protocol = head.headers.get(header::UPGRADE)?;
-    let is_http = |item: &[u8]| {
+    let is_http_or_tls = |item: &[u8]| {
         let item = item.to_ascii_lowercase();
         [&b"h2"[..], b"http/", b"tls/"].iter().any(|prefix| item.starts_with(prefix))
     };
-    let has_http = headers::list_items(&head.headers, &header::UPGRADE).any(is_http);
-    (head.version == Version::HTTP_11 && !has_http).then_some(protocol)
+    let offers_http_or_tls =
+        headers::list_items(&head.headers, &header::UPGRADE).any(is_http_or_tls);
+    (head.version == Version::HTTP_11 && !offers_http_or_tls).then_some(protocol)
 }
 
 pub async fn forward(
@@ -65,9 +66,9 @@ pub async fn forward(
 ) -> Result<ForwardedResponse, LocalReply> {
     let (entry, client) = (&admitted.entry, record.client.clone());
     let (route, limits) = (&entry.route, &client.shared.limits);
-    let timeout = route.timeout_ms.map(|ms| Duration::from_millis(ms).min(MAX_IDLE_TIMEOUT));
-    client.activity.raise_idle_timeout(timeout.unwrap_or(limits.request_idle_timeout));
-    let mut idle = IdleTimeout::new(timeout.unwrap_or(limits.request_idle_timeout));
+    let route_timeout = route.timeout_ms.map(|ms| Duration::from_millis(ms).min(MAX_IDLE_TIMEOUT));
+    client.activity.raise_idle_timeout(route_timeout.unwrap_or(limits.request_idle_timeout));
+    let mut idle_timeout = IdleTimeout::new(route_timeout.unwrap_or(limits.request_idle_timeout));
     let in_flight = entry.balancer.track_request();
     let upgrade = offered_upgrade(head)
         .filter(|_| headers::has_item(&head.headers, &header::CONNECTION, "upgrade"))
@@ -77,7 +78,7 @@ pub async fn forward(
     let mut outgoing = rewrite_request(admitted, head, body, upgrade.clone(), is_grpc, record)?;
 
     let TaskResponse { response, connection: task_connection, lease } =
-        task::send(entry, &mut outgoing, &mut idle, record).await?;
+        task::send(entry, &mut outgoing, &mut idle_timeout, record).await?;
     let (mut parts, body) = response.into_parts();
     let is_switch = parts.status == StatusCode::SWITCHING_PROTOCOLS;
     let switched_to = is_switch.then(|| parts.headers.get(header::UPGRADE).cloned()).flatten();
@@ -116,19 +117,19 @@ pub async fn forward(
         parts.headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         parts.headers.insert(header::UPGRADE, switched_to.unwrap_or(offered));
         header_case::use_conventional_case(&parts.headers, &mut parts.extensions);
-        let (task, read_ahead) =
+        let (task_stream, read_ahead) =
             connection.into_stream().ok_or_else(|| LocalReply::task_closed(&entry.service_name))?;
-        let idle_timeout = timeout.unwrap_or(limits.tunnel_idle_timeout);
-        let tunnel = move |record| UpgradeTunnel {
-            task_stream: task,
+        let tunnel_timeout = route_timeout.unwrap_or(limits.tunnel_idle_timeout);
+        let build_tunnel = move |record| UpgradeTunnel {
+            task_stream,
             read_ahead,
             lease,
-            idle_timeout,
+            idle_timeout: tunnel_timeout,
             record,
         };
         return Ok(ForwardedResponse(Response::from_parts(
             parts,
-            ResponsePayload::Tunnel(Box::new(tunnel)),
+            ResponsePayload::Tunnel(Box::new(build_tunnel)),
         )));
     }
     let is_event_stream =
@@ -145,7 +146,7 @@ pub async fn forward(
         body,
         connection: Some(task_connection),
         upload: outgoing.upload,
-        idle_timeout: idle,
+        idle_timeout,
         drain_deadline: is_event_stream.then(|| lease.wait_for_drain()),
         _in_flight: (!is_event_stream).then_some(in_flight),
         is_grpc: is_grpc && headers::is_grpc(&parts.headers),
@@ -173,7 +174,7 @@ fn rewrite_request(
     let is_http2 = upgrade.is_none() && (is_grpc || route.protocol == BackendProtocol::H2c);
     let mut fields = std::mem::take(&mut head.headers);
     let accepts_trailers = headers::has_item(&fields, &header::TE, "trailers");
-    let had_length = fields.contains_key(header::CONTENT_LENGTH);
+    let had_content_length = fields.contains_key(header::CONTENT_LENGTH);
     headers::remove_hop_by_hop(&mut fields);
     headers::remove_spoofed(&mut fields, client_info.is_behind_proxy);
     headers::join_lines(&mut fields, &header::COOKIE, b"; ");
@@ -204,11 +205,11 @@ fn rewrite_request(
             head.uri.query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
         target = text.try_into().map_err(|_| LocalReply::bad_request("The path is not valid."))?;
     }
-    let sticky = if route.sticky { sticky_cookies(&fields) } else { Vec::new() };
+    let cookie_values = if route.sticky { sticky_cookies(&fields) } else { Vec::new() };
     headers::apply_rules(&mut fields, &entry.request_headers);
     let expectation = expects_continue.then(|| {
-        let is_forwarded = fields.contains_key(header::EXPECT);
-        ExpectContinue::new(if is_forwarded {
+        let forwards_expect = fields.contains_key(header::EXPECT);
+        ExpectContinue::new(if forwards_expect {
             client.shared.limits.continue_timeout
         } else {
             Duration::ZERO
@@ -218,7 +219,7 @@ fn rewrite_request(
     // Derive the framing from the body that hyper will actually read, never from the client's headers.
     match body.content_length() {
         Some(0)
-            if !had_length
+            if !had_content_length
                 && !matches!(head.method, Method::POST | Method::PUT | Method::PATCH) =>
         {
             None
@@ -248,7 +249,7 @@ fn rewrite_request(
     } else {
         target.into()
     };
-    let port = if client_info.address == client.peer.ip() { client.peer.port() } else { 0 };
+    let client_port = if client_info.address == client.peer.ip() { client.peer.port() } else { 0 };
     Ok(OutgoingRequest {
         method: head.method.clone(),
         uri,
@@ -256,13 +257,13 @@ fn rewrite_request(
         responder: body.responder().cloned(),
         upload: ReplayableUpload::new(body, expectation, route.max_body_bytes, client),
         is_http2,
-        sticky_cookies: sticky,
-        client_address: SocketAddr::new(client_info.address, port),
+        sticky_cookies: cookie_values,
+        client_address: SocketAddr::new(client_info.address, client_port),
     })
 }
 
-/// Returns the values of the sticky-session cookies. There may be several: one for each sticky route that is a prefix
-/// of the path.
+/// Returns the values of the sticky-session cookies. There may be several: one for each sticky route whose path is a
+/// prefix of the request's path.
 fn sticky_cookies(headers: &HeaderMap) -> Vec<u64> {
     let line = headers.get(header::COOKIE).map_or(&[][..], HeaderValue::as_bytes);
     let cookies = line.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);

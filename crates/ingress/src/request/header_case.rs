@@ -23,7 +23,8 @@ const SAMPLE_REQUEST: &[u8] = b"GET / HTTP/1.0\r\n\
     Sec-WebSocket-Version:\r\n\
     SOAPAction:\r\n\r\n";
 
-/// Extensions that hold hyper's header case map. The map is a private type that only hyper's parser can create.
+/// Extensions that hold hyper's header case map. The map is a private type that only hyper's parser can create, so it
+/// is obtained by parsing `SAMPLE_REQUEST`.
 static CASE_MAP_EXTENSIONS: LazyLock<Extensions> = LazyLock::new(|| {
     let parsed = OnceLock::new();
     let service = service_fn(|request| {

@@ -96,17 +96,17 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 
 /// Removes the hop-by-hop headers (RFC 9110, section 7.6.1).
 pub fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    let named = list_items(headers, &header::CONNECTION)
+    let connection_options = list_items(headers, &header::CONNECTION)
         .filter(|item| !item.eq_ignore_ascii_case(b"keep-alive"))
         .filter_map(|item| HeaderName::from_bytes(item).ok());
-    for name in named.collect::<Vec<_>>() {
+    for name in connection_options.collect::<Vec<_>>() {
         headers.remove(name);
     }
     remove_where(headers, is_hop_by_hop);
 }
 
-/// Removes a `Content-Length` that is duplicated or belongs to a 204. HTTP/1.1 clients tolerate both, but curl rejects
-/// them in HTTP/2.
+/// Removes `Content-Length` from a 204 response, and reduces duplicates of the header to one. HTTP/1.1 clients tolerate
+/// both defects, but curl rejects them in HTTP/2.
 pub fn normalize_content_length(headers: &mut HeaderMap, status: StatusCode) {
     let Entry::Occupied(mut lines) = headers.entry(header::CONTENT_LENGTH) else { return };
     if status == StatusCode::NO_CONTENT {
@@ -155,8 +155,8 @@ pub fn add_forwarding(
     }
     headers.entry(&FORWARDED_PROTO).or_insert(HeaderValue::from_static(proto));
     headers.entry(&FORWARDED_HOST).or_insert_with(|| host.clone());
-    let port = || port.map_or(HeaderValue::from_static(default_port), HeaderValue::from);
-    headers.entry(&FORWARDED_PORT).or_insert_with(port);
+    let port_value = || port.map_or(HeaderValue::from_static(default_port), HeaderValue::from);
+    headers.entry(&FORWARDED_PORT).or_insert_with(port_value);
     if client_info.address == client.peer.ip() {
         headers.entry(&REAL_IP).or_insert_with(|| client.peer_header.clone());
     } else {

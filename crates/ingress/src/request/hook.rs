@@ -1,4 +1,4 @@
-//! The deploy hook: `POST /.well-known/cluster/KEY?tag=TAG&wait=SECONDS`.
+//! The deploy hook, a webhook that redeploys a service: `POST /.well-known/cluster/KEY?tag=TAG&wait=SECONDS`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,13 +34,15 @@ pub async fn handle(
         hook_digest(entry)
             .is_some_and(|digest| digest.as_bytes().ct_eq(key_digest.as_bytes()).into())
     };
-    let matching: Vec<_> = routes.iter().filter(key_matches).collect();
-    let Some(&entry) = matching.first() else { return LocalReply::unknown_hook_key() };
+    let matching_routes: Vec<_> = routes.iter().filter(key_matches).collect();
+    let Some(&entry) = matching_routes.first() else { return LocalReply::unknown_hook_key() };
     record.matched_route = Some(entry.clone());
-    if !client_info.is_secure && matching.iter().all(|entry| entry.route.tls == TlsMode::Required) {
+    if !client_info.is_secure
+        && matching_routes.iter().all(|entry| entry.route.tls == TlsMode::Required)
+    {
         return LocalReply::hook_without_tls(&entry.service_name);
     }
-    if !matching.iter().any(|entry| super::is_allowed(&entry.route, client_info)) {
+    if !matching_routes.iter().any(|entry| super::is_allowed(&entry.route, client_info)) {
         return LocalReply::address_forbidden(client_info.address);
     }
     if head.method != Method::POST {
@@ -57,13 +59,13 @@ pub async fn handle(
         .activity
         .raise_idle_timeout(client.shared.limits.request_idle_timeout + wait.unwrap_or_default());
     let service_id = entry.balancer.service_id.clone();
-    let deploy = DeployHookRequest { service_id, key: key.to_owned(), tag, wait };
-    let outcome = client.shared.backends.deploy(deploy).await;
-    let status = StatusCode::from_u16(outcome.status).ok().filter(|code| !code.is_informational());
+    let request = DeployHookRequest { service_id, key: key.to_owned(), tag, wait };
+    let response = client.shared.backends.deploy(request).await;
+    let status = StatusCode::from_u16(response.status).ok().filter(|code| !code.is_informational());
     LocalReply::with_body(
         status.unwrap_or(StatusCode::BAD_GATEWAY),
         "application/json",
-        outcome.json,
+        response.json,
     )
 }
 

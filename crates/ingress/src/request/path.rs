@@ -61,17 +61,17 @@ impl<'a> RequestPath<'a> {
         };
         let lenient = to_lenient(&self.normalized);
         // URL parsers treat the first segment of `//a/b` as a host, either before or after decoding.
-        let has_host = matches!(self.literal.as_bytes(), [_, b'/' | b'\\', ..]);
-        let after_host = || lenient.iter().skip(1).position(|byte| *byte == b'/');
+        let may_have_host = matches!(self.literal.as_bytes(), [_, b'/' | b'\\', ..]);
+        let host_end = || lenient.iter().skip(1).position(|byte| *byte == b'/');
         let after_literal_host = || {
             let rest = self.literal.trim_start_matches(['/', '\\']);
             rest.find(['/', '\\']).map(|index| &rest[index..])
         };
         has_path_prefix(&lenient, &prefix.lenient)
-            || has_host
-                && after_host()
+            || may_have_host
+                && host_end()
                     .is_some_and(|index| has_path_prefix(&lenient[index + 1..], &prefix.lenient))
-            || has_host && after_literal_host().is_some_and(resolves_to_prefix)
+            || may_have_host && after_literal_host().is_some_and(resolves_to_prefix)
             || self.literal.contains(';') && resolves_to_prefix(&without_parameters(self.literal))
     }
 
@@ -90,11 +90,11 @@ impl PathPrefix {
     pub fn new(path: &str) -> Self {
         let literal = path.trim_end_matches('/');
         let normalized = normalize(literal.as_bytes()).unwrap_or_else(|| literal.into());
-        let segments = normalized.iter().filter(|byte| **byte == b'/').count();
+        let segment_count = normalized.iter().filter(|byte| **byte == b'/').count();
         let mut lenient = to_lenient(&normalized);
         // A final segment such as `;a` leaves a trailing slash.
         lenient.pop_if(|byte| *byte == b'/');
-        Self { literal: literal.to_owned(), normalized, lenient, segment_count: segments }
+        Self { literal: literal.to_owned(), normalized, lenient, segment_count }
     }
 }
 
@@ -110,8 +110,8 @@ fn without_parameters(literal: &str) -> String {
     names.collect::<Vec<_>>().join("/")
 }
 
-/// Returns the normalized form, or `None` for an invalid escape. `%25` also stays encoded, so that `%252F` and `%2F`
-/// remain distinct.
+/// Returns the normalized form, or `None` for an invalid escape. Like `%2F`, `%25` stays encoded, so that `%252F` and
+/// `%2F` remain distinct.
 fn normalize(mut path: &[u8]) -> Option<Vec<u8>> {
     let mut normalized = Vec::with_capacity(path.len());
     while let [byte, rest @ ..] = path {

@@ -14,8 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::pool::ConnectionPool;
 use crate::{ServiceConfig, TaskConfig, lock};
 
-/// Time for which an unreachable task is ranked last. It has no in-flight requests, so it would otherwise be ranked
-/// first.
+/// Time for which an unreachable task is ranked last. Such a task has no in-flight requests, so it would otherwise be
+/// ranked first.
 const PENALTY_DURATION: Duration = Duration::from_secs(2);
 
 /// The load balancer of one service. It exists for as long as the service is in the configuration.
@@ -30,7 +30,7 @@ pub struct LoadBalancer {
 #[derive(Default)]
 struct BalancerState {
     tasks: Vec<Arc<TaskEndpoint>>,
-    /// The time at which the last task was removed.
+    /// The time at which `tasks` last became empty.
     emptied_at: Option<Instant>,
     /// The index at which the next pick starts, so that equally ranked tasks are picked round-robin.
     next_index: usize,
@@ -45,7 +45,7 @@ pub struct TaskEndpoint {
     /// Cancelled when the task is removed from the configuration.
     pub removed: CancellationToken,
     is_local: bool,
-    requests: AtomicU32,
+    in_flight: AtomicU32,
     stream_drain_ms: AtomicU64,
     penalized_until: Mutex<Option<Instant>>,
 }
@@ -77,20 +77,21 @@ impl LoadBalancer {
 
     pub fn update_tasks(&self, service: &ServiceConfig) {
         let mut state = lock(&self.state);
-        let before = std::mem::take(&mut state.tasks);
-        let mut old: HashMap<_, _> = before.iter().map(|task| (&task.id, task)).collect();
+        let previous_tasks = std::mem::take(&mut state.tasks);
+        let mut leftover_tasks: HashMap<_, _> =
+            previous_tasks.iter().map(|task| (&task.id, task)).collect();
         let endpoint = |task: &TaskConfig| {
-            old.remove(&task.id).cloned().unwrap_or_else(|| TaskEndpoint::new(task))
+            leftover_tasks.remove(&task.id).cloned().unwrap_or_else(|| TaskEndpoint::new(task))
         };
         state.tasks = service.tasks.iter().map(endpoint).collect();
-        if state.tasks.is_empty() && !before.is_empty() {
+        if state.tasks.is_empty() && !previous_tasks.is_empty() {
             state.emptied_at = Some(Instant::now());
         }
-        for task in state.tasks.iter().chain(&before) {
+        for task in state.tasks.iter().chain(&previous_tasks) {
             task.stream_drain_ms.store(service.stream_drain_ms, Relaxed);
         }
         drop(state);
-        old.values().for_each(|task| task.mark_removed());
+        leftover_tasks.values().for_each(|task| task.mark_removed());
         self.tasks_changed.notify_waiters();
     }
 
@@ -112,11 +113,11 @@ impl LoadBalancer {
         let index = untried.min_by_key(|index| {
             let task = &state.tasks[*index];
             let is_sticky = cookies.contains(&task.sticky_cookie);
-            (!is_sticky, task.is_penalized(), task.requests.load(Relaxed), !task.is_local)
+            (!is_sticky, task.is_penalized(), task.in_flight.load(Relaxed), !task.is_local)
         })?;
         state.next_index = index + 1;
         let task = state.tasks[index].clone();
-        task.requests.fetch_add(1, Relaxed);
+        task.in_flight.fetch_add(1, Relaxed);
         Some(TaskLease { task })
     }
 
@@ -159,7 +160,7 @@ impl TaskEndpoint {
             pool: Arc::default(),
             removed: CancellationToken::new(),
             is_local: task.is_local,
-            requests: AtomicU32::new(0),
+            in_flight: AtomicU32::new(0),
             stream_drain_ms: AtomicU64::new(0),
             penalized_until: Mutex::default(),
         })
@@ -195,7 +196,7 @@ impl TaskLease {
 
 impl Drop for TaskLease {
     fn drop(&mut self) {
-        self.task.requests.fetch_sub(1, Relaxed);
+        self.task.in_flight.fetch_sub(1, Relaxed);
     }
 }
 

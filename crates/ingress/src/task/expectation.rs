@@ -1,8 +1,8 @@
 //! `Expect: 100-continue` (RFC 9110, section 10.1.1).
 //!
-//! The proxy sends `100 Continue` to the client only after the task has sent it, so the task can reject an upload
-//! before it starts. Many servers ignore the header and wait for the body, so the proxy also sends `100 Continue` after
-//! a timeout.
+//! The proxy sends `100 Continue` to the client only after the task has responded with that status, so the task can
+//! reject an upload before the upload starts. Many servers ignore the header and wait for the body, so the proxy also
+//! sends `100 Continue` after a timeout.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};

@@ -1,8 +1,8 @@
 //! An HTTP/1.1 connection to a task.
 //!
-//! hyper's client connection is a future that is usually spawned. Here the request that uses the connection polls it,
-//! which saves several scheduler round trips per request. An idle connection is not polled, so a close is detected only
-//! at its next use.
+//! hyper's client connection is a future that is usually spawned. Here, the request that uses the connection polls this
+//! future itself, which saves several scheduler round trips per request. An idle connection is not polled, so a close
+//! is detected only at the connection's next use.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -42,7 +42,7 @@ pub struct Http1Connection {
 /// The connection's waker, and the I/O progress of the current request.
 #[derive(Default)]
 struct IoSignals {
-    wake: Mutex<WakeState>,
+    wake_state: Mutex<WakeState>,
     /// Whether any bytes of the current request have been written.
     has_written: AtomicBool,
     read_count: AtomicUsize,
@@ -63,7 +63,7 @@ impl Wake for IoSignals {
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let mut state = lock(&self.wake);
+        let mut state = lock(&self.wake_state);
         state.is_woken = true;
         let waiter = state.waiter.take();
         drop(state);
@@ -161,7 +161,7 @@ impl Http1Connection {
             if let Poll::Ready(value) = poll(&mut Context::from_waker(&self.waker)) {
                 return Poll::Ready(value);
             }
-            let mut state = lock(&self.signals.wake);
+            let mut state = lock(&self.signals.wake_state);
             if !state.is_woken {
                 state.waiter = Some(cx.waker().clone());
                 return Poll::Pending;
@@ -178,7 +178,7 @@ impl Http1Connection {
     }
 
     fn poll_if_woken(&mut self) {
-        let state = std::mem::take(&mut *lock(&self.signals.wake));
+        let state = std::mem::take(&mut *lock(&self.signals.wake_state));
         if state.is_woken
             && let Some(connection) = &mut self.connection
             && connection.poll_without_shutdown(&mut Context::from_waker(&self.waker)).is_ready()
@@ -214,8 +214,8 @@ impl TrackedStream {
         if written.is_ok() {
             self.signals.has_written.store(true, Relaxed);
         } else if self.signals.has_written.load(Relaxed) {
-            // A task that rejects an upload responds and closes. Suppress the write error: reading returns that
-            // response, or else an error.
+            // A task that rejects an upload responds and closes the connection. Suppress the write error, so that the
+            // next read returns the task's response, or fails if there is none.
             self.has_write_failed = true;
             return Poll::Pending;
         }
@@ -229,12 +229,15 @@ impl AsyncRead for TrackedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let before = buf.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if buf.filled().len() > before && self.signals.read_count.fetch_add(1, Relaxed) == 0 {
-            self.signals.is_http.store(buf.filled()[before..].starts_with(b"HTTP/"), Relaxed);
+        let filled_before = buf.filled().len();
+        let result = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if buf.filled().len() > filled_before && self.signals.read_count.fetch_add(1, Relaxed) == 0
+        {
+            self.signals
+                .is_http
+                .store(buf.filled()[filled_before..].starts_with(b"HTTP/"), Relaxed);
         }
-        read
+        result
     }
 }
 

@@ -23,6 +23,7 @@ pub struct Http2Connection {
     /// The task's limit on concurrent streams. Further requests open another connection, because streams may last for
     /// hours.
     max_streams: Arc<AtomicUsize>,
+    /// Whether a request used the connection since the pool last checked for expired connections.
     was_used_since_sweep: AtomicBool,
     has_failed: AtomicBool,
 }
@@ -56,8 +57,8 @@ impl Http2Connection {
         }))
     }
 
-    pub fn has_capacity(&self, requests: usize) -> bool {
-        requests < self.max_streams.load(Relaxed)
+    pub fn has_capacity(&self, active_requests: usize) -> bool {
+        active_requests < self.max_streams.load(Relaxed)
             && !self.has_failed.load(Relaxed)
             && !self.sender.is_closed()
     }

@@ -5,7 +5,8 @@
 //! port has proven keep-alive support by responding twice on one connection.
 //!
 //! Usually a GET, which can be retried, provides the second response. A task that receives only POSTs is sent a ping
-//! (`OPTIONS *`) instead. Merely waiting would prove nothing, because the close may come at any later time.
+//! (`OPTIONS *`) instead. A connection that merely stays open for a while proves nothing, because the server may close
+//! it at any later time.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -19,8 +20,8 @@ use super::{OutgoingRequest, TaskConnection};
 use crate::lock;
 
 const MAX_IDLE_CONNECTIONS: usize = 1024;
-/// When keep-alive support is unproven, idle connections are discarded. One in this many is pinged first, to obtain the
-/// proof.
+/// While keep-alive support is unproven, a non-retryable request discards the idle connection. Every Nth discarded
+/// connection is pinged before it is closed, to test for keep-alive support.
 const DISCARDS_PER_PING: u64 = 100;
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,7 +37,7 @@ struct PoolState {
     http2_connections: Vec<(Arc<Http2Connection>, Instant)>,
     /// The ports that have proven keep-alive support.
     keep_alive_ports: Vec<u16>,
-    discarded: u64,
+    discard_count: u64,
     has_sweeper: bool,
     is_closed: bool,
 }
@@ -66,10 +67,10 @@ impl ConnectionPool {
             let index = state.idle.iter().rposition(|(connection, _)| connection.port == port)?;
             let (mut connection, _) = state.idle.remove(index);
             if !outgoing.is_retryable() && !state.keep_alive_ports.contains(&port) {
-                // Close the idle connection, because a single-threaded server accepts no new connection while it is
-                // open.
-                state.discarded += 1;
-                if state.discarded.is_multiple_of(DISCARDS_PER_PING)
+                // Close the idle connection, because a single-threaded server accepts no new connection while another
+                // one is open.
+                state.discard_count += 1;
+                if state.discard_count.is_multiple_of(DISCARDS_PER_PING)
                     && let Some(host) = outgoing.headers.get(header::HOST)
                 {
                     tokio::spawn(self.clone().ping(connection, host.clone()));
@@ -115,12 +116,12 @@ impl ConnectionPool {
 
     pub fn close(&self) {
         let closed = PoolState { is_closed: true, ..PoolState::default() };
-        let connections = std::mem::replace(&mut *lock(&self.0), closed);
-        drop(connections);
+        let old_state = std::mem::replace(&mut *lock(&self.0), closed);
+        drop(old_state);
     }
 
-    /// Starts the sweeper unless it is running. The sweeper exits when the pool is empty, so an idle process never
-    /// wakes up.
+    /// Starts the sweeper, which closes expired connections, unless it is already running. The sweeper exits when the
+    /// pool is empty, so an idle process never wakes up.
     fn ensure_sweeper(
         self: &Arc<Self>,
         mut state: MutexGuard<'_, PoolState>,

@@ -56,14 +56,14 @@ impl ReplayableUpload {
     /// Creates an upload, or returns `None` if the request has no body.
     pub fn new(
         body: RequestBody,
-        expectation: Option<ExpectContinue>,
+        expect_continue: Option<ExpectContinue>,
         max_bytes: Option<u64>,
         client: &Arc<ClientConnection>,
     ) -> Option<Self> {
         (!body.is_end_stream()).then(|| {
             Self(Arc::new(Mutex::new(UploadState {
                 body,
-                expect_continue: expectation,
+                expect_continue,
                 client: client.clone(),
                 max_bytes,
                 bytes_read: 0,
@@ -134,10 +134,11 @@ impl Drop for ReplayableUpload {
         if matches!(state.body, RequestBody::Http2(_))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let (linger, upload) = (state.client.shared.limits.linger_timeout, self.0.clone());
-            runtime.spawn(timeout(linger, async move {
-                let next = |cx: &mut Context<'_>| lock(&upload).body.poll_frame(cx);
-                while let Some(Ok(_)) = poll_fn(next).await {}
+            let (linger_timeout, upload) =
+                (state.client.shared.limits.linger_timeout, self.0.clone());
+            runtime.spawn(timeout(linger_timeout, async move {
+                let poll_next = |cx: &mut Context<'_>| lock(&upload).body.poll_frame(cx);
+                while let Some(Ok(_)) = poll_fn(poll_next).await {}
             }));
         }
     }

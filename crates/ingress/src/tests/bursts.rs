@@ -10,31 +10,31 @@ const GOAWAY: u8 = 7;
 pub const END_STREAM: u8 = 1;
 pub const END_HEADERS: u8 = 4;
 /// `POST http://a.test/` in HPACK.
-pub const POST: &[u8] = b"\x83\x86\x84\x01\x06a.test";
+pub const POST_HEADER_BLOCK: &[u8] = b"\x83\x86\x84\x01\x06a.test";
 /// `:status: 200` in HPACK.
 const STATUS_OK: u8 = 0x88;
 
-pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+pub fn frame(kind: u8, flags: u8, stream_id: u32, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u32).to_be_bytes();
-    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    [&length[1..], &[kind, flags], &stream_id.to_be_bytes(), payload].concat()
 }
 
 pub fn preface() -> Vec<u8> {
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), frame(SETTINGS, 0, 0, &[])].concat()
 }
 
-/// Sends all frames in one write, and expects a 200 on `stream`.
-async fn assert_responds_ok(frames: Vec<u8>, stream: u32) {
+/// Sends all frames in one write, and expects a 200 on the stream `stream_id`.
+async fn assert_responds_ok(frames: Vec<u8>, stream_id: u32) {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     client.send_bytes(&[preface(), frames].concat()).await;
     loop {
-        let head = client.read_bytes(9).await;
-        let length = u32::from_be_bytes([0, head[0], head[1], head[2]]);
+        let frame_header = client.read_bytes(9).await;
+        let length = u32::from_be_bytes([0, frame_header[0], frame_header[1], frame_header[2]]);
         let payload = client.read_bytes(length as usize).await;
-        assert_ne!(head[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
-        if head[3] == HEADERS && head[5..] == stream.to_be_bytes() {
+        assert_ne!(frame_header[3], GOAWAY, "{}", String::from_utf8_lossy(&payload));
+        if frame_header[3] == HEADERS && frame_header[5..] == stream_id.to_be_bytes() {
             return assert_eq!(payload[0], STATUS_OK);
         }
     }
@@ -42,16 +42,18 @@ async fn assert_responds_ok(frames: Vec<u8>, stream: u32) {
 
 #[tokio::test]
 async fn client_may_cancel_all_streams_at_once() {
-    let request = |stream| frame(HEADERS, END_HEADERS | END_STREAM, stream, POST);
-    let cancelled =
-        |stream| [request(stream), frame(RST_STREAM, 0, stream, &[0, 0, 0, 8])].concat();
-    let frames = (1..200).step_by(2).flat_map(cancelled).chain(request(201));
+    let request =
+        |stream_id| frame(HEADERS, END_HEADERS | END_STREAM, stream_id, POST_HEADER_BLOCK);
+    let cancelled_request =
+        |stream_id| [request(stream_id), frame(RST_STREAM, 0, stream_id, &[0, 0, 0, 8])].concat();
+    let frames = (1..200).step_by(2).flat_map(cancelled_request).chain(request(201));
     assert_responds_ok(frames.collect(), 201).await;
 }
 
 #[tokio::test]
 async fn stream_may_carry_many_small_frames() {
-    let head = frame(HEADERS, END_HEADERS, 1, POST);
+    let headers_frame = frame(HEADERS, END_HEADERS, 1, POST_HEADER_BLOCK);
     let messages = frame(DATA, 0, 1, &[0; 20]).repeat(3000);
-    assert_responds_ok([head, messages, frame(DATA, END_STREAM, 1, &[])].concat(), 1).await;
+    assert_responds_ok([headers_frame, messages, frame(DATA, END_STREAM, 1, &[])].concat(), 1)
+        .await;
 }

@@ -37,22 +37,28 @@ pub struct MockBackends {
 
 #[async_trait]
 impl ProxyBackends for MockBackends {
-    async fn connect(&self, task: &str, _: u16, _: SocketAddr) -> io::Result<Box<dyn ByteStream>> {
-        lock(&self.connect_attempts).push(task.to_owned());
-        if task == "blackhole" {
+    async fn connect(
+        &self,
+        task_id: &str,
+        _: u16,
+        _: SocketAddr,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        lock(&self.connect_attempts).push(task_id.to_owned());
+        // The task ID `blackhole` simulates a connection attempt that never completes.
+        if task_id == "blackhole" {
             std::future::pending::<()>().await;
         }
         if let Some(connection) = lock(&self.injected_connections).pop() {
             return Ok(connection);
         }
-        let address = lock(&self.addresses).get(task).copied();
+        let address = lock(&self.addresses).get(task_id).copied();
         let stream = TcpStream::connect(address.ok_or(io::ErrorKind::ConnectionRefused)?).await?;
         stream.set_nodelay(true)?;
         Ok(Box::new(stream))
     }
 
-    async fn deploy(&self, deploy: DeployHookRequest) -> DeployHookResponse {
-        lock(&self.deploys).push(deploy);
+    async fn deploy(&self, request: DeployHookRequest) -> DeployHookResponse {
+        lock(&self.deploys).push(request);
         DeployHookResponse { status: 202, json: r#"{"revision":2}"#.into() }
     }
 }
@@ -75,8 +81,8 @@ impl ScriptedTask {
 }
 
 /// Creates a plain HTTP route from `host` or `host/path`.
-pub fn route(address: &str) -> Route {
-    let (host, path) = address.split_once('/').unwrap_or((address, ""));
+pub fn route(host_and_path: &str) -> Route {
+    let (host, path) = host_and_path.split_once('/').unwrap_or((host_and_path, ""));
     Route { host: host.into(), path: format!("/{path}"), tls: TlsMode::Off, ..Route::default() }
 }
 
@@ -180,7 +186,8 @@ impl TestProxy {
         self.client().await.round_trip(text).await
     }
 
-    /// Sends a request from a new client and reads its head at the task. Returns the client's and the task's side.
+    /// Sends a request from a new client and reads its head at the task. Returns the client's connection to the proxy
+    /// and the task's connection from the proxy.
     pub async fn start_request(&self, task: &ScriptedTask, request: &str) -> (RawPeer, RawPeer) {
         let mut client = self.client().await;
         client.send(request).await;
@@ -191,17 +198,17 @@ impl TestProxy {
 
     pub async fn connect_tls(
         &self,
-        name: &str,
-        protocol: &str,
+        server_name: &str,
+        alpn: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
-        self.tls_handshake(TcpStream::connect(self.https).await?, name, protocol).await
+        self.tls_handshake(TcpStream::connect(self.https).await?, server_name, alpn).await
     }
 
     pub async fn tls_handshake(
         &self,
         stream: TcpStream,
-        name: &str,
-        protocol: &str,
+        server_name: &str,
+        alpn: &str,
     ) -> io::Result<TlsStream<TcpStream>> {
         let mut roots = rustls::RootCertStore::empty();
         let chains =
@@ -214,13 +221,16 @@ impl TestProxy {
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-        config.alpn_protocols = vec![protocol.into()];
-        let name = ServerName::try_from(name.to_owned()).unwrap();
-        with_timeout(tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream)).await
+        config.alpn_protocols = vec![alpn.into()];
+        let server_name = ServerName::try_from(server_name.to_owned()).unwrap();
+        with_timeout(
+            tokio_rustls::TlsConnector::from(Arc::new(config)).connect(server_name, stream),
+        )
+        .await
     }
 
-    pub async fn tls_client(&self, name: &str) -> RawPeer {
-        RawPeer::new(self.connect_tls(name, "http/1.1").await.unwrap())
+    pub async fn tls_client(&self, server_name: &str) -> RawPeer {
+        RawPeer::new(self.connect_tls(server_name, "http/1.1").await.unwrap())
     }
 }
 

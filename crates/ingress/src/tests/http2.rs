@@ -117,8 +117,8 @@ async fn rejected_upload_is_not_reset() {
     assert_eq!(response.status(), 404);
     read_data(response.body_mut()).await;
     // A reset would have arrived before the next response.
-    let next = Request::get("http://a.test/").body(()).unwrap();
-    with_timeout(client.send_request(next, true).unwrap().0).await.unwrap();
+    let next_request = Request::get("http://a.test/").body(()).unwrap();
+    with_timeout(client.send_request(next_request, true).unwrap().0).await.unwrap();
     body.send_data("rest".into(), true).unwrap();
 }
 
@@ -157,13 +157,14 @@ async fn grpc_clients_receive_errors_as_grpc_status() {
     let mut proxy = TestProxy::new().await;
     proxy.update_service("web", |service| service.routes = vec![route("a.test")]);
     let mut client = client(&proxy).await;
-    for (host, status, text) in [("a.test", "14", "no ready task"), ("b.test", "12", "No route")] {
+    for (host, status, message) in [("a.test", "14", "no ready task"), ("b.test", "12", "No route")]
+    {
         let response =
             with_timeout(client.send_request(grpc_request(host), true).unwrap().0).await.unwrap();
         assert_eq!(response.status(), 200);
         assert!(response.body().is_end_stream());
         assert_eq!(response.headers()["grpc-status"], status);
-        assert!(response.headers()["grpc-message"].to_str().unwrap().contains(text));
+        assert!(response.headers()["grpc-message"].to_str().unwrap().contains(message));
     }
 }
 
@@ -236,7 +237,7 @@ async fn headers_invalid_in_http2_are_normalized() {
     let task =
         proxy.add_scripted_service("web", [Route { response_headers, ..route("a.test") }]).await;
     let mut client = client(&proxy).await;
-    for (status, rest, lengths) in
+    for (status, rest, length_header_count) in
         [(200, "Content-Length: 2\nContent-Length: 2\n\nok", 1), (204, "Content-Length: 2\n\n", 0)]
     {
         let request = Request::get("http://a.test/").body(()).unwrap();
@@ -246,7 +247,10 @@ async fn headers_invalid_in_http2_are_normalized() {
         connection.send(&format!("HTTP/1.1 {status} X\nConnection: close\n{rest}")).await;
         let response = with_timeout(response).await.unwrap();
         assert_eq!(response.status(), status);
-        assert_eq!(response.headers().get_all("content-length").iter().count(), lengths);
+        assert_eq!(
+            response.headers().get_all("content-length").iter().count(),
+            length_header_count
+        );
         assert_eq!(response.headers()["own"], "value");
     }
 }

@@ -31,7 +31,7 @@ async fn oversized_request_head_is_rejected() {
 }
 
 #[tokio::test]
-async fn slow_head_times_out_before_idle_client() {
+async fn head_timeout_fires_before_idle_timeout() {
     let mut proxy = TestProxy::with_limits(|limits| {
         (limits.head_timeout, limits.client_idle_timeout) = (SHORT_TIMEOUT, 3 * SHORT_TIMEOUT)
     })
@@ -69,6 +69,7 @@ async fn idle_timeout_reports_which_side_stalled() {
     let task = proxy
         .add_scripted_service("web", [Route { timeout_ms: Some(200), ..route("a.test") }])
         .await;
+    // Each pair is the client's and the task's connection, stalled in a different phase of a request.
     let mut before_head = proxy.start_request(&task, GET).await;
     let mut in_upload = proxy.start_request(&task, CHUNKED_POST).await;
     let mut in_body = proxy.start_request(&task, GET).await;
@@ -147,8 +148,8 @@ async fn new_connections_wait_under_memory_pressure() {
     write("memory.stat", "anon 990\n");
     sleep(POLL_INTERVAL).await;
     // The listener passed the memory check before the pressure began, so it still accepts this connection.
-    let mut last = proxy.client().await;
-    last.round_trip(GET).await;
+    let mut last_accepted = proxy.client().await;
+    last_accepted.round_trip(GET).await;
     let mut waiting = proxy.client().await;
     waiting.send(GET).await;
     assert!(tokio::time::timeout(SHORT_TIMEOUT, waiting.read_head()).await.is_err());
@@ -158,5 +159,8 @@ async fn new_connections_wait_under_memory_pressure() {
 
     write("memory.current", "990\n");
     let mut admission = AdmissionControl::new(MemoryLimit::open(cgroup.path()).unwrap());
-    assert_eq!([100, 50, 49].map(|open| admission.has_capacity(open)), [false, false, true]);
+    assert_eq!(
+        [100, 50, 49].map(|connections| admission.has_capacity(connections)),
+        [false, false, true]
+    );
 }

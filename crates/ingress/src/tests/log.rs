@@ -104,12 +104,12 @@ fn reader_follows_two_writers_across_rotations() {
 
 #[test]
 fn reader_rejects_links_and_special_files() {
-    let create_bad_log: [fn(&Path, &Path); 3] = [
+    let bad_log_creators: [fn(&Path, &Path); 3] = [
         |real, log| symlink(real, log).unwrap(),
         |real, log| fs::hard_link(real, log).unwrap(),
         |_, log| rustix::fs::mkfifoat(rustix::fs::CWD, log, rustix::fs::Mode::RUSR).unwrap(),
     ];
-    for create_bad_log in create_bad_log {
+    for create_bad_log in bad_log_creators {
         let dir = tempfile::tempdir().unwrap();
         let (real, link) = (dir.path().join("real"), dir.path().join("link"));
         fs::write(&real, "").unwrap();

@@ -51,18 +51,18 @@ async fn unparsable_request_gets_error_page_and_log_line() {
 async fn invalid_response_page_names_the_cause() {
     let mut proxy = TestProxy::new().await;
     let task = proxy.add_scripted_service("web", [route("a.test")]).await;
-    let cookies = format!("HTTP/1.1 200 OK\n{}\n", "Set-Cookie: a=b\n".repeat(110));
-    for (sent, cause) in [
-        (cookies.as_str(), "more than 100 fields"),
+    let too_many_cookies = format!("HTTP/1.1 200 OK\n{}\n", "Set-Cookie: a=b\n".repeat(110));
+    for (task_response, cause) in [
+        (too_many_cookies.as_str(), "more than 100 fields"),
         ("HTTP/1.1 200 OK\nA b: c\n\n", "invalid HTTP header"),
         ("HTTP/1.1 200 OK\nTransfer-Encoding: gzip\n\n", "transfer encoding"),
         ("-ERR unknown\n", "not valid HTTP"),
     ] {
         let (mut client, mut connection) = proxy.start_request(&task, GET).await;
-        connection.send(sent).await;
+        connection.send(task_response).await;
         let response = client.read_message().await;
         assert_eq!(response.status_and_reason(), "502 bad-response");
         assert!(response.text().contains(cause), "{}", response.text());
-        assert_eq!(response.text().contains("`port`"), !sent.starts_with("HTTP"));
+        assert_eq!(response.text().contains("`port`"), !task_response.starts_with("HTTP"));
     }
 }

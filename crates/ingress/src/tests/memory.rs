@@ -6,7 +6,7 @@ use h2::Reason;
 use http::Request;
 use tempfile::TempDir;
 
-use super::bursts::{END_HEADERS, END_STREAM, HEADERS, POST, frame, preface};
+use super::bursts::{END_HEADERS, END_STREAM, HEADERS, POST_HEADER_BLOCK, frame, preface};
 use super::fixture::{TestProxy, route};
 use super::http2;
 use super::peer::{RawPeer, wait_until, with_timeout};
@@ -38,15 +38,18 @@ async fn proxy_in_cgroup() -> (TestProxy, TempDir) {
 /// Starts `count` uploads on a new connection. Returns the client and its window credit beyond the default window.
 async fn begin_uploads(proxy: &TestProxy, count: u32) -> (RawPeer, u32) {
     let (mut client, mut credit) = (proxy.client().await, 0);
-    let heads = (0..count).flat_map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, POST));
+    let heads =
+        (0..count).flat_map(|index| frame(HEADERS, END_HEADERS, 2 * index + 1, POST_HEADER_BLOCK));
     client.send_bytes(&[preface(), heads.collect()].concat()).await;
     // Ping twice, because the first acknowledgement may arrive before the window updates.
     for _ in 0..2 {
         client.send_bytes(&frame(PING, 0, 0, &[0; 8])).await;
         loop {
-            let head = client.read_bytes(9).await;
-            let payload = client.read_bytes(u16::from_be_bytes([head[1], head[2]]).into()).await;
-            match head[3] {
+            let frame_header = client.read_bytes(9).await;
+            let payload = client
+                .read_bytes(u16::from_be_bytes([frame_header[1], frame_header[2]]).into())
+                .await;
+            match frame_header[3] {
                 PING => break,
                 WINDOW_UPDATE => credit += u32::from_be_bytes(payload.try_into().unwrap()),
                 _ => {}
@@ -102,16 +105,17 @@ async fn memory_pressure_delays_requests_and_refuses_uploads() {
     let (mut client, _) = begin_uploads(&proxy, 0).await;
     fs::write(cgroup.path().join("memory.current"), MEMORY_LIMIT.to_string()).unwrap();
     tokio::time::sleep(POLL_INTERVAL).await;
-    let heads =
-        (0..20).flat_map(|index| frame(HEADERS, END_HEADERS | END_STREAM, 2 * index + 1, POST));
+    let heads = (0..20).flat_map(|index| {
+        frame(HEADERS, END_HEADERS | END_STREAM, 2 * index + 1, POST_HEADER_BLOCK)
+    });
     client.send_bytes(&heads.collect::<Vec<_>>()).await;
-    let started = || lock(&proxy.backends.connect_attempts).len();
-    wait_until(|| started() >= 8).await;
+    let started_requests = || lock(&proxy.backends.connect_attempts).len();
+    wait_until(|| started_requests() >= 8).await;
 
-    client.send_bytes(&frame(HEADERS, END_HEADERS, 41, POST)).await;
+    client.send_bytes(&frame(HEADERS, END_HEADERS, 41, POST_HEADER_BLOCK)).await;
     let reset = frame(RST_STREAM, 0, 41, &u32::from(Reason::REFUSED_STREAM).to_be_bytes());
     assert_eq!(client.read_bytes(reset.len()).await, reset);
-    assert_eq!(started(), 8);
+    assert_eq!(started_requests(), 8);
     fs::write(cgroup.path().join("memory.current"), "0").unwrap();
-    wait_until(|| started() == 20).await;
+    wait_until(|| started_requests() == 20).await;
 }

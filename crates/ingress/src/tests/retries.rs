@@ -77,11 +77,11 @@ async fn only_safe_requests_are_retried_and_only_once() {
         assert_eq!(client.read_message().await.status_and_reason(), "502 task-closed");
         assert_eq!(std::mem::take(&mut *lock(&proxy.backends.connect_attempts)).len(), attempts);
     }
-    for (sent, outcome) in
+    for (task_response, outcome) in
         [("HTTP/1.1 20", "502 task-closed"), ("-ERR unknown\n", "502 bad-response")]
     {
         let (mut client, mut connection) = proxy.start_request(&task, GET).await;
-        connection.send(sent).await;
+        connection.send(task_response).await;
         drop(connection);
         assert_eq!(client.read_message().await.status_and_reason(), outcome);
     }
@@ -104,7 +104,7 @@ async fn task_closing_idle_connection_fails_no_request() {
     connection.send_ok().await;
     assert_eq!(client.read_message().await.status(), 200);
 
-    // A second response on one connection allows POSTs to reuse connections.
+    // A second response on one connection proves keep-alive support, which allows POSTs to reuse connections.
     client.send(GET).await;
     connection.read_head().await;
     connection.send_ok().await;

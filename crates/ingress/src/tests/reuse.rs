@@ -20,6 +20,7 @@ async fn late_unannounced_close_loses_no_post() {
             let mut connection = task.accept().await;
             connection.read_message().await;
             connection.send_ok().await;
+            // Close the connection without warning, just as the next request starts to arrive.
             let _ = tokio::io::AsyncReadExt::read_u8(&mut connection.0).await;
         }
     });

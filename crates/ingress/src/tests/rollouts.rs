@@ -14,10 +14,10 @@ use crate::{Ingress, ProxyOptions, Scheme, lock};
 #[tokio::test]
 async fn request_is_queued_until_next_task_is_ready() {
     let mut proxy = TestProxy::new().await;
-    let old = proxy.add_scripted_service("web", [route("a.test")]).await;
+    let old_task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let mut client = proxy.client().await;
     client.send(GET).await;
-    let mut connection = old.accept().await;
+    let mut connection = old_task.accept().await;
     connection.read_head().await;
     connection.send_ok().await;
     client.read_message().await;
@@ -61,8 +61,8 @@ async fn request_queue_is_bounded() {
 #[tokio::test]
 async fn removed_task_finishes_request_and_gets_no_more() {
     let mut proxy = TestProxy::new().await;
-    let old = proxy.add_scripted_service("web", [route("a.test")]).await;
-    let (mut client, mut connection) = proxy.start_request(&old, GET).await;
+    let old_task = proxy.add_scripted_service("web", [route("a.test")]).await;
+    let (mut client, mut connection) = proxy.start_request(&old_task, GET).await;
     proxy.add_echo_task("new").await;
     proxy.set_tasks("web", &["new"]);
     connection.send_ok().await;
@@ -72,13 +72,13 @@ async fn removed_task_finishes_request_and_gets_no_more() {
 }
 
 #[tokio::test]
-async fn streams_are_uncounted_and_drain_after_task_removal() {
+async fn streams_are_not_in_flight_and_drain_on_removal() {
     let mut proxy = TestProxy::new().await;
     let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     proxy.update_service("web", |service| service.stream_drain_ms = 100);
-    let (mut socket, mut socket_task) = proxy.start_request(&task, UPGRADE_REQUEST).await;
-    socket_task.send(UPGRADE_RESPONSE).await;
-    assert_eq!(socket.read_head().await.status(), 101);
+    let (mut websocket, mut websocket_task) = proxy.start_request(&task, UPGRADE_REQUEST).await;
+    websocket_task.send(UPGRADE_RESPONSE).await;
+    assert_eq!(websocket.read_head().await.status(), 101);
     let (mut events, mut events_task) = proxy.start_request(&task, GET).await;
     events_task.send("HTTP/1.1 200 OK\nContent-Type: text/event-stream; charset=utf-8\n\n").await;
     assert_eq!(events.read_head().await.status(), 200);
@@ -86,16 +86,16 @@ async fn streams_are_uncounted_and_drain_after_task_removal() {
 
     proxy.add_echo_service("other", [route("b.test")]).await;
     proxy.update_service("web", |service| service.routes.push(route("c.test")));
-    socket_task.send("still").await;
-    assert_eq!(socket.read_bytes(5).await, b"still");
+    websocket_task.send("still").await;
+    assert_eq!(websocket.read_bytes(5).await, b"still");
 
     let removed_at = Instant::now();
     proxy.set_tasks("web", &[]);
-    assert_eq!(socket.read_until_close().await, "");
+    assert_eq!(websocket.read_until_close().await, "");
     assert!(removed_at.elapsed() >= Duration::from_millis(100));
     assert_eq!(events.read_chunk().await, b"");
     assert_eq!(
-        (socket_task.read_until_close().await, events_task.read_until_close().await),
+        (websocket_task.read_until_close().await, events_task.read_until_close().await),
         Default::default()
     );
 }
@@ -104,15 +104,15 @@ async fn streams_are_uncounted_and_drain_after_task_removal() {
 async fn no_request_fails_during_rollout_and_shutdown() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
-    let responses = Arc::new(AtomicUsize::new(0));
+    let response_count = Arc::new(AtomicUsize::new(0));
     let mut clients = Vec::new();
     for _ in 0..8 {
-        let (mut client, responses) = (proxy.client().await, responses.clone());
+        let (mut client, response_count) = (proxy.client().await, response_count.clone());
         clients.push(tokio::spawn(async move {
             loop {
                 let response = client.round_trip(POST).await;
                 assert_eq!(response.text(), "hi");
-                responses.fetch_add(1, Relaxed);
+                response_count.fetch_add(1, Relaxed);
                 if response.header("connection") == "close" {
                     return;
                 }
@@ -126,8 +126,8 @@ async fn no_request_fails_during_rollout_and_shutdown() {
         lock(&proxy.backends.addresses).clear();
         proxy.add_echo_task(&round.to_string()).await;
         proxy.set_tasks("web", &[&round.to_string()]);
-        let before = responses.load(Relaxed);
-        wait_until(|| responses.load(Relaxed) > before + 30).await;
+        let before = response_count.load(Relaxed);
+        wait_until(|| response_count.load(Relaxed) > before + 30).await;
     }
     with_timeout(proxy.ingress.shutdown(Duration::from_secs(60))).await;
     for client in clients {

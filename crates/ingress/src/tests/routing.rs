@@ -149,9 +149,12 @@ async fn acme_challenges_bypass_routing_and_access_rules() {
             "token.thumb"
         );
     }
-    let other = "/.well-known/acme-challenge/other";
-    assert_eq!(proxy.get("a.test", other).await.status_and_reason(), "404 no-challenge");
-    assert_eq!(proxy.get("plain.test", other).await.header("task"), "web");
+    let unknown_challenge = "/.well-known/acme-challenge/other";
+    assert_eq!(
+        proxy.get("a.test", unknown_challenge).await.status_and_reason(),
+        "404 no-challenge"
+    );
+    assert_eq!(proxy.get("plain.test", unknown_challenge).await.header("task"), "web");
 }
 
 #[tokio::test]
@@ -191,14 +194,14 @@ async fn connection_serves_only_its_certificate_names() {
 }
 
 #[tokio::test]
-async fn renewal_serves_new_connections_and_keeps_old() {
+async fn certificate_renewal_keeps_old_connections() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [https_route("a.test")]).await;
     proxy.add_certificate(&["a.test"]);
-    let mut old = proxy.tls_client("a.test").await;
+    let mut old_client = proxy.tls_client("a.test").await;
     proxy.add_certificate(&["a.test"]);
     assert_eq!(proxy.tls_client("a.test").await.get("a.test", "/").await.status(), 200);
-    assert_eq!(old.get("a.test", "/").await.status(), 200);
+    assert_eq!(old_client.get("a.test", "/").await.status(), 200);
 
     let mismatched_key = rcgen::KeyPair::generate().unwrap().serialize_pem();
     proxy.update_config(|config| {

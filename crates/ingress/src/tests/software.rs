@@ -15,7 +15,8 @@ use super::fixture::{ScriptedTask, TestProxy, route};
 use super::peer::with_timeout;
 use super::{GET, POST};
 
-/// A WSGI application that, like Django, cleans up after sending the response, which delays uWSGI's close.
+/// A WSGI application that, like Django, cleans up after sending the response. This delays the moment at which uWSGI
+/// closes the connection.
 const WSGI_APPLICATION: &str = "
 import time
 def application(environ, start_response):
@@ -28,7 +29,7 @@ def application(environ, start_response):
 #[tokio::test]
 async fn posts_to_uwsgi_never_fail() {
     let Some(uwsgi) = find_or_skip("uwsgi-core") else { return };
-    for clients in [1, 10] {
+    for client_count in [1, 10] {
         let mut proxy = TestProxy::new().await;
         let listener =
             proxy.add_scripted_service("web", [route("a.test")]).await.0.into_std().unwrap();
@@ -40,9 +41,9 @@ async fn posts_to_uwsgi_never_fail() {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        join_all((0..clients).map(async |_| {
+        join_all((0..client_count).map(async |_| {
             let mut client = proxy.client().await;
-            for request in [POST, POST, GET, POST].repeat(500 / clients) {
+            for request in [POST, POST, GET, POST].repeat(500 / client_count) {
                 assert_eq!(client.round_trip(request).await.status_and_reason(), "200");
             }
         }))
@@ -120,14 +121,14 @@ async fn large_git_push_succeeds_when_http2_is_preferred() {
         cases.push(("git/2.39.5", "1m", "HTTP/1.1"));
     }
     let pushes = async {
-        for (agent, buffer, version) in cases {
+        for (agent, buffer, http_version) in cases {
             run("init --bare remote").await;
             let options = format!("-c http.userAgent={agent} -c http.postBuffer={buffer}");
             run(&format!("{options} -c http.version=HTTP/2 push https://{}/ HEAD", proxy.https))
                 .await;
             let trace = fs::read_to_string(path.join("trace")).unwrap();
             let post = trace.lines().rfind(|line| line.contains("Send header: POST")).unwrap();
-            assert!(post.ends_with(version), "{post}");
+            assert!(post.ends_with(http_version), "{post}");
             assert_eq!(run("-C remote rev-parse main").await, run("rev-parse main").await);
             fs::remove_dir_all(path.join("remote")).unwrap();
         }

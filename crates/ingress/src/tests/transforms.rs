@@ -93,10 +93,10 @@ const PROXY_V2_HEADER: &[u8] =
 
 #[test]
 fn proxy_header_parses_only_when_complete_and_valid() {
-    let local = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
+    let local_command = b"\r\n\r\n\0\r\nQUIT\n\x20\0\0\0";
     for (header, source) in [
         (PROXY_V2_HEADER, Some("192.0.2.1:5000")),
-        (local, None),
+        (local_command, None),
         (b"PROXY TCP6 2001:db8::1 ::1 1 443\r\n", Some("[2001:db8::1]:1")),
         (b"PROXY UNKNOWN anything\r\n", None),
     ] {
@@ -120,7 +120,7 @@ fn proxy_header_parses_only_when_complete_and_valid() {
 }
 
 #[tokio::test]
-async fn proxy_header_is_required_exactly_from_trusted_peers() {
+async fn proxy_header_is_required_only_from_trusted_peers() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
     proxy.add_certificate(&["a.test"]);
@@ -208,9 +208,9 @@ async fn real_ip_is_overwritten_from_trusted_forwarded_for() {
     let mut proxy = TestProxy::new().await;
     proxy.add_echo_service("web", [route("a.test")]).await;
     proxy.update_config(|config| config.trusted_proxies = vec!["127.0.0.0/8".parse().unwrap()]);
-    for (hops, real) in [("X-Forwarded-For: 192.0.2.1\n", "192.0.2.1"), ("", "10.0.0.1")] {
+    for (hops, real_ip) in [("X-Forwarded-For: 192.0.2.1\n", "192.0.2.1"), ("", "10.0.0.1")] {
         let request = format!("GET / HTTP/1.1\nHost: a.test\nX-Real-IP: 10.0.0.1\n{hops}\n");
-        assert_eq!(proxy.round_trip(&request).await.header("got-x-real-ip"), real);
+        assert_eq!(proxy.round_trip(&request).await.header("got-x-real-ip"), real_ip);
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE)?;
     // Open these paths before other mounts cover them.
-    let required: Vec<(&Path, OwnedFd)> = [data_dir, program]
+    let required_paths: Vec<(&Path, OwnedFd)> = [data_dir, program]
         .into_iter()
         .map(|path| Ok((path, open_path(path)?)))
         .collect::<io::Result<_>>()?;
@@ -33,7 +33,7 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
         .filter_map(|name| Some((name, open_path(&Path::new("/dev").join(name)).ok()?)))
         .collect();
     let private_dirs: Vec<PathBuf> =
-        required.iter().filter_map(|(path, _)| outermost_inaccessible_dir(path)).collect();
+        required_paths.iter().filter_map(|(path, _)| outermost_inaccessible_dir(path)).collect();
     make_read_only(Path::new("/"))?;
 
     let masked_dirs: Vec<&Path> = HIDDEN_DIRS.into_iter().chain(TEMP_DIRS).map(Path::new).collect();
@@ -50,7 +50,7 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
         };
         mount_tmpfs(dir, mode)?;
     }
-    for (path, fd) in &required {
+    for (path, fd) in &required_paths {
         let is_masked = masked_dirs.iter().any(|dir| path.starts_with(dir));
         if is_masked {
             create_mount_point(path, fd)?;

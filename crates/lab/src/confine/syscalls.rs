@@ -1,7 +1,7 @@
 //! The manager's seccomp filter, and raw system calls for dropping privileges that have no safe wrapper.
 //!
 //! The filter allows systemd's groups `@default` and `@system-service` without `@privileged` (`systemd-analyze
-//! syscall-filter`), minus the calls that other settings of the unit deny.
+//! syscall-filter`), minus the calls that other settings of the manager's systemd unit deny.
 #![expect(unsafe_code, reason = "filters and capabilities are set by raw system calls")]
 
 use std::ffi::CString;
@@ -111,7 +111,7 @@ const ALLOWED: &[c_long] = numbers! {
     SYS_waitid SYS_write SYS_writev
 };
 
-/// Legacy system calls, for which newer architectures have only a replacement.
+/// Legacy system calls that exist only on x86-64. Newer architectures have only their replacements.
 #[cfg(target_arch = "x86_64")]
 const LEGACY_ALLOWED: &[c_long] = numbers! {
     SYS_access SYS_alarm SYS_arch_prctl SYS_creat SYS_dup2 SYS_epoll_create
@@ -163,8 +163,8 @@ const fn deny(errno: c_int) -> sock_filter {
 const ALLOW: sock_filter = instruction(RETURN, SECCOMP_RET_ALLOW, 0, 0);
 
 /// Compiles the instructions that run once the system call number has matched. Every path ends with a return.
-fn compile_condition(argument: u32, condition: &ArgCondition) -> Vec<sock_filter> {
-    let load = instruction(LOAD, ARGS_OFFSET + 8 * argument, 0, 0);
+fn compile_condition(arg_index: u32, condition: &ArgCondition) -> Vec<sock_filter> {
+    let load = instruction(LOAD, ARGS_OFFSET + 8 * arg_index, 0, 0);
     match condition {
         ArgCondition::OneOf(values, errno) => {
             let allow_value = |value: &u32| [instruction(JUMP_IF_EQUAL, *value, 0, 1), ALLOW];
@@ -194,8 +194,8 @@ fn build_filter() -> Vec<sock_filter> {
         instruction(RETURN, SECCOMP_RET_KILL_PROCESS, 0, 0),
         instruction(LOAD, NUMBER_OFFSET, 0, 0),
     ];
-    for (call, argument, condition) in CONDITIONS {
-        let body = compile_condition(*argument, condition);
+    for (call, arg_index, condition) in CONDITIONS {
+        let body = compile_condition(*arg_index, condition);
         // The cast is lossless: no condition has more than 255 instructions.
         filter.push(instruction(JUMP_IF_EQUAL, *call as u32, 0, body.len() as u8));
         filter.extend(body);

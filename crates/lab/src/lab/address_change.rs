@@ -32,10 +32,9 @@ impl Lab {
             let Some(number) = free_host_number(state, updated.address) else {
                 return reject("cannot change: the lab's network has no free address");
             };
-            // `hardware_of` keeps the address from which the MAC address is derived, and `cards` lists the interfaces.
-            updated.hardware_of = Some(updated.original_address());
+            updated.initial_address = Some(updated.original_address());
             updated.address = replace_host_number(updated.address, number);
-            updated.cards = Some(updated.interfaces().with_host_number(number));
+            updated.nics = Some(updated.interfaces().with_host_number(number));
             driver.switch.replace_addresses(node, &updated.interfaces())?;
             let address = updated.address;
             *state.node_mut(node)? = updated;

@@ -1,4 +1,4 @@
-//! Disk-full faults. In a lab that was created with [`crate::LabOptions::disk`], each node's data directory is a
+//! Disk-full faults. In a lab that was created with [`crate::LabOptions::disk_bytes`], each node's data directory is a
 //! separate file system that can be resized while it is in use.
 
 use nix::mount::{MsFlags, mount};
@@ -47,9 +47,9 @@ impl Lab {
 
     fn disk_used(&self, node: &str) -> Result<u64> {
         let path = self.data_path(node);
-        let disk =
+        let stats =
             statvfs(&path).map_err(|errno| LabError::file("measuring", &path, errno.into()))?;
-        Ok((disk.blocks() - disk.blocks_free()) * disk.fragment_size())
+        Ok((stats.blocks() - stats.blocks_free()) * stats.fragment_size())
     }
 
     fn resize(&self, node: &str, bytes: u64) -> Result<()> {

@@ -1,5 +1,5 @@
 //! Fault injection: host, agent and network failures, and the recovery from each. The *agent* is a node's manager or
-//! worker daemon, and a *cut* is a network partition.
+//! worker daemon.
 
 use std::time::Duration;
 
@@ -42,11 +42,11 @@ impl Lab {
         state: &mut LabState,
         node: &str,
     ) -> Result<()> {
-        let init = state.node(node)?.init;
-        driver.power_off(&state.name, node, init)?;
+        let old_init = state.node(node)?.init;
+        driver.power_off(&state.name, node, old_init)?;
         let init = driver.power_on(state, node)?;
         state.node_mut(node)?.init = Some(init);
-        if state.shapes.iter().any(|shape| shape.node == node) {
+        if state.shaping_rules.iter().any(|rule| rule.node == node) {
             self.reconcile_relay(state, node)?;
         }
         Ok(())
@@ -82,10 +82,10 @@ impl Lab {
         self.add_partitions(vec![PartitionRule::Link { from: from.to_owned(), to: to.to_owned() }])
     }
 
-    fn add_partitions(&self, cuts: Vec<PartitionRule>) -> Result<()> {
+    fn add_partitions(&self, rules: Vec<PartitionRule>) -> Result<()> {
         self.update(|driver, state| {
-            for cut in cuts {
-                let endpoints = match &cut {
+            for rule in rules {
+                let endpoints = match &rule {
                     PartitionRule::Node { node, .. } => vec![node],
                     PartitionRule::Link { from, to } => vec![from, to],
                 };
@@ -94,11 +94,11 @@ impl Lab {
                         state.node(endpoint)?;
                     }
                 }
-                state.cuts.push(cut);
+                state.partitions.push(rule);
             }
-            state.cuts.sort();
-            state.cuts.dedup();
-            driver.switch.set_partitions(&state.cuts)
+            state.partitions.sort();
+            state.partitions.dedup();
+            driver.switch.set_partitions(&state.partitions)
         })
     }
 
@@ -106,8 +106,8 @@ impl Lab {
     pub fn heal(&self, node: &str) -> Result<()> {
         self.update(|driver, state| {
             state.node(node)?;
-            state.cuts.retain(|cut| !cut.involves(node));
-            driver.switch.set_partitions(&state.cuts)?;
+            state.partitions.retain(|rule| !rule.involves(node));
+            driver.switch.set_partitions(&state.partitions)?;
             self.remove_shaping(state, node)
         })
     }

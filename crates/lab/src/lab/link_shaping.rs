@@ -47,33 +47,33 @@ impl Lab {
                 if let Some(peer) = rule.peer.as_deref().filter(|peer| *peer != CLIENT) {
                     state.node(peer)?;
                 }
-                state.shapes.retain(|old| !old.has_same_target(&rule));
-                state.shapes.push(rule);
+                state.shaping_rules.retain(|old| !old.has_same_target(&rule));
+                state.shaping_rules.push(rule);
             }
             self.reconcile_relay(state, node)
         })
     }
 
-    /// Reconnects the node's switch port according to `state.shapes`, the lab's shaping rules. The port goes through a
-    /// relay if the node has rules, and directly to the bridge otherwise.
+    /// Reconnects the node's switch port according to the lab's shaping rules. The port goes through a relay if the
+    /// node has rules, and directly to the bridge otherwise.
     pub(crate) fn reconcile_relay(&self, state: &mut LabState, node: &str) -> Result<()> {
-        if let Some(old) = state.relays.remove(node) {
-            old.kill()?;
-            wait_for(RELAY_EXIT_TIMEOUT, || (!old.is_alive()).then_some(()));
+        if let Some(old_relay) = state.relays.remove(node) {
+            old_relay.kill()?;
+            wait_for(RELAY_EXIT_TIMEOUT, || (!old_relay.is_alive()).then_some(()));
         }
         let lanes: Vec<LaneRule> = state
-            .shapes
+            .shaping_rules
             .iter()
             .filter(|rule| rule.node == node)
             .map(|rule| {
-                let address = |peer: &String| {
+                let peer_address = |peer: &String| {
                     if peer == CLIENT {
                         Ok(state.client)
                     } else {
                         Ok(state.node(peer)?.original_address())
                     }
                 };
-                let peer = rule.peer.as_ref().map(address).transpose()?;
+                let peer = rule.peer.as_ref().map(peer_address).transpose()?;
                 let peer = peer.map(mac_address);
                 Ok(LaneRule { direction: rule.direction, peer, link: rule.link })
             })
@@ -97,16 +97,16 @@ impl Lab {
         let involves_node = |rule: &ShapingRule| {
             rule.node == node || rule.peer.as_deref().is_some_and(|peer| peer == node)
         };
-        let mut ports: Vec<String> = state
-            .shapes
+        let mut affected_nodes: Vec<String> = state
+            .shaping_rules
             .iter()
             .filter(|rule| involves_node(rule))
             .map(|rule| rule.node.clone())
             .collect();
-        state.shapes.retain(|rule| !involves_node(rule));
-        ports.sort();
-        ports.dedup();
-        ports.iter().try_for_each(|port| self.reconcile_relay(state, port))
+        state.shaping_rules.retain(|rule| !involves_node(rule));
+        affected_nodes.sort();
+        affected_nodes.dedup();
+        affected_nodes.iter().try_for_each(|name| self.reconcile_relay(state, name))
     }
 }
 

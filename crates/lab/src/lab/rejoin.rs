@@ -14,8 +14,8 @@ use crate::state::LabState;
 use crate::teardown;
 
 impl Lab {
-    /// Wipes the disk of a node that was removed from the cluster, and powers it on to join as a new node. Fails if the
-    /// node is still a member, because it may hold the only copy of its data.
+    /// Wipes the disk of a node that was removed from the cluster, and powers the node on so that it joins as a new
+    /// member. Fails if the node is still a member, because its disk may hold the only copy of some data.
     pub fn wipe_and_rejoin(&self, node: &str) -> Result<()> {
         self.update_without_network_check(|driver, state| {
             self.restore_network(driver, state)?;
@@ -27,7 +27,7 @@ impl Lab {
                 };
                 return Err(LabError::StillMember { node: node.to_owned(), remove_command });
             }
-            let program = state.helper.display().to_string();
+            let program = state.helper_binary.display().to_string();
             let token = readiness::run_as_client(
                 self,
                 &[&program, "cluster", "token", "--role", &role.to_string(), "--quiet"],
@@ -35,11 +35,11 @@ impl Lab {
             let token = token.map_err(|reason| self.query_error("a join token", reason))?;
             driver.power_off(&state.name, node, state.node(node)?.init)?;
             state.node_mut(node)?.init = None;
-            let data = driver.paths.data_dir(node);
-            teardown::unmount_below(&data)?;
-            match fs::remove_dir_all(&data) {
+            let data_dir = driver.paths.data_dir(node);
+            teardown::unmount_below(&data_dir)?;
+            match fs::remove_dir_all(&data_dir) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(LabError::file("emptying", data, source));
+                    return Err(LabError::file("emptying", data_dir, source));
                 }
                 _ => {}
             }
@@ -49,7 +49,7 @@ impl Lab {
     }
 
     fn member_names(&self, state: &LabState) -> Result<Vec<String>> {
-        let program = state.helper.display().to_string();
+        let program = state.helper_binary.display().to_string();
         let output = readiness::run_as_client(self, &[&program, "node", "ls", "--output", "json"]);
         let output = output.map_err(|reason| self.query_error("the list of nodes", reason))?;
         let rows: Vec<Value> = serde_json::from_str(&output)

@@ -15,8 +15,8 @@ use crate::state::{LabNode, LabState};
 use crate::teardown;
 
 impl Lab {
-    /// Powers on every stopped node with its existing data, and restarts exited agents. Returns the names of the
-    /// affected nodes.
+    /// Powers on every stopped node with its existing data, and restarts the agents (manager and worker daemons) that
+    /// have exited. Returns the names of the affected nodes.
     pub fn start_all(&self) -> Result<Vec<String>> {
         self.update_without_network_check(|driver, state| {
             self.restore_network(driver, state)?;
@@ -68,9 +68,9 @@ impl Lab {
         teardown::stop_processes_and_network(self, Some(state))?;
         state.nodes.iter_mut().for_each(|node| node.init = None);
         state.forwarders.clear();
-        // The reboot removed all network partitions (`cuts`) and link shaping rules (`shapes`).
-        state.cuts.clear();
-        state.shapes.clear();
+        // The reboot removed all network partitions and link shaping.
+        state.partitions.clear();
+        state.shaping_rules.clear();
         state.relays.clear();
         driver.switch.create()?;
         driver.switch.attach(CLIENT, state.client, &state.client_interfaces())

@@ -61,8 +61,8 @@ impl Lab {
         }
     }
 
-    /// Probes the node directly instead of querying the cluster. Until the node's lease expires, the cluster still
-    /// reports the state from before the power-off.
+    /// Probes the node directly instead of querying the cluster. The cluster still reports the node's state from before
+    /// the power-off until the node's heartbeat lease expires.
     fn is_ready(&self, state: &LabState, node: &LabNode) -> Result<bool> {
         match node.role {
             // A manager listens once it has loaded its state.
@@ -74,7 +74,7 @@ impl Lab {
             }
             // Listing a worker's images requires a response from the worker itself.
             NodeRole::Worker => {
-                let program = state.helper.display().to_string();
+                let program = state.helper_binary.display().to_string();
                 let argv = [&program, "image", "ls", "--quiet", "--node", &node.name];
                 Ok(readiness::run_as_client(self, &argv).is_ok())
             }

@@ -1,5 +1,4 @@
-//! Reports the nodes of a lab and their states. A node's *agent* is its manager or worker daemon. In the lab's state,
-//! `cuts` are network partitions and `shapes` are link shaping rules.
+//! Reports the nodes of a lab and their states. A node's *agent* is its manager or worker daemon.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -78,17 +77,17 @@ impl Lab {
         let pid = self
             .with_driver(|driver| driver.find_agent_process(&self.name, &node.name))?
             .map(|agent| agent.pid);
-        let summary = if self.cgroups.is_frozen(&self.name, &node.name) {
+        let node_state = if self.cgroups.is_frozen(&self.name, &node.name) {
             NodeState::Paused
-        } else if state.cuts.iter().any(|cut| cut.involves(&node.name)) {
+        } else if state.partitions.iter().any(|rule| rule.involves(&node.name)) {
             NodeState::Cut
         } else if pid.is_none() {
             NodeState::AgentDown
-        } else if state.shapes.iter().any(|shape| shape.node == node.name) {
+        } else if state.shaping_rules.iter().any(|rule| rule.node == node.name) {
             NodeState::Degraded
         } else {
             NodeState::Running
         };
-        Ok(row(summary, pid))
+        Ok(row(node_state, pid))
     }
 }

@@ -68,11 +68,11 @@ impl LabFixture {
         self.lab.as_ref().unwrap()
     }
 
-    fn base(&self) -> PathBuf {
+    fn labs_dir(&self) -> PathBuf {
         self.dir.path().join("labs")
     }
 
-    /// Returns whether a probe from `from` to `address` receives `name` as the response within a second.
+    /// Returns whether a probe from `from` to `address` receives the host name `name` as the response within a second.
     fn responds(&self, from: &str, address: &str, name: &str) -> bool {
         let output = self.lab().exec_output(from, &[HELPER, "probe", address, "500"]).unwrap();
         output.status.success() && String::from_utf8_lossy(&output.stdout).trim() == name
@@ -97,7 +97,7 @@ impl Drop for LabFixture {
         if let Some(lab) = self.lab.take() {
             lab.down().unwrap();
         }
-        let leftovers = Lab::leftovers_in(&self.base(), &self.name).unwrap();
+        let leftovers = Lab::leftovers_in(&self.labs_dir(), &self.name).unwrap();
         if !std::thread::panicking() {
             assert_eq!(leftovers, Vec::<String>::new());
         }
@@ -147,8 +147,8 @@ fn nodes_have_own_addresses_hostnames_and_processes() {
     let connected =
         fixture.lab().in_netns("client", || std::net::TcpStream::connect("10.77.0.22:80"));
     assert!(connected.unwrap().is_ok(), "a thread in the client namespace can connect");
-    let code = fixture.lab().exec_output("worker-1", &["sh", "-c", "exit 7"]).unwrap();
-    assert_eq!(code.status.code(), Some(7));
+    let output = fixture.lab().exec_output("worker-1", &["sh", "-c", "exit 7"]).unwrap();
+    assert_eq!(output.status.code(), Some(7));
     fixture.lab().load_image(Path::new(HELPER)).unwrap();
 }
 
@@ -162,9 +162,9 @@ fn nodes_do_not_inherit_file_descriptors() {
     let fixture = LabFixture::up("lt-open-files");
     for node in ["manager-1", "worker-1"] {
         for process in fixture.lab().processes(node).unwrap() {
-            let open = fs::read_dir(format!("/proc/{}/fd", process.pid)).unwrap().flatten();
-            let mut open = open.filter_map(|entry| fs::read_link(entry.path()).ok());
-            assert!(!open.any(|file| file == path), "{node}: {process:?}");
+            let fds = fs::read_dir(format!("/proc/{}/fd", process.pid)).unwrap().flatten();
+            let mut open_files = fds.filter_map(|entry| fs::read_link(entry.path()).ok());
+            assert!(!open_files.any(|file| file == path), "{node}: {process:?}");
         }
     }
 }
@@ -187,10 +187,10 @@ fn power_off_kills_all_processes_and_start_reboots() {
     lab.start("worker-1").unwrap();
     fixture
         .eventually("worker-1 is back", || fixture.responds("client", "10.77.0.21:80", "worker-1"));
-    let boots = fs::read_to_string(lab.data_path("worker-1").join("boots")).unwrap();
-    let boots: Vec<_> = boots.lines().collect();
-    assert_eq!(boots.len(), 2);
-    assert_ne!(boots[0], boots[1], "a restart must look like a reboot");
+    let boot_ids = fs::read_to_string(lab.data_path("worker-1").join("boots")).unwrap();
+    let boot_ids: Vec<_> = boot_ids.lines().collect();
+    assert_eq!(boot_ids.len(), 2);
+    assert_ne!(boot_ids[0], boot_ids[1], "a restart must look like a reboot");
 }
 
 #[test]
@@ -283,14 +283,15 @@ fn running_worker_can_change_its_address() {
         fixture.responds("client", "10.77.0.21:80", "worker-1")
     });
     let exposed = lab.expose("127.0.0.1:0".parse().unwrap(), 80).unwrap();
-    let agent = || lab.processes("worker-1").unwrap().into_iter().map(|process| process.pid).min();
-    let before = agent();
+    let lowest_pid =
+        || lab.processes("worker-1").unwrap().into_iter().map(|process| process.pid).min();
+    let before = lowest_pid();
     assert_eq!(lab.change_address("worker-1").unwrap().to_string(), "10.77.0.254");
     assert!(fixture.responds("client", "10.77.0.254:80", "worker-1"));
     assert!(!fixture.responds("client", "10.77.0.21:80", "worker-1"));
     let lookup = lab.exec_output("worker-2", &["getent", "hosts", "worker-1"]).unwrap();
     assert!(lookup.stdout.starts_with(b"10.77.0.254 "), "{lookup:?}");
-    assert_eq!(agent(), before);
+    assert_eq!(lowest_pid(), before);
     // The exposed port is forwarded to the new address. Stop the other worker, so that it cannot respond instead.
     lab.kill("worker-2").unwrap();
     let exposed = exposed.to_string();
@@ -322,15 +323,15 @@ fn failed_up_reports_cause_and_cleans_up() {
 fn existing_lab_can_be_opened_but_not_recreated() {
     let fixture = LabFixture::up("lt-open");
     let (options, _dir) = LabFixture::options("lt-open");
-    let again = LabOptions { labs_dir: fixture.base(), ..options };
+    let again = LabOptions { labs_dir: fixture.labs_dir(), ..options };
     assert!(Lab::up(&again).unwrap_err().to_string().contains("already up"));
-    let opened = Lab::open_in(&fixture.base(), "lt-open").unwrap();
+    let opened = Lab::open_in(&fixture.labs_dir(), "lt-open").unwrap();
     assert_eq!(opened.status().unwrap().len(), 3);
-    assert_eq!(Lab::names_in(&fixture.base()), ["lt-open"]);
-    let unknown = opened.kill("worker-9").unwrap_err().to_string();
-    assert!(unknown.contains("worker-9") && unknown.contains("worker-1"), "{unknown}");
-    assert!(Lab::open_in(&fixture.base(), "lt-none").is_err());
-    Lab::remove_in(&fixture.base(), "lt-none").unwrap();
+    assert_eq!(Lab::names_in(&fixture.labs_dir()), ["lt-open"]);
+    let error = opened.kill("worker-9").unwrap_err().to_string();
+    assert!(error.contains("worker-9") && error.contains("worker-1"), "{error}");
+    assert!(Lab::open_in(&fixture.labs_dir(), "lt-none").is_err());
+    Lab::remove_in(&fixture.labs_dir(), "lt-none").unwrap();
 }
 
 #[test]
@@ -348,8 +349,8 @@ fn link_shaping_delays_and_drops_traffic() {
     // A probe takes two round trips: one for the handshake and one for the response.
     lab.shape_traffic("worker-1", LinkShaping { delay_ms: 60, ..LinkShaping::default() }).unwrap();
     assert_eq!(fixture.state_of("worker-1"), NodeState::Degraded);
-    let slow = time_probe("10.77.0.21:80");
-    assert!(slow >= Duration::from_millis(240), "{slow:?}");
+    let elapsed = time_probe("10.77.0.21:80");
+    assert!(elapsed >= Duration::from_millis(240), "{elapsed:?}");
     // This delay exceeds the probe's timeout, so a response proves that the delay was removed.
     lab.shape_traffic("worker-1", LinkShaping { delay_ms: 1000, ..LinkShaping::default() })
         .unwrap();

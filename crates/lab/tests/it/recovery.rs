@@ -34,9 +34,9 @@ fn simulate_host_reboot(lab: &Lab) {
 fn lab_restarts_after_host_reboot() {
     let fixture = LabFixture::up("lt-reboot");
     let lab = fixture.lab();
-    let web = lab.expose("127.0.0.1:0".parse().unwrap(), 80).unwrap().to_string();
-    let context = || fs::read_to_string(lab.context_file()).unwrap();
-    let before = context();
+    let exposed_address = lab.expose("127.0.0.1:0".parse().unwrap(), 80).unwrap().to_string();
+    let read_context = || fs::read_to_string(lab.context_file()).unwrap();
+    let before = read_context();
     lab.partition("worker-1").unwrap();
     simulate_host_reboot(lab);
     assert!(lab.status().unwrap().iter().all(|node| node.state == NodeState::Stopped));
@@ -48,16 +48,17 @@ fn lab_restarts_after_host_reboot() {
     let report = lab.wait_for_startup(&all.map(str::to_owned), Duration::from_secs(10)).unwrap();
     assert!(report.exited.is_empty() && report.unresponsive.is_empty(), "{report:?}");
     let probe = |address: &str| {
-        let probe = std::process::Command::new(HELPER).args(["probe", address, "3000"]).output();
-        String::from_utf8_lossy(&probe.unwrap().stdout).trim().to_owned()
+        let output = std::process::Command::new(HELPER).args(["probe", address, "3000"]).output();
+        String::from_utf8_lossy(&output.unwrap().stdout).trim().to_owned()
     };
-    fixture.eventually("the exposed port responds", || probe(&web).starts_with("worker-"));
-    assert_eq!(context(), before, "the managers' forwarded ports are unchanged");
+    fixture
+        .eventually("the exposed port responds", || probe(&exposed_address).starts_with("worker-"));
+    assert_eq!(read_context(), before, "the managers' forwarded ports are unchanged");
     fixture.eventually("worker-1 is reachable", || {
         fixture.responds("worker-2", "10.77.0.21:80", "worker-1")
     });
-    let boots = fs::read_to_string(lab.data_path("worker-1").join("boots")).unwrap();
-    assert_eq!(boots.lines().count(), 2, "the disk survived the reboot");
+    let boot_ids = fs::read_to_string(lab.data_path("worker-1").join("boots")).unwrap();
+    assert_eq!(boot_ids.lines().count(), 2, "the disk survived the reboot");
     assert_eq!(lab.start_all().unwrap(), Vec::<String>::new());
 }
 
@@ -100,8 +101,8 @@ fn in_memory_disks_are_lost_after_reboot() {
 fn removed_node_rejoins_with_empty_disk() {
     let fixture = LabFixture::up("lt-anew");
     let lab = fixture.lab();
-    let boots = lab.data_path("worker-2").join("boots");
-    fixture.eventually("worker-2 has recorded its boot", || boots.exists());
+    let boot_ids_file = lab.data_path("worker-2").join("boots");
+    fixture.eventually("worker-2 has recorded its boot", || boot_ids_file.exists());
     let error = lab.wipe_and_rejoin("worker-2").unwrap_err().to_string();
     assert!(error.contains("clusterctl node rm --force worker-2"), "{error}");
 
@@ -114,7 +115,7 @@ fn removed_node_rejoins_with_empty_disk() {
     fixture.eventually("worker-2 responds", || {
         fixture.responds("client", "10.77.0.22:80", "worker-2")
     });
-    assert_eq!(fs::read_to_string(boots).unwrap().lines().count(), 1, "the disk was wiped");
+    assert_eq!(fs::read_to_string(boot_ids_file).unwrap().lines().count(), 1, "the disk was wiped");
     let state = fs::read_to_string(lab.dir().join("lab.json")).unwrap();
     assert_eq!(state.matches("FRESH-worker").count(), 1);
 }

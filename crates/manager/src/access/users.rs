@@ -22,8 +22,8 @@ const NEW_USER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Checks administrators against the cluster state. Cheap to clone.
 #[derive(Clone)]
 pub struct UserAuthorizer {
-    check: Arc<dyn Fn(&TlsPeer) -> bool + Send + Sync>,
-    /// Log index of the last change to the users.
+    is_allowed: Arc<dyn Fn(&TlsPeer) -> bool + Send + Sync>,
+    /// Holds the log index of the last change to the list of users.
     changed: watch::Receiver<u64>,
 }
 
@@ -31,39 +31,41 @@ impl UserAuthorizer {
     /// Returns an authorizer backed by the Raft state, and a future that must run so that the connections of revoked
     /// users are closed.
     pub fn from_raft(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
-        let (notify, changed) = watch::channel(0);
+        let (version_sender, changed) = watch::channel(0);
         let reader = raft.clone();
-        let check = move |peer: &TlsPeer| {
+        let is_allowed = move |peer: &TlsPeer| {
             // A manager whose state has no cluster yet accepts no user.
-            let is_allowed = |state: &State| {
+            let lists_user = |state: &State| {
                 state.cluster().is_some()
                     && state.is_valid_admin(peer.user.as_deref(), &peer.node_id)
             };
-            reader.with_view(|view| is_allowed(&view.state))
+            reader.with_view(|view| lists_user(&view.state))
         };
         let raft = raft.clone();
         let watcher = async move {
             let mut feed = raft.subscribe_applied();
             while feed.changed().await.is_ok() {
                 let version = raft.with_view(|view| view.state.users_version());
-                notify.send_if_modified(|current| std::mem::replace(current, version) != version);
+                version_sender
+                    .send_if_modified(|current| std::mem::replace(current, version) != version);
             }
             pending().await
         };
-        (Self { check: Arc::new(check), changed }, watcher)
+        (Self { is_allowed: Arc::new(is_allowed), changed }, watcher)
     }
 
-    /// Returns an authorizer that rejects only `id`, and only once `revoked` is not zero.
+    /// Returns an authorizer that accepts all callers until `revoked` holds a nonzero value, and then rejects only
+    /// `id`.
     #[cfg(test)]
     pub fn denying(revoked: watch::Receiver<u64>, id: &'static str) -> Self {
         let current = revoked.clone();
-        let check = move |peer: &TlsPeer| *current.borrow() == 0 || peer.node_id != id;
-        Self { check: Arc::new(check), changed: revoked }
+        let is_allowed = move |peer: &TlsPeer| *current.borrow() == 0 || peer.node_id != id;
+        Self { is_allowed: Arc::new(is_allowed), changed: revoked }
     }
 
     /// Whether this manager's state, which may be stale, accepts an administrator. Nodes always pass this check.
     pub fn is_authorized(&self, peer: &TlsPeer) -> bool {
-        peer.role != Role::Admin || (self.check)(peer)
+        peer.role != Role::Admin || (self.is_allowed)(peer)
     }
 
     /// Catches up with the leader, and then checks the administrator.
@@ -80,8 +82,8 @@ impl UserAuthorizer {
     /// Returns a future that completes when the administrator is no longer authorized.
     pub fn wait_until_revoked(&self, peer: TlsPeer) -> impl Future<Output = ()> + Send + use<> {
         let mut users = self.clone();
-        // Check now, not on the first poll. A user who is revoked in between would be mistaken for a new user, and
-        // would keep the connection until `NEW_USER_TIMEOUT`.
+        // Check now, not on the future's first poll. A user who is revoked before that poll would be mistaken for a new
+        // user, and would keep the connection until `NEW_USER_TIMEOUT`.
         let is_known = self.is_authorized(&peer);
         async move {
             let is_known = is_known

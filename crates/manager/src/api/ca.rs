@@ -114,12 +114,13 @@ impl CaRpc for CaService {
                 .map(|digest| digest.to_string())
                 .map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))
         };
-        let trusted = request.into_inner().ca_digests;
-        let new = digest(&cluster.ca_certificate)?;
-        let old = digest(&rotation.old_certificate)?;
-        // A node that still trusts the old CA has only completed the reissue phase.
-        let phase = match trusted.contains(&old) {
-            _ if !trusted.contains(&new) => return ok,
+        let trusted_digests = request.into_inner().ca_digests;
+        let new_digest = digest(&cluster.ca_certificate)?;
+        let old_digest = digest(&rotation.old_certificate)?;
+        // During a CA rotation, a node that still trusts the old CA has completed only the reissue phase, in which it
+        // gets a certificate from the new CA.
+        let phase = match trusted_digests.contains(&old_digest) {
+            _ if !trusted_digests.contains(&new_digest) => return ok,
             true => CaPhase::Reissue,
             false => rotation.phase,
         };
@@ -138,11 +139,15 @@ async fn recover(
     let view = context.read(false).await?;
     let state = &view.state;
     let cluster = lookup::cluster(state)?;
-    let message = [RECOVER_SIGNATURE_PREFIX, &request.csr_der].concat();
-    let trusted = state.trusted_cas();
-    let leaf =
-        LeafCertificate::verify(&request.certificate, &trusted, &message, &request.signature)
-            .map_err(|error| ApiError::new(Code::NoCertificate, error_chain(&error)))?;
+    let signed_message = [RECOVER_SIGNATURE_PREFIX, &request.csr_der].concat();
+    let trusted_cas = state.trusted_cas();
+    let leaf = LeafCertificate::verify(
+        &request.certificate,
+        &trusted_cas,
+        &signed_message,
+        &request.signature,
+    )
+    .map_err(|error| ApiError::new(Code::NoCertificate, error_chain(&error)))?;
     let subject = leaf.subject;
     let id = subject.node_id.parse::<NodeId>().ok();
     let is_member = subject.role == Role::Worker
@@ -164,7 +169,7 @@ async fn recover(
     }
     let chain = sign(state, &request.csr_der, &subject)?;
     tracing::info!(node_id = subject.node_id, late_s, "reissued a node's expired certificate");
-    Ok(RenewResponse { chain, ca: trusted })
+    Ok(RenewResponse { chain, ca: trusted_cas })
 }
 
 async fn join(context: &ManagerContext, request: JoinRequest) -> Result<JoinResponse, ApiError> {
@@ -223,14 +228,14 @@ fn check_token(cluster: &Cluster, role: Role, token: &str) -> Result<(), ApiErro
     let matches = |stored: &cluster_model::cluster::Secret| {
         JoinSecret::parse(stored.expose()).is_ok_and(|stored| stored.matches(&secret))
     };
-    let (expected, other) = match role {
+    let (role_token, other_role_token) = match role {
         Role::Manager => (&cluster.manager_token, &cluster.worker_token),
         _ => (&cluster.worker_token, &cluster.manager_token),
     };
-    if matches(expected) {
+    if matches(role_token) {
         return Ok(());
     }
-    if matches(other) {
+    if matches(other_role_token) {
         let message = format!("the token is valid, but not for joining as a {role}");
         return Err(token_error(&message));
     }

@@ -55,8 +55,8 @@ impl ControlService {
 
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Implements `Control`. Each unary RPC whose handler has the RPC's name takes one line. The remaining methods follow
-/// in braces, because `async_trait` needs all methods in one block.
+/// Implements `Control`. Each unary RPC whose handler has the RPC's name is declared by one line of the macro's input.
+/// The remaining methods follow in braces, because `async_trait` needs all methods in one block.
 macro_rules! control {
     ($($module:ident::$rpc:ident($request:ident) -> $response:ident;)* { $($others:tt)* }) => {
         #[tonic::async_trait]

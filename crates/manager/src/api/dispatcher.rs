@@ -25,7 +25,7 @@ pub struct DispatcherService {
 }
 
 impl DispatcherService {
-    /// `user_runtime` is the runtime that serves users, if they have a separate one.
+    /// `user_runtime` is the Tokio runtime that serves user requests, if the manager has a separate runtime for them.
     pub fn new(context: ManagerContext, user_runtime: Option<Handle>) -> Self {
         let docker = DockerSockets::new(&context, user_runtime);
         Self { context, hook_limiter: HookRateLimiter::default(), docker }

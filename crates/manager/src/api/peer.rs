@@ -1,4 +1,4 @@
-//! The gRPC service for requests between managers, apart from Raft.
+//! The gRPC service for requests between managers. Raft has its own service.
 
 use std::pin::Pin;
 use std::time::Duration;
@@ -24,8 +24,8 @@ use crate::dispatch::{archives, exec, loads};
 use crate::managers::admission::{self, AdmissionRequest};
 use crate::managers::{change, member_status};
 
-/// A follower reports its live nodes four times a second. After this long without a report, or after a third of a lease
-/// if that is shorter, the leader assumes that the follower's workers have lost their manager.
+/// A follower reports its live nodes four times a second. After this long without a report, or after a third of the
+/// workers' heartbeat lease if that is shorter, the leader assumes that the follower's workers have lost their manager.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A timer that fires this late indicates that this process was stalled, and that followers' reports may be waiting
 /// unread.
@@ -55,11 +55,12 @@ impl Peer for PeerService {
         let caller = node_of(&request)?;
         require_member(&self.context, caller)?;
         let (sender, receiver) = mpsc::channel(8);
-        let receiving = receive_reports(self.context.clone(), caller, request.into_inner(), sender);
+        let receive_loop =
+            receive_reports(self.context.clone(), caller, request.into_inner(), sender);
         self.context.dispatch.request_scope.spawn(
             "receive follower reports",
             OnError::Log,
-            receiving,
+            receive_loop,
         );
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }
@@ -73,27 +74,29 @@ impl Peer for PeerService {
             request.into_inner();
         // Managers of 0.3.0 send some requests as `newer_request`.
         let request = request.or(newer_request).ok_or_else(missing)?;
-        // Keepers are workers that store the last log lines of other nodes. An unresponsive keeper must not delay the
-        // others, so their lines are merged as in follow mode.
-        let (lines, gathered) = LogSources::new(request.follow || !kept_task_ids.is_empty());
+        // `kept_task_ids` requests lines from keepers, the workers that store the last log lines of other nodes. An
+        // unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
+        let (sources, merged_lines) = LogSources::new(request.follow || !kept_task_ids.is_empty());
         let (scope, logs) =
             (&self.context.dispatch.request_scope, self.context.dispatch.logs.clone());
         if !kept_task_ids.is_empty() {
             let tasks: Vec<_> = kept_task_ids.iter().filter_map(|id| id.parse().ok()).collect();
-            logs.collect_last_lines(&tasks, &request, &lines);
-            return Ok(Response::new(Box::pin(response_stream(scope, gathered))));
+            logs.collect_last_lines(&tasks, &request, &sources);
+            return Ok(Response::new(Box::pin(response_stream(scope, merged_lines))));
         }
         let invalid_id = |_| ApiError::invalid_field("request.service", "is not an id");
         let subject = match request.task.as_str() {
             _ if !request.route.is_empty() => LogSubject::Route,
             _ if !request.stack.is_empty() => LogSubject::Stack(request.stack.clone()),
             "" => LogSubject::Service(request.service.parse().map_err(invalid_id)?),
-            text => LogSubject::Task(text.parse().map_err(invalid_id)?),
+            task_id => LogSubject::Task(task_id.parse().map_err(invalid_id)?),
         };
-        let mut response =
-            Response::<Self::CollectLogsStream>::new(Box::pin(response_stream(scope, gathered)));
+        let mut response = Response::<Self::CollectLogsStream>::new(Box::pin(response_stream(
+            scope,
+            merged_lines,
+        )));
         coverage::write_workers_header(response.metadata_mut(), &logs.local_workers(&subject));
-        scope.spawn("collect lines", OnError::Log, logs.collect(subject, request, lines));
+        scope.spawn("collect lines", OnError::Log, logs.collect(subject, request, sources));
         Ok(response)
     }
 
@@ -180,9 +183,9 @@ impl Peer for PeerService {
         &self,
         _: Request<pb::SurveyManagersRequest>,
     ) -> Result<Response<ListManagersResponse>, Status> {
-        let survey = member_status::list_as_leader(&self.context);
+        let managers = member_status::list_as_leader(&self.context);
         let not_leader = || ApiError::new(Code::NoLeader, "this manager does not lead");
-        Ok(Response::new(survey.ok_or_else(not_leader)?))
+        Ok(Response::new(managers.ok_or_else(not_leader)?))
     }
 
     async fn steer_manager(
@@ -199,9 +202,9 @@ impl Peer for PeerService {
     ) -> Result<Response<pb::StandingResponse>, Status> {
         let caller = node_of(&request)?;
         let view = self.context.read(false).await?;
-        let listed =
+        let is_listed =
             view.state.cluster().is_some_and(|cluster| cluster.managers.contains_key(&caller));
-        let member = listed || is_member(&self.context, caller);
+        let member = is_listed || is_member(&self.context, caller);
         let term = self.context.raft.leadership().borrow().term;
         Ok(Response::new(pb::StandingResponse { member, term }))
     }
@@ -256,6 +259,7 @@ async fn receive_reports(
             },
             permit = sender.reserve(), if ack_pending => {
                 let Ok(permit) = permit else { return };
+                // Tasks that left the endpoints up to this version get no new connections from any worker.
                 let withdrawn_version = *acked_by_all.borrow_and_update();
                 let now_ms = Some(context.clock.now_ms());
                 permit.send(Ok(pb::Heard { withdrawn_version, now_ms }));
@@ -285,9 +289,9 @@ struct FollowerMonitor<'a> {
 
 impl<'a> FollowerMonitor<'a> {
     fn new(context: &'a ManagerContext, manager: NodeId) -> Self {
-        let stream = context.dispatch.live_nodes.register_stream(manager);
+        let stream_number = context.dispatch.live_nodes.register_stream(manager);
         let (last_report, deadline) = (std::time::Instant::now(), Instant::now());
-        let mut monitor = Self { context, manager, stream_number: stream, last_report, deadline };
+        let mut monitor = Self { context, manager, stream_number, last_report, deadline };
         monitor.record_report();
         monitor
     }

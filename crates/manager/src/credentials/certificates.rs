@@ -29,7 +29,8 @@ use crate::credentials::keys::KeyStore;
 /// Interval at which the wall clock is checked. The check detects that the host was suspended, or that the manager
 /// signed its own certificate while its clock was wrong. No peer would accept such a certificate.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum interval between checks of the administrator's context file. The loop's own delay is used if it is shorter.
+/// Maximum interval between checks of the administrator's context file. The sleep time of the reconciliation loop is
+/// used if it is shorter.
 const ADMIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Interval at which data keys that no file needs are removed.
 const KEY_SWEEP_INTERVAL: Duration = Duration::from_secs(300);
@@ -50,29 +51,30 @@ pub fn sign_with_validity(
     user: Option<&str>,
     validity_s: u64,
 ) -> Result<String, ApiError> {
-    let internal =
+    let internal_error =
         |error: &dyn std::error::Error| ApiError::new(Code::Internal, error_chain(error));
     let cluster = state
         .cluster()
         .ok_or_else(|| ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))?;
     let key = SecretPem::new(cluster.ca_key.expose());
-    let ca =
-        ClusterCa::from_pem(&cluster.ca_certificate, &key).map_err(|error| internal(&error))?;
+    let ca = ClusterCa::from_pem(&cluster.ca_certificate, &key)
+        .map_err(|error| internal_error(&error))?;
     let validity = Duration::from_secs(validity_s);
-    let signed = ca.sign_for_user(csr, subject, user, now_unix(), validity);
-    let mut signed = signed.map_err(|error| ApiError::invalid_field("csr", error_chain(&error)))?;
+    let chain_pem = ca.sign_for_user(csr, subject, user, now_unix(), validity);
+    let mut chain_pem =
+        chain_pem.map_err(|error| ApiError::invalid_field("csr", error_chain(&error)))?;
     if let Some(rotation) = state.ca_rotation().filter(|current| current.phase == CaPhase::Reissue)
     {
-        signed.push_str(&rotation.cross_certificate);
-        signed.push_str(&rotation.old_certificate);
+        chain_pem.push_str(&rotation.cross_certificate);
+        chain_pem.push_str(&rotation.old_certificate);
     }
-    Ok(signed)
+    Ok(chain_pem)
 }
 
 fn issue(state: &State, subject: &Subject) -> anyhow::Result<Identity> {
     let key = KeyAndCsr::generate()?;
-    let signed = sign(state, key.csr_pem.as_bytes(), subject)?;
-    Ok(Identity::new(signed, key.key_pem, state.trusted_cas())?)
+    let chain_pem = sign(state, key.csr_pem.as_bytes(), subject)?;
+    Ok(Identity::new(chain_pem, key.key_pem, state.trusted_cas())?)
 }
 
 /// Whether an identity matches the state's CAs and validity setting. A due renewal is not considered.
@@ -145,16 +147,16 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let mut feed = context.raft.subscribe_applied();
     feed.mark_changed();
-    let (mut last_trust, mut last_managers) = (None, Vec::new());
+    let (mut last_trust_version, mut last_managers) = (None, Vec::new());
     let mut sweep_at = Instant::now() + KEY_SWEEP_INTERVAL;
     let mut admin_check_at = Instant::now();
     let jitter = rand::random::<f64>();
     loop {
         let leaf = context.identity.leaf();
-        let due = renew_at(leaf.not_before, leaf.not_after, jitter);
+        let renewal_time = renew_at(leaf.not_before, leaf.not_after, jitter);
         // Sleep in short steps, so that the loop notices the time that passed while the host was suspended.
-        let delay =
-            Duration::from_secs(due.saturating_sub(now_unix()).max(1)).min(CLOCK_CHECK_INTERVAL);
+        let delay = Duration::from_secs(renewal_time.saturating_sub(now_unix()).max(1))
+            .min(CLOCK_CHECK_INTERVAL);
         tokio::select! {
             changed = feed.changed() => changed?,
             () = tokio::time::sleep(delay) => {}
@@ -165,22 +167,25 @@ pub async fn run(
         if !state.is_member(context.node_id) {
             continue;
         }
-        let trust = state.security().map_or(0, |security| security.trust_version);
+        let trust_version = state.security().map_or(0, |security| security.trust_version);
         let now = now_unix();
-        let is_due = now >= due;
-        if last_trust != Some(trust) || is_due || !has_acceptable_validity(&leaf, &state, now) {
+        let is_due = now >= renewal_time;
+        if last_trust_version != Some(trust_version)
+            || is_due
+            || !has_acceptable_validity(&leaf, &state, now)
+        {
             reconcile_certificate(&context, &keys, &state, is_due)?;
         }
         // The context file has its own expiry, and lists all managers.
         let managers = manager_addresses(&state);
-        if last_trust != Some(trust)
+        if last_trust_version != Some(trust_version)
             || last_managers != managers
             || Instant::now() >= admin_check_at
         {
             admin_check_at = Instant::now() + ADMIN_CHECK_INTERVAL.min(delay);
             refresh_admin_context(&data_dir.as_ref().join(ADMIN_CONTEXT_FILE), &state);
         }
-        (last_trust, last_managers) = (Some(trust), managers);
+        (last_trust_version, last_managers) = (Some(trust_version), managers);
         reconcile_lock(&context, &keys, &view).await?;
         confirm_ca_rotation(&context, &state).await?;
         if Instant::now() >= sweep_at {
@@ -239,7 +244,8 @@ fn refresh_admin_context(path: &Path, state: &State) {
         let now = now_unix();
         let is_due = now >= renew_at(leaf.not_before, leaf.not_after, 0.0);
         let managers = manager_addresses(state);
-        // The shared administrator gets a new id when a user revokes it, and the file must follow.
+        // The shared administrator gets a new id when a user revokes it, and the file's certificate must then be
+        // reissued for that id.
         let shared = state.shared_admin().map(|shared| shared.id.to_string());
         let is_replaced = shared.as_ref().is_some_and(|id| *id != identity.node_id);
         let is_current = is_up_to_date(&identity, &leaf, state, now) && !is_due && !is_replaced;
@@ -271,30 +277,30 @@ async fn reconcile_lock(
     view: &StateView,
 ) -> anyhow::Result<()> {
     let (security, index) = (view.state.security(), view.applied_index);
-    let desired = security.and_then(|security| security.unlock_key.as_ref());
-    let desired = desired.map(|key| UnlockKey::parse(key.expose())).transpose();
-    let desired = desired.context("the unlock key in the state cannot be read")?;
-    let data_keys = security.map_or(0, |security| security.data_keys);
+    let unlock_key = security.and_then(|security| security.unlock_key.as_ref());
+    let unlock_key = unlock_key.map(|key| UnlockKey::parse(key.expose())).transpose();
+    let unlock_key = unlock_key.context("the unlock key in the state cannot be read")?;
+    let rotation_index = security.map_or(0, |security| security.key_rotation_index);
     // After a power loss, the first view may be older than the state that the key store has already applied.
     if index < keys.lock_index() {
         return Ok(());
     }
-    let lock_matches = keys.is_locked_with(desired.as_ref());
-    if lock_matches && keys.rotation_index() >= data_keys && keys.is_lock_change_complete() {
+    let lock_matches = keys.is_locked_with(unlock_key.as_ref());
+    if lock_matches && keys.rotation_index() >= rotation_index && keys.is_lock_change_complete() {
         return Ok(());
     }
-    let locked = desired.is_some();
+    let locked = unlock_key.is_some();
     if lock_matches && keys.is_lock_change_complete() {
-        keys.rotate(data_keys)?;
+        keys.rotate(rotation_index)?;
         tracing::info!("data key rotated");
     } else {
-        // After a crash between these two steps, the next run performs only the second.
+        // After a crash between these two steps, the next run only stores the identity.
         if !lock_matches {
             // Finish an interrupted change first, because the key store retains only one previous sealing key.
             if !keys.is_lock_change_complete() {
                 keys.store_identity(&context.identity.identity())?;
             }
-            keys.set_lock(desired, data_keys, index)?;
+            keys.set_lock(unlock_key, rotation_index, index)?;
         }
         keys.store_identity(&context.identity.identity())?;
         tracing::info!(locked, "data folder locked or unlocked to match the cluster's setting");

@@ -1,9 +1,10 @@
-//! Stores a manager's data keys in `keys.json` in its data directory.
+//! Stores a manager's data keys, which encrypt its Raft log and snapshots, in `keys.json` in its data directory.
 //!
-//! Without a lock, the keys are stored in plaintext, and only root can read the directory. With a lock, they are sealed
-//! with the cluster's unlock key, and the manager's private key is sealed with a key from the same file. Enabling the
-//! lock, disabling it and changing the unlock key each create a new data key, so that an earlier copy of the file
-//! cannot decrypt later data. Older data keys are kept for as long as a file needs them.
+//! Without a lock (the autolock setting), the keys are stored in plaintext, and only root can read the directory. With
+//! a lock, they are sealed (encrypted) with the cluster's unlock key, and the manager's private key is sealed with a
+//! key from the same file. Enabling the lock, disabling it and changing the unlock key each create a new data key, so
+//! that an earlier copy of the file cannot decrypt later data. Older data keys are kept for as long as a file needs
+//! them.
 //!
 //! The file is replaced atomically: a crash leaves the old or the new version, and both can decrypt everything on disk.
 
@@ -67,10 +68,12 @@ struct KeyFile {
     version: u32,
     /// Log index of the last data key rotation request that was applied.
     #[serde(default)]
-    epoch: u64,
+    #[serde(rename = "epoch")]
+    rotation_index: u64,
     /// Log index of the state from which the lock was last set.
     #[serde(default, skip_serializing_if = "is_zero")]
-    index: u64,
+    #[serde(rename = "index")]
+    lock_index: u64,
     /// The keys in plaintext. In a locked file, `locked` holds them sealed instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     keys: Option<StoredKeys>,
@@ -83,10 +86,12 @@ struct StoredKeys {
     /// The data keys, starting with the current key.
     data: Vec<StoredDataKey>,
     /// The key that seals the manager's private key.
-    identity: String,
+    #[serde(rename = "identity")]
+    sealing_key: String,
     /// The previous sealing key, kept until the private key has been sealed with the new one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    identity_before: Option<String>,
+    #[serde(rename = "identity_before")]
+    previous_sealing_key: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -113,8 +118,8 @@ struct KeyStoreInner {
     sealing_key: [u8; DATA_KEY_LEN],
     /// The previous sealing key, kept until the private key has been sealed with the new one.
     previous_sealing_key: Option<[u8; DATA_KEY_LEN]>,
-    epoch: u64,
-    index: u64,
+    rotation_index: u64,
+    lock_index: u64,
     /// The data keys that this process has replaced, with the time of their replacement. A file may still be being
     /// written with such a key.
     retired: HashMap<u64, Instant>,
@@ -142,51 +147,52 @@ impl KeyStore {
             (None, Some(sealed)) => {
                 let Some(key) = unlock else { return Err(KeyStoreError::Locked { path }) };
                 let sealed = hex::decode(sealed).map_err(|_| damaged())?;
-                let opened = unseal_small(key.as_bytes(), KEYRING_SEAL_LABEL, &sealed);
-                let opened =
-                    opened.ok_or_else(|| KeyStoreError::WrongKey { path: path.clone() })?;
-                let stored = serde_json::from_slice(&opened).map_err(|_| damaged())?;
+                let plaintext = unseal_small(key.as_bytes(), KEYRING_SEAL_LABEL, &sealed);
+                let plaintext =
+                    plaintext.ok_or_else(|| KeyStoreError::WrongKey { path: path.clone() })?;
+                let stored = serde_json::from_slice(&plaintext).map_err(|_| damaged())?;
                 (stored, Some(key.clone()))
             }
             _ => return Err(damaged()),
         };
-        let key =
+        let decode_key =
             |text: &str| -> Option<[u8; DATA_KEY_LEN]> { hex::decode(text).ok()?.try_into().ok() };
         let mut keys = Vec::with_capacity(stored.data.len());
         for StoredDataKey { id, key: text } in &stored.data {
             let id = u64::from_str_radix(id, 16).map_err(|_| damaged())?;
-            keys.push(DataKey::new(id, key(text).ok_or_else(damaged)?));
+            keys.push(DataKey::new(id, decode_key(text).ok_or_else(damaged)?));
         }
         if keys.is_empty() {
             return Err(damaged());
         }
-        let identity = key(&stored.identity).ok_or_else(damaged)?;
-        let before = stored.identity_before.as_deref();
-        let identity_before = before.map(|text| key(text).ok_or_else(damaged)).transpose()?;
+        let sealing_key = decode_key(&stored.sealing_key).ok_or_else(damaged)?;
+        let previous_hex = stored.previous_sealing_key.as_deref();
+        let previous_sealing_key =
+            previous_hex.map(|text| decode_key(text).ok_or_else(damaged)).transpose()?;
         let current = keys.remove(0);
         let ring = Keyring::new(current, keys);
-        let KeyFile { epoch, index, .. } = file;
+        let KeyFile { rotation_index: epoch, lock_index: index, .. } = file;
         let retired = HashMap::new();
         let inner = KeyStoreInner {
             unlock_key,
-            sealing_key: identity,
-            previous_sealing_key: identity_before,
-            epoch,
-            index,
+            sealing_key,
+            previous_sealing_key,
+            rotation_index: epoch,
+            lock_index: index,
             retired,
         };
         Ok(Self { dir: dir.to_owned(), ring, inner: Mutex::new(inner) })
     }
 
     fn generate(dir: &Path) -> Self {
-        let identity = *DataKey::generate().expose_secret();
+        let sealing_key = *DataKey::generate().expose_secret();
         let retired = HashMap::new();
         let inner = KeyStoreInner {
             unlock_key: None,
-            sealing_key: identity,
+            sealing_key,
             previous_sealing_key: None,
-            epoch: 0,
-            index: 0,
+            rotation_index: 0,
+            lock_index: 0,
             retired,
         };
         let ring = Keyring::new(DataKey::generate(), Vec::new());
@@ -223,7 +229,7 @@ impl KeyStore {
 
     /// Returns the log index of the last data key rotation request that was applied.
     pub fn rotation_index(&self) -> u64 {
-        self.inner().epoch
+        self.inner().rotation_index
     }
 
     /// Returns the key with which the directory is locked.
@@ -233,25 +239,25 @@ impl KeyStore {
 
     /// Returns the log index of the state from which the lock was last set. The settings of older states are ignored.
     pub fn lock_index(&self) -> u64 {
-        self.inner().index
+        self.inner().lock_index
     }
 
-    /// Locks the directory with a key, or unlocks it, as the state at `index` requires. It also generates a new data
-    /// key and a new sealing key for the manager's private key, because copies of the old keys may exist. The change is
-    /// complete once [`KeyStore::store_identity`] has sealed the private key with the new key.
+    /// Locks the directory with a key, or unlocks it, as the state at `lock_index` requires. It also generates a new
+    /// data key and a new sealing key for the manager's private key, because copies of the old keys may exist. The
+    /// change is complete once [`KeyStore::store_identity`] has sealed the private key with the new key.
     pub fn set_lock(
         &self,
         unlock_key: Option<UnlockKey>,
-        epoch: u64,
-        index: u64,
+        rotation_index: u64,
+        lock_index: u64,
     ) -> Result<(), KeyStoreError> {
         let mut inner = self.inner();
         let next = KeyStoreInner {
             unlock_key,
             sealing_key: *DataKey::generate().expose_secret(),
             previous_sealing_key: Some(inner.sealing_key),
-            epoch,
-            index,
+            rotation_index,
+            lock_index,
             retired: inner.retired.clone(),
         };
         *inner = self.add_data_key(next)?;
@@ -264,9 +270,9 @@ impl KeyStore {
     }
 
     /// Generates a new data key, which encrypts all data written from now on.
-    pub fn rotate(&self, epoch: u64) -> Result<(), KeyStoreError> {
+    pub fn rotate(&self, rotation_index: u64) -> Result<(), KeyStoreError> {
         let mut inner = self.inner();
-        let next = KeyStoreInner { epoch, ..inner.clone() };
+        let next = KeyStoreInner { rotation_index, ..inner.clone() };
         *inner = self.add_data_key(next)?;
         Ok(())
     }
@@ -292,11 +298,11 @@ impl KeyStore {
         let current = self.ring.current();
         let mut older = self.ring.all();
         older.remove(0);
-        let before = older.len();
+        let count_before = older.len();
         let may_be_used =
             |id| inner.retired.get(&id).is_some_and(|at| at.elapsed() < RETIRED_KEY_GRACE_PERIOD);
         older.retain(|key| needed.contains(&Some(key.id())) || may_be_used(key.id()));
-        let removed = before - older.len();
+        let removed = count_before - older.len();
         if removed > 0 {
             let all: Vec<_> = std::iter::once(&current).chain(&older).cloned().collect();
             self.write(&inner, &all)?;
@@ -307,14 +313,13 @@ impl KeyStore {
 
     /// Loads the manager's identity, even if it has expired.
     pub fn load_identity(&self) -> Result<Identity, IdentityError> {
-        let KeyStoreInner { sealing_key: identity, previous_sealing_key: identity_before, .. } =
-            self.inner().clone();
+        let KeyStoreInner { sealing_key, previous_sealing_key, .. } = self.inner().clone();
         Identity::load_sealed(&self.dir, |sealed| {
             let sealed = hex::decode(sealed).ok()?;
-            let mut secrets = std::iter::once(identity).chain(identity_before);
-            let opened =
-                secrets.find_map(|secret| unseal_small(&secret, IDENTITY_SEAL_LABEL, &sealed))?;
-            String::from_utf8(opened).ok()
+            let mut sealing_keys = std::iter::once(sealing_key).chain(previous_sealing_key);
+            let plaintext = sealing_keys
+                .find_map(|secret| unseal_small(&secret, IDENTITY_SEAL_LABEL, &sealed))?;
+            String::from_utf8(plaintext).ok()
         })
     }
 
@@ -344,18 +349,21 @@ impl KeyStore {
                     key: hex::encode(key.expose_secret()),
                 })
                 .collect(),
-            identity: hex::encode(inner.sealing_key),
-            identity_before: inner.previous_sealing_key.map(hex::encode),
+            sealing_key: hex::encode(inner.sealing_key),
+            previous_sealing_key: inner.previous_sealing_key.map(hex::encode),
         };
         let path = self.dir.join(KEYS_FILE);
         let encode_error = |source| KeyStoreError::Encode { path: path.clone(), source };
-        let (version, epoch, index) = (VERSION, inner.epoch, inner.index);
+        let (version, rotation_index, lock_index) =
+            (VERSION, inner.rotation_index, inner.lock_index);
         let file = match &inner.unlock_key {
-            None => KeyFile { version, epoch, index, keys: Some(stored), locked: None },
+            None => {
+                KeyFile { version, rotation_index, lock_index, keys: Some(stored), locked: None }
+            }
             Some(key) => {
                 let bytes = serde_json::to_vec(&stored).map_err(encode_error)?;
                 let sealed = hex::encode(seal_small(key.as_bytes(), KEYRING_SEAL_LABEL, &bytes));
-                KeyFile { version, epoch, index, keys: None, locked: Some(sealed) }
+                KeyFile { version, rotation_index, lock_index, keys: None, locked: Some(sealed) }
             }
         };
         let bytes = serde_json::to_vec_pretty(&file).map_err(encode_error)?;

@@ -60,8 +60,8 @@ pub struct IncomingArchive {
 impl IncomingArchive {
     pub fn new() -> Result<Self, ApiError> {
         // /tmp is a tmpfs on many hosts, and archives are large.
-        let disk = PathBuf::from("/var/tmp");
-        let dir = if disk.is_dir() { disk } else { std::env::temp_dir() };
+        let var_tmp = PathBuf::from("/var/tmp");
+        let dir = if var_tmp.is_dir() { var_tmp } else { std::env::temp_dir() };
         let file = tempfile::tempfile_in(&dir).map_err(|error| {
             let text = format!("cannot keep the archive in {}: {error}", dir.display());
             ApiError::new(Code::Internal, text)
@@ -100,7 +100,7 @@ impl ArchiveStore {
     pub fn open_local(&self, id: &str) -> Result<ArchiveStream, ApiError> {
         let file = lock(&self.files).get(id).cloned();
         let file = file.ok_or_else(|| ApiError::not_found("archive", id))?;
-        let (sender, parts) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         tokio::task::spawn_blocking(move || {
             let mut offset = 0;
             loop {
@@ -117,7 +117,7 @@ impl ArchiveStore {
                 }
             }
         });
-        Ok(Box::pin(ReceiverStream::new(parts)))
+        Ok(Box::pin(ReceiverStream::new(receiver)))
     }
 
     /// Opens an archive that is stored on this or another manager.
@@ -130,8 +130,8 @@ impl ArchiveStore {
         for manager in self.peers.other_managers(&state) {
             let mut peer = self.peers.dedicated_client(&manager.address)?;
             let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
-            if let Ok(parts) = peer.fetch_archive(request).await {
-                return Ok(parts.into_inner().boxed());
+            if let Ok(response) = peer.fetch_archive(request).await {
+                return Ok(response.into_inner().boxed());
             }
         }
         local

@@ -53,9 +53,10 @@ impl LeaderContact {
         *lock(&self.resumed_at)
     }
 
-    /// Closes the sessions that have had no contact with a leader for two thirds of a lease. A worker that finds no
-    /// better manager may reconnect, and is then kept for the same time again. Without any leader, workers thus move
-    /// slowly between managers, and are connected when a leader is elected.
+    /// Closes the sessions that have been open for two thirds of a lease without this manager reaching a leader. A
+    /// worker that finds no better manager may reconnect, and its new session then stays open for the same period.
+    /// While the cluster has no leader, workers thus move slowly between managers, and are connected when a leader is
+    /// elected.
     pub async fn run(
         &self,
         raft: &RaftNode,
@@ -63,11 +64,11 @@ impl LeaderContact {
         health: &HealthTracker,
     ) -> anyhow::Result<()> {
         let mut last_check = Instant::now();
-        let mut log_gate = LogRateLimiter::default();
+        let mut log_limiter = LogRateLimiter::default();
         loop {
             let is_overloaded = health.record_tick(Instant::now() + CHECK_INTERVAL);
             if let Some(suppressed) =
-                is_overloaded.then(|| log_gate.try_acquire(Instant::now())).flatten()
+                is_overloaded.then(|| log_limiter.try_acquire(Instant::now())).flatten()
             {
                 tracing::warn!(
                     suppressed,
@@ -87,10 +88,11 @@ impl LeaderContact {
             };
             let timeout = Duration::from_millis(cluster.lease_ms / 3 * 2);
             let Some(cutoff) = Instant::now().checked_sub(timeout) else { continue };
-            let last = Some(*self.last_contact.borrow());
-            if last.max(self.resumed_at()) < Some(cutoff) {
-                let max = CLOSE_BATCH_SIZE.max(sessions.count().div_ceil(CLOSE_BATCH_DIVISOR));
-                let closed = sessions.close_opened_before(cutoff, LOST_CONTACT_REASON, max);
+            let last_contact = Some(*self.last_contact.borrow());
+            if last_contact.max(self.resumed_at()) < Some(cutoff) {
+                let batch_size =
+                    CLOSE_BATCH_SIZE.max(sessions.count().div_ceil(CLOSE_BATCH_DIVISOR));
+                let closed = sessions.close_opened_before(cutoff, LOST_CONTACT_REASON, batch_size);
                 if closed > 0 {
                     tracing::warn!(
                         sessions = closed,

@@ -1,8 +1,8 @@
 //! Caches the task counts of each service between list requests. With a million tasks, counting them all takes a fifth
 //! of a second, and usually few services have changed.
 //!
-//! The dispatcher's `router` loop reports each state change to the cache. A request may have an older or newer view
-//! than that loop, so it bypasses the cache for the services that differ between the two.
+//! The dispatcher's `router` loop reports each state change to the cache. A request may have an older or newer view of
+//! the state than that loop, so the request bypasses the cache for the services that differ between the two views.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Mutex;
@@ -46,8 +46,8 @@ impl Default for TaskCountCache {
 }
 
 impl TaskCountCache {
-    pub(super) fn with_scan_limit(tasks_max: usize) -> Self {
-        Self { inner: Mutex::default(), scan_limit: tasks_max }
+    pub(super) fn with_scan_limit(scan_limit: usize) -> Self {
+        Self { inner: Mutex::default(), scan_limit }
     }
 
     /// Advances the cache from `before` to `state`, and invalidates the counts of the affected services. The router

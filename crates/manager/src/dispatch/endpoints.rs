@@ -1,15 +1,15 @@
 //! Sends workers the endpoints of published ports and service names: first a full set, then deltas.
 //!
 //! A delta leads from one published state to the next. Every session starts with the full set of a published state, and
-//! receives all deltas from a slightly earlier point. Replaying these older deltas is harmless, because it ends at the
-//! state of the full set.
+//! receives all deltas from a slightly earlier point. Replaying these older deltas is harmless, because the replay ends
+//! at the state of the full set.
 //!
 //! Two consecutive deltas may have the same version, because a volume restore hides tasks from the endpoints without
 //! raising the version.
 //!
-//! Traffic is kept low: the version changes only with backends and ports, and deltas name individual tasks and are
-//! batched for 30 µs per session. Every worker still receives all services, because subscribing on demand would slow
-//! the first request.
+//! Traffic is kept low: the version changes only with backends and ports, deltas name individual tasks, and the
+//! batching delay grows by 30 µs for each session. Every worker still receives all services, because subscribing on
+//! demand would slow the first request.
 //!
 //! A task is *withdrawn* once all workers have acknowledged endpoints without it. Only sessions whose tasks wait for
 //! their withdrawal are notified.
@@ -41,7 +41,7 @@ pub struct EndpointFeed {
     /// undone between two deltas.
     published: Mutex<State>,
     acked_by_all: watch::Sender<u64>,
-    /// The router computes this once for all sessions.
+    /// Whether more than one node serves routes. The dispatcher's router loop computes this once for all sessions.
     pub has_several_ingress_nodes: AtomicBool,
 }
 
@@ -65,8 +65,8 @@ impl EndpointFeed {
         self.deltas.receiver_count()
     }
 
-    /// Returns all endpoints as of the last delta. Subscribe before calling this, because the next delta starts from
-    /// here.
+    /// Returns all endpoints as of the last delta. Subscribe before calling this, because the next delta builds on the
+    /// returned set.
     pub fn full_set(&self) -> Vec<pb::Endpoints> {
         let published = lock(&self.published).clone();
         full_endpoints(&published)
@@ -102,22 +102,22 @@ impl EndpointFeed {
     /// Raises the acknowledged version, which never decreases.
     pub fn raise_acked_by_all(&self, version: u64) {
         self.acked_by_all.send_if_modified(|current| {
-            let higher = version > *current;
+            let is_higher = version > *current;
             *current = version.max(*current);
-            higher
+            is_higher
         });
     }
 }
 
 /// Computes the delta task by task, so that one changed task in a service of thousands costs one entry.
 fn endpoint_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Endpoints> {
-    let mut resent = BTreeSet::new();
+    let mut sent_in_full = BTreeSet::new();
     let mut gone = Vec::new();
     for id in &changes.services {
         match (published_service(old, *id), published_service(new, *id)) {
             (Some(_), None) => gone.push(id.to_string()),
             (Some(before), Some(after)) if has_same_ports(before, after) => {}
-            (_, Some(_)) => drop(resent.insert(*id)),
+            (_, Some(_)) => drop(sent_in_full.insert(*id)),
             (None, None) => {}
         }
     }
@@ -135,7 +135,8 @@ fn endpoint_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Endp
     }
     let mut changed: BTreeMap<ServiceId, pb::ServiceEndpoints> = BTreeMap::new();
     for (id, task) in affected {
-        let Some(service) = published_service(new, id).filter(|_| !resent.contains(&id)) else {
+        let Some(service) = published_service(new, id).filter(|_| !sent_in_full.contains(&id))
+        else {
             continue;
         };
         let backend = |state: &State| endpoint::task_backend(state, state.task(task)?);
@@ -149,9 +150,9 @@ fn endpoint_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Endp
             None => change.gone.push(task.to_string()),
         }
     }
-    let resent = resent.into_iter().filter_map(|id| endpoint::for_service(new, id));
+    let sent_in_full = sent_in_full.into_iter().filter_map(|id| endpoint::for_service(new, id));
     let services =
-        resent.map(|service| object::endpoints_to_pb(&service)).chain(changed.into_values());
+        sent_in_full.map(|service| object::endpoints_to_pb(&service)).chain(changed.into_values());
     let messages = split_into_messages(new.endpoints_version(), false, services.collect(), gone);
     let messages = append_parts(messages, networks::encode_delta(old, new, changes), |message| {
         &mut message.networks
@@ -179,7 +180,8 @@ fn full_endpoints(state: &State) -> Vec<pb::Endpoints> {
     append_parts(messages, ingress::encode_full(state), |message| &mut message.ingress)
 }
 
-/// Adds `parts` to the messages, one per message, in the given field. The last message remains last.
+/// Adds `parts`, the chunks of one encoded payload, to the messages: one chunk per message, in the given field. The
+/// last message remains last.
 fn append_parts<Part>(
     mut messages: Vec<pb::Endpoints>,
     mut parts: Vec<Part>,

@@ -82,23 +82,23 @@ impl ExecRequests {
         node: NodeId,
         mut stream: Streaming<pb::ServeExecRequest>,
     ) -> Result<mpsc::Receiver<control::ExecRequest>, ApiError> {
-        let unknown = || ApiError::new(Code::NotFound, "nobody waits for this program any more");
-        let first = stream.message().await.ok().flatten().ok_or_else(unknown)?;
-        let waiter = {
+        let not_found = || ApiError::new(Code::NotFound, "nobody waits for this program any more");
+        let first = stream.message().await.ok().flatten().ok_or_else(not_found)?;
+        let channel_tx = {
             let mut pending = lock(&self.pending);
             let is_expected =
                 pending.get(&first.request_id).is_some_and(|(expected, _)| *expected == node);
             let found = if is_expected { pending.remove(&first.request_id) } else { None };
-            found.ok_or_else(unknown)?.1
+            found.ok_or_else(not_found)?.1
         };
         let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         let responses = stream.filter_map(async |message| match message {
             Ok(message) => message.response.map(Ok),
             Err(status) => Some(Err(status)),
         });
-        waiter
+        channel_tx
             .send(ExecChannel { requests, responses: responses.boxed() })
-            .map_err(|_| unknown())?;
+            .map_err(|_| not_found())?;
         Ok(receiver)
     }
 
@@ -157,12 +157,14 @@ impl ExecRequests {
             return Err(ApiError::new(Code::OlderWorker, message));
         }
         let id = ids::request_id();
-        let (waiter, channel) = oneshot::channel();
+        let (channel_tx, channel_rx) = oneshot::channel();
         let pending = &self.pending;
-        lock(pending).insert(id.clone(), (node, waiter));
+        lock(pending).insert(id.clone(), (node, channel_tx));
         let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
         let opened = match mailbox.requests.try_send(ToWorker::ExecOffer(offer)) {
-            Ok(()) => tokio::time::timeout(OPEN_TIMEOUT, channel).await.ok().and_then(Result::ok),
+            Ok(()) => {
+                tokio::time::timeout(OPEN_TIMEOUT, channel_rx).await.ok().and_then(Result::ok)
+            }
             Err(_) => None,
         };
         lock(pending).remove(&id);
@@ -174,7 +176,8 @@ impl ExecRequests {
             }
         };
         let channel = opened.ok_or_else(no_response)?;
-        // The new queue has capacity. If the worker has disconnected in the meantime, the receiving side detects that.
+        // The new queue is empty, so sending fails only if the worker has disconnected, which the response stream then
+        // shows.
         let _ =
             channel.requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });
         Ok(channel)

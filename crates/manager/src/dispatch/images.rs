@@ -102,8 +102,8 @@ impl ImageRequests {
         }
     }
 
-    /// Resolves when the node is down or its worker has restarted. A worker that only reconnects still replies, but a
-    /// restarted worker has lost the request.
+    /// Resolves when the node is down or its worker has restarted, which raises its boot counter above `boot`. A worker
+    /// that only reconnects still replies, but a restarted worker has lost the request.
     async fn wait_for_node_loss(&self, node: NodeId, boot: u64) {
         let is_gone = || {
             let state = self.raft.view().state;
@@ -129,9 +129,9 @@ impl ImageRequests {
         };
         let targets: BTreeSet<NodeId> = match nodes {
             [] => {
-                let all = self.sessions.nodes_supporting_images();
+                let candidates = self.sessions.nodes_supporting_images();
                 let random = usize::try_from(random_id() % 1024).unwrap_or_default();
-                all.get(random % all.len().max(1)).copied().into_iter().collect()
+                candidates.get(random % candidates.len().max(1)).copied().into_iter().collect()
             }
             _ => nodes.iter().copied().filter(supports_images).collect(),
         };
@@ -151,7 +151,7 @@ impl ImageRequests {
         request: &pb::ImageRequest,
         timeout: Duration,
     ) -> Vec<ImageAnswer> {
-        let expected = nodes.len().max(1);
+        let expected_count = nodes.len().max(1);
         let mut answers = self.query_local_workers(nodes, request, timeout).await;
         let state = self.raft.view().state;
         let mut queries: FuturesUnordered<_> = self
@@ -159,7 +159,7 @@ impl ImageRequests {
             .other_managers(&state)
             .map(|manager| self.query_via_manager(&manager.address, nodes, request, timeout))
             .collect();
-        while answers.len() < expected
+        while answers.len() < expected_count
             && let Some(more) = queries.next().await
         {
             answers.extend(more);
@@ -212,6 +212,7 @@ pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex
     }
     let is_active =
         |task: &&Task| task.desired <= DesiredState::Running && !task.status.state.is_terminal();
+    // The tasks that follow a volume to this node need their images here too.
     let transfers = volumes.for_node(state, node).has_transfers(state).then(|| state.transfers());
     let incoming = transfers.into_iter().flatten().filter(|(.., transfer)| transfer.to == node);
     let images: BTreeSet<&str> = state

@@ -85,20 +85,22 @@ fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedServic
 /// Returns the certificates that some route needs, by the host under which they are stored. No other private key leaves
 /// the managers.
 pub fn certificates_in_use(state: &State) -> BTreeMap<&str, &TlsCertificate> {
-    let https = state.routes().filter(|(route, _)| route.is_https());
-    https.filter_map(|(route, _)| state.certificates().served_certificate(&route.host)).collect()
+    let https_routes = state.routes().filter(|(route, _)| route.is_https());
+    https_routes
+        .filter_map(|(route, _)| state.certificates().served_certificate(&route.host))
+        .collect()
 }
 
-/// Returns the entries of [`certificates`] that would serve these hosts.
+/// Returns the entries of [`certificates_in_use`] that would serve these hosts.
 fn certificates_for_hosts<'a>(
     state: &'a State,
     hosts: &[&str],
 ) -> BTreeMap<&'a str, &'a TlsCertificate> {
-    let serving = |host: &str| state.certificates().served_certificate(host);
+    let certificate_for = |host: &str| state.certificates().served_certificate(host);
     let is_https = |host: &str| state.routes_of_host(host).any(|(route, _)| route.is_https());
     let (mut needed, mut wildcards) = (BTreeMap::new(), BTreeSet::new());
     for host in BTreeSet::from_iter(hosts) {
-        match serving(host) {
+        match certificate_for(host) {
             Some(entry) if is_https(host) => needed.extend([entry]),
             Some((name, _)) if name.starts_with("*.") => wildcards.extend([name]),
             _ => {}
@@ -106,8 +108,8 @@ fn certificates_for_hosts<'a>(
     }
     // Routes of other hosts may need the same wildcard.
     for wildcard in wildcards {
-        let https = state.routes().filter(|(route, _)| route.is_https());
-        let mut served = https.filter_map(|(route, _)| serving(&route.host));
+        let https_routes = state.routes().filter(|(route, _)| route.is_https());
+        let mut served = https_routes.filter_map(|(route, _)| certificate_for(&route.host));
         needed.extend(served.find(|(name, _)| *name == wildcard));
     }
     needed
@@ -135,8 +137,8 @@ struct IngressChunks {
 }
 
 impl IngressChunks {
-    fn add<T: Message>(&mut self, entry: T, list: fn(&mut pb::Ingress) -> &mut Vec<T>) {
-        list(self.chunk_with_capacity(entry.encoded_len())).push(entry);
+    fn add<T: Message>(&mut self, entry: T, field: fn(&mut pb::Ingress) -> &mut Vec<T>) {
+        field(self.chunk_with_capacity(entry.encoded_len())).push(entry);
     }
 
     fn chunk_with_capacity(&mut self, bytes: usize) -> &mut pb::Ingress {

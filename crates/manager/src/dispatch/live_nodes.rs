@@ -15,10 +15,11 @@ use tokio::sync::watch;
 /// Reconnection time per worker when thousands of workers lose their manager at once. Two managers on two cores that
 /// hold a million tasks took 2.4 to 3.6 ms per worker (`cargo xtask bench scale --shape 9`).
 const RECONNECT_TIME_PER_WORKER: Duration = Duration::from_millis(4);
-/// Maximum grace period for the workers of a lost manager, in leases.
+/// Maximum grace period for the workers of a lost manager, in leases. A lease is the time for which a worker may miss
+/// heartbeats before it is marked down.
 const MAX_GRACE_LEASES: u32 = 2;
-/// Ages are reported in milliseconds and arrive with a delay, so a repeated report appears slightly newer. Reports
-/// within this tolerance count as the same.
+/// A report gives the time since a node was seen in milliseconds, and arrives with a delay, so a repeated report
+/// appears slightly newer. Reports within this tolerance count as the same.
 const REPORT_TOLERANCE: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +51,7 @@ impl NodeLiveness {
 
 pub struct LiveNodes {
     nodes: Mutex<HashMap<NodeId, NodeLiveness>>,
-    /// Number of the newest report stream of each manager.
+    /// Sequence number of the newest report stream of each manager.
     streams: Mutex<HashMap<NodeId, u64>>,
     /// Counts changes of acknowledged versions, to wake waiting loops.
     ack_changes: watch::Sender<u64>,
@@ -94,19 +95,19 @@ impl LiveNodes {
         let mut nodes = lock(&self.nodes);
         for entry in report {
             let Ok(node) = entry.node_id.parse::<NodeId>() else { continue };
-            let at = now.checked_sub(Duration::from_millis(entry.age_ms)).unwrap_or(now);
+            let seen_at = now.checked_sub(Duration::from_millis(entry.age_ms)).unwrap_or(now);
             let liveness = NodeLiveness {
                 reported_by: Some(manager),
-                ..NodeLiveness::seen_at(at, entry.endpoints_version)
+                ..NodeLiveness::seen_at(seen_at, entry.endpoints_version)
             };
             match nodes.get_mut(&node) {
                 // This manager has newer information, for example because the node has moved here.
-                Some(existing) if existing.seen_at > at => {}
+                Some(existing) if existing.seen_at > seen_at => {}
                 // A manager that was briefly lost repeats its old report. Its workers have yet to reconnect, so their
                 // grace period continues.
                 Some(existing)
                     if existing.grace_until.is_some()
-                        && existing.seen_at + REPORT_TOLERANCE > at =>
+                        && existing.seen_at + REPORT_TOLERANCE > seen_at =>
                 {
                     existing.endpoints_version = liveness.endpoints_version;
                 }
@@ -150,16 +151,16 @@ impl LiveNodes {
     }
 
     /// Starts a grace period for the workers of a manager whose newest stream has been unresponsive since `since`.
-    /// These workers have to find another manager. A small number can do that within their lease, but more workers take
-    /// longer, and they are not declared down during that time. Returns the number of workers.
+    /// These workers have to find another manager. A few workers can do that within their lease, but many take longer,
+    /// so they are not marked down during the grace period. Returns the number of workers.
     pub fn record_manager_lost(
         &self,
         manager: NodeId,
-        stream: u64,
+        stream_number: u64,
         since: Instant,
         lease: Duration,
     ) -> usize {
-        if lock(&self.streams).get(&manager) != Some(&stream) {
+        if lock(&self.streams).get(&manager) != Some(&stream_number) {
             return 0;
         }
         let mut nodes = lock(&self.nodes);
@@ -270,10 +271,10 @@ mod tests {
 
         // The manager returns briefly and repeats its report. Neither that nor losing it again changes the grace
         // period.
-        let again = leader.register_stream(NodeId(2));
+        let second_reopened = leader.register_stream(NodeId(2));
         report(2, 1_000..2_000, 100 + u64::try_from(since.elapsed().as_millis()).unwrap());
         assert_eq!(grace(1_500), Some(Duration::from_secs(4)));
-        assert_eq!(leader.record_manager_lost(NodeId(2), again, since + lease, lease), 0);
+        assert_eq!(leader.record_manager_lost(NodeId(2), second_reopened, since + lease, lease), 0);
         assert_eq!(grace(1_500), Some(Duration::from_secs(4)));
 
         // The grace period ends as soon as any manager sees the node again.

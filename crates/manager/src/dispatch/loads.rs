@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use cluster_model::{NodeId, ServiceId};
 
-/// Lifetime of a manager's report, which spans several report intervals. By the time it expires, that manager's workers
-/// report to another manager.
+/// Lifetime of a manager's report, which spans several report intervals. By the time the report of a lost manager
+/// expires, its workers report to another manager.
 const REPORT_TTL: Duration = Duration::from_secs(2);
 
 pub type RequestCounts = BTreeMap<ServiceId, u32>;
 
 #[derive(Default)]
 pub struct LoadTable {
-    /// Contains only sessions that have in-flight requests.
+    /// The counts by session id. Sessions without in-flight requests have no entry.
     sessions: Mutex<HashMap<u64, RequestCounts>>,
     managers: Mutex<HashMap<NodeId, (Instant, RequestCounts)>>,
 }
@@ -39,7 +39,7 @@ impl LoadTable {
     }
 
     pub fn local_totals(&self) -> RequestCounts {
-        lock(&self.sessions).values().fold(RequestCounts::new(), add)
+        lock(&self.sessions).values().fold(RequestCounts::new(), add_counts)
     }
 
     /// Returns the totals of the whole cluster. They are complete only on the leader.
@@ -47,7 +47,7 @@ impl LoadTable {
         let own = self.local_totals();
         let managers = lock(&self.managers);
         let fresh = managers.values().filter(|(at, _)| at.elapsed() < REPORT_TTL);
-        fresh.map(|(_, requests)| requests).fold(own, add)
+        fresh.map(|(_, requests)| requests).fold(own, add_counts)
     }
 }
 
@@ -56,7 +56,7 @@ pub fn decode(requests: impl IntoIterator<Item = (String, u32)>) -> RequestCount
     requests.into_iter().filter_map(|(id, count)| Some((id.parse().ok()?, count))).collect()
 }
 
-fn add(mut sum: RequestCounts, more: &RequestCounts) -> RequestCounts {
+fn add_counts(mut sum: RequestCounts, more: &RequestCounts) -> RequestCounts {
     for (service, count) in more {
         let sum = sum.entry(*service).or_default();
         *sum = sum.saturating_add(*count);

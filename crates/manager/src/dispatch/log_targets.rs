@@ -1,4 +1,5 @@
-//! Encodes log targets for workers, and keeps the workers' delivery reports in memory.
+//! Encodes log targets (external destinations for logs, `LogOrder` in the protocol) for workers, and keeps the workers'
+//! delivery reports in memory.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -26,7 +27,7 @@ pub struct LogTargets {
 }
 
 impl LogTargets {
-    /// Returns the encoded log targets, or `None` if the cluster cannot have had any.
+    /// Returns the encoded log targets, or `None` if the monitoring settings, which include them, were never changed.
     pub fn to_pb(&self, view: &StateView) -> Option<Arc<pb::LogOrders>> {
         if view.state.monitoring_version() == 0 {
             return None;
@@ -84,14 +85,14 @@ fn target_to_pb(state: &State, name: &str, target: &LogTarget) -> pb::LogOrder {
     let mut filter = filter_to_pb(&spec.filter);
     add_launches(state, &mut filter.services);
     add_launches(state, &mut filter.excluded);
-    // The services that receive the logs are excluded from forwarding. Finding them searches all services and this runs
-    // on every write, so it is skipped unless some service uses the target's host or port.
-    let is_in_use = target.address().is_some_and(|address| {
+    // The services that receive the logs are excluded from forwarding. Finding them requires a scan of all services,
+    // and this function runs on every write, so the scan is skipped unless some service uses the target's host or port.
+    let is_address_in_use = target.address().is_some_and(|address| {
         state.routes_of_host(&address.host).next().is_some()
             || state.port_owner(address.port).is_some()
             || state.any_host_port_owner(address.port.into()).is_some()
     });
-    if target.is_service || is_in_use {
+    if target.is_service || is_address_in_use {
         filter.excluded.extend(target.receiver_services(state));
     }
     let secret = spec.header_secret.as_ref().and_then(|name| state.file(FileKind::Secret, name));

@@ -1,4 +1,5 @@
-//! Streams log lines from workers to a reader, and tracks this manager's pending log requests.
+//! Streams log lines from workers to a reader (the client of a log request), and tracks this manager's pending log
+//! requests.
 //!
 //! A request is sent on the worker's session. The worker responds on a separate stream, which ends when all lines are
 //! sent or, in follow mode, when the reader disconnects. The numbers of pending requests and of buffered lines are
@@ -41,11 +42,12 @@ use crate::ids;
 /// Number of lines that are buffered for a slow reader before the workers have to wait.
 pub const LINE_QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of pending requests on one manager. Every connection to a task's Docker socket may follow logs, so
-/// this is the limit of such connections plus 1,024.
+/// this is the maximum number of such connections plus 1,024.
 const MAX_PENDING_REQUESTS: usize = 7168;
 /// Timeout for a worker to open its stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same timeout for a worker that is down, whose session may be only a dead connection that was never closed.
+/// Replaces `OPEN_TIMEOUT` for a worker that is down, whose session may be only a dead connection that was never
+/// closed.
 const DOWN_NODE_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Delay before a followed stream is interrupted. When one worker disconnects or reconnects, others may do the same,
@@ -58,8 +60,8 @@ const RESUME_OVERLAP_MS: u64 = 1000;
 pub type LogItem = Result<control::LogsResponse, Status>;
 pub type LogSender = mpsc::Sender<LogItem>;
 
-/// Returns the response stream for a reader. If it ends because this manager stops, a final error shows the reader that
-/// it is incomplete.
+/// Returns the response stream for a reader. If the stream ends because this manager stops, a final error shows the
+/// reader that lines are missing.
 pub fn response_stream(
     request_scope: &Scope,
     lines: LogStream,
@@ -122,21 +124,21 @@ impl LogRequests {
         self: Arc<Self>,
         subject: LogSubject,
         request: control::LogsRequest,
-        lines: LogSources,
+        sources: LogSources,
     ) {
         if let LogSubject::Route = subject {
-            return self.collect_access_log(request, lines).await;
+            return self.collect_access_log(request, sources).await;
         }
         let mut feed = self.raft.subscribe_applied();
-        let mut opened = self.sessions.watch_opened();
+        let mut session_opened = self.sessions.watch_opened();
         let mut range = LineRange::from_request(&request);
         let mut queried = QueriedSessions::default();
         loop {
             let state = self.raft.view().state;
             if let Some(node) =
-                self.request_new_tasks(&state, &subject, &range, &mut queried, &lines)
+                self.request_new_tasks(&state, &subject, &range, &mut queried, &sources)
             {
-                return interrupt(&lines.add_source(), format!("worker {node} has reconnected"))
+                return interrupt(&sources.add_source(), format!("worker {node} has reconnected"))
                     .await;
             }
             if !request.follow || subject.is_finished(&state) {
@@ -146,9 +148,9 @@ impl LogRequests {
             range.tail = None;
             tokio::select! {
                 changed = feed.changed() => if changed.is_err() { return },
-                changed = opened.changed() => if changed.is_err() { return },
+                changed = session_opened.changed() => if changed.is_err() { return },
                 () = self.wait_for_end_time(&request) => return,
-                () = lines.closed() => return,
+                () = sources.closed() => return,
             }
         }
     }
@@ -190,7 +192,7 @@ impl LogRequests {
         subject: &LogSubject,
         range: &LineRange,
         queried: &mut QueriedSessions,
-        lines: &LogSources,
+        sources: &LogSources,
     ) -> Option<String> {
         let mut by_node: HashMap<NodeId, Vec<&Task>> = HashMap::new();
         for task in subject.tasks(state) {
@@ -206,8 +208,8 @@ impl LogRequests {
             }
             if let Some(mailbox) = mailbox {
                 let is_new = |task: &&Task| !queried.sessions.contains_key(&task.id);
-                let new = tasks.iter().copied().filter(is_new).collect();
-                self.request_task_logs(state, node, &mailbox, new, range, lines);
+                let new_tasks = tasks.iter().copied().filter(is_new).collect();
+                self.request_task_logs(state, node, &mailbox, new_tasks, range, sources);
             }
             // For a disconnected worker, remember the session that was queried before: the worker may come back
             // unchanged.
@@ -225,13 +227,13 @@ impl LogRequests {
         mailbox: &SessionMailbox,
         tasks: Vec<&Task>,
         range: &LineRange,
-        lines: &LogSources,
+        sources: &LogSources,
     ) {
         // A worker that does not support search would send all its lines.
         if range.search.is_some() && !mailbox.supports.log_search && !tasks.is_empty() {
             let name = state.node(node).map_or("", |node| &node.name);
             let text = format!("worker {name} is too old to search: its lines are missing");
-            lines.send_notice(text);
+            sources.send_notice(text);
             return;
         }
         for (tasks, request) in range.split_new_and_resumed(tasks) {
@@ -240,7 +242,14 @@ impl LogRequests {
                     tasks.iter().map(|task| (task.id.to_string(), label_for_task(state, task)));
                 let task_ids = tasks.iter().map(|task| task.id.to_string()).collect();
                 let request = pb::LogRequest { task_ids, ..request };
-                self.send_request(state, node, &mailbox.requests, labels.collect(), request, lines);
+                self.send_request(
+                    state,
+                    node,
+                    &mailbox.requests,
+                    labels.collect(),
+                    request,
+                    sources,
+                );
             }
         }
     }
@@ -249,16 +258,16 @@ impl LogRequests {
         self: &Arc<Self>,
         state: &State,
         node: NodeId,
-        worker: &mpsc::Sender<ToWorker>,
+        to_worker: &mpsc::Sender<ToWorker>,
         labels: HashMap<String, LineLabel>,
         request: pb::LogRequest,
-        lines: &LogSources,
+        sources: &LogSources,
     ) {
         let node_name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
         let id = ids::request_id();
         let message = pb::LogRequest { request_id: id.clone(), ..request };
         let follow = message.follow;
-        let lines = lines.add_source();
+        let lines = sources.add_source();
         let (opened, open_signal) = oneshot::channel();
         let pending = PendingRequest {
             node,
@@ -269,7 +278,7 @@ impl LogRequests {
             opened,
         };
         let sent = self.register(id.clone(), pending)
-            && worker.try_send(ToWorker::LogRequest(message)).is_ok();
+            && to_worker.try_send(ToWorker::LogRequest(message)).is_ok();
         let worker = PendingWorker { node, node_name, was_down: is_down(state, node) };
         let watchdog =
             self.clone().cancel_if_unanswered(id, worker, lines, sent.then_some(open_signal));
@@ -328,23 +337,17 @@ impl LogRequests {
     ) -> Result<(), ApiError> {
         let stream_error = |status: tonic::Status| ApiError::new(Code::Internal, status.message());
         let Some(first) = stream.message().await.map_err(stream_error)? else { return Ok(()) };
-        let unknown = || ApiError::new(Code::NotFound, "nobody waits for these lines");
-        let PendingRequest {
-            node: expected_node,
-            node_name,
-            labels: sources,
-            lines,
-            follow,
-            opened,
-        } = self.take_pending(&first.request_id).ok_or_else(unknown)?;
+        let not_found = || ApiError::new(Code::NotFound, "nobody waits for these lines");
+        let PendingRequest { node: expected_node, node_name, labels, lines, follow, opened } =
+            self.take_pending(&first.request_id).ok_or_else(not_found)?;
         drop(opened);
         if expected_node != node {
-            return Err(unknown());
+            return Err(not_found());
         }
         let mut message = first;
         loop {
             for line in message.lines {
-                let Some(response) = label_line(&sources, &node_name, line) else { continue };
+                let Some(response) = label_line(&labels, &node_name, line) else { continue };
                 if lines.send(Ok(response)).await.is_err() {
                     return Ok(());
                 }
@@ -412,8 +415,8 @@ pub async fn interrupt(lines: &LogSender, reason: String) {
     let _ = lines.send(Err(Status::unavailable(reason))).await;
 }
 
-/// Maps each existing task of a request to the session on which its lines were requested, or to `None` if its worker
-/// has no session with this manager. A worker's streams end when its session ends.
+/// Maps each existing task of a request to the id of the session on which its lines were requested, or to `None` if its
+/// worker has no session with this manager. A worker's streams end when its session ends.
 #[derive(Default)]
 struct QueriedSessions {
     sessions: HashMap<TaskId, Option<u64>>,

@@ -56,14 +56,17 @@ pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ne
     // Services that workers did not know before. Their tasks may already run, and must be sent too.
     let mut added: BTreeSet<ServiceId> = BTreeSet::new();
     let delta_entry = |id| Some(pb::NetworkService { delta: true, ..service_entry(new, id)? });
-    // Two changes affect all services. Services are sent only once some node has a router, so the first router adds all
-    // of them. A new network may assign addresses to existing services.
-    let ids = |state: &State| state.networks().map(|network| network.id).collect::<Vec<_>>();
-    let affects_all =
-        old.has_node_address_blocks() != new.has_node_address_blocks() || ids(old) != ids(new);
-    let all = [old, new].into_iter().flat_map(|state| state.services().map(|service| service.id));
-    let all = all.filter(|_| affects_all);
-    let affected: BTreeSet<ServiceId> = changes.services.iter().copied().chain(all).collect();
+    // Two kinds of change affect all services. Services are sent only once some node has an address block, so the first
+    // such node adds all of them. A new network may assign addresses to existing services.
+    let network_ids =
+        |state: &State| state.networks().map(|network| network.id).collect::<Vec<_>>();
+    let affects_all = old.has_node_address_blocks() != new.has_node_address_blocks()
+        || network_ids(old) != network_ids(new);
+    let all_services =
+        [old, new].into_iter().flat_map(|state| state.services().map(|service| service.id));
+    let all_services = all_services.filter(|_| affects_all);
+    let affected: BTreeSet<ServiceId> =
+        changes.services.iter().copied().chain(all_services).collect();
     for id in affected {
         match (service_entry(old, id), service_entry(new, id)) {
             (before, after) if before == after => {}
@@ -83,7 +86,7 @@ pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ne
         }
     }
     if !changes.services.is_empty() {
-        // Whether a task that awaits a restore is hidden depends on other services.
+        // A task whose volume awaits a restore may be hidden from clients, and whether it is depends on other services.
         tasks.extend(tasks_awaiting_restore(new).map(|task| (task.service, task.id)));
     }
     for service in &added {
@@ -223,13 +226,13 @@ fn task_entry(state: &State, id: TaskId) -> Option<pb::NetworkTask> {
     })
 }
 
-/// Returns the task's own addresses.
+/// Returns the task's address in each of its networks.
 pub fn task_addresses(state: &State, task: &Task) -> Vec<pb::NetworkAddress> {
-    let own = state.addresses_of_task(task).map(|(network, address)| pb::NetworkAddress {
+    let addresses = state.addresses_of_task(task).map(|(network, address)| pb::NetworkAddress {
         network_id: network.to_string(),
         address: address.to_string(),
     });
-    own.collect()
+    addresses.collect()
 }
 
 /// Splits a message into messages of bounded size. If a service does not fit into one message, its remaining tasks are

@@ -15,7 +15,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::store;
 
-/// Maximum number of queued session batches.
+/// Maximum number of queued batches, each of which comes from one session.
 pub const QUEUE_CAPACITY: usize = 1024;
 /// Number of reports at which a proposal takes no further batches.
 const MAX_REPORTS_PER_PROPOSAL: usize = 4096;
@@ -49,8 +49,8 @@ pub async fn record(
     let (done, recorded) = oneshot::channel();
     let stopping = |_| ApiError::new(Code::Stopping, "this manager is stopping");
     queue.send(ReportBatch { node, reports, done }).await.map_err(stopping)?;
-    let lost = |_| ApiError::new(Code::NoLeader, "reports could not be recorded");
-    recorded.await.map_err(lost)
+    let not_recorded = |_| ApiError::new(Code::NoLeader, "reports could not be recorded");
+    recorded.await.map_err(not_recorded)
 }
 
 pub async fn run(raft: RaftNode, mut queue: mpsc::Receiver<ReportBatch>) {

@@ -10,47 +10,48 @@ use tokio::time::Instant;
 
 use super::{DispatchState, volumes};
 
-/// Minimum interval between endpoint deltas, per session. Every session receives every delta, so consecutive changes
-/// are coalesced for longer when there are more sessions. The interval is negligible with a few workers, and 60 ms when
-/// 2,000 workers are connected to this manager.
+/// Minimum interval between endpoint deltas, which is multiplied by the number of sessions. Every session receives
+/// every delta, so consecutive changes are coalesced for longer when there are more sessions. The interval is
+/// negligible with a few workers, and 60 ms when 2,000 workers are connected to this manager.
 const DELTA_DELAY_PER_SESSION: Duration = Duration::from_micros(30);
 
 /// Runs for as long as the manager does. All sessions are cancelled when this function returns.
 pub async fn run(dispatch: Arc<DispatchState>) {
     let _cancel_sessions = dispatch.request_scope.token().drop_guard();
-    let mut feed = dispatch.raft.subscribe_applied();
-    feed.mark_changed();
+    let mut applied_states = dispatch.raft.subscribe_applied();
+    applied_states.mark_changed();
     let leadership = dispatch.raft.leadership();
     // Start from an empty state: sessions that opened before the first iteration may have been sent older data.
-    let mut last = State::default();
+    let mut previous = State::default();
     // The earliest time for the next endpoint delta, and whether a delta is waiting for that time.
-    let (mut next_delta, mut delta_pending) = (Instant::now(), false);
+    let (mut next_delta_at, mut delta_pending) = (Instant::now(), false);
     loop {
         tokio::select! {
-            changed = feed.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep_until(next_delta), if delta_pending => {}
+            changed = applied_states.changed() => if changed.is_err() { return },
+            () = tokio::time::sleep_until(next_delta_at), if delta_pending => {}
         }
         let is_leader = leadership.borrow().this_node_leads_and_caught_up;
         let state = dispatch.raft.view().state;
-        let changes = state.changes(&last);
-        dispatch.task_counts.apply_changes(&last, &state, &changes);
+        let changes = state.changes(&previous);
+        dispatch.task_counts.apply_changes(&previous, &state, &changes);
         let had_restores = dispatch.volumes.has_restores();
         dispatch.volumes.update(&state, &changes.volumes);
         wake_affected_sessions(
             &dispatch,
-            &last,
+            &previous,
             &state,
             &changes,
             had_restores || dispatch.volumes.has_restores(),
         );
         let now = Instant::now();
-        delta_pending = now < next_delta && dispatch.endpoints.is_behind(&state);
+        delta_pending = now < next_delta_at && dispatch.endpoints.is_behind(&state);
         if !delta_pending {
-            let sessions = u32::try_from(dispatch.endpoints.publish(&state)).unwrap_or(u32::MAX);
-            next_delta = next_delta.max(now + DELTA_DELAY_PER_SESSION * sessions);
+            let session_count =
+                u32::try_from(dispatch.endpoints.publish(&state)).unwrap_or(u32::MAX);
+            next_delta_at = next_delta_at.max(now + DELTA_DELAY_PER_SESSION * session_count);
         }
-        dispatch.failure_counters.record_changes(&last, &state, &changes, is_leader);
-        last = state;
+        dispatch.failure_counters.record_changes(&previous, &state, &changes, is_leader);
+        previous = state;
     }
 }
 
@@ -82,7 +83,8 @@ fn wake_affected_sessions(
         }
     }
     if new.has_had_protection() {
-        // Volume work includes other nodes' addresses, the tasks that write or read dumps, and credentials.
+        // A worker's volume work (replication, backups, restores) includes other nodes' addresses, the tasks that write
+        // or read database dumps, and credentials.
         volumes::nodes_to_wake(old, new, changes, has_restores)
             .for_each(|node| sessions.wake(node));
     }
@@ -94,6 +96,7 @@ fn wake_affected_sessions(
             .for_each(|node| sessions.wake(node));
     }
     for node in &changes.nodes {
+        // A node's keeper is the neighbouring worker that stores its last log lines.
         let neighbours = dispatch.logs.keepers.update(*node, new.node(*node));
         neighbours.into_iter().for_each(|node| sessions.wake(node));
         sessions.wake(*node);

@@ -39,8 +39,8 @@ impl ScrapeConfigCache {
             sha256: token.sha256.clone(),
             remaining_ms: token.ends_at_ms.map(|ends| ends.saturating_sub(now_ms)),
         });
-        let mut signed = lock(&self.cross_certificates);
-        if signed.0 != versions {
+        let mut cached = lock(&self.cross_certificates);
+        if cached.0 != versions {
             let certificates = cross_sign(state, access).unwrap_or_else(|error| {
                 tracing::error!(
                     error = error_chain(&error),
@@ -48,9 +48,9 @@ impl ScrapeConfigCache {
                 );
                 String::new()
             });
-            *signed = (versions, certificates);
+            *cached = (versions, certificates);
         }
-        Some(pb::Scraping { tokens: tokens.collect(), cross_certificates: signed.1.clone() })
+        Some(pb::Scraping { tokens: tokens.collect(), cross_certificates: cached.1.clone() })
     }
 }
 

@@ -33,19 +33,19 @@ fn files_for_task<'a>(
 ) -> impl Iterator<Item = (FileKey, Option<FileContent>)> + 'a {
     let service = state.service(task.service);
     let spec = service.and_then(|service| service.task_spec(task.revision));
-    let used = spec.map_or(&[][..], |spec| &spec.container.options.files);
-    used.iter().filter_map(move |file_use: &FileReference| {
+    let references = spec.map_or(&[][..], |spec| &spec.container.options.files);
+    references.iter().filter_map(move |reference: &FileReference| {
         let file =
-            state.file(file_use.kind, &file_use.name).filter(|file| file.id == file_use.file)?;
-        let key = (file_use.file, file_use.version, file.template.then_some(task.id));
+            state.file(reference.kind, &reference.name).filter(|file| file.id == reference.file)?;
+        let key = (reference.file, reference.version, file.template.then_some(task.id));
         if already_sent.contains(&key) {
             return Some((key, None));
         }
-        let content = file.contents.get(&file_use.version)?;
+        let content = file.contents.get(&reference.version)?;
         if !file.template {
             return Some((key, Some(content.clone())));
         }
-        let reader = TemplateContext { state, service: service?, task, node };
-        Some((key, Some(FileContent::new(template::render(content.expose(), reader)?))))
+        let context = TemplateContext { state, service: service?, task, node };
+        Some((key, Some(FileContent::new(template::render(content.expose(), context)?))))
     })
 }

@@ -124,9 +124,9 @@ struct WorkerHello {
 async fn receive_hello(
     inbound: &mut Streaming<pb::WorkerMessage>,
 ) -> Result<WorkerHello, ApiError> {
-    let first = timeout(HELLO_TIMEOUT, inbound.message()).await;
+    let first_message = timeout(HELLO_TIMEOUT, inbound.message()).await;
     let invalid = |message: &str| ApiError::new(Code::InvalidField, message);
-    match first {
+    match first_message {
         Ok(Ok(Some(pb::WorkerMessage { item: Some(FromWorker::Hello(hello)) }))) => {
             let description = hello
                 .description
@@ -136,10 +136,10 @@ async fn receive_hello(
                 let pb::Encryption { public_key, by_kernel } = offered;
                 NodeEncryption { public_key, by_kernel }
             });
-            // The key is distributed to all workers, so it is validated here.
-            let is_key =
+            // The public key is distributed to all workers, so it is validated here.
+            let is_valid_key =
                 |text: &str| text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit());
-            if encryption.as_ref().is_some_and(|offered| !is_key(&offered.public_key)) {
+            if encryption.as_ref().is_some_and(|offered| !is_valid_key(&offered.public_key)) {
                 return Err(ApiError::invalid_field(
                     "hello.encryption.public_key",
                     "is not 64 hexadecimal digits",
@@ -177,7 +177,7 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest: held_digest, supports } = hello;
+    let WorkerHello { description, assignments_digest, supports } = hello;
     let worker = WorkerInstance { node, boot: description.boot };
     let features = WorkerFeatures {
         version: description.worker.version,
@@ -187,28 +187,28 @@ async fn serve(
     let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, supports);
     let _guard = SessionGuard { dispatch, node, session };
     let endpoints = dispatch.endpoints.subscribe();
-    // A known node counts as seen immediately. It acknowledges its actual endpoints version later.
+    // A known node counts as alive immediately, with endpoints version 0. It acknowledges its actual version later.
     if worker.current_node(&dispatch.raft.view().state).is_ok() {
         dispatch.live_nodes.record_ack(node, 0);
     }
     let shared = SharedSessionState::new(Box::pin(catch_up(&dispatch.raft, worker)).await?);
     dispatch.live_nodes.record_ack(node, 0);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = worker.boot, "session opened");
-    let (reported, recorded) = watch::channel(0);
+    let (committed_tx, committed_rx) = watch::channel(0);
     let heartbeats = HeartbeatResponder::new(dispatch, worker, &shared, mailbox.clone());
     let inbound = InboundHandler::new(
         dispatch,
         worker,
         session,
         description,
-        reported,
+        committed_tx,
         heartbeats,
         out.clone(),
     );
     let outbound = OutboundHandler::new(dispatch, worker, mailbox.clone(), out, features, &shared);
     tokio::select! {
         ended = inbound.run(messages) => ended,
-        ended = outbound.run(held_digest, endpoints, recorded, requests) => ended,
+        ended = outbound.run(assignments_digest, endpoints, committed_rx, requests) => ended,
         reason = mailbox.closed() => Err(ApiError::new(Code::Stopping, reason)),
     }
 }

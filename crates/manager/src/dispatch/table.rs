@@ -64,7 +64,7 @@ impl SessionMailbox {
 
 pub struct SessionTable {
     by_node: Mutex<HashMap<NodeId, Arc<SessionMailbox>>>,
-    /// Counts sessions that opened, to wake callers that wait for a worker.
+    /// Number of sessions opened so far. Its changes wake callers that wait for a worker to connect.
     opened: watch::Sender<u64>,
 }
 
@@ -166,12 +166,12 @@ mod tests {
         let table = SessionTable::default();
         let open = |node| table.open(NodeId(node), node, 1, SupportedRequests::default()).0;
         let mut sessions: Vec<_> = (1..=5).map(open).collect();
-        let opened = Instant::now();
-        let before = std::iter::repeat_with(Instant::now).find(|now| *now > opened).unwrap();
+        let opened_at = Instant::now();
+        let cutoff = std::iter::repeat_with(Instant::now).find(|now| *now > opened_at).unwrap();
         sessions.push(open(6));
-        let ended: Vec<usize> =
-            (0..4).map(|_| table.close_opened_before(before, "cut off", 2)).collect();
-        assert_eq!((ended, table.count()), (vec![2, 2, 1, 0], 6));
+        let closed_counts: Vec<usize> =
+            (0..4).map(|_| table.close_opened_before(cutoff, "cut off", 2)).collect();
+        assert_eq!((closed_counts, table.count()), (vec![2, 2, 1, 0], 6));
         let closing: Vec<bool> = sessions.iter().map(|session| session.is_closing()).collect();
         assert_eq!(closing, [true, true, true, true, true, false]);
     }

@@ -38,8 +38,9 @@ struct UsageEntry {
     session: u64,
     /// The latest sample and its arrival time. Its services are sorted by id.
     last_sample: Option<(Instant, Usage)>,
-    /// When fast sampling was last requested, and when it was last requested per task.
+    /// Time of the last request for fast sampling.
     requested_at: Option<Instant>,
+    /// Time of the last request for fast sampling with a sample for each task.
     requested_by_task_at: Option<Instant>,
     /// Start time of a watch that has no sample yet, and whether that watch is per task.
     pending_watch: Option<(Instant, bool)>,
@@ -51,11 +52,11 @@ impl UsageTable {
     }
 
     pub fn record(&self, node: NodeId, session: u64, mut usage: Usage) {
-        for sums in [&mut usage.services, &mut usage.tasks] {
-            sums.truncate(MAX_ITEMS_PER_WORKER);
-            sums.shrink_to_fit();
+        for items in [&mut usage.services, &mut usage.tasks] {
+            items.truncate(MAX_ITEMS_PER_WORKER);
+            items.shrink_to_fit();
         }
-        usage.services.sort_unstable_by_key(|sum| sum.id);
+        usage.services.sort_unstable_by_key(|item| item.id);
         let mut nodes = lock(&self.nodes);
         let entry = session_entry(&mut nodes, node, session);
         entry.pending_watch.take_if(|(_, by_task)| usage.by_task || !*by_task);
@@ -86,12 +87,17 @@ impl UsageTable {
         // Lock once per node, so that sessions are not blocked for the whole request.
         let fresh_sample = |node: NodeId| {
             let nodes = lock(&self.nodes);
-            let (arrived, usage) = nodes.get(&node)?.last_sample.as_ref()?;
-            let age_ms = usage.age_ms.saturating_add(arrived.elapsed().as_millis() as u64);
+            let (arrived_at, usage) = nodes.get(&node)?.last_sample.as_ref()?;
+            let age_ms = usage.age_ms.saturating_add(arrived_at.elapsed().as_millis() as u64);
             let usage = Usage {
                 age_ms,
                 services: if request.services { usage.services.clone() } else { Vec::new() },
-                tasks: usage.tasks.iter().filter(|sum| tasks.contains(&sum.id)).copied().collect(),
+                tasks: usage
+                    .tasks
+                    .iter()
+                    .filter(|item| tasks.contains(&item.id))
+                    .copied()
+                    .collect(),
                 ..*usage
             };
             (age_ms <= MAX_SAMPLE_AGE_MS).then_some((node.0, usage))

@@ -2,7 +2,8 @@
 //! measures parts and records the workers' volume reports.
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *copy* is a part's
-//! data on one node, and is identified by its *epoch*. A *ticket* is the id of one operation.
+//! data on one node, and is identified by its *epoch*. A *ticket* is the id of one operation. A part's `form` is its
+//! kind of storage, and `asides` are old copies that were kept when its data was replaced.
 
 mod backup_sets;
 mod index;
@@ -33,8 +34,8 @@ pub use protection::{nodes_to_wake, repository};
 
 /// Time that a volume listing waits for the slowest node.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of nodes in one measurement request. Every node receives the parts of all nodes in the request, so a
-/// single request for the whole cluster would take quadratic time.
+/// Maximum number of nodes in one measurement request. The request lists the parts of all its nodes and goes to each of
+/// them, so a single request for the whole cluster would take quadratic time.
 const NODES_PER_REQUEST: usize = 8;
 
 /// Measurements by volume name, part and epoch. The key is not the volume id, because volumes that one command created
@@ -47,32 +48,32 @@ pub fn task_volumes(state: &State, task: &Task) -> Vec<pb::TaskVolume> {
     let Some(spec) = spec.filter(|spec| state.uses_volume_objects(spec)) else { return Vec::new() };
     let stored = state.parts_of_task(task).map(|(name, volume, part, stored)| pb::TaskVolume {
         name: name.to_owned(),
-        copy: Some(part_copy(&volume.part_copy(name, part, stored.epoch))),
+        copy: Some(part_copy_to_pb(&volume.part_copy(name, part, stored.epoch))),
         written: stored.written,
         alone: volume.is_single_writer(service) && spec.writes_volume(name),
-        size_bytes: volume.spec.size_limit(stored.form),
+        size_bytes: volume.spec.size_limit(stored.storage),
         btrfs: stored.is_btrfs(),
         ..pb::TaskVolume::default()
     });
-    let mounted = spec.volumes().filter_map(|name| {
+    let external = spec.volumes().filter_map(|name| {
         let volume: &Volume = state.volume(name).filter(|volume| volume.spec.is_external())?;
         let (name, options) = (name.to_owned(), volume.spec.options.clone());
         Some(pb::TaskVolume { name, options, ..pb::TaskVolume::default() })
     });
-    stored.chain(mounted).collect()
+    stored.chain(external).collect()
 }
 
 pub(super) fn build_work(state: &State, node: NodeId, volumes: &NodeVolumes) -> pb::VolumeWork {
     let discard = state.discards().filter(|(owner, _)| *owner == node);
     let mut work = pb::VolumeWork {
-        discard: discard.map(|(_, discarded)| part_copy(discarded)).collect(),
-        sizes: sized_parts(state, node, volumes),
+        discard: discard.map(|(_, discarded)| part_copy_to_pb(discarded)).collect(),
+        sizes: size_limited_parts(state, node, volumes),
         ..pb::VolumeWork::default()
     };
     if volumes.has_transfers(state) {
         work.send = state
             .due_transfer_passes(node)
-            .filter_map(|sending| outgoing_transfer(state, &sending))
+            .filter_map(|pass| outgoing_transfer(state, &pass))
             .collect();
         work.receive = incoming_transfers(state, node);
     }
@@ -86,15 +87,15 @@ pub(super) fn build_work(state: &State, node: NodeId, volumes: &NodeVolumes) -> 
 
 fn incoming_transfers(state: &State, node: NodeId) -> Vec<pb::ReceivePart> {
     let incoming = state.transfers().filter(|(.., transfer)| transfer.to == node);
-    let assignments = incoming.map(|(name, volume, part, record, transfer)| pb::ReceivePart {
+    let receives = incoming.map(|(name, volume, part, record, transfer)| pb::ReceivePart {
         ticket: transfer.ticket,
-        to: Some(part_copy(&volume.part_copy(name, part, transfer.epoch))),
+        to: Some(part_copy_to_pb(&volume.part_copy(name, part, transfer.epoch))),
         size_bytes: volume.spec.size_bytes,
         from_node_id: transfer.source_node(record).to_string(),
         images: images_for_part(state, record, node),
-        btrfs: transfer.form == Some(StorageKind::Btrfs),
+        btrfs: transfer.storage == Some(StorageKind::Btrfs),
     });
-    assignments.collect()
+    receives.collect()
 }
 
 /// Returns the images that the tasks of a part would need on `node`.
@@ -121,7 +122,7 @@ pub async fn measure_size_limited_parts(
     request_measurements(workers, parts_by_node(state, true)).await
 }
 
-fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedPart>)> {
+fn parts_by_node(state: &State, only_size_limited: bool) -> Vec<(NodeId, Vec<pb::SizedPart>)> {
     let copies = protection::all_parts(state).flat_map(|part| {
         let NamedPart { volume, record, .. } = part;
         let primary = (record.epoch > 0 && !record.lost).then_some((record.home, record.epoch));
@@ -130,12 +131,12 @@ fn parts_by_node(state: &State, only_sized: bool) -> Vec<(NodeId, Vec<pb::SizedP
             primary.into_iter().chain(second).filter(|(node, _)| !state.is_node_down(*node));
         reachable.map(move |(node, epoch)| {
             let (copy, size_bytes) =
-                (part.copy_at_epoch(epoch), volume.spec.size_limit(record.form));
+                (part.copy_at_epoch(epoch), volume.spec.size_limit(record.storage));
             (node, pb::SizedPart { copy, size_bytes, ..pb::SizedPart::default() })
         })
     });
     let mut by_node = BTreeMap::<NodeId, Vec<pb::SizedPart>>::new();
-    for (node, part) in copies.filter(|(_, part)| !only_sized || part.size_bytes > 0) {
+    for (node, part) in copies.filter(|(_, part)| !only_size_limited || part.size_bytes > 0) {
         by_node.entry(node).or_default().push(part);
     }
     by_node.into_iter().collect()
@@ -162,53 +163,49 @@ async fn request_measurements(
     measured.collect()
 }
 
-fn sized_parts(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
+fn size_limited_parts(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec<pb::SizedPart> {
     let local = volumes.parts(state).filter(|part| part.record.home == node && part.record.written);
     let parts = local.map(|part| pb::SizedPart {
         copy: part.copy_at_epoch(part.record.epoch),
-        size_bytes: part.volume.spec.size_limit(part.record.form),
+        size_bytes: part.volume.spec.size_limit(part.record.storage),
         snapshots: part.volume.spec.protection.snapshots_kept(),
         known_snapshots: part.record.snapshots.iter().map(|snapshot| snapshot.number).collect(),
         asides: part.set_aside_numbers(node),
-        removed_asides: part.record.removed_asides.clone(),
+        removed_asides: part.record.removed_set_aside.clone(),
     });
     parts.filter(|part| part.size_bytes > 0).collect()
 }
 
 /// Encodes an outgoing transfer. Returns `None` while the receiving node cannot accept it.
-fn outgoing_transfer(state: &State, sending: &TransferPass<'_>) -> Option<pb::SendPart> {
-    let transfer = sending.transfer;
-    let to = state.node(transfer.to)?;
-    if !to.supports(ClusterVersion::V0_2) {
+fn outgoing_transfer(state: &State, pass: &TransferPass<'_>) -> Option<pb::SendPart> {
+    let transfer = pass.transfer;
+    let destination = state.node(transfer.to)?;
+    if !destination.supports(ClusterVersion::V0_2) {
         return None;
     }
-    let (volume, record) = (sending.volume, sending.part);
-    let part = NamedPart {
-        volume_name: sending.volume_name,
-        volume,
-        part_name: sending.part_name,
-        record,
-    };
+    let (volume, record) = (pass.volume, pass.part);
+    let part =
+        NamedPart { volume_name: pass.volume_name, volume, part_name: pass.part_name, record };
     let copy_at = |epoch| part.copy_at_epoch(epoch);
-    let is_converted = volume.part_storage(record) != volume.spec.resolve_storage(transfer.form);
+    let is_converted = volume.part_storage(record) != volume.spec.resolve_storage(transfer.storage);
     Some(pb::SendPart {
         ticket: transfer.ticket,
-        from: copy_at(sending.part.epoch),
+        from: copy_at(pass.part.epoch),
         path: transfer.source.as_ref().map(|source| source.path.clone()).unwrap_or_default(),
         to: copy_at(transfer.epoch),
         node_id: transfer.to.to_string(),
-        address: to.description.address.clone(),
-        mesh_port: to.description.mesh_port.into(),
-        last: sending.is_final,
-        size_bytes: volume.spec.size_limit(record.form),
+        address: destination.description.address.clone(),
+        mesh_port: destination.description.mesh_port.into(),
+        last: pass.is_final,
+        size_bytes: volume.spec.size_limit(record.storage),
         written: record.written,
         btrfs: record.is_btrfs(),
-        stored: is_converted.then(|| part.stored_copy(transfer.epoch, transfer.form)),
+        stored: is_converted.then(|| part.stored_copy(transfer.epoch, transfer.storage)),
     })
 }
 
 /// Converts the identity of a copy to its protobuf form.
-fn part_copy(part_copy: &PartCopy) -> pb::PartCopy {
+fn part_copy_to_pb(part_copy: &PartCopy) -> pb::PartCopy {
     pb::PartCopy {
         volume: part_copy.volume.clone(),
         volume_id: part_copy.volume_id,
@@ -233,7 +230,7 @@ pub async fn record_report(dispatch: &DispatchState, node: NodeId, report: pb::V
     }
 }
 
-/// Returns the command that records the report's moves and discards, if there are any.
+/// Returns the command that records the finished transfer passes and the deleted copies in a report, if there are any.
 fn transfer_command(
     raft: &RaftNode,
     node: NodeId,
@@ -270,7 +267,8 @@ fn transfer_command(
 /// Returns the reason if the destination of a transfer can no longer run the part's tasks. The transfer must then fail,
 /// because its next step would stop these tasks.
 fn transfer_blocker(state: &State, ticket: u64) -> Option<String> {
-    let mut open = state.transfers().filter(|(.., transfer)| !transfer.closed);
-    let (volume, _, part, _, transfer) = open.find(|(.., transfer)| transfer.ticket == ticket)?;
-    transfers::destination_obstacle(state, volume, part, transfer.to)
+    let mut open_transfers = state.transfers().filter(|(.., transfer)| !transfer.closed);
+    let (volume, _, part, _, transfer) =
+        open_transfers.find(|(.., transfer)| transfer.ticket == ticket)?;
+    transfers::why_destination_unfit(state, volume, part, transfer.to)
 }

@@ -18,8 +18,8 @@ pub struct OverloadPeriod {
 }
 
 impl OverloadPeriod {
-    /// Returns the time until which missing worker heartbeats may be due to this overload. Once the manager has caught
-    /// up, workers get as much extra time as was lost, but at most `grace`.
+    /// Returns the time until which missing worker heartbeats may be due to this overload. After the overload, workers
+    /// get extra time equal to `total_delay`, but at most `grace`.
     pub fn grace_deadline(&self, grace: Duration) -> Instant {
         self.last_seen + self.total_delay.min(grace)
     }
@@ -46,11 +46,11 @@ impl OverloadDetector {
         })
     }
 
-    /// Records a tick at `now`, with the next one scheduled for `due`. Returns whether this tick was late.
-    pub fn record_tick(&mut self, now: Instant, due: Instant) -> bool {
+    /// Records a tick at `now`, with the next one scheduled for `next_due`. Returns whether this tick was late.
+    pub fn record_tick(&mut self, now: Instant, next_due: Instant) -> bool {
         let period = self.latest_overload(now);
         let was_late = period != self.last_overload;
-        (self.last_overload, self.next_due) = (period, Some(due));
+        (self.last_overload, self.next_due) = (period, Some(next_due));
         was_late
     }
 }

@@ -45,14 +45,14 @@ async fn run_issuance(
     context: ManagerContext,
     accounts: Arc<AccountManager>,
 ) -> anyhow::Result<()> {
-    let mut feed = context.raft.subscribe_applied();
-    let (mut tracker, mut last_ms) = (AcmeJobTracker::default(), 0);
+    let mut applied_states = context.raft.subscribe_applied();
+    let (mut tracker, mut previous_pass_ms) = (AcmeJobTracker::default(), 0);
     // Dropping the set with this loop aborts the jobs.
     let mut jobs = JoinSet::new();
     loop {
-        feed.mark_unchanged();
+        applied_states.mark_unchanged();
         let (state, now_ms) = (context.raft.view().state, context.clock.wall_clock_ms());
-        if now_ms < std::mem::replace(&mut last_ms, now_ms) {
+        if now_ms < std::mem::replace(&mut previous_pass_ms, now_ms) {
             tracker.reset_timers();
         }
         let started = Instant::now();
@@ -61,24 +61,25 @@ async fn run_issuance(
         // A pass checks every host, so passes are less frequent when there are more hosts.
         let earliest_next_pass = Instant::now() + DEBOUNCE.max(started.elapsed() * 10);
         let wait = plan.wake_at_ms.map(|at_ms| Duration::from_millis(at_ms - now_ms));
-        let mut wake = started + wait.map_or(MAX_PASS_INTERVAL, |wait| wait.min(MAX_PASS_INTERVAL));
-        for (name, job) in std::mem::take(&mut plan.jobs) {
-            tracker.start_job(&name, job, now_ms);
-            let mut host = HostJob::new(&context, &state, name);
+        let mut wake_at =
+            started + wait.map_or(MAX_PASS_INTERVAL, |wait| wait.min(MAX_PASS_INTERVAL));
+        for (host_name, job) in std::mem::take(&mut plan.jobs) {
+            tracker.start_job(&host_name, job, now_ms);
+            let mut host_job = HostJob::new(&context, &state, host_name);
             let accounts = accounts.clone();
-            jobs.spawn(async move { (run_job(job, &mut host, &accounts).await, host) });
+            jobs.spawn(async move { (run_job(job, &mut host_job, &accounts).await, host_job) });
         }
         if let Err(error) = commit_local_steps(&context, &state, plan, now_ms).await {
             tracing::warn!(error = format!("{error:#}"), "failed to update route certificates");
             sleep(RETRY_DELAY).await;
-            wake = Instant::now();
+            wake_at = Instant::now();
         }
         let mut finished = loop {
             tokio::select! {
                 biased;
                 Some(ended) = jobs.join_next() => break Some(ended),
-                () = sleep_until(wake) => break None,
-                changed = feed.changed() => changed?,
+                () = sleep_until(wake_at) => break None,
+                changed = applied_states.changed() => changed?,
             }
             if affects_certificates(&state, &context.raft.view().state) {
                 break None;
@@ -86,8 +87,13 @@ async fn run_issuance(
         };
         sleep_until(earliest_next_pass).await;
         while let Some(job) = finished.take().or_else(|| jobs.try_join_next()) {
-            let (outcome, host) = job?;
-            tracker.finish_job(&host.state, &host.name, outcome, context.clock.wall_clock_ms());
+            let (outcome, host_job) = job?;
+            tracker.finish_job(
+                &host_job.state,
+                &host_job.name,
+                outcome,
+                context.clock.wall_clock_ms(),
+            );
         }
     }
 }
@@ -121,10 +127,10 @@ async fn commit_local_steps(
     plan: AcmePlan,
     now_ms: u64,
 ) -> anyhow::Result<()> {
-    let AcmePlan { cleanup: mut steps, internal_ca_hosts: internal, .. } = plan;
-    if !internal.is_empty() {
+    let AcmePlan { cleanup: mut steps, internal_ca_hosts, .. } = plan;
+    if !internal_ca_hosts.is_empty() {
         let (ca, state) = (route_ca::get_or_create(context, state).await?, state.clone());
-        let issue = move || route_ca::issue_certificates(&ca, &state, internal, now_ms);
+        let issue = move || route_ca::issue_certificates(&ca, &state, internal_ca_hosts, now_ms);
         steps.extend(context.background_executor.run(issue).await??);
     }
     if !steps.is_empty() {
@@ -133,12 +139,16 @@ async fn commit_local_steps(
     Ok(())
 }
 
-async fn run_job(job: AcmeJob, host: &mut HostJob, accounts: &AccountManager) -> AcmeJobOutcome {
+async fn run_job(
+    job: AcmeJob,
+    host_job: &mut HostJob,
+    accounts: &AccountManager,
+) -> AcmeJobOutcome {
     let outcome = match job {
-        AcmeJob::CheckDns => dns_check::run(host).await,
-        AcmeJob::Order => Box::pin(order::run(host, accounts)).await,
-        AcmeJob::QueryRenewal => renewal::fetch_renewal_info(host, accounts).await,
-        AcmeJob::UpdateContact => accounts.update_contact(host).await,
+        AcmeJob::CheckDns => dns_check::run(host_job).await,
+        AcmeJob::Order => Box::pin(order::run(host_job, accounts)).await,
+        AcmeJob::QueryRenewal => renewal::fetch_renewal_info(host_job, accounts).await,
+        AcmeJob::UpdateContact => accounts.update_contact(host_job).await,
     };
     outcome.unwrap_or(AcmeJobOutcome::Interrupted)
 }

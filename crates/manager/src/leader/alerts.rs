@@ -65,14 +65,9 @@ pub async fn propose_change(context: &ManagerContext, change: AlertChange) -> Re
 /// Returns the current time as the planner needs it. This works on any manager.
 pub fn planner_now(context: &ManagerContext) -> PlanTime {
     let clock = context.clock.reading();
-    let leads_since = context.health.leader_since().unwrap_or_else(Instant::now);
-    let (date_ms, leads_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leads_since));
-    PlanTime {
-        ms: clock.now_ms(),
-        wall_ms: date_ms,
-        leader_since_ms: leads_since_ms,
-        adjustment: clock.last_adjustment,
-    }
+    let leader_since = context.health.leader_since().unwrap_or_else(Instant::now);
+    let (wall_ms, leader_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leader_since));
+    PlanTime { ms: clock.now_ms(), wall_ms, leader_since_ms, adjustment: clock.last_adjustment }
 }
 
 /// Runs until the last target is removed.
@@ -149,21 +144,24 @@ impl AlertSenders {
         let state = context.raft.view().state;
         let alerts = &state.monitoring().alerts;
         self.log_lines.prefetch(context, alerts, &mut self.tasks);
-        let mut before = std::mem::take(&mut self.running);
+        let mut previous = std::mem::take(&mut self.running);
         for (name, target) in &alerts.targets {
             let config = DeliveryConfig::from_spec(&state, &target.spec);
-            let is_same =
+            let is_reusable =
                 |(old, task): &(DeliveryConfig, AbortHandle)| *old == config && !task.is_finished();
-            let reused =
-                before.get(name).is_some_and(is_same).then(|| before.remove(name)).flatten();
+            let reused = previous
+                .get(name)
+                .is_some_and(is_reusable)
+                .then(|| previous.remove(name))
+                .flatten();
             let running = reused.unwrap_or_else(|| {
                 let sender = AlertSender::new(context.clone(), name.clone(), config.clone());
-                let running = sender.run(self.log_lines.clone(), self.wake.subscribe());
-                (config, self.tasks.spawn(running))
+                let future = sender.run(self.log_lines.clone(), self.wake.subscribe());
+                (config, self.tasks.spawn(future))
             });
             self.running.insert(name.clone(), running);
         }
-        before.values().for_each(|(_, task)| task.abort());
+        previous.values().for_each(|(_, task)| task.abort());
         if !alerts.outbox.is_empty() {
             self.wake.send_replace(());
         }

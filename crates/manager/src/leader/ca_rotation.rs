@@ -10,11 +10,11 @@ use crate::context::ManagerContext;
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
-    let mut feed = context.raft.subscribe_applied();
-    feed.mark_changed();
+    let mut applied_states = context.raft.subscribe_applied();
+    applied_states.mark_changed();
     loop {
         tokio::select! {
-            changed = feed.changed() => changed?,
+            changed = applied_states.changed() => changed?,
             () = tokio::time::sleep(RETRY_INTERVAL) => {}
         }
         let state = context.raft.view().state;

@@ -17,8 +17,8 @@ use crate::context::ManagerContext;
 const DEBOUNCE: Duration = Duration::from_millis(2);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
-    let mut acknowledged = context.dispatch.live_nodes.watch_acknowledged();
-    let mut feed = context.raft.subscribe_applied();
+    let mut acks = context.dispatch.live_nodes.watch_acknowledged();
+    let mut applied_states = context.raft.subscribe_applied();
     loop {
         let state = context.raft.view().state;
         let started = Instant::now();
@@ -28,9 +28,9 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         }
         let delay = DEBOUNCE.max(started.elapsed() * 4);
         tokio::select! {
-            changed = acknowledged.changed() => changed?,
+            changed = acks.changed() => changed?,
             // A node that went down no longer blocks the version from advancing.
-            changed = feed.changed() => changed?,
+            changed = applied_states.changed() => changed?,
         }
         tokio::time::sleep(delay).await;
     }

@@ -23,19 +23,20 @@ pub async fn run(context: ManagerContext, term: u64) -> anyhow::Result<()> {
 
 async fn record_events(context: &ManagerContext, term: u64) -> Result<(), cluster_wire::ApiError> {
     let at_ms = context.clock.now_ms();
-    let begin = Command::ChangeMonitoring { change: MonitoringChange::BeginEvents, at_ms };
+    let begin_history = Command::ChangeMonitoring { change: MonitoringChange::BeginEvents, at_ms };
     let state = context.raft.view().state;
     if state.cluster().is_some() && state.events().is_none() {
-        context.propose(begin).await?;
+        context.propose(begin_history).await?;
     }
     let state = context.raft.view().state;
     let (is_expensive, leader) =
         (state.unassigned_tasks().nth(MAX_INLINE_TASKS).is_some(), context.node_id);
-    let find = move || cluster_planner::events::unrecorded_events(&state, leader, term, at_ms);
+    let find_events =
+        move || cluster_planner::events::unrecorded_events(&state, leader, term, at_ms);
     let events = if is_expensive {
-        context.background_executor.run(find).await.unwrap_or_default()
+        context.background_executor.run(find_events).await.unwrap_or_default()
     } else {
-        find()
+        find_events()
     };
     if !events.is_empty() {
         context.propose(Command::RecordEvents { events, at_ms }).await?;

@@ -71,13 +71,13 @@ mod tests {
     #[test]
     fn retry_after_is_parsed_and_capped() {
         let now = httpdate::parse_http_date("Fri, 25 Dec 2026 10:00:00 GMT").unwrap();
-        let read = |text| {
+        let parse = |text| {
             parse_retry_after(&HeaderValue::from_static(text), now).map(|wait| wait.as_secs())
         };
-        assert_eq!(read("120"), Some(120));
-        assert_eq!(read("Fri, 25 Dec 2026 11:00:00 GMT"), Some(3600));
-        assert_eq!(read("Fri, 25 Dec 2026 09:00:00 GMT"), Some(0));
-        assert_eq!(read("18446744073709551615"), Some(MAX_RETRY_AFTER.as_secs()));
-        assert_eq!(read("soon"), None);
+        assert_eq!(parse("120"), Some(120));
+        assert_eq!(parse("Fri, 25 Dec 2026 11:00:00 GMT"), Some(3600));
+        assert_eq!(parse("Fri, 25 Dec 2026 09:00:00 GMT"), Some(0));
+        assert_eq!(parse("18446744073709551615"), Some(MAX_RETRY_AFTER.as_secs()));
+        assert_eq!(parse("soon"), None);
     }
 }

@@ -1,14 +1,15 @@
-//! Declares nodes down when their lease expires. Only that transition goes through Raft.
+//! Declares nodes down when their lease, which each heartbeat renews, expires. Only that transition goes through Raft.
 //!
 //! Missed heartbeats do not count if the managers may have caused them:
 //!
 //! - If a manager's threads run 300 ms late, workers are credited the lost time (at most two leases), plus a full
 //!   lease.
-//! - A manager that was paused closes no worker sessions, and as the leader it waits for two leases.
+//! - A manager whose process was paused closes no worker sessions. If it is the leader, it waits for two leases before
+//!   it counts missed heartbeats.
 //! - The workers of a lost manager share a grace period of 4 ms per worker, and of at most two leases.
 //!
 //! These grace periods end after 45 s (or one lease, if that is longer). A lost node is therefore replaced within 48 s,
-//! unless a pause took more than half of that time.
+//! unless the leader was paused for more than half of the 45 s, which restarts all leases.
 //!
 //! When the lease duration is reduced, every ready node starts a new lease. Otherwise a gap between heartbeats that the
 //! old duration allowed could mark the node as down.
@@ -64,7 +65,7 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         let after_pause =
             context.dispatch.leader_contact.resumed_at().map(|resumed| resumed + grace);
         let after_overload = context.health.overload_grace_deadline(grace);
-        let last_seen = |node: NodeId| {
+        let node_lease = |node: NodeId| {
             let seen = leases.last_seen(node, live_nodes.last_seen(node));
             let after_manager_loss =
                 live_nodes.grace_until(node).and_then(|until| until.checked_sub(lease));
@@ -73,16 +74,17 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
                 [after_pause, after_manager_loss, after_overload],
                 lease,
             );
-            let [seen_ms, counts_from_ms] = [seen, start].map(|instant| clock.at_ms(instant));
-            Some(NodeLease { last_heartbeat_ms: seen_ms, start_ms: counts_from_ms })
+            let [last_heartbeat_ms, start_ms] = [seen, start].map(|instant| clock.at_ms(instant));
+            Some(NodeLease { last_heartbeat_ms, start_ms })
         };
-        let plan = liveness::plan(&view.state, &last_seen, lease_ms, now_ms);
+        let plan = liveness::plan(&view.state, &node_lease, lease_ms, now_ms);
         if !plan.changes.is_empty() {
             declare_down(&context, plan.changes).await;
         }
-        let until = plan.wake_at_ms.map(|at_ms| clock.instant_at(at_ms));
-        let delay = until
-            .map_or(MAX_CHECK_INTERVAL, |until| until.saturating_duration_since(Instant::now()));
+        let wake_at = plan.wake_at_ms.map(|at_ms| clock.instant_at(at_ms));
+        let delay = wake_at.map_or(MAX_CHECK_INTERVAL, |wake_at| {
+            wake_at.saturating_duration_since(Instant::now())
+        });
         tokio::time::sleep(delay.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
     }
 }
@@ -116,6 +118,7 @@ async fn declare_down(context: &ManagerContext, changes: Vec<PlanStep>) {
 /// Tracks when the lease of each ready node began. A node that becomes ready through another manager may appear as
 /// ready in the state before that manager has reported it.
 struct LeaseTracker {
+    /// The time at which nodes that this leader has not seen yet count as seen.
     since: Instant,
     updated_at: Instant,
     lease_starts: BTreeMap<NodeId, Instant>,
@@ -195,9 +198,9 @@ mod tests {
             let register =
                 Command::RegisterNode { id: NodeId(*id), name: format!("n{id}"), at_ms: 0 };
             let description = Box::new(NodeDescription::default());
-            let hello = Command::NodeReady { id: NodeId(*id), description, at_ms: 0 };
+            let ready_command = Command::NodeReady { id: NodeId(*id), description, at_ms: 0 };
             cluster_model::apply(&mut state, index, &register).reply.unwrap();
-            cluster_model::apply(&mut state, index + 1, &hello).reply.unwrap();
+            cluster_model::apply(&mut state, index + 1, &ready_command).reply.unwrap();
         }
         state
     }
@@ -234,9 +237,9 @@ mod tests {
             since,
             "a shorter pause is treated as overload"
         );
-        let woken = since + MAX_GRACE_PERIOD * 2;
-        leases.update(&state_with(&[1]), woken);
-        assert_eq!(leases.last_seen(node, Some(since)), woken);
+        let resumed_at = since + MAX_GRACE_PERIOD * 2;
+        leases.update(&state_with(&[1]), resumed_at);
+        assert_eq!(leases.last_seen(node, Some(since)), resumed_at);
     }
 
     #[test]

@@ -49,13 +49,13 @@ fn host_routes() -> Vec<AddressRange> {
 /// Parses the kernel's routing table. The destination and the mask are the second and the eighth column, in native byte
 /// order. The default route is ignored.
 fn parse_routes(table: &str) -> Vec<AddressRange> {
-    let range = |line: &str| {
+    let parse_line = |line: &str| {
         let columns: Vec<&str> = line.split_ascii_whitespace().collect();
-        let number = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();
-        let destination = Ipv4Addr::from(number(1)?.to_ne_bytes());
-        format!("{destination}/{}", number(7)?.count_ones()).parse().ok()
+        let hex_column = |column: usize| u32::from_str_radix(columns.get(column)?, 16).ok();
+        let destination = Ipv4Addr::from(hex_column(1)?.to_ne_bytes());
+        format!("{destination}/{}", hex_column(7)?.count_ones()).parse().ok()
     };
-    table.lines().skip(1).filter_map(range).collect()
+    table.lines().skip(1).filter_map(parse_line).collect()
 }
 
 /// Returns the first pool that contains no known host's address and overlaps none of `routes`, or the last pool if all
@@ -64,10 +64,10 @@ fn choose_pool(state: &State, routes: &[AddressRange]) -> AddressRange {
     let nodes = state.nodes().map(|node| node.description.address.as_str());
     let managers = state.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
     let managers = managers.map(|manager| manager.address.as_str());
-    let address = |text: &str| {
+    let parse_ip = |text: &str| {
         text.parse::<IpAddr>().ok().or_else(|| Some(text.parse::<SocketAddr>().ok()?.ip()))
     };
-    let hosts: Vec<IpAddr> = nodes.chain(managers).filter_map(address).collect();
+    let hosts: Vec<IpAddr> = nodes.chain(managers).filter_map(parse_ip).collect();
     let is_used = |pool: &AddressRange| {
         hosts.iter().any(|host| matches!(host, IpAddr::V4(v4) if pool.contains(*v4)))
             || routes.iter().any(|route| route.overlaps(*pool))

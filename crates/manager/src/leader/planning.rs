@@ -22,8 +22,8 @@ use crate::metrics::PLAN;
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay after a failed proposal, so that a Raft group without a quorum is not flooded.
 const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// After a full pass, a node change triggers the next full pass only after this multiple of its duration. The services
-/// on the changed node are still planned immediately.
+/// After a full pass, a node change triggers the next full pass only after this multiple of the last pass's duration.
+/// The services on the changed node are still planned immediately.
 const FULL_PASS_COOLDOWN_FACTOR: u32 = 10;
 /// After a slow pass the loop sleeps for as long as the pass took, up to this limit. This leaves time for other work
 /// and batches the changes that arrive meanwhile. Small clusters are not affected.
@@ -33,50 +33,52 @@ const MIN_COOLDOWN: Duration = Duration::from_millis(2);
 const IDLE_DELAY: Duration = Duration::from_millis(50);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
-    let mut feed = context.raft.subscribe_applied();
-    feed.mark_changed();
-    let mut last: Option<State> = None;
+    let mut applied_states = context.raft.subscribe_applied();
+    applied_states.mark_changed();
+    let mut last_planned: Option<State> = None;
     let mut full_pass_at = Instant::now() + FULL_PASS_INTERVAL;
     let mut wake_at: Option<Instant> = None;
     let mut storms = StormLog::default();
-    let mut full_pass = LastFullPass::default();
-    let leads_since = Instant::now();
-    let plans = context.metrics.histogram(PLAN, &[]);
-    let mut time = context.clock.watch();
-    let mut clock = *time.borrow_and_update();
+    let mut last_full_pass = LastFullPass::default();
+    let leader_since = Instant::now();
+    let plan_durations = context.metrics.histogram(PLAN, &[]);
+    let mut clock_updates = context.clock.watch();
+    let mut clock = *clock_updates.borrow_and_update();
     loop {
-        let timer = wake_at.map_or(full_pass_at, |wake_at| wake_at.min(full_pass_at));
+        let deadline = wake_at.map_or(full_pass_at, |wake_at| wake_at.min(full_pass_at));
         tokio::select! {
-            changed = feed.changed() => changed?,
-            changed = time.changed() => changed?,
-            () = tokio::time::sleep_until(timer.into()) => {}
+            changed = applied_states.changed() => changed?,
+            changed = clock_updates.changed() => changed?,
+            () = tokio::time::sleep_until(deadline.into()) => {}
         }
-        let before = std::mem::replace(&mut clock, *time.borrow_and_update());
-        if clock != before {
-            shift_deadlines(&context, before, clock).await;
+        let previous_clock = std::mem::replace(&mut clock, *clock_updates.borrow_and_update());
+        if clock != previous_clock {
+            shift_deadlines(&context, previous_clock, clock).await;
         }
         let state = context.raft.view().state;
         // A due timer counts regardless of the cause of the wake-up. After a clock step, all timers are due.
         let now = Instant::now();
-        let due = now >= timer || clock != before;
-        let before = last.replace(state.clone());
+        let is_timer_due = now >= deadline || clock != previous_clock;
+        let previous_state = last_planned.replace(state.clone());
         // Plan at a lower priority than the sessions: a pass over thousands of tasks must not delay heartbeats, and its
         // plan cannot be dispatched faster than the sessions run.
         let pass = context.background_executor.run({
             let (context, state) = (context.clone(), state.clone());
             move || {
-                let scope = match &before {
+                let scope = match &previous_state {
                     None => PassScope::All,
                     // Only the planner knows which service a timer belongs to.
-                    Some(_) if due => PassScope::All,
-                    Some(last) => PassScope::from_changes(last, &state, full_pass.is_allowed(now)),
+                    Some(_) if is_timer_due => PassScope::All,
+                    Some(previous) => {
+                        PassScope::from_changes(previous, &state, last_full_pass.is_allowed(now))
+                    }
                 };
-                let date_ms = context.clock.wall_clock_ms();
-                let leads_since_ms = clock.at_ms(leads_since);
+                let wall_ms = context.clock.wall_clock_ms();
+                let leader_since_ms = clock.at_ms(leader_since);
                 let now = PlanTime {
                     ms: clock.now_ms(),
-                    wall_ms: date_ms,
-                    leader_since_ms: leads_since_ms,
+                    wall_ms,
+                    leader_since_ms,
                     adjustment: clock.last_adjustment,
                 };
                 let plan = scope.plan(&state, now);
@@ -85,7 +87,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         });
         let (scope, plan) = pass.await?;
         if let PassScope::Services { needs_full_pass: true, .. } = scope {
-            let at = full_pass.next_allowed();
+            let at = last_full_pass.next_allowed();
             wake_at = Some(wake_at.map_or(at, |old| old.min(at)));
         }
         if matches!(scope, PassScope::All) {
@@ -93,10 +95,10 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         }
         let Some(plan) = plan else { continue };
         let took = now.elapsed();
-        plans.observe(took);
+        plan_durations.observe(took);
         log_notes(&plan);
         if matches!(scope, PassScope::All) {
-            full_pass = LastFullPass::ending_now(now);
+            last_full_pass = LastFullPass::ending_now(now);
             full_pass_at = now + FULL_PASS_INTERVAL;
             wake_at = None;
         }
@@ -111,8 +113,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         }
         if matches!(result, PassResult::Failed) {
             // The state does not show that the plan failed, so force a full pass.
-            last = None;
-            feed.mark_changed();
+            last_planned = None;
+            applied_states.mark_changed();
         }
         if took > MIN_COOLDOWN {
             tokio::time::sleep(took.min(MAX_COOLDOWN)).await;
@@ -218,19 +220,19 @@ enum PassScope {
 }
 
 impl PassScope {
-    fn from_changes(last: &State, state: &State, full_pass_allowed: bool) -> Self {
-        let changes = state.changes(last);
+    fn from_changes(previous: &State, state: &State, full_pass_allowed: bool) -> Self {
+        let changes = state.changes(previous);
         let nodes_changed = !changes.nodes.is_empty();
         if changes.cluster || nodes_changed && full_pass_allowed {
             return PassScope::All;
         }
-        let mut services = cluster_planner::affected_services(last, state, &changes);
+        let mut services = cluster_planner::affected_services(previous, state, &changes);
         for node in &changes.nodes {
             services.extend(state.services_of_node(*node));
         }
         if nodes_changed {
-            let global = |service: &&Service| service.spec.mode.is_global() && !service.removed;
-            services.extend(state.services().filter(global).map(|service| service.id));
+            let is_global = |service: &&Service| service.spec.mode.is_global() && !service.removed;
+            services.extend(state.services().filter(is_global).map(|service| service.id));
         }
         PassScope::Services { services, needs_full_pass: nodes_changed }
     }
@@ -299,14 +301,14 @@ mod tests {
 
     #[test]
     fn move_tickets_are_randomized_independently() {
-        let moving = |slot| PlanStep::MovePart {
+        let move_step = |slot| PlanStep::MovePart {
             volume: "data".to_owned(),
             part: PartName::Slot(slot),
             epoch: 1,
             to: NodeId(2),
             ticket: 7,
         };
-        let mut changes = [moving(1), moving(2)];
+        let mut changes = [move_step(1), move_step(2)];
         randomize_tickets(&mut changes);
         let [PlanStep::MovePart { ticket: one, .. }, PlanStep::MovePart { ticket: two, .. }] =
             changes

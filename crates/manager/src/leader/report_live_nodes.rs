@@ -14,7 +14,7 @@ use crate::context::ManagerContext;
 /// Interval between reports. It is much shorter than a lease, so that it adds little to the time until a lost node is
 /// detected.
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for which acknowledgements are batched.
+/// Time for which the workers' acknowledgements of endpoints are batched.
 const DEBOUNCE: Duration = Duration::from_millis(2);
 /// Delay before the stream is reopened.
 const RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -32,17 +32,18 @@ pub async fn run(context: ManagerContext, leader_address: String) -> anyhow::Res
     }
 }
 
-/// Sends and receives concurrently, so that neither side waits for the other to read.
+/// Streams reports to the leader. Sends and receives concurrently, so that neither side waits for the other to read.
 async fn report(context: &ManagerContext, leader_address: &str) -> anyhow::Result<()> {
     let mut client = context.peers.shared_client(leader_address)?;
     let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let receive = async {
         let mut replies = client.hear(ReceiverStream::new(receiver)).await?.into_inner();
-        let mut time = LeaderClockSync::new(context.clock.clone());
+        let mut clock_sync = LeaderClockSync::new(context.clock.clone());
         while let Some(reply) = replies.next().await {
             context.dispatch.leader_contact.record_contact();
             let reply = reply?;
-            time.observe(reply.now_ms);
+            clock_sync.observe(reply.now_ms);
+            // `withdrawn_version` is the endpoints version that all workers have acknowledged.
             context.dispatch.endpoints.raise_acked_by_all(reply.withdrawn_version);
         }
         anyhow::bail!("the stream ended")
@@ -68,18 +69,19 @@ async fn send_reports(
         let mut rest = live_nodes.as_slice();
         loop {
             let (nodes, more) = rest.split_at(rest.len().min(MAX_NODES_PER_MESSAGE));
-            let manager = Some(context.local_health());
+            let health = Some(context.local_health());
             let requests = context.dispatch.request_loads.local_totals().into_iter();
             let requests = requests.map(|(id, count)| (id.to_string(), count)).collect();
-            sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager }).await?;
+            sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager: health }).await?;
             if more.is_empty() {
                 break;
             }
             rest = more;
         }
         tokio::select! {
-            // Stop signals wait for these acknowledgements, so they are reported without waiting for the next tick. All
-            // workers acknowledge a change at about the same time, so their acknowledgements are batched.
+            // Tasks that left the load balancers are stopped only after these endpoint acknowledgements, so they are
+            // reported without waiting for the next tick. All workers acknowledge a change at about the same time, so
+            // their acknowledgements are batched.
             changed = acknowledged.changed() => {
                 changed?;
                 tokio::time::sleep(DEBOUNCE).await;

@@ -1,7 +1,8 @@
-//! Adds the missing [passwords](crate::backup_passwords) to backup repositories. Only a manager can, because workers do
-//! not have the backup key.
+//! Adds the missing [passwords](crate::backup_passwords) to backup repositories. The workers' password and the password
+//! for backups of the cluster state are derived from the user's *backup key*. Only a manager can add them, because
+//! workers do not have that key.
 //!
-//! *New repositories:* a worker creates one with its own password, and the leader adds the key after the backup.
+//! *New repositories:* a worker creates one with the workers' password, and the leader adds the key after the backup.
 //!
 //! *Repositories of 0.3.0* have only the key. The leader adds the workers' password to the repositories of all volumes
 //! and the state's password to the state's repository, and then proposes `SeparatePasswords`. Workers receive the key
@@ -44,14 +45,14 @@ type PasswordStep = (PasswordAction, String);
 
 struct DesiredStep {
     /// The step is repeated when this changes, because a user may have replaced the repository.
-    version: String,
+    fingerprint: String,
     /// Whether the repository is known to exist. If it is not, failures are ignored.
     has_backups: bool,
 }
 
 #[derive(Default)]
 struct StepProgress {
-    version: String,
+    fingerprint: String,
     /// The number of consecutive failures.
     failures: u32,
     error: String,
@@ -68,13 +69,13 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         let desired = desired_steps(&context.raft.view().state);
         steps.retain(|step, _| desired.contains_key(step));
         let mut are_volumes_ready = true;
-        for (step, DesiredStep { version, has_backups }) in desired {
+        for (step, DesiredStep { fingerprint: version, has_backups }) in desired {
             let progress = steps.entry(step.clone()).or_default();
-            let is_due = progress.version != version
+            let is_due = progress.fingerprint != version
                 || progress.retry_at.is_some_and(|at| at <= Instant::now());
             if is_due && (step.0 != PasswordAction::SeparatePasswords || are_volumes_ready) {
                 let outcome = Box::pin(run_step(&context, &step)).await;
-                progress.version = version;
+                progress.fingerprint = version;
                 progress.record(
                     outcome.or_else(|error| if has_backups { Err(error) } else { Ok(true) }),
                 );
@@ -107,40 +108,43 @@ impl StepProgress {
 /// Returns the steps that this state needs. [`PasswordAction::SeparatePasswords`] sorts last.
 fn desired_steps(state: &State) -> BTreeMap<PasswordStep, DesiredStep> {
     let (settings, mut steps) = (state.data_settings(), BTreeMap::new());
-    let is_separate = settings.separate_passwords;
-    // Without a stored state there is nothing to protect, and the managers may be unable to reach the target.
-    if settings.backup_to.is_empty() || (!is_separate && settings.state_backup_at_ms == 0) {
+    let has_separate_passwords = settings.separate_passwords;
+    // Without a backup of the cluster state there is nothing to protect from the workers, and the managers may be
+    // unable to reach the target.
+    if settings.backup_to.is_empty()
+        || (!has_separate_passwords && settings.state_backup_at_ms == 0)
+    {
         return steps;
     }
     for (name, volume) in state.volumes() {
         for (part_name, part) in &volume.parts {
             let backups = &part.backups;
-            if backups.backed_up.is_none() && backups.checked.is_none() {
+            if backups.last_attempt.is_none() && backups.last_check.is_none() {
                 continue;
             }
             let address = settings.part_repository(name, *part_name);
             let has_backups = backups.last.is_some();
             // A backup or check may have failed because the repository lacks the workers' password.
-            let outcomes = backups.backed_up.iter().chain(&backups.checked);
+            let outcomes = backups.last_attempt.iter().chain(&backups.last_check);
             let failed: Vec<u64> = outcomes
                 .filter(|outcome| outcome.error.is_some())
                 .map(|outcome| outcome.ticket)
                 .collect();
-            if !is_separate || !failed.is_empty() {
+            if !has_separate_passwords || !failed.is_empty() {
                 let desired =
-                    DesiredStep { version: format!("{has_backups} {failed:?}"), has_backups };
+                    DesiredStep { fingerprint: format!("{has_backups} {failed:?}"), has_backups };
                 steps.insert((PasswordAction::AddWorkerPassword, address.clone()), desired);
             }
-            if let Some(last) = backups.last.as_ref().filter(|_| is_separate) {
+            if let Some(last) = backups.last.as_ref().filter(|_| has_separate_passwords) {
                 steps.insert(
                     (PasswordAction::AddBackupKey, address),
-                    DesiredStep { version: last.id.clone(), has_backups },
+                    DesiredStep { fingerprint: last.id.clone(), has_backups },
                 );
             }
         }
     }
-    if !is_separate {
-        let desired = DesiredStep { version: "once".to_owned(), has_backups: true };
+    if !has_separate_passwords {
+        let desired = DesiredStep { fingerprint: "once".to_owned(), has_backups: true };
         steps.insert(
             (PasswordAction::SeparatePasswords, state_repository(&settings.backup_to)),
             desired,
@@ -158,8 +162,8 @@ async fn run_step(
         let state = context.raft.view().state;
         let settings = state.data_settings();
         // The credentials of a new target must not be sent to the previous one.
-        let target = format!("{}/", settings.backup_to.trim_end_matches('/'));
-        if settings.backup_to.is_empty() || !address.starts_with(&target) {
+        let target_prefix = format!("{}/", settings.backup_to.trim_end_matches('/'));
+        if settings.backup_to.is_empty() || !address.starts_with(&target_prefix) {
             return Ok(false);
         }
         (

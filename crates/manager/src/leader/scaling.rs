@@ -12,14 +12,14 @@ const EVALUATION_INTERVAL: Duration = Duration::from_millis(250);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let (mut scaler, started) = (RequestAutoscaler::default(), Instant::now());
-    let mut feed = context.raft.subscribe_applied();
+    let mut applied_states = context.raft.subscribe_applied();
     loop {
         // Most clusters use no autoscaling, so their leader sleeps until the state changes.
         let uses_autoscaling = |state: &cluster_model::State| {
             state.routed_services().any(|service| service.scaling().is_some())
         };
         if !uses_autoscaling(&context.raft.view().state) {
-            feed.changed().await?;
+            applied_states.changed().await?;
         }
         tokio::time::sleep(EVALUATION_INTERVAL).await;
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -34,8 +34,9 @@ use crate::context::ManagerContext;
 
 /// Name of the file in each restic snapshot. Its format is the one that `recover --from-snapshot` reads.
 pub const STATE_FILE: &str = "state.snapshot";
+/// The backup method that marks a restic snapshot as a backup of the cluster state.
 pub const STATE_METHOD: &str = "state";
-/// Another cluster counts as a writer for this long after it has stored its state.
+/// Another cluster counts as a second writer to the backup target for this long after it has stored its state there.
 const SECOND_WRITER_WINDOW_MS: u64 = 2 * 60 * 60 * 1000;
 
 /// Runs the state backups for one term of leadership. Dropping it stops restic.
@@ -44,7 +45,7 @@ pub struct StateBackups {
     schedule: BackupSchedule,
     /// The running backup, if any. Its result shows whether it succeeded.
     running: JoinSet<bool>,
-    /// The [`StateFingerprint::access`] with which the running backup was started.
+    /// The [`StateFingerprint::target_access`] with which the running backup was started.
     access_hash: u64,
 }
 
@@ -85,8 +86,8 @@ fn compute_fingerprint(state: &State) -> StateFingerprint {
     let [mut access, mut backups, mut specs] = [(); 3].map(|()| DefaultHasher::new());
     let settings = state.data_settings();
     (&settings.backup_to, backup_credentials(state, settings)).hash(&mut access);
-    // Back up soon after this changes: a cluster that is recovered from an earlier state would give workers the backup
-    // key again.
+    // Back up soon after `separate_passwords` changes: a cluster that is recovered from an earlier state would give
+    // workers the backup key again.
     settings.separate_passwords.hash(&mut backups);
     for (_, volume) in state.volumes() {
         let newest = volume.parts.values().filter_map(|part| part.backups.last.as_ref());
@@ -123,14 +124,14 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
     let credentials = backup_credentials(&view.state, settings).unwrap_or_default();
     let target = RepositoryTarget::new(&state_repository(&settings.backup_to), credentials)?;
     let directory = target.local_path().and_then(Path::parent).map(Path::to_owned);
-    let local = context
+    let local_warning = context
         .background_executor
         .run(move || local_disk::system_disk_warning(&directory?))
         .await?;
-    context.health.set_warning(WarningKind::BackupTargetLocal, local);
-    let checked = target.clone();
+    context.health.set_warning(WarningKind::BackupTargetLocal, local_warning);
+    let target_to_check = target.clone();
     if let Some(directory) =
-        context.background_executor.run(move || checked.check_persistent()).await??
+        context.background_executor.run(move || target_to_check.check_persistent()).await??
     {
         sandbox::refuse_private_tmp(&directory.to_string_lossy())?;
     }
@@ -145,14 +146,14 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
     }
     let key = settings.backup_key.clone().context("the cluster has no key for backups")?;
     let separate_passwords = settings.separate_passwords;
-    let cluster = view.state.cluster().context("there is no cluster")?.id.to_string();
-    let host = backup_hosts::host_name(&cluster, &settings.recoveries_ms);
+    let cluster_id = view.state.cluster().context("there is no cluster")?.id.to_string();
+    let host = backup_hosts::host_name(&cluster_id, &settings.recoveries_ms);
     let (repository, snapshots) =
         Box::pin(open_repository(target, key.expose(), separate_passwords)).await?;
     let second_writer = second_writer_warning(settings, &host, &snapshots, unix_time_ms());
     context.health.set_warning(WarningKind::BackupSecondWriter, second_writer);
     // Serialize in memory, because a file on the manager's disk would be unencrypted.
-    let saved = context.background_executor.run(move || {
+    let archive = context.background_executor.run(move || {
         let position = (view.term, view.applied_index);
         let header = ArchiveHeader::from_state(
             &view.state,
@@ -164,8 +165,8 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
         cluster_archive::write(&header, &view.state, &mut bytes)?;
         anyhow::Ok(bytes)
     });
-    let saved = saved.await??;
-    let stored = Box::pin(storage::store(&repository, &host, &saved, &snapshots)).await;
+    let archive = archive.await??;
+    let stored = Box::pin(storage::store(&repository, &host, &archive, &snapshots)).await;
     stored.map_err(|error| with_advice(&repository, error))?;
     if separate_passwords {
         let removed = Box::pin(repository.remove_password(key.expose())).await;
@@ -185,12 +186,12 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
 fn second_writer_warning(
     settings: &DataSettings,
     host: &str,
-    stored: &[ResticSnapshot],
-    date_ms: u64,
+    snapshots: &[ResticSnapshot],
+    now_ms: u64,
 ) -> Option<String> {
     let recovered_ms = settings.recoveries_ms.last().copied().unwrap_or_default();
-    let since_ms = date_ms.saturating_sub(SECOND_WRITER_WINDOW_MS).max(recovered_ms);
-    let other = stored.iter().rfind(|snapshot| {
+    let since_ms = now_ms.saturating_sub(SECOND_WRITER_WINDOW_MS).max(recovered_ms);
+    let other = snapshots.iter().rfind(|snapshot| {
         snapshot.method == STATE_METHOD && snapshot.host != host && snapshot.at_ms > since_ms
     })?;
     Some(format!(
@@ -200,23 +201,23 @@ fn second_writer_warning(
     ))
 }
 
-/// Opens or creates the repository, and lists its snapshots. With separate passwords it never tries the key itself;
-/// [`crate::backup_passwords`] explains why.
+/// Opens or creates the repository, and lists its snapshots. With `separate_passwords` it uses only a password derived
+/// from the backup key, and never tries the key itself; [`crate::backup_passwords`] explains why.
 async fn open_repository(
     target: RepositoryTarget,
     key: &str,
     separate_passwords: bool,
 ) -> anyhow::Result<(ResticRepository, Vec<ResticSnapshot>)> {
-    let shared = ResticRepository::new(target, key).with_low_priority();
+    let with_backup_key = ResticRepository::new(target, key).with_low_priority();
     if !separate_passwords {
-        match shared.open_or_init().await {
-            Ok(snapshots) => return Ok((shared, snapshots)),
+        match with_backup_key.open_or_init().await {
+            Ok(snapshots) => return Ok((with_backup_key, snapshots)),
             // The cluster was recovered from a state that predates the separate passwords.
             Err(ResticError::WrongPassword { .. }) => {}
-            Err(error) => return Err(with_advice(&shared, error)),
+            Err(error) => return Err(with_advice(&with_backup_key, error)),
         }
     }
-    let repository = shared.with_password(&for_state(key));
+    let repository = with_backup_key.with_password(&for_state(key));
     let snapshots =
         repository.open_or_init().await.map_err(|error| with_advice(&repository, error))?;
     Ok((repository, snapshots))

@@ -15,15 +15,15 @@ use crate::ids::random_id;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
-    let leads_since = Instant::now();
+    let leader_since = Instant::now();
     let mut state_backups = StateBackups::default();
-    let mut alerting = AlertLoop::default();
+    let mut alert_loop = AlertLoop::default();
     let mut previous = context.raft.view().state;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let view = context.raft.view();
         state_backups.poll(&context, &view);
-        alerting.ensure_running(&context, &view.state);
+        alert_loop.ensure_running(&context, &view.state);
         let state = view.state;
         for command in
             cluster_planner::transfers::fail_stranded_moves(&state, context.clock.now_ms())
@@ -33,7 +33,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
                 Err(failure) => tracing::warn!(reason = %failure, "failed to abort a volume move"),
             }
         }
-        reconcile_data_protection(&context, &state, leads_since).await;
+        reconcile_data_protection(&context, &state, leader_since).await;
         let current = context.raft.view().state;
         record_cancelled_takeovers(&context, &previous, &current).await;
         previous = current;
@@ -53,13 +53,13 @@ async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, 
     }
 }
 
-async fn reconcile_data_protection(context: &ManagerContext, state: &State, leads_since: Instant) {
+async fn reconcile_data_protection(context: &ManagerContext, state: &State, leader_since: Instant) {
     let clock = context.clock.reading();
-    let (date_ms, leads_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leads_since));
+    let (wall_ms, leader_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leader_since));
     let now = PlanTime {
         ms: clock.now_ms(),
-        wall_ms: date_ms,
-        leader_since_ms: leads_since_ms,
+        wall_ms,
+        leader_since_ms,
         adjustment: clock.last_adjustment,
     };
     for change in cluster_planner::data::plan(state, now, &mut random_id) {

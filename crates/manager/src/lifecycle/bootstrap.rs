@@ -42,7 +42,8 @@ pub fn load_or_create(cli: &ManagerArgs, name: &str) -> anyhow::Result<Bootstrap
     let (cluster_id, node_id) = (ClusterId(random_id()), NodeId(random_id()));
     let ca = ClusterCa::create(&cluster_id.to_string(), now_unix())
         .context("cannot create the cluster's CA")?;
-    let secret = || JoinSecret::generate().map(|secret| Secret::new(secret.expose()));
+    let new_join_secret =
+        || JoinSecret::generate().map(|new_join_secret| Secret::new(new_join_secret.expose()));
     let now_ms = unix_time_ms();
     let manager = ManagerMember {
         name: name.to_owned(),
@@ -57,13 +58,13 @@ pub fn load_or_create(cli: &ManagerArgs, name: &str) -> anyhow::Result<Bootstrap
         created_at_ms: now_ms,
         ca_certificate: ca.cert_pem().to_owned(),
         ca_key: Secret::new(ca.key_pem().expose().to_owned()),
-        worker_token: secret()?,
-        manager_token: secret()?,
+        worker_token: new_join_secret()?,
+        manager_token: new_join_secret()?,
         heartbeat_period_ms: milliseconds(cli.heartbeat_period)?,
         lease_ms: milliseconds(cli.lease)?,
         managers: [(node_id, manager)].into(),
         strategy: Default::default(),
-        upkeep: Default::default(),
+        maintenance: Default::default(),
     };
     let record = BootstrapRecord { version: FORMAT_VERSION, cluster, node_id };
     let bytes = serde_json::to_vec(&record)?;
@@ -97,8 +98,8 @@ pub fn load_pending(data_dir: &Path) -> anyhow::Result<Option<BootstrapRecord>> 
 /// Issues and stores the first manager's identity and the administrator's context file.
 pub fn create_credentials(data_dir: &Path, record: &BootstrapRecord) -> anyhow::Result<Identity> {
     let cluster = &record.cluster;
-    let key = SecretPem::new(cluster.ca_key.expose());
-    let ca = ClusterCa::from_pem(&cluster.ca_certificate, &key)
+    let ca_key = SecretPem::new(cluster.ca_key.expose());
+    let ca = ClusterCa::from_pem(&cluster.ca_certificate, &ca_key)
         .context("cannot read the cluster's CA")?;
     let manager = issue_identity(&ca, cluster, Role::Manager, &record.node_id.to_string())?;
     let admin = issue_identity(&ca, cluster, Role::Admin, &NodeId(random_id()).to_string())?;

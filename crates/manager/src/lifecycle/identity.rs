@@ -39,12 +39,12 @@ pub async fn load_or_obtain(
     host: &HostEnvironment,
     keys: &KeyStore,
 ) -> anyhow::Result<(Identity, Option<BootstrapRecord>)> {
-    let has_state = || RaftNode::dir_has_log(&*host.disk, &raft_dir(&cli.data_dir));
+    let has_log = || RaftNode::dir_has_log(&*host.disk, &raft_dir(&cli.data_dir));
     // A member that lost its log must not vote again as if it had never voted.
     let had_log = markers::LOG_CREATED
         .is_set(&cli.data_dir)
         .with_context(|| format!("cannot read {}", cli.data_dir.display()))?;
-    if had_log && !has_state()? {
+    if had_log && !has_log()? {
         bail!("{} {MISSING_LOG_ERROR}", cli.data_dir.display());
     }
     if let Some(record) = bootstrap::load_pending(&cli.data_dir)? {
@@ -63,12 +63,12 @@ pub async fn load_or_obtain(
             bail!("{} belongs to a {}, not to a manager", cli.data_dir.display(), identity.role);
         }
         // A crash while joining leaves a certificate without a log, and the join resumes from there.
-        if cli.join.is_empty() && !has_state()? {
+        if cli.join.is_empty() && !has_log()? {
             bail!("{} {MISSING_LOG_ERROR}", cli.data_dir.display());
         }
         return Ok((identity, None));
     }
-    if has_state()? {
+    if has_log()? {
         bail!(
             "{} holds a manager's log but no certificate: the folder is damaged; restore identity.json \
              alone, or join again with an empty folder",
@@ -93,7 +93,8 @@ pub async fn load_or_obtain(
 }
 
 /// Returns whether an unfinished join left a certificate that is not valid now, because the host's clock was corrected
-/// since. No peer accepts that certificate, and no Raft group knows this manager and could renew it.
+/// after it was issued. No peer accepts that certificate. It cannot be renewed either, because no Raft group knows this
+/// manager.
 pub fn needs_rejoin(identity: &TlsIdentity, raft: &RaftNode) -> bool {
     !identity.leaf().is_valid_at(now_unix()) && raft.is_uninitialized()
 }

@@ -29,11 +29,11 @@ pub async fn request_certificate(
     name: &str,
     net: &NetTransport,
 ) -> anyhow::Result<Identity> {
-    let text = cli.token.as_deref().context(
+    let token_text = cli.token.as_deref().context(
         "--token (or CLUSTER_JOIN_TOKEN) is needed to join: get one with `clusterctl cluster token \
          --role manager`",
     )?;
-    let token: JoinToken = text.parse().context("--token is not a join token")?;
+    let token: JoinToken = token_text.parse().context("--token is not a join token")?;
     if token.role != Role::Manager {
         bail!(
             "--token is for joining as a {}; get one with `clusterctl cluster token --role manager`",

@@ -19,7 +19,8 @@ pub const LOG_CREATED: MarkerFile =
 
 /// Records that this manager became a member of the cluster.
 ///
-/// `init` and `join` wait for this marker: a certificate alone is not membership, and the token is needed until then.
+/// `init` and `join` wait for this marker: a certificate alone is not membership, and the join token is needed until
+/// the manager is a member.
 pub const MEMBER: MarkerFile =
     MarkerFile { file_name: "enrolled", content: "this manager became a member of its cluster\n" };
 

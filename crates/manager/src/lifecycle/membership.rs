@@ -22,8 +22,8 @@ pub async fn ensure_member(
     scope: &Scope,
 ) -> anyhow::Result<bool> {
     if let Some(record) = record {
-        let first = Command::Bootstrap(Box::new(record.cluster));
-        match context.raft.bootstrap(first).await {
+        let first_command = Command::Bootstrap(Box::new(record.cluster));
+        match context.raft.bootstrap(first_command).await {
             Ok(_) => tracing::info!(context = ADMIN_CONTEXT_FILE, "cluster bootstrapped"),
             // An earlier start crashed after it had committed the first entry.
             Err(error) if is_already_bootstrapped(&error) => {}
@@ -45,11 +45,11 @@ pub async fn ensure_member(
         tracing::info!("not a member as far as this manager knows; waiting for the leader");
         return Ok(false);
     }
-    let (node_id, advertise) = (context.node_id.to_string(), cli.advertised().to_string());
+    let (node_id, address) = (context.node_id.to_string(), cli.advertised().to_string());
     let request = JoinGroupRequest {
         node_id,
         name: name.to_owned(),
-        address: advertise,
+        address,
         spare: cli.spare,
         version: cluster_model::ClusterVersion::CURRENT.into(),
     };
@@ -60,11 +60,11 @@ pub async fn ensure_member(
         cli.join.iter().cloned().chain(others.map(|member| member.address)).collect()
     };
     let membership = join::request_membership(addresses, &context.identity, &request);
-    let mut feed = context.raft.subscribe_applied();
+    let mut applied_states = context.raft.subscribe_applied();
     tokio::select! {
         result = membership => result.map(|()| true),
         // The leader died after it had made this manager a member, and before it could reply.
-        Ok(_) = feed.wait_for(|_| is_member(context)) => Ok(true),
+        Ok(_) = applied_states.wait_for(|_| is_member(context)) => Ok(true),
         failure = scope.failed() => Err(anyhow::anyhow!("{failure}")),
         reason = context.raft.wait_for_failure() => Err(anyhow::anyhow!("{reason}")),
     }

@@ -13,7 +13,7 @@
 //! finishes an interrupted swap. The old files are renamed and stay in the directory.
 //!
 //! *Uncommitted entries* of the surviving manager are kept too, because they may have been acknowledged. Workers
-//! recognise the jump of the indexes and report all their tasks again.
+//! recognise a recovery by the jump of the log indexes, and report all their tasks again.
 
 mod backup;
 mod report;
@@ -38,13 +38,13 @@ const ELECTION_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20)
 /// Runs the command and passes its output to `print`. The command runs as root and the manager often does not, so the
 /// files are handed to the data directory's owner afterwards.
 pub fn run(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()> {
-    let recovered = recover(cli, print);
+    let result = recover(cli, print);
     if cli.data_dir.is_dir() {
         fs_util::chown_to_dir_owner(&cli.data_dir).with_context(|| {
             format!("cannot change the owner of the files in {}", cli.data_dir.display())
         })?;
     }
-    recovered
+    result
 }
 
 fn recover(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()> {

@@ -119,6 +119,7 @@ impl HostSetupArgs {
             env_setting("ADVERTISE", advertise.to_string()),
         ];
         if self.advertise.is_none() {
+            // `FOUND` records that the address was detected and not specified, so it may change later.
             settings.push(env_setting("FOUND", advertise.to_string()));
         }
         settings.extend(self.name.iter().map(|name| env_setting("NAME", name)));
@@ -215,7 +216,7 @@ impl HostSetupArgs {
             unit: UNIT_NAME,
             command,
             env_file: &self.env_file,
-            defaults: &self.defaults_file,
+            defaults_file: &self.defaults_file,
             data_dir: &self.data_dir,
             explicit_settings: self.explicit_settings(&persistent),
             persistent_settings: persistent,
@@ -272,24 +273,20 @@ mod tests {
 
     #[test]
     fn settings_are_derived_from_flags() {
-        let machine = parse_args(&["--advertise", "10.0.0.1", "--name", "m1"]);
+        let host = parse_args(&["--advertise", "10.0.0.1", "--name", "m1"]);
         let advertise =
-            machine.advertise_address(false, || unreachable!("the address was specified")).unwrap();
-        let persistent = machine.persistent_settings(advertise);
+            host.advertise_address(false, || unreachable!("the address was specified")).unwrap();
+        let persistent = host.persistent_settings(advertise);
         let expected = [("LISTEN", "0.0.0.0:7100"), ("ADVERTISE", "10.0.0.1:7100"), ("NAME", "m1")];
         let expected: EnvSettings =
             expected.iter().map(|(name, value)| env_setting(name, *value)).collect();
         assert_eq!(persistent, expected);
         let explicit: Vec<_> =
-            machine.explicit_settings(&persistent).into_iter().map(|(name, _)| name).collect();
+            host.explicit_settings(&persistent).into_iter().map(|(name, _)| name).collect();
         assert_eq!(explicit, ["CLUSTER_MANAGER_ADVERTISE", "CLUSTER_MANAGER_NAME"]);
         assert!(
-            validate_daemon_args(
-                &machine.data_dir,
-                &persistent,
-                &[env_setting("BOOTSTRAP", "true")]
-            )
-            .is_ok()
+            validate_daemon_args(&host.data_dir, &persistent, &[env_setting("BOOTSTRAP", "true")])
+                .is_ok()
         );
         let persistent = self::parse_args(&[]).persistent_settings(advertise);
         assert!(
@@ -297,15 +294,11 @@ mod tests {
             "a detected address may change later"
         );
         assert!(
-            validate_daemon_args(
-                &machine.data_dir,
-                &persistent,
-                &[env_setting("BOOTSTRAP", "true")]
-            )
-            .is_ok()
+            validate_daemon_args(&host.data_dir, &persistent, &[env_setting("BOOTSTRAP", "true")])
+                .is_ok()
         );
         let short_lease = [env_setting("BOOTSTRAP", "true"), env_setting("LEASE", "1s")];
-        let error = validate_daemon_args(&machine.data_dir, &persistent, &short_lease)
+        let error = validate_daemon_args(&host.data_dir, &persistent, &short_lease)
             .unwrap_err()
             .to_string();
         assert!(error.contains("--lease"), "{error}");
@@ -315,21 +308,21 @@ mod tests {
     fn member_keeps_its_saved_address() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("manager.env");
-        let machine = parse_args(&["--env-file", file.to_str().unwrap()]);
+        let host = parse_args(&["--env-file", file.to_str().unwrap()]);
         let detect = || Ok(IpAddr::from([10, 0, 0, 9]));
         let saved: SocketAddr = "10.0.0.1:7200".parse().unwrap();
         env_file::write(&file, "x", &[env_setting("ADVERTISE", saved.to_string())]).unwrap();
-        assert_eq!(machine.advertise_address(true, detect).unwrap(), saved);
+        assert_eq!(host.advertise_address(true, detect).unwrap(), saved);
         // The address that an aborted attempt saved is ignored, because it may have caused the failure.
-        assert_eq!(machine.advertise_address(false, detect).unwrap().to_string(), "10.0.0.9:7100");
+        assert_eq!(host.advertise_address(false, detect).unwrap().to_string(), "10.0.0.9:7100");
     }
 
     #[test]
     fn setup_state_is_derived_from_data_dir() {
         let dir = tempfile::tempdir().unwrap();
-        let machine = parse_args(&["--data-dir", dir.path().to_str().unwrap()]);
-        assert_eq!(machine.setup_state(), EnrollState::Unenrolled);
+        let host = parse_args(&["--data-dir", dir.path().to_str().unwrap()]);
+        assert_eq!(host.setup_state(), EnrollState::Unenrolled);
         std::fs::write(dir.path().join("founding.json"), "{").unwrap();
-        assert_eq!(machine.setup_state(), EnrollState::Joining);
+        assert_eq!(host.setup_state(), EnrollState::Joining);
     }
 }

@@ -31,8 +31,8 @@ pub fn open_offline(dir: &Path, key_file: Option<&Path>) -> anyhow::Result<KeySt
         (Err(KeyStoreError::Locked { .. }), Some(path)) => {
             Ok(KeyStore::open(dir, Some(&read_key(path)?))?)
         }
-        (Err(locked @ KeyStoreError::Locked { .. }), None) => {
-            Err(locked).context("give the unlock key with --unlock-key-file")
+        (Err(locked_error @ KeyStoreError::Locked { .. }), None) => {
+            Err(locked_error).context("give the unlock key with --unlock-key-file")
         }
         (result, _) => Ok(result?),
     }

@@ -38,12 +38,12 @@ pub struct AdvertisedAddress {
 
 impl AdvertisedAddress {
     /// Returns the current address, or `None` if the host has no address that the other managers could reach.
-    async fn current(self, peers: Vec<String>) -> Option<SocketAddr> {
+    async fn resolve_current(self, peer_addrs: Vec<String>) -> Option<SocketAddr> {
         let Self { advertised, auto_detected } = self;
         if !auto_detected {
             return Some(advertised);
         }
-        let detect = move || cluster_setup::address::detect_current(advertised.ip(), &peers);
+        let detect = move || cluster_setup::address::detect_current(advertised.ip(), &peer_addrs);
         let ip = run_blocking(detect).await.ok().flatten()?;
         Some(SocketAddr::new(ip, advertised.port()))
     }
@@ -55,12 +55,12 @@ pub async fn run(context: ManagerContext, configured: AdvertisedAddress) {
     // A booting host may have only some of its addresses, so a detected address must be seen twice in a row.
     let mut previous = configured.advertised;
     loop {
-        let peers = peer_addresses(&context);
-        let current = configured.current(peers.clone()).await;
-        let stable =
+        let peer_addrs = peer_addresses(&context);
+        let current = configured.resolve_current(peer_addrs.clone()).await;
+        let stable_address =
             current.filter(|current| std::mem::replace(&mut previous, *current) == *current);
         let state = context.raft.view().state;
-        let change = stable.map(|addr| addr.to_string()).and_then(|address| {
+        let change = stable_address.map(|addr| addr.to_string()).and_then(|address| {
             let name = name_if_address_changed(
                 &state,
                 &context.raft.members(),
@@ -74,7 +74,7 @@ pub async fn run(context: ManagerContext, configured: AdvertisedAddress) {
             tokio::time::sleep(CHECK_INTERVAL).await;
             continue;
         };
-        match report_address(&context, &peers, &name, &address).await {
+        match report_address(&context, &peer_addrs, &name, &address).await {
             Ok(()) => tracing::info!(address, "recorded this manager's new address"),
             Err(failure) => {
                 if backoff.attempts().is_power_of_two() {
@@ -120,13 +120,14 @@ fn peer_addresses(context: &ManagerContext) -> Vec<String> {
 
 async fn report_address(
     context: &ManagerContext,
-    peers: &[String],
+    peer_addrs: &[String],
     name: &str,
     address: &str,
 ) -> Result<(), ApiError> {
     let (id, name, address) = (context.node_id, name.to_owned(), address.to_owned());
     let version = cluster_model::ClusterVersion::CURRENT;
     if context.raft.leadership().borrow().this_node_leads_and_caught_up {
+        // `spare: true` keeps the voter status: admission neither demotes a voter nor promotes such a manager.
         return admit(context, AdmissionRequest { id, name, address, spare: true, version }).await;
     }
     let request = JoinGroupRequest {
@@ -137,7 +138,7 @@ async fn report_address(
         version: version.into(),
     };
     let mut last_error = ApiError::new(Code::NoLeader, "nobody leads yet");
-    for peer_address in peers {
+    for peer_address in peer_addrs {
         let Err(ApiError { code, message, .. }) =
             send_join_request(context, peer_address, request.clone()).await
         else {
@@ -184,9 +185,13 @@ mod tests {
         cluster.managers.insert(own_id, manager);
         let mut state = State::default();
         apply(&mut state, 1, &Command::Bootstrap(Box::new(cluster)));
-        let check = |own_id: NodeId, member: &str, address: &str| {
-            let member =
-                RaftMember { id: own_id, address: member.into(), voter: true, matched_index: None };
+        let check = |own_id: NodeId, raft_address: &str, address: &str| {
+            let member = RaftMember {
+                id: own_id,
+                address: raft_address.into(),
+                voter: true,
+                matched_index: None,
+            };
             name_if_address_changed(&state, &[member], own_id, address).map(str::to_owned)
         };
         assert_eq!(check(own_id, old, old), None);

@@ -29,7 +29,7 @@ pub struct AdmissionRequest {
     pub address: String,
     /// Whether the manager joins as a spare (a non-voting member).
     pub spare: bool,
-    /// The version of the manager's program, or 0 for releases that do not report it.
+    /// The cluster version that the manager's binary supports, or 0 for releases that do not report it.
     pub version: ClusterVersion,
 }
 
@@ -46,7 +46,7 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
         let message = format!("manager {id} was removed from the cluster");
         return Err(ApiError::new(Code::Removed, message));
     }
-    // An older program would stop at the first log entry that it cannot read, possibly before it reports its version.
+    // An older binary would stop at the first log entry that it cannot read, possibly before it reports its version.
     if version.max(ClusterVersion::V0_3) < view.state.version() {
         let message = format!(
             "manager {id} runs an older program than the others; upgrade it and join again"
@@ -54,6 +54,7 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
         return Err(ApiError::new(Code::NotNow, message));
     }
     let existing = check_conflicts(&view.state, id, &name, &address)?;
+    // `from` is the manager's old address, and is set only if the address has changed.
     let from = existing
         .as_ref()
         .map(|existing| &existing.address)
@@ -103,7 +104,8 @@ fn check_conflicts(
     Ok(cluster.managers.get(&id).cloned())
 }
 
-/// Rejects an address at which manager `id` does not respond, because the other managers would lose contact with it.
+/// Checks that manager `id` responds at its new `address`, because the other managers would otherwise lose contact with
+/// it. `from` is its old address.
 async fn verify_address(
     context: &ManagerContext,
     id: NodeId,

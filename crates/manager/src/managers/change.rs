@@ -29,7 +29,8 @@ pub async fn submit(
     context: &ManagerContext,
     request: pb::ChangeManagerRequest,
 ) -> Result<pb::ChangeManagerResponse, Status> {
-    // Validate before forwarding, so that every manager returns the same error.
+    // Validate the action before forwarding, so that every manager returns the same error. The node ID is a
+    // placeholder.
     parse_change(&request.change, NodeId(0))?;
     let deadline = tokio::time::Instant::now() + CHANGE_TIMEOUT;
     loop {
@@ -42,6 +43,7 @@ pub async fn submit(
             }
             Some((_, address)) => {
                 let mut client = context.peers.shared_client(&address)?;
+                // `steer_manager` is the RPC that forwards a membership change to the leader.
                 match tokio::time::timeout_at(deadline, client.steer_manager(request.clone())).await
                 {
                     Ok(Ok(response)) => return Ok(response.into_inner()),
@@ -61,12 +63,12 @@ pub async fn submit(
     }
 }
 
-fn no_leader(text: &str) -> ApiError {
-    ApiError::new(Code::NoLeader, text)
+fn no_leader(message: &str) -> ApiError {
+    ApiError::new(Code::NoLeader, message)
 }
 
-fn parse_change(text: &str, id: NodeId) -> Result<VoterChange, ApiError> {
-    match text {
+fn parse_change(action: &str, id: NodeId) -> Result<VoterChange, ApiError> {
+    match action {
         "promote" => Ok(VoterChange::Promote(id)),
         "demote" => Ok(VoterChange::Demote(id)),
         "remove" => Ok(VoterChange::Remove(id)),
@@ -144,11 +146,11 @@ pub async fn execute_as_leader(
 fn find_manager(
     context: &ManagerContext,
     state: &State,
-    text: &str,
+    reference: &str,
 ) -> Result<(NodeId, String), ApiError> {
-    lookup::manager(state, text).or_else(|failure| {
+    lookup::manager(state, reference).or_else(|failure| {
         let members = context.raft.members();
-        let member = members.iter().find(|member| member.id.to_string() == text);
+        let member = members.iter().find(|member| member.id.to_string() == reference);
         member.map(|member| (member.id, member.id.to_string())).ok_or(failure)
     })
 }

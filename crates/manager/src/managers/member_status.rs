@@ -1,5 +1,6 @@
 //! Lists the managers and their status. In `pb::ManagerStatus`, `answering` marks the manager that built the list,
-//! `heard` means reachable, and `silent_ms` is the time for which a manager has been unreachable.
+//! `heard` means reachable, `silent_ms` is the time for which a manager has been unreachable, and `matched` is its Raft
+//! match index.
 //!
 //! The leader has the most accurate status, so other managers query it. If there is no leader, or the caller accepts a
 //! stale result, a manager probes the ports of its peers instead.
@@ -47,18 +48,18 @@ pub async fn list_from_leader(context: &ManagerContext) -> Option<pb::ListManage
 
 /// Returns the name and replication status of each Raft member, or `None` unless this manager is the leader.
 pub fn peer_statuses(context: &ManagerContext) -> Option<Vec<ManagerPeer>> {
-    let since = context.health.leader_since()?;
+    let leader_since = context.health.leader_since()?;
     let state = context.raft.view().state;
     let cluster = state.cluster();
     // A manager that has not responded in this term has been unreachable at least since the term began.
-    let term_age = since.elapsed();
+    let term_age = leader_since.elapsed();
     let peers = context.raft.peer_statuses()?.into_iter().map(|peer| {
-        let unreachable_ms = peer.since_last_contact.unwrap_or(term_age).as_millis();
+        let since_contact_ms = peer.since_last_contact.unwrap_or(term_age).as_millis();
         ManagerPeer {
             id: peer.member.id,
             name: manager_name(cluster, peer.member.id),
             is_voter: peer.member.voter,
-            since_contact_ms: u64::try_from(unreachable_ms).unwrap_or(u64::MAX),
+            since_contact_ms: u64::try_from(since_contact_ms).unwrap_or(u64::MAX),
             lag: peer.lag,
         }
     });
@@ -107,7 +108,7 @@ pub fn list_as_leader(context: &ManagerContext) -> Option<pb::ListManagersRespon
         })
         .collect();
     let non_members =
-        cluster.managers.iter().filter(|(id, _)| !peers.iter().any(|status| status.id == **id));
+        cluster.managers.iter().filter(|(id, _)| !peers.iter().any(|peer| peer.id == **id));
     managers.extend(non_members.map(|(id, manager)| leaving_status(*id, manager)));
     let leader_warnings = health.warnings();
     let warnings = membership_warnings(&managers)
@@ -158,9 +159,9 @@ async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
     let state = context.raft.view().state;
     let leader = context.raft.leader().map(|(id, _)| id);
     let probes = members.iter().map(|member| is_reachable(context, member.id, &member.address));
-    let results = futures::future::join_all(probes).await;
+    let reachability = futures::future::join_all(probes).await;
     // An unreachable manager is not shown as the leader, even if it is the last known leader.
-    let status = |(member, reachable): (&cluster_raft::RaftMember, bool)| {
+    let to_status = |(member, reachable): (&cluster_raft::RaftMember, bool)| {
         let is_self = member.id == context.node_id;
         let is_leader =
             leader == Some(member.id) && reachable && (!is_self || is_current_leader(context));
@@ -178,7 +179,7 @@ async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
             ..Default::default()
         }
     };
-    let mut managers: Vec<_> = members.iter().zip(results).map(status).collect();
+    let mut managers: Vec<_> = members.iter().zip(reachability).map(to_status).collect();
     sort_by_name(&mut managers);
     let unreachable: Vec<&str> =
         managers.iter().filter(|m| !m.heard).map(|manager| manager.name.as_str()).collect();

@@ -115,8 +115,10 @@ fn is_membership_in_doubt(context: &ManagerContext) -> bool {
 /// Logs when this manager gains or loses its vote.
 fn log_voter_change(context: &ManagerContext, was_voter: &mut Option<bool>) {
     let members = context.raft.members();
-    let Some(own) = members.iter().find(|member| member.id == context.node_id) else { return };
-    match (was_voter.replace(own.voter), own.voter) {
+    let Some(own_member) = members.iter().find(|member| member.id == context.node_id) else {
+        return;
+    };
+    match (was_voter.replace(own_member.voter), own_member.voter) {
         (Some(true), false) => tracing::warn!(
             "this manager was demoted: it is a spare now, holds the log, serves and does not vote"
         ),
@@ -126,7 +128,8 @@ fn log_voter_change(context: &ManagerContext, was_voter: &mut Option<bool>) {
     }
 }
 
-/// Returns the address of a manager that reports this manager as a non-member, and whose group is not behind.
+/// Returns the address of a peer that reports this manager as a non-member, and whose term is not behind this
+/// manager's.
 async fn find_peer_reporting_removal(context: &ManagerContext) -> Option<String> {
     let state = context.raft.view().state;
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
@@ -138,8 +141,8 @@ async fn find_peer_reporting_removal(context: &ManagerContext) -> Option<String>
     addresses.extend(members.filter(|m| m.id != context.node_id).map(|member| member.address));
     addresses.sort();
     addresses.dedup();
-    let term = context.raft.leadership().borrow().term;
-    let requests = addresses.iter().map(|address| peer_reports_removal(context, address, term));
+    let own_term = context.raft.leadership().borrow().term;
+    let requests = addresses.iter().map(|address| peer_reports_removal(context, address, own_term));
     let results = futures::future::join_all(requests).await;
     addresses
         .into_iter()
@@ -148,12 +151,12 @@ async fn find_peer_reporting_removal(context: &ManagerContext) -> Option<String>
         .map(|(address, _)| address)
 }
 
-async fn peer_reports_removal(context: &ManagerContext, address: &str, term: u64) -> bool {
+async fn peer_reports_removal(context: &ManagerContext, address: &str, own_term: u64) -> bool {
     let Ok(mut client) = context.peers.shared_client(address) else { return false };
     match tokio::time::timeout(REQUEST_TIMEOUT, client.standing(StandingRequest {})).await {
         Ok(Ok(response)) => {
             let response = response.into_inner();
-            !response.member && response.term >= term
+            !response.member && response.term >= own_term
         }
         // Every request with the certificate of a removed manager is rejected with this code.
         Ok(Err(status)) => code_of(&status) == Some(Code::Removed),

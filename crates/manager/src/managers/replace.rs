@@ -37,8 +37,9 @@ async fn replace_dead_voter(context: &ManagerContext) {
     let members = context.raft.members();
     health.retain_members(|id| members.iter().any(|member| member.id == id));
     let Some(peers) = member_status::peer_statuses(context) else { return };
-    let name = |id| peers.iter().find(|peer| peer.id == id).map_or("", |peer| peer.name.as_str());
-    match plan_replacement(&peers, cluster.upkeep.replace_dead_after_ms) {
+    let name_of =
+        |id| peers.iter().find(|peer| peer.id == id).map_or("", |peer| peer.name.as_str());
+    match plan_replacement(&peers, cluster.maintenance.replace_dead_after_ms) {
         VoterReplacement::NotNeeded { .. } => {
             health.set_warning(WarningKind::ManagerNotReplaced, None);
         }
@@ -51,8 +52,8 @@ async fn replace_dead_voter(context: &ManagerContext) {
             health.set_warning(WarningKind::ManagerNotReplaced, None);
             match context.raft.swap_voter(promote, demote).await {
                 Ok(index) => tracing::warn!(
-                    promoted = name(promote),
-                    demoted = name(demote),
+                    promoted = name_of(promote),
+                    demoted = name_of(demote),
                     index,
                     "replaced a dead manager with a spare"
                 ),

@@ -22,7 +22,7 @@ use crate::context::ManagerContext;
 pub const DEFAULT_DIR: &str = "snapshots-scheduled";
 const FILE_SUFFIX: &str = ".snapshot";
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Error message for a snapshot that would be written into a locked data directory.
+/// Error message for a snapshot that would be written into the data directory while autolock is on.
 const AUTOLOCK_ERROR: &str = "autolock is on, and a snapshot beside the data would give the unlock key away: \
                       start the managers with --snapshot-dir on another disk";
 /// Maximum delay before a failed write is retried.
@@ -36,45 +36,47 @@ pub async fn run(context: ManagerContext, dir: PathBuf, in_data_dir: bool) -> an
         remove_temp_files(&snapshot_dir);
         newest_timestamp_ms(&snapshot_dir, started_ms)
     };
-    let mut last_ms = cluster_daemon::run_blocking(scan_dir).await?;
-    if last_ms > 0 {
-        context.health.record_snapshot_success(last_ms);
+    let mut last_snapshot_ms = cluster_daemon::run_blocking(scan_dir).await?;
+    if last_snapshot_ms > 0 {
+        context.health.record_snapshot_success(last_snapshot_ms);
     }
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let view = context.raft.view();
-        let Some(maintenance) = view.state.cluster().map(|cluster| cluster.upkeep) else {
+        let Some(maintenance) = view.state.cluster().map(|cluster| cluster.maintenance) else {
             continue;
         };
         let now_ms = unix_time_ms();
         // A clock that was set back must not stop the schedule.
-        last_ms = last_ms.min(now_ms);
+        last_snapshot_ms = last_snapshot_ms.min(now_ms);
         if maintenance.snapshot_every_ms == 0
-            || now_ms < last_ms.saturating_add(maintenance.snapshot_every_ms)
+            || now_ms < last_snapshot_ms.saturating_add(maintenance.snapshot_every_ms)
         {
             continue;
         }
-        let (snapshot_dir, keep) = (dir.clone(), maintenance.snapshot_keep as usize);
-        let locked = view.state.security().is_some_and(|security| security.unlock_key.is_some());
+        let (snapshot_dir, keep_count) = (dir.clone(), maintenance.snapshot_keep as usize);
+        let has_autolock =
+            view.state.security().is_some_and(|security| security.unlock_key.is_some());
         let result = cluster_daemon::run_blocking(move || {
-            if locked && in_data_dir {
+            if has_autolock && in_data_dir {
                 anyhow::bail!("{AUTOLOCK_ERROR}");
             }
-            write_and_prune(&snapshot_dir, &view, now_ms, keep)
+            write_and_prune(&snapshot_dir, &view, now_ms, keep_count)
         });
         let result = result.await?;
         match result {
             Ok(path) => {
                 tracing::info!(path = %path.display(), "wrote a scheduled snapshot");
                 context.health.record_snapshot_success(now_ms);
-                last_ms = now_ms;
+                last_snapshot_ms = now_ms;
             }
             Err(error) => {
                 let message = error_chain(error.as_ref());
                 tracing::error!(reason = message, "failed to write a scheduled snapshot");
                 context.health.record_snapshot_failure(message);
                 let wait_ms = maintenance.snapshot_every_ms.min(MAX_RETRY_DELAY_MS);
-                last_ms =
+                // Backdate the last snapshot, so that the next one is due after `wait_ms`.
+                last_snapshot_ms =
                     now_ms.saturating_sub(maintenance.snapshot_every_ms).saturating_add(wait_ms);
             }
         }
@@ -103,10 +105,10 @@ fn list_snapshots(dir: &Path) -> Vec<String> {
 fn remove_temp_files(dir: &Path) {
     for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let final_path = entry.path().with_extension(FILE_SUFFIX.trim_start_matches('.'));
-        let name =
+        let timestamp_ms =
             final_path.file_name().and_then(|name| name.to_str()).and_then(parse_timestamp_ms);
         let is_temp_snapshot =
-            entry.path().extension().is_some_and(|ext| ext == "tmp") && name.is_some();
+            entry.path().extension().is_some_and(|ext| ext == "tmp") && timestamp_ms.is_some();
         if is_temp_snapshot && let Err(error) = fs::remove_file(entry.path()) {
             tracing::warn!(path = %entry.path().display(), %error, "cannot remove an unfinished snapshot");
         }
@@ -123,11 +125,11 @@ fn newest_timestamp_ms(dir: &Path, now_ms: u64) -> u64 {
         .unwrap_or(0)
 }
 
-/// Returns the snapshots to delete so that `keep` remain, including the one that was just written. Snapshots with a
-/// timestamp in the future, written under a wrong clock, count as the oldest.
-fn snapshots_to_prune(mut names: Vec<String>, keep: usize, now_ms: u64) -> Vec<String> {
+/// Returns the snapshots to delete so that `keep_count` remain, including the one that was just written. Snapshots with
+/// a timestamp in the future, written under a wrong clock, count as the oldest.
+fn snapshots_to_prune(mut names: Vec<String>, keep_count: usize, now_ms: u64) -> Vec<String> {
     names.sort_by_key(|name| parse_timestamp_ms(name).filter(|at| *at <= now_ms));
-    names.truncate(names.len().saturating_sub(keep.max(1)));
+    names.truncate(names.len().saturating_sub(keep_count.max(1)));
     names
 }
 
@@ -135,7 +137,7 @@ fn write_and_prune(
     dir: &Path,
     view: &StateView,
     now_ms: u64,
-    keep: usize,
+    keep_count: usize,
 ) -> anyhow::Result<PathBuf> {
     fs::DirBuilder::new()
         .recursive(true)
@@ -153,7 +155,7 @@ fn write_and_prune(
         return Err(error);
     }
     fs_util::sync_dir(dir)?;
-    for old in snapshots_to_prune(list_snapshots(dir), keep, now_ms) {
+    for old in snapshots_to_prune(list_snapshots(dir), keep_count, now_ms) {
         let old = dir.join(old);
         fs::remove_file(&old).with_context(|| format!("cannot remove {}", old.display()))?;
     }

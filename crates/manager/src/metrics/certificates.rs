@@ -7,16 +7,16 @@ use cluster_model::State;
 
 use super::ms_to_seconds;
 
-pub(super) fn write(text: &mut Exposition, state: &State, date_ms: u64) {
+pub(super) fn write(page: &mut Exposition, state: &State, now_ms: u64) {
     let routes = state.routes().map(|(route, _)| route).filter(|route| route.is_https());
     let hosts: BTreeSet<&str> = routes.map(|route| route.host.as_str()).collect();
     for host in hosts {
-        let serving = state.certificates().served_certificate(host);
-        text.add(super::ROUTE_CERTIFICATE_MISSING, &[host], serving.is_none().into());
-        if let Some((_, certificate)) = serving {
-            let remaining_s = ms_to_seconds(certificate.not_after_ms) - ms_to_seconds(date_ms);
-            text.add(super::ROUTE_CERTIFICATE_EXPIRES, &[host], remaining_s.floor());
-            text.add(
+        let served = state.certificates().served_certificate(host);
+        page.add(super::ROUTE_CERTIFICATE_MISSING, &[host], served.is_none().into());
+        if let Some((_, certificate)) = served {
+            let remaining_s = ms_to_seconds(certificate.not_after_ms) - ms_to_seconds(now_ms);
+            page.add(super::ROUTE_CERTIFICATE_EXPIRES, &[host], remaining_s.floor());
+            page.add(
                 super::ROUTE_CERTIFICATE_LIFETIME,
                 &[host],
                 ms_to_seconds(certificate.lifetime_ms()),

@@ -29,14 +29,16 @@ impl FailureCounters {
         let tasks = changes.tasks.iter().filter_map(|change| new.task(change.task));
         for task in tasks.filter(|task| task.status.state.is_terminal()) {
             let Some(service) = new.service(task.service) else { continue };
-            let owner = service.parent.unwrap_or(service.id);
-            // The first state is compared with an empty one. The failures in it are old and must not be counted.
-            let is_tracked = old.service(owner).is_some() && new.service(owner).is_some();
+            let top_level_id = service.parent.unwrap_or(service.id);
+            // For the first state that a manager sees, `old` is empty. The failures in that state happened earlier and
+            // must not be counted.
+            let is_tracked =
+                old.service(top_level_id).is_some() && new.service(top_level_id).is_some();
             let was_terminal =
                 old.task(task.id).is_some_and(|previous| previous.status.state.is_terminal());
             if is_tracked && !was_terminal && has_failed(service, task) {
                 *counters
-                    .entry(owner)
+                    .entry(top_level_id)
                     .or_default()
                     .entry(FailureCause::from_task(task))
                     .or_default() += 1;
@@ -46,12 +48,12 @@ impl FailureCounters {
 
     /// Writes the counters, including zeros: Prometheus' `increase()` would miss the first failure of a series that
     /// starts at 1.
-    pub(super) fn write(&self, text: &mut Exposition, state: &State) {
+    pub(super) fn write(&self, page: &mut Exposition, state: &State) {
         for service in top_level_services(state) {
             let counts = lock(&self.0).get(&service.id).cloned().unwrap_or_default();
             for cause in FailureCause::ALL {
                 let count = counts.get(&cause).copied().unwrap_or(0);
-                text.add(super::TASK_FAILURES, &[&service.spec.name, cause.label()], count as f64);
+                page.add(super::TASK_FAILURES, &[&service.spec.name, cause.label()], count as f64);
             }
         }
     }

@@ -49,10 +49,10 @@ where
         let response = self.inner.call(request);
         let Some(rpc) = rpc else { return Either::Right(response) };
         let registry = self.registry.clone();
-        let count = move |response: &Response<A>| {
+        let count_response = move |response: &Response<A>| {
             registry.counter(REQUESTS, &[rpc, code_label(response.headers())]).add(1);
         };
-        Either::Left(response.inspect_ok(count).boxed())
+        Either::Left(response.inspect_ok(count_response).boxed())
     }
 }
 

@@ -52,6 +52,7 @@ impl MetricsFixture {
         );
     }
 
+    /// Advances the clock, and runs enough planning passes for the state to settle.
     fn advance(&mut self, seconds: u64) {
         self.now_ms += seconds * 1000;
         for _ in 0..4 {
@@ -78,6 +79,7 @@ impl MetricsFixture {
         self.advance(60);
     }
 
+    /// Returns the failure counters for the causes out of memory, unhealthy, start failed and exited.
     fn failure_counts(&self) -> [f64; 4] {
         let mut text = Exposition::default();
         self.counters.write(&mut text, &self.state);
@@ -86,6 +88,7 @@ impl MetricsFixture {
         })
     }
 
+    /// Returns the job's metrics: the time of the last success, whether it failed, and whether it is overdue.
     fn job_metrics(&self) -> [Option<f64>; 3] {
         let mut text = Exposition::default();
         jobs::write(&mut text, &self.state, self.now_ms);
@@ -125,7 +128,8 @@ fn names_are_unique_and_have_prefix_and_unit() {
     assert_eq!(cluster_daemon::metrics::lint_metrics("cluster_", &all), Vec::<String>::new());
 }
 
-/// The rules' own tests supply their input series, so they cannot detect a misspelt or renamed metric.
+/// The unit tests of the Prometheus rules supply their own input series, so they cannot detect a misspelt or renamed
+/// metric.
 #[test]
 fn rules_use_only_declared_metrics() {
     let declared = ALL.iter().chain(cluster_raft::metrics::ALL).map(|metric| metric.name);
@@ -194,13 +198,13 @@ fn unmeasured_volume_reports_replication_lag_and_failed_backup() {
     let mut volume = fixture.state.volume("db").unwrap().clone();
     (volume.spec.protection.second_copy, volume.spec.protection.backup_every_ms) = (true, 20_000);
     let late = CopyState::Late { as_of_ms: Some(60_000) };
-    let second =
+    let copy_json =
         serde_json::json!({ "node": NODE, "epoch": 2, "ticket": 1, "state": late, "since_ms": 1 });
-    let second: SecondCopy = serde_json::from_value(second).unwrap();
-    let mut part = Part { written: true, second: Some(second), ..Part::new(NODE, 1) };
+    let second_copy: SecondCopy = serde_json::from_value(copy_json).unwrap();
+    let mut part = Part { written: true, second: Some(second_copy), ..Part::new(NODE, 1) };
     part.backups.last =
         Some(BackupRecord { id: "a".into(), at_ms: 10_000, bytes: 1, method: BackupMethod::Dump });
-    part.backups.backed_up =
+    part.backups.last_attempt =
         Some(OperationOutcome { ticket: 1, at_ms: 90_000, error: Some("full".into()) });
     volume.parts.insert("1".parse().unwrap(), part);
 

@@ -10,39 +10,40 @@ use super::ms_to_seconds;
 use crate::dispatch::volumes::PartMeasurements;
 
 pub(super) fn write(
-    text: &mut Exposition,
+    page: &mut Exposition,
     state: &State,
-    measured: &PartMeasurements,
+    measurements: &PartMeasurements,
     now_ms: u64,
 ) {
     for (name, volume) in state.volumes() {
-        write_volume(text, state, (name, volume), measured, now_ms);
+        write_volume(page, state, (name, volume), measurements, now_ms);
     }
     let settings = state.data_settings();
     if !settings.backup_to.is_empty() {
-        text.add(super::STATE_BACKUP_FAILED, &[], settings.state_backup_error.is_some().into());
+        page.add(super::STATE_BACKUP_FAILED, &[], settings.state_backup_error.is_some().into());
         if let at_ms @ 1.. = settings.state_backup_at_ms {
-            text.add(super::STATE_BACKUP_AGE, &[], ms_to_seconds(now_ms.saturating_sub(at_ms)));
+            page.add(super::STATE_BACKUP_AGE, &[], ms_to_seconds(now_ms.saturating_sub(at_ms)));
         }
     }
 }
 
 pub(super) fn write_volume(
-    text: &mut Exposition,
+    page: &mut Exposition,
     state: &State,
     (name, volume): (&str, &Volume),
-    measured: &PartMeasurements,
+    measurements: &PartMeasurements,
     now_ms: u64,
 ) {
     let protection = &volume.spec.protection;
-    let failed = |outcome: &Option<OperationOutcome>| {
+    let failure_gauge = |outcome: &Option<OperationOutcome>| {
         outcome.as_ref().map(|result| result.error.is_some().into())
     };
     for (part_name, part) in &volume.parts {
-        let measurement = |epoch| measured.get(&(name.to_owned(), *part_name, epoch));
-        let space = measurement(part.epoch).filter(|usage| usage.size_bytes > 0);
-        let lag_ms = part.second.as_ref().and_then(|second| {
-            measurement(second.epoch).and_then(|usage| usage.age_ms).or(match second.state {
+        // The epoch identifies one copy of the part: the primary or its second copy.
+        let usage_at_epoch = |epoch| measurements.get(&(name.to_owned(), *part_name, epoch));
+        let space = usage_at_epoch(part.epoch).filter(|usage| usage.size_bytes > 0);
+        let lag_ms = part.second.as_ref().and_then(|copy| {
+            usage_at_epoch(copy.epoch).and_then(|usage| usage.age_ms).or(match copy.state {
                 CopyState::Late { as_of_ms } => as_of_ms.map(|at_ms| now_ms.saturating_sub(at_ms)),
                 CopyState::Filling | CopyState::Current => None,
             })
@@ -61,10 +62,10 @@ pub(super) fn write_volume(
             (super::REPLICATION_LAG, lag_ms.map(ms_to_seconds)),
             (super::BACKUP_AGE, backup_age_ms.map(ms_to_seconds)),
             (super::BACKUP_OVERDUE, overdue.map(f64::from)),
-            (super::BACKUP_FAILED, failed(&backups.backed_up)),
-            (super::BACKUP_CHECK_FAILED, failed(&backups.checked)),
+            (super::BACKUP_FAILED, failure_gauge(&backups.last_attempt)),
+            (super::BACKUP_CHECK_FAILED, failure_gauge(&backups.last_check)),
         ] {
-            value.into_iter().for_each(|value| text.add(metric, &[name, &label], value));
+            value.into_iter().for_each(|value| page.add(metric, &[name, &label], value));
         }
     }
 }

@@ -14,7 +14,8 @@ pub struct ServiceUsageTotal {
     pub in_use: Option<InUse>,
     /// Number of running tasks that the total does not include.
     pub unmeasured_tasks: u32,
-    /// Whether a worker with running tasks has no report at all. If not, the unmeasured tasks have only just started.
+    /// Whether a worker with running tasks has no report at all. If this is false, any unmeasured tasks have only just
+    /// started.
     pub has_missing_reports: bool,
 }
 
@@ -29,8 +30,8 @@ pub fn tasks_with_launches<'a>(
     state: &'a State,
     service: &'a Service,
 ) -> impl Iterator<Item = &'a Task> {
-    let family = std::iter::once(service).chain(state.launched_jobs(service.id));
-    family.flat_map(|member| state.tasks_of_service(member.id))
+    let services = std::iter::once(service).chain(state.launched_jobs(service.id));
+    services.flat_map(|service| state.tasks_of_service(service.id))
 }
 
 /// Returns the task's node if its container is running.
@@ -40,26 +41,28 @@ pub fn running_node(task: &Task) -> Option<NodeId> {
 
 impl ClusterUsage {
     pub fn for_service(&self, state: &State, service: &Service) -> ServiceUsageTotal {
-        let mut running: BTreeMap<(NodeId, ServiceId), u32> = BTreeMap::new();
+        let mut running_counts: BTreeMap<(NodeId, ServiceId), u32> = BTreeMap::new();
         for task in tasks_with_launches(state, service) {
             if let Some(node) = running_node(task) {
-                *running.entry((node, task.service)).or_default() += 1;
+                *running_counts.entry((node, task.service)).or_default() += 1;
             }
         }
-        let mut sum = ServiceUsageTotal::default();
-        for ((node, service), count) in running {
+        let mut total = ServiceUsageTotal::default();
+        for ((node, service_id), count) in running_counts {
             let usage = self.for_node(node);
-            sum.has_missing_reports |= usage.is_none();
-            let entry = usage.and_then(|usage| {
-                let index = usage.services.binary_search_by_key(&service.0, |sum| sum.id).ok()?;
+            total.has_missing_reports |= usage.is_none();
+            let reported = usage.and_then(|usage| {
+                let index =
+                    usage.services.binary_search_by_key(&service_id.0, |sum| sum.id).ok()?;
                 Some((usage.services[index].count, usage.services[index].in_use?))
             });
-            sum.unmeasured_tasks += count.saturating_sub(entry.map_or(0, |(measured, _)| measured));
-            if let Some((_, in_use)) = entry {
-                cluster_wire::usage::add(sum.in_use.get_or_insert_default(), &in_use);
+            total.unmeasured_tasks +=
+                count.saturating_sub(reported.map_or(0, |(task_count, _)| task_count));
+            if let Some((_, in_use)) = reported {
+                cluster_wire::usage::add(total.in_use.get_or_insert_default(), &in_use);
             }
         }
-        sum
+        total
     }
 
     pub fn for_task(&self, task: &Task) -> Option<InUse> {

@@ -21,16 +21,16 @@ pub fn failures_in_last_hour<'a>(
     let Some(latest) = failed.iter().max_by_key(|task| task.status.at_ms) else {
         return Failures::default();
     };
-    let mut first_of_slot = BTreeMap::new();
+    let mut oldest_by_slot = BTreeMap::new();
     for task in &failed {
-        let first = first_of_slot.entry((task.service, task.slot)).or_insert(task);
-        if task.created_at_ms < first.created_at_ms {
-            *first = task;
+        let oldest = oldest_by_slot.entry((task.service, task.slot)).or_insert(task);
+        if task.created_at_ms < oldest.created_at_ms {
+            *oldest = task;
         }
     }
     // If the oldest failed task of a slot was itself a restart within the hour, an earlier failure is no longer in the
-    // state.
-    let more = first_of_slot
+    // state. `more` then indicates that the count is only a lower bound.
+    let more = oldest_by_slot
         .values()
         .any(|oldest| oldest.restarts > 0 && oldest.created_at_ms >= since_ms);
     Failures { count: failed.len() as u32, more, cause: describe_cause(latest) }

@@ -58,15 +58,16 @@ fn usage_response(node: u64, age_ms: u64, count: u32, memory_bytes: u64) -> Coll
 #[test]
 fn newest_report_wins_and_missing_reports_are_flagged() {
     let (state, mut usage) = (test_state(), ClusterUsage::default());
-    let sum = |usage: &ClusterUsage| {
+    // Returns the memory in use, the number of unmeasured tasks, and whether a worker's report is missing.
+    let web_totals = |usage: &ClusterUsage| {
         let sum = usage.for_service(&state, web_service(&state));
         (sum.in_use.map(|total| total.memory_bytes), sum.unmeasured_tasks, sum.has_missing_reports)
     };
-    assert_eq!(sum(&usage), (None, 4, true));
+    assert_eq!(web_totals(&usage), (None, 4, true));
     for (age_ms, memory_bytes) in [(9000, 1), (100, 20), (5000, 300)] {
         usage.merge(usage_response(1, age_ms, 2, memory_bytes));
     }
-    assert_eq!(sum(&usage), (Some(20), 2, true));
+    assert_eq!(web_totals(&usage), (Some(20), 2, true));
     let text = render(&state, &usage);
     assert!(text.contains("cluster_node_memory_bytes{node=\"w1\"} 20\n"), "{text}");
     assert!(text.contains("cluster_node_cpu_ratio{node=\"w1\"} 0.25\n"), "{text}");
@@ -74,7 +75,7 @@ fn newest_report_wins_and_missing_reports_are_flagged() {
     assert!(!text.contains("memory_bytes{node=\"w2\"}") && !text.contains("service_memory"));
 
     usage.merge(usage_response(2, 0, 1, 4000));
-    assert_eq!(sum(&usage), (Some(4020), 1, false));
+    assert_eq!(web_totals(&usage), (Some(4020), 1, false));
     let text = render(&state, &usage);
     assert!(text.contains("cluster_service_memory_bytes{service=\"web\"} 4020\n"), "{text}");
     assert!(text.contains("cluster_service_tasks{service=\"web\",state=\"ready\"} 4\n"), "{text}");

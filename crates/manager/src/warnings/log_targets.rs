@@ -28,14 +28,15 @@ impl LogLossTracker {
     pub fn update(&mut self, state: &State, reports: &ReportsByNode, now_ms: u64) {
         let targets = &state.monitoring().log_targets;
         for (name, target) in targets {
-            let mut has_lost = !self.is_initialized
+            // The first update has no earlier counters to compare with, so an open alert counts as a new loss.
+            let mut has_new_loss = !self.is_initialized
                 && carry_over_warning(state, Kind::LogLinesLost, name).is_some();
             for (node, progress) in progress_by_node(reports, target.id) {
                 let count = progress.lost_lines.saturating_add(progress.uncounted_gaps);
                 let previous = self.counters.insert((target.id, node.clone()), count);
-                has_lost |= previous.is_some_and(|previous| count > previous);
+                has_new_loss |= previous.is_some_and(|previous| count > previous);
             }
-            if has_lost {
+            if has_new_loss {
                 self.last_loss_ms.insert(target.id, now_ms);
             }
         }
@@ -50,16 +51,16 @@ fn progress_by_node(
     reports: &ReportsByNode,
     id: u64,
 ) -> impl Iterator<Item = (&String, &LogProgress)> {
-    reports.iter().filter_map(move |(node, entry)| {
-        Some((node, entry.targets.iter().find(|entry| entry.id == id)?))
+    reports.iter().filter_map(move |(node, report)| {
+        Some((node, report.targets.iter().find(|entry| entry.id == id)?))
     })
 }
 
 pub(super) fn warnings(state: &State, measurements: &WorkerMeasurements) -> Vec<ClusterWarning> {
-    let (targets, mut found) = (&state.monitoring().log_targets, Vec::new());
+    let (targets, mut warnings) = (&state.monitoring().log_targets, Vec::new());
     for (name, target) in targets {
         let reports = || progress_by_node(&measurements.log_reports, target.id);
-        let mut failing = reports().filter(|(_, entry)| !entry.error.is_empty());
+        let mut failing = reports().filter(|(_, progress)| !progress.error.is_empty());
         let failure_warning = match failing.next() {
             Some((node, LogProgress { error, .. })) => {
                 let nodes = match failing.count() {
@@ -81,22 +82,22 @@ pub(super) fn warnings(state: &State, measurements: &WorkerMeasurements) -> Vec<
                 ClusterWarning::new(Kind::LogLinesLost, name, text)
             });
         for warning in failure_warning.into_iter().chain(loss_warning) {
-            let forwarded = state.services().filter(|service| {
+            let selected_services = state.services().filter(|service| {
                 !service.removed
                     && target
                         .spec
                         .filter
                         .selects(&service.spec.name, service.stack_name().unwrap_or_default())
             });
-            found.push(ClusterWarning {
-                services: forwarded.map(|service| service.spec.name.clone()).collect(),
+            warnings.push(ClusterWarning {
+                services: selected_services.map(|service| service.spec.name.clone()).collect(),
                 ..warning
             });
         }
     }
     if !targets.is_empty() && !nodes_without_log_forwarding(state).is_empty() {
         let text = "workers of an earlier release forward no logs; see `clusterctl log-target ls`";
-        found.push(ClusterWarning::new(Kind::LogForwardingOutdated, "", text));
+        warnings.push(ClusterWarning::new(Kind::LogForwardingOutdated, "", text));
     }
-    found
+    warnings
 }

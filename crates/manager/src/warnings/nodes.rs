@@ -21,6 +21,7 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
             let text =
                 format!("is no longer in the group and still listed; finish with {remove_command}");
             warn(Kind::ManagerLeaving, &text);
+        // `heard` means reachable, and `silent_ms` is the time for which the manager has been unreachable.
         } else if !manager.heard && manager.silent_ms > 0 {
             let seconds = manager.silent_ms / 1000;
             let text = format!(
@@ -44,7 +45,7 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
 
 pub(super) fn manager_warnings(state: &State, manager: &ManagerStatus) -> Vec<ClusterWarning> {
     let name = &manager.name;
-    let mut found =
+    let mut warnings =
         vec![space::disk_warning(state, Kind::ManagerDiskAlmostFull, name, manager.disk)];
     // The version is unknown until the manager has reported to this leader.
     if manager.version.is_empty() {
@@ -53,15 +54,19 @@ pub(super) fn manager_warnings(state: &State, manager: &ManagerStatus) -> Vec<Cl
             Kind::ManagerPanicked,
             Kind::ManagerSnapshotFailed,
         ];
-        found.extend(kinds.map(|kind| carry_over_warning(state, kind, name)));
+        warnings.extend(kinds.map(|kind| carry_over_warning(state, kind, name)));
     }
-    let overdue = manager.overdue_certificate_not_after;
-    found.push(overdue.map(|at| not_renewed_warning(Kind::ManagerCertificateNotRenewed, name, at)));
-    found.push(
+    let overdue_not_after = manager.overdue_certificate_not_after;
+    warnings.push(
+        overdue_not_after.map(|not_after| {
+            not_renewed_warning(Kind::ManagerCertificateNotRenewed, name, not_after)
+        }),
+    );
+    warnings.push(
         (!manager.panic.is_empty())
             .then(|| panic_warning(Kind::ManagerPanicked, name, &manager.panic)),
     );
-    found.into_iter().flatten().collect()
+    warnings.into_iter().flatten().collect()
 }
 
 pub(super) fn worker_warnings(
@@ -82,11 +87,11 @@ pub(super) fn worker_warnings(
         let kinds = kinds.into_iter().filter(|_| !is_drained);
         return kinds.filter_map(|kind| carry_over_warning(state, kind, name)).collect();
     }
-    let unhealthy = node.description.unhealthy_reason().filter(|_| !is_drained);
-    let panic = NoticeKind::Panic.find(&node.description.notices);
+    let unhealthy_reason = node.description.unhealthy_reason().filter(|_| !is_drained);
+    let panic_location = NoticeKind::Panic.find(&node.description.notices);
     let certificate_kind = Kind::NodeCertificateNotRenewed;
-    let found = [
-        unhealthy.map(|reason| {
+    let warnings = [
+        unhealthy_reason.map(|reason| {
             ClusterWarning::new(
                 Kind::NodeUnhealthy,
                 name,
@@ -102,12 +107,12 @@ pub(super) fn worker_warnings(
         match usage {
             Some(usage) => usage
                 .overdue_certificate_not_after
-                .map(|at| not_renewed_warning(certificate_kind, name, at)),
+                .map(|not_after| not_renewed_warning(certificate_kind, name, not_after)),
             None => carry_over_warning(state, certificate_kind, name),
         },
-        panic.map(|location| panic_warning(Kind::NodePanicked, name, location)),
+        panic_location.map(|location| panic_warning(Kind::NodePanicked, name, location)),
     ];
-    found.into_iter().flatten().collect()
+    warnings.into_iter().flatten().collect()
 }
 
 fn not_renewed_warning(kind: Kind, name: &str, not_after: u64) -> ClusterWarning {

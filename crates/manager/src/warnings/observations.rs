@@ -1,4 +1,4 @@
-//! Collects the inputs for the evaluation of warnings that are not part of the replicated state.
+//! Collects the inputs that the evaluation of warnings needs in addition to the replicated state.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

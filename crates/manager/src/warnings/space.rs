@@ -25,20 +25,23 @@ pub(super) fn disk_warning(
     name: &str,
     disk: Option<pb::DiskSpace>,
 ) -> Option<ClusterWarning> {
-    let open = carry_over_warning(state, kind, name);
-    let Some(pb::DiskSpace { free_bytes, size_bytes }) = disk else { return open };
-    let usage =
-        describe_high_usage(size_bytes.saturating_sub(free_bytes), size_bytes, open.is_some())?;
+    let open_warning = carry_over_warning(state, kind, name);
+    let Some(pb::DiskSpace { free_bytes, size_bytes }) = disk else { return open_warning };
+    let usage = describe_high_usage(
+        size_bytes.saturating_sub(free_bytes),
+        size_bytes,
+        open_warning.is_some(),
+    )?;
     let text =
         format!("the data disk of {} {usage}; free some space or enlarge it", kind.object(name));
     Some(ClusterWarning::new(kind, name, text))
 }
 
 pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<ClusterWarning> {
-    let (name, mut found) = (&volume.name, Vec::new());
+    let (name, mut warnings) = (&volume.name, Vec::new());
     let has_open_alert = carry_over_warning(state, Kind::VolumeAlmostFull, name).is_some();
     for part in &volume.parts {
-        let mut warn = |kind, text: String| found.push(part_warning(volume, part, kind, &text));
+        let mut warn = |kind, text: String| warnings.push(part_warning(volume, part, kind, &text));
         if let Some(usage) = part
             .used_bytes
             .and_then(|used| describe_high_usage(used, part.size_bytes, has_open_alert))
@@ -46,6 +49,7 @@ pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<Cluster
             let advice = format!("`clusterctl volume update {name} --size SIZE` enlarges it");
             warn(Kind::VolumeAlmostFull, format!("{usage}; {advice}"));
         }
+        // `lacks_room` is the reason why a resize is pending, and `trouble` is the error of the last move or import.
         if !part.lacks_room.is_empty() {
             warn(Kind::VolumeNotResized, format!("has not grown yet: {}", part.lacks_room));
         }
@@ -54,18 +58,19 @@ pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<Cluster
             warn(Kind::VolumeMoveFailed, format!("its {operation} failed: {}", part.trouble));
         }
     }
-    // An idle part (node-local instance of a volume) may be unmounted and is then never measured, so it does not count
-    // as unknown.
-    let is_unknown =
+    // An idle part (node-local instance of a volume) may be unmounted and is then never measured, so its missing
+    // measurement does not keep an alert open.
+    let is_unmeasured =
         |part: &pb::VolumePart| part.used_bytes.is_none() && (part.tasks > 0 || part.node_down);
-    if volume.parts.iter().any(is_unknown) {
+    if volume.parts.iter().any(is_unmeasured) {
         for kind in [Kind::VolumeAlmostFull, Kind::VolumeNotResized] {
-            let open = carry_over_warning(state, kind, name)
-                .filter(|_| found.iter().all(|warning| warning.kind != kind));
-            found.extend(
-                open.map(|warning| ClusterWarning { services: volume.services.clone(), ..warning }),
+            let open_warning = carry_over_warning(state, kind, name)
+                .filter(|_| warnings.iter().all(|warning| warning.kind != kind));
+            warnings.extend(
+                open_warning
+                    .map(|warning| ClusterWarning { services: volume.services.clone(), ..warning }),
             );
         }
     }
-    found
+    warnings
 }

@@ -20,8 +20,8 @@ fn disk_with_usage(percent: u64) -> Option<pb::DiskSpace> {
     100u64.checked_sub(percent).map(|free_bytes| pb::DiskSpace { free_bytes, size_bytes: 100 })
 }
 
-fn failed_outcome(on: bool) -> Option<pb::WorkOutcome> {
-    on.then(|| pb::WorkOutcome { error: "no space".into(), ..Default::default() })
+fn failed_outcome(failed: bool) -> Option<pb::WorkOutcome> {
+    failed.then(|| pb::WorkOutcome { error: "no space".into(), ..Default::default() })
 }
 
 /// Makes a task keep running instead of completing.
@@ -37,19 +37,22 @@ fn phases_and_kinds(messages: &[AlertMessage]) -> Vec<(AlertPhase, Option<W>)> {
 }
 
 /// Causes or repairs the problem behind a warning, and returns the resulting notifications.
-fn toggle_warning(fixture: &mut AlertFixture, kind: W, on: bool) -> Vec<AlertMessage> {
-    warning_toggle(kind)(fixture, on);
+fn toggle_warning(fixture: &mut AlertFixture, kind: W, active: bool) -> Vec<AlertMessage> {
+    warning_toggle(kind)(fixture, active);
     fixture.run_for_seconds(90)
 }
 
 #[test]
 fn open_warning_does_not_hide_another_about_the_same_object() {
     let mut f = AlertFixture::new(&[]);
-    for (on, phase) in [(true, Began), (false, Ended)] {
+    for (active, phase) in [(true, Began), (false, Ended)] {
         for kind in
             [W::SecondCopyMissing, W::BackupFailed, W::ManagerOverloaded, W::ManagerSnapshotFailed]
         {
-            assert_eq!(phases_and_kinds(&toggle_warning(&mut f, kind, on)), [(phase, Some(kind))]);
+            assert_eq!(
+                phases_and_kinds(&toggle_warning(&mut f, kind, active)),
+                [(phase, Some(kind))]
+            );
         }
     }
 }
@@ -130,19 +133,19 @@ fn outage_continues_while_route_port_is_closed() {
 }
 
 #[test]
-fn outage_without_routes_ends_when_ports_listen_as_before() {
+fn outage_without_routes_ends_when_ports_recover() {
     let ready: fn(&Task, &mut StatusReport) =
         |_, report| (report.state, report.ready) = (ObservedState::Running, true);
     let not_ready: fn(&Task, &mut StatusReport) =
         |_, report| (report.state, report.ready) = (ObservedState::Running, false);
-    let closed: fn(&Task, &mut StatusReport) = |_, report| {
+    let port_closed: fn(&Task, &mut StatusReport) = |_, report| {
         (report.state, report.ready) = (ObservedState::Running, true);
         report.message = Some("port 80 is published, but nothing listens".into());
     };
-    for (before, stays_down) in [(ready, true), (closed, false)] {
+    for (initial_report, stays_down) in [(ready, true), (port_closed, false)] {
         let mut f = AlertFixture::new(&[]);
         f.create_routed_service(ServiceId(9), testing::service("api", 1), Vec::new());
-        let is_down = [before, not_ready, closed, ready].map(|fault| {
+        let is_down = [initial_report, not_ready, port_closed, ready].map(|fault| {
             f.fault = Some(fault);
             f.run_for_seconds(900);
             f.state.monitoring().alerts.troubles.contains_key(&AlertKind::ServiceDown.key("api"))
@@ -196,7 +199,7 @@ fn space_warnings_neither_flap_nor_resolve_without_measurement() {
 }
 
 #[test]
-fn warning_survives_node_loss_and_resolution_quotes_it() {
+fn warning_survives_node_loss_and_is_quoted_on_resolve() {
     let mut f = AlertFixture::new(&[]);
     toggle_warning(&mut f, W::NodeUnhealthy, true);
     f.set_unreachable(5, true);
@@ -207,19 +210,20 @@ fn warning_survives_node_loss_and_resolution_quotes_it() {
 }
 
 #[test]
-fn alert_from_0_3_continues_without_hiding_others() {
+fn legacy_alert_continues_without_hiding_others() {
     let mut f = AlertFixture::new(&[]);
     let began = toggle_warning(&mut f, W::SecondCopyMissing, true);
     let alerts = &f.state.monitoring().alerts;
     let (key, open) = alerts.troubles.first_key_value().unwrap();
+    // Replace the open alert with one as release 0.3 stored it, whose object does not include the warning's kind.
     let old_alerts = vec![Alert { object: "volume db".into(), ..(**open).clone() }];
-    let record = AlertUpdate {
+    let update = AlertUpdate {
         version: alerts.version,
         ended: vec![key.clone()],
         troubles: old_alerts,
         ..AlertUpdate::default()
     };
-    f.change_alerts(AlertChange::Record(Box::new(record)));
+    f.change_alerts(AlertChange::Record(Box::new(update)));
     f.evaluator = AlertEvaluator::default();
     assert_eq!(
         phases_and_kinds(&toggle_warning(&mut f, W::BackupFailed, true)),

@@ -26,8 +26,8 @@ async fn service_crud_returns_specific_error_codes() {
 
     let get = |service: &str| pb::GetServiceRequest { service: service.into(), stale: false };
     assert_eq!(expect_error(api.get_service(get("nothing")).await).0, Code::NotFound);
-    for text in ["web", &web.id, &web.id[..6]] {
-        let response = api.get_service(get(text)).await.unwrap().into_inner();
+    for reference in ["web", &web.id, &web.id[..6]] {
+        let response = api.get_service(get(reference)).await.unwrap().into_inner();
         assert_eq!(response.service.unwrap().id, web.id);
         assert!(response.index >= web.version);
     }
@@ -39,11 +39,12 @@ async fn service_crud_returns_specific_error_codes() {
         remove_tasks: Vec::new(),
         ..Default::default()
     };
-    let newer = api.update_service(update(web.version, spec("web", 3, 8080))).await.unwrap();
-    let newer = newer.into_inner().version;
+    let updated = api.update_service(update(web.version, spec("web", 3, 8080))).await.unwrap();
+    let new_version = updated.into_inner().version;
     let stale = expect_error(api.update_service(update(web.version, spec("web", 4, 8080))).await);
     assert_eq!(stale.0, Code::VersionMoved);
-    let renamed = expect_error(api.update_service(update(newer, spec("site", 3, 8080))).await);
+    let renamed =
+        expect_error(api.update_service(update(new_version, spec("site", 3, 8080))).await);
     assert_eq!(renamed.0, Code::Immutable);
 
     let (code, message) = expect_error(api.get_service(get(&web.id[..5])).await);
@@ -53,11 +54,12 @@ async fn service_crud_returns_specific_error_codes() {
         "{message}"
     );
 
-    // Both requests may still find the service. The loser must get the same error as a later request would.
+    // Two concurrent removals may both find the service. The one that loses the race must get the same error as a later
+    // request would.
     let remove = pb::RemoveServiceRequest { service: "web".into(), version: None };
-    let mut other = api.clone();
+    let mut other_api = api.clone();
     let both =
-        tokio::join!(api.remove_service(remove.clone()), other.remove_service(remove.clone()));
+        tokio::join!(api.remove_service(remove.clone()), other_api.remove_service(remove.clone()));
     let (removed, rejected) = match both {
         (Ok(removed), rejected) | (rejected, Ok(removed)) => (removed, rejected),
         neither => panic!("{neither:?}"),
@@ -112,23 +114,23 @@ async fn lists_are_paginated() {
     }
     assert_eq!((names.join(""), pages), ("abcde".into(), 3));
 
-    let all = eventually("the tasks", async || {
+    let all_tasks = eventually("the tasks", async || {
         let request = pb::ListTasksRequest::default();
         let tasks = cluster.control(0).list_tasks(request).await.unwrap().into_inner().tasks;
         (tasks.len() == 10).then_some(tasks)
     });
-    let all: Vec<String> = all.await.into_iter().map(|task| task.id).collect();
-    let (mut seen, mut after) = (Vec::new(), String::new());
+    let all_ids: Vec<String> = all_tasks.await.into_iter().map(|task| task.id).collect();
+    let (mut paged_ids, mut after) = (Vec::new(), String::new());
     loop {
         let request = pb::ListTasksRequest { after, limit: 3, ..Default::default() };
         let page = api.list_tasks(request).await.unwrap().into_inner();
-        seen.extend(page.tasks.into_iter().map(|task| task.id));
+        paged_ids.extend(page.tasks.into_iter().map(|task| task.id));
         after = page.next;
         if after.is_empty() {
             break;
         }
     }
-    assert_eq!(seen, all);
+    assert_eq!(paged_ids, all_ids);
     let request = pb::ListTasksRequest { after: "?".into(), ..Default::default() };
     assert_eq!(expect_error(api.list_tasks(request).await).0, Code::InvalidField);
 }
@@ -139,8 +141,8 @@ async fn watch_streams_changes_until_service_is_removed() {
     let worker = cluster.join_worker("worker-1").await;
     let mut session = worker.connect(&cluster.managers[0]).await;
     let id = cluster.create_service("web", 1, 0).await;
-    let watch = pb::WatchServiceRequest { service: "web".into() };
-    let mut watch = cluster.control(0).watch_service(watch).await.unwrap().into_inner();
+    let request = pb::WatchServiceRequest { service: "web".into() };
+    let mut watch = cluster.control(0).watch_service(request).await.unwrap().into_inner();
     session.run_tasks(1).await;
     let mut last_index = 0;
     loop {
@@ -170,8 +172,8 @@ async fn task_message_shows_wait_for_unreachable_node() {
     let create = pb::CreateServiceRequest { spec: Some(waiting_spec), ..Default::default() };
     let id = cluster.control(0).create_service(create).await.unwrap().into_inner().id;
     session.run_tasks(1).await;
-    let watch = pb::WatchServiceRequest { service: "web".into() };
-    let mut watch = cluster.control(0).watch_service(watch).await.unwrap().into_inner();
+    let request = pb::WatchServiceRequest { service: "web".into() };
+    let mut watch = cluster.control(0).watch_service(request).await.unwrap().into_inner();
     let mut wait_for_message = async |expected: &str| {
         loop {
             let update = watch.message().await.unwrap().expect("the watch should stay open");
@@ -301,16 +303,17 @@ async fn queued_service_is_explained_and_removable() {
     let volume = pb::CreateVolumeRequest { name: "data".into(), ..Default::default() };
     control.create_volume(volume).await.unwrap();
     let condition = pb::dependency::Condition::Healthy.into();
-    let after = vec![pb::Dependency { service: "db".into(), condition, ..Default::default() }];
+    let dependencies =
+        vec![pb::Dependency { service: "db".into(), condition, ..Default::default() }];
     let request = pb::CreateServiceRequest {
         spec: Some(types::ServiceSpec { name: "app".into(), ..crate::volumes::spec_with_volume() }),
-        after,
+        dependencies,
         ..Default::default()
     };
     let id = control.create_service(request).await.unwrap().into_inner().id;
 
-    let tasks = pb::ListTasksRequest { service: "app".into(), ..Default::default() };
-    let (code, message) = expect_error(control.list_tasks(tasks).await);
+    let list_request = pb::ListTasksRequest { service: "app".into(), ..Default::default() };
+    let (code, message) = expect_error(control.list_tasks(list_request).await);
     assert!(code == Code::NotFound && message.contains("it waits for db"), "{message}");
     let removed = control.remove_volume(pb::RemoveVolumeRequest { name: "data".into() }).await;
     assert_eq!(expect_error(removed).0, Code::VolumeInUse);

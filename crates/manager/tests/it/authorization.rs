@@ -23,17 +23,18 @@ async fn role_can_call_only_its_own_services() {
     let as_worker = channel(address, &worker.identity);
     let result = ControlClient::new(as_worker.clone()).list_services(list.clone()).await;
     assert_eq!(expect_error(result).0, Code::WrongRole);
-    let as_manager = peer::JoinGroupRequest { node_id: worker.id.clone(), ..Default::default() };
-    let result = PeerClient::new(as_worker).join_group(as_manager).await;
+    let join_group = peer::JoinGroupRequest { node_id: worker.id.clone(), ..Default::default() };
+    let result = PeerClient::new(as_worker).join_group(join_group).await;
     assert_eq!(expect_error(result).0, Code::WrongRole);
     let admin = channel(address, &cluster.admin_identity);
     let result = DispatcherClient::new(admin).session(tokio_stream::empty()).await;
     assert_eq!(expect_error(result).0, Code::WrongRole);
 
     let token: JoinToken = cluster.join_token("worker").await.parse().unwrap();
-    let anonymous = TlsClient::pinned(token.ca_digest).unwrap();
-    let anonymous = connect(address, &anonymous, &ChannelOptions::default()).await.unwrap();
-    let result = ControlClient::new(anonymous).list_services(list).await;
+    let anonymous_client = TlsClient::pinned(token.ca_digest).unwrap();
+    let anonymous_channel =
+        connect(address, &anonymous_client, &ChannelOptions::default()).await.unwrap();
+    let result = ControlClient::new(anonymous_channel).list_services(list).await;
     assert_eq!(expect_error(result).0, Code::NoCertificate);
 }
 
@@ -41,29 +42,33 @@ async fn role_can_call_only_its_own_services() {
 async fn join_validates_token_name_and_clock() {
     let cluster = TestCluster::new().await;
     let address = &cluster.managers[0].address;
-    let (worker, manager) =
+    let (worker_token, manager_token) =
         (cluster.join_token("worker").await, cluster.join_token("manager").await);
     let join_error = async |token: &str, role: &str, name: &str| {
         code_of(&join(address, token, role, name).await.expect_err("the join should be rejected"))
     };
-    assert_eq!(join_error(&manager, "worker", "w").await, Some(Code::WrongToken));
-    assert_eq!(join_error(&worker, "manager", "w").await, Some(Code::WrongToken));
-    assert_eq!(join_error(&worker, "admin", "w").await, Some(Code::InvalidField));
-    assert_eq!(join_error(&worker, "worker", "a b").await, Some(Code::InvalidField));
-    assert_eq!(join_error(&manager, "manager", "manager-1").await, Some(Code::NameTaken));
-    join(address, &worker, "worker", "w").await.unwrap();
-    assert_eq!(join_error(&worker, "worker", "w").await, Some(Code::NameTaken));
+    assert_eq!(join_error(&manager_token, "worker", "w").await, Some(Code::WrongToken));
+    assert_eq!(join_error(&worker_token, "manager", "w").await, Some(Code::WrongToken));
+    assert_eq!(join_error(&worker_token, "admin", "w").await, Some(Code::InvalidField));
+    assert_eq!(join_error(&worker_token, "worker", "a b").await, Some(Code::InvalidField));
+    assert_eq!(join_error(&manager_token, "manager", "manager-1").await, Some(Code::NameTaken));
+    join(address, &worker_token, "worker", "w").await.unwrap();
+    assert_eq!(join_error(&worker_token, "worker", "w").await, Some(Code::NameTaken));
 
     let key = KeyAndCsr::generate().unwrap();
-    let skewed = JoinRequest { now_ms: 1, ..join_request(&worker, "worker", "late", &key) };
-    let status = send_join(address, &worker, skewed).await.unwrap_err();
+    let skewed = JoinRequest { now_ms: 1, ..join_request(&worker_token, "worker", "late", &key) };
+    let status = send_join(address, &worker_token, skewed).await.unwrap_err();
     assert_eq!(code_of(&status), Some(Code::ClockOff));
 
     let rotate = control::GetTokenRequest { role: "worker".into(), rotate: true };
     let new_token = cluster.control(0).get_token(rotate).await.unwrap().into_inner().token;
-    assert_eq!(join_error(&worker, "worker", "x").await, Some(Code::WrongToken));
+    assert_eq!(join_error(&worker_token, "worker", "x").await, Some(Code::WrongToken));
     join(address, &new_token, "worker", "x").await.unwrap();
-    assert_eq!(cluster.join_token("manager").await, manager, "the manager token is unchanged");
+    assert_eq!(
+        cluster.join_token("manager").await,
+        manager_token,
+        "the manager token is unchanged"
+    );
 }
 
 #[tokio::test]
@@ -77,8 +82,8 @@ async fn retried_join_returns_the_same_node() {
     assert_eq!(first.node_id, retried.node_id);
 
     // A different key cannot take the name, and a different name creates a different node.
-    let result = join(address, &token, "worker", "w").await.expect_err("the name is taken");
-    assert_eq!(code_of(&result), Some(Code::NameTaken));
+    let status = join(address, &token, "worker", "w").await.expect_err("the name is taken");
+    assert_eq!(code_of(&status), Some(Code::NameTaken));
     let renamed = JoinRequest { name: "x".into(), ..request.clone() };
     let renamed = send_join(address, &token, renamed).await.unwrap();
     assert_ne!(first.node_id, renamed.node_id);
@@ -109,12 +114,12 @@ async fn only_members_can_renew_certificates() {
 
     // A manager certificate alone does not confer membership, and names and addresses must be unique.
     let token = cluster.join_token("manager").await;
-    let second = join(address, &token, "manager", "manager-2").await.unwrap();
-    let mut ca = CaClient::new(channel(address, &second));
+    let second_manager = join(address, &token, "manager", "manager-2").await.unwrap();
+    let mut ca = CaClient::new(channel(address, &second_manager));
     assert_eq!(expect_error(ca.renew(renew()).await).0, Code::Removed);
-    let mut peer_client = PeerClient::new(channel(address, &second));
+    let mut peer_client = PeerClient::new(channel(address, &second_manager));
     let request = |name: &str, address: &str| peer::JoinGroupRequest {
-        node_id: second.identity().node_id.clone(),
+        node_id: second_manager.identity().node_id.clone(),
         name: name.into(),
         address: address.into(),
         spare: false,

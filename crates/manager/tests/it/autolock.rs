@@ -9,8 +9,8 @@ use cluster_wire::Code;
 
 use crate::harness::{ManagerProcess, TestCluster, eventually, expect_error};
 
-async fn set_autolock(cluster: &TestCluster, on: bool) -> String {
-    let request = control::UpdateSecurityRequest { autolock: Some(on), ..Default::default() };
+async fn set_autolock(cluster: &TestCluster, enabled: bool) -> String {
+    let request = control::UpdateSecurityRequest { autolock: Some(enabled), ..Default::default() };
     cluster.control(0).update_security(request).await.unwrap().into_inner().unlock_key
 }
 
@@ -59,17 +59,17 @@ fn files_containing(dir: &Path, needles: &[&str]) -> Vec<String> {
 
 async fn wait_until_locked(manager: &ManagerProcess) {
     eventually("the data directory to be locked", async || {
-        let text = std::fs::read_to_string(manager.data_dir.join("keys.json")).ok()?;
+        let keys_file = std::fs::read_to_string(manager.data_dir.join("keys.json")).ok()?;
         let identity = std::fs::read_to_string(manager.data_dir.join("identity.json")).ok()?;
-        (text.contains("\"locked\"") && identity.contains("sealed_key")).then_some(())
+        (keys_file.contains("\"locked\"") && identity.contains("sealed_key")).then_some(())
     })
     .await;
 }
 
-/// Returns the log index of the state that the lock of the data directory is based on.
+/// Returns the Raft log index of the state from which the data directory was last locked.
 fn lock_index(manager: &ManagerProcess) -> u64 {
-    let text = std::fs::read_to_string(manager.data_dir.join("keys.json")).unwrap();
-    serde_json::from_str::<serde_json::Value>(&text).unwrap()["index"].as_u64().unwrap()
+    let keys_file = std::fs::read_to_string(manager.data_dir.join("keys.json")).unwrap();
+    serde_json::from_str::<serde_json::Value>(&keys_file).unwrap()["index"].as_u64().unwrap()
 }
 
 async fn wait_for_unlock_prompt(manager: &ManagerProcess) {
@@ -87,12 +87,12 @@ async fn wait_for_unlock_prompt(manager: &ManagerProcess) {
 async fn state_is_encrypted_on_disk() {
     let cluster = TestCluster::new().await;
     cluster.create_service("a-very-secret-name", 0, 0).await;
-    let raft = cluster.managers[0].data_dir.join("raft");
+    let raft_dir = cluster.managers[0].data_dir.join("raft");
     assert_eq!(
-        files_containing(&raft, &["a-very-secret-name", "PRIVATE KEY"]),
+        files_containing(&raft_dir, &["a-very-secret-name", "PRIVATE KEY"]),
         Vec::<String>::new()
     );
-    assert!(!raft.with_file_name("founding.json").exists());
+    assert!(!raft_dir.with_file_name("founding.json").exists());
 }
 
 #[tokio::test]
@@ -120,9 +120,9 @@ async fn locked_manager_starts_only_with_correct_key() {
     assert_eq!(mode & 0o777, 0o600);
     assert!(cluster.info(0).await.is_none(), "a locked manager serves no requests");
     // Wrong keys change nothing, even after repeated attempts.
-    let wrong = UnlockKey::generate().unwrap().expose();
+    let wrong_key = UnlockKey::generate().unwrap().expose();
     for (text, expected) in [
-        (wrong.as_str(), "not the one"),
+        (wrong_key.as_str(), "not the one"),
         ("CLUSTER-UNLOCK-1-abc", "damaged"),
         ("", "not an unlock"),
     ] {
@@ -151,23 +151,24 @@ async fn locked_manager_starts_only_with_correct_key() {
     })
     .await;
     cluster.managers[0].stop();
-    let file = cluster.managers[0].data_dir.with_extension("key");
-    std::fs::write(&file, &key).unwrap();
-    cluster.managers[0].restart(&["--unlock-key-file", file.to_str().unwrap()]);
+    let key_file = cluster.managers[0].data_dir.with_extension("key");
+    std::fs::write(&key_file, &key).unwrap();
+    cluster.managers[0].restart(&["--unlock-key-file", key_file.to_str().unwrap()]);
     eventually("the old key to be refused", async || {
         cluster.managers[0].read_log().contains("nothing was changed").then_some(())
     })
     .await;
-    std::fs::write(&file, &new_key).unwrap();
-    cluster.managers[0].restart(&["--unlock-key-file", file.to_str().unwrap()]);
+    std::fs::write(&key_file, &new_key).unwrap();
+    cluster.managers[0].restart(&["--unlock-key-file", key_file.to_str().unwrap()]);
     eventually("a response", async || cluster.info(0).await).await;
 
     // After autolock is disabled, the manager starts without a key again.
     set_autolock(&cluster, false).await;
     eventually("the data directory to be unlocked", async || {
-        let text = std::fs::read_to_string(cluster.managers[0].data_dir.join("keys.json")).ok()?;
+        let keys_file =
+            std::fs::read_to_string(cluster.managers[0].data_dir.join("keys.json")).ok()?;
         let identity = std::fs::read_to_string(cluster.managers[0].data_dir.join("identity.json"));
-        (!text.contains("\"locked\"") && identity.ok()?.contains("PRIVATE KEY")).then_some(())
+        (!keys_file.contains("\"locked\"") && identity.ok()?.contains("PRIVATE KEY")).then_some(())
     })
     .await;
     cluster.managers[0].kill();
@@ -183,7 +184,7 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     for manager in &cluster.managers {
         wait_until_locked(manager).await;
     }
-    let first_lock = lock_index(&cluster.managers[2]);
+    let first_lock_index = lock_index(&cluster.managers[2]);
     cluster.managers[2].kill();
     let new_key = get_unlock_key(&cluster, true).await;
     for manager in 0..2 {
@@ -198,10 +199,10 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     assert!(stderr_text(&output).contains("the one from before"), "{}", stderr_text(&output));
     assert!(run_unlock(&cluster.managers[2], &key).status.success());
     eventually("a response", async || cluster.info(2).await).await;
-    // Check the log index in `keys.json` instead of the log output: the first lock may be logged again if its last step
-    // was interrupted.
+    // Check the Raft log index in `keys.json` instead of the manager's output: after a restart, the manager may log the
+    // locking with the old key again if its last step was interrupted.
     eventually("the new lock", async || {
-        (lock_index(&cluster.managers[2]) > first_lock).then_some(())
+        (lock_index(&cluster.managers[2]) > first_lock_index).then_some(())
     })
     .await;
     cluster.managers[2].kill();

@@ -8,7 +8,7 @@ use cluster_archive::ArchiveHeader;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::PartName;
 use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::{Command, State};
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::save_snapshot_response::Part;
@@ -85,34 +85,35 @@ async fn backup_key_opens_volumes_and_workers_cannot_open_state() {
     let mut session = worker.connect(&cluster.managers[0]).await;
     start_volume_service(&cluster, &mut session).await;
     let dir = backup_directory().unwrap();
-    let backups = dir.path();
+    let backup_dir = dir.path();
     cluster
         .control(0)
-        .update_data_settings(set_target_request(backups.to_str().unwrap(), None))
+        .update_data_settings(set_target_request(backup_dir.to_str().unwrap(), None))
         .await
         .unwrap();
     let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
     let key = key.unwrap().into_inner().key;
 
     let (ticket, password) = request_backup(&cluster, &mut session).await;
-    Box::pin(repository(backups, "volumes/data/1", &password).open_or_init()).await.unwrap();
+    Box::pin(repository(backup_dir, "volumes/data/1", &password).open_or_init()).await.unwrap();
     finish_backup(&mut session, ticket).await;
-    let is_added = async || (key_files(&backups.join("volumes/data/1")).len() > 1).then_some(());
-    eventually("a second key", is_added).await;
-    let with_key = repository(backups, "volumes/data/1", &key);
-    eventually("the key to open the volume", async || can_open(&with_key).await.then_some(()))
+    let has_second_key =
+        async || (key_files(&backup_dir.join("volumes/data/1")).len() > 1).then_some(());
+    eventually("a second key", has_second_key).await;
+    let repo_with_key = repository(backup_dir, "volumes/data/1", &key);
+    eventually("the key to open the volume", async || can_open(&repo_with_key).await.then_some(()))
         .await;
 
-    let is_stored =
+    let is_state_backed_up =
         async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
-    eventually("a stored state", is_stored).await;
+    eventually("a stored state", is_state_backed_up).await;
     for password in [&password, &key] {
-        assert!(!can_open(&repository(backups, "state", password)).await);
+        assert!(!can_open(&repository(backup_dir, "state", password)).await);
     }
 }
 
 #[tokio::test]
-async fn backups_to_an_unmounted_share_cause_warnings() {
+async fn unmounted_backup_storage_causes_warnings() {
     const WARNINGS: [&str; 2] = ["on the leader's own disk", "on that worker's own disk"];
     let cluster = TestCluster::with_lease(1, LEASE * 20).await;
     let worker = cluster.join_worker("worker-1").await;
@@ -120,10 +121,10 @@ async fn backups_to_an_unmounted_share_cause_warnings() {
     start_volume_service(&cluster, &mut session).await;
     // Unlike /tmp, this directory is rarely a separate file system.
     let directory = tempfile::tempdir_in("/proc/self/root/var/tmp").unwrap();
-    let share = directory.path().join("share/backups");
+    let mount_path = directory.path().join("share/backups");
     cluster
         .control(0)
-        .update_data_settings(set_target_request(share.to_str().unwrap(), None))
+        .update_data_settings(set_target_request(mount_path.to_str().unwrap(), None))
         .await
         .unwrap();
     let (ticket, _) = request_backup(&cluster, &mut session).await;
@@ -137,12 +138,13 @@ async fn backups_to_an_unmounted_share_cause_warnings() {
     eventually("the end of the warnings", async || warnings_match(false).await).await;
 }
 
-/// Replaces the manager with one that is recovered from a backup target in the format of 0.3.0. The part data/1 (the
-/// instance of the volume `data` for slot 1) has a backup in that target.
-async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key: &str) {
+/// Replaces the manager with one that is recovered from a backup target in the format of 0.3.0, in which all
+/// repositories share one key. The part data/1 (the instance of the volume `data` for slot 1) has a backup in that
+/// target.
+async fn recover_from_shared_key(cluster: &mut TestCluster, backup_dir: &Path, key: &str) {
     let (header, mut state) = download_state(cluster).await;
     let settings = DataChange::Settings {
-        backup_to: Some(backups.to_str().unwrap().to_owned()),
+        backup_to: Some(backup_dir.to_str().unwrap().to_owned()),
         backup_credentials: None,
         second_copy: None,
         key: Secret::new(key.to_owned()),
@@ -153,9 +155,11 @@ async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key:
     };
     apply(&mut state, settings);
     let part = state.volume("data").unwrap().parts[&PartName::Slot(1)].clone();
-    let at = PartAt { volume: "data".into(), part: PartName::Slot(1), epoch: part.epoch };
-    let run = backups::prepare_run(&state, &at, BackupOperation::Backup, 1, header.created_at_ms)
-        .unwrap();
+    let part_ref =
+        PartAtEpoch { volume: "data".into(), part: PartName::Slot(1), epoch: part.epoch };
+    let run =
+        backups::prepare_run(&state, &part_ref, BackupOperation::Backup, 1, header.created_at_ms)
+            .unwrap();
     let backup = Some(BackupRecord {
         id: "00ff00ff".into(),
         at_ms: 0,
@@ -166,20 +170,20 @@ async fn recover_from_shared_key(cluster: &mut TestCluster, backups: &Path, key:
         PartChange::BeginRun { run, after: None },
         PartChange::Finished { ticket: 1, error: None, backup },
     ] {
-        apply(&mut state, DataChange::Part { at: at.clone(), change });
+        apply(&mut state, DataChange::Part { at: part_ref.clone(), change });
     }
     let header =
         ArchiveHeader::from_state(&state, (header.term, header.index), 1, "0.3.0").unwrap();
     let mut bytes = Vec::new();
     cluster_archive::write(&header, &state, &mut bytes).unwrap();
-    let stored = repository(backups, "state", key);
-    Box::pin(stored.open_or_init()).await.unwrap();
-    let label = NewSnapshotMetadata { host: "cluster", method: "state", is_set_aside: false };
-    Box::pin(stored.store_bytes(label, "state.snapshot", &bytes)).await.unwrap();
+    let state_repo = repository(backup_dir, "state", key);
+    Box::pin(state_repo.open_or_init()).await.unwrap();
+    let metadata = NewSnapshotMetadata { host: "cluster", method: "state", is_set_aside: false };
+    Box::pin(state_repo.store_bytes(metadata, "state.snapshot", &bytes)).await.unwrap();
 
     cluster.managers[0].kill();
     fs::remove_dir_all(&cluster.managers[0].data_dir).unwrap();
-    let (succeeded, output) = recover_with_flags(cluster, backups, key, &["--yes"]);
+    let (succeeded, output) = recover_with_flags(cluster, backup_dir, key, &["--yes"]);
     assert!(succeeded, "{output}");
 }
 
@@ -191,22 +195,22 @@ async fn repositories_with_the_shared_key_get_separate_passwords() {
     let mut session = worker.connect(&cluster.managers[0]).await;
     start_volume_service(&cluster, &mut session).await;
     let dir = backup_directory().unwrap();
-    let backups = dir.path().join("backups");
+    let backup_dir = dir.path().join("backups");
     for name in ["volumes/data/1", "volumes/removed/1"] {
-        Box::pin(repository(&backups, name, KEY).open_or_init()).await.unwrap();
+        Box::pin(repository(&backup_dir, name, KEY).open_or_init()).await.unwrap();
     }
-    Box::pin(recover_from_shared_key(&mut cluster, &backups, KEY)).await;
-    let shared_key = key_files(&backups.join("state")).remove(0);
+    Box::pin(recover_from_shared_key(&mut cluster, &backup_dir, KEY)).await;
+    let shared_key_file = key_files(&backup_dir.join("state")).remove(0);
     cluster.managers[0].restart(&[]);
     eventually("a leader", async || cluster.info(0).await).await;
     worker.supports_images = true;
     let mut session = worker.connect(&cluster.managers[0]).await;
 
-    eventually("the key's removal", async || (!shared_key.exists()).then_some(())).await;
-    assert!(!can_open(&repository(&backups, "state", KEY)).await);
+    eventually("the key's removal", async || (!shared_key_file.exists()).then_some(())).await;
+    assert!(!can_open(&repository(&backup_dir, "state", KEY)).await);
     let (_, password) = request_backup(&cluster, &mut session).await;
     assert_ne!(password, KEY);
-    assert!(can_open(&repository(&backups, "volumes/data/1", &password)).await);
+    assert!(can_open(&repository(&backup_dir, "volumes/data/1", &password)).await);
 
     // A removed volume is not in the state, so its repository gets the new password only after the worker fails to list
     // it.
@@ -224,5 +228,5 @@ async fn repositories_with_the_shared_key_get_separate_passwords() {
     let (listed, worker_request) = tokio::join!(client.list_backups(request), reply);
     listed.unwrap();
     let Some(Ask::ListBackups(repo)) = worker_request else { panic!("not a request for a list") };
-    assert!(can_open(&repository(&backups, "volumes/removed/1", &repo.password)).await);
+    assert!(can_open(&repository(&backup_dir, "volumes/removed/1", &repo.password)).await);
 }

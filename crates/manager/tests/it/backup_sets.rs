@@ -1,4 +1,5 @@
-//! Tests the instructions that a worker receives when a task is stopped for a backup of its two volumes.
+//! Tests the instructions that a worker receives when a task is stopped for a backup of its two volumes. A *backup set*
+//! is a group of volumes that are backed up at the same point in time, and a *ticket* is the id of one operation.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as dispatcher;
@@ -10,7 +11,7 @@ use crate::harness::TestCluster;
 use crate::volumes::spec_with_volume;
 
 #[tokio::test]
-async fn backup_set_opens_repositories_then_stops_task_then_reads() {
+async fn backup_set_opens_repositories_before_stopping_task() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
     let worker = cluster.join_worker("worker-1").await;

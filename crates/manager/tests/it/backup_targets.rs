@@ -12,8 +12,8 @@ use crate::volumes::spec_with_volume;
 const OLD_TARGET: &str = "/dev/null/first";
 const NEW_TARGET: &str = "/dev/null/second";
 
-fn set_target_request(to: &str) -> control::UpdateDataSettingsRequest {
-    control::UpdateDataSettingsRequest { backup_to: Some(to.into()), ..Default::default() }
+fn set_target_request(target: &str) -> control::UpdateDataSettingsRequest {
+    control::UpdateDataSettingsRequest { backup_to: Some(target.into()), ..Default::default() }
 }
 
 #[tokio::test]

@@ -65,26 +65,26 @@ async fn cluster_is_recovered_from_backup_without_workers() {
     let service = cluster.create_service("web", 1, 0).await;
     cluster.join_worker("worker-1").await;
     let dir = backup_directory().unwrap();
-    let backups = dir.path().join("backups");
-    fs::create_dir(&backups).unwrap();
+    let backup_dir = dir.path().join("backups");
+    fs::create_dir(&backup_dir).unwrap();
     cluster
         .control(0)
-        .update_data_settings(set_target_request(backups.to_str().unwrap(), None))
+        .update_data_settings(set_target_request(backup_dir.to_str().unwrap(), None))
         .await
         .unwrap();
-    let is_stored =
+    let is_state_backed_up =
         async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
-    eventually("a stored state", is_stored).await;
+    eventually("a stored state", is_state_backed_up).await;
     let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
     let key = key.unwrap().into_inner().key;
     cluster.managers[0].kill();
     fs::remove_dir_all(&cluster.managers[0].data_dir).unwrap();
 
-    let (succeeded, output) = recover(&cluster, &backups, "another");
+    let (succeeded, output) = recover(&cluster, &backup_dir, "another");
     assert!(!succeeded && output.contains("--key does not open"), "{output}");
-    let copy = dir.path().join("copy");
-    fs::rename(&backups, &copy).unwrap();
-    let (succeeded, output) = recover(&cluster, &copy, &key);
+    let moved_dir = dir.path().join("copy");
+    fs::rename(&backup_dir, &moved_dir).unwrap();
+    let (succeeded, output) = recover(&cluster, &moved_dir, &key);
     assert!(
         succeeded && output.contains("1 services") && output.contains("All workers are removed"),
         "{output}"
@@ -96,8 +96,11 @@ async fn cluster_is_recovered_from_backup_without_workers() {
         nodes.unwrap().into_inner().nodes.into_iter().map(|node| node.name).collect();
     assert_eq!(names, ["manager-1"]);
     eventually("a task", async || cluster.tasks(0, &service).await.pop()).await;
-    assert_eq!(Path::new(&get_data_settings(&cluster).await.settings.unwrap().backup_to), copy);
-    assert!(!backups.exists(), "the recovered cluster wrote to the original target");
+    assert_eq!(
+        Path::new(&get_data_settings(&cluster).await.settings.unwrap().backup_to),
+        moved_dir
+    );
+    assert!(!backup_dir.exists(), "the recovered cluster wrote to the original target");
 }
 
 /// Restarts the manager, and waits until it has backed up its state.
@@ -105,55 +108,63 @@ async fn restart_and_await_backup(cluster: &mut TestCluster) -> control::GetData
     let started_ms = cluster_daemon::unix_time_ms();
     cluster.managers[0].restart(&[]);
     eventually("a leader", async || cluster.info(0).await).await;
-    let is_stored = async || {
-        Some(get_data_settings(cluster).await).filter(|data| data.state_backup_at_ms >= started_ms)
+    let is_state_backed_up = async || {
+        Some(get_data_settings(cluster).await)
+            .filter(|settings| settings.state_backup_at_ms >= started_ms)
     };
-    eventually("a stored state", is_stored).await
+    eventually("a stored state", is_state_backed_up).await
 }
 
+/// A recovery drill recovers a second cluster from the backups while the original cluster still exists.
 #[tokio::test]
-async fn recovery_drill_uses_own_credentials_and_original_warns() {
+async fn drill_uses_own_credentials_and_original_cluster_warns() {
     const WARNING: &str = "another cluster writes to the backup target";
     let mut cluster = TestCluster::new().await;
     let dir = backup_directory().unwrap();
-    let (backups, credentials) = (dir.path().join("backups"), dir.path().join("credentials"));
-    fs::create_dir(&backups).unwrap();
-    fs::write(&credentials, "AWS_DEFAULT_REGION=practice\n").unwrap();
+    let (backup_dir, credentials_file) =
+        (dir.path().join("backups"), dir.path().join("credentials"));
+    fs::create_dir(&backup_dir).unwrap();
+    fs::write(&credentials_file, "AWS_DEFAULT_REGION=practice\n").unwrap();
     cluster
         .control(0)
-        .update_data_settings(set_target_request(backups.to_str().unwrap(), None))
+        .update_data_settings(set_target_request(backup_dir.to_str().unwrap(), None))
         .await
         .unwrap();
-    let is_stored =
+    let is_state_backed_up =
         async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
-    eventually("a stored state", is_stored).await;
+    eventually("a stored state", is_state_backed_up).await;
     let key = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
     let key = key.unwrap().into_inner().key;
     cluster.managers[0].kill();
-    let data = cluster.managers[0].data_dir.clone();
-    let original = data.with_extension("original");
-    fs::rename(&data, &original).unwrap();
+    let data_dir = cluster.managers[0].data_dir.clone();
+    let original_dir = data_dir.with_extension("original");
+    fs::rename(&data_dir, &original_dir).unwrap();
 
-    let flags = ["--yes", "--credentials", credentials.to_str().unwrap()];
-    let (succeeded, output) = recover_with_flags(&cluster, &backups, &key, &flags);
+    let flags = ["--yes", "--credentials", credentials_file.to_str().unwrap()];
+    let (succeeded, output) = recover_with_flags(&cluster, &backup_dir, &key, &flags);
     assert!(succeeded, "{output}");
     let secret = restart_and_await_backup(&mut cluster).await.settings.unwrap().backup_credentials;
     assert!(secret.starts_with("backup-credentials-"), "{secret}");
     let warnings = cluster.info(0).await.unwrap().warnings.concat();
     assert!(!warnings.contains(WARNING), "the original has not written since: {warnings}");
     cluster.managers[0].kill();
-    fs::remove_dir_all(&data).unwrap();
+    fs::remove_dir_all(&data_dir).unwrap();
 
-    // A second recovery offers the original's state, which lacks the new secret.
-    let (_, output) = recover_with_flags(&cluster, &backups, &key, &[]);
-    let id =
+    // A second recovery offers the state that the original cluster backed up, which lacks the drill's credentials
+    // secret.
+    let (_, output) = recover_with_flags(&cluster, &backup_dir, &key, &[]);
+    let state_id =
         output.split("--state-id ").nth(1).and_then(|rest| rest.split(' ').next()).expect(&output);
-    let (_, output) =
-        recover_with_flags(&cluster, &backups, &key, &["--state-id", id, flags[1], flags[2]]);
+    let (_, output) = recover_with_flags(
+        &cluster,
+        &backup_dir,
+        &key,
+        &["--state-id", state_id, flags[1], flags[2]],
+    );
     assert!(output.contains("as the new secret"), "{output}");
-    fs::remove_dir_all(&data).unwrap();
+    fs::remove_dir_all(&data_dir).unwrap();
 
-    fs::rename(&original, &data).unwrap();
+    fs::rename(&original_dir, &data_dir).unwrap();
     restart_and_await_backup(&mut cluster).await;
     let warnings = cluster.info(0).await.unwrap().warnings.concat();
     assert!(warnings.contains(WARNING), "{warnings}");
@@ -181,7 +192,8 @@ async fn invalid_credentials_are_rejected_and_failures_recorded() {
 
     cluster.control(0).update_data_settings(set_target_request(file, None)).await.unwrap();
     let has_failed = async || {
-        Some(get_data_settings(&cluster).await).filter(|data| !data.state_backup_error.is_empty())
+        Some(get_data_settings(&cluster).await)
+            .filter(|settings| !settings.state_backup_error.is_empty())
     };
     let failed = eventually("a failure", has_failed).await;
     assert!(failed.state_backup_error.contains("not a directory"), "{failed:?}");
@@ -189,27 +201,28 @@ async fn invalid_credentials_are_rejected_and_failures_recorded() {
 }
 
 #[tokio::test]
-async fn state_backup_creates_new_but_not_vanished_directory() {
+async fn state_backup_does_not_recreate_missing_directory() {
     let mut cluster = TestCluster::new().await;
     let dir = backup_directory().unwrap();
-    let share = dir.path().join("share");
+    let backup_dir = dir.path().join("share");
     cluster
         .control(0)
-        .update_data_settings(set_target_request(share.to_str().unwrap(), None))
+        .update_data_settings(set_target_request(backup_dir.to_str().unwrap(), None))
         .await
         .unwrap();
-    let is_stored =
+    let is_state_backed_up =
         async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
-    eventually("a stored state", is_stored).await;
+    eventually("a stored state", is_state_backed_up).await;
     cluster.managers[0].kill();
-    fs::rename(&share, dir.path().join("unmounted")).unwrap();
+    fs::rename(&backup_dir, dir.path().join("unmounted")).unwrap();
     // A new leader backs up the state immediately.
     cluster.managers[0].restart(&[]);
     eventually("a leader", async || cluster.info(0).await).await;
     let has_failed = async || {
-        Some(get_data_settings(&cluster).await).filter(|data| !data.state_backup_error.is_empty())
+        Some(get_data_settings(&cluster).await)
+            .filter(|settings| !settings.state_backup_error.is_empty())
     };
     let failed = eventually("a failure", has_failed).await;
     assert!(failed.state_backup_error.contains("mount that storage"), "{failed:?}");
-    assert!(!share.exists());
+    assert!(!backup_dir.exists());
 }

@@ -69,7 +69,7 @@ async fn confirm_trust(address: &str, identity: &TlsIdentity) -> Result<(), Stat
     CaClient::new(channel(address, identity)).confirm_trust(request).await.map(drop)
 }
 
-/// Returns `Some` once the last second of a certificate's validity has passed.
+/// Returns `Some` once the last second of a certificate's validity has passed, for use with `eventually`.
 fn poll_expired(not_after: u64) -> Option<()> {
     (now_unix() > not_after + 1).then_some(())
 }
@@ -80,7 +80,7 @@ async fn expired_worker_certificate_is_recovered_only_with_its_key() {
     let address = &cluster.managers[0].address;
     set_cert_validity(&cluster, 10).await;
     let worker = cluster.join_worker("worker-1").await;
-    let other = cluster.join_worker("worker-2").await;
+    let other_worker = cluster.join_worker("worker-2").await;
     let leaf = worker.identity.leaf();
     assert!(leaf.not_after <= now_unix() + 10);
     eventually("the manager's own short certificate", async || {
@@ -98,11 +98,11 @@ async fn expired_worker_certificate_is_recovered_only_with_its_key() {
     let recovered = recover_identity(address, &worker.identity).await.unwrap();
     assert_eq!(recovered.subject(), worker.identity.identity().subject(), "the same node");
     assert!(recovered.not_after().unwrap() > now_unix() + 80_000);
-    let recovered = crate::harness::FakeWorker::new(TlsIdentity::new(recovered).unwrap());
-    recovered.connect(&cluster.managers[0]).await;
+    let recovered_worker = crate::harness::FakeWorker::new(TlsIdentity::new(recovered).unwrap());
+    recovered_worker.connect(&cluster.managers[0]).await;
 
     // Recovery fails for a client that has the certificate, which is public, but not its private key.
-    let (stolen, other_identity) = (worker.identity.identity(), other.identity.identity());
+    let (stolen, other_identity) = (worker.identity.identity(), other_worker.identity.identity());
     let csr_der = KeyAndCsr::generate().unwrap().csr_pem.into_bytes();
     let signature = other_identity.sign(&[b"cluster recover", &csr_der[..]].concat()).unwrap();
     let request = RecoverRequest { certificate: stolen.chain_pem.clone(), csr_der, signature };
@@ -121,9 +121,9 @@ async fn expired_worker_certificate_is_recovered_only_with_its_key() {
         )
     };
     assert_eq!(recovery_error(&manager).await, Some(Code::Removed));
-    let remove = control::RemoveNodeRequest { node: other.id.clone(), force: true };
+    let remove = control::RemoveNodeRequest { node: other_worker.id.clone(), force: true };
     cluster.control(0).remove_node(remove).await.unwrap();
-    assert_eq!(recovery_error(&other.identity).await, Some(Code::Removed));
+    assert_eq!(recovery_error(&other_worker.identity).await, Some(Code::Removed));
 
     // The manager has kept renewing the admin context in its data directory.
     let admin = eventually("a fresh context file", async || {
@@ -179,12 +179,16 @@ async fn expired_non_member_rejoins_once_cluster_responds() {
     let (address, token) =
         (cluster.managers[0].address.clone(), cluster.join_token("manager").await);
     set_cert_validity(&cluster, 10).await;
-    let old = join(&address, &token, "manager", "manager-2").await.unwrap().identity();
+    let expiring_identity =
+        join(&address, &token, "manager", "manager-2").await.unwrap().identity();
     set_cert_validity(&cluster, 86_400).await;
     let dir = cluster.managers[0].data_dir.with_file_name("manager-2");
     std::fs::create_dir(&dir).unwrap();
-    old.store(&dir).unwrap();
-    eventually("the certificate to expire", async || poll_expired(old.not_after().unwrap())).await;
+    expiring_identity.store(&dir).unwrap();
+    eventually("the certificate to expire", async || {
+        poll_expired(expiring_identity.not_after().unwrap())
+    })
+    .await;
 
     let args = ["--join", &address, "--token", &token];
     cluster.managers[0].kill();
@@ -193,7 +197,7 @@ async fn expired_non_member_rejoins_once_cluster_responds() {
         cluster.managers[1].read_log().contains("there is no new one yet").then_some(())
     })
     .await;
-    assert_eq!(stored_identity(&cluster, 1).chain_pem, old.chain_pem);
+    assert_eq!(stored_identity(&cluster, 1).chain_pem, expiring_identity.chain_pem);
     assert_eq!(std::fs::read_dir(dir.join("raft/log")).unwrap().count(), 1, "the Raft log is kept");
     cluster.managers[1].kill();
 
@@ -205,7 +209,7 @@ async fn expired_non_member_rejoins_once_cluster_responds() {
         managers.iter().any(|manager| manager.name == "manager-2" && manager.voter).then_some(())
     })
     .await;
-    assert_ne!(stored_identity(&cluster, 1).node_id, old.node_id);
+    assert_ne!(stored_identity(&cluster, 1).node_id, expiring_identity.node_id);
 }
 
 #[tokio::test]
@@ -216,8 +220,8 @@ async fn ca_rotation_completes_across_a_leader_change() {
     let mut session = worker.connect(&cluster.managers[1]).await;
     let (old_token, old_admin) =
         (cluster.join_token("worker").await, cluster.admin_identity.clone());
-    let before = get_security(&cluster, 0).await;
-    assert!(before.rotation.is_none());
+    let initial_security = get_security(&cluster, 0).await;
+    assert!(initial_security.rotation.is_none());
     cluster.control(0).rotate_ca(control::RotateCaRequest { force: false }).await.unwrap();
     let again = cluster.control(0).rotate_ca(control::RotateCaRequest { force: false }).await;
     assert_eq!(expect_error(again).0, Code::CaNotNow);
@@ -238,9 +242,10 @@ async fn ca_rotation_completes_across_a_leader_change() {
     assert_eq!((progress.nodes, progress.missing.len()), (4, 1));
     assert_eq!(progress.missing[0].id, worker.id);
     assert!(progress.missing[0].waited_for);
-    // The worker cannot confirm with its old certificate, although that is still valid for everything else.
-    let early = confirm_trust(&address, &worker.identity).await.unwrap_err();
-    assert_eq!(code_of(&early), Some(Code::CaNotNow));
+    // The worker cannot confirm that it trusts the new CA while it uses its old certificate, although that certificate
+    // is still valid for all other requests.
+    let early_error = confirm_trust(&address, &worker.identity).await.unwrap_err();
+    assert_eq!(code_of(&early_error), Some(Code::CaNotNow));
     // A token from before the rotation still works.
     join(&address, &old_token, "worker", "worker-2").await.unwrap();
     let remove = control::RemoveNodeRequest { node: "worker-2".into(), force: true };
@@ -248,29 +253,29 @@ async fn ca_rotation_completes_across_a_leader_change() {
 
     let leader = cluster.leader(1).await.unwrap();
     cluster.managers[leader].kill();
-    let alive = (leader + 1) % 3;
-    eventually("another leader", async || cluster.leader(alive).await.filter(|l| *l != leader))
+    let survivor = (leader + 1) % 3;
+    eventually("another leader", async || cluster.leader(survivor).await.filter(|l| *l != leader))
         .await;
-    let address = cluster.managers[alive].address.clone();
-    let fresh = renew_identity(&address, &worker.identity).await;
-    assert_eq!(fresh.identity().ca_digests().len(), 2);
+    let address = cluster.managers[survivor].address.clone();
+    let renewed = renew_identity(&address, &worker.identity).await;
+    assert_eq!(renewed.identity().ca_digests().len(), 2);
     // Renew the admin certificate before the last confirmation: the rotation does not wait for users, so the old CA may
     // be dropped immediately.
     cluster.admin_identity = renew_identity(&address, &old_admin).await;
-    confirm_trust(&address, &fresh).await.unwrap();
+    confirm_trust(&address, &renewed).await.unwrap();
     // The old CA is dropped without waiting for the worker, whose session is gone.
     eventually("the old CA to be dropped", async || {
-        let status = get_security(&cluster, alive).await;
+        let status = get_security(&cluster, survivor).await;
         let is_retired = status.rotation.is_none_or(|rotation| rotation.phase == "retire");
-        (is_retired && status.ca_digest != before.ca_digest).then_some(())
+        (is_retired && status.ca_digest != initial_security.ca_digest).then_some(())
     })
     .await;
-    let last = renew_identity(&address, &fresh).await;
-    assert_eq!(last.identity().ca_digests().len(), 1);
-    confirm_trust(&address, &last).await.unwrap();
+    let final_identity = renew_identity(&address, &renewed).await;
+    assert_eq!(final_identity.identity().ca_digests().len(), 1);
+    confirm_trust(&address, &final_identity).await.unwrap();
     cluster.admin_identity = renew_identity(&address, &cluster.admin_identity).await;
     eventually("the rotation to finish", async || {
-        get_security(&cluster, alive).await.rotation.is_none().then_some(())
+        get_security(&cluster, survivor).await.rotation.is_none().then_some(())
     })
     .await;
 
@@ -282,7 +287,7 @@ async fn ca_rotation_completes_across_a_leader_change() {
         assert!(result.is_err(), "{identity:?}");
     }
     let request = control::GetTokenRequest { role: "worker".into(), rotate: false };
-    let token = cluster.control(alive).get_token(request).await.unwrap().into_inner().token;
+    let token = cluster.control(survivor).get_token(request).await.unwrap().into_inner().token;
     assert_ne!(token, old_token);
     join(&address, &token, "worker", "worker-3").await.unwrap();
     // The manager that was down during the rotation rejoins.
@@ -298,12 +303,12 @@ async fn removal_revokes_certificates_immediately() {
     users::check_user_lifecycle(&mut cluster).await;
     let address = cluster.managers[0].address.clone();
     let worker = cluster.join_worker("worker-1").await;
-    let witness = cluster.join_worker("worker-2").await;
-    let mut witness_session = witness.connect(&cluster.managers[0]).await;
+    let other_worker = cluster.join_worker("worker-2").await;
+    let mut other_session = other_worker.connect(&cluster.managers[0]).await;
     let session = worker.connect(&cluster.managers[0]).await;
     let remove = control::RemoveNodeRequest { node: worker.id.clone(), force: true };
     cluster.control(0).remove_node(remove).await.unwrap();
-    witness_session
+    other_session
         .wait_for("the revocation", |view| {
             view.trust.as_ref().is_some_and(|trust| trust.revoked.contains(&worker.id))
         })
@@ -318,9 +323,9 @@ async fn removal_revokes_certificates_immediately() {
     let identity = TlsIdentity::new(stored_identity(&cluster, 2)).unwrap();
     let mut raft_client = RaftClient::new(channel(&address, &identity));
     let request = || Request::new(raft::ReadIndexRequest { to: 0, timeout_ms: 10 });
-    let before: Result<Response<_>, Status> = raft_client.read_index(request()).await;
+    let before_removal: Result<Response<_>, Status> = raft_client.read_index(request()).await;
     assert!(
-        before.is_err_and(|status| code_of(&status).is_none()),
+        before_removal.is_err_and(|status| code_of(&status).is_none()),
         "the request is authorized but invalid"
     );
     cluster.managers[2].kill();

@@ -40,11 +40,11 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
     cluster.create_service("web", 1, 0).await;
     let task = session.run_tasks(1).await.remove(0);
     for manager in [0, 2] {
-        let (user, (to_user, mut from_user)) = with_timeout(async {
+        let (started, (to_user, mut from_user)) = with_timeout(async {
             tokio::join!(start_exec(&cluster, manager), session.accept_exec())
         })
         .await;
-        let (user, mut from_worker) = user.unwrap();
+        let (to_worker, mut from_worker) = started.unwrap();
         let start = with_timeout(from_user.message()).await.unwrap().unwrap().item;
         let Some(FromUser::Start(start)) = start else { panic!("{start:?}") };
         assert_eq!(
@@ -52,7 +52,7 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
             (&*task, &["ls".to_owned()][..])
         );
 
-        user.send(exec_request(FromUser::Input(b"in".to_vec()))).await.unwrap();
+        to_worker.send(exec_request(FromUser::Input(b"in".to_vec()))).await.unwrap();
         let input = with_timeout(from_user.message()).await.unwrap().unwrap().item;
         assert_eq!(input, Some(FromUser::Input(b"in".to_vec())));
         let item = Some(FromWorker::Stdout(b"out".to_vec()));
@@ -61,7 +61,7 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
         assert_eq!(with_timeout(from_worker.message()).await.unwrap().unwrap().item, item);
 
         // The worker's stream ends when the user disconnects.
-        drop((user, from_worker));
+        drop((to_worker, from_worker));
         assert!(matches!(with_timeout(from_user.message()).await, Ok(None) | Err(_)));
     }
 }

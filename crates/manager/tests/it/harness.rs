@@ -33,6 +33,7 @@ pub fn hang_timeout() -> Duration {
     Duration::from_secs(60) * test_slowdown()
 }
 
+/// Default lease of a worker: the time without heartbeats after which its node counts as down.
 pub const LEASE: Duration = Duration::from_millis(1500);
 
 /// Reserves a loopback address for a server that starts later, or restarts. A socket that is bound but does not listen
@@ -152,17 +153,17 @@ impl TestCluster {
         Self::with_managers(1).await
     }
 
-    pub async fn with_managers(managers: usize) -> Self {
-        Self::with_lease(managers, LEASE).await
+    pub async fn with_managers(manager_count: usize) -> Self {
+        Self::with_lease(manager_count, LEASE).await
     }
 
-    pub async fn with_lease(managers: usize, lease: Duration) -> Self {
-        Self::start_in_dir(tempfile::tempdir().unwrap(), managers, lease).await
+    pub async fn with_lease(manager_count: usize, lease: Duration) -> Self {
+        Self::start_in_dir(tempfile::tempdir().unwrap(), manager_count, lease).await
     }
 
     /// Starts a cluster whose managers query no DNS server, and resolve only the names added with
     /// [`TestCluster::add_host_entry`]. Returns `None` if this user cannot create a mount namespace.
-    pub async fn with_private_dns(managers: usize) -> Option<Self> {
+    pub async fn with_private_dns(manager_count: usize) -> Option<Self> {
         let dir = tempfile::tempdir().unwrap();
         let hosts = dir.path().join("hosts");
         std::fs::write(&hosts, "").unwrap();
@@ -171,7 +172,7 @@ impl TestCluster {
             eprintln!("SKIPPED: this user may not create a mount namespace");
             return None;
         }
-        Some(Self::start_in_dir(dir, managers, LEASE * 4).await)
+        Some(Self::start_in_dir(dir, manager_count, LEASE * 4).await)
     }
 
     pub fn add_host_entry(&self, name: &str, address: &str) {
@@ -179,9 +180,9 @@ impl TestCluster {
         hosts.unwrap().write_all(format!("{address} {name}\n").as_bytes()).unwrap();
     }
 
-    async fn start_in_dir(dir: TempDir, managers: usize, lease: Duration) -> Self {
+    async fn start_in_dir(dir: TempDir, manager_count: usize, lease: Duration) -> Self {
         // The lease must outlast an election, and `spawn_manager` slows elections down.
-        let lease = if managers > 1 { lease * test_slowdown() } else { lease };
+        let lease = if manager_count > 1 { lease * test_slowdown() } else { lease };
         let lease = format!("{}ms", lease.as_millis());
         let args = ["--bootstrap", "--heartbeat-period", "200ms", "--lease", &lease];
         let first = ManagerProcess::start(dir.path(), "manager-1", &args);
@@ -191,9 +192,9 @@ impl TestCluster {
         let mut cluster = Self { managers: vec![first], admin_identity: admin, dir };
         eventually("a leader", async || cluster.info(0).await).await;
         let token = cluster.join_token("manager").await;
-        for number in 2..=managers {
-            let join = cluster.managers[0].address.clone();
-            let args = ["--join", &join, "--token", &token];
+        for number in 2..=manager_count {
+            let join_address = cluster.managers[0].address.clone();
+            let args = ["--join", &join_address, "--token", &token];
             let manager =
                 ManagerProcess::start(cluster.dir.path(), &format!("manager-{number}"), &args);
             cluster.managers.push(manager);
@@ -206,7 +207,7 @@ impl TestCluster {
             let nodes = control.list_nodes(control::ListNodesRequest::default()).await;
             let nodes = nodes.ok()?.into_inner().nodes;
             let recorded = nodes.iter().filter(|node| node.role == "manager").count();
-            (voters == managers && recorded == managers).then_some(())
+            (voters == manager_count && recorded == manager_count).then_some(())
         };
         eventually("all managers to be members", all_joined).await;
         cluster
@@ -219,9 +220,10 @@ impl TestCluster {
 
     /// Adds a spare, which serves workers but does not vote. Returns its index in `managers`.
     pub async fn add_spare(&mut self) -> usize {
-        let (join, token) = (self.managers[0].address.clone(), self.join_token("manager").await);
+        let (join_address, token) =
+            (self.managers[0].address.clone(), self.join_token("manager").await);
         let name = format!("manager-{}", self.managers.len() + 1);
-        self.start_manager(&name, &["--join", &join, "--token", &token, "--spare"]);
+        self.start_manager(&name, &["--join", &join_address, "--token", &token, "--spare"]);
         eventually("the spare to be reachable", async || {
             let managers = self.info(0).await?.managers;
             managers.iter().any(|manager| manager.name == name && manager.heard).then_some(())
@@ -230,10 +232,12 @@ impl TestCluster {
         self.managers.len() - 1
     }
 
+    /// Returns an admin client for the control API of the manager at this index.
     pub fn control(&self, manager: usize) -> ControlClient<Channel> {
         ControlClient::new(channel(&self.managers[manager].address, &self.admin_identity))
     }
 
+    /// Returns the cluster info from the manager at this index, or `None` if the request fails.
     pub async fn info(&self, manager: usize) -> Option<control::GetClusterResponse> {
         let request = control::GetClusterRequest::default();
         self.control(manager).get_cluster(request).await.ok().map(Response::into_inner)
@@ -257,9 +261,9 @@ impl TestCluster {
     }
 
     /// Creates a service with a placeholder image and returns its ID.
-    pub async fn create_service(&self, name: &str, replicas: u32, published: u32) -> String {
+    pub async fn create_service(&self, name: &str, replicas: u32, published_port: u32) -> String {
         let request = control::CreateServiceRequest {
-            spec: Some(spec(name, replicas, published)),
+            spec: Some(spec(name, replicas, published_port)),
             ..Default::default()
         };
         self.control(0).create_service(request).await.unwrap().into_inner().id
@@ -291,14 +295,15 @@ impl TestCluster {
     }
 }
 
-pub fn spec(name: &str, replicas: u32, published: u32) -> types::ServiceSpec {
+/// Returns the spec of a service with a placeholder image. A `published_port` of 0 publishes no port.
+pub fn spec(name: &str, replicas: u32, published_port: u32) -> types::ServiceSpec {
     let container = types::ContainerSpec { image: "web:1".into(), ..Default::default() };
-    let port = types::PortSpec { published, target: 8080, ..Default::default() };
+    let port = types::PortSpec { published: published_port, target: 8080, ..Default::default() };
     types::ServiceSpec {
         name: name.into(),
         replicas,
         task: Some(types::TaskSpec { container: Some(container), ..Default::default() }),
-        ports: if published == 0 { Vec::new() } else { vec![port] },
+        ports: if published_port == 0 { Vec::new() } else { vec![port] },
         ..Default::default()
     }
 }

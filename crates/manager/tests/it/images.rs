@@ -27,10 +27,10 @@ fn pinned_digest(service: &types::Service) -> Option<String> {
 
 /// Acts as a worker that has no loaded image with this name, and returns `reply` as the result of the registry lookup.
 async fn resolve_from_registry(session: &mut WorkerSession, reply: pb::ImageReply) {
-    let loaded = session.reply_to_image_request(pb::ImageReply::default()).await;
-    assert_eq!(loaded.ask, Some(Ask::Loaded("web:1".into())));
-    let resolved = session.reply_to_image_request(reply).await;
-    assert_eq!(resolved.ask, Some(Ask::Resolve("web:1".into())));
+    let local_query = session.reply_to_image_request(pb::ImageReply::default()).await;
+    assert_eq!(local_query.ask, Some(Ask::Loaded("web:1".into())));
+    let registry_query = session.reply_to_image_request(reply).await;
+    assert_eq!(registry_query.ask, Some(Ask::Resolve("web:1".into())));
 }
 
 /// Updates the service with its unchanged spec. If `reply` is set, the worker resolves the tag with it.
@@ -90,12 +90,12 @@ async fn revision_pins_the_digest_of_its_tag() {
     assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_1));
     // With `keep_tag` the workers resolve the tag, and the digest of the previous image is cleared.
     let current = get_web(&cluster).await;
-    let mut other = current.spec.unwrap();
-    other.task.as_mut().unwrap().container.as_mut().unwrap().image = "other:1".into();
+    let mut other_spec = current.spec.unwrap();
+    other_spec.task.as_mut().unwrap().container.as_mut().unwrap().image = "other:1".into();
     let request = control::UpdateServiceRequest {
         id: current.id,
         version: current.version,
-        spec: Some(other),
+        spec: Some(other_spec),
         keep_tag: true,
         ..Default::default()
     };
@@ -107,8 +107,8 @@ async fn revision_pins_the_digest_of_its_tag() {
     cluster.control(0).roll_back_service(rollback).await.unwrap();
 
     // An unavailable registry causes a warning and leaves the digest unchanged.
-    let down = pb::ImageReply { error: "the registry is down".into(), ..Default::default() };
-    let warnings = update_web(&cluster, &mut session, true, Some(down)).await.warnings;
+    let error_reply = pb::ImageReply { error: "the registry is down".into(), ..Default::default() };
+    let warnings = update_web(&cluster, &mut session, true, Some(error_reply)).await.warnings;
     assert!(warnings[0].contains("the registry is down"), "{warnings:?}");
     assert_eq!(pinned_digest(&get_web(&cluster).await).as_deref(), Some(DIGEST_1));
 }
@@ -126,13 +126,18 @@ async fn loaded_image_takes_precedence_over_registry() {
     let request =
         control::CreateServiceRequest { spec: Some(spec("web", 1, 0)), ..Default::default() };
     let mut control = cluster.control(0);
-    // Two workers were offline when a newer archive was loaded, and one has joined since.
-    let loaded = |at_ms, image_digest| pb::ImageReply {
+    // Two workers were offline when a newer archive was loaded, so they have the old image. The fourth worker has
+    // joined since and has no image.
+    let loaded_reply = |at_ms, image_digest| pb::ImageReply {
         loaded_at_ms: Some(at_ms),
         ..digest_reply(image_digest)
     };
-    let worker_replies =
-        [loaded(5, DIGEST_1), loaded(6, DIGEST_1), loaded(7, DIGEST_2), pb::ImageReply::default()];
+    let worker_replies = [
+        loaded_reply(5, DIGEST_1),
+        loaded_reply(6, DIGEST_1),
+        loaded_reply(7, DIGEST_2),
+        pb::ImageReply::default(),
+    ];
     let replies = sessions
         .iter_mut()
         .zip(worker_replies)
@@ -155,12 +160,12 @@ async fn large_image_lists_are_relayed_between_managers() {
         worker.supports_images = true;
         sessions.push(worker.connect(&cluster.managers[1]).await);
     }
-    let image = |number| control::StoredImage {
+    let stored_image = |number| control::StoredImage {
         name: format!("registry.example.com/shop/service:{number}"),
         digest: DIGEST_1.into(),
         size_bytes: 200 << 20,
     };
-    let images: Vec<_> = (0..25_000).map(image).collect();
+    let images: Vec<_> = (0..25_000).map(stored_image).collect();
     let reply = pb::ImageReply { images, ..Default::default() };
     let replies = sessions.iter_mut().map(|session| session.reply_to_image_request(reply.clone()));
     // Use the same size limit as `clusterctl`.
@@ -174,7 +179,7 @@ async fn large_image_lists_are_relayed_between_managers() {
 }
 
 #[tokio::test]
-async fn image_load_fails_if_worker_restarts_within_lease() {
+async fn image_load_fails_if_worker_restarts() {
     let cluster = TestCluster::with_lease(1, std::time::Duration::from_secs(3600)).await;
     let mut worker = cluster.join_worker("worker-1").await;
     worker.supports_images = true;
@@ -233,18 +238,21 @@ async fn logins_reach_only_workers_that_pull() {
     for registry in ["docker.io", "ghcr.io"] {
         cluster.control(0).set_login(login(registry, Some("secret"))).await.unwrap();
     }
-    let logins = control::ListLoginsRequest::default();
-    let listed = cluster.control(0).list_logins(logins).await.unwrap().into_inner().logins;
+    let request = control::ListLoginsRequest::default();
+    let listed = cluster.control(0).list_logins(request).await.unwrap().into_inner().logins;
     assert_eq!(listed.len(), 2);
     assert!(!format!("{listed:?}").contains("secret"));
 
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut busy = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut busy_session = worker_1.connect(&cluster.managers[0]).await;
     cluster.create_service("web", 1, 0).await;
-    busy.wait_for("the login", |view| view.login_registries == ["docker.io"]).await;
-    let idle = two.connect(&cluster.managers[0]).await;
-    assert_eq!(idle.view.login_registries, [""; 0]);
+    busy_session.wait_for("the login", |view| view.login_registries == ["docker.io"]).await;
+    let idle_session = worker_2.connect(&cluster.managers[0]).await;
+    assert_eq!(idle_session.view.login_registries, [""; 0]);
     // A removed login is withdrawn from the worker with the next update.
     cluster.control(0).set_login(login("docker.io", None)).await.unwrap();
-    busy.wait_for("the login to be withdrawn", |view| view.login_registries.is_empty()).await;
+    busy_session
+        .wait_for("the login to be withdrawn", |view| view.login_registries.is_empty())
+        .await;
 }

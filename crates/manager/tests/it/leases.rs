@@ -1,4 +1,5 @@
-//! Tests of worker leases under missed heartbeats and leader failures.
+//! Tests of worker leases under missed heartbeats and leader failures. A *lease* is the time without heartbeats after
+//! which a worker counts as down.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +15,14 @@ async fn tasks_of_unreachable_worker_are_replaced_then_stopped() {
     let cluster = TestCluster::with_lease(1, lease).await;
     let manager = &cluster.managers[0];
     let failing = cluster.join_worker("worker-1").await;
-    let mut first = failing.connect(manager).await;
+    let mut failing_session = failing.connect(manager).await;
     let id = cluster.create_service("web", 1, 8080).await;
-    let lost_task = first.run_tasks(1).await.remove(0);
-    let mut second = cluster.join_worker("worker-2").await.connect(manager).await;
+    let lost_task = failing_session.run_tasks(1).await.remove(0);
+    let mut healthy_session = cluster.join_worker("worker-2").await.connect(manager).await;
 
-    first.stop_heartbeats();
+    failing_session.stop_heartbeats();
     let start = Instant::now();
-    second.wait_for("the replacement", |view| view.assignments.len() == 1).await;
+    healthy_session.wait_for("the replacement", |view| view.assignments.len() == 1).await;
     let elapsed = start.elapsed();
     assert!(elapsed >= lease / 2, "the worker counts as alive until its lease expires");
     assert_eq!(cluster.node(0, "worker-1").await.state, "down");
@@ -30,8 +31,8 @@ async fn tasks_of_unreachable_worker_are_replaced_then_stopped() {
     assert_eq!(old.observed_state, "lost");
 
     // The session is still open, so any message makes the node ready again, and its stale task is stopped.
-    first.acknowledge_endpoints(0).await;
-    first
+    failing_session.acknowledge_endpoints(0).await;
+    failing_session
         .wait_for("the stale task's shutdown", |view| {
             view.desired_state(&lost_task) == Some("shutdown")
         })
@@ -52,24 +53,24 @@ async fn sessions_survive_failover_and_dead_workers_are_detected() {
     let healthy = cluster.join_worker("worker-1").await;
     let (failing, on_leader) =
         (cluster.join_worker("worker-2").await, cluster.join_worker("worker-3").await);
-    let mut first = healthy.connect(&cluster.managers[followers[0]]).await;
-    let mut second = failing.connect(&cluster.managers[followers[1]]).await;
+    let mut healthy_session = healthy.connect(&cluster.managers[followers[0]]).await;
+    let mut failing_session = failing.connect(&cluster.managers[followers[1]]).await;
     // This worker only ever connects to the old leader.
-    let mut third = on_leader.connect(&cluster.managers[leader]).await;
-    first.wait_for("all managers", |view| view.managers.len() == 3).await;
+    let mut leader_session = on_leader.connect(&cluster.managers[leader]).await;
+    healthy_session.wait_for("all managers", |view| view.managers.len() == 3).await;
     cluster.create_service("web", 3, 8080).await;
-    let surviving = first.run_tasks(1).await;
-    second.run_tasks(1).await;
-    third.run_tasks(1).await;
+    let surviving_tasks = healthy_session.run_tasks(1).await;
+    failing_session.run_tasks(1).await;
+    leader_session.run_tasks(1).await;
 
-    second.stop_heartbeats();
-    third.stop_heartbeats();
+    failing_session.stop_heartbeats();
+    leader_session.stop_heartbeats();
     cluster.managers[leader].kill();
     let start = Instant::now();
-    first.wait_for("the replacements", |view| view.assignments.len() == 3).await;
+    healthy_session.wait_for("the replacements", |view| view.assignments.len() == 3).await;
     let elapsed = start.elapsed();
     assert!(elapsed >= lease / 2, "took only {elapsed:?}");
-    assert_eq!(first.view.desired_state(&surviving[0]), Some("running"));
+    assert_eq!(healthy_session.view.desired_state(&surviving_tasks[0]), Some("running"));
     for (name, state) in [("worker-1", "ready"), ("worker-2", "down"), ("worker-3", "down")] {
         assert_eq!(cluster.node(followers[0], name).await.state, state, "{name}");
     }
@@ -78,7 +79,7 @@ async fn sessions_survive_failover_and_dead_workers_are_detected() {
     let name = format!("manager-{}", leader + 1);
     let remove = cluster_pb::control::v1::RemoveNodeRequest { node: name, force: false };
     cluster.control(followers[0]).remove_node(remove).await.unwrap();
-    first.wait_for("the new list of managers", |view| view.managers.len() == 2).await;
+    healthy_session.wait_for("the new list of managers", |view| view.managers.len() == 2).await;
 }
 
 #[tokio::test]
@@ -93,7 +94,8 @@ async fn manager_without_leader_closes_worker_sessions() {
     cluster.managers[followers[1]].kill();
     let status = session.wait_for_close().await;
     assert!(status.message().contains("lost contact with the leader"), "{status:?}");
-    // The worker may reconnect and is then served for a while, because no other manager is better.
+    // The worker may reconnect, and the manager then serves it for a while, because the worker has no better manager to
+    // connect to.
     eventually("a session that lasts for a while", async || {
         let mut reopened = worker.open_session(&cluster.managers[followers[0]]).await;
         reopened.wait_for_sync().await.then_some(())
@@ -117,10 +119,10 @@ async fn stalled_manager_does_not_expire_leases() {
     tokio::time::sleep(LEASE * 3 / 2).await;
     manager.signal(Signal::SIGCONT);
     let message = "a healthy worker was marked as down";
-    let stopped = |view: &WorkerView| view.desired_state(&task) != Some("running");
-    session.assert_never(LEASE / 4, message, stopped).await;
+    let is_stopped = |view: &WorkerView| view.desired_state(&task) != Some("running");
+    session.assert_never(LEASE / 4, message, is_stopped).await;
     session.resume_heartbeats();
-    session.assert_never(LEASE, message, stopped).await;
+    session.assert_never(LEASE, message, is_stopped).await;
     assert_eq!(cluster.tasks(0, "web").await.len(), 1);
 }
 
@@ -130,12 +132,14 @@ async fn leases_do_not_expire_while_a_manager_is_overloaded() {
     let mut cluster = TestCluster::with_lease(1, lease).await;
     let spare = cluster.add_spare().await;
     let failing = cluster.join_worker("worker-1").await;
-    let mut first = failing.connect(&cluster.managers[0]).await;
+    let mut failing_session = failing.connect(&cluster.managers[0]).await;
     cluster.create_service("web", 1, 8080).await;
-    first.run_tasks(1).await;
-    let mut second = cluster.join_worker("worker-2").await.connect(&cluster.managers[0]).await;
+    failing_session.run_tasks(1).await;
+    let mut healthy_session =
+        cluster.join_worker("worker-2").await.connect(&cluster.managers[0]).await;
 
-    // The spare runs only a fifth of the time, so it may have missed heartbeats of any worker.
+    // The spare (a non-voting manager) is suspended for four fifths of the time, so it may have missed heartbeats of
+    // any worker.
     let stall_spare = async || {
         cluster.managers[spare].signal(Signal::SIGSTOP);
         tokio::time::sleep(Duration::from_millis(800)).await;
@@ -149,7 +153,7 @@ async fn leases_do_not_expire_while_a_manager_is_overloaded() {
         warnings.iter().any(|warning| warning.contains("cannot keep up")).then_some(())
     })
     .await;
-    first.stop_heartbeats();
+    failing_session.stop_heartbeats();
     let duration = lease * 3 / 2;
     let start = Instant::now();
     let keep_stalling = async {
@@ -157,11 +161,14 @@ async fn leases_do_not_expire_while_a_manager_is_overloaded() {
             stall_spare().await;
         }
     };
-    let replaced = |view: &WorkerView| !view.assignments.is_empty();
-    let no_replacement =
-        second.assert_never(duration, "a lease expired during the overload", replaced);
+    let has_replacement = |view: &WorkerView| !view.assignments.is_empty();
+    let no_replacement = healthy_session.assert_never(
+        duration,
+        "a lease expired during the overload",
+        has_replacement,
+    );
     tokio::join!(keep_stalling, no_replacement);
-    second.wait_for("the replacement, after the overload", replaced).await;
+    healthy_session.wait_for("the replacement, after the overload", has_replacement).await;
 }
 
 #[tokio::test]

@@ -33,36 +33,37 @@ async fn invalid_targets_are_rejected_without_leaking_credentials() {
     let mut control = cluster.control(0);
     create_secret(&cluster, "token", "s3cret").await;
     cluster.create_service("loki", 0, 3100).await;
-    let valid = || target_request("logs", "loki+https://me:s3cret@logs.example/s3cret");
+    let valid_request = || target_request("logs", "loki+https://me:s3cret@logs.example/s3cret");
     let with_secret = |name: &str, create| CreateRequest { header_secret: name.into(), ..create };
     let with_ca = |ca: &str, create| CreateRequest { ca: ca.into(), ..create };
     for (create, expected) in [
         (target_request("logs", "https://me:s3cret@logs.example"), "field `url`: begin with"),
         (target_request("a b", "loki+https://logs.example"), "field `name`"),
         (target_request("logs", "loki+http://loki:9"), "none leads to its port 9"),
-        (with_secret("other", valid()), "no such secret"),
-        (with_secret("token", valid()), "has no header in line 1"),
+        (with_secret("other", valid_request()), "no such secret"),
+        (with_secret("token", valid_request()), "has no header in line 1"),
         (with_secret("token", target_request("logs", "syslog+tls://logs.example")), "no headers"),
-        (with_ca("s3cret", valid()), "in PEM"),
-        (with_ca("-----BEGIN PRIVATE KEY-----\ns3cret", valid()), "private key"),
+        (with_ca("s3cret", valid_request()), "in PEM"),
+        (with_ca("-----BEGIN PRIVATE KEY-----\ns3cret", valid_request()), "private key"),
         (with_ca("x", target_request("logs", "loki+http://logs.example")), "plain http"),
     ] {
         let (_, message) = expect_error(control.create_log_target(create).await);
         assert!(message.contains(expected) && !message.contains("s3cret"), "{message}");
     }
-    control.create_log_target(valid()).await.unwrap();
-    assert_eq!(expect_error(control.create_log_target(valid()).await).0, Code::NameTaken);
+    control.create_log_target(valid_request()).await.unwrap();
+    assert_eq!(expect_error(control.create_log_target(valid_request()).await).0, Code::NameTaken);
     assert!(
         !format!("{:?}{}", list_targets(&cluster, 0).await, cluster.managers[0].read_log())
             .contains("s3cret")
     );
     for number in 1..8 {
         control
-            .create_log_target(CreateRequest { name: format!("more-{number}"), ..valid() })
+            .create_log_target(CreateRequest { name: format!("more-{number}"), ..valid_request() })
             .await
             .unwrap();
     }
-    let ninth = control.create_log_target(CreateRequest { name: "ninth".into(), ..valid() }).await;
+    let ninth =
+        control.create_log_target(CreateRequest { name: "ninth".into(), ..valid_request() }).await;
     assert!(expect_error(ninth).1.contains("at most 8"));
 }
 
@@ -81,14 +82,18 @@ async fn workers_receive_changes_of_target_secret_and_service() {
     control.create_log_target(in_cluster).await.unwrap();
     control.create_log_target(target_request("b", "otlp+http://127.0.0.1:4318")).await.unwrap();
     session.wait_for("both targets", |view| view.log_targets.len() == 2).await;
-    let excluded = |order: &pb::LogOrder| order.filter.clone().unwrap().excluded;
+    // A `LogOrder` configures one target on a worker. It excludes the logs of the service that implements the target.
+    let excluded_services = |order: &pb::LogOrder| order.filter.clone().unwrap().excluded;
     let orders = &session.view.log_targets;
-    assert_eq!((orders[0].published_port, excluded(&orders[0])), (Some(3100), vec!["loki".into()]));
-    assert_eq!((orders[1].published_port, excluded(&orders[1])), (None, vec![]));
+    assert_eq!(
+        (orders[0].published_port, excluded_services(&orders[0])),
+        (Some(3100), vec!["loki".into()])
+    );
+    assert_eq!((orders[1].published_port, excluded_services(&orders[1])), (None, vec![]));
     cluster.create_service("collector", 0, 4318).await;
     session
         .wait_for("the collector to be excluded", |view| {
-            excluded(&view.log_targets[1]) == ["collector"]
+            excluded_services(&view.log_targets[1]) == ["collector"]
         })
         .await;
     let remove = control::RemoveServiceRequest { service: loki, ..Default::default() };
@@ -104,14 +109,16 @@ async fn workers_receive_changes_of_target_secret_and_service() {
     assert!(expect_error(control.update_file(update("2")).await).1.contains("has no header"));
     control.update_file(update("X-Key: 2")).await.unwrap();
     session.wait_for("the new version", |view| view.log_targets[0].headers == b"X-Key: 2").await;
-    let remove =
+    let remove_secret =
         control::RemoveFileRequest { kind: SECRET, name: "login".into(), ..Default::default() };
-    assert!(expect_error(control.remove_file(remove.clone()).await).1.contains("log target a"));
-    let target = control::RemoveLogTargetRequest { name: "a".into() };
-    control.remove_log_target(target.clone()).await.unwrap();
-    assert_eq!(expect_error(control.remove_log_target(target).await).0, Code::NotFound);
+    assert!(
+        expect_error(control.remove_file(remove_secret.clone()).await).1.contains("log target a")
+    );
+    let remove_target = control::RemoveLogTargetRequest { name: "a".into() };
+    control.remove_log_target(remove_target.clone()).await.unwrap();
+    assert_eq!(expect_error(control.remove_log_target(remove_target).await).0, Code::NotFound);
     session.wait_for("one target", |view| view.log_targets.len() == 1).await;
-    control.remove_file(remove).await.unwrap();
+    control.remove_file(remove_secret).await.unwrap();
 }
 
 #[tokio::test]
@@ -133,10 +140,10 @@ async fn any_manager_aggregates_reports_and_lists_older_workers() {
         session.send(ToManager::LogReport(pb::LogReport { targets: vec![progress] })).await;
         sessions.push(session);
     }
-    let mut older = cluster.join_worker("older").await;
-    older.feature_version = ClusterVersion::V0_2;
-    let older = older.connect(&cluster.managers[0]).await;
-    assert!(older.view.log_targets.is_empty());
+    let mut older_worker = cluster.join_worker("older").await;
+    older_worker.feature_version = ClusterVersion::V0_2;
+    let older_session = older_worker.connect(&cluster.managers[0]).await;
+    assert!(older_session.view.log_targets.is_empty());
     let status = eventually("both reports", async || {
         let mut listed = list_targets(&cluster, 2).await;
         listed.targets.pop().filter(|row| row.nodes == 2 && listed.older_nodes == ["older"])

@@ -1,5 +1,5 @@
 //! Tests of log streaming from workers to clients. A *keeper* is a worker that stores the last log lines of another
-//! worker's tasks, for the case that this worker goes down.
+//! worker's tasks, so that they stay readable when that other worker goes down.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::logs_response::Item;
@@ -10,7 +10,7 @@ use tonic::Streaming;
 use crate::harness::{TestCluster, WorkerSession, eventually, expect_error, hang_timeout};
 use cluster_model::ClusterVersion;
 
-fn log_batch(request: &pb::LogRequest, texts: &[(u64, &str)]) -> pb::PublishLogsRequest {
+fn log_batch(request: &pb::LogRequest, entries: &[(u64, &str)]) -> pb::PublishLogsRequest {
     let line = |(unix_nanos, text): &(u64, &str)| pb::LogLine {
         task_id: request.task_ids[0].clone(),
         stream: "stdout".into(),
@@ -20,7 +20,7 @@ fn log_batch(request: &pb::LogRequest, texts: &[(u64, &str)]) -> pb::PublishLogs
     };
     pb::PublishLogsRequest {
         request_id: request.request_id.clone(),
-        lines: texts.iter().map(line).collect(),
+        lines: entries.iter().map(line).collect(),
         notice: String::new(),
     }
 }
@@ -47,21 +47,22 @@ async fn next_line(stream: &mut Streaming<control::LogsResponse>) -> Option<Stri
 #[tokio::test]
 async fn lines_are_merged_in_order_through_any_manager() {
     let cluster = TestCluster::with_managers(3).await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut first = one.connect(&cluster.managers[0]).await;
-    let mut second = two.connect(&cluster.managers[1]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut first = worker_1.connect(&cluster.managers[0]).await;
+    let mut second = worker_2.connect(&cluster.managers[1]).await;
     cluster.create_service("web", 2, 0).await;
     first.run_tasks(1).await;
     second.run_tasks(1).await;
 
     let request = control::LogsRequest { service: "web".into(), ..Default::default() };
     let mut reader = cluster.control(2).logs(request).await.unwrap().into_inner();
-    for (session, texts) in
+    for (session, entries) in
         [(&mut first, [(1, "a"), (3, "c")]), (&mut second, [(2, "b"), (4, "d")])]
     {
         let request = next_log_request(session).await;
         assert!(!request.follow);
-        session.publish_logs().send(log_batch(&request, &texts)).await.unwrap();
+        session.publish_logs().send(log_batch(&request, &entries)).await.unwrap();
     }
     let mut texts = String::new();
     while let Some(line) = next_line(&mut reader).await {
@@ -82,24 +83,24 @@ async fn follow_continues_with_next_task_and_ends_on_gap() {
         control::LogsRequest { service: "web".into(), follow: true, ..Default::default() };
     let mut reader = cluster.control(0).logs(request).await.unwrap().into_inner();
     let request = next_log_request(&mut session).await;
-    let stream = session.publish_logs();
-    stream.send(log_batch(&request, &[(1, "first")])).await.unwrap();
+    let publisher = session.publish_logs();
+    publisher.send(log_batch(&request, &[(1, "first")])).await.unwrap();
     assert_eq!(next_line(&mut reader).await.as_deref(), Some("web.1 worker-1 first"));
-    stream.send(log_batch(&request, &[(2, "second")])).await.unwrap();
+    publisher.send(log_batch(&request, &[(2, "second")])).await.unwrap();
     assert_eq!(next_line(&mut reader).await.as_deref(), Some("web.1 worker-1 second"));
 
-    // The successor is followed from its first line on.
+    // The task that replaces a failed one is followed from its first line on.
     session.set_task_state(&task, "failed").await;
     let request = next_log_request(&mut session).await;
     assert_ne!(request.task_ids, std::slice::from_ref(&task));
     assert_eq!(request.tail, None);
-    let later = 5_000_000_000;
-    session.publish_logs().send(log_batch(&request, &[(later, "third")])).await.unwrap();
+    let later_nanos = 5_000_000_000;
+    session.publish_logs().send(log_batch(&request, &[(later_nanos, "third")])).await.unwrap();
     assert_eq!(next_line(&mut reader).await.as_deref(), Some("web.1 worker-1 third"));
     let task_id = request.task_ids[0].clone();
 
     // The stream ends when the worker reconnects, because only the client knows which lines it has received.
-    drop((stream, session));
+    drop((publisher, session));
     let mut session = worker.connect(&cluster.managers[0]).await;
     let ended = tokio::time::timeout(hang_timeout(), reader.message())
         .await
@@ -109,21 +110,29 @@ async fn follow_continues_with_next_task_and_ends_on_gap() {
         service: "web".into(),
         follow: true,
         tail: Some(0),
-        after: vec![control::LogPosition { task_id: task_id.clone(), unix_nanos: later }],
+        after: vec![control::LogPosition { task_id: task_id.clone(), unix_nanos: later_nanos }],
         ..Default::default()
     };
     let mut reader = cluster.control(0).logs(request).await.unwrap().into_inner();
-    let (one, two) = (next_log_request(&mut session).await, next_log_request(&mut session).await);
-    let (request, other) = if one.task_ids == [task_id.as_str()] { (one, two) } else { (two, one) };
+    let (request_a, request_b) =
+        (next_log_request(&mut session).await, next_log_request(&mut session).await);
+    let (request, old_task_request) = if request_a.task_ids == [task_id.as_str()] {
+        (request_a, request_b)
+    } else {
+        (request_b, request_a)
+    };
     assert_eq!((request.tail, request.since_ms), (None, 4_000), "resumes one second earlier");
-    assert_eq!((other.task_ids, other.tail), (vec![task], Some(0)));
-    let stream = session.publish_logs();
-    stream.send(log_batch(&request, &[(later, "third"), (later, "fourth")])).await.unwrap();
+    assert_eq!((old_task_request.task_ids, old_task_request.tail), (vec![task], Some(0)));
+    let publisher = session.publish_logs();
+    publisher
+        .send(log_batch(&request, &[(later_nanos, "third"), (later_nanos, "fourth")]))
+        .await
+        .unwrap();
     assert_eq!(next_line(&mut reader).await.as_deref(), Some("web.1 worker-1 third"));
 
     // When the client disconnects, the worker's stream is closed.
     drop(reader);
-    tokio::time::timeout(hang_timeout(), stream.closed())
+    tokio::time::timeout(hang_timeout(), publisher.closed())
         .await
         .expect("the stream should be closed");
 }
@@ -183,14 +192,14 @@ async fn keeper_with_the_newest_line_is_used() {
 
     let request = control::LogsRequest { task: task_id.clone(), ..Default::default() };
     let mut reader = cluster.control(1).logs(request).await.unwrap().into_inner();
-    let second = 1_000_000_000;
-    let texts = [[(1, "a"), (second, "b")], [(second, "b"), (2 * second, "c")]];
-    for (keeper, texts) in keepers.iter_mut().zip(texts) {
+    let second_nanos = 1_000_000_000;
+    let entries = [[(1, "a"), (second_nanos, "b")], [(second_nanos, "b"), (2 * second_nanos, "c")]];
+    for (keeper, entries) in keepers.iter_mut().zip(entries) {
         let request = next_log_request(keeper).await;
         let (node_id, task_id) = (worker.id.clone(), task_id.clone());
         assert_eq!(request.kept, [pb::KeptTask { node_id, task_id: task_id.clone() }]);
-        let mut batch = log_batch(&pb::LogRequest { task_ids: vec![task_id], ..request }, &texts);
-        batch.lines.iter_mut().for_each(|line| line.kept_until_unix_nanos = texts[1].0);
+        let mut batch = log_batch(&pb::LogRequest { task_ids: vec![task_id], ..request }, &entries);
+        batch.lines.iter_mut().for_each(|line| line.kept_until_unix_nanos = entries[1].0);
         keeper.publish_logs().send(batch).await.unwrap();
     }
     let notice =
@@ -204,20 +213,21 @@ async fn keeper_with_the_newest_line_is_used() {
 #[tokio::test]
 async fn lines_beyond_the_reorder_buffer_are_in_order() {
     let cluster = TestCluster::with_managers(2).await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut newer = one.connect(&cluster.managers[0]).await;
-    let mut older = two.connect(&cluster.managers[1]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut newer_session = worker_1.connect(&cluster.managers[0]).await;
+    let mut older_session = worker_2.connect(&cluster.managers[1]).await;
     cluster.create_service("web", 2, 0).await;
-    newer.run_tasks(1).await;
-    older.run_tasks(1).await;
+    newer_session.run_tasks(1).await;
+    older_session.run_tasks(1).await;
     let request = control::LogsRequest { service: "web".into(), ..Default::default() };
     let mut reader = cluster.control(0).logs(request).await.unwrap().into_inner();
     // Each worker sends more than the 16 MiB that are buffered.
-    for (session, times) in [(&mut newer, 41..=80), (&mut older, 1..=40)] {
-        let (request, stream) = (next_log_request(session).await, session.publish_logs());
+    for (session, times) in [(&mut newer_session, 41..=80), (&mut older_session, 1..=40)] {
+        let (request, publisher) = (next_log_request(session).await, session.publish_logs());
         tokio::spawn(async move {
             for time in times {
-                stream.send(log_batch(&request, &[(time, &"x".repeat(500_000))])).await.unwrap();
+                publisher.send(log_batch(&request, &[(time, &"x".repeat(500_000))])).await.unwrap();
             }
         });
     }
@@ -243,13 +253,13 @@ async fn unreachable_manager_causes_notice_only_if_worker_is_missing() {
     cluster.create_service("api", 1, 0).await;
     on_spare.run_tasks(1).await;
     cluster.managers[spare].kill();
-    let read = async |service: &str| {
+    let open_logs = async |service: &str| {
         let request = control::LogsRequest { service: service.into(), ..Default::default() };
         cluster.control(0).logs(request).await.unwrap().into_inner()
     };
-    let notice = next_line(&mut read("api").await).await.unwrap();
+    let notice = next_line(&mut open_logs("api").await).await.unwrap();
     assert!(notice.ends_with("are missing"), "{notice}");
-    let mut reader = read("web").await;
+    let mut reader = open_logs("web").await;
     let request = next_log_request(&mut session).await;
     session.publish_logs().send(log_batch(&request, &[(1, "all")])).await.unwrap();
     assert_eq!(next_line(&mut reader).await.as_deref(), Some("web.1 worker-1 all"));

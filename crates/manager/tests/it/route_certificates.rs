@@ -47,7 +47,7 @@ async fn private_names_use_the_internal_ca() {
 async fn uploaded_certificate_takes_precedence_until_removed() {
     let env = RouteTestEnv::new(TestCluster::new().await).await;
     env.create_routes("web", &["app.lab.internal"]).await;
-    let internal = env.wait_for_certificate("app.lab.internal").await;
+    let internal_cert = env.wait_for_certificate("app.lab.internal").await;
     let upload = async |host: &str, chain: &str, key: &str| {
         let (host, chain, key) = (host.into(), chain.into(), key.into());
         env.control()
@@ -59,10 +59,10 @@ async fn uploaded_certificate_takes_precedence_until_removed() {
             })
             .await
     };
-    let (now, day) = (cluster_identity::now_unix(), 86_400);
-    let ca = RouteCa::create("company", now - 100 * day).unwrap();
-    let not_yet_valid = ca.issue("*.lab.internal", now + day).unwrap();
-    let expiring = ca.issue("*.lab.internal", now - 80 * day).unwrap();
+    let (now, day_s) = (cluster_identity::now_unix(), 86_400);
+    let ca = RouteCa::create("company", now - 100 * day_s).unwrap();
+    let not_yet_valid = ca.issue("*.lab.internal", now + day_s).unwrap();
+    let expiring = ca.issue("*.lab.internal", now - 80 * day_s).unwrap();
     for (host, chain, key, expected) in [
         ("*.lab.internal", &expiring, &not_yet_valid, "field `key`: the key does not belong"),
         (
@@ -98,7 +98,7 @@ async fn uploaded_certificate_takes_precedence_until_removed() {
     );
 
     upload("*.lab.internal", "", "").await.unwrap();
-    assert_eq!(env.wait_for_certificate("app.lab.internal").await, internal);
+    assert_eq!(env.wait_for_certificate("app.lab.internal").await, internal_cert);
 }
 
 #[tokio::test]

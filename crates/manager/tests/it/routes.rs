@@ -155,19 +155,19 @@ async fn routes_are_found_by_host_name() {
 #[tokio::test]
 async fn only_ingress_workers_receive_routes() {
     let cluster = TestCluster::new().await;
-    let mut older = cluster.join_worker("older").await;
-    older.feature_version = ClusterVersion::V0_2;
-    let mut older = older.connect(&cluster.managers[0]).await;
+    let mut older_worker = cluster.join_worker("older").await;
+    older_worker.feature_version = ClusterVersion::V0_2;
+    let mut older_session = older_worker.connect(&cluster.managers[0]).await;
     let id = create_web(&cluster, &["a.example"], None).await;
-    let task = older.run_tasks(1).await.remove(0);
-    older
+    let task = older_session.run_tasks(1).await.remove(0);
+    older_session
         .wait_for("the backend", |view| {
             view.backends.get(&id).is_some_and(|tasks| tasks.contains(&task))
         })
         .await;
     assert!(
-        older.view.routed_services.is_empty()
-            && older.view.assignments[&task].target_ports.is_empty()
+        older_session.view.routed_services.is_empty()
+            && older_session.view.assignments[&task].target_ports.is_empty()
     );
     assert!(list_routes(&cluster, "", 0).await.warnings[0].contains(": older; upgrade"));
 
@@ -206,6 +206,7 @@ async fn autoscaling_sums_load_from_all_managers() {
         .await;
 }
 
+/// A hook is a webhook URL with a secret key. Calling it deploys another image tag of the service.
 #[tokio::test]
 async fn hook_requires_newest_key_and_resolvable_image() {
     let cluster = TestCluster::new().await;
@@ -215,14 +216,18 @@ async fn hook_requires_newest_key_and_resolvable_image() {
         let request = pb::SetHookRequest { service: "web".into(), rotate, remove: false };
         cluster.control(0).set_hook(request).await
     };
-    let call = async |url: &str| {
+    let call_hook = async |url: &str| {
         let key = url.strip_prefix("http://a.example/.well-known/cluster/").unwrap().into();
         let request = CallHookRequest { service_id: id.clone(), key, tag: "2".into(), wait_ms: 0 };
         session.call_hook(request).await.status
     };
-    let old = set_hook(false).await.unwrap().into_inner().url;
+    let old_url = set_hook(false).await.unwrap().into_inner().url;
     assert_eq!(expect_error(set_hook(false).await).0, Code::NotNow);
-    let new = set_hook(true).await.unwrap().into_inner().url;
-    // This worker does not support image lookups, so the tag cannot be resolved.
-    assert_eq!([call(&old).await, call(&new).await, call(&new).await], [404, 422, 429]);
+    let new_url = set_hook(true).await.unwrap().into_inner().url;
+    // The old key is unknown (404). This worker does not support image lookups, so the tag cannot be resolved (422).
+    // The next call is rate-limited (429).
+    assert_eq!(
+        [call_hook(&old_url).await, call_hook(&new_url).await, call_hook(&new_url).await],
+        [404, 422, 429]
+    );
 }

@@ -53,11 +53,11 @@ async fn task_is_assigned_reported_and_published() {
     assert_eq!(container.image, "web:1");
     assert!(session.view.backends[&id].is_empty(), "the task is not running yet");
 
-    let sequence = session.view.sequence;
+    let sequence = session.view.assignments_sequence;
     session.set_task_state(&assignment.task_id, "starting").await;
     session.set_task_state(&assignment.task_id, "running").await;
     session.wait_for("the backend", |view| view.backends[&id].len() == 1).await;
-    assert_eq!(session.view.sequence, sequence, "a report causes no new assignments");
+    assert_eq!(session.view.assignments_sequence, sequence, "a report causes no new assignments");
     let task = cluster.tasks(0, "web").await.remove(0);
     assert_eq!((task.observed_state.as_str(), task.node_id), ("running", worker.id.clone()));
 
@@ -133,8 +133,10 @@ async fn session_from_earlier_boot_is_fenced() {
 async fn withdrawal_completes_after_all_workers_acknowledge() {
     let cluster = TestCluster::new().await;
     let manager = &cluster.managers[0];
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let (mut first, mut second) = (one.connect(manager).await, two.connect(manager).await);
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let (mut first, mut second) =
+        (worker_1.connect(manager).await, worker_2.connect(manager).await);
     let id = cluster.create_service("web", 2, 8080).await;
     let mut tasks = first.run_tasks(1).await;
     tasks.extend(second.run_tasks(1).await);
@@ -150,13 +152,14 @@ async fn withdrawal_completes_after_all_workers_acknowledge() {
     // The assignment may arrive after the endpoints, and at either worker.
     let version = eventually("the withdrawal version", async || {
         for session in [&mut first, &mut second] {
+            // Only receive messages for a moment: the condition never holds.
             session.assert_never(Duration::from_millis(20), "", |_| false).await;
         }
         withdrawal_version(&first.view).or(withdrawal_version(&second.view))
     })
     .await;
     assert!(version > 0);
-    let first_waits = withdrawal_version(&first.view).is_some();
+    let task_is_on_first = withdrawal_version(&first.view).is_some();
 
     first.acknowledge_endpoints(version).await;
     let message = "one worker still routes to the task";
@@ -166,12 +169,12 @@ async fn withdrawal_completes_after_all_workers_acknowledge() {
     assert!(second.view.withdrawn_version < version);
     second.acknowledge_endpoints(version).await;
     // Only the worker that runs the task needs the notification.
-    let waiting = if first_waits { &mut first } else { &mut second };
-    waiting.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
+    let task_session = if task_is_on_first { &mut first } else { &mut second };
+    task_session.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
 
     // A worker that was disconnected receives the version when it reconnects.
-    let mut third = two.open_session(manager).await;
-    third.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
+    let mut reconnected = worker_2.open_session(manager).await;
+    reconnected.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
 }
 
 /// An older worker would silently run the container without its options.
@@ -181,10 +184,11 @@ async fn task_waits_for_worker_that_supports_its_spec() {
     let mut older = cluster.join_worker("older").await;
     older.feature_version = ClusterVersion::V0_1;
     let mut session = older.connect(&cluster.managers[0]).await;
-    let mut confined = spec("confined", 1, 0);
+    let mut confined_spec = spec("confined", 1, 0);
     let options = types::ContainerOptions { cap_drop: vec!["ALL".into()], ..Default::default() };
-    confined.task.as_mut().unwrap().container.as_mut().unwrap().options = Some(Box::new(options));
-    let request = control::CreateServiceRequest { spec: Some(confined), ..Default::default() };
+    confined_spec.task.as_mut().unwrap().container.as_mut().unwrap().options =
+        Some(Box::new(options));
+    let request = control::CreateServiceRequest { spec: Some(confined_spec), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     eventually("the task's pending reason", async || {
         let tasks = cluster.tasks(0, "confined").await;
@@ -194,14 +198,14 @@ async fn task_waits_for_worker_that_supports_its_spec() {
     .await;
 
     // The older worker still receives other tasks, and receives this one after its upgrade.
-    let plain = cluster.create_service("plain", 1, 0).await;
+    let plain_id = cluster.create_service("plain", 1, 0).await;
     session.wait_for("an assignment", |view| !view.assignments.is_empty()).await;
-    assert!(session.view.assignments.values().all(|task| task.service_id == plain));
+    assert!(session.view.assignments.values().all(|task| task.service_id == plain_id));
     older.feature_version = ClusterVersion::CURRENT;
     let mut session = older.connect(&cluster.managers[0]).await;
-    let running = |view: &WorkerView| {
+    let has_confined_task = |view: &WorkerView| {
         let mut tasks = view.assignments.values();
-        tasks.any(|task| task.service_id != plain && task.desired_state == "running")
+        tasks.any(|task| task.service_id != plain_id && task.desired_state == "running")
     };
-    session.wait_for("the confined task", running).await;
+    session.wait_for("the confined task", has_confined_task).await;
 }

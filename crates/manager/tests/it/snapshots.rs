@@ -8,16 +8,17 @@ use cluster_pb::control::v1::save_snapshot_response::Part;
 
 use crate::harness::{TestCluster, eventually};
 
+/// Downloads a snapshot. Without `any_format`, events are omitted if release 0.2.0 can read the rest of the state.
 async fn save_snapshot(cluster: &TestCluster, any_format: bool) -> State {
     let request = pb::SaveSnapshotRequest { stale: false, any_format };
-    let mut parts = cluster.control(0).save_snapshot(request).await.unwrap().into_inner();
-    let mut file = Vec::new();
-    while let Some(response) = parts.message().await.unwrap() {
+    let mut stream = cluster.control(0).save_snapshot(request).await.unwrap().into_inner();
+    let mut bytes = Vec::new();
+    while let Some(response) = stream.message().await.unwrap() {
         if let Some(Part::Chunk(chunk)) = response.part {
-            file.extend(chunk);
+            bytes.extend(chunk);
         }
     }
-    cluster_archive::read(file.as_slice()).unwrap().1
+    cluster_archive::read(bytes.as_slice()).unwrap().1
 }
 
 #[tokio::test]

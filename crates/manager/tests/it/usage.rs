@@ -74,9 +74,10 @@ async fn disk_and_certificate_reports_reach_other_managers() {
 async fn usage_is_deduplicated_and_tolerates_hung_managers() {
     // The lease is long enough that no task is lost while a manager hangs.
     let cluster = TestCluster::with_lease(3, Duration::from_secs(60)).await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut first = one.connect(&cluster.managers[1]).await;
-    let mut second = two.connect(&cluster.managers[2]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut first = worker_1.connect(&cluster.managers[1]).await;
+    let mut second = worker_2.connect(&cluster.managers[2]).await;
     let web = cluster.create_service("web", 2, 0).await;
     first.run_tasks(1).await;
     second.run_tasks(1).await;
@@ -88,16 +89,16 @@ async fn usage_is_deduplicated_and_tolerates_hung_managers() {
     assert!(wait_for_usage(&cluster, 0, (Some(21), 0)).await.is_empty());
 
     // The worker's old session is still open, so two managers have a report from it.
-    let moved = one.connect(&cluster.managers[2]).await;
-    moved.send(usage_report(&web, 300, 0)).await;
+    let new_session = worker_1.connect(&cluster.managers[2]).await;
+    new_session.send(usage_report(&web, 300, 0)).await;
     wait_for_usage(&cluster, 2, (Some(320), 0)).await;
 
-    // This manager has no report that is still needed, so stopping it changes nothing.
+    // `managers[1]` has only an outdated report, so suspending it changes nothing.
     cluster.managers[1].signal(Signal::SIGSTOP);
     assert!(wait_for_usage(&cluster, 0, (Some(320), 0)).await.is_empty());
-    // This manager has the current reports of both workers. Stopping it also loses the quorum.
+    // `managers[2]` has the current reports of both workers. Suspending it also loses the quorum.
     cluster.managers[2].signal(Signal::SIGSTOP);
-    // The stopped managers never resume, so any response proves that the request does not block on them.
+    // The suspended managers never resume, so any response proves that the request does not block on them.
     let response = tokio::time::timeout(hang_timeout(), get_usage(&cluster, 0, "")).await;
     let GetUsageResponse { services, notices, .. } = response.expect("the request hangs");
     assert_eq!((services[0].in_use, services[0].unmeasured), (None, 2));
@@ -108,12 +109,13 @@ async fn usage_is_deduplicated_and_tolerates_hung_managers() {
 #[tokio::test]
 async fn task_usage_is_on_demand_and_older_workers_are_named() {
     let cluster = TestCluster::new().await;
-    let (new, mut old) = (cluster.join_worker("new").await, cluster.join_worker("old").await);
-    old.feature_version = ClusterVersion::V0_2;
-    let mut session = new.connect(&cluster.managers[0]).await;
+    let (new_worker, mut old_worker) =
+        (cluster.join_worker("new").await, cluster.join_worker("old").await);
+    old_worker.feature_version = ClusterVersion::V0_2;
+    let mut session = new_worker.connect(&cluster.managers[0]).await;
     cluster.create_service("web", 1, 0).await;
     let task: TaskId = session.run_tasks(1).await[0].parse().unwrap();
-    let _old = old.connect(&cluster.managers[0]).await;
+    let _old = old_worker.connect(&cluster.managers[0]).await;
 
     assert_eq!(get_usage(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
     session.wait_for("a watch", |view| !view.usage_watches.is_empty()).await;

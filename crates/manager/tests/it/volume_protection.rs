@@ -1,5 +1,9 @@
-//! Tests of the user API for second copies, snapshots and backups of volumes. The *home* is the node that stores a
-//! volume's data, the *second copy* is a replica on another node, and a *takeover* is the failover to that replica.
+//! Tests of the user API for second copies, snapshots and backups of volumes. A *part* is one node-local instance of a
+//! volume, the *home* is the node that stores it, the *second copy* is a replica on another node, and a *takeover* is
+//! the failover to that replica.
+//!
+//! In a worker's `volume_work`, `ship` lists the parts to replicate to another node, and `hold` lists the second copies
+//! to store. A *ticket* is the id of one such operation.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::restore_volume_request::Source;
@@ -25,8 +29,8 @@ fn create_request(protection: Option<types::VolumeProtection>) -> control::Creat
     control::CreateVolumeRequest { name: "data".into(), spec, ..Default::default() }
 }
 
-fn set_target_request(to: &str) -> control::UpdateDataSettingsRequest {
-    control::UpdateDataSettingsRequest { backup_to: Some(to.into()), ..Default::default() }
+fn set_target_request(target: &str) -> control::UpdateDataSettingsRequest {
+    control::UpdateDataSettingsRequest { backup_to: Some(target.into()), ..Default::default() }
 }
 
 #[track_caller]
@@ -59,8 +63,8 @@ async fn backups_require_a_target_and_keep_their_key() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
     let periodic = types::VolumeProtection { backup_every_ms: 60_000, ..Default::default() };
-    let periodic = create_request(Some(periodic));
-    let error = expect_error(control.create_volume(periodic.clone()).await);
+    let periodic_request = create_request(Some(periodic));
+    let error = expect_error(control.create_volume(periodic_request.clone()).await);
     assert_error(error, Code::InvalidField, "--backup-to");
     let key_request = control::GetBackupKeyRequest {};
     assert_error(
@@ -78,7 +82,7 @@ async fn backups_require_a_target_and_keep_their_key() {
     // No manager can write to this path.
     control.update_data_settings(set_target_request("/dev/null/one")).await.unwrap();
     let key = control.get_backup_key(key_request).await.unwrap().into_inner();
-    control.create_volume(periodic).await.unwrap();
+    control.create_volume(periodic_request).await.unwrap();
     let error = expect_error(control.update_data_settings(set_target_request("")).await);
     assert_error(error, Code::InvalidField, "turn those off first");
     control.update_data_settings(set_target_request("/dev/null/other")).await.unwrap();
@@ -89,8 +93,9 @@ async fn backups_require_a_target_and_keep_their_key() {
 async fn impossible_part_operations_are_rejected_with_hints() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
     control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
@@ -100,8 +105,8 @@ async fn impossible_part_operations_are_rejected_with_hints() {
     let takeover = control::TakeOverVolumeRequest { volume: "data".into(), ..Default::default() };
     let error = expect_error(control.take_over_volume(takeover.clone()).await);
     assert_error(error, Code::NotNow, "data/1 has no second copy");
-    let mut other = two.connect(&cluster.managers[0]).await;
-    other.wait_for("the second copy", |view| !view.volume_work.hold.is_empty()).await;
+    let mut secondary = worker_2.connect(&cluster.managers[0]).await;
+    secondary.wait_for("the second copy", |view| !view.volume_work.hold.is_empty()).await;
     let error = expect_error(control.take_over_volume(takeover).await);
     assert_error(error, Code::NotNow, "worker-1, which is not down");
 
@@ -142,19 +147,20 @@ async fn impossible_part_operations_are_rejected_with_hints() {
 }
 
 #[tokio::test]
-async fn replacement_of_a_second_copy_is_forecast_and_listed() {
+async fn second_copy_move_is_forecast_and_listed() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
     control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     control.create_service(request).await.unwrap();
     home.run_tasks(1).await;
-    let mut second = two.connect(&cluster.managers[0]).await;
-    second.wait_for("the second copy", |view| !view.volume_work.hold.is_empty()).await;
-    // A copy without data would be replaced at once.
+    let mut secondary = worker_2.connect(&cluster.managers[0]).await;
+    secondary.wait_for("the second copy", |view| !view.volume_work.hold.is_empty()).await;
+    // Make the second copy current first, because a copy without data would be replaced at once.
     home.wait_for("the replication request", |view| !view.volume_work.ship.is_empty()).await;
     let (ticket, current) =
         (home.view.volume_work.ship[0].ticket, dispatcher::shipped_part::State::Current);
@@ -169,8 +175,8 @@ async fn replacement_of_a_second_copy_is_forecast_and_listed() {
             .any(|entry| entry.state() == current)
     })
     .await;
-    let three = cluster.join_worker("worker-3").await;
-    let mut third = three.connect(&cluster.managers[0]).await;
+    let worker_3 = cluster.join_worker("worker-3").await;
+    let mut new_secondary = worker_3.connect(&cluster.managers[0]).await;
 
     let request = control::GetNodeRequest { node: "worker-2".into(), stale: false };
     let node = control.get_node(request).await.unwrap().into_inner().node.unwrap();
@@ -196,7 +202,7 @@ async fn replacement_of_a_second_copy_is_forecast_and_listed() {
     assert_eq!(second_copies, [expected]);
 
     control.update_node(drain).await.unwrap();
-    third.wait_for("the replacement", |view| !view.volume_work.hold.is_empty()).await;
+    new_secondary.wait_for("the replacement", |view| !view.volume_work.hold.is_empty()).await;
     let listed = control.list_volumes(control::ListVolumesRequest::default()).await.unwrap();
     let part = listed.into_inner().volumes.remove(0).parts.remove(0);
     assert_eq!(part.replacement.unwrap().node, "worker-3");
@@ -209,8 +215,10 @@ async fn task_is_unpublished_while_restoring_a_dump() {
     let worker = cluster.join_worker("worker-1").await;
     let mut home = worker.connect(&cluster.managers[0]).await;
     control.update_data_settings(set_target_request("/dev/null/backups")).await.unwrap();
-    let published = types::ServiceSpec { ports: spec("db", 1, 5432).ports, ..spec_with_volume() };
-    let request = control::CreateServiceRequest { spec: Some(published), ..Default::default() };
+    let published_spec =
+        types::ServiceSpec { ports: spec("db", 1, 5432).ports, ..spec_with_volume() };
+    let request =
+        control::CreateServiceRequest { spec: Some(published_spec), ..Default::default() };
     let id = control.create_service(request).await.unwrap().into_inner().id;
     home.run_tasks(1).await;
     home.wait_for("the backend", |view| {
@@ -263,9 +271,9 @@ async fn task_is_unpublished_while_restoring_a_dump() {
 async fn btrfs_volumes_are_rejected_without_a_capable_worker() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
-    let mut red_hat = cluster.join_worker("worker-1").await;
-    red_hat.lacks_btrfs = true;
-    let mut home = red_hat.connect(&cluster.managers[0]).await;
+    let mut without_btrfs = cluster.join_worker("worker-1").await;
+    without_btrfs.lacks_btrfs = true;
+    let mut home = without_btrfs.connect(&cluster.managers[0]).await;
     let error = expect_error(control.create_volume(create_request(protection_with(2, None))).await);
     assert_error(error, Code::NotNow, "no worker can use btrfs");
     let mut spec = spec_with_volume();
@@ -280,8 +288,8 @@ async fn btrfs_volumes_are_rejected_without_a_capable_worker() {
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     control.create_service(request).await.unwrap();
     home.run_tasks(1).await;
-    let debian = cluster.join_worker("worker-2").await;
-    let _session = debian.connect(&cluster.managers[0]).await;
+    let with_btrfs = cluster.join_worker("worker-2").await;
+    let _session = with_btrfs.connect(&cluster.managers[0]).await;
     let update = control::UpdateVolumeRequest {
         name: "data".into(),
         spec: volume_spec(protection_with(2, None)),
@@ -294,8 +302,9 @@ async fn btrfs_volumes_are_rejected_without_a_capable_worker() {
 async fn node_removal_error_lists_replicated_parts_separately() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
     control.create_volume(create_request(protection_with(2, None))).await.unwrap();
     // The task's other volume has no second copy, which prevents a takeover.
     let mut service = spec_with_volume();
@@ -308,7 +317,7 @@ async fn node_removal_error_lists_replicated_parts_separately() {
     let request = control::CreateServiceRequest { spec: Some(service), ..Default::default() };
     control.create_service(request).await.unwrap();
     home.run_tasks(1).await;
-    let _second = two.connect(&cluster.managers[0]).await;
+    let _second = worker_2.connect(&cluster.managers[0]).await;
     home.wait_for("the replication request", |view| !view.volume_work.ship.is_empty()).await;
     let (ticket, current) =
         (home.view.volume_work.ship[0].ticket, dispatcher::shipped_part::State::Current);

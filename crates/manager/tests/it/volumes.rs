@@ -1,6 +1,6 @@
-//! Tests of the volume instructions that workers receive: which copy a task uses, and which data to move. A *copy* is
-//! the data of a volume on one node, the *home* is the node with the authoritative copy, and a *ticket* identifies one
-//! move.
+//! Tests of the volume instructions that workers receive: which copy a task uses, and which data to move. A *part* is
+//! one instance of a volume, a *copy* is a part's data on one node, the *home* is the node with the authoritative copy,
+//! and a *ticket* identifies one move.
 
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as dispatcher;
@@ -27,8 +27,8 @@ async fn rollback_to_removed_volume_is_rejected() {
     let cluster = TestCluster::new().await;
     let mut control = cluster.control(0);
     // Without tasks, an update completes immediately.
-    let idle = types::ServiceSpec { replicas: 0, ..spec_with_volume() };
-    let request = control::CreateServiceRequest { spec: Some(idle), ..Default::default() };
+    let without_tasks = types::ServiceSpec { replicas: 0, ..spec_with_volume() };
+    let request = control::CreateServiceRequest { spec: Some(without_tasks), ..Default::default() };
     let created = control.create_service(request).await.unwrap().into_inner();
     let request = control::UpdateServiceRequest {
         id: created.id.clone(),
@@ -51,20 +51,22 @@ async fn rollback_to_removed_volume_is_rejected() {
 #[tokio::test]
 async fn volume_is_copied_while_its_task_runs() {
     let cluster = TestCluster::new().await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
     let request =
         control::CreateServiceRequest { spec: Some(spec_with_volume()), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     let task = home.run_tasks(1).await.remove(0);
     let volume = home.view.assignments[&task].volumes[0].clone();
     let copy = volume.copy.expect("the task should have its own copy");
+    // No earlier task has written to the copy (`written`), and this task's access is exclusive (`alone`).
     assert_eq!(
         (copy.part.as_str(), copy.epoch, volume.written, volume.alone),
         ("1", 1, false, true)
     );
 
-    let mut other = two.connect(&cluster.managers[0]).await;
+    let mut destination = worker_2.connect(&cluster.managers[0]).await;
     let request = control::MoveVolumeRequest {
         volume: "data".into(),
         node: "worker-2".into(),
@@ -74,9 +76,12 @@ async fn volume_is_copied_while_its_task_runs() {
     assert_eq!(moved.part, "data/1");
     home.wait_for("the send instruction", |view| !view.volume_work.send.is_empty()).await;
     let send = home.view.volume_work.send[0].clone();
-    assert_eq!((send.last, &send.node_id), (false, &two.id));
-    other.wait_for("the receive instruction", |view| !view.volume_work.receive.is_empty()).await;
-    let receive = &other.view.volume_work.receive[0];
+    // `last` marks the final pass of a move, which runs after the task has stopped.
+    assert_eq!((send.last, &send.node_id), (false, &worker_2.id));
+    destination
+        .wait_for("the receive instruction", |view| !view.volume_work.receive.is_empty())
+        .await;
+    let receive = &destination.view.volume_work.receive[0];
     assert_eq!((receive.ticket, &receive.images[..]), (send.ticket, &["web:1".to_owned()][..]));
     home.report_copied(send.ticket, false).await;
     home.wait_for("the task's shutdown", |view| view.desired_state(&task) == Some("shutdown"))
@@ -84,10 +89,10 @@ async fn volume_is_copied_while_its_task_runs() {
     assert!(home.view.volume_work.send.is_empty(), "nothing is copied while the task stops");
     home.set_task_state(&task, "shutdown").await;
     home.wait_for("the last copy", |view| view.volume_work.send.iter().any(|item| item.last)).await;
-    assert!(other.view.assignments.is_empty(), "the task waits for its data");
+    assert!(destination.view.assignments.is_empty(), "the task waits for its data");
     home.report_copied(send.ticket, true).await;
-    other.wait_for("the task", |view| !view.assignments.is_empty()).await;
-    let volume = other.view.assignments.values().next().unwrap().volumes[0].clone();
+    destination.wait_for("the task", |view| !view.assignments.is_empty()).await;
+    let volume = destination.view.assignments.values().next().unwrap().volumes[0].clone();
     assert_eq!((volume.copy, volume.written), (send.to, true));
     home.wait_for("the discard instruction", |view| !view.volume_work.discard.is_empty()).await;
     assert_eq!(home.view.volume_work.discard, [copy]);
@@ -96,21 +101,23 @@ async fn volume_is_copied_while_its_task_runs() {
 #[tokio::test]
 async fn volumes_of_one_task_move_together() {
     let cluster = TestCluster::new().await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
     let mut service = spec_with_volume();
     let mounts = &mut service.task.as_mut().unwrap().container.as_mut().unwrap().mounts;
     mounts.push(types::Mount { source: "log".into(), target: "/log".into(), ..mounts[0].clone() });
     let request = control::CreateServiceRequest { spec: Some(service), ..Default::default() };
     cluster.control(0).create_service(request).await.unwrap();
     home.run_tasks(1).await;
-    let _other = two.connect(&cluster.managers[0]).await;
+    let _destination = worker_2.connect(&cluster.managers[0]).await;
     let request = |volume: &str, node: &str| control::MoveVolumeRequest {
         volume: volume.into(),
         node: node.into(),
         ..Default::default()
     };
     let moved = cluster.control(0).move_volume(request("data", "worker-2")).await.unwrap();
+    // `companions` lists the task's other parts, which move with the requested part.
     assert_eq!(moved.into_inner().companions, ["log/1"]);
     home.wait_for("both moves", |view| view.volume_work.send.len() == 2).await;
     cluster.control(0).move_volume(request("log", "worker-2")).await.unwrap();
@@ -136,9 +143,10 @@ async fn volumes_of_one_task_move_together() {
 #[tokio::test]
 async fn move_is_rejected_if_task_cannot_follow() {
     let cluster = TestCluster::new().await;
-    let (one, two) = (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
-    let mut home = one.connect(&cluster.managers[0]).await;
-    let _other = two.connect(&cluster.managers[0]).await;
+    let (worker_1, worker_2) =
+        (cluster.join_worker("worker-1").await, cluster.join_worker("worker-2").await);
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
+    let _destination = worker_2.connect(&cluster.managers[0]).await;
     let mut service = spec_with_volume();
     service.task.as_mut().unwrap().constraints = vec!["node.hostname==worker-1".into()];
     let request = control::CreateServiceRequest { spec: Some(service), ..Default::default() };
@@ -152,7 +160,8 @@ async fn move_is_rejected_if_task_cannot_follow() {
     let error = cluster.control(0).move_volume(request).await.unwrap_err();
     let expected = "worker-2 cannot take db.1: it does not meet constraint node.hostname==worker-1";
     assert!(error.message().contains(expected), "{error}");
-    // A task's only volume cannot have moved along with another one, so a redundant move is an error.
+    // Moving a volume to its current node succeeds only if it may have moved along with another volume of its task.
+    // This task has a single volume, so the request fails.
     for node in ["", "worker-1"] {
         let (volume, node) = ("data".to_owned(), node.to_owned());
         let request = control::MoveVolumeRequest { volume, node, ..Default::default() };
@@ -163,10 +172,10 @@ async fn move_is_rejected_if_task_cannot_follow() {
 #[tokio::test]
 async fn volume_list_includes_usage_measured_by_workers() {
     let cluster = TestCluster::new().await;
-    let mut one = cluster.join_worker("worker-1").await;
-    one.supports_images = true;
-    let mut home = one.connect(&cluster.managers[0]).await;
-    // The second volume has the same ID, because the same command creates both.
+    let mut worker_1 = cluster.join_worker("worker-1").await;
+    worker_1.supports_images = true;
+    let mut home = worker_1.connect(&cluster.managers[0]).await;
+    // The second volume gets the same ID as the first, because one command creates both.
     let mut service = spec_with_volume();
     let mounts = &mut service.task.as_mut().unwrap().container.as_mut().unwrap().mounts;
     mounts.push(types::Mount { source: "log".into(), target: "/log".into(), ..mounts[0].clone() });
@@ -184,9 +193,9 @@ async fn volume_list_includes_usage_measured_by_workers() {
     let reply = dispatcher::ImageReply { parts: vec![part], ..Default::default() };
     let request = control::ListVolumesRequest { measured: true, ..Default::default() };
     let mut control = cluster.control(0);
-    let (listed, received) =
+    let (listed, image_request) =
         tokio::join!(control.list_volumes(request), home.reply_to_image_request(reply));
-    let Some(Ask::Measure(measure)) = received.ask else { panic!("{received:?}") };
+    let Some(Ask::Measure(measure)) = image_request.ask else { panic!("{image_request:?}") };
     assert_eq!(measure.parts[0].copy, copy);
     let mut volumes = listed.unwrap().into_inner().volumes;
     assert_eq!(volumes[1].parts[0].used_bytes, None);

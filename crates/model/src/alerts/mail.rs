@@ -88,12 +88,12 @@ impl MailSettings {
     pub fn with_change(&self, change: &MailChange) -> Result<Self, ValidationError> {
         let empty = Self::default();
         let base = if change.server.as_deref() == Some("") { &empty } else { self };
-        let new = |new: &Option<String>, base: &String| new.as_ref().unwrap_or(base).clone();
+        let merge = |merge: &Option<String>, base: &String| merge.as_ref().unwrap_or(base).clone();
         let settings = Self {
-            server: new(&change.server, &base.server),
-            from: new(&change.from, &base.from),
-            login: new(&change.login, &base.login),
-            ca_pem: new(&change.ca_pem, &base.ca_pem),
+            server: merge(&change.server, &base.server),
+            from: merge(&change.from, &base.from),
+            login: merge(&change.login, &base.login),
+            ca_pem: merge(&change.ca_pem, &base.ca_pem),
         };
         if settings == empty {
             return Ok(empty);
@@ -105,7 +105,7 @@ impl MailSettings {
         if settings.from.is_empty() {
             return Err(invalid("mail_from", "is missing; give --mail-from too".into()));
         }
-        check_address("mail_from", &settings.from)?;
+        check_email_address("mail_from", &settings.from)?;
         check_ca_size("mail_ca", &settings.ca_pem)?;
         Ok(settings)
     }
@@ -118,10 +118,12 @@ pub fn parse_login(content: &[u8]) -> Option<(&str, &str)> {
     (!user.is_empty() && !password.is_empty()).then_some((user, password))
 }
 
-pub(super) fn check_address(field: &str, address: &str) -> Result<(), ValidationError> {
+pub(super) fn check_email_address(field: &str, address: &str) -> Result<(), ValidationError> {
     let is_allowed = |c: char| c.is_ascii_graphic() && !"<>,;\"".contains(c);
-    let has_parts = address.split_once('@').is_some_and(|(a, b)| !a.is_empty() && !b.is_empty());
-    if has_parts && address.len() <= MAX_ADDRESS_BYTES && address.chars().all(is_allowed) {
+    let has_user_and_domain =
+        address.split_once('@').is_some_and(|(a, b)| !a.is_empty() && !b.is_empty());
+    if has_user_and_domain && address.len() <= MAX_ADDRESS_BYTES && address.chars().all(is_allowed)
+    {
         return Ok(());
     }
     Err(invalid(field, format!("`{}` is not an address such as ops@example.com", excerpt(address))))

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::mail::{check_address, check_ca_size};
+use super::mail::{check_ca_size, check_email_address};
 use crate::cluster::Secret;
 use crate::validate::{self, ValidationError};
 
@@ -20,13 +20,15 @@ pub struct AlertTarget {
     pub spec: AlertTargetSpec,
     pub created_at_ms: u64,
     /// The state of the rate limiter that paces the messages to this target.
-    pub pace: RateLimitState,
+    #[serde(rename = "pace")]
+    pub rate_limit: RateLimitState,
     /// Time of the last successful delivery, or 0 if there was none.
     pub delivered_at_ms: u64,
     /// The current delivery failure. `None` if the last attempt succeeded.
     pub failure: Option<DeliveryFailure>,
     /// Number of messages that were dropped without being delivered.
-    pub lost: u64,
+    #[serde(rename = "lost")]
+    pub dropped_messages: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -89,7 +91,7 @@ pub struct RateLimitState {
     pub sent_ms: Vec<u64>,
     /// Number of messages that are held back for the next summary.
     pub held: u32,
-    /// Time at which the first of these messages was held back.
+    /// Time at which the oldest of the held-back messages was held back.
     pub held_since_ms: u64,
     /// Titles of the most recent messages that are held back.
     pub held_titles: Vec<String>,
@@ -127,7 +129,9 @@ impl AlertTargetSpec {
                 if !(1..=MAX_RECIPIENTS).contains(&recipients.len()) {
                     return refuse("recipients", format!("give 1 to {MAX_RECIPIENTS} addresses"));
                 }
-                recipients.iter().try_for_each(|address| check_address("recipients", address))?;
+                recipients
+                    .iter()
+                    .try_for_each(|address| check_email_address("recipients", address))?;
             }
         }
         if self.lines > MAX_ALERT_LINES {

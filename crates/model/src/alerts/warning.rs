@@ -17,7 +17,8 @@ macro_rules! warning_kinds {
                 }
             }
 
-            /// Returns the object of a warning about `name`, which is empty if the kind concerns the whole cluster.
+            /// Returns the *object* of a warning, the text that names its subject. `name` is empty if the kind concerns
+            /// the whole cluster.
             pub fn object(self, name: &str) -> String {
                 let prefix = match self {
                     $(Self::$kind => $prefix,)*
@@ -116,7 +117,7 @@ pub struct ClusterWarning {
 }
 
 impl ClusterWarning {
-    /// `name` is passed to [`WarningKind::object`].
+    /// Creates a warning about the node, volume or other object called `name`: see [`WarningKind::object`].
     pub fn new(kind: WarningKind, name: &str, text: impl Into<String>) -> Self {
         let (nodes, services) = (Vec::new(), Vec::new());
         Self { kind, object: kind.object(name), text: text.into(), nodes, services }

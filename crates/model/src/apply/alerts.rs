@@ -124,10 +124,10 @@ fn create_target(
     let target = AlertTarget {
         spec: spec.clone(),
         created_at_ms: at_ms,
-        pace: RateLimitState::default(),
+        rate_limit: RateLimitState::default(),
         delivered_at_ms: 0,
         failure: None,
-        lost: 0,
+        dropped_messages: 0,
     };
     alerts.targets.insert(name.to_owned(), Arc::new(target));
     Ok(())
@@ -141,8 +141,9 @@ fn remove_target(alerts: &mut AlertState, name: &str) -> Result<(), ApplyError> 
         entry.targets.remove(name);
         !entry.targets.is_empty()
     });
-    for alert in alerts.troubles.values_mut().filter(|alert| alert.told.contains(name)) {
-        Arc::make_mut(alert).told.remove(name);
+    for alert in alerts.troubles.values_mut().filter(|alert| alert.notified_targets.contains(name))
+    {
+        Arc::make_mut(alert).notified_targets.remove(name);
     }
     if alerts.message_targets().next().is_none() {
         alerts.troubles.clear();
@@ -164,16 +165,16 @@ fn apply_update(alerts: &mut AlertState, update: &AlertUpdate) -> Result<(), App
             alerts.troubles.insert(key, Arc::new(alert.clone()));
         }
     }
-    for (name, rate_limit) in &update.paces {
-        existing_target(alerts, name)?.pace = rate_limit.clone();
+    for (name, rate_limit) in &update.rate_limits {
+        existing_target(alerts, name)?.rate_limit = rate_limit.clone();
     }
-    let is_abandoned = |entry: &mut OutboxEntry| update.given_up.contains(&entry.message.id);
-    let mut lost: Vec<OutboxEntry> = alerts.outbox.extract_if(.., is_abandoned).collect();
+    let is_abandoned = |entry: &mut OutboxEntry| update.abandoned_ids.contains(&entry.message.id);
+    let mut dropped: Vec<OutboxEntry> = alerts.outbox.extract_if(.., is_abandoned).collect();
     alerts.outbox.extend(update.messages.iter().cloned());
-    lost.extend(alerts.outbox.drain(..alerts.outbox.len().saturating_sub(MAX_OUTBOX_MESSAGES)));
-    for name in lost.iter().flat_map(|entry| &entry.targets) {
+    dropped.extend(alerts.outbox.drain(..alerts.outbox.len().saturating_sub(MAX_OUTBOX_MESSAGES)));
+    for name in dropped.iter().flat_map(|entry| &entry.targets) {
         let target = existing_target(alerts, name)?;
-        target.lost = target.lost.saturating_add(1);
+        target.dropped_messages = target.dropped_messages.saturating_add(1);
     }
     Ok(())
 }

@@ -15,7 +15,8 @@ use crate::ingress::{MAX_ROUTES, RouteTls};
 use crate::validate::{self, ValidationError};
 
 const MAX_ACME_ACCOUNTS: usize = 4;
-/// The leader stays far below these limits: it drops certificates without a route, and limits concurrent ACME orders.
+/// The leader stays far below this limit and `MAX_CHALLENGES`: it drops certificates without a route, and limits
+/// concurrent ACME orders.
 const MAX_ISSUANCES: usize = 2 * MAX_ROUTES;
 const MAX_CHALLENGES: usize = 64;
 
@@ -55,7 +56,7 @@ impl ApplyContext<'_> {
             CertificateChange::FinishCaRotation { certificate_pem } => {
                 self.finish_route_ca_rotation(certificate_pem)?;
             }
-            CertificateChange::RetireUpload { host, date_ms } => {
+            CertificateChange::RetireUpload { host, now_ms: date_ms } => {
                 self.retire_upload(host, *date_ms)?
             }
             CertificateChange::WithdrawUpload { host } => self.withdraw_upload(host)?,
@@ -71,7 +72,7 @@ impl ApplyContext<'_> {
         let Some(current) = self.state.certificates().ca() else {
             return Err(ApplyError::NotNow("the cluster has no CA for routes yet".to_owned()));
         };
-        // If this CA is already the current CA, the command is a duplicate from a finished rotation, and is ignored.
+        // If `next` is already the current CA, the command is a duplicate from a finished rotation, and is ignored.
         if current != next {
             self.edit_issuers(|issuers| issuers.next_ca = Some(next.clone()));
         }
@@ -140,11 +141,12 @@ impl ApplyContext<'_> {
     fn set_acme_account(
         &mut self,
         directory: &str,
-        before: Option<&String>,
+        expected_url: Option<&String>,
         account: Option<&AcmeAccount>,
     ) -> Result<(), ApplyError> {
-        let current = self.state.certificates().account(directory).map(|current| &current.url);
-        if current != before || account.is_some_and(|new| new.directory != directory) {
+        let current_url =
+            self.state.certificates().account(directory).map(|current_url| &current_url.url);
+        if current_url != expected_url || account.is_some_and(|new| new.directory != directory) {
             return Err(ApplyError::NotNow("the ACME account changed meanwhile".to_owned()));
         }
         self.edit_issuers(|issuers| {
@@ -171,7 +173,7 @@ impl ApplyContext<'_> {
             return None;
         }
         let mut challenge = None;
-        let without_attempt = IssuanceState {
+        let attempt_cleared = IssuanceState {
             is_forced: false,
             dns: None,
             order: None,
@@ -193,7 +195,7 @@ impl ApplyContext<'_> {
                 );
                 let order = issuance.order.filter(|_| *keeps_order);
                 issuance =
-                    IssuanceState { order, failure: Some(failure.clone()), ..without_attempt };
+                    IssuanceState { order, failure: Some(failure.clone()), ..attempt_cleared };
             }
             IssuanceStep::Issued { certificate, at_ms } => {
                 self.record_object_event(EventKind::Certificate, host, EventDetail::Issued);
@@ -205,7 +207,7 @@ impl ApplyContext<'_> {
             IssuanceStep::Window { start_ms, end_ms } => {
                 issuance.window_ms = Some((*start_ms, *end_ms))
             }
-            IssuanceStep::Abandon => issuance = without_attempt,
+            IssuanceStep::Abandon => issuance = attempt_cleared,
             IssuanceStep::Forget => issuance = IssuanceState::default(),
         }
         self.set_challenge(host, challenge);

@@ -1,5 +1,5 @@
-//! Applies data protection commands: backup settings and live imports. Changes to a single part are dispatched to the
-//! submodules.
+//! Applies data protection commands. This file handles backup settings and *live imports*, which copy external data
+//! while it is still in use. Changes to a single part are dispatched to the submodules.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
 //! replica. An *epoch* numbers one copy of a part, and a *ticket* is the id of one operation. An *aside* is replaced
@@ -19,7 +19,7 @@ use crate::event::EventDetail;
 use crate::id::NodeId;
 use crate::secrets::FileKind;
 use crate::validate;
-use crate::volume::change::{DataChange, PartAt, PartChange};
+use crate::volume::change::{DataChange, PartAtEpoch, PartChange};
 use crate::volume::restore::PartSnapshot;
 use crate::volume::transfer::ImportLocation;
 use crate::volume::{Part, Volume, VolumeSpec};
@@ -109,7 +109,7 @@ impl ApplyContext<'_> {
                 }
                 return Ok(reply);
             }
-            DataChange::LoseMachines => self.recover_without_workers(at_ms)?,
+            DataChange::DeclareWorkersLost => self.recover_without_workers(at_ms)?,
             DataChange::CancelRestores { restores } => {
                 for (at, ticket) in restores {
                     self.cancel_restore(at, *ticket, at_ms)?;
@@ -125,7 +125,7 @@ impl ApplyContext<'_> {
 
     fn apply_part_change(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         change: &PartChange,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
@@ -144,7 +144,7 @@ impl ApplyContext<'_> {
                 self.place_replacement_copy(at, *node, *ticket, at_ms)?;
             }
             PartChange::DropSecond => self.drop_secondary(at, at_ms)?,
-            PartChange::Shipped { ticket, state, trouble, home_failed } => {
+            PartChange::ReplicationReport { ticket, state, trouble, home_failed } => {
                 self.record_replication_status(
                     at,
                     *ticket,
@@ -153,16 +153,16 @@ impl ApplyContext<'_> {
                     at_ms,
                 )?;
             }
-            PartChange::Ready { order, is_late, error } => {
+            PartChange::TakeoverResponse { order, is_late, error } => {
                 self.record_takeover_readiness(at, *order, *is_late, error.as_deref(), at_ms)?;
             }
-            PartChange::CallOffTakeover { order } => self.cancel_takeover(at, *order)?,
+            PartChange::CancelTakeover { order } => self.cancel_takeover(at, *order)?,
             PartChange::Snapshots { kept, for_room } => {
                 self.record_snapshots(at, kept, *for_room, at_ms);
             }
             PartChange::DropAside { number } => {
                 self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
-                    part.asides.retain(|aside| aside.number != *number);
+                    part.set_aside.retain(|aside| aside.number != *number);
                 });
             }
             PartChange::RemoveAside { number } => self.remove_aside(at, *number, at_ms)?,
@@ -190,7 +190,7 @@ impl ApplyContext<'_> {
         target: &Option<String>,
         credentials: &Option<String>,
         second_copy: Option<bool>,
-        key: &Secret,
+        backup_key: &Secret,
     ) -> Result<(), ApplyError> {
         if let Some(name) = credentials.as_ref().filter(|name| !name.is_empty())
             && self.state.file(FileKind::Secret, name).is_none()
@@ -204,7 +204,7 @@ impl ApplyContext<'_> {
             (settings.state_backup_at_ms, settings.state_backup_error) = (0, None);
         }
         if !settings.backup_to.is_empty() {
-            settings.backup_key.get_or_insert_with(|| key.clone());
+            settings.backup_key.get_or_insert_with(|| backup_key.clone());
         }
         settings.backup_credentials = credentials.clone().unwrap_or(settings.backup_credentials);
         settings.second_copy = second_copy.unwrap_or(settings.second_copy);
@@ -230,8 +230,11 @@ impl ApplyContext<'_> {
     fn finish_import(&mut self, name: &str) -> Result<(), ApplyError> {
         let volume = self.existing_volume(name)?;
         let is_aborted = |part: &&Part| part.epoch == 0 && part.transfer.is_none();
-        if let Some(error) =
-            volume.parts.values().find(is_aborted).and_then(|aborted| aborted.trouble.as_ref())
+        if let Some(error) = volume
+            .parts
+            .values()
+            .find(is_aborted)
+            .and_then(|aborted| aborted.transfer_failure.as_ref())
         {
             return Err(ApplyError::NotNow(format!(
                 "the import of `{name}` has failed: {}; remove the volume and begin again",
@@ -250,7 +253,7 @@ impl ApplyContext<'_> {
 
     fn record_snapshots(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         snapshots: &[PartSnapshot],
         to_free_space: bool,
         at_ms: u64,
@@ -263,7 +266,7 @@ impl ApplyContext<'_> {
     }
 
     /// Returns the part, unless its epoch has changed since the command was proposed.
-    fn current_part(&self, at: &PartAt) -> Result<(&Volume, &Part), ApplyError> {
+    fn current_part(&self, at: &PartAtEpoch) -> Result<(&Volume, &Part), ApplyError> {
         let (volume, part) = self.existing_part(&at.volume, at.part)?;
         if part.epoch == at.epoch {
             Ok((volume, part))
@@ -295,6 +298,6 @@ impl ApplyContext<'_> {
 }
 
 /// Returns a refusal whose message is the part's name followed by `problem`.
-fn part_precondition_error(at: &PartAt, problem: &str) -> ApplyError {
+fn part_precondition_error(at: &PartAtEpoch, problem: &str) -> ApplyError {
     ApplyError::NotNow(format!("{at} {problem}"))
 }

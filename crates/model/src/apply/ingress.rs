@@ -65,18 +65,18 @@ impl ApplyContext<'_> {
         &mut self,
         volumes: &[NewVolume],
         change: &ServiceChange,
-        after: &[ServiceDependency],
+        dependencies: &[ServiceDependency],
         routing: &RoutingSpec,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
         validate::routing(change.spec(), routing).map_err(ApplyError::Invalid)?;
-        let reply = self.queue_change(change, volumes, after, at_ms)?;
+        let reply = self.queue_change(change, volumes, dependencies, at_ms)?;
         self.state.set_queued_routing(&change.spec().name, Some(routing));
         Ok(reply)
     }
 
-    /// Sets the routes of a service that was just written without any. `old` is its previous version, or the service
-    /// that it replaces.
+    /// Sets the routes of a service that was just written without routes. `old` is the service's previous version, or
+    /// the service that it replaces.
     fn set_routing(
         &mut self,
         id: ServiceId,
@@ -117,9 +117,9 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         for port in ingress::PORTS {
-            let mesh_owner = self.state.port_owner(port).and_then(|id| self.state.service(id));
-            let host_owner = || self.state.any_host_port_owner(NodePort::from(port));
-            if let Some(owner) = mesh_owner.or_else(host_owner) {
+            let mesh_port_owner = self.state.port_owner(port).and_then(|id| self.state.service(id));
+            let host_port_owner = || self.state.any_host_port_owner(NodePort::from(port));
+            if let Some(owner) = mesh_port_owner.or_else(host_port_owner) {
                 return Err(ApplyError::RoutesNeedPort { port, service: owner.spec.name.clone() });
             }
         }
@@ -165,11 +165,11 @@ impl ApplyContext<'_> {
     /// Refuses a spec that publishes port 80 or 443 while any route exists.
     pub(super) fn check_ingress_ports(&self, spec: &ServiceSpec) -> Result<(), ApplyError> {
         let Some((route, owner)) = self.state.routes().next() else { return Ok(()) };
-        let requested =
+        let published_ports =
             || spec.ports.iter().chain(&spec.task.host_ports).map(|port| port.node_port());
         match ingress::PORTS
             .into_iter()
-            .find(|port| requested().any(|used| used == NodePort::from(*port)))
+            .find(|port| published_ports().any(|used| used == NodePort::from(*port)))
         {
             Some(port) => Err(ApplyError::PortServesRoutes {
                 port,
@@ -221,7 +221,7 @@ impl ApplyContext<'_> {
             IngressChange::Hook { service, before, digest, at_ms } => {
                 self.set_deploy_hook(*service, before.as_deref(), digest.as_deref(), *at_ms)?;
             }
-            IngressChange::Trouble { node, trouble } => {
+            IngressChange::WorkerError { node, error: trouble } => {
                 self.existing_node(*node)?;
                 self.set_ingress_error(*node, trouble.as_ref());
             }
@@ -254,16 +254,18 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Sets or removes the key digest of the service's deploy hook, unless the stored digest differs from `before`.
+    /// Sets or removes the key digest of the service's deploy hook, unless the stored digest differs from
+    /// `expected_digest`.
     fn set_deploy_hook(
         &mut self,
         id: ServiceId,
-        before: Option<&str>,
+        expected_digest: Option<&str>,
         digest: Option<&str>,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
-        let routed = service.routed.as_mut().filter(|state| state.hook_digest.as_deref() == before);
+        let routed =
+            service.routed.as_mut().filter(|state| state.hook_digest.as_deref() == expected_digest);
         let Some(routed) = routed else {
             let name = &service.spec.name;
             return Err(ApplyError::NotNow(format!(
@@ -282,8 +284,8 @@ impl ApplyContext<'_> {
     pub(super) fn set_ingress_error(&mut self, node: NodeId, error: Option<&String>) {
         if self.state.ingress_errors().get(&node) != error {
             self.state.edit_ingress(|tables| match error {
-                Some(error) => tables.troubles.insert(node, error.clone()),
-                None => tables.troubles.remove(&node),
+                Some(error) => tables.errors.insert(node, error.clone()),
+                None => tables.errors.remove(&node),
             });
         }
     }
@@ -294,7 +296,7 @@ impl ApplyContext<'_> {
         &mut self,
         id: ServiceId,
         (from, to): (u32, u32),
-        requests: u32,
+        active_requests: u32,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
@@ -306,7 +308,7 @@ impl ApplyContext<'_> {
         Arc::make_mut(routed).replicas = Some(to);
         service.record_event(
             at_ms,
-            format!("scaled from {from} to {to} for {requests} requests under way"),
+            format!("scaled from {from} to {to} for {active_requests} requests under way"),
         );
         self.write_service(service);
         Ok(())

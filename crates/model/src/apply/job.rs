@@ -193,19 +193,20 @@ impl ApplyContext<'_> {
         true
     }
 
-    /// Moves the time of the last launch back to `date_ms`, after a clock that ran ahead was corrected.
+    /// Moves the time of the last launch back to `wall_time_ms`, the current time, after a clock that ran ahead was
+    /// corrected.
     pub(super) fn rewind_schedule(
         &mut self,
         at_ms: u64,
         parent: ServiceId,
         last_launch_ms: u64,
-        date_ms: u64,
+        wall_time_ms: u64,
     ) -> bool {
         let Some(mut service) = self.service_if_due(parent, u64::MAX) else { return false };
-        if service.last_launch_ms != last_launch_ms || date_ms >= last_launch_ms {
+        if service.last_launch_ms != last_launch_ms || wall_time_ms >= last_launch_ms {
             return false;
         }
-        service.last_launch_ms = date_ms;
+        service.last_launch_ms = wall_time_ms;
         service.record_event(
             at_ms,
             "the managers' clock was set back: moments of the schedule count from here",

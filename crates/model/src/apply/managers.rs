@@ -1,5 +1,5 @@
-//! Applies changes to the managers' Raft group: membership, maintenance settings, the worker lease, and recovery after
-//! a loss of quorum.
+//! Applies changes to the managers' Raft group: membership, maintenance settings, the duration of the workers' lease,
+//! and recovery after a loss of quorum.
 
 use super::ApplyContext;
 use crate::cluster::{MaintenanceSettings, ManagerMember};
@@ -43,7 +43,7 @@ impl ApplyContext<'_> {
     ) -> Result<ApplyReply, ApplyError> {
         self.check_cluster_version(version)?;
         settings.check().map_err(ApplyError::Invalid)?;
-        self.edit_cluster(|cluster| cluster.upkeep = settings)
+        self.edit_cluster(|cluster| cluster.maintenance = settings)
     }
 
     pub(super) fn set_lease(

@@ -57,8 +57,8 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    /// Decides the encryption of networks that do not specify it, as soon as a node is ready. Such networks are
-    /// encrypted if every ready node has kernel support.
+    /// Decides, as soon as a node is ready, whether to encrypt the networks whose spec leaves encryption open. Such
+    /// networks are encrypted if every ready node has kernel support.
     ///
     /// Workers of older releases do not report their support. The decision is permanent, so for the default network,
     /// which is created without a user's request, it is postponed until these workers are upgraded.
@@ -67,16 +67,16 @@ impl ApplyContext<'_> {
             return;
         }
         let ready = self.state.nodes().filter(|node| node.state == NodeState::Ready);
-        let (current, older): (Vec<&Node>, _) =
+        let (upgraded_nodes, outdated_nodes): (Vec<&Node>, _) =
             ready.partition(|node| node.has_router() || node.supports(ClusterVersion::V0_2));
         let has_kernel_support = |node: &&Node| {
             node.description.worker.encryption.as_ref().is_some_and(|support| support.by_kernel)
         };
-        if current.is_empty() {
+        if upgraded_nodes.is_empty() {
             return;
         }
         let (encrypted, awaits_upgrade) =
-            (current.iter().all(has_kernel_support), !older.is_empty());
+            (upgraded_nodes.iter().all(has_kernel_support), !outdated_nodes.is_empty());
         let can_decide =
             |network: &Network| !awaits_upgrade || network.spec.name != DEFAULT_NETWORK;
         self.state.edit_networks(|networks| networks.resolve_encryption(encrypted, can_decide));
@@ -88,9 +88,9 @@ impl ApplyContext<'_> {
         let network =
             self.state.network_named(name).filter(|network| !network.can_allocate(new_owner));
         let Some(network) = network else { return };
-        let owners: BTreeSet<NodeId> = self.state.idle_block_owners(network).collect();
+        let idle_owners: BTreeSet<NodeId> = self.state.idle_block_owners(network).collect();
         let move_block = |networks: &mut NetworkTable| {
-            networks.reassign_idle_block(name, new_owner, |node| owners.contains(&node))
+            networks.reassign_idle_block(name, new_owner, |node| idle_owners.contains(&node))
         };
         if self.state.edit_networks(move_block) {
             self.state.tables.endpoints_version = self.index;
@@ -134,16 +134,19 @@ impl ApplyContext<'_> {
                 revisions.into_iter().flatten().filter_map(|revision| service.task_spec(revision));
             specs.any(|spec| spec.container.options.networks.iter().any(|n| n.network == *name))
         };
-        let users: Vec<&str> = self
+        let service_names: Vec<&str> = self
             .state
             .services()
             .filter(uses_network)
             .map(|service| service.spec.name.as_str())
             .take(MAX_LISTED_SERVICES)
             .collect();
-        if !users.is_empty() || !network.is_unused() {
-            let users_text =
-                if users.is_empty() { "tasks that still end".to_owned() } else { users.join(", ") };
+        if !service_names.is_empty() || !network.is_unused() {
+            let users_text = if service_names.is_empty() {
+                "tasks that still end".to_owned()
+            } else {
+                service_names.join(", ")
+            };
             return Err(ApplyError::NetworkInUse { name: name.clone(), by: users_text });
         }
         self.state.edit_networks(|networks| networks.remove(id));
@@ -237,7 +240,8 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Bumps the endpoints version after a DNS record changed, if any node has a router.
+    /// Bumps the endpoints version after a DNS record changed. This is skipped while no node owns an address block,
+    /// because no task can resolve names until then.
     pub(super) fn mark_dns_changed(&mut self) {
         if self.state.has_node_address_blocks() {
             self.state.tables.endpoints_version = self.index;

@@ -34,7 +34,7 @@ impl ApplyContext<'_> {
             state_since_ms: at_ms,
             last_down_ms: 0,
             down_index: 0,
-            is_beside_manager: false,
+            is_manager_host: false,
         });
         Ok(ApplyReply::Node { id, version: self.index })
     }
@@ -50,8 +50,8 @@ impl ApplyContext<'_> {
         if description.boot < node.description.boot {
             return Ok(ApplyReply::Node { id, version: node.version });
         }
-        // Only tasks on a ready node are endpoints, so becoming ready changes the endpoints, as does a new address or
-        // key.
+        // Only tasks on a ready node are endpoints, so becoming ready changes the endpoints. So does a new address or
+        // encryption key of the node.
         let affects_endpoints = node.state != NodeState::Ready
             || (&node.description.address, node.description.mesh_port)
                 != (&description.address, description.mesh_port)

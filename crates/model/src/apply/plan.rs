@@ -1,6 +1,7 @@
 //! Applies plans. Each step is checked against the current state, and refused if it is stale.
 //!
-//! A task's `beside` field names the old task of its slot, which may keep running while the new task starts.
+//! A new task's `beside` field (stored as `overlaps_with`) names the old task of its slot, which may keep running while
+//! the new task starts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,54 +34,54 @@ impl ApplyContext<'_> {
 
     /// Applies one step. Returns the number of accepted operations and the total number of operations.
     fn apply_step(&mut self, at_ms: u64, plan_step: &PlanStep) -> (u32, u32) {
-        let single = |is_applied: bool| (u32::from(is_applied), 1);
+        let single_result = |is_applied: bool| (u32::from(is_applied), 1);
         match plan_step {
             PlanStep::CreateTasks { service, revision, base, tasks } => (
                 self.create_tasks(at_ms, *service, *revision, *base, tasks),
                 saturating_u32(tasks.len()),
             ),
-            PlanStep::Assign { task, node } => single(self.assign_task(at_ms, *task, *node)),
+            PlanStep::Assign { task, node } => single_result(self.assign_task(at_ms, *task, *node)),
             PlanStep::SetDesired { task, desired, reason } => {
-                single(self.set_desired(*task, *desired, reason))
+                single_result(self.set_desired(*task, *desired, reason))
             }
             PlanStep::Explain { task, reason, message } => {
-                single(self.set_pending_reason(*task, *reason, message))
+                single_result(self.set_pending_reason(*task, *reason, message))
             }
-            PlanStep::Delete { task } => single(self.delete_task(*task)),
+            PlanStep::Delete { task } => single_result(self.delete_task(*task)),
             PlanStep::NodeDown { node, version, message } => {
-                single(self.mark_node_down(at_ms, *node, *version, message))
+                single_result(self.mark_node_down(at_ms, *node, *version, message))
             }
-            PlanStep::Lose { task } => single(self.mark_lost_if_node_down(at_ms, *task)),
+            PlanStep::Lose { task } => single_result(self.mark_lost_if_node_down(at_ms, *task)),
             PlanStep::SetRollout { service, version, rollout } => {
-                single(self.set_rollout(at_ms, *service, *version, rollout))
+                single_result(self.set_rollout(at_ms, *service, *version, rollout))
             }
             PlanStep::RollBack { service, version, message } => {
-                single(self.roll_back_automatically(at_ms, *service, *version, message))
+                single_result(self.roll_back_automatically(at_ms, *service, *version, message))
             }
             PlanStep::FinishJob { service, started_at_ms, outcome } => {
-                single(self.finish_job(at_ms, *service, *started_at_ms, *outcome))
+                single_result(self.finish_job(at_ms, *service, *started_at_ms, *outcome))
             }
             PlanStep::Launch { parent, child, scheduled_at_ms } => {
-                single(self.launch_job(at_ms, *parent, *child, *scheduled_at_ms))
+                single_result(self.launch_job(at_ms, *parent, *child, *scheduled_at_ms))
             }
             PlanStep::SkipLaunch { parent, scheduled_at_ms, message } => {
-                single(self.skip_launch(at_ms, *parent, *scheduled_at_ms, message))
+                single_result(self.skip_launch(at_ms, *parent, *scheduled_at_ms, message))
             }
-            PlanStep::RemoveJob { service, started_at_ms, finished_at_ms } => {
-                single(self.remove_job_if_unchanged(*service, *started_at_ms, *finished_at_ms))
-            }
-            PlanStep::BindVolumes { task } => single(self.bind_legacy_volumes(*task)),
-            PlanStep::SetBackLaunches { parent, last_launch_ms, date_ms } => {
-                single(self.rewind_schedule(at_ms, *parent, *last_launch_ms, *date_ms))
+            PlanStep::RemoveJob { service, started_at_ms, finished_at_ms } => single_result(
+                self.remove_job_if_unchanged(*service, *started_at_ms, *finished_at_ms),
+            ),
+            PlanStep::BindVolumes { task } => single_result(self.bind_legacy_volumes(*task)),
+            PlanStep::RewindSchedule { parent, last_launch_ms, now_ms: date_ms } => {
+                single_result(self.rewind_schedule(at_ms, *parent, *last_launch_ms, *date_ms))
             }
             PlanStep::MovePart { volume, part, epoch, to, ticket } => {
-                single(self.move_part_for_plan(at_ms, volume, *part, *epoch, (*to, *ticket)))
+                single_result(self.move_part_for_plan(at_ms, volume, *part, *epoch, (*to, *ticket)))
             }
-            PlanStep::MakeQueued { service, version } => {
-                single(self.apply_queued_change(at_ms, service, *version))
+            PlanStep::ApplyQueued { service, version } => {
+                single_result(self.apply_queued_change(at_ms, service, *version))
             }
-            PlanStep::GiveUpQueued { service, version, why } => {
-                single(self.fail_queued_change(service, *version, why))
+            PlanStep::FailQueued { service, version, why } => {
+                single_result(self.fail_queued_change(service, *version, why))
             }
         }
     }
@@ -106,36 +107,37 @@ impl ApplyContext<'_> {
             .filter(|rollout| rollout.to == revision && !rollout.state.is_over())
             .map_or(0, |rollout| rollout.started_at_ms);
         let created_at_ms = at_ms.max(rollout_start_ms);
-        let mut job = self.job_capacity(current, revision);
+        let mut job_capacity = self.job_capacity(current, revision);
         let mut owners = self.slot_owners(service, tasks);
         let is_global = current.spec.mode.is_global();
         let mut highest_slot = self.state.highest_slot(service);
         let mut accepted = 0;
         for (ordinal, new) in (0u64..).zip(tasks) {
             let id = TaskId(first_id.0.wrapping_add(ordinal));
-            let lacks_old_task = new.beside.is_some_and(|beside| {
-                self.state.task(beside).is_none_or(|task| {
+            let lacks_old_task = new.beside.is_some_and(|old_task| {
+                self.state.task(old_task).is_none_or(|task| {
                     !task.fills_slot() || (task.service, task.slot) != (service, new.slot)
                 })
             });
-            let (mut filled, mut alive) = (false, false);
+            let (mut is_filled, mut is_blocked) = (false, false);
             // Slots above the highest slot are empty, so the lookup is skipped.
             let slot_tasks =
                 (new.slot <= highest_slot).then(|| self.state.tasks_of_slot(service, new.slot));
             for task in slot_tasks.into_iter().flatten() {
-                filled |= task.fills_slot() && Some(task.id) != new.beside;
-                alive |= new.desired == DesiredState::Running && blocks_start(task, id, new.beside);
+                is_filled |= task.fills_slot() && Some(task.id) != new.beside;
+                is_blocked |=
+                    new.desired == DesiredState::Running && blocks_start(task, id, new.beside);
             }
             let is_desired = matches!(new.desired, DesiredState::Ready | DesiredState::Running);
-            let is_duplicate = (filled || alive) && !is(Mutant::DoublePlacement);
+            let is_duplicate = (is_filled || is_blocked) && !is(Mutant::DoublePlacement);
             if is_duplicate || lacks_old_task || !is_desired || self.state.task(id).is_some() {
                 continue;
             }
             // The plan may be for an earlier service that had the same id but another mode.
-            let exceeds_job = |job: &mut JobCapacity| job.reject_or_reserve(new);
+            let job_rejects = |job: &mut JobCapacity| job.reject_or_reserve(new);
             if new.target.is_some() != is_global
                 || owners.reject_or_claim(new)
-                || job.as_mut().is_some_and(exceeds_job)
+                || job_capacity.as_mut().is_some_and(job_rejects)
             {
                 continue;
             }
@@ -174,9 +176,9 @@ impl ApplyContext<'_> {
         service: ServiceId,
         slot: u32,
         id: TaskId,
-        beside: Option<TaskId>,
+        overlaps_with: Option<TaskId>,
     ) -> bool {
-        self.state.tasks_of_slot(service, slot).any(|task| blocks_start(task, id, beside))
+        self.state.tasks_of_slot(service, slot).any(|task| blocks_start(task, id, overlaps_with))
     }
 
     /// Returns the mapping between nodes and slots of a global service.
@@ -184,9 +186,9 @@ impl ApplyContext<'_> {
         let mut owners = SlotOwners::default();
         if tasks.iter().any(|task| task.target.is_some()) {
             for task in self.state.tasks_of_service(service) {
-                if let Some(target) = task.extras.pinned_node {
-                    owners.slot_by_node.insert(target, task.slot);
-                    owners.node_by_slot.insert(task.slot, target);
+                if let Some(pinned_node) = task.extras.pinned_node {
+                    owners.slot_by_node.insert(pinned_node, task.slot);
+                    owners.node_by_slot.insert(task.slot, pinned_node);
                 }
             }
         }
@@ -196,15 +198,15 @@ impl ApplyContext<'_> {
     fn assign_task(&mut self, at_ms: u64, id: TaskId, node: NodeId) -> bool {
         let Some(task) = self.state.task(id) else { return false };
         let spec = self.state.service(task.service).and_then(|s| s.placement_spec(task.revision));
-        let (Some(spec), Some(target)) = (spec, self.state.node(node)) else { return false };
+        let (Some(spec), Some(target_node)) = (spec, self.state.node(node)) else { return false };
         if task.node.is_some() || !task.fills_slot() {
             return false;
         }
         let request = PlacementRequest { service: task.service, spec, task };
-        let Ok(generic) = fits(self.state, target, request) else { return false };
+        let Ok(generic_resources) = fits(self.state, target_node, request) else { return false };
         let mut task = task.clone();
         task.node = Some(node);
-        task.extras.edit(|extras| extras.generic = generic);
+        task.extras.edit(|extras| extras.generic = generic_resources);
         task.status.state = ObservedState::Assigned;
         task.status.at_ms = at_ms;
         task.status.details.edit(|details| details.set_message(None, StatusConditions::NONE));
@@ -317,9 +319,9 @@ impl ApplyContext<'_> {
 }
 
 /// Returns whether `task` may still be running and must not overlap with task `id` of the same slot.
-fn blocks_start(task: &Task, id: TaskId, beside: Option<TaskId>) -> bool {
-    let is_pair = task.extras.overlaps_with == Some(id) || beside == Some(task.id);
-    task.id != id && !is_pair && task.holds_resources()
+fn blocks_start(task: &Task, id: TaskId, overlaps_with: Option<TaskId>) -> bool {
+    let may_overlap = task.extras.overlaps_with == Some(id) || overlaps_with == Some(task.id);
+    task.id != id && !may_overlap && task.holds_resources()
 }
 
 /// The one-to-one mapping between the nodes and the slots of a global service.
@@ -333,8 +335,8 @@ impl SlotOwners {
     /// Returns `true` if the task would give a node a second slot, or a slot a second node. Otherwise assigns the slot
     /// to the task's node.
     fn reject_or_claim(&mut self, new: &NewTask) -> bool {
-        let Some(target) = new.target else { return false };
-        *self.slot_by_node.entry(target).or_insert(new.slot) != new.slot
-            || *self.node_by_slot.entry(new.slot).or_insert(target) != target
+        let Some(pinned_node) = new.target else { return false };
+        *self.slot_by_node.entry(pinned_node).or_insert(new.slot) != new.slot
+            || *self.node_by_slot.entry(new.slot).or_insert(pinned_node) != pinned_node
     }
 }

@@ -17,15 +17,15 @@ impl ApplyContext<'_> {
         &mut self,
         change: &ServiceChange,
         volumes: &[NewVolume],
-        after: &[ServiceDependency],
+        dependencies: &[ServiceDependency],
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
         let mut change = change.clone();
         validate::service(change.spec()).map_err(ApplyError::Invalid)?;
         *change.spec_mut() = self.resolve_files(change.spec())?;
         let base = self.base_spec(&change)?;
-        let after = self.resolve_dependencies(change.spec(), after)?;
-        self.check_not_superseded(&change.spec().name, &after)?;
+        let dependencies = self.resolve_dependencies(change.spec(), dependencies)?;
+        self.check_not_superseded(&change.spec().name, &dependencies)?;
         self.ensure_queue_capacity(&change.spec().name)?;
         let (id, version) = (change.id(), self.index);
         self.record_queue_event(change.spec(), "a change was queued");
@@ -35,7 +35,7 @@ impl ApplyContext<'_> {
             queued_at_ms: at_ms,
             change,
             volumes: volumes.to_vec(),
-            after,
+            after: dependencies,
             base,
             failure: None,
         });
@@ -63,7 +63,7 @@ impl ApplyContext<'_> {
     fn resolve_dependencies(
         &self,
         spec: &ServiceSpec,
-        after: &[ServiceDependency],
+        dependencies: &[ServiceDependency],
     ) -> Result<Vec<ServiceDependency>, ApplyError> {
         let invalid = |field: String, problem: String| {
             ApplyError::Invalid(ValidationError { field, problem })
@@ -72,8 +72,9 @@ impl ApplyContext<'_> {
             let problem = "a scheduled service launches its jobs by the clock; leave this out";
             return Err(invalid("after".into(), problem.into()));
         }
-        if after.len() > DEPENDENCIES_MAX {
-            let problem = format!("names {} services; at most {DEPENDENCIES_MAX}", after.len());
+        if dependencies.len() > DEPENDENCIES_MAX {
+            let problem =
+                format!("names {} services; at most {DEPENDENCIES_MAX}", dependencies.len());
             return Err(invalid("after".into(), problem));
         }
         let resolve = |(index, dependency): (usize, &ServiceDependency)| {
@@ -94,7 +95,7 @@ impl ApplyContext<'_> {
             };
             Ok(ServiceDependency { since, ..dependency.clone() })
         };
-        after.iter().enumerate().map(resolve).collect()
+        dependencies.iter().enumerate().map(resolve).collect()
     }
 
     /// Returns whether `service` is `other`, or has a queued change that waits for `other` directly or transitively.
@@ -105,26 +106,27 @@ impl ApplyContext<'_> {
                 return true;
             }
             let queued = self.state.queued_change(name).filter(|queued| queued.is_waiting());
-            let after = queued.into_iter().flat_map(|queued| &queued.after);
-            pending
-                .extend(after.map(|next| next.service.as_str()).filter(|next| seen.insert(*next)));
+            let dependencies = queued.into_iter().flat_map(|queued| &queued.after);
+            pending.extend(
+                dependencies.map(|next| next.service.as_str()).filter(|next| seen.insert(*next)),
+            );
         }
         false
     }
 
-    /// Refuses a new change if the service's queued change already waits for a newer write of the same dependency. The
-    /// queued change then belongs to the later of two concurrent deploys, which must win.
+    /// Refuses a new change if the service's queued change already waits for a newer write of the same dependency. Two
+    /// deploys are then running concurrently, and the queued change belongs to the later deploy, which must win.
     fn check_not_superseded(
         &self,
         name: &str,
-        after: &[ServiceDependency],
+        dependencies: &[ServiceDependency],
     ) -> Result<(), ApplyError> {
         let waiting = self.state.queued_change(name).filter(|queued| queued.is_waiting());
         for existing in waiting.into_iter().flat_map(|queued| &queued.after) {
             let is_older = |new: &&ServiceDependency| {
                 new.service == existing.service && new.since < existing.since
             };
-            if let Some(new) = after.iter().find(is_older) {
+            if let Some(new) = dependencies.iter().find(is_older) {
                 let kind = format!("service `{}`", new.service);
                 return Err(ApplyError::VersionMoved {
                     kind,
@@ -167,8 +169,9 @@ impl ApplyContext<'_> {
         }
         let to_failure = |queued: &QueuedChange| {
             let mut required = queued.after.iter().filter(|dependency| dependency.is_required);
-            let lost = required.find(|dependency| withdrawn.contains(&*dependency.service))?;
-            let reason = format!("the change of {} was withdrawn", lost.service);
+            let withdrawn_dependency =
+                required.find(|dependency| withdrawn.contains(&*dependency.service))?;
+            let reason = format!("the change of {} was withdrawn", withdrawn_dependency.service);
             Some((queued.name().to_owned(), queued.version, reason))
         };
         let dependents: Vec<_> = self.state.queue().filter_map(to_failure).collect();
@@ -204,8 +207,9 @@ impl ApplyContext<'_> {
         true
     }
 
-    /// Rebases the change onto the current service. Scaling in the meantime is not a conflict, and its replica count is
-    /// kept unless the change sets a new count. Any other write by a user is newer and wins.
+    /// Rebases the change onto the current service. If the service was scaled in the meantime, the current replica
+    /// count is kept unless the change sets a new count. After any other write by a user, the change fails, because
+    /// that write is newer.
     fn rebase_change(&self, queued: &QueuedChange) -> Result<ServiceChange, String> {
         let mut change = queued.change.clone();
         let (ServiceChange::Update { id, version, spec, .. }
@@ -257,8 +261,8 @@ fn is_changed_by_user(base: &ServiceSpec, current: &Service) -> bool {
         if is_rollback && current.previous.is_none() { &current.spec.task } else { &base.task };
     let mut expected = ServiceSpec { mode: current.spec.mode, task: task.clone(), ..base.clone() };
     let files = expected.task.container.options.files.iter_mut();
-    for (before, current) in files.zip(&current.spec.task.container.options.files) {
-        before.version = current.version;
+    for (expected_file, current_file) in files.zip(&current.spec.task.container.options.files) {
+        expected_file.version = current_file.version;
     }
     *current.spec != expected
 }

@@ -23,14 +23,14 @@ impl ApplyContext<'_> {
             let problem = format!("service `{}` has no earlier revision", service.spec.name);
             return Err(ApplyError::NotNow(problem));
         };
-        let Some(task) = service.task_spec(to) else {
+        let Some(task_spec) = service.task_spec(to) else {
             let available: Vec<String> = service.revisions.keys().map(u32::to_string).collect();
             return Err(ApplyError::Invalid(ValidationError {
                 field: "to".into(),
                 problem: format!("revision {to} is not kept; there are {}", available.join(", ")),
             }));
         };
-        if to == service.revision || **task == service.spec.task {
+        if to == service.revision || **task_spec == service.spec.task {
             let problem = format!("revision {to} is what the service already asks for");
             return Err(ApplyError::NotNow(problem));
         }
@@ -208,8 +208,8 @@ impl ApplyContext<'_> {
     ) {
         let unfinished = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
         let from = match kind {
-            // If an update is unfinished, its source stays the rollback target. The source of an unfinished rollback is
-            // the revision that failed, so the current revision is used instead.
+            // If an update is unfinished, the revision that it started from stays the rollback target. An unfinished
+            // rollback started from the revision that failed, so in that case the current revision is used instead.
             RolloutKind::Update => match unfinished {
                 Some(Rollout { kind: RolloutKind::Update, from, .. }) => *from,
                 Some(_) | None => service.revision,
@@ -254,9 +254,9 @@ impl ApplyContext<'_> {
     fn count_outdated_slots(&self, service: &Service) -> u32 {
         let tasks: Vec<&Task> = self.state.tasks_of_service(service.id).collect();
         let is_outdated = |slot_tasks: &&[&Task]| {
-            let desired: Vec<&Task> =
+            let desired_tasks: Vec<&Task> =
                 slot_tasks.iter().copied().filter(|task| task.should_run()).collect();
-            if desired.is_empty() {
+            if desired_tasks.is_empty() {
                 // A slot that exhausted its restart attempts under another revision is retried with the new revision.
                 let is_exhausted = |task: &&&Task| task.reason == TaskReason::Exhausted;
                 return slot_tasks
@@ -264,14 +264,14 @@ impl ApplyContext<'_> {
                     .any(|task| is_exhausted(&task) && !service.is_current(task.revision));
             }
             // Terminated tasks count only if no task fills the slot.
-            let filled = desired.iter().any(|task| task.fills_slot());
+            let filled = desired_tasks.iter().any(|task| task.fills_slot());
             let is_relevant = |task: &Task| !filled || task.fills_slot();
             let is_successor = |task: &Task| {
-                desired
+                desired_tasks
                     .iter()
                     .any(|other| is_relevant(other) && task.extras.overlaps_with == Some(other.id))
             };
-            desired.iter().any(|task| {
+            desired_tasks.iter().any(|task| {
                 is_relevant(task) && !is_successor(task) && self.state.is_outdated(service, task)
             })
         };

@@ -1,5 +1,5 @@
-//! Secrets and configs (together *files*): stores their versions, and updates their *followers*, the services that are
-//! not pinned to a version.
+//! Secrets and configs (together *files*): stores their versions, and updates their *followers*, the services that use
+//! a file without pinning a version.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -220,12 +220,15 @@ impl ApplyContext<'_> {
                 && tasks.any(|task| task.container.options.files.iter().any(uses_version))
         };
         let name_of = |service: &Service| service.spec.name.clone();
-        let running: Vec<String> = self.state.services().filter(uses_now).map(name_of).collect();
-        let historical: Vec<String> =
+        let current_users: Vec<String> =
+            self.state.services().filter(uses_now).map(name_of).collect();
+        let past_users: Vec<String> =
             self.state.services().filter(has_in_history).map(name_of).collect();
-        let users = if running.is_empty() && !force { historical } else { running };
-        if !users.is_empty() {
-            let by = users.into_iter().take(MAX_LISTED_SERVICES).collect::<Vec<_>>().join(", ");
+        let service_names =
+            if current_users.is_empty() && !force { past_users } else { current_users };
+        if !service_names.is_empty() {
+            let by =
+                service_names.into_iter().take(MAX_LISTED_SERVICES).collect::<Vec<_>>().join(", ");
             return Err(ApplyError::FileInUse { kind: kind.name().to_owned(), name: id, by });
         }
         file.contents.remove(&version);
@@ -305,12 +308,13 @@ impl ApplyContext<'_> {
 
     /// Returns the old versions that neither a service revision nor a waiting change uses.
     fn unused_versions(&self) -> Vec<(FileKind, String, u32)> {
-        let queued = LazyCell::new(|| {
+        let queued_versions = LazyCell::new(|| {
             let waiting = self.state.queue().filter(|queued| queued.is_waiting());
             let files = waiting.flat_map(|queued| file_references(queued.change.spec()));
             files.map(FileReference::content_key).collect::<BTreeSet<_>>()
         });
-        let unused = self.state.unreferenced_versions().filter(|(key, ..)| !queued.contains(key));
+        let unused =
+            self.state.unreferenced_versions().filter(|(key, ..)| !queued_versions.contains(key));
         unused.map(|((_, version), name, kind)| (*kind, name.clone(), *version)).collect()
     }
 

@@ -29,7 +29,7 @@ impl ApplyContext<'_> {
             }
             SecurityCommand::RotateDataKeys => {
                 let index = self.index;
-                self.edit_security(|security| security.data_keys = index)
+                self.edit_security(|security| security.key_rotation_index = index)
             }
             SecurityCommand::RotateCa(new) => self.rotate_ca(new),
             SecurityCommand::ForceCa => self.edit_rotation(|rotation| rotation.force = true),
@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Lifts the revocation of an id that is a member again, as when a manager rejoins the group.
+    /// Lifts the revocation of a node that is a member again, as when a manager rejoins the Raft group.
     pub(super) fn unrevoke_node(&mut self, node: NodeId) {
         if self.state.security().is_some_and(|security| security.revoked.contains_key(&node)) {
             let index = self.index;
@@ -84,9 +84,9 @@ impl ApplyContext<'_> {
         if self.state.ca_rotation().is_some() {
             return Err(ApplyError::CaNotNow("a change of the CA is under way".into()));
         }
-        let replaced = self.state.cluster().map(|cluster| cluster.ca_certificate.clone());
-        let replaced = replaced.unwrap_or_default();
-        if replaced != new.replaces {
+        let old_certificate = self.state.cluster().map(|cluster| cluster.ca_certificate.clone());
+        let old_certificate = old_certificate.unwrap_or_default();
+        if old_certificate != new.replaces {
             return Err(ApplyError::CaNotNow(
                 "the CA was changed meanwhile; look and repeat".into(),
             ));
@@ -98,7 +98,7 @@ impl ApplyContext<'_> {
         let rotation = CaRotation {
             started_at_ms: new.at_ms,
             phase: CaPhase::Reissue,
-            old_certificate: replaced,
+            old_certificate,
             cross_certificate: new.cross_certificate.clone(),
             worker_token: new.worker_token.clone(),
             manager_token: new.manager_token.clone(),
@@ -148,11 +148,11 @@ impl ApplyContext<'_> {
         let index = self.index;
         match phase {
             CaPhase::Reissue => {
-                let (worker, manager) =
+                let (worker_token, manager_token) =
                     (rotation.worker_token.clone(), rotation.manager_token.clone());
                 self.edit_cluster(|cluster| {
-                    cluster.worker_token = worker;
-                    cluster.manager_token = manager;
+                    cluster.worker_token = worker_token;
+                    cluster.manager_token = manager_token;
                 })?;
                 self.edit_rotation(|rotation| rotation.phase = CaPhase::Retire)?;
             }
@@ -242,9 +242,9 @@ impl State {
         })
     }
 
-    /// Returns the unconfirmed members that block the current phase. The reissue phase waits for all members, or only
-    /// for ready nodes if it is forced. The retire phase waits only for ready nodes. Managers drop the old CA on their
-    /// own once they learn of that phase.
+    /// Returns the unconfirmed members (workers and managers) that block the current phase. The reissue phase waits for
+    /// all members, or only for ready workers if it is forced. The retire phase waits only for ready workers, because
+    /// each manager drops the old CA by itself once it learns of that phase.
     pub fn ca_rotation_blockers(&self) -> impl Iterator<Item = NodeId> {
         let (phase, force) = self
             .ca_rotation()

@@ -61,7 +61,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NameTaken { kind: "service".into(), name: spec.name.clone() });
         }
         let ports = self.allocate_ports(id, spec, &[])?;
-        let first = Revision { task: Arc::new(spec.task.clone()), created_at_ms: at_ms };
+        let first_revision = Revision { task: Arc::new(spec.task.clone()), created_at_ms: at_ms };
         let mut service = Service {
             id,
             version: self.index,
@@ -69,7 +69,7 @@ impl ApplyContext<'_> {
             updated_at_ms: at_ms,
             spec: spec.clone(),
             revision: 1,
-            revisions: BTreeMap::from([(1, first)]),
+            revisions: BTreeMap::from([(1, first_revision)]),
             previous: None,
             rollout: None,
             ports,
@@ -78,7 +78,7 @@ impl ApplyContext<'_> {
             run: JobRun { started_at_ms: at_ms, ..JobRun::default() },
             last_launch_ms: at_ms,
             events: Vec::new(),
-            disconnect_before: None,
+            previous_disconnect: None,
             routed: None,
         };
         service.record_event(at_ms, "created");
@@ -128,22 +128,22 @@ impl ApplyContext<'_> {
         }
         self.check_tasks_to_remove(&service, spec, tasks_to_remove)?;
         service.ports = self.allocate_ports(id, spec, &service.ports)?;
-        let (before, desired) = (service.spec.replicas(), spec.replicas());
-        if before != desired {
+        let (old_replicas, new_replicas) = (service.spec.replicas(), spec.replicas());
+        if old_replicas != new_replicas {
             // Autoscaling may have changed the replica count from the value in the spec.
             let from = service.replicas();
-            service.record_event(at_ms, format!("scaled from {from} to {desired}"));
+            service.record_event(at_ms, format!("scaled from {from} to {new_replicas}"));
             // Autoscaling restarts from the count that the user set.
             if let Some(routed) = &mut service.routed {
                 Arc::make_mut(routed).replicas = None;
             }
         }
         if service.spec.disconnect != spec.disconnect {
-            service.disconnect_before = Some((service.spec.disconnect, self.index));
+            service.previous_disconnect = Some((service.spec.disconnect, self.index));
         }
         let has_new_task_spec = service.spec.task != spec.task;
         Self::reopen_if_extended(&mut service, spec, at_ms);
-        // A new schedule does not catch up on times before it took effect.
+        // A new schedule does not launch jobs for times before it took effect.
         let timing = |spec: &ServiceSpec| {
             let schedule = spec.job.schedule.as_ref()?;
             Some((schedule.cron.clone(), schedule.time_zone.clone()))
@@ -153,13 +153,13 @@ impl ApplyContext<'_> {
         }
         service.spec = spec.clone();
         if has_new_task_spec {
-            let number = service.revisions.keys().next_back().map_or(1, |last| last + 1);
+            let revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
             let task = Arc::new(spec.task.clone());
-            service.revisions.insert(number, Revision { task, created_at_ms: at_ms });
-            service.record_event(at_ms, format!("updated by a user to revision {number}"));
+            service.revisions.insert(revision, Revision { task, created_at_ms: at_ms });
+            service.record_event(at_ms, format!("updated by a user to revision {revision}"));
             self.start_rollout(
                 &mut service,
-                number,
+                revision,
                 RolloutKind::Update,
                 at_ms,
                 "begun by an update",
@@ -303,21 +303,21 @@ impl ApplyContext<'_> {
             port: port.number,
             service: owner.spec.name.clone(),
         };
-        let mesh_owner = |port: NodePort| {
+        let mesh_port_owner = |port: NodePort| {
             let owner = self.state.port_owner(port).filter(|owner| *owner != id)?;
             self.state.service(owner)
         };
         // Published ports are opened on every worker, so they conflict with the host ports of any task.
-        let host_owner = |port: NodePort| self.state.host_port_owner(port, id);
+        let host_port_owner = |port: NodePort| self.state.host_port_owner(port, id);
         for port in spec.task.host_ports.iter().map(|port| port.node_port()) {
-            if let Some(owner) = mesh_owner(port) {
+            if let Some(owner) = mesh_port_owner(port) {
                 return Err(taken_by(port, owner));
             }
         }
         let mut ports: Vec<PortSpec> = Vec::with_capacity(spec.ports.len());
         for requested in spec.ports.iter().filter(|port| port.published != 0) {
             let port = requested.node_port();
-            if let Some(owner) = host_owner(port).or_else(|| mesh_owner(port)) {
+            if let Some(owner) = host_port_owner(port).or_else(|| mesh_port_owner(port)) {
                 return Err(taken_by(port, owner));
             }
             ports.push(*requested);
@@ -329,8 +329,8 @@ impl ApplyContext<'_> {
             let is_free = |published: &u16| {
                 let port = with_number(*published).node_port();
                 !ports.iter().any(|taken| taken.node_port() == port)
-                    && host_owner(port).is_none()
-                    && mesh_owner(port).is_none()
+                    && host_port_owner(port).is_none()
+                    && mesh_port_owner(port).is_none()
             };
             let reused = current.iter().find(|port| {
                 (port.target, port.protocol) == (requested.target, requested.protocol)

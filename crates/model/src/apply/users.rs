@@ -94,7 +94,7 @@ mod tests {
         state
     }
 
-    fn create(name: &str, id: u64) -> UserChange {
+    fn create_user_change(name: &str, id: u64) -> UserChange {
         let user = User {
             id: NodeId(id),
             created_at_ms: 5,
@@ -105,7 +105,11 @@ mod tests {
         UserChange::Create { name: name.into(), user }
     }
 
-    fn change(state: &mut State, index: u64, change: UserChange) -> Result<ApplyReply, ApplyError> {
+    fn apply_change(
+        state: &mut State,
+        index: u64,
+        change: UserChange,
+    ) -> Result<ApplyReply, ApplyError> {
         apply(state, index, &Command::ChangeUsers(change)).reply
     }
 
@@ -117,25 +121,25 @@ mod tests {
     fn certificate_is_valid_while_its_user_exists() {
         let mut state = bootstrapped();
         assert!(!is_admin(&state, Some("anna"), 7), "the user does not exist yet");
-        change(&mut state, 10, create("anna", 7)).unwrap();
+        apply_change(&mut state, 10, create_user_change("anna", 7)).unwrap();
         assert!(is_admin(&state, Some("anna"), 7));
         assert!(!is_admin(&state, Some("anna"), 8) && !is_admin(&state, Some("ben"), 7));
-        let taken = change(&mut state, 11, create("anna", 8)).unwrap_err();
+        let taken = apply_change(&mut state, 11, create_user_change("anna", 8)).unwrap_err();
         assert!(matches!(taken, ApplyError::NameTaken { .. }), "{taken}");
 
         let renew = |id| UserChange::Renew { name: "anna".into(), id: NodeId(id), not_after: 200 };
-        change(&mut state, 12, renew(7)).unwrap();
+        apply_change(&mut state, 12, renew(7)).unwrap();
         assert_eq!(state.user("anna").unwrap().not_after, 200);
         let revoke = || UserChange::Revoke { name: "anna".into() };
-        change(&mut state, 13, revoke()).unwrap();
+        apply_change(&mut state, 13, revoke()).unwrap();
         assert_eq!((is_admin(&state, Some("anna"), 7), state.users_version()), (false, 13));
-        assert!(change(&mut state, 14, revoke()).is_err());
+        assert!(apply_change(&mut state, 14, revoke()).is_err());
 
         // A new user with the same name does not make the old certificates valid again.
-        change(&mut state, 15, create("anna", 9)).unwrap();
+        apply_change(&mut state, 15, create_user_change("anna", 9)).unwrap();
         assert!(!is_admin(&state, Some("anna"), 7) && is_admin(&state, Some("anna"), 9));
         assert!(
-            change(&mut state, 16, renew(7)).is_err(),
+            apply_change(&mut state, 16, renew(7)).is_err(),
             "the user was revoked during the renewal"
         );
     }
@@ -144,23 +148,35 @@ mod tests {
     fn shared_certificates_are_valid_until_replaced() {
         let mut state = bootstrapped();
         assert!(is_admin(&state, None, 1) && is_admin(&state, None, 2));
-        let trust = state.security().map_or(0, |security| security.trust_version);
+        let old_trust_version = state.security().map_or(0, |security| security.trust_version);
         let replace = UserChange::ReplaceShared { id: NodeId(3), at_ms: 9 };
-        change(&mut state, 20, replace).unwrap();
+        apply_change(&mut state, 20, replace).unwrap();
         assert!(!is_admin(&state, None, 1) && is_admin(&state, None, 3));
-        assert!(state.security().unwrap().trust_version > trust, "managers must rewrite files");
+        assert!(
+            state.security().unwrap().trust_version > old_trust_version,
+            "managers must rewrite files"
+        );
     }
 
     #[test]
     fn user_names_are_validated_and_count_is_limited() {
         let mut state = bootstrapped();
         for name in ["", "a b", SHARED_ADMIN_NAME] {
-            assert!(matches!(change(&mut state, 9, create(name, 1)), Err(ApplyError::Invalid(_))));
+            assert!(matches!(
+                apply_change(&mut state, 9, create_user_change(name, 1)),
+                Err(ApplyError::Invalid(_))
+            ));
         }
         for number in 0..1024u64 {
-            change(&mut state, 10 + number, create(&format!("u{number}"), number)).unwrap();
+            apply_change(
+                &mut state,
+                10 + number,
+                create_user_change(&format!("u{number}"), number),
+            )
+            .unwrap();
         }
-        let limit_error = change(&mut state, 2000, create("more", 1)).unwrap_err();
+        let limit_error =
+            apply_change(&mut state, 2000, create_user_change("more", 1)).unwrap_err();
         assert!(limit_error.to_string().contains("revoke one first"), "{limit_error}");
     }
 }

@@ -1,8 +1,8 @@
 //! Creates and removes volumes, and resets their parts. Only these commands delete volume data. The submodules bind
 //! parts to the node of their first task, and move them.
 //!
-//! A *part* is one node-local instance of a volume, and its *home* is the node that has it. An *epoch* numbers one copy
-//! of a part, and a *ticket* is the id of one transfer or replication.
+//! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
+//! replica. An *epoch* numbers one copy of a part, and a *ticket* is the id of one transfer or replication.
 
 mod moves;
 mod parts;
@@ -34,7 +34,7 @@ impl ApplyContext<'_> {
         &mut self,
         name: &str,
         spec: &VolumeSpec,
-        from: Option<&(ImportLocation, u64)>,
+        import: Option<&(ImportLocation, u64)>,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
         validate::volume(name, spec).map_err(ApplyError::Invalid)?;
@@ -50,7 +50,7 @@ impl ApplyContext<'_> {
             last_epoch: 0,
             parts: OrdMap::new(),
         };
-        if let Some((source, ticket)) = from {
+        if let Some((source, ticket)) = import {
             let node = self.available_node(source.node)?;
             if spec.protection.needs_btrfs() && !node.supports(ClusterVersion::V0_3) {
                 return Err(ApplyError::NotNow(format!(
@@ -70,7 +70,7 @@ impl ApplyContext<'_> {
                 begun_at_ms: at_ms,
                 closed: true,
                 source: Some(source.clone()),
-                form: spec.initial_storage(),
+                storage: spec.initial_storage(),
                 awaits_finish: false,
             };
             let importing = Part { transfer: Some(transfer), ..Part::new(source.node, 0) };
@@ -89,23 +89,23 @@ impl ApplyContext<'_> {
         &mut self,
         volumes: &[NewVolume],
         contents: &[NewContent],
-        service: &ServiceChange,
+        change: &ServiceChange,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
         let before = self.state.clone();
-        let missing = |state: &State, name: &str| {
+        let is_missing = |state: &State, name: &str| {
             state.volume(name).is_none() && !state.is_legacy_volume(name)
         };
-        let remove_old = match service {
+        let removal_result = match change {
             ServiceChange::Replace { old, version, .. } => {
                 self.remove_service(*old, Some(*version)).map(drop)
             }
             ServiceChange::Create { .. } | ServiceChange::Update { .. } => Ok(()),
         };
-        let result = remove_old
+        let result = removal_result
             .and_then(|()| {
                 volumes.iter().try_for_each(|new| {
-                    if missing(self.state, &new.name) {
+                    if is_missing(self.state, &new.name) {
                         self.create_volume(&new.name, &new.spec, None, at_ms).map(drop)
                     } else {
                         Ok(())
@@ -117,11 +117,11 @@ impl ApplyContext<'_> {
                     self.update_file(new.kind, &new.name, &new.content, false, at_ms).map(drop)
                 })
             })
-            .and_then(|()| match service {
+            .and_then(|()| match change {
                 ServiceChange::Create { id, spec } | ServiceChange::Replace { id, spec, .. } => {
                     self.create_service(*id, spec, at_ms)
                 }
-                ServiceChange::Update { id, version, spec, give_up } => {
+                ServiceChange::Update { id, version, spec, remove_first: give_up } => {
                     self.update_service(*id, *version, spec, at_ms, give_up)
                 }
             });
@@ -139,8 +139,8 @@ impl ApplyContext<'_> {
         let volume = self.existing_volume(name)?.clone();
         let users = self.state.users_of_volume(name).map(|service| service.spec.name.clone());
         refuse_if_used(name, users.take(MAX_LISTED_NAMES).collect())?;
-        for (part, stored) in &volume.parts {
-            self.discard_part(name, &volume, *part, stored, at_ms);
+        for (part, stored_part) in &volume.parts {
+            self.discard_part(name, &volume, *part, stored_part, at_ms);
         }
         self.state.remove_volume(name);
         self.remove_past_volume_tasks(name);
@@ -155,12 +155,14 @@ impl ApplyContext<'_> {
             spec.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
         let users = self.state.services_with_volume(name);
-        let past = users.flat_map(|service| {
+        let stopped_tasks = users.flat_map(|service| {
             let tasks = self.state.tasks_of_service(service.id);
             tasks.filter(|task| !task.should_run() && used_volume(service, task.revision))
         });
-        let past: Vec<Task> = past.cloned().collect();
-        for mut task in past.into_iter().filter(|task| task.desired != DesiredState::Remove) {
+        let stopped_tasks: Vec<Task> = stopped_tasks.cloned().collect();
+        for mut task in
+            stopped_tasks.into_iter().filter(|task| task.desired != DesiredState::Remove)
+        {
             task.desired = DesiredState::Remove;
             self.write_task(task);
         }
@@ -172,35 +174,39 @@ impl ApplyContext<'_> {
         part: PartName,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
-        let (_, stored) = self.existing_part(name, part)?;
+        let (_, stored_part) = self.existing_part(name, part)?;
         // Only desired tasks on a reachable home block the reset. Tasks on an unreachable home are marked lost, and
         // stopping tasks exit before the data is deleted.
-        let holders = stored.tasks.iter().filter(|_| !self.state.is_home_down(stored));
+        let attached_tasks =
+            stored_part.tasks.iter().filter(|_| !self.state.is_home_down(stored_part));
         let desired =
-            holders.filter_map(|id| self.state.task(*id)).filter(|task| task.should_run());
+            attached_tasks.filter_map(|id| self.state.task(*id)).filter(|task| task.should_run());
         let services = desired.filter_map(|task| self.state.service(task.service));
         let names = services.take(MAX_LISTED_NAMES);
         let mut names: Vec<String> = names.map(|service| service.spec.name.clone()).collect();
         // A failed update would roll back to a revision that uses the data.
         let may_roll_back = |service: &&Service| {
             let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
-            let before = rollout.and_then(|rollout| service.task_spec(rollout.from));
-            !service.removed && before.is_some_and(|spec| spec.volumes().any(|used| used == name))
+            let previous_spec = rollout.and_then(|rollout| service.task_spec(rollout.from));
+            !service.removed
+                && previous_spec.is_some_and(|spec| spec.volumes().any(|used| used == name))
         };
-        if !self.state.is_home_down(stored) {
+        if !self.state.is_home_down(stored_part) {
             let services =
                 self.state.services_with_volume(name).filter(may_roll_back).take(MAX_LISTED_NAMES);
             names.extend(services.map(|service| service.spec.name.clone()));
         }
         names.dedup();
         refuse_if_used(&format!("{name}/{part}"), names)?;
-        if self.state.is_home_down(stored) {
-            let holders: Vec<TaskId> = stored.tasks.iter().copied().collect();
-            holders.into_iter().for_each(|id| self.mark_task_lost(id, at_ms, "its data was reset"));
+        if self.state.is_home_down(stored_part) {
+            let attached_tasks: Vec<TaskId> = stored_part.tasks.iter().copied().collect();
+            attached_tasks
+                .into_iter()
+                .for_each(|id| self.mark_task_lost(id, at_ms, "its data was reset"));
         }
-        let (volume, stored) = self.existing_part(name, part)?;
-        let (volume, stored) = (volume.clone(), stored.clone());
-        self.discard_part(name, &volume, part, &stored, at_ms);
+        let (volume, stored_part) = self.existing_part(name, part)?;
+        let (volume, stored_part) = (volume.clone(), stored_part.clone());
+        self.discard_part(name, &volume, part, &stored_part, at_ms);
         self.state.edit_volume(name, |volume| volume.parts.remove(&part));
         Ok(ApplyReply::Done)
     }
@@ -210,10 +216,10 @@ impl ApplyContext<'_> {
         name: &str,
         volume: &Volume,
         part: PartName,
-        stored: &Part,
+        stored_part: &Part,
         at_ms: u64,
     ) {
-        for (node, epoch) in stored.needed_copies() {
+        for (node, epoch) in stored_part.needed_copies() {
             if self.state.node(node).is_some() {
                 self.state.request_discard(node, volume.part_copy(name, part, epoch), at_ms);
             }
@@ -229,19 +235,23 @@ impl ApplyContext<'_> {
         change: impl FnOnce(&mut Volume, &mut Part),
     ) {
         let dropped = self.state.edit_volume(name, |volume| {
-            let mut stored = volume.parts.get(&part)?.clone();
-            let (before, epoch) = (stored.needed_copies(), stored.epoch);
-            let ticket = |part: &Part| part.second.as_ref().map(|second| second.ticket);
-            let old_ticket = ticket(&stored);
-            change(volume, &mut stored);
-            if ticket(&stored) != old_ticket || stored.transfer.is_some() || stored.epoch != epoch {
-                // Moves, restores and takeovers support only one second copy, so they cancel a replacement copy in
-                // progress, and the planner restarts it afterwards. A new ticket of the second copy means that the data
-                // or the lease changed, which also makes the replacement outdated.
-                stored.replacement = None;
+            let mut stored_part = volume.parts.get(&part)?.clone();
+            let (old_copies, old_epoch) = (stored_part.needed_copies(), stored_part.epoch);
+            let replica_ticket = |part: &Part| part.second.as_ref().map(|second| second.ticket);
+            let old_ticket = replica_ticket(&stored_part);
+            change(volume, &mut stored_part);
+            if replica_ticket(&stored_part) != old_ticket
+                || stored_part.transfer.is_some()
+                || stored_part.epoch != old_epoch
+            {
+                // A *replacement* is a new second copy that is still being built on another node. Moves, restores and
+                // takeovers support only one second copy, so they cancel the replacement, and the planner restarts it
+                // afterwards. If the second copy has a new ticket, its data or its `leased` setting has changed, which
+                // also makes the replacement outdated.
+                stored_part.replacement = None;
             }
-            let dropped = &before - &stored.needed_copies();
-            volume.parts.insert(part, stored);
+            let dropped = &old_copies - &stored_part.needed_copies();
+            volume.parts.insert(part, stored_part);
             let to_copy = |(node, epoch)| (node, volume.part_copy(name, part, epoch));
             Some(dropped.into_iter().map(to_copy).collect::<Vec<_>>())
         });

@@ -7,9 +7,9 @@ use crate::version::ClusterVersion;
 /// An entry of the log: a command with its version, its author and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// The version whose format the entry has. Applying the entry raises the cluster to this version.
+    /// The cluster version in whose format the entry is encoded. Applying the entry raises the cluster to this version.
     pub version: ClusterVersion,
-    /// The user that events name as the cause, or empty if the managers acted on their own.
+    /// The user to whom the command's events are attributed. Empty if the managers acted on their own.
     pub user: String,
     /// The timestamp of the events that the command causes. If it is `None`, the events get [`Command::at_ms`], or else
     /// the time of the last recorded event.

@@ -1,4 +1,4 @@
-//! The steps of a plan.
+//! The steps of a plan. A planner proposes a plan as one command, and `apply` checks each step again.
 
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ pub enum PlanStep {
     /// Assigns a task to a node. Refused if the task already has a node, or no longer fits on this node.
     Assign { task: TaskId, node: NodeId },
     /// Advances the desired state, which never moves backwards. `Running` is refused while another task of the slot may
-    /// be alive, unless the two tasks are paired through `beside`.
+    /// be alive, unless one of the two tasks names the other in [`NewTask::beside`].
     SetDesired { task: TaskId, desired: DesiredState, reason: TaskReason },
     /// Records why a task has no node, or why it is not replaced while its node is down.
     Explain {
@@ -35,8 +35,8 @@ pub enum PlanStep {
     },
     /// Deletes a terminated task.
     Delete { task: TaskId },
-    /// Marks a node as down after its lease expired, which removes its tasks from the endpoints. The tasks themselves
-    /// are handled by `Lose`. Refused if the node has changed since `version` was read.
+    /// Marks a node as down after its heartbeat lease expired, which removes its tasks from the endpoints. Separate
+    /// `Lose` steps mark the tasks as lost. Refused if the node has changed since `version` was read.
     NodeDown { node: NodeId, version: u64, message: Arc<str> },
     /// Marks a task as lost: its state is unknown, and the cluster no longer waits for it. Refused unless its node is
     /// down.
@@ -57,26 +57,34 @@ pub enum PlanStep {
     /// Removes a job that a schedule launched, or whose time to live has expired. Refused if its run was replaced,
     /// finished or reopened in the meantime.
     RemoveJob { service: ServiceId, started_at_ms: u64, finished_at_ms: u64 },
-    /// Pins the task's legacy volumes, which have no volume object, to the task's node as their home (the node with the
-    /// data). Refused if all of them already have a home.
+    /// Records the task's node as the home (the node with the data) of the task's legacy volumes, which have no volume
+    /// object. Refused if all of these volumes already have a home.
     BindVolumes { task: TaskId },
-    /// Restarts a schedule from `date_ms`, because its last launch was recorded with a clock that ran far ahead.
-    /// Refused if the last launch has changed.
-    SetBackLaunches { parent: ServiceId, last_launch_ms: u64, date_ms: u64 },
+    /// Restarts a schedule from the wall-clock time `now_ms`, because its last launch was recorded with a clock that
+    /// ran far ahead. Refused if the last launch has changed.
+    #[serde(rename = "SetBackLaunches")]
+    RewindSchedule {
+        parent: ServiceId,
+        last_launch_ms: u64,
+        #[serde(rename = "date_ms")]
+        now_ms: u64,
+    },
     /// Moves a part (a node-local instance of a volume) to another node. `ticket` is the id of the transfer. Refused if
     /// the part's current copy no longer has the number `epoch`, or the part is already moving.
     MovePart { volume: String, part: PartName, epoch: u64, to: NodeId, ticket: u64 },
     /// Applies a queued change whose dependencies are met. Refused if the change was replaced or removed.
-    MakeQueued { service: String, version: u64 },
+    #[serde(rename = "MakeQueued")]
+    ApplyQueued { service: String, version: u64 },
     /// Fails a queued change because a required dependency has failed. Refused if the change was replaced or removed.
-    GiveUpQueued { service: String, version: u64, why: Arc<str> },
+    #[serde(rename = "GiveUpQueued")]
+    FailQueued { service: String, version: u64, why: Arc<str> },
 }
 
 /// A task to create in a slot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewTask {
     pub slot: u32,
-    /// `Ready` for a successor that must wait, otherwise `Running`.
+    /// `Ready` for a replacement task that must not start yet, otherwise `Running`.
     pub desired: DesiredState,
     pub reason: TaskReason,
     pub not_before_ms: u64,

@@ -54,8 +54,11 @@ impl Command {
     }
 
     pub fn update_service(id: ServiceId, version: u64, spec: Arc<ServiceSpec>, at_ms: u64) -> Self {
-        ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up: Vec::new() }, at_ms)
-            .into()
+        ServiceWrite::new(
+            ServiceChange::Update { id, version, spec, remove_first: Vec::new() },
+            at_ms,
+        )
+        .into()
     }
 }
 
@@ -90,7 +93,8 @@ pub enum ServiceChange {
         version: u64,
         spec: Arc<ServiceSpec>,
         /// The tasks whose slots are removed first if this update scales the service down.
-        give_up: Vec<TaskId>,
+        #[serde(rename = "give_up")]
+        remove_first: Vec<TaskId>,
     },
     /// Removes the service `old` and creates a new service, which may have the same name. `version` is the version of
     /// `old` that the user read.

@@ -1,7 +1,7 @@
 //! The cluster version that each command needs.
 //!
-//! The leader accepts a command above the cluster's version only if every manager supports it. A manager that finds a newer
-//! command in its log stops instead of skipping it.
+//! The leader accepts a command that needs a newer version than the cluster's only if every manager supports that
+//! version. A manager that finds an unsupported command in its log stops instead of skipping the command.
 
 use super::Command;
 use crate::alerts::AlertChange;

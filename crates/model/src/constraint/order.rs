@@ -34,12 +34,14 @@ struct ParsedVersion<'a> {
 impl<'a> ParsedVersion<'a> {
     fn parse(text: &'a str) -> Option<Self> {
         let text = text.strip_prefix(['v', 'V']).unwrap_or(text);
-        let (numbers, pre) = match text.split_once('-') {
-            Some((numbers, pre)) => (numbers, Some(pre)),
+        let (numbers, prerelease) = match text.split_once('-') {
+            Some((numbers, prerelease)) => (numbers, Some(prerelease)),
             None => (text, None),
         };
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '+' | '_');
-        if pre.is_some_and(|pre| pre.is_empty() || !pre.chars().all(is_allowed)) {
+        if prerelease
+            .is_some_and(|prerelease| prerelease.is_empty() || !prerelease.chars().all(is_allowed))
+        {
             return None;
         }
         let mut components = Vec::new();
@@ -53,7 +55,7 @@ impl<'a> ParsedVersion<'a> {
         while components.len() > 1 && components.last() == Some(&0) {
             components.pop();
         }
-        Some(Self { numbers: components, prerelease: pre })
+        Some(Self { numbers: components, prerelease })
     }
 }
 
@@ -76,11 +78,11 @@ impl PartialOrd for ParsedVersion<'_> {
 
 /// Compares pre-release suffixes as semantic versioning does: component by component, with numbers before words.
 fn compare_prerelease(left: &str, right: &str) -> Ordering {
-    let part = |text: &str| match text.parse::<u64>() {
+    let sort_key = |text: &str| match text.parse::<u64>() {
         Ok(number) => (0, number, String::new()),
         Err(_) => (1, 0, text.to_owned()),
     };
-    left.split('.').map(part).cmp(right.split('.').map(part))
+    left.split('.').map(sort_key).cmp(right.split('.').map(sort_key))
 }
 
 #[cfg(test)]

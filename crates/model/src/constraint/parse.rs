@@ -80,6 +80,7 @@ impl FromStr for Constraint {
 /// An operator's symbol, the constructor of its rule, and whether it is an ordering comparison.
 type SymbolOperator = (&'static str, fn(String) -> ConstraintRule, bool);
 
+/// Parses `rest`, the text after the key. `text` is the whole constraint, which errors quote.
 fn parse_rule(text: &str, rest: &str) -> Result<ConstraintRule, ParseConstraintError> {
     let operators: [SymbolOperator; 6] = [
         ("==", ConstraintRule::Equal, false),
@@ -100,20 +101,20 @@ fn parse_rule(text: &str, rest: &str) -> Result<ConstraintRule, ParseConstraintE
         }
         return Ok(to_rule(value.to_owned()));
     }
-    let (negated, word) = match rest.strip_prefix('!') {
-        Some(word) => (true, word.trim_start()),
+    let (negated, operator) = match rest.strip_prefix('!') {
+        Some(operator) => (true, operator.trim_start()),
         None => match strip_keyword(rest, "not") {
-            Some(word) => (true, word.trim_start()),
+            Some(operator) => (true, operator.trim_start()),
             None => (false, rest),
         },
     };
-    if let Some(after) = strip_keyword(word, "exists") {
+    if let Some(after) = strip_keyword(operator, "exists") {
         if !after.trim().is_empty() {
             return Err(ParseConstraintError::TrailingText(escape_for_error(text)));
         }
         return Ok(if negated { ConstraintRule::NotExists } else { ConstraintRule::Exists });
     }
-    if let Some(after) = strip_keyword(word, "in") {
+    if let Some(after) = strip_keyword(operator, "in") {
         let values = parse_list(text, after.trim())?;
         return Ok(if negated {
             ConstraintRule::NotIn(values)
@@ -148,7 +149,7 @@ impl FromStr for ConstraintKey {
     type Err = ParseConstraintError;
 
     fn from_str(text: &str) -> Result<Self, ParseConstraintError> {
-        let label = |prefix: &str| {
+        let label_after = |prefix: &str| {
             text.strip_prefix(prefix)
                 .filter(|name| !name.is_empty() && name.len() <= MAX_CONSTRAINT_CHARS)
                 .filter(|name| !name.contains(ends_key))
@@ -162,9 +163,9 @@ impl FromStr for ConstraintKey {
             "node.platform.os" => ConstraintKey::PlatformOs,
             "node.platform.arch" => ConstraintKey::PlatformArch,
             _ => {
-                if let Some(name) = label("node.labels.") {
+                if let Some(name) = label_after("node.labels.") {
                     ConstraintKey::NodeLabel(name)
-                } else if let Some(name) = label("engine.labels.") {
+                } else if let Some(name) = label_after("engine.labels.") {
                     ConstraintKey::EngineLabel(name)
                 } else {
                     return Err(ParseConstraintError::UnknownKey(escape_for_error(text)));

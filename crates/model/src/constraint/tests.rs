@@ -20,7 +20,7 @@ fn node(labels: &[(&str, &str)]) -> Node {
         state_since_ms: 1,
         last_down_ms: 0,
         down_index: 0,
-        is_beside_manager: false,
+        is_manager_host: false,
     }
 }
 
@@ -82,12 +82,12 @@ fn parse_errors_suggest_a_fix() {
     assert!(error("node.labels.a in ()").contains("parentheses"));
     assert!(error("node.labels.a in (b,,c)").contains("parentheses"));
     assert!(error("node.labels.a exists b").contains("takes no value"));
-    let many = format!("node.labels.a in ({})", vec!["x"; 65].join(","));
-    assert!(error(&many).contains("65 values in its list, at most 64"));
-    let long = error(&format!("node.labels.a=={}", "x".repeat(10_000)));
-    assert!(long.contains("10015 characters long, at most 1024"), "{long}");
-    let noisy = error(&"\u{7}".repeat(500));
-    assert!(noisy.len() < 1_000 && !noisy.contains('\u{7}'), "{noisy}");
+    let long_list_text = format!("node.labels.a in ({})", vec!["x"; 65].join(","));
+    assert!(error(&long_list_text).contains("65 values in its list, at most 64"));
+    let length_error = error(&format!("node.labels.a=={}", "x".repeat(10_000)));
+    assert!(length_error.contains("10015 characters long, at most 1024"), "{length_error}");
+    let escaped_error = error(&"\u{7}".repeat(500));
+    assert!(escaped_error.len() < 1_000 && !escaped_error.contains('\u{7}'), "{escaped_error}");
 }
 
 #[test]
@@ -111,15 +111,15 @@ fn key() -> impl Strategy<Value = ConstraintKey> {
 
 fn rule() -> impl Strategy<Value = ConstraintRule> {
     let value = || "[!-~]([ -~]{0,10}[!-~])?";
-    let ordered = || "v?[0-9]{1,3}(\\.[0-9]{1,3}){0,2}(-rc\\.[0-9])?";
+    let comparable = || "v?[0-9]{1,3}(\\.[0-9]{1,3}){0,2}(-rc\\.[0-9])?";
     let list = || prop::collection::vec("[a-z0-9=!<>./]{1,6}", 1..5);
     prop_oneof![
         value().prop_map(ConstraintRule::Equal),
         value().prop_map(ConstraintRule::NotEqual),
-        ordered().prop_map(ConstraintRule::Less),
-        ordered().prop_map(ConstraintRule::AtMost),
-        ordered().prop_map(ConstraintRule::Greater),
-        ordered().prop_map(ConstraintRule::AtLeast),
+        comparable().prop_map(ConstraintRule::Less),
+        comparable().prop_map(ConstraintRule::AtMost),
+        comparable().prop_map(ConstraintRule::Greater),
+        comparable().prop_map(ConstraintRule::AtLeast),
         list().prop_map(ConstraintRule::In),
         list().prop_map(ConstraintRule::NotIn),
         Just(ConstraintRule::Exists),

@@ -27,7 +27,7 @@ const MAX_LISTED_NODES: usize = 3;
 #[serde(from = "StoredHistory", into = "StoredHistory")]
 pub struct EventHistory {
     stored: StoredHistory,
-    // Derived from the events.
+    // The remaining fields are derived from the stored events: the latest event of each topic, and the total size.
     latest: OrdMap<EventTopic, EventCursor>,
     bytes: usize,
 }
@@ -37,9 +37,11 @@ pub struct EventHistory {
 pub(crate) struct StoredHistory {
     #[serde(with = "crate::format::rows")]
     pub events: OrdMap<EventCursor, Arc<Event>>,
+    /// The time after which the history is complete.
     pub since_ms: u64,
     /// The cursor of the newest evicted event.
-    pub forgotten: EventCursor,
+    #[serde(rename = "forgotten")]
+    pub last_evicted: EventCursor,
     pub leader_term: u64,
 }
 
@@ -77,11 +79,11 @@ impl Event {
         let repeating = |detail| EventTopic::Repeating {
             kind: self.kind,
             object: if self.service.is_empty() { &self.name } else { &self.service }.clone(),
-            action: self.happened.action(),
+            action: self.detail.action(),
             detail,
             user: self.user.clone(),
         };
-        Some(match &self.happened {
+        Some(match &self.detail {
             EventDetail::Waits { .. } | EventDetail::WaitEnded => {
                 EventTopic::Waiting(self.service.clone())
             }
@@ -99,8 +101,8 @@ impl Event {
             | EventDetail::Exec
             | EventDetail::Copied => repeating(String::new()),
             _ if self.kind == EventKind::Task => repeating(String::new()),
-            // The automatic events below occur every minute or for every slot. Without counting, they would evict all
-            // other events.
+            // The events below occur every minute or for every slot when no user causes them. If they were not
+            // collapsed into counts, they would evict all other events.
             _ if !self.user.is_empty() => return None,
             EventDetail::JobEnded { outcome } if self.name != self.service => {
                 repeating(format!("{outcome:?}"))
@@ -123,7 +125,7 @@ impl Event {
 
     fn size_bytes(&self) -> usize {
         let names = [&self.name, &self.service, &self.stack, &self.node, &self.user];
-        let detail_bytes = match &self.happened {
+        let detail_bytes = match &self.detail {
             EventDetail::Moved { to, .. } => to.iter().map(String::len).sum(),
             EventDetail::DataMoved { to } => to.len(),
             other => other.text().map_or(0, |text| text.len()),
@@ -159,13 +161,13 @@ impl EventDetail {
     /// Adds the tasks of another event to this event. Returns `false` if the two cannot be merged.
     fn merge(&mut self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Lost { tasks }, Self::Lost { tasks: more }) => *tasks += more,
+            (Self::Lost { tasks }, Self::Lost { tasks: other_tasks }) => *tasks += other_tasks,
             (
                 Self::Moved { tasks, why, to, to_more },
-                Self::Moved { tasks: more, why: other_why, to: nodes, .. },
+                Self::Moved { tasks: other_tasks, why: other_why, to: other_nodes, .. },
             ) if why == other_why => {
-                *tasks += more;
-                for node in nodes {
+                *tasks += other_tasks;
+                for node in other_nodes {
                     match to.contains(node) {
                         true => {}
                         false if to.len() < MAX_LISTED_NODES => to.push(node.clone()),
@@ -180,7 +182,7 @@ impl EventDetail {
 }
 
 impl EventHistory {
-    pub(crate) fn since(since_ms: u64) -> Self {
+    pub(crate) fn starting_at(since_ms: u64) -> Self {
         StoredHistory { since_ms, ..StoredHistory::default() }.into()
     }
 
@@ -191,7 +193,7 @@ impl EventHistory {
 
     /// Returns the cursor of the newest evicted event.
     pub fn last_evicted(&self) -> EventCursor {
-        self.stored.forgotten
+        self.stored.last_evicted
     }
 
     /// Returns the term of the last leader event, even if that event was evicted.
@@ -201,7 +203,7 @@ impl EventHistory {
 
     /// Returns the cursor of the newest event.
     pub fn end_cursor(&self) -> EventCursor {
-        self.stored.events.get_max().map_or(self.stored.forgotten, |(cursor, _)| *cursor)
+        self.stored.events.get_max().map_or(self.stored.last_evicted, |(cursor, _)| *cursor)
     }
 
     pub fn after(
@@ -220,22 +222,22 @@ impl EventHistory {
     /// Returns the event of the most recently finished job that a scheduled service launched.
     pub fn last_job_result(&self, service: &str) -> Option<&Event> {
         let outcomes = [JobOutcome::Succeeded, JobOutcome::Failed, JobOutcome::TimedOut];
-        let ends = outcomes.into_iter().filter_map(|outcome| {
+        let results = outcomes.into_iter().filter_map(|outcome| {
             let template = Event::new(0, EventKind::Service, "", EventDetail::JobEnded { outcome });
             self.latest(&Event { service: service.to_owned(), ..template }.topic()?)
         });
-        ends.max_by_key(|(cursor, _)| *cursor).map(|(_, event)| event)
+        results.max_by_key(|(cursor, _)| *cursor).map(|(_, event)| event)
     }
 
-    /// Returns the latest event of each service whose tasks are still pending.
+    /// Returns the latest `Waits` event of each service whose tasks are still pending.
     pub fn pending_events(&self) -> impl Iterator<Item = &Event> {
         let topics = self.latest.keys().take_while(|topic| matches!(topic, EventTopic::Waiting(_)));
         let events = topics.filter_map(|topic| Some(self.latest(topic)?.1));
-        events.filter(|event| matches!(event.happened, EventDetail::Waits { .. }))
+        events.filter(|event| matches!(event.detail, EventDetail::Waits { .. }))
     }
 
-    /// Returns whether the same event was recorded recently. A command whose response was lost is applied twice, with
-    /// few other commands in between.
+    /// Returns whether the same event was recorded recently. A command whose response was lost is retried and so
+    /// applied twice, with few other commands in between.
     pub(crate) fn has_recent_duplicate(&self, event: &Event) -> bool {
         self.after(EventCursor::default()).rev().take(256).any(|(_, recent)| {
             recent.at_ms == event.at_ms
@@ -244,24 +246,29 @@ impl EventHistory {
     }
 
     pub(crate) fn add(&mut self, index: u64, mut event: Event) {
-        if let Some(text) = event.happened.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
-            let end = (0..=MAX_TEXT_BYTES).rfind(|end| text.is_char_boundary(*end)).unwrap_or(0);
-            *text = format!("{}…", &text[..end]).into();
+        if let Some(text) = event.detail.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
+            let text_end = (0..=MAX_TEXT_BYTES)
+                .rfind(|text_end| text.is_char_boundary(*text_end))
+                .unwrap_or(0);
+            *text = format!("{}…", &text[..text_end]).into();
         }
-        if let EventDetail::Leads { term } = event.happened {
+        if let EventDetail::Leads { term } = event.detail {
             // A deposed leader's event may reach the log through its successor.
             if term <= self.stored.leader_term {
                 return;
             }
             self.stored.leader_term = term;
         }
-        let end = self.end_cursor();
-        let mut cursor =
-            if end.0 == index { EventCursor(index, end.1 + 1) } else { EventCursor(index, 0) };
+        let newest = self.end_cursor();
+        let mut cursor = if newest.0 == index {
+            EventCursor(index, newest.1 + 1)
+        } else {
+            EventCursor(index, 0)
+        };
         let topic = event.topic();
         let latest = topic.as_ref().and_then(|topic| self.latest(topic));
-        match (&topic, latest.map(|(previous, latest)| (previous, latest.clone()))) {
-            (Some(EventTopic::Repeating { .. }), Some((previous, latest)))
+        match (&topic, latest.map(|(latest_cursor, latest)| (latest_cursor, latest.clone()))) {
+            (Some(EventTopic::Repeating { .. }), Some((latest_cursor, latest)))
                 if event.at_ms.abs_diff(latest.at_ms) <= REPEAT_WINDOW_MS =>
             {
                 let first_at_ms =
@@ -272,14 +279,15 @@ impl EventHistory {
                 });
                 // The updated count gets a new cursor, so that clients that follow the events receive it.
                 if latest.occurrences() > MAX_SEPARATE_REPEATS {
-                    self.remove(previous);
+                    self.remove(latest_cursor);
                 }
             }
-            // No client has seen an event that the same command wrote, so it can be merged in place.
-            (_, Some((previous, mut latest))) => {
-                if previous.0 == index && latest.happened.merge(&event.happened) {
-                    self.remove(previous);
-                    (cursor, event) = (previous, latest);
+            // If the current command also wrote the topic's latest event, no client has seen that event yet, so the new
+            // event can be merged into it.
+            (_, Some((latest_cursor, mut latest))) => {
+                if latest_cursor.0 == index && latest.detail.merge(&event.detail) {
+                    self.remove(latest_cursor);
+                    (cursor, event) = (latest_cursor, latest);
                 }
             }
             (_, None) => {}
@@ -292,13 +300,13 @@ impl EventHistory {
     }
 
     pub(crate) fn evict_expired(&mut self, now_ms: u64) {
-        let is_old =
+        let is_expired =
             |(_, event): (_, &Event)| event.at_ms.saturating_add(EVENT_RETENTION_MS) < now_ms;
         while self
             .stored
             .events
             .get_min()
-            .is_some_and(|(cursor, event)| is_old((*cursor, &**event)))
+            .is_some_and(|(cursor, event)| is_expired((*cursor, &**event)))
         {
             self.evict_oldest();
         }
@@ -308,7 +316,7 @@ impl EventHistory {
         let Some((cursor, oldest)) = self.stored.events.get_min() else { return };
         let (cursor, at_ms) = (*cursor, oldest.at_ms);
         self.stored.since_ms = self.stored.since_ms.max(at_ms);
-        self.stored.forgotten = cursor;
+        self.stored.last_evicted = cursor;
         self.remove(cursor);
     }
 

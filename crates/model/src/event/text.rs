@@ -60,24 +60,24 @@ impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.sentence())?;
         let Some(EventRepeats { count, first_at_ms }) = self.repeats else { return Ok(()) };
-        let within = match self.at_ms.saturating_sub(first_at_ms).div_ceil(1000).max(1) {
+        let period = match self.at_ms.saturating_sub(first_at_ms).div_ceil(1000).max(1) {
             seconds @ ..120 => format!("{seconds} s"),
             seconds @ ..7200 => format!("{} min", seconds.div_ceil(60)),
             seconds => format!("{} h", seconds.div_ceil(3600)),
         };
-        let is_service_member = !self.service.is_empty() && self.name != self.service;
+        let is_task_or_job = !self.service.is_empty() && self.name != self.service;
         let service_suffix =
-            if is_service_member { format!(" for {}", self.service) } else { String::new() };
-        write!(f, " ({count} times in {within}{service_suffix})")
+            if is_task_or_job { format!(" for {}", self.service) } else { String::new() };
+        write!(f, " ({count} times in {period}{service_suffix})")
     }
 }
 
 impl Event {
     fn sentence(&self) -> String {
         let Self { name, node, .. } = self;
-        let on =
+        let on_node =
             if node.is_empty() || node == name { String::new() } else { format!(" on {node}") };
-        match &self.happened {
+        match &self.detail {
             EventDetail::Created => self.action_sentence("created", ""),
             EventDetail::Changed => self.action_sentence("changed", ""),
             EventDetail::Removed => self.action_sentence("removed", ""),
@@ -95,7 +95,7 @@ impl Event {
             EventDetail::RolledBack { to } => {
                 self.action_sentence("rolled back", &format!(" to revision {to}"))
             }
-            EventDetail::Availability { .. } => self.action_sentence(self.happened.action(), ""),
+            EventDetail::Availability { .. } => self.action_sentence(self.detail.action(), ""),
             EventDetail::Rollout { kind, state, to, why } => {
                 let why = messages::with_user(why, self.actor());
                 format!("{name}: {}: {why}", describe_rollout(*kind, *state, *to))
@@ -108,14 +108,16 @@ impl Event {
             EventDetail::Noted { text } if self.user.is_empty() => format!("{name}: {text}"),
             EventDetail::Noted { text } => format!("{name}: {text} (by {})", self.user),
             EventDetail::Failed { exit_code: Some(0), why } if why.is_empty() => {
-                format!("{name} ended{on} with exit code 0")
+                format!("{name} ended{on_node} with exit code 0")
             }
-            EventDetail::Failed { why, .. } => format!("{name} failed{on}: {why}"),
-            EventDetail::OutOfMemory => format!("{name} ran out of memory{on} and was killed"),
-            EventDetail::Unhealthy { why } if why.is_empty() => format!("{name} is unhealthy{on}"),
-            EventDetail::Unhealthy { why } => format!("{name} is unhealthy{on}: {why}"),
+            EventDetail::Failed { why, .. } => format!("{name} failed{on_node}: {why}"),
+            EventDetail::OutOfMemory => format!("{name} ran out of memory{on_node} and was killed"),
+            EventDetail::Unhealthy { why } if why.is_empty() => {
+                format!("{name} is unhealthy{on_node}")
+            }
+            EventDetail::Unhealthy { why } => format!("{name} is unhealthy{on_node}: {why}"),
             EventDetail::Healthy => format!("{name} is healthy again"),
-            EventDetail::Killed { why } => format!("{name}{on} {why}"),
+            EventDetail::Killed { why } => format!("{name}{on_node} {why}"),
             EventDetail::Waits { tasks: 1, why } => format!("{name} waits: {why}"),
             EventDetail::Waits { tasks, why } => {
                 format!("{}: {tasks} tasks wait: {why}", self.service)
@@ -125,10 +127,11 @@ impl Event {
                 format!("{name}: {} lost with {node}", format_task_count(*tasks))
             }
             EventDetail::Moved { tasks, why, to, to_more } => {
-                let from = if node.is_empty() { String::new() } else { format!(" from {node}") };
+                let from_node =
+                    if node.is_empty() { String::new() } else { format!(" from {node}") };
                 let to = format_node_list(to, *to_more);
                 format!(
-                    "{name}: {} moved{from} to {to} ({})",
+                    "{name}: {} moved{from_node} to {to} ({})",
                     format_task_count(*tasks),
                     move_reason(*why)
                 )
@@ -149,15 +152,17 @@ impl Event {
             EventDetail::NotIssued { why } => {
                 format!("{} cannot be issued: {why}", self.object_label())
             }
-            EventDetail::Exec => format!("{} ran a program in {name}{on}", self.actor()),
-            EventDetail::Copied => format!("{} copied files from or to {name}{on}", self.actor()),
+            EventDetail::Exec => format!("{} ran a program in {name}{on_node}", self.actor()),
+            EventDetail::Copied => {
+                format!("{} copied files from or to {name}{on_node}", self.actor())
+            }
         }
     }
 
-    fn action_sentence(&self, verb: &str, rest: &str) -> String {
+    fn action_sentence(&self, verb: &str, suffix: &str) -> String {
         match self.user.as_str() {
-            "" => format!("{} was {verb}{rest}", self.object_label()),
-            user => format!("{user} {verb} {}{rest}", self.object_label()),
+            "" => format!("{} was {verb}{suffix}", self.object_label()),
+            user => format!("{user} {verb} {}{suffix}", self.object_label()),
         }
     }
 
@@ -194,9 +199,9 @@ fn format_task_count(tasks: u32) -> String {
     if tasks == 1 { "1 task".to_owned() } else { format!("{tasks} tasks") }
 }
 
-fn format_node_list(nodes: &[String], more: bool) -> String {
+fn format_node_list(nodes: &[String], has_more: bool) -> String {
     match nodes {
-        _ if more => format!("{} and others", nodes.join(", ")),
+        _ if has_more => format!("{} and others", nodes.join(", ")),
         [first @ .., last] if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => nodes.concat(),
     }

@@ -1,4 +1,5 @@
-//! The rows that are stored by position, and their extensions.
+//! Rows (tasks, plan steps and status reports), which are stored by position, and the JSON extensions that hold their
+//! newer fields.
 
 use std::borrow::Cow;
 

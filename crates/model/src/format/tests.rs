@@ -14,11 +14,12 @@ fn encoded(state: &State) -> Vec<u8> {
 }
 
 /// Returns a state with one service and a plan that creates pending tasks for it.
-fn service_and_plan(tasks: u32, reason: PendingReason, message: &str) -> (State, Command) {
+fn service_and_plan(task_count: u32, reason: PendingReason, message: &str) -> (State, Command) {
     let mut state = State::default();
-    let create = Command::create_service(ServiceId(1), Arc::new(testing::service("web", tasks)), 1);
+    let create =
+        Command::create_service(ServiceId(1), Arc::new(testing::service("web", task_count)), 1);
     apply(&mut state, 1, &create).reply.unwrap();
-    let tasks = (1..=tasks).map(|slot| NewTask::new(slot, TaskReason::ScaleUp)).collect();
+    let tasks = (1..=task_count).map(|slot| NewTask::new(slot, TaskReason::ScaleUp)).collect();
     let changes = vec![
         PlanStep::CreateTasks { service: ServiceId(1), revision: 1, base: TaskId(1), tasks },
         PlanStep::Explain { task: TaskId(1), reason, message: message.into() },
@@ -26,7 +27,7 @@ fn service_and_plan(tasks: u32, reason: PendingReason, message: &str) -> (State,
     (state, Command::Plan { at_ms: 2, changes })
 }
 
-/// Encodes, decodes and applies a command, as a manager does.
+/// Encodes, decodes and applies a command, as a manager does. Returns the version byte of the encoded command.
 fn replicate(state: &mut State, index: u64, body: Command) -> u8 {
     let bytes = encode_command(&Envelope { version: state.version(), ..body.into() }).unwrap();
     apply_entry(state, index, &decode_command(&bytes).unwrap()).reply.unwrap();
@@ -51,9 +52,9 @@ fn conditions_are_stored_independently_of_the_message() {
     replicate(&mut state, 2, Command::RaiseVersion);
     replicate(&mut state, 3, plan);
     assert!(encoded(&state).len() > TASK_BLOCK_BYTES);
-    let read = round_trip(&state);
-    assert_eq!(read.task(TaskId(1)).unwrap().pending_reason(), PendingReason::Volume);
-    assert!(read == state);
+    let decoded = round_trip(&state);
+    assert_eq!(decoded.task(TaskId(1)).unwrap().pending_reason(), PendingReason::Volume);
+    assert!(decoded == state);
 
     let conditions = StatusReason::Unhealthy.into();
     let report =

@@ -65,8 +65,10 @@ pub(crate) struct CertificateIssuers {
     /// discarded account could not be created again. Accounts are therefore kept when the user switches to another
     /// directory.
     pub accounts: Vec<AcmeAccount>,
+    /// The permanent challenge with which the leader checks that a hostname leads to this cluster.
     pub self_check: Option<AcmeChallenge>,
-    /// The successor of `ca` during a rotation. It signs nothing yet, so that users can make their clients trust it first.
+    /// The successor of `ca` during a rotation. It signs nothing yet, which gives users time to make their clients
+    /// trust it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_ca: Option<InternalCa>,
     /// The number of finished rotations of `ca`.
@@ -79,7 +81,7 @@ pub(crate) struct CertificateIssuers {
 /// An ACME certificate whose key is compromised. The leader revokes it once it is no longer served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRevocation {
-    /// The log index of the request.
+    /// The log index at which the revocation was requested.
     pub id: u64,
     pub host: String,
     /// The ACME server that issued the certificate.
@@ -98,7 +100,8 @@ pub enum RevocationOutcome {
     Postponed(String),
 }
 
-/// The CA that signs certificates for private hostnames. Nodes do not trust it.
+/// The CA that signs certificates for private hostnames. It is separate from the cluster's CA, and nodes do not trust
+/// it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InternalCa {
     pub certificate_pem: String,
@@ -138,9 +141,13 @@ pub enum CertificateChange {
     /// Replaces the internal CA by its successor, which must have this certificate. Hosts keep their certificates until
     /// the leader has issued new ones.
     FinishCaRotation { certificate_pem: String },
-    /// Removes an uploaded certificate gracefully. Hosts that have no other valid certificate at `date_ms` keep serving
+    /// Removes an uploaded certificate gracefully. Hosts that have no other valid certificate at `now_ms` keep serving
     /// this *retired* upload until a new certificate is issued.
-    RetireUpload { host: String, date_ms: u64 },
+    RetireUpload {
+        host: String,
+        #[serde(rename = "date_ms")]
+        now_ms: u64,
+    },
     /// Acts as `Retry` with `new_key`, and also adds a [`PendingRevocation`] of the host's ACME certificate.
     ReplaceKey { host: String },
     /// Records an attempt to revoke a certificate. An unknown `id` is ignored.
@@ -178,16 +185,17 @@ impl CertificateStore {
         Some((name, &**certificate))
     }
 
-    /// Returns the hosts covered by `name` that still serve a removed upload until a certificate is issued.
+    /// Returns the hosts that match `name`, a host or a wildcard, and still serve a removed upload until a certificate
+    /// is issued.
     pub fn hosts_with_retired_upload(&self, name: &str) -> Vec<String> {
-        let zone = name.strip_prefix("*.");
+        let wildcard_domain = name.strip_prefix("*.");
         let matching = self.issuances().filter(|(host, issuance)| {
             issuance
                 .certificate
                 .as_ref()
                 .is_some_and(|stored| stored.source == CertificateSource::Uploaded)
                 && (*host == name
-                    || host.split_once('.').is_some_and(|labels| Some(labels.1) == zone))
+                    || host.split_once('.').is_some_and(|labels| Some(labels.1) == wildcard_domain))
         });
         matching.map(|(host, _)| host.to_owned()).collect()
     }

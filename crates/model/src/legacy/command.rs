@@ -177,9 +177,10 @@ fn upgrade(old: OldCommand) -> Option<Command> {
         OldCommand::CreateService { id, spec, at_ms } => {
             ServiceWrite::new(ServiceChange::Create { id, spec }, at_ms)
         }
-        OldCommand::UpdateService { id, version, spec, at_ms, give_up } => {
-            ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up }, at_ms)
-        }
+        OldCommand::UpdateService { id, version, spec, at_ms, give_up } => ServiceWrite::new(
+            ServiceChange::Update { id, version, spec, remove_first: give_up },
+            at_ms,
+        ),
         OldCommand::WriteService { volumes, contents, change, at_ms } => {
             ServiceWrite { volumes, contents, ..ServiceWrite::new(change, at_ms) }
         }
@@ -209,7 +210,7 @@ fn downgrade(command: Command) -> Option<OldCommand> {
         (None, None, ServiceChange::Create { id, spec }) if has_no_volumes_or_files => {
             OldCommand::CreateService { id, spec, at_ms }
         }
-        (None, None, ServiceChange::Update { id, version, spec, give_up })
+        (None, None, ServiceChange::Update { id, version, spec, remove_first: give_up })
             if has_no_volumes_or_files =>
         {
             OldCommand::UpdateService { id, version, spec, at_ms, give_up }

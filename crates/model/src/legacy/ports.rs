@@ -71,7 +71,7 @@ pub(super) fn read_pairs<'de, D: Deserializer<'de>>(
             continue;
         }
         let source = match flags & !UDP_FLAG {
-            0 => SourceMode::Visitor,
+            0 => SourceMode::Client,
             code => {
                 let known = SOURCE_FLAGS.iter().find(|(_, known)| *known == code);
                 known.ok_or_else(|| D::Error::custom("a port of a newer release"))?.0
@@ -100,7 +100,7 @@ mod tests {
         let mut all = plain.0;
         for protocol in [TransportProtocol::Tcp, TransportProtocol::Udp] {
             for source in
-                [SourceMode::Visitor, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2]
+                [SourceMode::Client, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2]
             {
                 all.push(PortSpec { protocol, source, ..PortSpec::new(53, 5353) });
             }

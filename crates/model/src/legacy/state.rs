@@ -170,7 +170,8 @@ pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
     let (has_had_volumes, has_had_protection) =
         (take(&mut tables.has_had_volumes), state.has_had_protection());
     let format9 = tables.monitoring.take().map(|MonitoringTables { settings, version, events }| {
-        let StoredHistory { mut events, since_ms, forgotten, leader_term } = events.into();
+        let StoredHistory { mut events, since_ms, last_evicted: forgotten, leader_term } =
+            events.into();
         let (settings, events) = (EmbeddedJson(settings), json_rows(&mut events));
         Format9 {
             has_had_volumes,
@@ -192,7 +193,7 @@ pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
         routed: json_rows(&mut ingress.routed),
         queued: json_rows(&mut ingress.queued),
         paused: rows(&mut ingress.paused),
-        troubles: rows(&mut ingress.troubles),
+        troubles: rows(&mut ingress.errors),
         settings: EmbeddedJson(take(&mut ingress.settings)),
         uploaded: json_rows(&mut ingress.certificates.uploaded),
         issuances: json_rows(&mut ingress.certificates.issuances),
@@ -285,7 +286,7 @@ pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
     let ingress = Arc::make_mut(&mut tables.ingress);
     ingress.queued = json_table(format7.queued);
     ingress.paused = table(format7.paused);
-    ingress.troubles = table(format7.troubles);
+    ingress.errors = table(format7.troubles);
     ingress.settings = format7.settings.0;
     ingress.certificates = CertificateStore {
         uploaded: json_table(format7.uploaded),
@@ -296,8 +297,13 @@ pub(crate) fn upgrade(format: u8, format1: Format1) -> Tables {
     tables.data_settings = has_had_protection.then_some(format8.settings.0);
     tables.monitoring = format8.next.map(|format9| {
         let Format9 { settings, version, events, since_ms, forgotten, leader_term, .. } = format9;
-        let events =
-            StoredHistory { events: json_table(events), since_ms, forgotten, leader_term }.into();
+        let events = StoredHistory {
+            events: json_table(events),
+            since_ms,
+            last_evicted: forgotten,
+            leader_term,
+        }
+        .into();
         MonitoringTables { settings: settings.0, version, events }
     });
     tables

@@ -7,7 +7,7 @@ use crate::volume::Part;
 
 fn part_needs_0_4(part: &Part) -> bool {
     part.replacement.is_some()
-        || !part.removed_asides.is_empty()
+        || !part.removed_set_aside.is_empty()
         || !part.former_backup_target.is_empty()
         || part.backups.run.iter().any(|run| !run.set.is_empty() || run.awaits_repository)
         || part.restore.iter().any(|restore| !crate::is_default(&restore.set))

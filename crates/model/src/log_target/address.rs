@@ -51,11 +51,11 @@ impl LogTargetAddress {
             );
         }
         let (authority, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
-        let (login, server) = match authority.rsplit_once('@') {
-            Some((login, server)) => (Some(Secret::new(login.to_owned())), server),
+        let (login, host_and_port) = match authority.rsplit_once('@') {
+            Some((login, host_and_port)) => (Some(Secret::new(login.to_owned())), host_and_port),
             None => (None, authority),
         };
-        let (host, port) = parse_host_and_port(server)?;
+        let (host, port) = parse_host_and_port(host_and_port)?;
         let has_path = !matches!(path, "" | "/");
         let path = match format {
             LogTargetFormat::Syslog if has_path || login.is_some() => {
@@ -82,13 +82,13 @@ impl fmt::Display for LogTargetAddress {
     }
 }
 
-fn parse_host_and_port(server: &str) -> Result<(&str, Option<u16>), &'static str> {
-    let (host, port) = match server.rsplit_once(':') {
-        Some((host, port)) if !server.ends_with(']') => {
+fn parse_host_and_port(host_and_port: &str) -> Result<(&str, Option<u16>), &'static str> {
+    let (host, port) = match host_and_port.rsplit_once(':') {
+        Some((host, port)) if !host_and_port.ends_with(']') => {
             let port = port.parse().ok().filter(|port| *port != 0);
             (host, Some(port.ok_or("the port must be 1 to 65535")?))
         }
-        _ => (server, None),
+        _ => (host_and_port, None),
     };
     let is_name_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');

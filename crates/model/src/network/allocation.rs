@@ -56,8 +56,8 @@ impl Network {
 
     /// Whether any node owns a block.
     pub(crate) fn has_nodes(&self) -> bool {
-        let first = (Bound::Included((BlockOwner::Node(NodeId(0)), 0)), Bound::Unbounded);
-        self.blocks.range::<_, (BlockOwner, u32)>(first).next().is_some()
+        let node_keys = (Bound::Included((BlockOwner::Node(NodeId(0)), 0)), Bound::Unbounded);
+        self.blocks.range::<_, (BlockOwner, u32)>(node_keys).next().is_some()
     }
 
     /// Returns the nodes that own blocks, without duplicates.
@@ -121,10 +121,10 @@ impl Network {
     /// addresses. In user-defined subnets, addresses are scarce, so an owner gets another block only when its blocks
     /// are full.
     pub(super) fn needs_block(&self, owner: BlockOwner) -> bool {
-        let count = |(taken, total): (u32, u32), (base, block): (u32, &AddressBlock)| {
+        let add_block = |(taken, total): (u32, u32), (base, block): (u32, &AddressBlock)| {
             (taken + block.allocated_count(), total + block.usable_count(base))
         };
-        let (taken, total) = self.owned_blocks(owner).fold((0, 0), count);
+        let (taken, total) = self.owned_blocks(owner).fold((0, 0), add_block);
         if self.spec.subnets.is_empty() { (taken + 1) * 2 > total } else { taken == total }
     }
 
@@ -136,19 +136,19 @@ impl Network {
         let next_prefix = largest_block_prefix
             .map_or(FIRST_BLOCK_PREFIX, |prefix| (prefix - 1).max(LARGEST_BLOCK_PREFIX));
         let Some((block, cursor)) = self.next_block(next_prefix) else { return false };
-        self.cut = cursor;
-        self.returned.retain(|returned| *returned != block);
+        self.cursor = cursor;
+        self.free_blocks.retain(|free| *free != block);
         let new_block = AddressBlock { prefix: block.prefix, ..AddressBlock::default() };
         self.blocks.insert((owner, block.base), new_block);
         true
     }
 
-    /// Returns a free block, and the value that the last range's cursor has after the block is allocated.
+    /// Returns a free block without allocating it, and the value that `cursor` must get if the block is allocated.
     fn next_block(&self, prefix: u8) -> Option<(AddressRange, u64)> {
-        if let Some(reused) = self.returned.iter().find(|block| block.prefix == prefix) {
-            return Some((*reused, self.cut));
+        if let Some(reused) = self.free_blocks.iter().find(|block| block.prefix == prefix) {
+            return Some((*reused, self.cursor));
         }
-        let mut cursor = self.cut;
+        let mut cursor = self.cursor;
         let block = allocate_subrange(*self.ranges.last()?, &mut cursor, prefix)?;
         Some((block, cursor))
     }

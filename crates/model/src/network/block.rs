@@ -37,8 +37,8 @@ impl AddressBlock {
         }
         let offsets = (0..self.size()).map(|step| (u32::from(self.next) + step) % self.size());
         let is_free = |offset: &u32| {
-            let taken = self.taken[*offset as usize / 64] >> (offset % 64) & 1 == 1;
-            !taken && !matches!((base + offset) & 255, 0 | 255)
+            let is_taken = self.taken[*offset as usize / 64] >> (offset % 64) & 1 == 1;
+            !is_taken && !matches!((base + offset) & 255, 0 | 255)
         };
         let offset = offsets.into_iter().find(is_free)?;
         self.taken[offset as usize / 64] |= 1 << (offset % 64);

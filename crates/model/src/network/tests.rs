@@ -40,7 +40,7 @@ fn node_overallocates_blocks_and_rotates_addresses() {
     let mut networks = networks("10.192.0.0/10");
     let node = NodeId(7);
     let mut seen = BTreeSet::new();
-    // Tasks run one at a time. An address is reused only after all others of its block.
+    // Tasks run one at a time. An address is reused only after all other addresses of its block have been used.
     for task in 0..14 {
         assert!(allocate(&mut networks, task, node.0));
         assert!(seen.insert(address(&networks, task).unwrap()), "{task}");
@@ -69,34 +69,34 @@ fn ranges_grow_until_pool_is_exhausted() {
     let allocated = (0..9000).take_while(|task| allocate(&mut networks, *task, task / 100));
     let count = allocated.count();
     assert!((1500..9000).contains(&count), "{count}");
-    let ranges = networks.table[&ID].ranges().len();
-    assert!(!allocate(&mut networks, 1 << 40, 1 << 40), "{ranges}");
+    let range_count = networks.table[&ID].ranges().len();
+    assert!(!allocate(&mut networks, 1 << 40, 1 << 40), "{range_count}");
 }
 
 proptest! {
     #[test]
     fn no_address_is_used_twice(steps in prop::collection::vec((0u64..60, 0u64..4, any::<bool>()), 1..300)) {
         let mut networks = networks("10.192.0.0/16");
-        let mut held: BTreeMap<u64, u64> = BTreeMap::new();
-        for (task, node, service) in steps {
-            if service {
-                let is_there = networks.table[&ID].service_address(ServiceId(task)).is_some();
-                let names: &[&str] = if is_there { &[] } else { &[DEFAULT_NETWORK] };
+        let mut task_nodes: BTreeMap<u64, u64> = BTreeMap::new();
+        for (task, node, is_service) in steps {
+            if is_service {
+                let has_address = networks.table[&ID].service_address(ServiceId(task)).is_some();
+                let names: &[&str] = if has_address { &[] } else { &[DEFAULT_NETWORK] };
                 prop_assert!(networks.set_service_networks(ServiceId(task), names));
-            } else if let Some(node) = held.remove(&task) {
+            } else if let Some(node) = task_nodes.remove(&task) {
                 networks.release_task_ips(TaskId(task), Some(NodeId(node)));
             } else {
                 prop_assert!(allocate(&mut networks, task, node));
-                held.insert(task, node);
+                task_nodes.insert(task, node);
             }
             let network = &networks.table[&ID];
             let all: Vec<u32> = network.tasks.values().chain(network.services.values()).copied().collect();
             let distinct: BTreeSet<u32> = all.iter().copied().collect();
             prop_assert_eq!(all.len(), distinct.len());
-            for (task, node) in &held {
+            for (task, node) in &task_nodes {
                 let address = network.task_address(TaskId(*task)).unwrap();
-                let mut own = network.blocks_of(BlockOwner::Node(NodeId(*node)));
-                prop_assert!(own.any(|block| block.contains(address)));
+                let mut node_blocks = network.blocks_of(BlockOwner::Node(NodeId(*node)));
+                prop_assert!(node_blocks.any(|block| block.contains(address)));
             }
             let taken: u32 = network.blocks.values().map(|block| block.allocated_count()).sum();
             prop_assert_eq!(taken as usize, all.len());
@@ -160,21 +160,27 @@ fn idle_block_moves_to_node_without_addresses() {
         networks.allocate_task_ips(TaskId(task), NodeId(1), &["back"]);
     }
     assert!(networks.set_service_networks(ServiceId(1), &["back"]));
-    let other = BlockOwner::Node(NodeId(2));
-    let can_allocate = |networks: &NetworkTable| networks.table[&NetworkId(2)].can_allocate(other);
-    assert!(!can_allocate(&networks) && !networks.reassign_idle_block("back", other, |_| true));
+    let other_node = BlockOwner::Node(NodeId(2));
+    let can_allocate =
+        |networks: &NetworkTable| networks.table[&NetworkId(2)].can_allocate(other_node);
+    assert!(
+        !can_allocate(&networks) && !networks.reassign_idle_block("back", other_node, |_| true)
+    );
     for task in 0..44 {
         networks.release_task_ips(TaskId(task), Some(NodeId(1)));
     }
     assert!(
-        !networks.reassign_idle_block("back", other, |_| false),
+        !networks.reassign_idle_block("back", other_node, |_| false),
         "the block's owner may be partitioned"
     );
     assert!(
-        networks.reassign_idle_block("back", other, |node| node == NodeId(1))
+        networks.reassign_idle_block("back", other_node, |node| node == NodeId(1))
             && can_allocate(&networks)
     );
-    assert!(!networks.reassign_idle_block("back", other, |_| true), "the node already has a block");
+    assert!(
+        !networks.reassign_idle_block("back", other_node, |_| true),
+        "the node already has a block"
+    );
     networks.allocate_task_ips(TaskId(99), NodeId(2), &["back"]);
     assert!(networks.table[&NetworkId(2)].task_address(TaskId(99)).is_some());
 }

@@ -117,8 +117,8 @@ fn property_value(
         TemplateToken::NodeName => node.name.clone(),
         TemplateToken::NodeId => node.id.to_string(),
         TemplateToken::NodeLabel(name) => {
-            let reported = || node.description.labels.get(name);
-            node.spec.labels.get(name).or_else(reported).cloned().unwrap_or_default()
+            let worker_label = || node.description.labels.get(name);
+            node.spec.labels.get(name).or_else(worker_label).cloned().unwrap_or_default()
         }
         TemplateToken::NodeOs => node.description.os.clone(),
         TemplateToken::NodeArchitecture => kernel_arch_name(&node.description.arch).to_owned(),
@@ -142,16 +142,19 @@ fn kernel_arch_name(arch: &str) -> &str {
     }
 }
 
-/// Replaces each placeholder that `value` resolves. Other placeholders are kept, because they may be meant for the
-/// program that reads the text.
-fn expand_placeholders(text: &str, value: impl Fn(TemplateToken<'_>) -> Option<String>) -> String {
+/// Replaces each placeholder for which `resolve` returns a value. Other placeholders are kept, because they may be
+/// meant for the program that reads the text.
+fn expand_placeholders(
+    text: &str,
+    resolve: impl Fn(TemplateToken<'_>) -> Option<String>,
+) -> String {
     let (mut rendered, mut rest) = (String::with_capacity(text.len()), text);
     while let Some((before, after)) = rest.split_once("{{") {
         rendered.push_str(before);
         let resolved = after.split_once("}}").and_then(|(inside, tail)| {
             let inside = inside.trim();
             let value =
-                value(parse_placeholder(inside).or_else(|| parse_newer_placeholder(inside))?)?;
+                resolve(parse_placeholder(inside).or_else(|| parse_newer_placeholder(inside))?)?;
             Some((value, tail))
         });
         match resolved {
@@ -202,7 +205,7 @@ pub fn replace_references(
     let (mut text, mut rest) = (String::with_capacity(template.len()), template);
     while let Some((before, after)) = rest.split_once("{{") {
         text.push_str(before);
-        let new = after.split_once("}}").and_then(|(inside, tail)| {
+        let replaced = after.split_once("}}").and_then(|(inside, tail)| {
             let new = match parse_placeholder(inside.trim())? {
                 TemplateToken::Variable(name) => replacement(TemplateReference::Variable(name)),
                 TemplateToken::File(kind, name) => replacement(TemplateReference::File(kind, name)),
@@ -210,7 +213,7 @@ pub fn replace_references(
             };
             Some((new?, tail))
         });
-        match new {
+        match replaced {
             Some((new, tail)) => {
                 text.push_str(&new);
                 rest = tail;
@@ -253,7 +256,8 @@ pub fn render_container(service: &Service, task: &Task, node: &Node) -> Option<C
     Some(rendered)
 }
 
-/// Makes a text a valid host name. Labels may contain any character, and several placeholders together may be too long.
+/// Turns a text into a valid host name. This is needed because label values may contain any character, and several
+/// placeholders together may be too long.
 fn sanitize_hostname(text: &str) -> String {
     let sanitize = |c: char| if c.is_ascii_alphanumeric() || "._".contains(c) { c } else { '-' };
     let name: String = text.chars().map(sanitize).take(HOSTNAME_MAX).collect();
@@ -322,7 +326,7 @@ fn parse_placeholder(text: &str) -> Option<TemplateToken<'_>> {
     })
 }
 
-/// Parses the newer placeholders, which `apply` does not accept.
+/// Parses the placeholders that not all releases support, and that `apply` therefore does not accept.
 fn parse_newer_placeholder(text: &str) -> Option<TemplateToken<'_>> {
     match text {
         ".Node.Platform.OS" => Some(TemplateToken::NodeOs),
@@ -368,7 +372,7 @@ mod tests {
     #[test]
     fn docker_placeholders_are_tokenized() {
         let text = b"a {{.Task.Slot}}{{ env \"X\" }}{{secret \"pw\"}}\n{{.Node.Labels.zone}}";
-        let found = tokenize(text).unwrap();
+        let tokens = tokenize(text).unwrap();
         let expected = [
             TemplateToken::Text("a "),
             TemplateToken::TaskSlot,
@@ -380,7 +384,7 @@ mod tests {
             TemplateToken::NodeLabel("zone"),
             TemplateToken::Text(""),
         ];
-        assert_eq!(found, expected);
+        assert_eq!(tokens, expected);
     }
 
     #[test]

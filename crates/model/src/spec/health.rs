@@ -1,7 +1,7 @@
 //! Health probes, with which a worker checks a task.
 //!
-//! The startup probe gates the other two. The readiness probe controls traffic, and the liveness probe can fail the
-//! task.
+//! The readiness and liveness probes run only after the startup probe has succeeded. The readiness probe controls
+//! traffic, and the liveness probe can fail the task.
 
 use serde::{Deserialize, Serialize};
 

@@ -10,7 +10,7 @@ use crate::secrets::FileReference;
 
 /// The container settings other than the image, command, environment and mounts.
 ///
-/// They are stored by field name, so a release may add fields, but must never rename or remove one.
+/// They are stored by field name, so a release may add fields, but must never remove one or change its stored name.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ContainerOptions {
@@ -167,8 +167,8 @@ impl ContainerOptions {
     pub fn attachments(&self) -> impl Iterator<Item = (&str, &[String])> {
         let fallback: Option<(&str, &[String])> =
             self.networks.is_empty().then_some((DEFAULT_NETWORK, &[]));
-        let named = self.networks.iter().filter(|_| !self.lacks_cluster_network());
-        named
+        let explicit = self.networks.iter().filter(|_| !self.lacks_cluster_network());
+        explicit
             .map(|attachment| (attachment.network.as_str(), attachment.aliases.as_slice()))
             .chain(fallback)
     }

@@ -28,7 +28,7 @@ impl Placement {
 
     /// Whether a task that is already on the node may stay. Constraints on the host's role (whether it also runs a
     /// manager) are ignored: after a recovery, the cluster temporarily has only one manager, so enforcing them would
-    /// evict tasks from the hosts of the other managers.
+    /// evict tasks from the hosts whose managers have not rejoined yet.
     pub fn allows_existing_task(&self, node: &Node) -> bool {
         let mut enforced = self
             .constraints

@@ -30,10 +30,11 @@ pub enum TransportProtocol {
 pub enum SourceMode {
     /// The original address and port of the client.
     #[default]
-    Visitor,
+    #[serde(rename = "Visitor")]
+    Client,
     /// The address of the node that runs the container.
     Node,
-    /// The address of the node, which first sends the client's address in a PROXY protocol header.
+    /// The address of the node. The connection begins with a PROXY protocol header that contains the client's address.
     ProxyV1,
     ProxyV2,
 }
@@ -47,15 +48,15 @@ pub struct NodePort {
 
 impl PortSpec {
     pub const fn new(published: u16, target: u16) -> Self {
-        Self { published, target, protocol: TransportProtocol::Tcp, source: SourceMode::Visitor }
+        Self { published, target, protocol: TransportProtocol::Tcp, source: SourceMode::Client }
     }
 
     pub const fn node_port(self) -> NodePort {
         NodePort { number: self.published, protocol: self.protocol }
     }
 
-    /// Whether the port has the default protocol and source mode. Releases before cluster networks support only such
-    /// ports.
+    /// Whether the port has the default protocol and source mode. Releases that predate cluster networks support only
+    /// such ports.
     pub fn has_default_options(self) -> bool {
         self == Self::new(self.published, self.target)
     }

@@ -4,7 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A ratio of 1 in parts per million, the unit of `max_failure_ratio_ppm`.
+/// The ratio 1 (100 %) in parts per million, the unit of `max_failure_ratio_ppm`.
 pub const PPM: u32 = 1_000_000;
 
 /// The settings of a rolling update or rollback.

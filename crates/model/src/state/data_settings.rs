@@ -1,5 +1,5 @@
-//! The cluster-wide data protection settings. The protection state of each part (a node-local instance of a volume),
-//! such as its replica or *second copy*, is stored in its volume.
+//! The cluster-wide data protection settings. Each part (a node-local instance of a volume) also has its own protection
+//! state, such as its *second copy* (its replica), which is stored in the part's volume.
 
 use std::sync::{Arc, LazyLock};
 

@@ -31,7 +31,8 @@ pub(crate) struct IngressTables {
     pub paused: OrdMap<String, String>,
     /// The errors of workers that cannot serve routes.
     #[serde(with = "rows")]
-    pub troubles: OrdMap<NodeId, String>,
+    #[serde(rename = "troubles")]
+    pub errors: OrdMap<NodeId, String>,
     pub settings: Arc<IngressSettings>,
     pub certificates: CertificateStore,
 }
@@ -95,8 +96,8 @@ impl State {
         &self.tables.ingress.certificates
     }
 
-    /// Returns the hosts whose certificates may differ from an earlier view. Returns `None` if an uploaded certificate
-    /// has changed: it may be a wildcard certificate, so any host may be affected.
+    /// Returns the hosts whose certificates may differ from the earlier state `old`. Returns `None` if an uploaded
+    /// certificate has changed: it may be a wildcard certificate, so any host may be affected.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
@@ -113,7 +114,7 @@ impl State {
 
     /// Returns the errors that prevent workers from serving routes, as the workers reported them.
     pub fn ingress_errors(&self) -> &OrdMap<NodeId, String> {
-        &self.tables.ingress.troubles
+        &self.tables.ingress.errors
     }
 
     /// Returns the routing that the service's queued change will set, or `None` if the change leaves the routes
@@ -122,7 +123,8 @@ impl State {
         self.tables.ingress.queued.get(service)
     }
 
-    /// Whether another view is known to have the same routes, certificates and settings. This only compares pointers.
+    /// Whether another snapshot of the state is known to have the same routes, certificates and settings. This only
+    /// compares pointers.
     pub fn has_same_ingress(&self, other: &State) -> bool {
         Arc::ptr_eq(&self.tables.ingress, &other.tables.ingress)
     }

@@ -59,7 +59,7 @@ impl State {
     pub(crate) fn record_monitoring_change(&mut self, index: u64, at_ms: u64) {
         let tables = self.tables.monitoring.get_or_insert_default();
         if tables.version == 0 {
-            tables.events = EventHistory::since(at_ms);
+            tables.events = EventHistory::starting_at(at_ms);
         }
         tables.version = index;
     }

@@ -61,8 +61,8 @@ impl State {
         network.can_allocate(owner) || self.idle_block_owners(network).next().is_some()
     }
 
-    /// Returns the ready nodes that own an idle block. Other nodes are excluded, because an unreachable node may still
-    /// use addresses that the state considers free.
+    /// Returns the ready nodes that own an idle block, which is a block without allocated addresses. Other nodes are
+    /// excluded, because an unreachable node may still use addresses that the state considers free.
     pub(crate) fn idle_block_owners<'a>(
         &'a self,
         network: &'a Network,
@@ -73,7 +73,7 @@ impl State {
 
     /// Whether any network in the task spec is encrypted.
     pub fn uses_encrypted_network(&self, spec: &TaskSpec) -> bool {
-        // This is evaluated for each candidate node of a task.
+        // The first check is a fast path, because this function runs for each candidate node of a task.
         self.network_table().is_some()
             && spec.container.options.attachments().any(|(name, _)| {
                 self.network_named(name).is_some_and(|network| network.encrypted() == Some(true))

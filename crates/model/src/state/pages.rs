@@ -1,8 +1,8 @@
 //! A sorted table of small entries, implemented as a persistent (copy-on-write) B+ tree.
 //!
-//! A clone is a cheap view that shares all pages. A write copies the path to the entry only if a view still shares it.
-//! With a million tasks, every byte and pointer counts, so entries are stored inline in key order, and sequential
-//! inserts fill their pages completely.
+//! A *page* is a leaf of the tree. A clone of the table is a cheap *view* that shares all pages. A write copies the
+//! nodes on the path to the entry only if a view still shares them. With a million tasks, every byte and pointer
+//! counts, so entries are stored inline in key order, and sequential inserts fill their pages completely.
 //!
 //! The division into pages depends on the insertion order, but readers cannot observe it.
 
@@ -10,7 +10,8 @@ mod diff;
 
 use std::fmt;
 
-// Each write checks at every level whether the node is shared. Without weak counts, that check is a single load.
+// Each write checks at every level whether the node is shared. This `Arc` has no weak count, so that check is a single
+// load.
 use triomphe::Arc;
 
 pub(crate) use diff::EntryDiff;
@@ -74,9 +75,9 @@ impl<E: TableEntry> PagedTable<E> {
 
     /// Iterates in key order, starting at `key`.
     pub fn iter_from(&self, key: E::Key) -> TableIter<'_, E> {
-        let PageSearch { page, next_page_key: next, .. } = self.root.find_page(key);
+        let PageSearch { page, next_page_key, .. } = self.root.find_page(key);
         let page = &page[page.partition_point(|entry| entry.key() < key)..];
-        TableIter { table: self, page: page.iter(), next_page_key: next }
+        TableIter { table: self, page: page.iter(), next_page_key }
     }
 
     /// Returns the last entry whose key is at most `key`.
@@ -96,7 +97,7 @@ impl<E: TableEntry> PagedTable<E> {
         match insert(&mut self.root, None, entry, last_inserted) {
             InsertOutcome::Replaced(old) => return Some(old),
             InsertOutcome::Added => {}
-            InsertOutcome::Split { rest, .. } => {
+            InsertOutcome::Split { right: rest, .. } => {
                 let left = self
                     .root
                     .first_key()
@@ -125,16 +126,17 @@ impl<E: TableEntry> PagedTable<E> {
 impl<E: TableEntry> TreeNode<E> {
     #[inline]
     fn find_page(&self, key: E::Key) -> PageSearch<'_, E> {
-        let (mut node, mut first, mut next) = (self, None, None);
+        let (mut node, mut first_key, mut next_page_key) = (self, None, None);
         loop {
             match node {
                 TreeNode::Page(page) => {
-                    return PageSearch { page, first_key: first, next_page_key: next };
+                    return PageSearch { page, first_key, next_page_key };
                 }
                 TreeNode::Internal(branches) => {
                     let index = branch_index(branches, key);
-                    next = branches.get(index + 1).map(|branch| branch.first_key).or(next);
-                    first = Some(branches[index].first_key);
+                    next_page_key =
+                        branches.get(index + 1).map(|branch| branch.first_key).or(next_page_key);
+                    first_key = Some(branches[index].first_key);
                     node = &branches[index].node;
                 }
             }
@@ -168,33 +170,30 @@ struct PageSearch<'a, E: TableEntry> {
 enum InsertOutcome<E: TableEntry> {
     Added,
     Replaced(E),
-    /// The node was full and has been split. `rest` is its new right sibling. `sequential` is set if keys are being
+    /// The node was full and has been split. `right` is its new right sibling. `sequential` is set if keys are being
     /// inserted in order.
     Split {
-        rest: TreeBranch<E>,
+        right: TreeBranch<E>,
         sequential: bool,
     },
 }
 
 fn insert<E: TableEntry>(
     node: &mut Arc<TreeNode<E>>,
-    first: Option<E::Key>,
+    first_key: Option<E::Key>,
     entry: E,
     last_inserted: Option<E::Key>,
 ) -> InsertOutcome<E> {
     match make_unique(node) {
-        TreeNode::Page(page) => match search_page(page, first, entry.key()) {
+        TreeNode::Page(page) => match search_page(page, first_key, entry.key()) {
             Ok(index) => InsertOutcome::Replaced(std::mem::replace(&mut page[index], entry)),
             Err(index) => {
                 let sequential = index > 0 && last_inserted == Some(page[index - 1].key());
                 match insert_or_split(page, index, entry, sequential) {
-                    Some(rest) => {
-                        let first = rest[0].key();
-                        let node = Arc::new(TreeNode::Page(rest));
-                        InsertOutcome::Split {
-                            rest: TreeBranch { first_key: first, node },
-                            sequential,
-                        }
+                    Some(right) => {
+                        let first_key = right[0].key();
+                        let node = Arc::new(TreeNode::Page(right));
+                        InsertOutcome::Split { right: TreeBranch { first_key, node }, sequential }
                     }
                     None => InsertOutcome::Added,
                 }
@@ -203,17 +202,20 @@ fn insert<E: TableEntry>(
         TreeNode::Internal(branches) => {
             let index = branch_index(branches, entry.key());
             let branch = &mut branches[index];
-            let first = Some(branch.first_key);
+            let first_key = Some(branch.first_key);
             branch.first_key = branch.first_key.min(entry.key());
-            let (rest, sequential) = match insert(&mut branch.node, first, entry, last_inserted) {
-                InsertOutcome::Split { rest, sequential: run } => (rest, run),
-                outcome => return outcome,
-            };
-            match insert_or_split(branches, index + 1, rest, sequential) {
-                Some(rest) => {
-                    let first = rest[0].first_key;
-                    let node = Arc::new(TreeNode::Internal(rest));
-                    InsertOutcome::Split { rest: TreeBranch { first_key: first, node }, sequential }
+            let (right, sequential) =
+                match insert(&mut branch.node, first_key, entry, last_inserted) {
+                    InsertOutcome::Split { right: rest, sequential: is_sequential } => {
+                        (rest, is_sequential)
+                    }
+                    outcome => return outcome,
+                };
+            match insert_or_split(branches, index + 1, right, sequential) {
+                Some(right) => {
+                    let first_key = right[0].first_key;
+                    let node = Arc::new(TreeNode::Internal(right));
+                    InsertOutcome::Split { right: TreeBranch { first_key, node }, sequential }
                 }
                 None => InsertOutcome::Added,
             }
@@ -236,13 +238,13 @@ fn insert_or_split<T>(
         return None;
     }
     let split = if sequential { index } else { FANOUT / 2 };
-    let mut rest = items.split_off(split);
+    let mut right = items.split_off(split);
     items.shrink_to(split.next_multiple_of(CAPACITY_STEP));
     let (half, index) =
-        if index <= split && split < FANOUT { (items, index) } else { (&mut rest, index - split) };
+        if index <= split && split < FANOUT { (items, index) } else { (&mut right, index - split) };
     reserve_one(half);
     half.insert(index, item);
-    Some(rest)
+    Some(right)
 }
 
 /// Reserves capacity for one more item.
@@ -271,7 +273,7 @@ fn remove<E: TableEntry>(node: &mut Arc<TreeNode<E>>, key: E::Key) -> Option<E> 
             let index = branch_index(branches, key);
             let removed = remove(&mut branches[index].node, key);
             match branches[index].node.first_key() {
-                Some(first) => branches[index].first_key = first,
+                Some(first_key) => branches[index].first_key = first_key,
                 None => drop(branches.remove(index)),
             }
             // Merge an underfull node with a sibling.
@@ -300,15 +302,15 @@ fn try_merge<E: TableEntry>(branches: &mut Vec<TreeBranch<E>>, index: usize) -> 
     true
 }
 
-/// Searches a page like `binary_search`. `first` is the page's first key, if it is known. It is used to guess the
+/// Searches a page like `binary_search`. `first_key` is the page's first key, if it is known. It is used to guess the
 /// position, because entries are large and each probe needs a memory access.
 #[inline]
 fn search_page<E: TableEntry>(
     page: &[E],
-    first: Option<E::Key>,
+    first_key: Option<E::Key>,
     key: E::Key,
 ) -> Result<usize, usize> {
-    let guess = first.map_or(0, |first| E::key_distance(first, key));
+    let guess = first_key.map_or(0, |first_key| E::key_distance(first_key, key));
     if page.get(guess).is_some_and(|entry| entry.key() == key) {
         return Ok(guess);
     }
@@ -340,16 +342,15 @@ pub(crate) struct TableIter<'a, E: TableEntry> {
 impl<'a, E: TableEntry> Iterator for TableIter<'a, E> {
     type Item = &'a E;
 
-    // In the steady state, a pass over the services spends most of its time here.
+    // In the steady state, a planning pass over all services spends most of its time here.
     #[inline(always)]
     fn next(&mut self) -> Option<&'a E> {
         if let Some(entry) = self.page.next() {
             return Some(entry);
         }
-        let PageSearch { page, next_page_key: next, .. } =
-            self.table.root.find_page(self.next_page_key?);
+        let PageSearch { page, next_page_key, .. } = self.table.root.find_page(self.next_page_key?);
         self.page = page.iter();
-        self.next_page_key = next;
+        self.next_page_key = next_page_key;
         self.page.next()
     }
 }
@@ -365,8 +366,8 @@ impl<'a, E: TableEntry> LookupCursor<'a, E> {
     #[inline]
     pub fn get(&mut self, key: E::Key) -> Option<&'a E> {
         if self.page.get(self.next_index).is_none_or(|entry| entry.key() != key) {
-            let PageSearch { page, first_key: first, .. } = self.table.root.find_page(key);
-            self.next_index = search_page(page, first, key).ok()?;
+            let PageSearch { page, first_key, .. } = self.table.root.find_page(key);
+            self.next_index = search_page(page, first_key, key).ok()?;
             self.page = page;
         }
         self.next_index += 1;

@@ -1,5 +1,5 @@
-//! The homes of plain volumes, which are volumes of older releases without an object in the state. A *part* is the data
-//! of one service slot, and its *home* is the node that has that data.
+//! The locations of plain volumes, which are volumes of older releases without an object in the state. A *part* is a
+//! volume's data for one service slot, and the part's *home* is the node that has this data.
 
 use std::ops::Bound;
 

@@ -16,7 +16,7 @@ impl State {
         self.tables.queue.get(service).map(Arc::as_ref)
     }
 
-    /// Whether another view has the same queue.
+    /// Whether another snapshot of the state has the same queue.
     pub fn has_same_queue(&self, other: &State) -> bool {
         let fingerprint = |queued: &QueuedChange| (queued.version, queued.is_waiting());
         self.queue().map(fingerprint).eq(other.queue().map(fingerprint))

@@ -1,4 +1,4 @@
-//! Indexes of the services that refer to each volume, secret and config.
+//! Indexes of the services that refer to each volume and each *file* (a secret or config).
 //!
 //! The indexes cover every stored revision, including the revisions of removed services. A caller that needs only
 //! current references must filter the result.
@@ -29,7 +29,7 @@ pub(super) struct ReferenceIndex {
     old_versions: OrdSet<NamedVersion>,
     /// The old versions that no revision refers to.
     unreferenced: OrdSet<NamedVersion>,
-    /// The size of all stored versions.
+    /// The total size of all stored versions of all files.
     file_bytes: usize,
 }
 
@@ -62,8 +62,9 @@ impl State {
     }
 
     /// The services with a revision that uses any version of the secret or config, in the order of their ids.
-    pub fn services_with_file(&self, file: u64) -> impl Iterator<Item = &Service> {
-        let entries = self.references.files.range(((file, 0), MIN_ID)..=((file, u32::MAX), MAX_ID));
+    pub fn services_with_file(&self, file_id: u64) -> impl Iterator<Item = &Service> {
+        let entries =
+            self.references.files.range(((file_id, 0), MIN_ID)..=((file_id, u32::MAX), MAX_ID));
         let ids: BTreeSet<ServiceId> = entries.map(|(_, id)| *id).collect();
         ids.into_iter().filter_map(|id| self.service(id))
     }
@@ -80,12 +81,12 @@ impl State {
 
     /// Adds the references of a service to the indexes, or removes them.
     pub(super) fn index_references(&mut self, service: &Service, is_added: bool) {
-        for task in service.revisions.values().map(|revision| &revision.task) {
-            for volume in task.volumes() {
+        for task_spec in service.revisions.values().map(|revision| &revision.task) {
+            for volume in task_spec.volumes() {
                 let volumes = &mut Arc::make_mut(&mut self.references).volumes;
                 insert_or_remove(volumes, (volume.to_owned(), service.id), is_added);
             }
-            for key in task.container.options.files.iter().map(FileReference::content_key) {
+            for key in task_spec.container.options.files.iter().map(FileReference::content_key) {
                 let references = Arc::make_mut(&mut self.references);
                 insert_or_remove(&mut references.files, (key, service.id), is_added);
                 references.update_unreferenced(key);

@@ -12,12 +12,12 @@ impl State {
         managers.any(|manager| manager.has_ip(&node.description.address))
     }
 
-    /// Recomputes `Node::is_beside_manager` after managers were added or removed, or changed their address.
+    /// Recomputes `Node::is_manager_host` after managers were added or removed, or changed their address.
     pub(crate) fn update_manager_colocation(&mut self) {
-        let is_stale = |node: &&Node| node.is_beside_manager != self.shares_host_with_manager(node);
+        let is_stale = |node: &&Node| node.is_manager_host != self.shares_host_with_manager(node);
         let stale: Vec<Node> = self.nodes().filter(is_stale).cloned().collect();
         for mut node in stale {
-            node.is_beside_manager = !node.is_beside_manager;
+            node.is_manager_host = !node.is_manager_host;
             self.tables.nodes.insert(node.id, Arc::new(node));
         }
     }

@@ -56,7 +56,7 @@ impl TableEntry for SlotEntry {
 }
 
 /// An entry of the index of tasks by node. It includes the task's service, so that the services affected by a node
-/// going up or down can be found without looking up its hundreds of tasks. The lookups would be too slow when a
+/// going up or down can be found without looking up the node's hundreds of tasks. Such lookups would be too slow when a
 /// thousand nodes change state each second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct NodeTaskEntry {
@@ -143,8 +143,10 @@ impl State {
 
     /// Returns the tasks of a service, ordered by slot and then by id.
     pub fn tasks_of_service(&self, id: ServiceId) -> impl Iterator<Item = &Task> {
-        let tasks = self.slots.iter_from(SlotEntry::first(id, 0));
-        self.lookup_tasks(tasks.take_while(move |task| task.service == id).map(|task| task.task))
+        let entries = self.slots.iter_from(SlotEntry::first(id, 0));
+        self.lookup_tasks(
+            entries.take_while(move |entry| entry.service == id).map(|entry| entry.task),
+        )
     }
 
     /// Returns the highest slot of a service that has a task, or 0 if the service has no tasks.
@@ -155,9 +157,9 @@ impl State {
     }
 
     pub fn tasks_of_slot(&self, id: ServiceId, slot: u32) -> impl Iterator<Item = &Task> {
-        let tasks = self.slots.iter_from(SlotEntry::first(id, slot));
-        let tasks = tasks.take_while(move |task| (task.service, task.slot) == (id, slot));
-        self.lookup_tasks(tasks.map(|task| task.task))
+        let entries = self.slots.iter_from(SlotEntry::first(id, slot));
+        let entries = entries.take_while(move |entry| (entry.service, entry.slot) == (id, slot));
+        self.lookup_tasks(entries.map(|entry| entry.task))
     }
 
     pub fn tasks_of_node(&self, id: NodeId) -> impl Iterator<Item = &Task> {
@@ -177,7 +179,8 @@ impl State {
     ) -> impl Iterator<Item = &Task> {
         let mut last = None;
         let entries = self.node_task_entries(id, TaskId(0)).filter(move |entry| {
-            // Tasks that were created together are adjacent, so the last result is cached.
+            // Tasks of one service that were created together are adjacent, so the last result of `is_selected` is
+            // cached.
             let (_, selected) = last
                 .filter(|(service, _)| *service == entry.service)
                 .unwrap_or_else(|| (entry.service, is_selected(entry.service)));
@@ -274,8 +277,8 @@ impl State {
         node_tasks.extend(tasks().filter_map(NodeTaskEntry::from_task));
         node_tasks.sort_unstable_by_key(NodeTaskEntry::key);
         self.node_tasks = node_tasks.into_iter().collect();
-        let waiting = tasks().filter(|task| IndexKeys::from_task(task).is_unassigned);
-        self.unassigned = waiting.map(|task| task.id).collect();
+        let unassigned = tasks().filter(|task| IndexKeys::from_task(task).is_unassigned);
+        self.unassigned = unassigned.map(|task| task.id).collect();
         let mut usage: BTreeMap<NodeId, ReservedUsage> = BTreeMap::new();
         for reservation in tasks().filter_map(|task| IndexKeys::from_task(task).reservation) {
             usage
@@ -328,7 +331,7 @@ impl State {
 
     fn change_usage(&mut self, node: NodeId, change: impl FnOnce(&mut ReservedUsage)) {
         let mut usage = self.node_usage(node);
-        let before = usage.tasks;
+        let old_task_count = usage.tasks;
         change(&mut usage);
         // An empty usage has no entry. Otherwise, equal states could compare as different.
         if usage == ReservedUsage::default() {
@@ -337,7 +340,7 @@ impl State {
             self.usage.insert(NodeUsageEntry { node, usage });
         }
         // An unschedulable or removed node is not in `by_load`, but may still have tasks.
-        if before != usage.tasks && self.by_load.remove((before, node)).is_some() {
+        if old_task_count != usage.tasks && self.by_load.remove((old_task_count, node)).is_some() {
             self.by_load.insert((usage.tasks, node));
         }
     }

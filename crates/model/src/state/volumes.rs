@@ -1,5 +1,5 @@
-//! Volumes in the state. A *part* is one node-local instance of a volume, and an *epoch* numbers one copy of a part. A
-//! *discard* is a request that a node deletes a copy.
+//! Volumes in the state. A *part* is one node-local instance of a volume. A *copy* is a part's data on one node, and is
+//! numbered by an *epoch*. A *discard* is a request to a node to delete a copy.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ impl State {
         !self.tables.volumes.is_empty()
     }
 
-    /// Returns the volumes whose size, protection, part copies or transfers differ from an earlier view.
+    /// Returns the volumes whose size, protection, copies or transfers differ from an earlier snapshot of the state.
     pub fn volumes_changed_since(&self, earlier: &State) -> Vec<String> {
         let empty = OrdMap::new();
         let mut changed = Vec::new();
@@ -45,7 +45,7 @@ impl State {
                 changed.push((*name).clone());
                 continue;
             }
-            let (name, old, new) = match difference {
+            let (name, old_parts, new_parts) = match difference {
                 DiffItem::Add(name, new) => (name, &empty, &new.parts),
                 DiffItem::Remove(name, old) => (name, &old.parts, &empty),
                 DiffItem::Update { old: (name, old), new: (_, new) } => {
@@ -58,7 +58,7 @@ impl State {
                     worker_fields(old) != worker_fields(new)
                 }
             };
-            if old.diff(new).any(has_changed) {
+            if old_parts.diff(new_parts).any(has_changed) {
                 changed.push(name.clone());
             }
         }
@@ -96,16 +96,16 @@ impl State {
                 .unwrap_or_default()
         };
         self.volume(name)?;
-        let (old_bytes, old) = size_and_parts(self);
-        let edited = self.tables.volumes.get_mut(name).map(|volume| edit(Arc::make_mut(volume)));
-        let (new_bytes, new) = size_and_parts(self);
+        let (old_bytes, old_parts) = size_and_parts(self);
+        let result = self.tables.volumes.get_mut(name).map(|volume| edit(Arc::make_mut(volume)));
+        let (new_bytes, new_parts) = size_and_parts(self);
         if old_bytes != new_bytes {
-            old.values().for_each(|part| self.index_part_bytes(part, old_bytes, false));
-            new.values().for_each(|part| self.index_part_bytes(part, new_bytes, true));
-            return edited;
+            old_parts.values().for_each(|part| self.index_part_bytes(part, old_bytes, false));
+            new_parts.values().for_each(|part| self.index_part_bytes(part, new_bytes, true));
+            return result;
         }
         // Usually only one of thousands of parts has changed.
-        for difference in old.diff(&new) {
+        for difference in old_parts.diff(&new_parts) {
             let (old, new) = match difference {
                 DiffItem::Add(_, new) => (None, Some(new)),
                 DiffItem::Remove(_, old) => (Some(old), None),
@@ -114,12 +114,12 @@ impl State {
             old.into_iter().for_each(|part| self.index_part_bytes(part, old_bytes, false));
             new.into_iter().for_each(|part| self.index_part_bytes(part, new_bytes, true));
         }
-        edited
+        result
     }
 
     /// Prepares the volumes of a state that was recovered from a snapshot. The original cluster may have written, moved
     /// or dropped data since then, so no data is deleted. Pending deletions are dropped. Moves are cancelled, but their
-    /// copies are kept, because they may have completed. New copies are numbered after `epoch`, so that they never
+    /// copies are kept, because a move may have completed. New copies are numbered after `epoch`, so that they never
     /// reuse an existing directory.
     pub fn recover_volumes(&mut self, epoch: u64) {
         self.tables.discards = OrdMap::new();
@@ -150,9 +150,9 @@ impl State {
 
     /// Makes a recovered cluster store its backups under different restic host names than the original cluster. Without
     /// a backup key this is not needed, because the two clusters will get different keys and cannot share a repository.
-    pub fn fork_backups(&mut self, date_ms: u64) {
+    pub fn fork_backups(&mut self, recovered_at_ms: u64) {
         if self.data_settings().backup_key.is_some() {
-            self.edit_data_settings(|settings| settings.recoveries_ms.push(date_ms));
+            self.edit_data_settings(|settings| settings.recoveries_ms.push(recovered_at_ms));
         }
     }
 
@@ -161,13 +161,14 @@ impl State {
         self.tables_mut_marking_volumes().volumes.remove(name);
     }
 
-    /// Returns the disk space that sized volumes reserve on a node. This is evaluated for each candidate node of a new
-    /// volume.
+    /// Returns the disk space that fixed-size volumes reserve on a node. This is evaluated for each candidate node of a
+    /// new volume.
     pub fn reserved_volume_bytes(&self, node: NodeId) -> u128 {
         self.volume_bytes.get(&node).copied().unwrap_or_default()
     }
 
-    /// Returns the disk space that is left for sized volumes on a node, or `None` if its worker reports no capacity.
+    /// Returns the disk space that is left for fixed-size volumes on a node, or `None` if its worker reports no
+    /// capacity.
     pub fn free_volume_bytes(&self, node: &Node) -> Option<u128> {
         let capacity = u128::from(node.description.worker.volume_capacity_bytes?);
         Some(capacity.saturating_sub(self.reserved_volume_bytes(node.id)))
@@ -214,26 +215,26 @@ fn worker_fields(part: &Part) -> impl PartialEq {
         home,
         epoch,
         transfer,
-        trouble,
+        transfer_failure: trouble,
         second,
         replacement,
         snapshots,
-        asides,
-        removed_asides,
+        set_aside: asides,
+        removed_set_aside: removed_asides,
         backups,
         restore,
         lost,
         written,
         tasks: _,
-        form: _,
-        restored: _,
+        storage: _,
+        last_restore: _,
         rolled_back: _,
         former_backup_target: _,
     } = part;
-    // The final pass of a transfer starts once no task has the part attached.
+    // The final pass of a transfer starts once the part is closed to new tasks and no task has it attached.
     let is_released = part.is_closed() && !part.is_attached();
-    // Workers receive the volume's size and snapshot count along with the part's first task, so the first write is a
-    // change.
+    // Workers receive the volume's size and snapshot count along with the first task that uses the part. `written`
+    // becomes true at that point, so it counts as a change.
     let is_in_use = part.is_btrfs() && *written;
     let copies = (second, replacement, snapshots, asides, removed_asides);
     let protection = (copies, restore, &backups.run, lost, is_in_use);

@@ -53,7 +53,7 @@ pub enum StatusReason {
     NotHealthyYet,
     /// The startup probe passed, and the readiness probe has no result yet.
     ReadinessUnknown,
-    /// A failing probe or the rollout gate keeps connections from the task.
+    /// The task receives no connections, because a probe fails or it has not passed its [gate](crate::rollout_gate).
     NotReady,
     /// The health check failed. The task keeps running only if its spec has `keep_unhealthy`.
     Unhealthy,
@@ -111,7 +111,7 @@ pub enum FailureReason {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClosedPorts {
-    /// The closed port that the message explains.
+    /// The closed port that the status message describes.
     pub first: u16,
     /// The task listens on `first`, but only at a loopback address.
     pub is_loopback_only: bool,
@@ -183,7 +183,7 @@ impl Task {
         self.conditions().reason == Some(StatusReason::FailedGate)
     }
 
-    /// Whether the worker stopped the task because it did not listen on a port that its gate requires.
+    /// Whether the worker stopped the task because it did not listen on a port that its rollout gate requires.
     pub fn failed_to_listen(&self) -> bool {
         self.failed_gate() && self.conditions().failure == Some(FailureReason::NotListening)
     }

@@ -66,8 +66,8 @@ fn duplicate_target(container: &ContainerSpec) -> Option<(String, &str)> {
     let mut seen_targets = BTreeSet::new();
     mounts.chain(files).chain(socket).map(|(field, target)| (field, target.as_str())).find(
         |(_, target)| {
-            let parts = target.split('/').filter(|part| !matches!(*part, "" | "."));
-            !seen_targets.insert(parts.collect::<Vec<_>>())
+            let segments = target.split('/').filter(|segment| !matches!(*segment, "" | "."));
+            !seen_targets.insert(segments.collect::<Vec<_>>())
         },
     )
 }
@@ -85,7 +85,7 @@ fn check_image(name: &str) -> Result<(), ValidationError> {
     }
 }
 
-/// Checks the size of each variable and argument. Linux would refuse to start the program on any node.
+/// Checks the size of each environment variable and argument. If one is too large, Linux refuses to start the program.
 fn check_string_sizes(
     before: Option<&ContainerSpec>,
     container: &ContainerSpec,
@@ -202,23 +202,23 @@ mod tests {
 
     #[test]
     fn unknown_scope_fails_admission_but_passes_validation() {
-        let granted = |scope: &str| {
+        let spec_with_scope = |scope: &str| {
             let labels = [(DOCKER_API_LABEL.to_owned(), scope.to_owned())].into();
             ServiceSpec { name: "web".into(), labels, ..spec("web:1", 0) }
         };
-        assert_eq!(admission(None, &granted("view")), Ok(()));
-        let unknown = granted("all");
+        assert_eq!(admission(None, &spec_with_scope("view")), Ok(()));
+        let unknown = spec_with_scope("all");
         assert_eq!(admission(None, &unknown).unwrap_err().field, "labels.cluster.docker-api");
-        assert!(admission(Some(&granted("view")), &unknown).is_err());
+        assert!(admission(Some(&spec_with_scope("view")), &unknown).is_err());
         assert_eq!((service(&unknown), admission(Some(&unknown), &unknown)), (Ok(()), Ok(())));
     }
 
     #[test]
     fn unchanged_stored_values_are_accepted() {
         let stored = spec("Web:1", 200_000);
-        let mut scaled = stored.clone();
-        scaled.priority = 70;
-        assert_eq!(admission(Some(&stored), &scaled), Ok(()));
+        let mut reprioritized = stored.clone();
+        reprioritized.priority = 70;
+        assert_eq!(admission(Some(&stored), &reprioritized), Ok(()));
         let fixed = ServiceSpec { task: spec("web:1", 200_000).task, ..stored.clone() };
         assert_eq!(admission(Some(&stored), &fixed), Ok(()));
         assert!(admission(Some(&stored), &spec("Web:2", 0)).is_err());

@@ -28,14 +28,15 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
     {
         return invalid("image", format!("`{}` is not an image reference", excerpt(&spec.image)));
     }
-    let argument_bytes: usize = spec.entrypoint.iter().chain(&spec.args).map(|a| a.len() + 1).sum();
+    let argument_bytes: usize =
+        spec.entrypoint.iter().chain(&spec.args).map(|arg| arg.len() + 1).sum();
     if argument_bytes > ARGUMENT_BYTES_MAX {
         return invalid(
             "args",
             format!("are {argument_bytes} bytes, more than {ARGUMENT_BYTES_MAX}"),
         );
     }
-    if spec.entrypoint.iter().chain(&spec.args).any(|a| a.contains('\0')) {
+    if spec.entrypoint.iter().chain(&spec.args).any(|arg| arg.contains('\0')) {
         return invalid("args", "contain a NUL byte");
     }
     check_environment(&spec.env)?;
@@ -51,10 +52,10 @@ pub(super) fn container(spec: &ContainerSpec) -> Result<(), ValidationError> {
         return invalid("user", format!("`{}` is not USER[:GROUP]", excerpt(user)));
     }
     if let Some(hostname) = &spec.hostname {
-        name("hostname", &template::expand_sample_hostname(hostname)).map_err(|invalid| {
+        name("hostname", &template::expand_sample_hostname(hostname)).map_err(|error| {
             // The error quotes the sample expansion, so add the template that the user wrote.
-            let problem = format!("`{}`: {}", excerpt(hostname), invalid.problem);
-            if hostname.contains("{{") { ValidationError { problem, ..invalid } } else { invalid }
+            let problem = format!("`{}`: {}", excerpt(hostname), error.problem);
+            if hostname.contains("{{") { ValidationError { problem, ..error } } else { error }
         })?;
     }
     if let Some(signal) = &spec.stop_signal
@@ -145,7 +146,7 @@ fn check_mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
                 return invalid("volume_mounts", problem);
             }
         }
-        let is_normal_segment = |part: &str| !matches!(part, "" | "." | "..");
+        let is_normal_segment = |segment: &str| !matches!(segment, "" | "." | "..");
         check_text("subpath", &options.subpath)?;
         if !options.subpath.is_empty() && !options.subpath.split('/').all(is_normal_segment) {
             let problem = format!(
@@ -166,7 +167,7 @@ fn check_mounts(spec: &ContainerSpec) -> Result<(), ValidationError> {
 
 fn check_absolute_path(field: &str, path: &str) -> Result<(), ValidationError> {
     check_text(field, path)?;
-    if !path.starts_with('/') || path.split('/').any(|part| part == "..") {
+    if !path.starts_with('/') || path.split('/').any(|segment| segment == "..") {
         return invalid(field, format!("`{}` is not an absolute path without `..`", excerpt(path)));
     }
     Ok(())

@@ -125,7 +125,7 @@ pub fn route(route: &Route) -> Result<(), ValidationError> {
     if let Some((field, length)) = lengths.into_iter().find(|(_, length)| *length > LIST_MAX) {
         return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));
     }
-    route.auth.iter().try_for_each(|entry| check_login(entry))?;
+    route.auth.iter().try_for_each(|entry| check_htpasswd_entry(entry))?;
     check_headers("request-header", &route.request_headers)?;
     if route.request_headers.get("host").is_some_and(|host| host.trim().is_empty()) {
         let problem =
@@ -137,8 +137,8 @@ pub fn route(route: &Route) -> Result<(), ValidationError> {
 
 /// Validates the host of a route: a name, a wildcard or an IP address.
 pub fn host(field: &str, host: &str) -> Result<(), ValidationError> {
-    let is_address = host.parse::<IpAddr>().is_ok_and(|address| address.to_string() == host);
-    if host == "*" || is_address {
+    let is_ip_address = host.parse::<IpAddr>().is_ok_and(|address| address.to_string() == host);
+    if host == "*" || is_ip_address {
         return Ok(());
     }
     let name = host.strip_prefix("*.").unwrap_or(host);
@@ -149,7 +149,7 @@ pub fn host(field: &str, host: &str) -> Result<(), ValidationError> {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    // Browsers interpret a name that ends in a number as an IPv4 address.
+    // Browsers interpret a name whose last label is a number as an IPv4 address.
     let ends_in_number = name.rsplit('.').take(1).flat_map(str::chars).all(|c| c.is_ascii_digit());
     let advice = match () {
         () if host.len() <= 253 && name.split('.').all(is_label) && !ends_in_number => {
@@ -167,12 +167,14 @@ pub fn host(field: &str, host: &str) -> Result<(), ValidationError> {
 }
 
 fn check_path(path: &str) -> Result<(), ValidationError> {
-    // These are the segment characters of RFC 3986 without escapes and parameters, which applications interpret
-    // inconsistently.
+    // These are the characters that RFC 3986 allows in a path segment, except for percent escapes and `;` parameters,
+    // which applications interpret inconsistently.
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()+,=:@".contains(c);
-    let is_segment = |part: &str| !["", ".", ".."].contains(&part) && part.chars().all(is_allowed);
-    let has_segments = path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment));
-    if path == "/" || has_segments && path.len() <= PATH_MAX {
+    let is_segment =
+        |segment: &str| !["", ".", ".."].contains(&segment) && segment.chars().all(is_allowed);
+    let has_valid_segments =
+        path.strip_prefix('/').is_some_and(|rest| rest.split('/').all(is_segment));
+    if path == "/" || has_valid_segments && path.len() <= PATH_MAX {
         return Ok(());
     }
     let problem = format!(
@@ -182,10 +184,10 @@ fn check_path(path: &str) -> Result<(), ValidationError> {
     invalid("path", problem)
 }
 
-/// Validates a `USER:HASH` entry. The error never quotes it, because the user may have typed a password instead of its
-/// hash.
-fn check_login(login: &str) -> Result<(), ValidationError> {
-    let (user, hash) = login.split_once(':').unwrap_or_default();
+/// Validates a `USER:HASH` entry. The error never quotes the entry, because the user may have typed a password instead
+/// of a hash.
+fn check_htpasswd_entry(entry: &str) -> Result<(), ValidationError> {
+    let (user, hash) = entry.split_once(':').unwrap_or_default();
     let is_printable = |text: &str| !text.is_empty() && !text.contains(char::is_control);
     let is_supported_hash = match hash.split('$').collect::<Vec<_>>()[..] {
         ["", "2a" | "2b" | "2y", cost, digest] => match cost.parse::<u8>() {
@@ -243,20 +245,23 @@ pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationErro
             "PROXY headers count only from trusted proxies; name them with --trusted-proxy";
         return invalid("proxy_protocol", problem);
     }
-    let is_word = |text: &str| text.len() <= TEXT_MAX && text.chars().all(|c| c.is_ascii_graphic());
+    let is_ascii_word =
+        |text: &str| text.len() <= TEXT_MAX && text.chars().all(|c| c.is_ascii_graphic());
     let url = acme.directory_url();
-    if !is_word(url) || url.strip_prefix("https://").is_none_or(str::is_empty) {
+    if !is_ascii_word(url) || url.strip_prefix("https://").is_none_or(str::is_empty) {
         let problem = format!("`{}` is neither `staging` nor a URL with https://", excerpt(url));
         return invalid("acme_directory", problem);
     }
-    let is_address = |(user, domain): (&str, &str)| {
+    let is_email_address = |(user, domain): (&str, &str)| {
         !user.is_empty() && domain.contains('.') && !domain.contains(['@', ',', '?'])
     };
     let email = &acme.email;
-    if !(email.is_empty() || is_word(email) && email.split_once('@').is_some_and(is_address)) {
+    if !(email.is_empty()
+        || is_ascii_word(email) && email.split_once('@').is_some_and(is_email_address))
+    {
         return invalid("acme_email", format!("`{}` is not one mail address", excerpt(email)));
     }
-    if !is_word(&acme.profile) {
+    if !is_ascii_word(&acme.profile) {
         return invalid("acme_profile", "is one word that the CA offers, such as shortlived");
     }
     if acme.ca_pem.len() > CA_BYTES_MAX {

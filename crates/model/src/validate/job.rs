@@ -8,7 +8,8 @@ use crate::spec::{JobPolicy, JobSchedule, ServiceMode, ServiceSpec};
 
 const CRON_BYTES_MAX: usize = 256;
 const TIME_ZONE_BYTES_MAX: usize = 64;
-/// Maximum number of successful launches, and of failed launches, that a schedule can keep.
+/// Maximum number of successful launches, and of failed launches, that a schedule can keep. A *launch* is one scheduled
+/// run of a job.
 const KEPT_LAUNCHES_MAX: u32 = 100;
 const YEAR_MS: u64 = 365 * DAY_MS;
 const SECOND_MS: u64 = 1_000;

@@ -82,7 +82,7 @@ const ULIMITS: [&str; 16] = [
 ];
 
 /// The `kernel.*` sysctls that are namespaced, so that a container may set them.
-const SYSCTLS: [&str; 8] = [
+const NAMESPACED_SYSCTLS: [&str; 8] = [
     "kernel.msgmax",
     "kernel.msgmnb",
     "kernel.msgmni",
@@ -121,10 +121,10 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
             return invalid("options.image_digest", format!("`{}` is no digest", excerpt(digest)));
         }
     }
-    capabilities("options.cap_add", &options.cap_add)?;
-    capabilities("options.cap_drop", &options.cap_drop)?;
-    check_each("options.ulimits", &options.ulimits, ulimit)?;
-    sysctls(options)?;
+    check_capabilities("options.cap_add", &options.cap_add)?;
+    check_capabilities("options.cap_drop", &options.cap_drop)?;
+    check_each("options.ulimits", &options.ulimits, check_ulimit)?;
+    check_sysctls(options)?;
     check_each("options.devices", &options.devices, |field, device: &String| {
         if device.starts_with('/') || (device.contains('/') && device.contains('=')) {
             return check_text(field, device);
@@ -145,9 +145,9 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
     check_each("options.dns_options", &options.dns_options, |field, value| {
         check_word(field, value)
     })?;
-    networks(&options.networks)?;
+    check_networks(&options.networks)?;
     check_each("options.hosts", &options.hosts, check_extra_host)?;
-    files(&options.files)?;
+    check_file_references(&options.files)?;
     if let Some(socket) = &options.docker_socket {
         check_file_path(
             "options.docker_socket.target",
@@ -160,9 +160,9 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
         let problem = format!("{} is not -1000 to 1000", options.oom_score_adj);
         return invalid("options.oom_score_adj", problem);
     }
-    check_each("options.tmpfs", &options.tmpfs, tmpfs)?;
+    check_each("options.tmpfs", &options.tmpfs, check_tmpfs)?;
     check_each("options.security_opts", &options.security_opts, |field, option| {
-        security_opt(field, option)
+        check_security_opt(field, option)
     })?;
     if options.log.max_size_bytes != 0 && options.log.max_size_bytes < 4096 {
         return invalid("options.log", "max-size is less than 4k; write for example 10m");
@@ -170,7 +170,7 @@ pub(super) fn options(options: &ContainerOptions) -> Result<(), ValidationError>
     check_health_overrides(&options.image_check)
 }
 
-fn files(files: &[FileReference]) -> Result<(), ValidationError> {
+fn check_file_references(files: &[FileReference]) -> Result<(), ValidationError> {
     check_each("options.files", files, |field, file| {
         name(&format!("{field}.name"), &file.name)?;
         if !file.variable.is_empty() {
@@ -206,6 +206,7 @@ fn check_file_path(field: &str, target: &str, example: &str) -> Result<(), Valid
     check_text(field, target)
 }
 
+/// Checks a secret or config that is passed as an environment variable instead of a file.
 fn check_file_variable(
     field: &str,
     file: &FileReference,
@@ -245,7 +246,7 @@ fn check_word(field: &str, value: &str) -> Result<(), ValidationError> {
     check_text(field, value)
 }
 
-fn capabilities(field: &str, names: &[String]) -> Result<(), ValidationError> {
+fn check_capabilities(field: &str, names: &[String]) -> Result<(), ValidationError> {
     check_each(field, names, |field, name| {
         if name == "ALL" || CAPABILITIES.contains(&name.as_str()) {
             return Ok(());
@@ -256,7 +257,7 @@ fn capabilities(field: &str, names: &[String]) -> Result<(), ValidationError> {
     })
 }
 
-fn ulimit(field: &str, limit: &Ulimit) -> Result<(), ValidationError> {
+fn check_ulimit(field: &str, limit: &Ulimit) -> Result<(), ValidationError> {
     if !ULIMITS.contains(&limit.name.as_str()) {
         let known = ULIMITS.join(", ");
         return invalid(
@@ -271,7 +272,7 @@ fn ulimit(field: &str, limit: &Ulimit) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn sysctls(options: &ContainerOptions) -> Result<(), ValidationError> {
+fn check_sysctls(options: &ContainerOptions) -> Result<(), ValidationError> {
     let field = "options.sysctls";
     if options.sysctls.len() > LIST_MAX {
         return invalid(field, format!("are more than {LIST_MAX}"));
@@ -279,7 +280,7 @@ fn sysctls(options: &ContainerOptions) -> Result<(), ValidationError> {
     for (key, value) in &options.sysctls {
         let is_namespaced = key.starts_with("net.")
             || key.starts_with("fs.mqueue.")
-            || SYSCTLS.contains(&key.as_str());
+            || NAMESPACED_SYSCTLS.contains(&key.as_str());
         if !is_namespaced || key.contains("..") || key.contains('/') {
             let problem = format!(
                 "`{}` holds for the whole machine; a container may set net.…, fs.mqueue.…, \
@@ -293,7 +294,7 @@ fn sysctls(options: &ContainerOptions) -> Result<(), ValidationError> {
     Ok(())
 }
 
-fn networks(networks: &[AttachmentSpec]) -> Result<(), ValidationError> {
+fn check_networks(networks: &[AttachmentSpec]) -> Result<(), ValidationError> {
     let field = "options.networks";
     if networks.len() > NETWORKS_MAX {
         return invalid(field, format!("are more than {NETWORKS_MAX}"));
@@ -309,12 +310,12 @@ fn networks(networks: &[AttachmentSpec]) -> Result<(), ValidationError> {
     }
     check_each(field, networks, |field, attachment| {
         name(field, parse_service_network(&attachment.network).unwrap_or(&attachment.network))?;
-        let same = networks.iter().filter(|other| other.network == attachment.network);
-        if same.count() > 1 {
+        let same_network = networks.iter().filter(|other| other.network == attachment.network);
+        if same_network.count() > 1 {
             return invalid(field, format!("`{}` comes twice", attachment.network));
         }
-        let aliases = format!("{field}.aliases");
-        check_each(&aliases, &attachment.aliases, |field, alias| name(field, alias))
+        let aliases_field = format!("{field}.aliases");
+        check_each(&aliases_field, &attachment.aliases, |field, alias| name(field, alias))
     })
 }
 
@@ -330,7 +331,10 @@ fn check_extra_host(
     Ok(())
 }
 
-fn tmpfs(field: &str, TmpfsSpec { target, options }: &TmpfsSpec) -> Result<(), ValidationError> {
+fn check_tmpfs(
+    field: &str,
+    TmpfsSpec { target, options }: &TmpfsSpec,
+) -> Result<(), ValidationError> {
     check_text(field, target)?;
     if !target.starts_with('/') || target == "/" || target.split('/').any(|part| part == "..") {
         let problem = format!("`{}` is not an absolute path below the root", excerpt(target));
@@ -346,7 +350,7 @@ fn tmpfs(field: &str, TmpfsSpec { target, options }: &TmpfsSpec) -> Result<(), V
     Ok(())
 }
 
-fn security_opt(field: &str, option: &str) -> Result<(), ValidationError> {
+fn check_security_opt(field: &str, option: &str) -> Result<(), ValidationError> {
     let (key, value) = option.split_once('=').unwrap_or((option, ""));
     let is_valid = match key {
         "no-new-privileges" => matches!(value, "" | "true" | "false"),

@@ -33,9 +33,9 @@ pub(super) fn check_ports(spec: &ServiceSpec) -> Result<(), ValidationError> {
     if count > PORTS_MAX {
         return invalid("ports", format!("{count} ports are more than {PORTS_MAX}"));
     }
-    let mut seen = BTreeSet::new();
+    let mut seen_ports = BTreeSet::new();
     for (index, port) in spec.ports.iter().enumerate() {
-        check_port(&format!("ports[{index}]"), *port, &mut seen)?;
+        check_port(&format!("ports[{index}]"), *port, &mut seen_ports)?;
     }
     for (index, port) in host_ports.iter().enumerate() {
         let field = format!("host_ports[{index}]");
@@ -44,22 +44,22 @@ pub(super) fn check_ports(spec: &ServiceSpec) -> Result<(), ValidationError> {
                            mode=host,published=8080,target=80";
             return invalid(format!("{field}.published"), problem);
         }
-        check_port(&field, *port, &mut seen)?;
+        check_port(&field, *port, &mut seen_ports)?;
     }
     Ok(())
 }
 
-/// Validates one port. Cluster-wide published ports are bound on every node and so conflict with host ports. `seen`
-/// therefore collects the ports of both kinds.
+/// Validates one port. Cluster-wide published ports are bound on every node and so conflict with host ports.
+/// `seen_ports` therefore collects the ports of both kinds.
 fn check_port(
     field: &str,
     port: PortSpec,
-    seen: &mut BTreeSet<NodePort>,
+    seen_ports: &mut BTreeSet<NodePort>,
 ) -> Result<(), ValidationError> {
     if port.target == 0 {
         return invalid(format!("{field}.target"), "is 0; use a port of 1-65535");
     }
-    if port.published != 0 && !seen.insert(port.node_port()) {
+    if port.published != 0 && !seen_ports.insert(port.node_port()) {
         let problem =
             format!("{} is published twice by this service; use another port", port.node_port());
         return invalid(format!("{field}.published"), problem);

@@ -7,8 +7,8 @@ use crate::spec::{Resources, TaskSpec};
 
 const MEMORY_MIN: u64 = 4 * 1024 * 1024;
 const MEMORY_MAX: u64 = 1 << 50;
-const CPU_MIN: u64 = 1_000_000;
-const CPU_MAX: u64 = 100_000 * 1_000_000_000;
+const CPU_NANOS_MIN: u64 = 1_000_000;
+const CPU_NANOS_MAX: u64 = 100_000 * 1_000_000_000;
 const GENERIC_KINDS_MAX: usize = 64;
 const KIND_LENGTH_MAX: usize = 63;
 
@@ -36,7 +36,7 @@ fn check_amounts(field: &str, requested: Resources) -> Result<(), ValidationErro
             format!("{memory_bytes} bytes is outside 4 MiB to 1 PiB; write for example 64M");
         return invalid(format!("{field}.memory"), problem);
     }
-    if cpu_nanos != 0 && !(CPU_MIN..=CPU_MAX).contains(&cpu_nanos) {
+    if cpu_nanos != 0 && !(CPU_NANOS_MIN..=CPU_NANOS_MAX).contains(&cpu_nanos) {
         return invalid(
             format!("{field}.cpu"),
             "is outside 0.001 to 100000 cores; write for example 0.5",

@@ -37,7 +37,7 @@ fn affinity(weight: i8) -> Affinity {
     Affinity { target: AffinityTarget::Service("db".into()), weight }
 }
 
-fn constraint(length: usize) -> Constraint {
+fn constraint_of_length(length: usize) -> Constraint {
     let value = "x".repeat(length - "node.labels.a==".len());
     Constraint { key: ConstraintKey::NodeLabel("a".into()), rule: ConstraintRule::Equal(value) }
 }
@@ -47,11 +47,11 @@ fn tmpfs(target: &str) -> Mount {
     Mount { kind, target: target.into(), read_only: false }
 }
 
-type Edit = fn(&mut ServiceSpec);
+type SpecEdit = fn(&mut ServiceSpec);
 
 #[test]
 fn specs_at_the_limits_are_accepted() {
-    let good: &[Edit] = &[
+    let good: &[SpecEdit] = &[
         |_| {},
         |s| s.name = "a".repeat(63),
         |s| s.name = "web-1_x.y".into(),
@@ -82,7 +82,10 @@ fn specs_at_the_limits_are_accepted() {
         |s| s.task.drain_timeout_ms = DURATION_MAX_MS,
         |s| s.task.health.readiness = Some(probe()),
         |s| s.task.health.liveness = Some(Probe { interval_ms: 1, retries: 1, ..probe() }),
-        |s| s.task.placement.constraints = vec![constraint(CONSTRAINT_BYTES_MAX); LIST_MAX],
+        |s| {
+            s.task.placement.constraints =
+                vec![constraint_of_length(CONSTRAINT_BYTES_MAX); LIST_MAX]
+        },
         |s| s.task.placement.spread_over = vec![ConstraintKey::NodeHostname; 8],
         |s| s.task.placement.affinities = vec![affinity(-100); 64],
         |s| s.task.generic = [("gpu-a_1".to_owned(), 1)].into(),
@@ -113,7 +116,7 @@ fn specs_at_the_limits_are_accepted() {
 
 #[test]
 fn invalid_spec_error_names_the_field() {
-    let bad: &[(&str, Edit)] = &[
+    let bad: &[(&str, SpecEdit)] = &[
         ("name", |s| s.name = String::new()),
         ("name", |s| s.name = "a".repeat(64)),
         ("name", |s| s.name = "two words".into()),
@@ -231,9 +234,11 @@ fn invalid_probe_error_names_the_field() {
 fn invalid_placement_error_names_the_field() {
     assert_rejected(&[
         ("constraints[0]", |s| {
-            s.task.placement.constraints = vec![constraint(CONSTRAINT_BYTES_MAX + 1)];
+            s.task.placement.constraints = vec![constraint_of_length(CONSTRAINT_BYTES_MAX + 1)];
         }),
-        ("constraints", |s| s.task.placement.constraints = vec![constraint(20); LIST_MAX + 1]),
+        ("constraints", |s| {
+            s.task.placement.constraints = vec![constraint_of_length(20); LIST_MAX + 1]
+        }),
         ("spread_over[0]", |s| s.task.placement.spread_over = vec![ConstraintKey::NodeRole]),
         ("spread_over", |s| s.task.placement.spread_over = vec![ConstraintKey::NodeHostname; 9]),
         ("affinities[0].weight", |s| s.task.placement.affinities = vec![affinity(0)]),
@@ -244,7 +249,7 @@ fn invalid_placement_error_names_the_field() {
             s.task.placement.affinities = vec![Affinity { target, weight: 1 }];
         }),
         ("affinities[0].node", |s| {
-            let target = AffinityTarget::Node(constraint(CONSTRAINT_BYTES_MAX + 1));
+            let target = AffinityTarget::Node(constraint_of_length(CONSTRAINT_BYTES_MAX + 1));
             s.task.placement.affinities = vec![Affinity { target, weight: 1 }];
         }),
         ("generic", |s| s.task.generic = [("g p u".to_owned(), 1)].into()),
@@ -318,7 +323,7 @@ fn invalid_job_error_names_the_field() {
     ]);
 }
 
-fn assert_rejected(bad: &[(&str, Edit)]) {
+fn assert_rejected(bad: &[(&str, SpecEdit)]) {
     for (field, edit) in bad {
         let mut spec = spec();
         edit(&mut spec);

@@ -19,8 +19,8 @@ const BACKUP_INTERVAL_RANGE_MS: RangeInclusive<u64> = 5_000..=366 * 24 * 60 * 60
 const SNAPSHOTS_MAX: u32 = 10;
 
 /// Runs all checks of a volume that involve no other object.
-pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), ValidationError> {
-    name("name", volume)?;
+pub fn volume(volume_name: &str, spec: &VolumeSpec) -> Result<(), ValidationError> {
+    name("name", volume_name)?;
     labels("labels", spec.labels.iter())?;
     for (key, value) in &spec.options {
         let field = format!("options.{}", excerpt(key));
@@ -58,37 +58,37 @@ pub fn volume(volume: &str, spec: &VolumeSpec) -> Result<(), ValidationError> {
 }
 
 fn check_protection(spec: &VolumeSpec) -> Result<(), ValidationError> {
-    let requested = &spec.protection;
-    if requested.is_unprotected() {
+    let protection = &spec.protection;
+    if protection.is_unprotected() {
         return Ok(());
     }
-    let field = match requested {
-        _ if requested.second_copy => "copies",
-        _ if requested.snapshots_kept() > 0 => "snapshots",
+    let field = match protection {
+        _ if protection.second_copy => "copies",
+        _ if protection.snapshots_kept() > 0 => "snapshots",
         _ => "backup",
     };
     if spec.is_external() {
         return invalid(field, "is not for what is mounted from elsewhere; protect the data there");
     }
-    let is_backed_up = requested.backup_every_ms > 0;
-    if spec.per == Some(PartScope::Node) && (requested.needs_btrfs() || is_backed_up) {
+    let is_backed_up = protection.backup_every_ms > 0;
+    if spec.per == Some(PartScope::Node) && (protection.needs_btrfs() || is_backed_up) {
         return invalid(field, "is not for data that each node has for itself (per=node)");
     }
-    if requested.needs_btrfs() && spec.size_bytes < BTRFS_SIZE_MIN {
+    if protection.needs_btrfs() && spec.size_bytes < BTRFS_SIZE_MIN {
         return invalid("size", "is at least 128M with copies or snapshots");
     }
-    if !MAX_LOSS_RANGE_MS.contains(&requested.max_loss_ms()) {
+    if !MAX_LOSS_RANGE_MS.contains(&protection.max_loss_ms()) {
         return invalid("max_loss", "is between 3s and 24h");
     }
-    if requested.snapshots_kept() > SNAPSHOTS_MAX {
+    if protection.snapshots_kept() > SNAPSHOTS_MAX {
         return invalid("snapshots", format!("is at most {SNAPSHOTS_MAX}"));
     }
-    if is_backed_up && !BACKUP_INTERVAL_RANGE_MS.contains(&requested.backup_every_ms) {
+    if is_backed_up && !BACKUP_INTERVAL_RANGE_MS.contains(&protection.backup_every_ms) {
         return invalid("backup_every", "is between 5s and a year");
     }
-    check_text("backup_command", &requested.backup_command)?;
-    check_text("restore_command", &requested.restore_command)?;
-    if requested.backup_stop && !requested.backup_command.is_empty() {
+    check_text("backup_command", &protection.backup_command)?;
+    check_text("restore_command", &protection.restore_command)?;
+    if protection.backup_stop && !protection.backup_command.is_empty() {
         return invalid(
             "backup_stop",
             "a backup command needs the task to run; choose one of them",

@@ -1,9 +1,9 @@
 //! The host names under which a cluster stores backups.
 //!
-//! A recovered cluster has the same ids as the original, which may still be running and using the same target. restic
-//! applies retention by host name, so with equal names, each cluster would delete the other's backups. Each recovery
-//! therefore appends `@` and its timestamp to all host names, as in `db-1@50@70`. These suffixes also identify the
-//! ancestors of the cluster that wrote a backup.
+//! A cluster that was recovered from a snapshot has the same ids as the original, which may still be running and using
+//! the same backup target. restic applies retention by host name, so with equal names, each cluster would delete the
+//! other's backups. Each recovery therefore appends `@` and its timestamp to all host names, as in `db-1@50@70`. These
+//! suffixes also identify the ancestors of the cluster that wrote a backup.
 
 const SEPARATOR: char = '@';
 
@@ -17,7 +17,7 @@ pub fn name_before_last_recovery(host: &str) -> &str {
     host.rsplit_once(SEPARATOR).map_or(host, |(earlier, _)| earlier)
 }
 
-/// Whether `other` is the host `own`, or its name before some recovery.
+/// Whether the host name `other` equals `own`, or is the name that `own` had before some recovery.
 pub fn is_same_or_ancestor(other: &str, own: &str) -> bool {
     own.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with(SEPARATOR))
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{OperationOutcome, PartAt};
+use super::{OperationOutcome, PartAtEpoch};
 use crate::id::{NodeId, TaskId};
 use crate::is_default;
 
@@ -30,13 +30,16 @@ pub struct BackupHistory {
     pub last: Option<BackupRecord>,
     /// The outcome of the last backup attempt.
     #[serde(skip_serializing_if = "is_default")]
-    pub backed_up: Option<OperationOutcome>,
+    #[serde(rename = "backed_up")]
+    pub last_attempt: Option<OperationOutcome>,
     /// The outcome of the last check or trial restore.
     #[serde(skip_serializing_if = "is_default")]
-    pub checked: Option<OperationOutcome>,
-    /// Whether `checked` is the outcome of a trial restore.
+    #[serde(rename = "checked")]
+    pub last_check: Option<OperationOutcome>,
+    /// Whether `last_check` is the outcome of a trial restore.
     #[serde(skip_serializing_if = "is_default")]
-    pub verified: bool,
+    #[serde(rename = "verified")]
+    pub was_trial_restore: bool,
     /// The number of successful checks, which selects the subset that the next check reads.
     #[serde(skip_serializing_if = "is_default")]
     pub checks: u32,
@@ -57,12 +60,14 @@ pub struct BackupRun {
     pub task: Option<TaskId>,
     /// Whether the part's tasks are stopped for the run. The part is then *closed*: no task may start with it.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub stops: bool,
+    #[serde(rename = "stops")]
+    pub stops_tasks: bool,
     /// All members of the run's *backup set*, the parts that are backed up together, this part included. It is empty if
     /// the part is backed up alone.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub set: Vec<PartAt>,
-    /// Tasks will be stopped for this backup or its set, but not before the node has opened the repositories.
+    pub set: Vec<PartAtEpoch>,
+    /// Whether the run is waiting for its node to open the repositories. Only then are tasks stopped for this backup or
+    /// its set.
     #[serde(default, skip_serializing_if = "is_default")]
     pub awaits_repository: bool,
 }
@@ -122,7 +127,7 @@ impl BackupRun {
 
     /// Whether the run currently keeps tasks from using the part.
     pub fn closes_part(&self) -> bool {
-        self.stops && !self.awaits_repository
+        self.stops_tasks && !self.awaits_repository
     }
 }
 
@@ -132,9 +137,10 @@ impl BackupHistory {
         self.checks += u32::from(work == BackupOperation::Check && error.is_none());
         let outcome = Some(OperationOutcome { ticket, at_ms, error });
         match work {
-            BackupOperation::Backup => self.backed_up = outcome,
+            BackupOperation::Backup => self.last_attempt = outcome,
             BackupOperation::Check | BackupOperation::Verify => {
-                (self.checked, self.verified) = (outcome, work == BackupOperation::Verify);
+                (self.last_check, self.was_trial_restore) =
+                    (outcome, work == BackupOperation::Verify);
             }
         }
     }
@@ -160,7 +166,7 @@ impl FromStr for BackupRetention {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let mut keep = BackupRetention::default();
+        let mut retention = BackupRetention::default();
         for item in text.split(',').map(str::trim) {
             let error = || {
                 format!(
@@ -168,28 +174,29 @@ impl FromStr for BackupRetention {
                      (months) and y, each once, or a number for the last ones"
                 )
             };
-            let digits = item.find(|c: char| !c.is_ascii_digit()).unwrap_or(item.len());
-            let (count, unit) = item.split_at(digits);
+            let digit_count = item.find(|c: char| !c.is_ascii_digit()).unwrap_or(item.len());
+            let (count, unit) = item.split_at(digit_count);
             let count: u16 = count.parse().ok().filter(|count| *count > 0).ok_or_else(error)?;
-            let unset = keep.counts().into_iter().find(|(name, kept)| *name == unit && **kept == 0);
+            let unset =
+                retention.counts().into_iter().find(|(name, kept)| *name == unit && **kept == 0);
             *unset.ok_or_else(error)?.1 = count.into();
         }
-        Ok(keep)
+        Ok(retention)
     }
 }
 
 impl fmt::Display for BackupRetention {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut keep = *self;
-        let nonzero = keep.counts().into_iter().filter(|(_, count)| **count > 0);
+        let mut retention = *self;
+        let nonzero = retention.counts().into_iter().filter(|(_, count)| **count > 0);
         let items: Vec<String> = nonzero.map(|(unit, count)| format!("{count}{unit}")).collect();
         f.write_str(&items.join(","))
     }
 }
 
 impl From<BackupRetention> for String {
-    fn from(keep: BackupRetention) -> Self {
-        keep.to_string()
+    fn from(retention: BackupRetention) -> Self {
+        retention.to_string()
     }
 }
 

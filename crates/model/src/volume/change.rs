@@ -7,7 +7,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use super::PartAt;
+pub use super::PartAtEpoch;
 use super::backups::{BackupRecord, BackupRun};
 use super::copies::{CopyState, TakeoverCause};
 use super::restore::PartSnapshot;
@@ -32,18 +32,18 @@ pub enum DataChange {
     RememberBackupTarget,
     /// Records that the leader has backed up the state to this target, or has failed to.
     StateBackedUp { target: String, error: Option<String> },
-    /// Workers no longer receive the backup key; see [`super::protection::DataSettings::separate_passwords`].
+    /// Stops sending the backup key to workers; see [`super::protection::DataSettings::separate_passwords`].
     SeparatePasswords,
     /// Creates a volume whose first part is copied from a directory that programs are still writing to.
     ImportLive { name: String, spec: Box<VolumeSpec>, source: ImportLocation, ticket: u64 },
     /// Starts the final pass of a live import, after the writing programs have stopped.
     FinishImport { name: String },
     /// Changes one part. It is rejected unless the part has the epoch in `at`.
-    Part { at: PartAt, change: PartChange },
+    Part { at: PartAtEpoch, change: PartChange },
     /// Atomically orders the second copies of these parts to take over. All of these copies are on one node.
-    OrderTakeover { parts: Vec<PartAt>, cause: TakeoverCause, accepts_loss: bool },
+    OrderTakeover { parts: Vec<PartAtEpoch>, cause: TakeoverCause, accepts_loss: bool },
     /// Completes a takeover: atomically makes the node of the second copies the home of these parts.
-    TakeOver { parts: Vec<PartAt>, order: u64, ticket: u64 },
+    TakeOver { parts: Vec<PartAtEpoch>, order: u64, ticket: u64 },
     /// Creates a volume whose first part is restored from another volume, which may no longer exist.
     RestoreAs {
         name: String,
@@ -56,26 +56,33 @@ pub enum DataChange {
     },
     /// Like [`crate::Command::RollBackService`], but also reverts each part to the snapshot with the given number,
     /// atomically.
-    RollBack { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
+    RollBack { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAtEpoch, u64)>, ticket: u64 },
     /// Declares after a recovery that all workers are permanently lost. Parts are then restored from their newest
     /// backups.
-    LoseMachines,
+    #[serde(rename = "lose_machines")]
+    DeclareWorkersLost,
     /// Atomically cancels the restores that have these tickets.
-    CancelRestores { restores: Vec<(PartAt, u64)> },
+    CancelRestores { restores: Vec<(PartAtEpoch, u64)> },
     /// Atomically applies [`PartChange::BeginRun`] to each member of a backup set. A set may have a single member.
     /// Tasks are stopped only after [`PartChange::RepositoryOpened`].
-    BeginBackups { runs: Vec<(PartAt, BackupRun, Option<u64>)> },
+    BeginBackups { runs: Vec<(PartAtEpoch, BackupRun, Option<u64>)> },
     /// Applies [`PartChange::Restore`] to each part, with consecutive tickets. The parts that have data form a
     /// [`super::restore::RestoreSet`].
     RestoreSet {
-        parts: Vec<(PartAt, RestorePoint, Option<NodeId>)>,
+        parts: Vec<(PartAtEpoch, RestorePoint, Option<NodeId>)>,
         home_is_off: bool,
         ticket: u64,
     },
-    /// Atomically makes the replacements on this node the second copies. They keep their tickets and states.
-    PromoteReplacements { parts: Vec<PartAt>, node: NodeId },
+    /// Atomically promotes the replacement copies on this node to second copies. They keep their tickets and states.
+    PromoteReplacements { parts: Vec<PartAtEpoch>, node: NodeId },
     /// Like [`DataChange::RollBack`], but the parts on each node form a [`super::restore::RestoreSet`].
-    RollBackSets { id: ServiceId, version: u64, to: u32, parts: Vec<(PartAt, u64)>, ticket: u64 },
+    RollBackSets {
+        id: ServiceId,
+        version: u64,
+        to: u32,
+        parts: Vec<(PartAtEpoch, u64)>,
+        ticket: u64,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,20 +101,23 @@ pub enum PartChange {
     },
     DropSecond,
     /// The home's replication report for the copy with this ticket.
-    Shipped {
+    #[serde(rename = "shipped")]
+    ReplicationReport {
         ticket: u64,
         state: CopyState,
         trouble: Option<String>,
         home_failed: bool,
     },
     /// The response of the second copy's node to the takeover with this order.
-    Ready {
+    #[serde(rename = "ready")]
+    TakeoverResponse {
         order: u64,
         is_late: bool,
         error: Option<String>,
     },
     /// Cancels the takeover, because the home has returned.
-    CallOffTakeover {
+    #[serde(rename = "call_off_takeover")]
+    CancelTakeover {
         order: u64,
     },
     /// The home's report of the snapshots that it has.
@@ -124,8 +134,8 @@ pub enum PartChange {
     RemoveAside {
         number: u64,
     },
-    /// Starts a backup, check or trial restore. It is rejected while another run is in progress, or if `after` is not
-    /// the ticket of the last backup attempt.
+    /// Starts a *run*: a backup, check or trial restore. It is rejected while another run is in progress, or if `after`
+    /// is not the ticket of the last backup attempt.
     BeginRun {
         run: BackupRun,
         after: Option<u64>,
@@ -147,12 +157,14 @@ pub enum PartChange {
         error: Option<String>,
         backup: Option<BackupRecord>,
     },
-    /// Starts to fill a replacement for the second copy on this node. If `node` is `None`, the replacement is dropped.
+    /// Starts to replicate to a new copy on this node, which will replace the second copy. If `node` is `None`, the
+    /// replacement is dropped.
     PlaceReplacement {
         node: Option<NodeId>,
         ticket: u64,
     },
-    /// The node of the run with this ticket has opened the repositories of its set, so tasks are stopped now.
+    /// The node of the run with this ticket has opened the repositories of the run's backup set, so tasks are stopped
+    /// now.
     RepositoryOpened {
         ticket: u64,
     },
@@ -162,7 +174,7 @@ pub enum PartChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RestorePoint {
-    /// A backup. It is a dump if `command` is not empty.
+    /// A backup. If `command` is not empty, the backup is a *dump*, which that command loads in the task.
     Backup {
         id: String,
         command: String,
@@ -173,12 +185,13 @@ pub enum RestorePoint {
 
 impl DataChange {
     pub fn for_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
-        DataChange::Part { at: PartAt { volume: volume.to_owned(), part, epoch }, change }
+        DataChange::Part { at: PartAtEpoch { volume: volume.to_owned(), part, epoch }, change }
     }
 
     /// Returns an equivalent that managers of 0.3.0 support, to be proposed instead of this change during an upgrade.
-    /// Backups must continue meanwhile, so the first member of a backup set is backed up alone, and the other members
-    /// when they are due. A rollback completes part by part instead of atomically.
+    /// Backups must continue meanwhile, so the first member of a backup set (parts that are backed up together) is
+    /// backed up alone, and the other members are backed up when they are due. A rollback completes part by part
+    /// instead of atomically.
     pub fn for_older_managers(&self) -> Option<Self> {
         if let DataChange::RollBackSets { id, version, to, ref parts, ticket } = *self {
             return Some(DataChange::RollBack { id, version, to, parts: parts.clone(), ticket });
@@ -189,7 +202,7 @@ impl DataChange {
     }
 }
 
-impl std::fmt::Display for PartAt {
+impl std::fmt::Display for PartAtEpoch {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}/{}", self.volume, self.part)
     }

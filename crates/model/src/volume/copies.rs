@@ -1,11 +1,11 @@
 //! Second copies, which are the replicas of parts, and takeover, which is the failover to a second copy. A *part* is
 //! one node-local instance of a volume, its *home* is the primary node, and an *epoch* numbers one copy of a part.
 //!
-//! *Flow*: the home replicates changes to another node, and reports whether the copy is current or late. A container
-//! that uses the part runs only while a manager or that node responds to its worker: this is its *lease*. When the home
-//! is down, the other node is ordered to take over. It stops responding to the home, waits for the lease to expire, and
-//! reports that it is ready. Once the managers have also waited out their side of the lease, a single log entry makes
-//! that node the home.
+//! *Flow*: the home replicates changes to the second copy's node, and reports whether the copy is current or late. A
+//! container that uses the part runs only while its worker gets responses from a manager or from the second copy's
+//! node: this is the container's *lease*. When the home is down, the second copy's node is ordered to take over. It
+//! stops responding to the home, waits for the lease to expire, and reports that it is ready. Once the managers have
+//! also waited out their side of the lease, a single log entry makes that node the home.
 //!
 //! *On failure* before that entry, nothing has changed. If the home returns, the takeover is cancelled.
 
@@ -21,9 +21,10 @@ use crate::state::State;
 
 /// After this time without a response, a worker stops the containers that use a leased part.
 pub const LEASE_STOP_MS: u64 = 15_000;
-/// After this time, the shims kill these containers, regardless of their grace period.
+/// After this time without a response, the shims kill the containers that use a leased part, regardless of their grace
+/// period.
 pub const LEASE_KILL_MS: u64 = 25_000;
-/// After this time, the containers have certainly exited.
+/// After this time without a response, the containers that use a leased part have certainly exited.
 pub const LEASE_EXPIRY_MS: u64 = LEASE_KILL_MS + 5_000;
 /// A copy is replaced when its node has been down, or has failed to store it, for this long.
 pub const REPLACE_AFTER_MS: u64 = 10 * 60 * 1000;
@@ -47,14 +48,17 @@ pub struct SecondCopy {
     pub confirmed: bool,
     /// The epochs of earlier copies on the same node whose data this copy reuses, until it is current.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub continues: Vec<u64>,
+    #[serde(rename = "continues")]
+    pub reused_epochs: Vec<u64>,
     /// The number of the [`super::restore::SetAsideData`] that receives the writable data of these earlier copies, or 0
     /// if there is none.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub sets_aside: u64,
+    #[serde(rename = "sets_aside")]
+    pub set_aside_number: u64,
     /// The error that prevents replication to this copy.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub trouble: Option<String>,
+    #[serde(rename = "trouble")]
+    pub error: Option<String>,
     /// Whether the home has reported I/O errors on its own file system.
     #[serde(default, skip_serializing_if = "is_default")]
     pub home_failed: bool,
@@ -97,7 +101,8 @@ pub enum TakeoverCause {
     Down,
     /// The home is down, and a user has confirmed that it is powered off.
     Off,
-    /// The home's file system has I/O errors. The part is closed, and the home reports when its tasks have stopped.
+    /// The home's file system has I/O errors. No task may start with the part, and the home reports when its tasks have
+    /// stopped.
     Failed,
 }
 
@@ -111,9 +116,9 @@ impl SecondCopy {
             since_ms: at_ms,
             leased,
             confirmed: false,
-            continues: Vec::new(),
-            sets_aside: 0,
-            trouble: None,
+            reused_epochs: Vec::new(),
+            set_aside_number: 0,
+            error: None,
             home_failed: false,
             takeover: None,
         }
@@ -159,12 +164,12 @@ impl SecondCopy {
 
     /// Whether the copy is consistent, or reuses the data of a former home.
     pub fn has_complete_data(&self) -> bool {
-        self.is_consistent() || !self.continues.is_empty()
+        self.is_consistent() || !self.reused_epochs.is_empty()
     }
 
     /// Returns the epochs under which the copy may be stored on its node, newest first.
     pub fn epochs(&self) -> impl Iterator<Item = u64> {
-        [self.epoch].into_iter().chain(self.continues.iter().rev().copied())
+        [self.epoch].into_iter().chain(self.reused_epochs.iter().rev().copied())
     }
 }
 
@@ -208,16 +213,16 @@ impl State {
         accepts_loss: bool,
     ) -> Option<String> {
         let Some(second) = &part.second else { return Some("has no second copy".to_owned()) };
-        let name = |id| self.node(id).map_or("its removed home", |node| node.name.as_str());
-        let (home, other) = (name(part.home), name(second.node));
+        let node_name = |id| self.node(id).map_or("its removed home", |node| node.name.as_str());
+        let (home, other) = (node_name(part.home), node_name(second.node));
         let cause_applies = match cause {
             TakeoverCause::Down | TakeoverCause::Off => self.is_home_down(part),
-            // The failed part may be another part of the same task.
+            // The I/O errors may have been reported for another part of the same task, so `home_failed` is not checked.
             TakeoverCause::Failed => !self.is_home_down(part),
         };
         let is_restore_interrupted = part.is_restored_in_place()
             && self.is_home_down(part)
-            && part.restore.iter().all(|restore| !restore.is_needed);
+            && part.restore.iter().all(|restore| !restore.has_no_other_data);
         Some(match second.state {
             _ if !cause_applies => {
                 format!("is on {home}, which is not down; `clusterctl volume move` loses nothing")

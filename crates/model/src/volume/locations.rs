@@ -1,4 +1,5 @@
-//! Tracks which nodes hold which copies of a part. A copy is deleted only when a change removes it from this set.
+//! Tracks which nodes hold which copies of a part. A copy is deleted only when a change removes it from
+//! `Part::needed_copies`.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that has it, and its *second copy* is its
 //! replica. An *epoch* numbers one copy. An *aside* is replaced data that is kept for a limited time.
@@ -23,7 +24,7 @@ impl Part {
         for second in self.replicas() {
             copies.extend(second.epochs().map(|epoch| (second.node, epoch)));
         }
-        for aside in &self.asides {
+        for aside in &self.set_aside {
             copies.extend(aside.epochs.iter().map(|epoch| (aside.node, *epoch)));
         }
         copies
@@ -40,10 +41,10 @@ impl Part {
         );
         images.extend(self.replicas().map(|second| (second.node, second.epoch)));
         images.extend(
-            self.asides.iter().filter_map(|aside| Some((aside.node, *aside.epochs.last()?))),
+            self.set_aside.iter().filter_map(|aside| Some((aside.node, *aside.epochs.last()?))),
         );
-        let is_image = !self.lost && self.form != Some(StorageKind::Folder);
-        if is_image && (self.epoch > 0 || images.iter().all(|(node, _)| *node != self.home)) {
+        let home_has_image = !self.lost && self.storage != Some(StorageKind::Folder);
+        if home_has_image && (self.epoch > 0 || images.iter().all(|(node, _)| *node != self.home)) {
             images.insert((self.home, self.epoch));
         }
         images.into_iter().map(|(node, _)| node).collect()
@@ -61,7 +62,7 @@ impl Part {
     /// Whether the node holds data of the part or runs an operation for it, apart from the home's own copy.
     pub(crate) fn involves_node(&self, node: NodeId) -> bool {
         self.replicas().any(|second| second.node == node)
-            || self.asides.iter().any(|aside| aside.node == node)
+            || self.set_aside.iter().any(|aside| aside.node == node)
             || self.backups.run.iter().any(|run| run.node == node)
             || self.restore.iter().any(|restore| restore.node == Some(node))
     }
@@ -88,7 +89,7 @@ impl Part {
     pub(crate) fn set_home(&mut self, home: NodeId, epoch: u64, at_ms: u64) {
         (self.home, self.epoch) = (home, epoch);
         (self.written, self.lost) = (true, false);
-        (self.transfer, self.trouble) = (None, None);
+        (self.transfer, self.transfer_failure) = (None, None);
         self.backups.end_run(Some("the part got another home meanwhile".to_owned()), at_ms);
     }
 
@@ -97,12 +98,12 @@ impl Part {
         let Some(second) = self.second.as_mut().filter(|_| !is(Mutant::OldEpochAccepted)) else {
             return;
         };
-        for aside in &mut self.asides {
+        for aside in &mut self.set_aside {
             if aside.node == second.node && aside.epochs.contains(&second.epoch) {
                 aside.epochs.push(epoch);
             }
         }
-        second.continues.push(second.epoch);
+        second.reused_epochs.push(second.epoch);
         second.epoch = epoch;
     }
 
@@ -113,20 +114,21 @@ impl Part {
         if self.second.take_if(|second| second.node == node).is_some() {
             self.second = self.replacement.take();
         }
-        self.asides.retain(|aside| aside.node != node);
+        self.set_aside.retain(|aside| aside.node != node);
         if self.backups.run.as_ref().is_some_and(|run| run.node == node) {
             self.backups.end_run(error(), at_ms);
         }
         if let Some(mut restore) = self.restore.take_if(|restore| restore.node == Some(node)) {
-            self.restored =
+            self.last_restore =
                 Some(super::OperationOutcome { ticket: restore.ticket, at_ms, error: error() });
             restore.node = None;
             if restore.epoch == self.epoch {
-                // The second copy may have received half of a dump, so it must not take over automatically.
+                // The second copy may have received half of a dump (a backup that a task was loading), so it must not
+                // take over automatically.
                 self.second.iter_mut().for_each(|second| second.reset(restore.ticket, at_ms));
             }
             let can_retry =
-                restore.is_needed && matches!(restore.origin, RestoreOrigin::Backup { .. });
+                restore.has_no_other_data && matches!(restore.origin, RestoreOrigin::Backup { .. });
             self.restore = can_retry.then_some(restore);
         }
     }

@@ -16,8 +16,8 @@ impl State {
         &'a self,
         request: PlacementRequest<'a>,
     ) -> impl Iterator<Item = (&'a str, NodeId)> {
-        let keeps_data = self.has_volumes() || self.has_plain_homes();
-        let volumes = keeps_data.then(|| request.spec.volumes()).into_iter().flatten();
+        let may_have_homes = self.has_volumes() || self.has_plain_homes();
+        let volumes = may_have_homes.then(|| request.spec.volumes()).into_iter().flatten();
         volumes.filter_map(move |name| {
             let home = match self.volume(name) {
                 Some(volume) => self.part_for(volume, request.service, request.task)?.1?.home,
@@ -58,15 +58,16 @@ impl State {
         parts.find(|(.., part)| part.is_closed() || is_rolled_back(part)).map(|(volume, ..)| volume)
     }
 
-    /// Returns the service that was rolled back to an earlier revision while the part's rollback failed, so that the
-    /// part still has the later data.
+    /// Returns the part's service if it was rolled back to an earlier revision but the rollback of the part failed, so
+    /// that the part still has the later revision's data.
     ///
     /// This lasts until a restore succeeds, or until the user selects the newest revision or creates a new revision.
     pub fn service_with_failed_rollback(&self, part: &Part) -> Option<&Service> {
         let service = self.service(part.rolled_back?)?;
-        let has_failed = part.restore.is_none() && part.restored.as_ref()?.error.is_some();
-        let is_older = service.revisions.keys().any(|revision| *revision > service.revision);
-        (has_failed && is_older && !service.removed).then_some(service)
+        let has_failed = part.restore.is_none() && part.last_restore.as_ref()?.error.is_some();
+        let has_newer_revision =
+            service.revisions.keys().any(|revision| *revision > service.revision);
+        (has_failed && has_newer_revision && !service.removed).then_some(service)
     }
 
     /// Returns the volumes for which the task would create a new part if it ran on the node.
@@ -127,13 +128,13 @@ impl State {
             Some(PartScope::Node) => return None,
             None | Some(PartScope::Slot) if task.extras.pinned_node.is_some() => return None,
             None | Some(PartScope::Slot) => {
-                let own = PartName::Slot(task.slot);
+                let slot_part = PartName::Slot(task.slot);
                 let is_owner = || self.owns_parts(volume, service);
-                if volume.parts.contains_key(&own) || is_owner() {
-                    own
+                if volume.parts.contains_key(&slot_part) || is_owner() {
+                    slot_part
                 } else {
                     // The task shares a part that another service owns.
-                    volume.parts.keys().next().copied().unwrap_or(own)
+                    volume.parts.keys().next().copied().unwrap_or(slot_part)
                 }
             }
         };
@@ -170,8 +171,8 @@ impl State {
         volumes.filter_map(move |name| {
             let volume = self.volume(name)?;
             let has_task = |(_, part): &(&PartName, &Part)| part.tasks.contains(&task.id);
-            // The part that a new task of this slot would get is only a guess, because it may have changed since the
-            // assignment.
+            // Try first the part that a new task of this slot would get. It is only a guess, because the parts may have
+            // changed since the task was assigned.
             let expected_part = self.part_to_attach(volume, task);
             let expected_part =
                 expected_part.and_then(|name| volume.parts.get_key_value(&name)).filter(has_task);

@@ -1,9 +1,9 @@
 //! Plain volumes, which services of older releases use: a directory on each node that used the volume, without a volume
 //! object.
 //!
-//! Each slot of a service has its data on one node, its *home*, where the slot's first task started. Later tasks of the
-//! slot run there or wait, because they would find an empty directory on any other node. Like the data, the record
-//! outlives the service. It is deleted when the node is removed.
+//! Each slot of a service has its data (a *part*) on one node, its *home*, where the slot's first task started. Later
+//! tasks of the slot run there or wait, because they would find an empty directory on any other node. Like the data,
+//! the record of the home outlives the service. The record is deleted when the node is removed.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,10 +46,10 @@ impl State {
         let is_bound = |part: &PlainPart| {
             self.stored_plain_home(part).is_some() || self.resolve_plain_home(part) == task.node
         };
-        let started = task.extras.pinned_node.is_none()
+        let may_have_parts = task.extras.pinned_node.is_none()
             && task.has_started()
             && task.node.is_some_and(|node| self.node(node).is_some());
-        let volumes = spec.filter(|_| started).into_iter().flat_map(|spec| spec.volumes());
+        let volumes = spec.filter(|_| may_have_parts).into_iter().flat_map(|spec| spec.volumes());
         volumes
             .filter(|volume| self.volume(volume).is_none())
             .filter_map(|volume| self.plain_part(volume, task.service, task.slot))
@@ -61,12 +61,12 @@ impl State {
         Some(PlainPart { volume: volume.to_owned(), service: owner.spec.name.clone(), slot })
     }
 
-    /// Returns the home of a part. A part without a recorded home follows another service that has data in the volume,
-    /// preferably that service's slot with the same number.
+    /// Returns the home of a part. A part without a recorded home uses a home of another service that has data in the
+    /// volume, preferably the home of that service's slot with the same number.
     fn resolve_plain_home(&self, part: &PlainPart) -> Option<NodeId> {
         self.stored_plain_home(part).or_else(|| {
-            let first = PlainPart { service: String::new(), slot: 0, ..part.clone() };
-            let parts = self.plain_parts_from(&first);
+            let range_start = PlainPart { service: String::new(), slot: 0, ..part.clone() };
+            let parts = self.plain_parts_from(&range_start);
             let mut other_parts = parts
                 .take_while(|(other, _)| other.volume == part.volume)
                 .filter(|(other, _)| other.service != part.service);

@@ -28,7 +28,7 @@ pub struct ProtectionSpec {
     /// The maximum replication lag. 0 means [`DEFAULT_MAX_LOSS_MS`].
     #[serde(skip_serializing_if = "is_default")]
     pub max_loss_ms: u64,
-    /// The number of pre-update snapshots to keep; see [`ProtectionSpec::snapshots_kept`].
+    /// The number of snapshots to keep, which are taken before service updates; see [`ProtectionSpec::snapshots_kept`].
     #[serde(skip_serializing_if = "is_default")]
     pub snapshots: Option<u32>,
     /// The backup interval. With 0, backups are made only on request.
@@ -122,7 +122,8 @@ pub const MKFS_BTRFS_OPTIONS: [&str; 7] = [
 impl VolumeSpec {
     /// Returns the spec with a size that is large enough for btrfs, if the protection settings need btrfs.
     pub fn with_valid_size(mut self) -> Self {
-        // Disabling all protection must leave a volume that older releases can read.
+        // Normalize an explicit 0 snapshots to `None`: disabling all protection must leave a volume that older releases
+        // can read.
         let has_second = self.protection.second_copy;
         self.protection.snapshots.take_if(|kept| *kept == 0 && !has_second);
         let size_bytes = match self.size_bytes {
@@ -141,30 +142,36 @@ impl VolumeSpec {
         self.with_valid_size()
     }
 
-    /// Returns the value of [`Part::form`] for a new part.
+    /// Returns the value of [`Part::storage`] for a new part.
     pub fn initial_storage(&self) -> Option<StorageKind> {
         self.protection.needs_btrfs().then_some(StorageKind::Btrfs)
     }
 
-    /// Resolves a value of [`Part::form`] to the storage kind that it means in this volume.
-    pub fn resolve_storage(&self, form: Option<StorageKind>) -> StorageKind {
-        form.unwrap_or(if self.size_bytes == 0 { StorageKind::Folder } else { StorageKind::Ext4 })
+    /// Resolves a value of [`Part::storage`] to the storage kind that it means in this volume.
+    pub fn resolve_storage(&self, storage: Option<StorageKind>) -> StorageKind {
+        storage.unwrap_or(if self.size_bytes == 0 {
+            StorageKind::Folder
+        } else {
+            StorageKind::Ext4
+        })
     }
 
     /// Returns the size limit of a copy with this storage kind, or 0 if it has no limit.
-    pub fn size_limit(&self, form: Option<StorageKind>) -> u64 {
-        if form == Some(StorageKind::Folder) { 0 } else { self.size_bytes }
+    pub fn size_limit(&self, storage: Option<StorageKind>) -> u64 {
+        if storage == Some(StorageKind::Folder) { 0 } else { self.size_bytes }
     }
 }
 
 impl Volume {
     pub fn part_storage(&self, part: &Part) -> StorageKind {
-        self.spec.resolve_storage(part.form)
+        self.spec.resolve_storage(part.storage)
     }
 
-    /// Returns the value of [`Part::form`] for the part's next copy. A part on btrfs stays on btrfs.
+    /// Returns the value of [`Part::storage`] for the part's next copy. A part on btrfs stays on btrfs.
     pub fn next_storage(&self, part: &Part) -> Option<StorageKind> {
-        part.form.filter(|form| *form == StorageKind::Btrfs).or(self.spec.initial_storage())
+        part.storage
+            .filter(|storage| *storage == StorageKind::Btrfs)
+            .or(self.spec.initial_storage())
     }
 
     /// Whether the volume needs btrfs, but the part has not been converted yet.
@@ -175,7 +182,7 @@ impl Volume {
 
 impl Part {
     pub fn is_btrfs(&self) -> bool {
-        self.form == Some(StorageKind::Btrfs)
+        self.storage == Some(StorageKind::Btrfs)
     }
 }
 

@@ -9,14 +9,15 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::protection::StorageKind;
-use super::{OperationOutcome, PartAt, PartCopy, PartName};
+use super::{OperationOutcome, PartAtEpoch, PartCopy, PartName};
 use crate::id::{NodeId, ServiceId};
 use crate::is_default;
 
 /// The time for which set-aside data is kept.
 pub const ASIDE_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 
-/// A btrfs snapshot of a part, taken between two revisions. It is stored in the part's image, and moves with it.
+/// A btrfs snapshot of a part, taken between two revisions of a service. It is stored in the part's disk image, and
+/// moves with that image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PartSnapshot {
@@ -25,6 +26,7 @@ pub struct PartSnapshot {
     pub service: ServiceId,
     /// The revision that last wrote to the part before the snapshot.
     pub of_revision: u32,
+    /// The revision whose start the snapshot precedes.
     pub before_revision: u32,
 }
 
@@ -32,11 +34,12 @@ pub struct PartSnapshot {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct SetAsideData {
-    /// The number is allocated from the volume's epochs, so it is never reused.
+    /// The id of this data. It is allocated from the volume's epoch counter, so it is never reused.
     pub number: u64,
     pub node: NodeId,
     /// The epochs under which the copy may be stored on the node, oldest first. A copy's directory is named after its
-    /// epoch, and an unreachable node cannot rename the directory until it returns, so any of them may apply.
+    /// epoch, and an unreachable node cannot rename the directory until it returns, so the directory may have any of
+    /// these epochs.
     pub epochs: Vec<u64>,
     pub at_ms: u64,
     pub cause: AsideCause,
@@ -63,13 +66,16 @@ pub struct PartRestore {
     pub epoch: u64,
     /// The storage format of the copy that receives the data.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub form: Option<StorageKind>,
+    #[serde(rename = "form")]
+    pub storage: Option<StorageKind>,
     /// The number under which the part's current data is set aside, or 0 if nothing is set aside.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub sets_aside: u64,
+    #[serde(rename = "sets_aside")]
+    pub set_aside_number: u64,
     /// Whether the part has no other data, so that a failed attempt must be retried.
     #[serde(default, skip_serializing_if = "is_default")]
-    pub is_needed: bool,
+    #[serde(rename = "is_needed")]
+    pub has_no_other_data: bool,
     /// Empty unless other parts are restored together with this one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub set: RestoreSet,
@@ -79,12 +85,13 @@ pub struct PartRestore {
 /// closed until the outcome is decided.
 ///
 /// A member is *staged* once its restored data is complete. A member that is restored in place has already replaced its
-/// data by then. If another member fails, a second restore brings back the data that the first restore set aside.
+/// data by then. If another member then fails, a second restore of the in-place member brings back the data that the
+/// first restore set aside.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreSet {
     /// All members, this part included.
-    pub parts: Vec<PartAt>,
+    pub parts: Vec<PartAtEpoch>,
     /// Whether the copy of this part is complete, and waits for the other members.
     pub is_staged: bool,
     /// If set, this restore reverts the part because another member of its set failed, and is retried until it
@@ -130,7 +137,7 @@ impl PartRestore {
 
     /// Whether a failed attempt is retried, because no task may start with the part's current data.
     pub fn must_be_retried(&self) -> bool {
-        self.is_needed || self.set.undoes.is_some()
+        self.has_no_other_data || self.set.undoes.is_some()
     }
 }
 

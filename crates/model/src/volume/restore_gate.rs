@@ -1,7 +1,7 @@
 //! Tasks that run while their data is restored get no connections, because the restore would erase clients' writes.
 //!
-//! This is computed from the restore instead of marking the task as not ready, because the task's readiness still
-//! determines when it loads the *dump* (a backup that a command produced).
+//! This *restore gate* is computed from the restore instead of marking the task as not ready, because the task's
+//! readiness still determines when it loads the *dump* (a backup that a command produced).
 //!
 //! `apply` does not raise the endpoints version when a restore starts or ends, because it must compute the same state
 //! as 0.3.0. Equal versions therefore do not imply equal endpoints; use [`State::has_same_endpoints`] to compare
@@ -18,10 +18,10 @@ use crate::state::State;
 use crate::task::Task;
 
 impl Part {
-    /// Whether a restore keeps traffic away from the part's tasks. A restore of files stops the tasks anyway, but until
-    /// then they must not serve from a part that has no data.
+    /// Whether a restore keeps traffic away from the tasks of this part (a node-local instance of a volume). A restore
+    /// of files stops the tasks anyway, but until they stop, they must not serve from a part that has no data.
     fn blocks_traffic(&self) -> bool {
-        self.restore.as_ref().is_some_and(|restore| restore.is_dump() || restore.is_needed)
+        self.restore.as_ref().is_some_and(|restore| restore.is_dump() || restore.has_no_other_data)
     }
 }
 
@@ -68,12 +68,12 @@ impl State {
     /// Returns the tasks of these volumes whose traffic a restore has blocked or unblocked since an earlier view.
     pub(crate) fn tasks_with_changed_restore_gate(
         &self,
-        since: &State,
+        earlier: &State,
         volumes: &[String],
     ) -> BTreeSet<TaskId> {
         let mut tasks = BTreeSet::new();
         for (old, new) in
-            volumes.iter().filter_map(|name| since.volume(name).zip(self.volume(name)))
+            volumes.iter().filter_map(|name| earlier.volume(name).zip(self.volume(name)))
         {
             for difference in old.parts.diff(&new.parts) {
                 if let DiffItem::Update { old: (_, before), new: (_, after) } = difference

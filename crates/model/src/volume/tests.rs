@@ -33,7 +33,7 @@ fn create_service(
     fixture.apply(Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, 3) }))
 }
 
-fn send_hello(fixture: &mut ApplyFixture, node: u64) {
+fn mark_node_ready(fixture: &mut ApplyFixture, node: u64) {
     let id = NodeId(node);
     let mut description = fixture.state.node(id).expect("known").description.clone();
     description.worker.version = ClusterVersion::CURRENT;
@@ -46,7 +46,7 @@ fn fixture() -> ApplyFixture {
     let mut fixture = ApplyFixture::default();
     for node in 1..=3 {
         fixture.join_node(NodeId(node));
-        send_hello(&mut fixture, node);
+        mark_node_ready(&mut fixture, node);
     }
     create_service(&mut fixture, WEB, "web", None).expect("created");
     fixture
@@ -129,7 +129,7 @@ fn data_written_while_starting_is_kept() {
                 fixture.set_desired(10, DesiredState::Shutdown) && fixture.report_state(1, 10, end)
             ),
         }
-        send_hello(&mut fixture, 1);
+        mark_node_ready(&mut fixture, 1);
         assert!(fixture.set_desired(10, DesiredState::Shutdown) || end == ObservedState::Shutdown);
         assert!(fixture.add_task(11, new_task(1, DesiredState::Running)));
         assert!(!fixture.assign(11, 2), "{end:?}");
@@ -235,7 +235,7 @@ fn volume_is_shared_unless_created_per_slot() {
     assert!(error.to_string().contains("per=all"), "{error}");
 }
 
-/// The snapshot predates a move. The next copy on that node must not overwrite the moved data.
+/// The state snapshot predates a move. The next copy on the move's destination must not overwrite the moved data.
 #[test]
 fn recovered_state_does_not_reuse_epochs() {
     let mut fixture = fixture();
@@ -263,7 +263,9 @@ fn recovery_cancels_move_but_keeps_both_copies() {
         report_transfer_pass(&mut fixture, is_closed, Some("no such folder"));
         assert_eq!(fixture.state.discards().count(), 0);
         let unmoved = part(&fixture, SLOT_1).expect("known");
-        assert!(unmoved.home == NodeId(1) && unmoved.trouble.is_some() && !unmoved.is_closed());
+        assert!(
+            unmoved.home == NodeId(1) && unmoved.transfer_failure.is_some() && !unmoved.is_closed()
+        );
     }
 }
 
@@ -334,7 +336,7 @@ fn aborted_move_keeps_part_on_its_home() {
         }
         let unmoved = part(&fixture, SLOT_1).expect("known");
         assert_eq!(
-            (unmoved.home, unmoved.epoch, unmoved.trouble.is_some()),
+            (unmoved.home, unmoved.epoch, unmoved.transfer_failure.is_some()),
             (NodeId(1), 1, ends_by_error)
         );
         let discards: Vec<_> =
@@ -346,8 +348,8 @@ fn aborted_move_keeps_part_on_its_home() {
         assert!(!fixture.assign(11, 2) && fixture.assign(11, 1));
         // The next copy gets a new epoch.
         move_to(&mut fixture, Some(2)).expect("started");
-        let again = part(&fixture, SLOT_1).and_then(|part| part.transfer.as_ref());
-        assert_eq!(again.expect("in progress").epoch, 3);
+        let next_transfer = part(&fixture, SLOT_1).and_then(|part| part.transfer.as_ref());
+        assert_eq!(next_transfer.expect("in progress").epoch, 3);
     }
 }
 
@@ -424,7 +426,7 @@ fn replace_equals_remove_and_create() {
         let (volumes, contents) = (volumes.into(), Vec::new());
         Command::from(ServiceWrite { volumes, contents, ..ServiceWrite::new(service, 9) })
     };
-    let after = |commands: &[Command]| {
+    let state_after = |commands: &[Command]| {
         let mut state = fixture.state.clone();
         for command in commands {
             crate::apply(&mut state, fixture.index + 1, command).reply.expect("accepted");
@@ -434,7 +436,7 @@ fn replace_equals_remove_and_create() {
     let remove = Command::RemoveService { id: WEB, at_ms: 9, version: Some(version) };
     let create = write(ServiceChange::Create { id, spec: spec.clone() });
     let replace = write(ServiceChange::Replace { old: WEB, version, id, spec });
-    assert_eq!(after(std::slice::from_ref(&replace)), after(&[remove, create]));
+    assert_eq!(state_after(std::slice::from_ref(&replace)), state_after(&[remove, create]));
 }
 
 #[test]

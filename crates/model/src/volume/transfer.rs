@@ -31,9 +31,10 @@ pub struct PartTransfer {
     /// For an import, the external data that is copied instead of the part's own data.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: Option<ImportLocation>,
-    /// The storage format of the destination copy, as in [`Part::form`].
+    /// The storage format of the destination copy, as in [`Part::storage`].
     #[serde(default, skip_serializing_if = "is_default")]
-    pub form: Option<StorageKind>,
+    #[serde(rename = "form")]
+    pub storage: Option<StorageKind>,
     /// Whether a live import (of a directory that programs are still writing to) has finished its first pass, and waits
     /// for a user to start the final pass.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -104,8 +105,8 @@ impl State {
         outgoing.filter_map(|(volume_name, volume, part_name, part, transfer)| {
             let is_final = transfer.closed;
             let is_attached = transfer.source.is_none() && part.is_attached();
-            let waits = if is_final { is_attached } else { transfer.awaits_finish };
-            (!waits).then_some(TransferPass {
+            let must_wait = if is_final { is_attached } else { transfer.awaits_finish };
+            (!must_wait).then_some(TransferPass {
                 volume_name,
                 volume,
                 part_name,
@@ -136,9 +137,9 @@ impl State {
             let nodes =
                 part.transfer.iter().flat_map(|transfer| [transfer.source_node(part), transfer.to]);
             let nodes = nodes.chain(part.replicas().map(|replica| replica.node));
-            let run = part.backups.run.as_ref().map(|run| run.node);
+            let backup_node = part.backups.run.as_ref().map(|backup_node| backup_node.node);
             let restore = part.restore.as_ref().and_then(|restore| restore.node);
-            nodes.chain([Some(part.home), run, restore].into_iter().flatten())
+            nodes.chain([Some(part.home), backup_node, restore].into_iter().flatten())
         })
     }
 }

@@ -15,6 +15,7 @@ use cluster_model::{
 };
 use proptest::prelude::*;
 
+/// Builds a service spec. `memory` is in units of 4 MiB, and port 9 stands for no published port.
 fn spec(name: u64, memory: u64, port: u16, force_update: u64) -> Arc<ServiceSpec> {
     let mut spec = ServiceSpec {
         name: format!("s{name}"),
@@ -28,7 +29,7 @@ fn spec(name: u64, memory: u64, port: u16, force_update: u64) -> Arc<ServiceSpec
     Arc::new(spec)
 }
 
-fn observed() -> impl Strategy<Value = ObservedState> {
+fn observed_state() -> impl Strategy<Value = ObservedState> {
     prop::sample::select(vec![
         ObservedState::New,
         ObservedState::Assigned,
@@ -44,7 +45,7 @@ fn observed() -> impl Strategy<Value = ObservedState> {
     ])
 }
 
-fn desired() -> impl Strategy<Value = DesiredState> {
+fn desired_state() -> impl Strategy<Value = DesiredState> {
     prop::sample::select(vec![
         DesiredState::Ready,
         DesiredState::Running,
@@ -55,7 +56,7 @@ fn desired() -> impl Strategy<Value = DesiredState> {
     ])
 }
 
-fn change() -> impl Strategy<Value = PlanStep> {
+fn plan_step() -> impl Strategy<Value = PlanStep> {
     let task = || (0u64..12).prop_map(TaskId);
     let node = || (0u64..4).prop_map(NodeId);
     let reason = || {
@@ -67,9 +68,10 @@ fn change() -> impl Strategy<Value = PlanStep> {
         ])
     };
     let beside = prop::option::weighted(0.3, task());
-    let new = (1u32..4, desired(), reason(), beside).prop_map(|(slot, desired, reason, beside)| {
-        NewTask { desired, beside, ..NewTask::new(slot, reason) }
-    });
+    let new =
+        (1u32..4, desired_state(), reason(), beside).prop_map(|(slot, desired, reason, beside)| {
+            NewTask { desired, beside, ..NewTask::new(slot, reason) }
+        });
     prop_oneof![
         4 => (0u64..3, 1u32..4, task(), prop::collection::vec(new, 1..4)).prop_map(
             |(service, revision, base, tasks)| PlanStep::CreateTasks {
@@ -80,7 +82,7 @@ fn change() -> impl Strategy<Value = PlanStep> {
             }
         ),
         6 => (task(), node()).prop_map(|(task, node)| PlanStep::Assign { task, node }),
-        4 => (task(), desired(), reason())
+        4 => (task(), desired_state(), reason())
             .prop_map(|(task, desired, reason)| PlanStep::SetDesired { task, desired, reason }),
         1 => task().prop_map(|task| PlanStep::Explain { reason: Default::default(), task, message: "no room".into() }),
         1 => task().prop_map(|task| PlanStep::Delete { task }),
@@ -101,7 +103,7 @@ fn command() -> impl Strategy<Value = Command> {
         NodeAvailability::Pause,
         NodeAvailability::Drain,
     ]);
-    let report = (node(), 0u64..12, observed()).prop_map(|(node, task, state)| {
+    let report = (node(), 0u64..12, observed_state()).prop_map(|(node, task, state)| {
         let task = TaskId(task);
         let report = StatusReport::new(task, state, 7);
         (node, report)
@@ -136,7 +138,7 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         1 => (node(), any::<bool>())
             .prop_map(|(id, force)| Command::RemoveNode { id, force, at_ms: 1 }),
-        12 => prop::collection::vec(change(), 1..5)
+        12 => prop::collection::vec(plan_step(), 1..5)
             .prop_map(|changes| Command::Plan { at_ms: 2, changes }),
         8 => prop::collection::vec(report, 1..4)
             .prop_map(|reports| Command::RecordStatus { reports }),
@@ -149,7 +151,7 @@ fn with_current_versions(state: &State, command: Command, use_current: bool) -> 
     match command {
         Command::WriteService(write) if use_current => {
             let ServiceWrite {
-                change: ServiceChange::Update { id, version, spec, give_up },
+                change: ServiceChange::Update { id, version, spec, remove_first: give_up },
                 at_ms,
                 ..
             } = *write
@@ -163,7 +165,7 @@ fn with_current_versions(state: &State, command: Command, use_current: bool) -> 
                 spec.name = service.spec.name.clone();
             }
             Command::from(ServiceWrite::new(
-                ServiceChange::Update { id, version, spec: Arc::new(spec), give_up },
+                ServiceChange::Update { id, version, spec: Arc::new(spec), remove_first: give_up },
                 at_ms,
             ))
         }
@@ -186,7 +188,7 @@ fn with_current_versions(state: &State, command: Command, use_current: bool) -> 
 fn check_invariants(before: &State, after: &State, index: u64) {
     for task in after.tasks() {
         if let Some(old) = before.task(task.id).filter(|old| old.created_at_ms != 0) {
-            // An id that was deleted by this command may have been reused.
+            // This command may have deleted the task and reused its id for a new one.
             if old.service == task.service && old.slot == task.slot && old.version != index {
                 let (from, to) = (old.status.state, task.status.state);
                 let is_reused = task.node.is_none() && to == ObservedState::Pending;

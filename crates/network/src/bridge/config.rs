@@ -54,8 +54,8 @@ impl BridgeConfig {
     }
 
     pub(super) fn host_veth_name(&self, id: &str) -> String {
-        let tag = stable_hash(id) >> (64 - 4 * VETH_TAG_LEN);
-        format!("{}{tag:0width$x}", self.veth_prefix, width = VETH_TAG_LEN)
+        let tag = stable_hash(id) >> (64 - 4 * VETH_HASH_DIGITS);
+        format!("{}{tag:0width$x}", self.veth_prefix, width = VETH_HASH_DIGITS)
     }
 
     pub(super) fn attachment(&self, id: &str, ip: Ipv4Addr) -> BridgeAttachment {
@@ -72,7 +72,7 @@ impl BridgeConfig {
 const MAX_VETH_PREFIX_LEN: usize = 4;
 /// Hex digits of the id's hash in a veth name. Device names are limited to 15 characters, and 44 bits are enough to
 /// avoid collisions on one host.
-const VETH_TAG_LEN: usize = 11;
+const VETH_HASH_DIGITS: usize = 11;
 
 /// A configured name that the kernel would reject.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,7 +101,8 @@ pub enum NetworkNotice {
     ShadowsRoute { subnet: Subnet, device: String },
     /// Packets of encrypted networks cannot leave this host.
     NoEncryption { reason: String },
-    /// The router fails to apply the network configuration that the managers send.
+    /// The router (the network namespace that forwards the tasks' packets) fails to apply the network configuration
+    /// that the managers send.
     RouterOutOfSync { reason: String },
     /// Dual-stack networks have only IPv4 on this host.
     NoIpv6 { reason: String },

@@ -10,13 +10,13 @@ use super::subnet::Subnet;
 /// Name of the table that stops this host from routing between its other networks. All workers on the host share the
 /// table, so it lists all their bridges.
 ///
-/// The sets and the chain of this table lack the `cl_` prefix that our other tables use, and must keep their names. The
-/// other tables are replaced on every load, but this one holds state that workers of earlier releases read by these
-/// names, including after a downgrade.
+/// The sets and the chain of this table lack the `cl_` prefix that the names in our other tables have, and must keep
+/// their names. The other tables are replaced on every load, but this one holds state that workers of earlier releases
+/// read by these names, including after a downgrade.
 pub const GUARD_TABLE: &str = "cluster_guard";
 
-/// Name of the set in [`GUARD_TABLE`] that lists the devices on which forwarding was enabled before our first change.
-/// Packets that arrive on these devices are still forwarded.
+/// Name of the set in [`GUARD_TABLE`] that lists the devices that already forwarded packets before a worker enabled
+/// forwarding on this host. Packets that arrive on these devices are still forwarded.
 pub const FORWARDERS_SET: &str = "forwarders";
 
 /// Returns the nft script that creates [`GUARD_TABLE`] and adds `bridge` to it.
@@ -57,7 +57,8 @@ pub fn bridge_rules(table: &str, bridge: &str, subnet: Subnet) -> String {
     )
 }
 
-/// Returns additional chains for the table. They are loaded separately, because some kernels lack `nft_socket`.
+/// Returns the nft script for additional chains in the bridge's table. They are loaded separately, because some kernels
+/// lack `nft_socket`.
 ///
 /// The kernel does not apply NAT to a TCP segment that is far ahead of its connection's window, as happens after loss
 /// and reordering. A reply to a container then appears to be addressed to the host, which has no such connection and

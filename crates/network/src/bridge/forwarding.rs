@@ -1,11 +1,13 @@
 //! Enables IP forwarding for container traffic only.
 //!
 //! `net.ipv4.ip_forward` determines whether this host is a router, and is never changed here. If it is off, forwarding
-//! is enabled per device, which leaves the global setting alone, and a guard table drops forwarded packets that are
-//! unrelated to containers. If another program such as Docker turns the global setting on, the guard table is removed.
+//! is enabled per device, which leaves the global setting alone, and an nftables table, the *guard table*, drops
+//! forwarded packets that are unrelated to containers. If another program such as Docker turns the global setting on,
+//! the guard table is removed.
 //!
-//! A host may also forward on some devices only, as with `IPv4Forwarding=` in systemd-networkd. Devices that forwarded
-//! before our first change keep forwarding, with or without containers. The guard table records these devices.
+//! A host may also forward on some devices only, as with `IPv4Forwarding=` in systemd-networkd. Devices that already
+//! forwarded before a worker enabled forwarding (the *original forwarders*) keep forwarding, with or without
+//! containers. The guard table records these devices.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,8 +25,8 @@ use crate::kernel::nft;
 const IP_FORWARD_PATH: &str = "/proc/sys/net/ipv4/ip_forward";
 const DEVICE_CONF_DIR: &str = "/proc/sys/net/ipv4/conf";
 
-/// Cache of the devices that forwarded before our first change, in case another program flushes the guard table. Holds
-/// `None` until the first discovery.
+/// Cache of the devices that already forwarded before a worker enabled forwarding, in case another program flushes the
+/// guard table. Holds `None` until the first discovery.
 #[derive(Debug, Default)]
 pub struct OriginalForwarders(Mutex<Option<BTreeSet<String>>>);
 
@@ -71,13 +73,13 @@ pub async fn ensure(
         lock(&forwarders.0).take();
         return Ok(());
     }
-    let guard = nft::list_table(GUARD_TABLE).await;
-    let is_complete =
-        |guard: &String| guard.contains(&format!("\"{bridge}\"")) && guard.contains("drop");
-    let is_complete = guard.as_ref().is_some_and(is_complete);
+    let guard_listing = nft::list_table(GUARD_TABLE).await;
+    let has_bridge_and_drop =
+        |listing: &String| listing.contains(&format!("\"{bridge}\"")) && listing.contains("drop");
+    let is_complete = guard_listing.as_ref().is_some_and(has_bridge_and_drop);
     let is_cached = lock(&forwarders.0).is_some();
     if !(is_complete && is_cached) {
-        let forwarders = forwarders.discover(links, guard.is_none()).await;
+        let forwarders = forwarders.discover(links, guard_listing.is_none()).await;
         if !is_complete {
             let loaded = nft::load(&firewall::guard_rules(bridge, &forwarders)).await;
             loaded.map_err(io::Error::other)?;

@@ -110,7 +110,7 @@ pub async fn firewall_blockers(
     let paths =
         devices.iter().map(|(bridge, subnet)| TrafficPath { bridge, subnet: *subnet, uplink });
     let container_blockers = paths.clone().flat_map(|path| path.container_blockers(&ruleset));
-    // Inbound traffic does not pass through any of these devices, so one check is enough.
+    // Inbound traffic does not pass through any of these devices, so checking it for the first device is enough.
     let node_blockers = paths.take(1).flat_map(|path| path.inbound_blockers(inbound, &ruleset));
     Ok(container_blockers.chain(node_blockers).collect())
 }
@@ -193,10 +193,13 @@ mod tests {
         let before = std::fs::read_to_string("/proc/net/dev").unwrap();
         let result = dry_run(BridgeConfig::new("/run/none")).expect("a scratch namespace");
         assert_eq!(result.devices, Ok(()));
-        let names = |script: &str| -> Vec<String> {
-            script.lines().filter_map(|l| Some(l.split_once(':')?.0.trim().to_owned())).collect()
+        let device_names = |net_dev: &str| -> Vec<String> {
+            net_dev
+                .lines()
+                .filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned()))
+                .collect()
         };
         let after = std::fs::read_to_string("/proc/net/dev").unwrap();
-        assert_eq!(names(&before), names(&after));
+        assert_eq!(device_names(&before), device_names(&after));
     }
 }

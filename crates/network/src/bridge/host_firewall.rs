@@ -1,9 +1,9 @@
 //! Detects firewalls of other programs that block container traffic, and opens them where that is safe.
 //!
-//! An accept in our own table cannot override a drop in another table. The accept rule is therefore added to the chain
-//! that would drop the packet, after all explicitly configured rules: only the default changes, and only for the
-//! bridge. This is safe if the host itself may open outbound connections, because containers then gain no more access
-//! than the host has. Hand-written nftables tables are never modified.
+//! An accept in our own nftables table cannot override a drop in another table. The accept rule is therefore added to
+//! the chain that would drop the packet, after all explicitly configured rules, so that only the default verdict
+//! changes, and only for the bridge. This is safe if the host itself may open outbound connections, because containers
+//! then gain no more access than the host has. Hand-written nftables tables are never modified.
 
 use std::fmt;
 
@@ -69,7 +69,7 @@ impl fmt::Display for PortRange {
 /// The ports on which other nodes must be able to reach this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InboundPorts {
-    /// The device on which their packets arrive, if it differs from the default route's device.
+    /// The device on which the packets of other nodes arrive, if it differs from the default route's device.
     pub device: Option<String>,
     pub ports: Vec<PortRange>,
 }
@@ -327,7 +327,7 @@ fn auto_fix_command(
         location.dropping_chain.as_deref().is_none_or(|chain| UFW_POLICY_CHAINS.contains(&chain));
     let chain = match (owner, traffic) {
         (_, FirewallTraffic::Inbound(_)) => return None,
-        // Docker and Podman do the same with their bridges.
+        // Docker and Podman also add their bridges to a firewalld zone that accepts traffic.
         (FirewallOwner::Firewalld, _) => {
             return Some(("firewall-cmd", format!("--zone=trusted --add-interface={bridge}")));
         }

@@ -33,7 +33,7 @@ impl Ipam {
             next_unused: FIRST_HOST_INDEX,
             freed: VecDeque::new(),
         };
-        for index in taken.iter().filter_map(|a| subnet.index_of(*a)) {
+        for index in taken.iter().filter_map(|address| subnet.index_of(*address)) {
             ipam.set_used(index, true);
             ipam.next_unused = ipam.next_unused.max(index + 1);
         }

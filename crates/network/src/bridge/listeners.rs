@@ -26,7 +26,7 @@ pub enum UnreachablePort {
 
 /// The state code of a listening socket in `/proc/net/tcp`. The kernel lists these sockets first.
 const TCP_LISTEN: &str = "0A";
-/// The maximum number of open ports in the description of a closed one.
+/// The maximum number of open ports that an [`UnreachablePort`] lists.
 const MAX_LISTED_PORTS: usize = 8;
 
 impl ListeningPorts {
@@ -74,7 +74,7 @@ impl ListeningPorts {
     pub fn find_unreachable(&self, ports: &[u16]) -> Vec<UnreachablePort> {
         // An error lists at most `MAX_LISTED_PORTS` open ports, and managers read that list to decide which ports a
         // rollout waits for. Requested ports are therefore listed in preference to other open ports. `ports` is read
-        // backwards, because the ports of routes have the highest priority and come last in it.
+        // backwards, because the target ports of HTTP routes have the highest priority and come last in it.
         let requested = ports.iter().rev().filter(|port| self.reachable.contains(port));
         let mut open = BTreeSet::new();
         for port in requested.chain(&self.reachable) {

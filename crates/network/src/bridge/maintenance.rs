@@ -26,8 +26,8 @@ const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Lifetime of a cached result. It is shorter than the resync interval, so that each resync reads all rules.
 const CACHE_TTL: Duration = Duration::from_secs(55);
-/// This file exists once IPVS, the kernel's load balancer, is loaded. IPVS mostly bypasses conntrack, so the rules that
-/// drop segments which conntrack considers invalid are not loaded on such a host.
+/// This file exists once IPVS, the kernel's load balancer, is loaded. IPVS mostly bypasses conntrack, so on such a host
+/// we do not load the rules that drop TCP segments which conntrack considers invalid.
 const IPVS_PATH: &str = "/proc/thread-self/net/ip_vs";
 
 /// Keeps the firewall rules and forwarding settings of one bridge in their desired state.
@@ -54,7 +54,7 @@ struct ReconcileInputs {
     has_ipvs: bool,
 }
 
-/// The state of our table when it was last loaded.
+/// The state of the bridge's nftables table when it was last loaded.
 #[derive(Debug, Clone)]
 struct LoadedTable {
     /// The table as nft listed it.
@@ -115,7 +115,7 @@ impl FirewallReconciler {
             subnet: config.subnet,
             uplink: default_route_link(routes, links).map(|link| link.name.as_str()),
         };
-        let check = async {
+        let find_blockers = async {
             let mut ruleset = HostRuleset::read().await?;
             if path.allow_container_traffic(&ruleset).await {
                 ruleset = HostRuleset::read().await?;
@@ -124,7 +124,7 @@ impl FirewallReconciler {
             blockers.extend(path.inbound_blockers(inbound, &ruleset));
             Ok::<_, nft::NftError>(blockers)
         };
-        match check.await {
+        match find_blockers.await {
             Ok(blockers) => {
                 let notices: Vec<NetworkNotice> =
                     blockers.into_iter().map(NetworkNotice::from_blocker).collect();
@@ -146,7 +146,7 @@ impl FirewallReconciler {
         (is_same && cached_at.elapsed() < CACHE_TTL).then(|| notices.clone())
     }
 
-    /// Loads our table if it is missing or was modified.
+    /// Loads the bridge's nftables table if it is missing or was modified.
     async fn ensure_table(
         &self,
         config: &BridgeConfig,

@@ -158,13 +158,15 @@ impl HostRuleset {
         for ((backend, family, table), chains) in &self.tables {
             let base_chains = chains.iter().filter(|(_, chain)| chain.hook == Some(packet.hook));
             for (name, base) in base_chains {
-                if let Some((rule, dropping_chain)) = evaluate_base_chain(chains, base, packet) {
+                if let Some((rule_number, dropping_chain)) =
+                    evaluate_base_chain(chains, base, packet)
+                {
                     drops.push(DropLocation {
                         backend: *backend,
                         family: family.clone(),
                         table: table.clone(),
                         base_chain: name.clone(),
-                        rule_number: rule,
+                        rule_number,
                         dropping_chain,
                     });
                 }
@@ -178,7 +180,7 @@ fn is_iptables_chain(chain: &str) -> bool {
     matches!(chain, "INPUT" | "FORWARD" | "OUTPUT")
 }
 
-/// If the base chain drops the packet, returns the index of the responsible rule and the chain that drops it.
+/// If the base chain drops the packet, returns the `rule_number` and `dropping_chain` of its [`DropLocation`].
 fn evaluate_base_chain(
     table: &FilterTable,
     base: &FilterChain,

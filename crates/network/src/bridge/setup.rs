@@ -29,8 +29,8 @@ pub(super) async fn ensure_device(
         return Err(BridgeError::NameTaken(name.clone()));
     }
     if bridge.mtu != mtu {
-        let set = netlink.set_mtu(bridge.index, mtu).await;
-        set.map_err(step("setting its MTU"))?;
+        let result = netlink.set_mtu(bridge.index, mtu).await;
+        result.map_err(step("setting its MTU"))?;
         bridge.mtu = mtu;
     }
     netlink
@@ -109,12 +109,13 @@ pub(super) fn check_routes(
     links: &[Link],
 ) -> Result<Vec<NetworkNotice>, BridgeError> {
     let subnet = config.subnet;
-    let local: Vec<LocalRoute> = routes.iter().map(|route| LocalRoute::new(route, links)).collect();
-    let result = subnet_conflicts(subnet, &config.bridge_name, &local);
-    match result.conflicting_device {
+    let local_routes: Vec<LocalRoute> =
+        routes.iter().map(|route| LocalRoute::new(route, links)).collect();
+    let conflicts = subnet_conflicts(subnet, &config.bridge_name, &local_routes);
+    match conflicts.conflicting_device {
         Some(device) => Err(BridgeError::SubnetTaken { subnet, device }),
         None => {
-            let shadowed = result.shadowed_devices.into_iter();
+            let shadowed = conflicts.shadowed_devices.into_iter();
             Ok(shadowed.map(|device| NetworkNotice::ShadowsRoute { subnet, device }).collect())
         }
     }

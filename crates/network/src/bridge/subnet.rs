@@ -28,7 +28,7 @@ pub enum SubnetError {
 impl Subnet {
     pub const DEFAULT: Subnet = Subnet { base: u32::from_be_bytes([10, 88, 0, 0]), prefix_len: 16 };
 
-    /// The link-local subnet between the router and its host.
+    /// The link-local subnet between the router (the network namespace that forwards the tasks' packets) and its host.
     pub(crate) const ROUTER_UPLINK: Subnet =
         Subnet { base: u32::from_be_bytes([169, 254, 2, 0]), prefix_len: 29 };
 

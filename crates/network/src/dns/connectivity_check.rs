@@ -22,7 +22,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of addresses that are checked for one name.
 const MAX_ADDRESSES: usize = 32;
-/// Port used when none is given. Any port works, because the remote kernel responds even without a listener.
+/// Port used when none is given. Any port works, because the remote kernel responds even if nothing listens on it.
 const DEFAULT_PROBE_PORT: u16 = 1;
 const MAX_RESPONSE_BYTES: usize = 4096;
 
@@ -54,17 +54,18 @@ pub async fn check_connectivity(
     name: &str,
     port: Option<u16>,
 ) -> io::Result<ConnectivityReport> {
-    let tasks = format!("tasks.{name}");
-    let (addresses, tasks) = tokio::try_join!(resolve(netns, name), resolve(netns, &tasks))?;
+    let tasks_name = format!("tasks.{name}");
+    let (addresses, tasks) = tokio::try_join!(resolve(netns, name), resolve(netns, &tasks_name))?;
     let port = port.unwrap_or(DEFAULT_PROBE_PORT);
     let (addresses, tasks) =
         tokio::try_join!(connect_all(netns, addresses, port), connect_all(netns, tasks, port))?;
-    let tasks = tasks.into_iter().map(|(task, outcome)| async move {
+    let tasks = tasks.into_iter().map(|(address, outcome)| async move {
         let is_reachable = matches!(outcome, ConnectOutcome::Accepted | ConnectOutcome::Refused);
-        let loses_large = is_reachable && mtu_probe::drops_large_packets(netns, task).await?;
+        let has_mtu_problem =
+            is_reachable && mtu_probe::drops_large_packets(netns, address).await?;
         Ok::<_, io::Error>((
-            task,
-            if loses_large { ConnectOutcome::LargePacketsLost } else { outcome },
+            address,
+            if has_mtu_problem { ConnectOutcome::LargePacketsLost } else { outcome },
         ))
     });
     let tasks = join_all(tasks).await.into_iter().collect::<io::Result<_>>()?;

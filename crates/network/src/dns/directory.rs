@@ -15,13 +15,15 @@ pub struct DnsDirectory {
     /// All services of the cluster that are attached to a network, including networks without tasks on this node.
     pub services: Vec<DnsService>,
     /// The DNS clients: the tasks of this node, by each of their addresses. The resolver serves no other clients.
-    pub askers: BTreeMap<Ipv4Addr, DnsClient>,
+    #[serde(rename = "askers")]
+    pub clients: BTreeMap<Ipv4Addr, DnsClient>,
     /// All subnets of the cluster. Reverse lookups in them are never forwarded.
-    pub inside: Vec<Subnet>,
+    #[serde(rename = "inside")]
+    pub cluster_subnets: Vec<Subnet>,
     /// The dual-stack subnets, each with the IPv6 prefix in which its addresses are embedded.
     #[serde(default)]
     pub ipv6: Vec<(Subnet, Ipv6Prefix)>,
-    /// Names that services used to have. They are never forwarded, because their clients may still ask for them.
+    /// Names that services used to have. Clients may still ask for these names, and such queries are never forwarded.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<RemovedNames>,
 }
@@ -49,8 +51,9 @@ pub struct DnsClient {
     pub search: Vec<String>,
     /// The task's own identity. It is `None` if the worker is of an older release or the service is not known yet.
     #[serde(default)]
-    pub itself: Option<DnsClientTask>,
-    /// The task has only internal networks. Its queries are never forwarded, because names can carry data out.
+    #[serde(rename = "itself")]
+    pub task: Option<DnsClientTask>,
+    /// The task has only internal networks. Its queries are never forwarded, because a queried name can leak data.
     #[serde(default)]
     pub is_isolated: bool,
 }
@@ -103,7 +106,7 @@ pub struct DnsTask {
     pub addresses: BTreeMap<String, Ipv4Addr>,
 }
 
-/// Maximum length of a host name, which the kernel accepts.
+/// Maximum length of a host name that the kernel accepts.
 const MAX_HOSTNAME_LEN: usize = 63;
 /// Length of the prefix that all host names of a service's tasks share, even with the longest slot number.
 const HOSTNAME_PREFIX_LEN: usize = MAX_HOSTNAME_LEN - "-4294967295".len();

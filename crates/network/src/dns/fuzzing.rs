@@ -33,6 +33,6 @@ pub fn fuzz_upstream_response(bytes: &[u8]) {
 }
 
 /// Parses arbitrary text as a `resolv.conf`. The result must have one to three servers.
-pub fn resolv_conf(text: &str) {
+pub fn fuzz_resolv_conf(text: &str) {
     assert!((1..=3).contains(&ResolvConf::parse(text).servers.len()));
 }

@@ -16,7 +16,8 @@ pub const CLUSTER_DOMAIN: [&str; 2] = ["cluster", "internal"];
 #[derive(Debug, Default)]
 pub struct NameIndex {
     pub directory: DnsDirectory,
-    /// Service positions by lower-case name, both the full name and the short name within the application.
+    /// Positions in `directory.services` by lower-case name, both the full name and the short name within the
+    /// application.
     by_name: HashMap<String, Vec<usize>>,
     by_alias: HashMap<String, Vec<usize>>,
     /// Service positions by the common prefix of their tasks' host names.
@@ -68,9 +69,9 @@ impl NameIndex {
             for address in service.networks.iter().filter_map(|network| network.address) {
                 index.by_address.insert(address, (position, None));
             }
-            for (task, entry) in service.tasks.iter().enumerate() {
+            for (task_position, entry) in service.tasks.iter().enumerate() {
                 for address in entry.addresses.values() {
-                    index.by_address.insert(*address, (position, Some(task)));
+                    index.by_address.insert(*address, (position, Some(task_position)));
                 }
             }
         }
@@ -86,8 +87,8 @@ impl NameIndex {
         let mut names = std::iter::once(labels).chain(stripped.iter().copied());
         names.find_map(|name| self.resolve_internal(client, name)).unwrap_or_else(|| match labels {
             [_] => LookupResult::NxDomain,
-            // Names in a search domain are forwarded even if an application has the domain's name: the user chose that
-            // domain.
+            // A name in one of the client's search domains is forwarded even if an application is named like that
+            // domain, because the user chose the domain.
             _ if stripped.is_empty() && self.is_application_name(client, labels) => {
                 LookupResult::NxDomain
             }
@@ -140,7 +141,8 @@ impl NameIndex {
     }
 
     /// Returns whether a removed service, or one of its tasks, had this name in one of the client's networks. Other
-    /// names are forwarded again, so that removing an application `dev` makes `go.dev` reachable.
+    /// names under a removed application are forwarded again, so that removing an application `dev` makes `go.dev`
+    /// reachable.
     fn was_removed(&self, client: &DnsClient, name: &str, application: &str) -> bool {
         let visible = self.directory.removed.iter().filter(|removed| {
             removed.application.eq_ignore_ascii_case(application)
@@ -159,7 +161,7 @@ impl NameIndex {
             let is_visible = shared_networks(client, service).any(|(network, _)| match task {
                 Some(task) => service.tasks[*task].addresses.get(network) == Some(&address),
                 None => {
-                    service.networks.iter().any(|membership| membership.address == Some(address))
+                    service.networks.iter().any(|attachment| attachment.address == Some(address))
                 }
             });
             if is_visible {
@@ -167,7 +169,8 @@ impl NameIndex {
                 return LookupResult::Ptr(fqdn(service, task));
             }
         }
-        let is_internal = self.directory.inside.iter().any(|subnet| subnet.contains(address));
+        let is_internal =
+            self.directory.cluster_subnets.iter().any(|subnet| subnet.contains(address));
         if is_internal || address.is_link_local() {
             LookupResult::NxDomain
         } else {
@@ -228,13 +231,13 @@ impl NameIndex {
             let found = self.find_services(client, &[&[service], rest].concat())?;
             found.iter().find_map(|found| found.resolve_slot(client, slot))
         };
-        let exact = || {
+        let resolve_qualified = || {
             let (service, rest) = rest.split_first()?;
             resolve_slot(service, first.strip_prefix(service)?.strip_prefix('-')?, rest)
         };
         // Both service names and slots may contain dashes, so every split is tried.
         let mut splits = first.match_indices('-').map(|(at, _)| (&first[..at], &first[at + 1..]));
-        exact()
+        resolve_qualified()
             .or_else(|| splits.find_map(|(service, slot)| resolve_slot(service, slot, rest)))
             .or_else(|| self.resolve_hostname(client, first).filter(|_| rest.is_empty()))
     }
@@ -288,20 +291,21 @@ impl ServiceMatch<'_> {
 
     /// Returns the client's own task, if the client belongs to this service.
     fn client_task<'a>(&self, client: &'a DnsClient) -> Option<&'a DnsClientTask> {
-        client.itself.as_ref().filter(|own| own.service == self.service.name)
+        client.task.as_ref().filter(|own_task| own_task.service == self.service.name)
     }
 
-    fn own_address(&self, client: &DnsClient, own: &DnsClientTask) -> Option<Ipv4Addr> {
-        self.networks(client).find_map(|(network, _)| own.addresses.get(network).copied())
+    fn own_address(&self, client: &DnsClient, own_task: &DnsClientTask) -> Option<Ipv4Addr> {
+        self.networks(client).find_map(|(network, _)| own_task.addresses.get(network).copied())
     }
 
     fn addresses(&self, client: &DnsClient) -> Vec<Ipv4Addr> {
-        // The only task of a service gets its own address: the virtual IP reaches ready tasks only, and cannot be
-        // bound.
-        let is_only_slot =
-            |own: &&DnsClientTask| self.service.tasks.iter().all(|task| task.slot == own.slot);
-        if let Some(own) = self.client_task(client).filter(is_only_slot)
-            && let Some(address) = self.own_address(client, own)
+        // The only task of a service gets its own address, because the virtual IP leads only to ready tasks, and a
+        // program cannot bind to it.
+        let is_only_slot = |own_task: &&DnsClientTask| {
+            self.service.tasks.iter().all(|task| task.slot == own_task.slot)
+        };
+        if let Some(own_task) = self.client_task(client).filter(is_only_slot)
+            && let Some(address) = self.own_address(client, own_task)
         {
             return vec![address];
         }
@@ -322,8 +326,9 @@ impl ServiceMatch<'_> {
 
     /// Resolves a slot to the address of its task, preferring a ready task and then the newest.
     fn resolve_slot(&self, client: &DnsClient, slot: &str) -> Option<LookupResult> {
-        let own = self.client_task(client).filter(|own| own.slot.eq_ignore_ascii_case(slot));
-        if let Some(address) = own.and_then(|own| self.own_address(client, own)) {
+        let own_task =
+            self.client_task(client).filter(|own_task| own_task.slot.eq_ignore_ascii_case(slot));
+        if let Some(address) = own_task.and_then(|own_task| self.own_address(client, own_task)) {
             return Some(LookupResult::Addresses(vec![address]));
         }
         let tasks = self.service.tasks.iter().filter(|task| task.slot.eq_ignore_ascii_case(slot));
@@ -402,8 +407,8 @@ fn alias_owners<'a>(
     services: impl Iterator<Item = &'a DnsService> + Clone,
     alias: &str,
 ) -> Option<Vec<ServiceMatch<'a>>> {
-    let first = oldest_visible(client, services.clone(), Some(alias))?;
-    let Some(application) = &first.service.application else { return Some(vec![first]) };
+    let oldest = oldest_visible(client, services.clone(), Some(alias))?;
+    let Some(application) = &oldest.service.application else { return Some(vec![oldest]) };
     let siblings = services.filter(|service| is_in_application(service, application));
     let mut visible: Vec<&DnsService> =
         siblings.filter(|sibling| is_visible(client, sibling, Some(alias))).collect();

@@ -19,14 +19,14 @@ const ICMP_ECHO_REQUEST: u8 = 8;
 const IP_AND_ICMP_HEADER_BYTES: usize = 28;
 const SMALL_PACKET_BYTES: usize = 64;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Several attempts are needed, because the first may only make the kernel discover the path MTU.
+/// Several attempts are needed, because the first ping may only make the kernel discover the path MTU.
 const MAX_ATTEMPTS: usize = 3;
 
 /// Returns whether `to` replies to small pings from this namespace, but not to pings of the full MTU.
 pub async fn drops_large_packets(netns: &Path, to: Ipv4Addr) -> io::Result<bool> {
-    let (small, large) =
+    let (small_replied, large_replied) =
         tokio::try_join!(ping(netns, to, SMALL_PACKET_BYTES), ping(netns, to, usize::MAX))?;
-    Ok(small && !large)
+    Ok(small_replied && !large_replied)
 }
 
 async fn ping(netns: &Path, to: Ipv4Addr, max_size: usize) -> io::Result<bool> {
@@ -47,7 +47,8 @@ async fn ping(netns: &Path, to: Ipv4Addr, max_size: usize) -> io::Result<bool> {
             socket.send(&packet).await?;
             socket.recv(&mut packet).await
         };
-        // An error means that the path MTU is smaller. The kernel has now learned it for the next attempt.
+        // An error means that the path MTU is smaller than the packet. The kernel now knows that MTU for the next
+        // attempt.
         if let Ok(Ok(_)) = timeout(REPLY_TIMEOUT, exchange).await {
             return Ok(true);
         }

@@ -43,16 +43,16 @@ struct ResolverInner {
 }
 
 impl DnsResolver {
-    /// Opens the sockets in the router's namespace. With `reuse_port`, another resolver may bind the same port.
-    /// `resolv_conf` lists the upstream servers and is reloaded when it changes. Must be called in the host's
-    /// namespace.
+    /// Opens the sockets in the router, the network namespace that forwards the tasks' packets. With `reuse_port`,
+    /// another resolver may bind the same port. `resolv_conf` lists the upstream servers and is reloaded when it
+    /// changes. Must be called in the host's namespace.
     pub async fn open(
         router: &RouterSockets,
         resolv_conf: PathBuf,
         reuse_port: bool,
     ) -> io::Result<Self> {
         let address = SocketAddr::from((GATEWAY, DNS_PORT));
-        let bind = move || {
+        let open_sockets = move || {
             let bind = |kind| {
                 let socket = Socket::new(Domain::IPV4, kind, None)?;
                 socket.set_nonblocking(true)?;
@@ -65,7 +65,7 @@ impl DnsResolver {
             tcp.listen(LISTEN_BACKLOG)?;
             Ok((UdpSocket::from_std(udp.into())?, TcpListener::from_std(tcp.into())?))
         };
-        let (udp, tcp) = router.run_in_netns(bind).await?;
+        let (udp, tcp) = router.run_in_netns(open_sockets).await?;
         Ok(DnsResolver(Arc::new(ResolverInner {
             udp,
             tcp,
@@ -163,15 +163,15 @@ impl ResolverInner {
     async fn forward(&self, client: Ipv4Addr, query: &[u8], transport: DnsTransport) -> Vec<u8> {
         let task_servers = {
             let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
-            index.directory.askers.get(&client).map(|client| client.resolvers.clone())
+            index.directory.clients.get(&client).map(|client| client.resolvers.clone())
         };
         let task_servers: Vec<SocketAddr> = task_servers
             .unwrap_or_default()
             .into_iter()
             .map(|server| (server, DNS_PORT).into())
             .collect();
-        let resolvers = self.host_resolv_conf.resolvers();
-        let servers = if task_servers.is_empty() { &resolvers.servers } else { &task_servers };
+        let host_conf = self.host_resolv_conf.resolvers();
+        let servers = if task_servers.is_empty() { &host_conf.servers } else { &task_servers };
         let response = upstream::forward_query(servers, query, transport).await;
         response.unwrap_or_else(|| servfail_response(query))
     }

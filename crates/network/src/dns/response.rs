@@ -1,4 +1,4 @@
-//! Parses a DNS query and builds its response. The directory's `askers` are the local tasks that may send queries.
+//! Parses a DNS query of a local task and builds its response.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -79,7 +79,7 @@ impl NameIndex {
     }
 
     fn is_client_isolated(&self, from: Ipv4Addr) -> bool {
-        self.directory.askers.get(&from).is_some_and(|client| client.is_isolated)
+        self.directory.clients.get(&from).is_some_and(|client| client.is_isolated)
     }
 
     /// Adds the requested records to `response`. Returns `None` if the name is external.
@@ -87,11 +87,11 @@ impl NameIndex {
         &self,
         from: Ipv4Addr,
         name: &Name,
-        kind: RecordType,
+        query_type: RecordType,
         response: &mut Message,
     ) -> Option<ResponseCode> {
         // An unknown source address may belong to a task that is just starting. SERVFAIL makes that task retry.
-        let Some(client) = self.directory.askers.get(&from) else {
+        let Some(client) = self.directory.clients.get(&from) else {
             return Some(ResponseCode::ServFail);
         };
         let text = name.to_lowercase().to_ascii();
@@ -120,19 +120,19 @@ impl NameIndex {
             }
             LookupResult::Addresses(addresses) => {
                 for address in addresses {
-                    if matches_type(kind, RecordType::A) {
+                    if matches_type(query_type, RecordType::A) {
                         add(RData::A(A(address)));
                     }
                     ipv6(address)
-                        .filter(|_| matches_type(kind, RecordType::AAAA))
+                        .filter(|_| matches_type(query_type, RecordType::AAAA))
                         .into_iter()
                         .for_each(&mut add);
                 }
             }
-            LookupResult::Ptr(fqdn) if matches_type(kind, RecordType::PTR) => {
+            LookupResult::Ptr(fqdn) if matches_type(query_type, RecordType::PTR) => {
                 add(RData::PTR(PTR(Name::from_ascii(fqdn).ok()?)));
             }
-            LookupResult::Srv(port, tasks) if matches_type(kind, RecordType::SRV) => {
+            LookupResult::Srv(port, tasks) if matches_type(query_type, RecordType::SRV) => {
                 for (task, address) in tasks {
                     let Ok(task) = Name::from_ascii(task) else { continue };
                     add(RData::SRV(SRV::new(0, 0, port, task.clone())));
@@ -149,8 +149,8 @@ impl NameIndex {
     }
 }
 
-fn matches_type(kind: RecordType, record: RecordType) -> bool {
-    kind == record || kind == RecordType::ANY
+fn matches_type(query_type: RecordType, record_type: RecordType) -> bool {
+    query_type == record_type || query_type == RecordType::ANY
 }
 
 /// Responds with FORMERR to an unparsable message that has a query header, and ignores any other message.
@@ -181,10 +181,10 @@ fn encode_truncated(mut response: Message, limit: usize) -> Option<Vec<u8>> {
         truncated.metadata.truncation = count < records.len();
         truncated.to_vec().ok().filter(|bytes| bytes.len() <= limit)
     };
-    let (mut fits, mut exceeds) = (0, records.len() + 1);
-    while exceeds - fits > 1 {
-        let middle = usize::midpoint(fits, exceeds);
-        if encode_first(middle).is_some() { fits = middle } else { exceeds = middle }
+    let (mut fitting_count, mut excess_count) = (0, records.len() + 1);
+    while excess_count - fitting_count > 1 {
+        let middle = usize::midpoint(fitting_count, excess_count);
+        if encode_first(middle).is_some() { fitting_count = middle } else { excess_count = middle }
     }
-    encode_first(fits)
+    encode_first(fitting_count)
 }

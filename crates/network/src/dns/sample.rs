@@ -18,6 +18,7 @@ fn service(name: &str, created: u64, network: &str, address: Option<[u8; 4]>) ->
     DnsService { name: name.to_owned(), created, networks: vec![network], ..DnsService::default() }
 }
 
+/// Builds a task. The second octet of `ip` is the id of its network.
 fn task(slot: &str, created: u64, is_ready: bool, ip: [u8; 4]) -> DnsTask {
     let addresses = [(ip[1].to_string(), ip.into())].into();
     DnsTask { slot: slot.to_owned(), created, is_ready, is_hidden: false, addresses }
@@ -36,7 +37,7 @@ pub fn index() -> NameIndex {
     shop_web.networks[0].aliases = vec!["front".to_owned()];
     let mut db = service("db", 6, "1", None);
     db.tasks = vec![task("1", 3, true, [10, 1, 0, 21]), task("2", 4, false, [10, 1, 0, 22])];
-    let far = service("far", 1, "2", Some([10, 2, 0, 200]));
+    let other_network = service("far", 1, "2", Some([10, 2, 0, 200]));
     let mut many = service("many", 8, "1", None);
     many.tasks = (0..200u8).map(|n| task(&n.to_string(), 1, true, [10, 1, 1, n])).collect();
     let client = |application: Option<&str>| DnsClient {
@@ -45,9 +46,9 @@ pub fn index() -> NameIndex {
         ..DnsClient::default()
     };
     NameIndex::new(DnsDirectory {
-        services: vec![web, shop_web, db, far, many],
-        askers: [(CLIENT, client(None)), (SHOP_CLIENT, client(Some("shop")))].into(),
-        inside: vec!["10.0.0.0/8".parse().expect("the subnet is valid")],
+        services: vec![web, shop_web, db, other_network, many],
+        clients: [(CLIENT, client(None)), (SHOP_CLIENT, client(Some("shop")))].into(),
+        cluster_subnets: vec!["10.0.0.0/8".parse().expect("the subnet is valid")],
         ..DnsDirectory::default()
     })
 }

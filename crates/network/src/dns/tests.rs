@@ -1,5 +1,4 @@
-//! Tests of DNS queries against the sample directory. An *application* is a stack of services, and the directory's
-//! `askers` are the local tasks that may send queries.
+//! Tests of DNS queries against the sample directory. An *application* is a stack of services.
 
 use std::net::Ipv4Addr;
 
@@ -79,13 +78,13 @@ fn resolve_as_task(service: &str, slot: &str, name: &str, running_slots: &[&str]
     let entry = directory.services.iter_mut().find(|entry| entry.name == service).unwrap();
     entry.tasks.retain(|task| running_slots.contains(&task.slot.as_str()));
     let address = Ipv4Addr::new(10, 1, 0, 14);
-    let itself = Some(DnsClientTask {
+    let task = Some(DnsClientTask {
         service: service.to_owned(),
         slot: slot.to_owned(),
         addresses: [("1".to_owned(), address)].into(),
     });
-    let client = DnsClient { itself, ..directory.askers[&CLIENT].clone() };
-    directory.askers.insert(address, client);
+    let client = DnsClient { task, ..directory.clients[&CLIENT].clone() };
+    directory.clients.insert(address, client);
     resolve_in(&NameIndex::new(directory), address, name).unwrap()
 }
 
@@ -95,10 +94,10 @@ fn hidden_task_resolves_only_within_its_service() {
     let db = directory.services.iter_mut().find(|entry| entry.name == "db").unwrap();
     db.tasks[1].is_hidden = true;
     let sibling = Ipv4Addr::new(10, 1, 0, 21);
-    let itself =
+    let task =
         Some(DnsClientTask { service: "db".into(), slot: "1".into(), ..DnsClientTask::default() });
-    let client = DnsClient { itself, ..directory.askers[&CLIENT].clone() };
-    directory.askers.insert(sibling, client);
+    let client = DnsClient { task, ..directory.clients[&CLIENT].clone() };
+    directory.clients.insert(sibling, client);
     let index = NameIndex::new(directory);
     assert_eq!(resolve_in(&index, CLIENT, "tasks.db."), Some(vec![21]));
     assert_eq!(resolve_in(&index, CLIENT, "db-2."), Some(Vec::new()));
@@ -106,7 +105,7 @@ fn hidden_task_resolves_only_within_its_service() {
 }
 
 #[test]
-fn only_task_resolves_service_names_to_itself() {
+fn sole_task_resolves_service_names_to_itself() {
     for name in ["web.", "front.", "web-1.", "web.cluster.internal."] {
         // The task is not yet reported as running; in the second case its slot still has the old task.
         assert_eq!(resolve_as_task("web", "1", name, &[]), [14], "{name}");
@@ -236,19 +235,19 @@ fn srv_targets_resolve_to_addresses() {
 
 #[test]
 fn reverse_lookup_returns_visible_names() {
-    let name = |text: &str| {
+    let reverse_lookup = |text: &str| {
         let response =
             query_sample(CLIENT, &build_query(text, RecordType::PTR), DnsTransport::Udp)?;
         let found = response.answers.first().map(|record| record.data.to_string());
         Some(found.unwrap_or_else(|| response.metadata.response_code.to_string()))
     };
-    let task_name = name("11.0.1.10.in-addr.arpa.").unwrap();
+    let task_name = reverse_lookup("11.0.1.10.in-addr.arpa.").unwrap();
     assert_eq!(task_name, "web-1.web.cluster.internal.");
-    assert_eq!(name("200.0.1.10.in-addr.arpa.").unwrap(), "web.cluster.internal.");
+    assert_eq!(reverse_lookup("200.0.1.10.in-addr.arpa.").unwrap(), "web.cluster.internal.");
     // The cases are: an address in another network, an unassigned cluster address, and an external address.
-    assert!(name("200.0.2.10.in-addr.arpa.").unwrap().contains("Non-Existent"));
-    assert!(name("99.0.1.10.in-addr.arpa.").unwrap().contains("Non-Existent"));
-    assert_eq!(name("1.2.0.192.in-addr.arpa."), None);
+    assert!(reverse_lookup("200.0.2.10.in-addr.arpa.").unwrap().contains("Non-Existent"));
+    assert!(reverse_lookup("99.0.1.10.in-addr.arpa.").unwrap().contains("Non-Existent"));
+    assert_eq!(reverse_lookup("1.2.0.192.in-addr.arpa."), None);
 }
 
 #[test]
@@ -315,7 +314,7 @@ fn application_does_not_shadow_domains_for_unrelated_clients() {
     let mut directory = index().directory;
     // This service shares no network with any client.
     directory.services[3].application = Some("AI".to_owned());
-    directory.askers.get_mut(&SHOP_CLIENT).unwrap().application = Some("ai".to_owned());
+    directory.clients.get_mut(&SHOP_CLIENT).unwrap().application = Some("ai".to_owned());
     let public_query = build_query("x.ai.", RecordType::A);
     let mut index = NameIndex::new(directory.clone());
     assert_eq!(query_index(&index, CLIENT, &public_query, DnsTransport::Udp), None);
@@ -348,7 +347,7 @@ fn names_of_a_removed_application_are_not_forwarded() {
 #[test]
 fn services_resolve_under_search_domains() {
     let mut directory = index().directory;
-    let client = directory.askers.get_mut(&CLIENT).unwrap();
+    let client = directory.clients.get_mut(&CLIENT).unwrap();
     client.search = [".", "Lan", "corp.example.", "shop"].map(str::to_owned).to_vec();
     let index = NameIndex::new(directory);
     for (name, expected) in [
@@ -365,7 +364,8 @@ fn services_resolve_under_search_domains() {
     for name in ["nobody.", "nobody.cluster.internal.lan.", "lan."] {
         assert_eq!(resolve_in(&index, CLIENT, name), None, "{name}");
     }
-    // These names may be the user's own hosts, so they are forwarded. The last client has no such search domain.
+    // These names may be the user's own hosts, so they are forwarded. The client in the last case has no such search
+    // domain.
     for (from, name) in [
         (CLIENT, "printer.lan."),
         (CLIENT, "www.shop.lan."),
@@ -380,7 +380,7 @@ fn services_resolve_under_search_domains() {
 #[test]
 fn queries_of_an_isolated_task_are_refused_instead_of_forwarded() {
     let mut directory = index().directory;
-    let client = directory.askers.get_mut(&CLIENT).unwrap();
+    let client = directory.clients.get_mut(&CLIENT).unwrap();
     client.is_isolated = true;
     client.resolvers = vec![Ipv4Addr::new(192, 0, 2, 53).into()];
     let index = NameIndex::new(directory);

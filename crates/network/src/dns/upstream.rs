@@ -39,8 +39,8 @@ impl ResolvConfCache {
         ResolvConfCache { file, cached: Mutex::default() }
     }
 
-    /// Returns the current upstream servers. The text is parsed on every call, because interfaces named in it may
-    /// appear and disappear.
+    /// Returns the current upstream servers. The cached file is parsed on every call, because the network interfaces
+    /// that it names may appear and disappear.
     pub fn resolvers(&self) -> ResolvConf {
         let modified = std::fs::metadata(&self.file).and_then(|file| file.modified()).ok();
         let mut cached = lock(&self.cached);
@@ -69,17 +69,17 @@ pub async fn forward_query(
     first_usable_response(requests).await
 }
 
-/// Returns the first usable response, or else the first server failure. Earlier queries stay pending while later ones
-/// start.
+/// Starts `requests` one after another, without cancelling the earlier ones. Returns the first usable response, or else
+/// the first response that reports a server failure.
 async fn first_usable_response(
-    mut servers: impl ExactSizeIterator<Item = impl Future<Output = io::Result<Vec<u8>>>>,
+    mut requests: impl ExactSizeIterator<Item = impl Future<Output = io::Result<Vec<u8>>>>,
 ) -> Option<Vec<u8>> {
     let deadline = Instant::now() + FORWARD_TIMEOUT;
     let mut pending = FuturesUnordered::new();
     let mut failure = None;
     loop {
-        pending.extend(servers.next());
-        let is_last = servers.len() == 0;
+        pending.extend(requests.next());
+        let is_last = requests.len() == 0;
         let step_deadline = if is_last { deadline } else { Instant::now() + NEXT_SERVER_DELAY };
         match timeout_at(step_deadline, pending.next()).await {
             // Like libc, try the next server: it may succeed where this server failed.
@@ -99,7 +99,7 @@ fn is_server_failure(response: &[u8]) -> bool {
     matches!(response[3] & 0xf, 2 | 4 | 5)
 }
 
-/// Sends the query over UDP, with an unpredictable ID and source port.
+/// Sends the query over UDP, with an unpredictable ID and source port. The response gets the query's original ID.
 async fn query_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let local_addr: SocketAddr = match server {
         SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
@@ -159,13 +159,13 @@ pub async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result
 pub fn is_response_to(response: &[u8], query: &[u8]) -> bool {
     let is_response =
         response.len() >= HEADER_LEN && response[2] & 0x80 != 0 && response[..2] == query[..2];
-    let name = |message: &[u8]| {
+    let question_name = |message: &[u8]| {
         let name = message.get(HEADER_LEN..)?;
         let end = name.iter().position(|byte| *byte == 0)?;
         Some(name[..end].to_ascii_lowercase())
     };
     // An error response may omit the question section.
-    is_response && (response[4..6] == [0, 0] || name(response) == name(query))
+    is_response && (response[4..6] == [0, 0] || question_name(response) == question_name(query))
 }
 
 #[cfg(test)]
@@ -173,14 +173,14 @@ mod tests {
     use super::*;
 
     /// Spawns a server that responds to every query with this response code.
-    async fn spawn_server(code: u8) -> SocketAddr {
+    async fn spawn_server(rcode: u8) -> SocketAddr {
         let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = socket.local_addr().unwrap();
         tokio::spawn(async move {
             let mut query = [0; 512];
             while let Ok((length, from)) = socket.recv_from(&mut query).await {
                 query[2] |= 0x80;
-                query[3] = code;
+                query[3] = rcode;
                 socket.send_to(&query[..length], from).await.unwrap();
             }
         });
@@ -194,13 +194,13 @@ mod tests {
         let query = [&[7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0][..], b"\x02db\0\0\x01\0\x01"].concat();
         let [failing, nxdomain, working] =
             [spawn_server(SERVFAIL).await, spawn_server(NXDOMAIN).await, spawn_server(0).await];
-        for (servers, code) in [
+        for (servers, rcode) in [
             (vec![failing, working], 0),
             (vec![nxdomain, working], NXDOMAIN),
             (vec![failing, failing], SERVFAIL),
         ] {
             let response = forward_query(&servers, &query, DnsTransport::Udp).await.unwrap();
-            assert_eq!(response[3], code);
+            assert_eq!(response[3], rcode);
         }
     }
 
@@ -208,11 +208,11 @@ mod tests {
     /// resulting code.
     async fn simulate(servers: &[(u64, u8)]) -> (u128, Option<u8>) {
         let start = Instant::now();
-        let servers = servers.iter().map(async |(delay, code)| {
+        let requests = servers.iter().map(async |(delay, code)| {
             tokio::time::sleep(Duration::from_millis(*delay)).await;
             Ok(vec![0, 0, 0x80, *code])
         });
-        let response = first_usable_response(servers).await;
+        let response = first_usable_response(requests).await;
         (start.elapsed().as_millis(), response.map(|response| response[3]))
     }
 

@@ -25,21 +25,23 @@ const SOCK_DESTROY: u16 = 21;
 const IPPROTO_TCP: u8 = 6;
 /// `AF_INET` and `AF_INET6`. IPv6 sockets can also carry IPv4 connections.
 const FAMILIES: [u8; 2] = [2, 10];
-/// Position of `inet_diag_sockid` in a response. Requests identify a socket with the same structure.
+/// Byte range of `inet_diag_sockid` in a response. Requests identify a socket with the same structure.
 const SOCKET_ID: std::ops::Range<usize> = 4..52;
 const SOURCE_PORT_OFFSET: usize = 4;
 const DESTINATION_PORT_OFFSET: usize = 6;
 const SOURCE_OFFSET: usize = 8;
 const DESTINATION_OFFSET: usize = 24;
-/// Bit mask of all TCP states except `LISTEN` (10) and the states without an owning process (6 and 7).
+/// Bit mask of all TCP states except `LISTEN` (10) and the states without an owning process, `TIME_WAIT` (6) and
+/// `CLOSE` (7).
 const OPEN_STATES: u32 = 0xfff & !(1 << 10 | 1 << 6 | 1 << 7);
 /// Receive timeout. The kernel normally responds immediately.
 const RECV_TIMEOUT_SECS: i64 = 5;
 
 static WARN_UNSUPPORTED: Once = Once::new();
 
-/// Aborts the TCP connections in the calling thread's namespace that `should_abort` selects. The owning processes get
-/// an error, even if they are only waiting. Missing kernel support is logged once.
+/// Aborts the TCP connections in the calling thread's namespace that `should_abort` selects. In each tuple, `from` is
+/// the local address. The owning processes get an error, even if they are blocked in a read. Missing kernel support is
+/// logged once.
 pub fn abort(family: IpFamily, should_abort: impl Fn(&FlowTuple) -> bool) -> io::Result<()> {
     let to_ipv4 =
         |addr: SocketAddr| Some(SocketAddrV4::new(family.extract_ipv4(addr.ip())?, addr.port()));
@@ -152,17 +154,19 @@ mod tests {
 
     use super::*;
 
-    fn assert_aborts_only_selected_connection(server: &str) {
-        let server = TcpListener::bind(server).expect("bind");
+    fn assert_aborts_only_selected_connection(listen_addr: &str) {
+        let server = TcpListener::bind(listen_addr).expect("bind");
         let port = server.local_addr().expect("bound").port();
         let client = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connect");
         let other = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).expect("connect");
         let [(mut aborted, _), (mut unaffected, _)] =
             [(); 2].map(|()| server.accept().expect("accept"));
-        let SocketAddr::V4(to) = client.local_addr().expect("connected") else { panic!("IPv4") };
+        let SocketAddr::V4(client_addr) = client.local_addr().expect("connected") else {
+            panic!("IPv4")
+        };
         for _ in 0..2 {
             // The second call finds no such connection and must leave the listener intact.
-            abort(IpFamily::Ipv4, |stream| stream.to == to).expect("abort");
+            abort(IpFamily::Ipv4, |flow| flow.to == client_addr).expect("abort");
         }
         aborted.read(&mut [0]).expect_err("the aborted connection returns an error");
         drop(other);
@@ -182,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn abort_spares_listener_and_other_connections() {
+    fn abort_leaves_listener_and_other_connections_open() {
         assert_aborts_only_selected_connection("127.0.0.1:0");
         // Most servers listen on a dual-stack socket.
         assert_aborts_only_selected_connection("[::]:0");

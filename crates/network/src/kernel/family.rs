@@ -8,7 +8,8 @@ use rtnetlink::packet_route::AddressFamily;
 use super::netlink::Ipv4Cidr;
 use crate::Ipv6Prefix;
 
-/// The IP family of a kernel request. Callers always pass IPv4 addresses; for IPv6, they are embedded in the prefix.
+/// The IP family of a kernel request. Callers always pass IPv4 addresses; for IPv6, these are embedded in the cluster's
+/// IPv6 prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpFamily {
     Ipv4,
@@ -42,6 +43,7 @@ impl IpFamily {
         }
     }
 
+    /// The inverse of [`Self::to_kernel_cidr`]. The kernel reports a default route without an address.
     pub fn extract_ipv4_cidr(self, address: Option<IpAddr>, length: u8) -> Option<Ipv4Cidr> {
         match (self, address) {
             (_, None) => (length == 0).then_some((Ipv4Addr::UNSPECIFIED, 0)),
@@ -90,7 +92,7 @@ impl IpFamily {
         self.extract_ipv4(ip)
     }
 
-    pub fn version(self) -> IpVersion {
+    pub fn ip_version(self) -> IpVersion {
         match self {
             IpFamily::Ipv4 => IpVersion::V4,
             IpFamily::Ipv6(_) => IpVersion::V6,

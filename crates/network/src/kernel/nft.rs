@@ -83,30 +83,31 @@ pub async fn run(
         if let Some(mut stdin) = child.stdin.take() {
             stdin.write_all(input.as_bytes()).await?;
         }
-        let mut captured = Vec::new();
+        let mut stdout_bytes = Vec::new();
         if let Some(stdout) = child.stdout.take() {
-            stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut captured).await?;
+            stdout.take(MAX_OUTPUT_BYTES).read_to_end(&mut stdout_bytes).await?;
         }
-        if captured.len() as u64 == MAX_OUTPUT_BYTES {
+        if stdout_bytes.len() as u64 == MAX_OUTPUT_BYTES {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
-        Ok((captured, child.wait_with_output().await?))
+        Ok((stdout_bytes, child.wait_with_output().await?))
     };
-    let (captured, output) = tokio::time::timeout(RUN_TIMEOUT, communicate)
+    let (stdout_bytes, output) = tokio::time::timeout(RUN_TIMEOUT, communicate)
         .await
         .map_err(|_| exec_error(io::ErrorKind::TimedOut.into()))?
         .map_err(exec_error)?;
     if output.status.success() {
-        return Ok(String::from_utf8_lossy(&captured).into_owned());
+        return Ok(String::from_utf8_lossy(&stdout_bytes).into_owned());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
     let first_line = stderr.lines().next().unwrap_or("no reason given");
     Err(NftError::Rejected { program, reason: first_line.to_owned() })
 }
 
-/// The first call after a boot loads kernel modules, which can take over 10 s on a busy machine.
+/// Timeout for one run of a tool. The first run after a boot loads kernel modules, which can take over 10 s on a busy
+/// host.
 const RUN_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum size of a tool's output. Larger rulesets of other programs are not analysed.
+/// Maximum size of a tool's output. If another program's ruleset is larger, listing it fails and it is not analysed.
 const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 
 #[cfg(test)]
@@ -115,8 +116,8 @@ mod tests {
 
     #[test]
     fn blocking_load_survives_caller_runtime_shutdown() {
-        let stopped = tokio::runtime::Runtime::new().unwrap().handle().clone();
-        let _entered = stopped.enter();
+        let stopped_runtime = tokio::runtime::Runtime::new().unwrap().handle().clone();
+        let _entered = stopped_runtime.enter();
         assert!(matches!(load_blocking("no rules"), Err(NftError::Rejected { .. })));
     }
 }

@@ -1,8 +1,8 @@
 //! WireGuard: encrypted tunnels between hosts that know each other's public keys.
 //!
 //! One device has a *peer* for each other host. Packets to a peer's allowed IPs are encrypted for that peer, and
-//! packets from the peer must have one of them as their source. The kernel implements this, with `wireguard-go` as the
-//! userspace fallback. Both receive the same configuration, through different protocols.
+//! packets from the peer must have one of these IPs as their source. The kernel implements WireGuard, with
+//! `wireguard-go` as the userspace fallback. Both receive the same configuration, through different protocols.
 
 mod genetlink;
 mod keys;
@@ -45,8 +45,8 @@ pub struct WireguardDevice {
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WireguardPeer {
-    /// The peer's initial endpoint. A peer behind NAT may send from another address and port, and replies go there for
-    /// as long as it does.
+    /// The peer's initial endpoint. If a peer behind NAT sends from another address and port, WireGuard learns that
+    /// endpoint and replies to it instead.
     pub endpoint: Option<SocketAddr>,
     /// Desired state only: the peer's advertised address has changed, so a learned endpoint is obsolete too.
     pub has_new_address: bool,
@@ -75,13 +75,13 @@ struct PeerUpdate<'a> {
 
 impl WireguardPeer {
     fn diff<'a>(&self, desired: &'a WireguardPeer) -> PeerUpdate<'a> {
-        let ip = self.endpoint.map(|endpoint| endpoint.ip());
+        let current_ip = self.endpoint.map(|endpoint| endpoint.ip());
         let keeps_endpoint = self.has_session && !desired.has_new_address;
         PeerUpdate {
             endpoint: desired
                 .endpoint
-                .filter(|desired| Some(desired.ip()) != ip && !keeps_endpoint),
-            keep_alive: Some(desired.keep_alive).filter(|desired| *desired != self.keep_alive),
+                .filter(|endpoint| Some(endpoint.ip()) != current_ip && !keeps_endpoint),
+            keep_alive: Some(desired.keep_alive).filter(|enabled| *enabled != self.keep_alive),
             allowed_ips: &desired.allowed_ips,
         }
     }
@@ -113,13 +113,13 @@ impl WireguardDevice {
 
 /// Returns whether the session from a handshake at the given Unix time is still valid. After a clock change, the
 /// handshake may appear to be older, or in the future.
-fn is_session_active(handshake: u64) -> bool {
+fn is_session_active(handshake_secs: u64) -> bool {
     let now = since_epoch().as_secs();
-    now.abs_diff(handshake) < SESSION_LIFETIME_SECONDS
+    now.abs_diff(handshake_secs) < SESSION_LIFETIME_SECONDS
 }
 
-/// Waits until the userspace process of a new device responds. Until then, the process may still look for the device in
-/// the namespace where it was created.
+/// Waits until the `wireguard-go` process of a new device responds. Until then, the process may still look for the
+/// device in the namespace where the device was created.
 pub fn wait_for_userspace(device: &str) -> io::Result<()> {
     uapi::read(device).map(drop)
 }
@@ -207,21 +207,21 @@ mod tests {
     fn diff_contains_only_changes() {
         let desired = sample::device();
         assert_eq!(desired.diff(&desired), DeviceUpdate::default());
-        let update = sample::outdated_device();
-        let update = update.diff(&desired);
+        let outdated = sample::outdated_device();
+        let update = outdated.diff(&desired);
         assert!(
             update.key_and_port.is_some()
                 && update.removed_peers == [sample::key(1)]
                 && update.peers.len() == 2
         );
-        let mut moved = desired.clone();
-        moved
+        let mut with_new_ip = desired.clone();
+        with_new_ip
             .peers
             .get_mut(&sample::key(3))
             .unwrap()
             .allowed_ips
             .insert(([10, 9, 0, 0].into(), 28));
-        let update = desired.diff(&moved);
+        let update = desired.diff(&with_new_ip);
         assert!(update.key_and_port.is_none() && update.removed_peers.is_empty());
         assert_eq!(update.peers[0].0, sample::key(3));
     }

@@ -20,17 +20,17 @@ pub(super) struct ClientInfo {
 }
 
 impl ClientInfo {
-    /// An unspecified client: the container sees its node's address.
+    /// A placeholder for a client whose address is not passed on: the container sees the node's address as the source.
     pub const NODE: Self = ClientInfo {
         address: SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0)),
         address_mode: ClientAddressMode::Node,
     };
 
     /// Normalises the address, because dual-stack sockets report IPv4 clients as IPv4-mapped IPv6 addresses.
-    pub fn new(address: SocketAddr, source: ClientAddressMode) -> Self {
+    pub fn new(address: SocketAddr, address_mode: ClientAddressMode) -> Self {
         ClientInfo {
             address: SocketAddr::new(address.ip().to_canonical(), address.port()),
-            address_mode: source,
+            address_mode,
         }
     }
 
@@ -92,14 +92,14 @@ impl ClientInfo {
 mod tests {
     use super::*;
 
-    fn client_info(address: &str, source: ClientAddressMode) -> ClientInfo {
-        ClientInfo::new(address.parse().unwrap(), source)
+    fn client_info(address: &str, address_mode: ClientAddressMode) -> ClientInfo {
+        ClientInfo::new(address.parse().unwrap(), address_mode)
     }
 
     #[test]
     fn only_routable_ipv4_client_addresses_are_preserved() {
-        let source_of = |address, source| {
-            client_info(address, source).source_address().map(|addr| addr.to_string())
+        let source_of = |address, address_mode| {
+            client_info(address, address_mode).source_address().map(|addr| addr.to_string())
         };
         let expected = Some("192.0.2.7:999".to_owned());
         assert_eq!(source_of("192.0.2.7:999", ClientAddressMode::Visitor), expected);
@@ -112,14 +112,14 @@ mod tests {
     #[test]
     fn headers_follow_the_proxy_protocol() {
         let to = "10.1.0.2:80".parse().unwrap();
-        let text = |address| {
+        let v1_header = |address| {
             String::from_utf8(
                 client_info(address, ClientAddressMode::ProxyV1).proxy_header(to).unwrap(),
             )
         };
-        assert_eq!(text("192.0.2.7:999").unwrap(), "PROXY TCP4 192.0.2.7 10.1.0.2 999 80\r\n");
+        assert_eq!(v1_header("192.0.2.7:999").unwrap(), "PROXY TCP4 192.0.2.7 10.1.0.2 999 80\r\n");
         assert_eq!(
-            text("[2001:db8::7]:999").unwrap(),
+            v1_header("[2001:db8::7]:999").unwrap(),
             "PROXY TCP6 2001:db8::7 ::ffff:10.1.0.2 999 80\r\n"
         );
         let bytes =

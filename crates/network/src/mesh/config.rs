@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::ports::ProtocolPort;
 use crate::ContainerDialer;
 
-/// Returns the number of threads for the mesh's runtime: half of the host's CPUs, leaving the rest for tasks. Surplus
-/// threads have a cost, because many requests would wake them needlessly.
+/// Returns the number of threads for the mesh's runtime: half of the host's CPUs, leaving the rest for containers. More
+/// threads would cost CPU time, because requests would often wake idle threads needlessly.
 pub fn runtime_threads() -> usize {
     (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, MAX_THREADS)
 }
@@ -34,7 +34,7 @@ pub struct MeshConfig {
     pub volume_data_socket: Option<PathBuf>,
     /// Whether each connection to `volume_data_socket` starts with a line that holds the sending node's id.
     pub sends_peer_id: bool,
-    /// The socket on which ingress requests connections to tasks, while this node serves routes.
+    /// The socket on which ingress, the HTTP proxy, requests connections to tasks while this node serves HTTP routes.
     pub ingress: Option<IngressSocket>,
     pub limits: MeshLimits,
     /// The registry for the mesh's metrics.
@@ -64,13 +64,13 @@ pub struct MeshLimits {
     pub connect_timeout: Duration,
     /// Timeout for the TLS handshake of an incoming connection from another worker.
     pub handshake_timeout: Duration,
-    /// Timeout for another worker's reply, which includes catching up with our snapshot and connecting to its
-    /// container.
+    /// Timeout for another worker's reply to a connection request. Before it replies, that worker may have to wait for
+    /// the same endpoints snapshot as ours, and must connect to its container.
     pub reply_timeout: Duration,
     /// Total time for all connection attempts for one client.
-    pub dial_deadline: Duration,
-    /// Time after which the accepting side closes a connection that has sent no request. The connecting side discards
-    /// it earlier.
+    pub total_dial_timeout: Duration,
+    /// Time after which a worker closes an incoming connection from another worker that has carried no request. The
+    /// connecting worker discards such a connection earlier.
     pub idle_timeout: Duration,
     /// Number of idle pooled connections to each other worker.
     pub idle_per_node: usize,
@@ -81,7 +81,7 @@ pub struct MeshLimits {
     pub ping_interval: Duration,
     /// Time without a reply after which all connections to a worker are aborted.
     pub peer_timeout: Duration,
-    /// Maximum time to wait for a newer snapshot when another worker is ahead of this worker.
+    /// Maximum time to wait for the endpoints snapshot that another worker has already applied.
     pub catch_up_timeout: Duration,
 }
 
@@ -112,7 +112,7 @@ impl Default for MeshLimits {
             connect_timeout: Duration::from_millis(1250),
             handshake_timeout: Duration::from_secs(3),
             reply_timeout: Duration::from_secs(2),
-            dial_deadline: Duration::from_secs(10),
+            total_dial_timeout: Duration::from_secs(10),
             idle_timeout: Duration::from_secs(300),
             idle_per_node: 3,
             backoff: Duration::from_millis(500),

@@ -41,11 +41,12 @@ pub(super) struct MeshCore {
     sockets: Mutex<Vec<Weak<ServerSocket>>>,
     /// Whether current and future sockets share their ports with another process (`SO_REUSEPORT`).
     shares_ports: AtomicBool,
-    /// Listening sockets that the other process handed over and that no port has claimed yet.
+    /// Listening sockets that the previous mesh process handed over and that no port has claimed yet.
     inherited_listeners: Mutex<Vec<net::TcpListener>>,
     /// The version of the applied snapshot. Requests that need a newer version wait on this channel.
     pub version: watch::Sender<u64>,
     table: Mutex<BackendTable>,
+    /// Notified whenever a connection or a connection attempt ends.
     released: Notify,
 }
 
@@ -86,8 +87,9 @@ impl MeshCore {
             // Close the unclaimed sockets, or clients would wait forever in their accept queues.
             lock(&self.inherited_listeners).clear();
         }
-        let open: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
-        open.iter()
+        let sockets: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
+        sockets
+            .iter()
             .try_for_each(|socket| SockRef::from(&socket.as_fd()).set_reuse_port(shares_ports))
     }
 
@@ -106,9 +108,9 @@ impl MeshCore {
         after: Option<SocketAddr>,
         max: usize,
     ) -> io::Result<Vec<net::TcpListener>> {
-        let open: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
+        let sockets: Vec<_> = lock(&self.sockets).iter().filter_map(Weak::upgrade).collect();
         let mut by_address = BTreeMap::new();
-        for entry in &open {
+        for entry in &sockets {
             let fd = entry.as_fd();
             let socket = SockRef::from(&fd);
             if socket.is_listener()? {
@@ -127,7 +129,7 @@ impl MeshCore {
         sockets.push(Arc::downgrade(&socket));
     }
 
-    /// Waits briefly until this worker has applied the snapshot version from which another worker chose a task.
+    /// Waits briefly until this worker has applied snapshot `version`, which another worker used to choose a task.
     pub async fn wait_for_snapshot(&self, version: u64) {
         let mut current = self.version.subscribe();
         let reached = current.wait_for(|current| *current >= version);
@@ -156,23 +158,24 @@ impl MeshCore {
         self: &Arc<Self>,
         origin: ConnectionOrigin,
         task_id: &str,
-        remote: Option<&str>,
+        remote_node: Option<&str>,
     ) -> Option<DialAttempt> {
-        let tokens = self.table().begin_dial(origin, task_id, remote)?;
+        let tokens = self.table().begin_dial(origin, task_id, remote_node)?;
         Some(DialAttempt {
             tokens,
             origin,
             guard: CountGuard {
                 core: self.clone(),
                 task_id: task_id.to_owned(),
-                remote_node: remote.map(str::to_owned),
+                remote_node: remote_node.map(str::to_owned),
                 stage: ConnectionStage::Dialing,
                 has_requests: AtomicBool::new(false),
             },
         })
     }
 
-    /// Counts a connection from a host port to a local task. Returns the task's address and the connection's guard.
+    /// Counts a connection to a local task through a host port, which bypasses load balancing. Returns the task's
+    /// address and the connection's guard.
     pub fn begin_host_connection(
         self: &Arc<Self>,
         task_id: &str,
@@ -223,8 +226,8 @@ impl OpenConnection {
         self.guard.core.table().record_unanswered(&self.guard.task_id);
     }
 
-    /// Records that the client has closed its sending side. If the client is ingress, no request is in flight any more,
-    /// however long the container keeps its own side open.
+    /// Records that the client has closed its sending side. If the client is ingress, the HTTP proxy, no request is in
+    /// flight any more, however long the container keeps its own side open.
     pub fn end_requests(&self) {
         self.guard.end_requests();
     }
@@ -261,15 +264,15 @@ impl DialAttempt {
     /// Turns the attempt into an established connection. Returns `None` if the task was removed while dialing.
     pub fn into_connection(mut self) -> Option<OpenConnection> {
         let guard = &mut self.guard;
-        let promoted = guard.core.table().mark_established(self.origin, &guard.task_id);
-        if promoted {
+        let is_established = guard.core.table().mark_established(self.origin, &guard.task_id);
+        if is_established {
             guard.stage = ConnectionStage::Open;
             guard.has_requests =
                 AtomicBool::new(matches!(self.origin, ConnectionOrigin::Ingress(_)));
         }
         guard.core.released.notify_waiters();
-        let ConnectionTokens { stop_dialing: withdrawn, abort } = self.tokens;
-        promoted.then_some(OpenConnection { abort, endpoint_removed: withdrawn, guard: self.guard })
+        let ConnectionTokens { stop_dialing: endpoint_removed, abort } = self.tokens;
+        is_established.then_some(OpenConnection { abort, endpoint_removed, guard: self.guard })
     }
 }
 
@@ -277,10 +280,10 @@ impl Drop for CountGuard {
     fn drop(&mut self) {
         self.end_requests();
         let mut table = self.core.table();
-        let remote = self.remote_node.as_deref();
+        let remote_node = self.remote_node.as_deref();
         match self.stage {
-            ConnectionStage::Open => table.end_connection(&self.task_id, remote),
-            ConnectionStage::Dialing => table.end_dial(&self.task_id, remote),
+            ConnectionStage::Open => table.end_connection(&self.task_id, remote_node),
+            ConnectionStage::Dialing => table.end_dial(&self.task_id, remote_node),
             ConnectionStage::HostPort => table.end_host_connection(&self.task_id),
         }
         drop(table);

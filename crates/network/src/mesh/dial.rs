@@ -1,4 +1,5 @@
-//! Selects a backend for a client and connects to it.
+//! Selects a backend for a client and connects to it. Also opens connections for *ingress*, the HTTP proxy, which
+//! selects the task itself.
 //!
 //! No client data is sent before a backend has accepted the connection, so retrying with another backend is always
 //! safe.
@@ -72,10 +73,10 @@ impl DialError {
     }
 }
 
-/// The result of trying all backends once.
+/// The result of trying each backend once.
 enum DialOutcome {
     Connected(UpstreamConnection, OpenConnection),
-    /// There are no backends, or all of them refused the client.
+    /// There are no backends, all of them refused the client, or the deadline has passed.
     Refused,
     /// At least one backend was temporarily unreachable.
     TransientFailure,
@@ -89,7 +90,7 @@ pub(super) async fn connect_any(
     client: SocketAddr,
 ) -> Option<(UpstreamConnection, OpenConnection)> {
     let limits = &core.config.limits;
-    let deadline = TokioInstant::now() + limits.dial_deadline;
+    let deadline = TokioInstant::now() + limits.total_dial_timeout;
     let mut delay = limits.backoff / 8;
     loop {
         match try_backends(core, port, client, deadline).await {
@@ -106,8 +107,8 @@ pub(super) async fn connect_any(
             }
             sleep_until(retry_at).await;
             delay = (delay * 2).min(limits.backoff);
-            // Keep waiting while all workers of this port are marked as unresponsive. The pool's maintenance task
-            // detects when a worker recovers, so clients need not probe it.
+            // Keep waiting while the workers of all backends of this port are marked as unresponsive. The connection
+            // pool's maintenance task detects when a worker recovers, so clients need not probe it.
             if core.table().should_retry(port, Instant::now()) {
                 break;
             }
@@ -123,30 +124,30 @@ async fn try_backends(
     client: SocketAddr,
     deadline: TokioInstant,
 ) -> DialOutcome {
-    let (start, source) = {
+    let (start_index, address_mode) = {
         let mut table = core.table();
         (table.advance_cursor(port, Instant::now()), table.client_address_mode(port))
     };
-    let client_info = ClientInfo::new(client, source);
+    let client_info = ClientInfo::new(client, address_mode);
     let mut tried = HashSet::new();
     let mut outcome = DialOutcome::Refused;
     loop {
-        let next = core.table().next_backend(port, start, &tried, Instant::now());
+        let next = core.table().next_backend(port, start_index, &tried, Instant::now());
         let Some(backend) = next else { return outcome };
         if !tried.is_empty() {
             core.counters.retries.add(1);
         }
         tried.insert(backend.task_id.clone());
-        let remote = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
+        let remote_node = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
         let Some(attempt) =
-            core.begin_dial(ConnectionOrigin::Published(port), &backend.task_id, remote)
+            core.begin_dial(ConnectionOrigin::Published(port), &backend.task_id, remote_node)
         else {
             // The task was just removed, or this worker is starting and does not know its containers yet.
             outcome = DialOutcome::TransientFailure;
             continue;
         };
         let dial = async {
-            match (port.protocol, remote) {
+            match (port.protocol, remote_node) {
                 (PortProtocol::Tcp, Some(_)) => connect_remote(core, &backend, Some(&client_info))
                     .await
                     .map(TcpUpstream::Worker)
@@ -191,22 +192,22 @@ pub(super) async fn connect_for_ingress(
 ) -> Result<(TcpUpstream, OpenConnection), ReplyStatus> {
     let backend =
         core.table().routed_backend(task_id, port).cloned().ok_or(ReplyStatus::Unavailable)?;
-    let remote = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
-    if remote.is_some_and(|node| core.table().is_unresponsive(node, Instant::now())) {
+    let remote_node = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
+    if remote_node.is_some_and(|node| core.table().is_unresponsive(node, Instant::now())) {
         return Err(ReplyStatus::Unavailable);
     }
     let attempt = core
-        .begin_dial(ConnectionOrigin::Ingress(port), task_id, remote)
+        .begin_dial(ConnectionOrigin::Ingress(port), task_id, remote_node)
         .ok_or(ReplyStatus::Unavailable)?;
     let dial = async {
-        if remote.is_none() {
+        if remote_node.is_none() {
             let to = core.table().local_addr(task_id, port).ok_or(DialError::NoContainerAddress)?;
             let connected = connect_container(core, to, &ClientInfo::NODE).await;
             return connected.map(TcpUpstream::Container).map_err(DialError::Container);
         }
         let result = match connect_remote(core, &backend, None).await {
-            // A process that is being replaced closes newly accepted connections, but its successor is already
-            // listening.
+            // During a handover, the remote node's old mesh process closes newly accepted connections, but its
+            // successor is already listening. Retry once.
             Err(DialError::WorkerUnresponsive(error))
                 if error.kind() != io::ErrorKind::TimedOut =>
             {
@@ -313,22 +314,27 @@ async fn connect_remote(
         }
     }
     core.counters.pool_misses.add(1);
-    let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-    request_connection(core, backend, pooled.map_err(DialError::WorkerUnresponsive)?, client_info)
-        .await
+    let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
+    request_connection(
+        core,
+        backend,
+        connected.map_err(DialError::WorkerUnresponsive)?,
+        client_info,
+    )
+    .await
 }
 
 async fn request_connection(
     core: &MeshCore,
     backend: &Backend,
-    pooled: WorkerConnection,
+    worker_connection: WorkerConnection,
     client_info: Option<&ClientInfo>,
 ) -> Result<BoxStream, DialError> {
-    let WorkerConnection { mut stream, max_format } = pooled;
-    // An older worker accepts ingress connections only if the port is also published.
-    let is_routed = client_info.is_none() && max_format >= FORMAT_INGRESS;
+    let WorkerConnection { mut stream, max_format } = worker_connection;
+    // A worker without `FORMAT_INGRESS` gets a plain request, which it accepts only if the port is also published.
+    let is_from_ingress = client_info.is_none() && max_format >= FORMAT_INGRESS;
     let client_info = client_info.copied().filter(|_| max_format >= FORMAT_WITH_CLIENT);
-    let bytes = encode_preamble(core, backend, client_info, is_routed)?;
+    let bytes = encode_preamble(core, backend, client_info, is_from_ingress)?;
     let response = pool::send_request(core, &mut stream, &bytes).await;
     match ReplyStatus::decode(response.map_err(DialError::WorkerUnresponsive)?) {
         Some(ReplyStatus::Connected) => Ok(stream),
@@ -341,14 +347,14 @@ fn encode_preamble(
     core: &MeshCore,
     backend: &Backend,
     client_info: Option<ClientInfo>,
-    is_routed: bool,
+    is_from_ingress: bool,
 ) -> Result<[u8; PREAMBLE_LEN], DialError> {
     let preamble = Preamble {
         task_id: backend.task_id.clone(),
         target_port: backend.target_port,
         snapshot_version: *core.version.borrow(),
         client_info,
-        is_from_ingress: is_routed,
+        is_from_ingress,
     };
     preamble.encode().ok_or(DialError::NoContainerAddress)
 }
@@ -363,9 +369,9 @@ async fn open_tunnel_flow(
     let tunnel = match existing.filter(|tunnel| tunnel.is_open()) {
         Some(tunnel) => tunnel,
         None => {
-            let pooled = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
+            let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
             let WorkerConnection { mut stream, max_format } =
-                pooled.map_err(DialError::WorkerUnresponsive)?;
+                connected.map_err(DialError::WorkerUnresponsive)?;
             if max_format < FORMAT_UDP_TUNNEL {
                 return Err(DialError::UdpUnsupported);
             }

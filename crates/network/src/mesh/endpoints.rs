@@ -15,8 +15,8 @@ use super::ports::{ClientAddressMode, PortProtocol, ProtocolPort};
 pub struct Endpoints {
     pub version: u64,
     pub ports: Vec<PublishedPort>,
-    /// Published ports that are not plain TCP, a kind that earlier releases do not know. They are separate from
-    /// `ports`, because an earlier release may read the persisted snapshot and would open them as plain TCP.
+    /// Published ports that are not plain TCP. Earlier releases support only plain TCP and may read the persisted
+    /// snapshot, so they would open these ports incorrectly if they were in `ports`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub newer_ports: Vec<PublishedPort>,
     /// Task ports that routes point to. No port is opened on the host for them.
@@ -38,9 +38,11 @@ pub struct RoutedPort {
 /// A port that every worker listens on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PublishedPort {
+    /// The port number on the hosts.
     pub published: u16,
     #[serde(default, skip_serializing_if = "is_default")]
     pub protocol: PortProtocol,
+    /// Determines which source address the container sees.
     #[serde(default, skip_serializing_if = "is_default")]
     pub source: ClientAddressMode,
     pub service_id: String,
@@ -57,7 +59,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 pub struct Backend {
     pub task_id: String,
     pub node_id: String,
-    /// The mesh port of the worker that runs the task.
+    /// The address on which the task's worker accepts connections from other workers.
     pub node_mesh_addr: SocketAddr,
     /// The port the container itself listens on.
     pub target_port: u16,

@@ -1,7 +1,7 @@
 //! Host ports, which forward to a single local task. They are not load-balanced and are unknown to other workers.
 //!
 //! Their connections are counted like the task's other connections ([`Mesh::wait_drained`](super::Mesh::wait_drained)),
-//! and are also aborted when its container is removed.
+//! and are likewise aborted when the task's container is removed.
 
 use std::sync::Arc;
 
@@ -18,10 +18,12 @@ use super::socket::{configure_client_socket, reset_on_close};
 /// A mapping from a port on this host to a container port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostPort {
+    /// The port number on the host.
     pub published: u16,
     /// The port the container itself listens on.
     pub target: u16,
     pub protocol: PortProtocol,
+    /// Determines which source address the container sees.
     pub source: ClientAddressMode,
 }
 
@@ -36,12 +38,12 @@ pub(super) async fn serve(
     core: &Arc<MeshCore>,
     task_id: &str,
     target: u16,
-    source: ClientAddressMode,
+    address_mode: ClientAddressMode,
     client: TcpStream,
 ) {
     let _ = configure_client_socket(&client);
     let Ok(client_addr) = client.peer_addr() else { return };
-    let client_info = ClientInfo::new(client_addr, source);
+    let client_info = ClientInfo::new(client_addr, address_mode);
     let Some((ip, connection)) = core.begin_host_connection(task_id) else {
         core.counters.connect_failures.add(1);
         return reset_on_close(&client);

@@ -1,8 +1,9 @@
 //! The Unix socket on which ingress, the HTTP proxy that serves routes, requests connections to tasks.
 //!
-//! Ingress sends a preamble and receives a status byte. With `Connected` it also receives a socket, which is connected
-//! directly to a local task or relayed to the worker of a remote task. The connection is counted until ingress closes
-//! the Unix connection. If the mesh closes it first, the connection was aborted.
+//! Ingress sends a preamble (a fixed-size request) on this control connection and receives a status byte. With
+//! `Connected` it also receives a data socket, which is connected directly to a local task or relayed to the worker of
+//! a remote task. The task's connection counts as open until ingress closes the control connection. If the mesh closes
+//! the control connection first, the task's connection was aborted.
 //!
 //! Ingress parses input from unauthenticated clients and is therefore untrusted: it can reach only the ports of routes,
 //! and cannot choose the source address that tasks see.
@@ -30,12 +31,12 @@ use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Time allowed after ingress closes a connection, for its last bytes to be sent and the task to close cleanly.
+/// Time after ingress closes a connection during which its last bytes may still be sent and the task may close cleanly.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Listens until the returned guard is dropped; established connections outlive the guard. The new socket replaces the
-/// previous process's socket at once, so call this only after the mesh has received its tasks. Otherwise ingress would
-/// be refused connections to them.
+/// previous mesh process's socket at once, so call this only after the mesh has received its endpoints. Otherwise the
+/// mesh would refuse ingress's requests, because it knows no tasks yet.
 pub(super) fn start(core: &Arc<MeshCore>, socket: &IngressSocket) -> DropGuard {
     let cancel = core.stop_accepting.child_token();
     if cancel.is_cancelled() {
@@ -102,7 +103,8 @@ async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> 
     }
 }
 
-/// Passes the container's socket to ingress. The mesh relays no data, and keeps its copy only to abort the connection.
+/// Passes the container's socket to ingress. The mesh relays no data, and keeps its own descriptor only to abort the
+/// connection.
 async fn serve_local(
     core: &MeshCore,
     mut ingress: UnixStream,
@@ -137,10 +139,12 @@ async fn serve_remote(
         () = closed => return Ok(()),
     };
     if result.is_ok() {
-        // Ingress may not have read EOF yet, and must not mistake it for an abort.
+        // Keep the control connection open: ingress may not have read the data socket's EOF yet, and would mistake it
+        // for an abort.
         connection.abort.run_until_cancelled(ingress.read_u8()).await;
     }
-    // Close this before `mesh_end`, or ingress would mistake that EOF for a clean close by the task.
+    // Close the control connection before `mesh_end`, or ingress would mistake the data socket's EOF for a clean close
+    // by the task.
     drop(ingress);
     result
 }

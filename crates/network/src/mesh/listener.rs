@@ -31,21 +31,22 @@ impl PortListener {
     /// Starts the listener. The first attempt to bind the port completes before this returns.
     pub fn start(core: &Arc<MeshCore>, port: ProtocolPort, destination: PortDestination) -> Self {
         let cancel = core.stop_accepting.child_token();
-        let error = Arc::new(Mutex::new(None));
-        let first_attempt = if cancel.is_cancelled() { None } else { try_bind(core, port, &error) };
+        let bind_error = Arc::new(Mutex::new(None));
+        let first_attempt =
+            if cancel.is_cancelled() { None } else { try_bind(core, port, &bind_error) };
         let task = core.tracker.spawn({
-            let (core, cancel, error) = (core.clone(), cancel.clone(), error.clone());
+            let (core, cancel, bind_error) = (core.clone(), cancel.clone(), bind_error.clone());
             async move {
                 let socket = tokio::select! {
                     biased;
                     () = cancel.cancelled() => return,
-                    socket = bind_with_retry(&core, port, first_attempt, &error) => socket,
+                    socket = bind_with_retry(&core, port, first_attempt, &bind_error) => socket,
                 };
                 let serve = || serve_port(&core, port, &destination, socket.clone(), &cancel);
                 restart_on_panic("published port", serve).await;
             }
         });
-        PortListener { cancel, task, bind_error: error }
+        PortListener { cancel, task, bind_error }
     }
 
     /// Stops the listener and waits until the port is closed.
@@ -69,7 +70,7 @@ enum BoundSocket {
 fn try_bind(
     core: &MeshCore,
     port: ProtocolPort,
-    error: &Mutex<Option<String>>,
+    bind_error: &Mutex<Option<String>>,
 ) -> Option<BoundSocket> {
     let addr = SocketAddr::new(core.config.publish_addr, port.number);
     let socket = match port.protocol {
@@ -78,10 +79,10 @@ fn try_bind(
             UdpListener::open(addr, core.shares_ports()).map(Arc::new).map(BoundSocket::Udp)
         }
     };
-    let mut error = lock(error);
+    let mut bind_error = lock(bind_error);
     match socket {
         Ok(socket) => {
-            *error = None;
+            *bind_error = None;
             match &socket {
                 BoundSocket::Tcp(listener) => core.register_socket(listener),
                 BoundSocket::Udp(udp) => core.register_socket(udp),
@@ -89,10 +90,10 @@ fn try_bind(
             Some(socket)
         }
         Err(reason) => {
-            if error.is_none() {
+            if bind_error.is_none() {
                 tracing::warn!(%port, reason = %reason, "failed to open the port");
             }
-            *error = Some(reason.to_string());
+            *bind_error = Some(reason.to_string());
             None
         }
     }
@@ -103,7 +104,7 @@ async fn bind_with_retry(
     core: &MeshCore,
     port: ProtocolPort,
     first_attempt: Option<BoundSocket>,
-    error: &Mutex<Option<String>>,
+    bind_error: &Mutex<Option<String>>,
 ) -> BoundSocket {
     let mut delay = core.config.limits.backoff;
     let mut socket = first_attempt;
@@ -113,7 +114,7 @@ async fn bind_with_retry(
         }
         sleep(delay).await;
         delay = (delay * 2).min(core.config.limits.backoff * 8);
-        socket = try_bind(core, port, error);
+        socket = try_bind(core, port, bind_error);
     }
 }
 
@@ -151,13 +152,13 @@ async fn serve_port(
     .await;
 }
 
-/// Accepts connections until cancelled, then accepts the clients that are already queued. Clients beyond the connection
-/// limit wait in the kernel's backlog.
+/// Accepts connections until `cancel` fires, and finally also accepts the clients that are already queued. Clients
+/// beyond the connection limit wait in the kernel's backlog.
 pub(super) async fn accept_loop(
     listener: &TcpListener,
     permits: &Arc<Semaphore>,
     cancel: &CancellationToken,
-    mut handle: impl FnMut(TcpStream, tokio::sync::OwnedSemaphorePermit),
+    mut on_accept: impl FnMut(TcpStream, tokio::sync::OwnedSemaphorePermit),
 ) {
     loop {
         let accepted = async {
@@ -172,7 +173,7 @@ pub(super) async fn accept_loop(
         // The semaphore is never closed.
         let Ok(permit) = permit else { return };
         match accepted {
-            Ok((stream, _)) => handle(stream, permit),
+            Ok((stream, _)) => on_accept(stream, permit),
             Err(error) => {
                 // The process is out of file descriptors, or the client has already disconnected.
                 tracing::debug!(%error, "failed to accept a connection");
@@ -183,7 +184,7 @@ pub(super) async fn accept_loop(
     while let Ok(permit) = permits.clone().try_acquire_owned()
         && let Ok(stream) = socket::try_accept(listener)
     {
-        handle(stream, permit);
+        on_accept(stream, permit);
     }
 }
 

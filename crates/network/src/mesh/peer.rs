@@ -1,7 +1,7 @@
-//! The server of the mesh port, which handles other workers' requests for local containers.
+//! The server of the mesh port, on which other workers request connections to local containers.
 //!
-//! Nothing is trusted before the TLS handshake. After it, a request must match our own snapshot: the task is local, and
-//! the port is published or belongs to a route.
+//! Nothing is trusted before the TLS handshake. After it, a request must match this worker's own endpoints snapshot:
+//! the task is local, and the port is published or belongs to an HTTP route.
 
 use std::io;
 use std::sync::Arc;
@@ -61,11 +61,11 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
         }
     };
     // On shutdown, drop a request that was not accepted yet; the other worker retries it elsewhere.
-    let preamble = tokio::select! {
+    let request = tokio::select! {
         () = core.stop_accepting.cancelled() => return Ok(()),
         preamble = read_request(core, &mut peer_stream) => preamble?,
     };
-    let preamble = match preamble {
+    let preamble = match request {
         Some(PeerRequest::Connect(preamble)) => preamble,
         Some(PeerRequest::UdpTunnel) => {
             reply(&mut peer_stream, ReplyStatus::Connected as u8).await?;
@@ -106,14 +106,15 @@ async fn read_request(
     let started = Instant::now();
     while started.elapsed() < limits.idle_timeout {
         let mut bytes = [0; PREAMBLE_LEN];
-        let Ok(first) = timeout(limits.idle_timeout, peer_stream.read(&mut bytes)).await else {
+        let Ok(first_read) = timeout(limits.idle_timeout, peer_stream.read(&mut bytes)).await
+        else {
             break;
         };
-        let read = first?;
-        if read == 0 {
+        let bytes_read = first_read?;
+        if bytes_read == 0 {
             break;
         }
-        timeout(limits.reply_timeout, peer_stream.read_exact(&mut bytes[read..])).await??;
+        timeout(limits.reply_timeout, peer_stream.read_exact(&mut bytes[bytes_read..])).await??;
         if bytes == PING {
             reply(peer_stream, MAX_FORMAT).await?;
             continue;

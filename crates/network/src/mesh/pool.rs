@@ -1,9 +1,10 @@
 //! Pools of established connections to other workers, so that clients do not wait for a TLS handshake.
 //!
-//! One maintenance task per node refills the pool and pings the node every second. Only this task marks a failed node
-//! as healthy again, so client connections never serve as probes. It also aborts the connections to a node that is
-//! unresponsive for too long: the kernel takes minutes to detect a powered-off host, and never detects a frozen
-//! process. When a node is removed from the endpoints, the task monitors it until its connections have drained.
+//! One background maintenance task per node refills the pool and pings the node every second. Only this task marks a
+//! failed node as healthy again, so client connections never serve as probes. It also aborts the connections to a node
+//! that is unresponsive for too long: the kernel takes minutes to detect a powered-off host, and never detects a frozen
+//! process. When a node is removed from the endpoints, the maintenance task monitors the node until its connections
+//! have drained.
 
 use std::collections::HashMap;
 use std::io;
@@ -45,7 +46,7 @@ struct IdleConnection {
 /// An established connection to another worker on which no request was sent yet.
 pub(super) struct WorkerConnection {
     pub stream: BoxStream,
-    /// The highest preamble format that the worker supports.
+    /// The highest version of the request format (see `preamble`) that the worker supports.
     pub max_format: u8,
 }
 
@@ -139,7 +140,7 @@ pub(super) async fn connect(
     let connect_timeout = core.config.limits.connect_timeout * 2;
     let mut stream =
         timeout(connect_timeout, core.tls.connect(addr, node_id, connect_timeout)).await??;
-    // Ask for the supported formats now: the request type is not known yet, and the worker may run another release.
+    // Ping now to learn which request formats the worker supports, because it may run another release.
     let max_format = send_request(core, &mut stream, &PING).await?;
     Ok(WorkerConnection { stream, max_format })
 }
@@ -222,6 +223,7 @@ async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
 #[derive(Default)]
 struct NodeOutage {
     since: Option<Instant>,
+    /// Whether the node's connections have already been aborted during this outage.
     has_aborted: bool,
 }
 
@@ -252,6 +254,7 @@ async fn monitor_draining_node(core: &MeshCore, pool: &NodePool) {
             Err(_) => {
                 failures += 1;
                 if failures == 2 {
+                    // Backdate the outage, so that `record_failure` aborts the connections now.
                     outage.since = Instant::now().checked_sub(core.config.limits.peer_timeout);
                 }
                 outage.record_failure(core, pool);

@@ -18,7 +18,7 @@ pub enum PortProtocol {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ClientAddressMode {
-    /// The client's own address and port, if the container's network supports that.
+    /// The container sees the client's own address and port, if its network supports that. "Visitor" means the client.
     #[default]
     Visitor,
     /// The address of the container's node.

@@ -1,4 +1,4 @@
-//! The request that one worker sends to another before any client data.
+//! The *preamble*: the request that one worker sends to another before any client data.
 //!
 //! A request is always 80 bytes: `CMSH`, format, length of the task id, target port (big endian), endpoints version
 //! (big endian), and the zero-padded task id. The fixed size means that no length limit or delimiter is needed.
@@ -6,10 +6,10 @@
 //! | format | meaning |
 //! | --- | --- |
 //! | 1 | 64 bytes for the task id. An empty id is a ping, after which the connection stays usable |
-//! | 2 | 45 bytes for the task id, then the client: source mode (1), address (16, IPv4 mapped), port (2) |
+//! | 2 | 45 bytes for the task id, then the client: address mode (1 byte), IPv6 or IPv4-mapped address (16), port (2) |
 //! | 3 | no task: the connection becomes a UDP tunnel (`udp_tunnel`) |
 //! | 4 | no task: the connection carries volume data to the worker itself |
-//! | 5 | like 1, for ingress: the port belongs to a route, and 0 is the task's default port |
+//! | 5 | like 1, for ingress (the HTTP proxy): the port belongs to a route, and 0 is the task's default port |
 //!
 //! The reply is one status byte. The reply to a ping is the highest format that the other worker supports, or 0 from
 //! releases that support only format 1.
@@ -34,7 +34,7 @@ pub(super) const FORMAT_INGRESS: u8 = 5;
 const MAGIC: &[u8; 4] = b"CMSH";
 const ID_OFFSET: usize = 16;
 const CLIENT_OFFSET: usize = 61;
-const SOURCE_MODES: [ClientAddressMode; 4] = [
+const ADDRESS_MODES: [ClientAddressMode; 4] = [
     ClientAddressMode::Visitor,
     ClientAddressMode::Node,
     ClientAddressMode::ProxyV1,
@@ -86,15 +86,17 @@ impl Preamble {
         let mut bytes = match self.client_info {
             Some(_) => empty_request(FORMAT_WITH_CLIENT),
             None if self.is_from_ingress => empty_request(FORMAT_INGRESS),
+            // Format 1 has the same header as a ping.
             None => PING,
         };
         bytes[5] = u8::try_from(id.len()).ok().filter(|len| *len > 0)?;
         bytes[6..8].copy_from_slice(&self.target_port.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.snapshot_version.to_be_bytes());
-        let end = if self.client_info.is_some() { CLIENT_OFFSET } else { PREAMBLE_LEN };
-        bytes[ID_OFFSET..end].get_mut(..id.len())?.copy_from_slice(id);
-        if let Some(ClientInfo { address, address_mode: source }) = self.client_info {
-            let index = SOURCE_MODES.iter().position(|mode| *mode == source).unwrap_or_default();
+        let id_end = if self.client_info.is_some() { CLIENT_OFFSET } else { PREAMBLE_LEN };
+        bytes[ID_OFFSET..id_end].get_mut(..id.len())?.copy_from_slice(id);
+        if let Some(ClientInfo { address, address_mode }) = self.client_info {
+            let index =
+                ADDRESS_MODES.iter().position(|mode| *mode == address_mode).unwrap_or_default();
             let ip = match address.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
                 IpAddr::V6(ip) => ip,
@@ -108,20 +110,20 @@ impl Preamble {
 
     /// Decodes a preamble. Returns `None` for bytes that `encode` cannot produce.
     pub fn decode(bytes: &[u8; PREAMBLE_LEN]) -> Option<Self> {
-        let end = match bytes[4] {
+        let id_end = match bytes[4] {
             1 | FORMAT_INGRESS => PREAMBLE_LEN,
             FORMAT_WITH_CLIENT => CLIENT_OFFSET,
             _ => return None,
         };
         let id_len = usize::from(bytes[5]);
-        if &bytes[..4] != MAGIC || id_len == 0 || id_len > end - ID_OFFSET {
+        if &bytes[..4] != MAGIC || id_len == 0 || id_len > id_end - ID_OFFSET {
             return None;
         }
-        let (id, padding) = bytes[ID_OFFSET..end].split_at(id_len);
+        let (id, padding) = bytes[ID_OFFSET..id_end].split_at(id_len);
         if padding.iter().any(|byte| *byte != 0) {
             return None;
         }
-        let client_info = match end {
+        let client_info = match id_end {
             CLIENT_OFFSET => Some(decode_client(bytes)?),
             _ => None,
         };
@@ -136,10 +138,10 @@ impl Preamble {
 }
 
 fn decode_client(bytes: &[u8; PREAMBLE_LEN]) -> Option<ClientInfo> {
-    let source = *SOURCE_MODES.get(usize::from(bytes[CLIENT_OFFSET]))?;
+    let address_mode = *ADDRESS_MODES.get(usize::from(bytes[CLIENT_OFFSET]))?;
     let ip: [u8; 16] = bytes[CLIENT_OFFSET + 1..PREAMBLE_LEN - 2].try_into().ok()?;
     let port = u16::from_be_bytes(bytes[PREAMBLE_LEN - 2..].try_into().ok()?);
-    Some(ClientInfo::new(SocketAddr::new(Ipv6Addr::from(ip).into(), port), source))
+    Some(ClientInfo::new(SocketAddr::new(Ipv6Addr::from(ip).into(), port), address_mode))
 }
 
 impl ReplyStatus {
@@ -170,13 +172,13 @@ mod tests {
             let bytes = preamble(id).encode().unwrap();
             assert_eq!(Preamble::decode(&bytes), Some(preamble(id)));
         }
-        let routed = Preamble { is_from_ingress: true, target_port: 0, ..preamble("a") };
-        assert_eq!(Preamble::decode(&routed.encode().unwrap()), Some(routed));
+        let from_ingress = Preamble { is_from_ingress: true, target_port: 0, ..preamble("a") };
+        assert_eq!(Preamble::decode(&from_ingress.encode().unwrap()), Some(from_ingress));
         assert_eq!(preamble(&"x".repeat(65)).encode(), None);
         assert_eq!(preamble(&"x".repeat(300)).encode(), None);
         for address in ["192.0.2.7:999", "[2001:db8::7]:1"] {
-            for source in SOURCE_MODES {
-                let client_info = Some(ClientInfo::new(address.parse().unwrap(), source));
+            for address_mode in ADDRESS_MODES {
+                let client_info = Some(ClientInfo::new(address.parse().unwrap(), address_mode));
                 let with_client = Preamble { client_info, ..preamble("0123456789abc") };
                 assert_eq!(Preamble::decode(&with_client.encode().unwrap()), Some(with_client));
             }

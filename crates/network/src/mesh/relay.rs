@@ -72,7 +72,7 @@ pub(super) async fn peer_to_container(
     }
 }
 
-/// Relays between another worker and this node's worker.
+/// Relays volume data between another worker and this node's worker process.
 pub(super) async fn peer_to_local_worker(
     core: &Arc<MeshCore>,
     mut remote: BoxStream,
@@ -81,7 +81,7 @@ pub(super) async fn peer_to_local_worker(
     copy_bidirectional(core, &mut remote, &mut local, &core.stop).await.map(drop)
 }
 
-/// Relays between ingress and the worker of a remote task.
+/// Relays between ingress (the HTTP proxy) and the worker of a remote task.
 pub(super) async fn ingress_to_peer(
     core: &MeshCore,
     ingress: &mut UnixStream,
@@ -93,7 +93,7 @@ pub(super) async fn ingress_to_peer(
 
 /// A stream on either side of a relay.
 trait RelayStream: AsyncRead + AsyncWrite + Unpin {
-    /// Returns the socket if the relay must check its peer's liveness while data is in flight.
+    /// Returns the socket if the relay must check that the remote end is alive while data is in flight.
     fn monitored_socket(&self) -> Option<&TcpStream> {
         None
     }

@@ -34,8 +34,8 @@ pub fn listen(addr: SocketAddr, backlog: u32, reuse_port: bool) -> io::Result<Tc
 /// Returns whether `listener` is bound to the address that [`listen`] would bind for `addr`.
 pub fn is_bound_to(listener: &std::net::TcpListener, addr: SocketAddr) -> bool {
     listener.local_addr().is_ok_and(|local| {
-        let is_any = local.ip().is_unspecified() && addr.ip().is_unspecified();
-        local.port() == addr.port() && (is_any || local.ip() == addr.ip())
+        let both_wildcard = local.ip().is_unspecified() && addr.ip().is_unspecified();
+        local.port() == addr.port() && (both_wildcard || local.ip() == addr.ip())
     })
 }
 
@@ -53,7 +53,7 @@ pub(super) fn is_ipv6_unsupported(error: &io::Error) -> bool {
 }
 
 /// Makes the kernel close the connection to another worker after `timeout` without an acknowledgement, whether or not
-/// data is in flight. This also closes it if the reader only pauses; see [`clear_user_timeout`].
+/// data is in flight. The timeout also fires if the other worker merely pauses reading; see [`clear_user_timeout`].
 pub(super) fn configure_peer_socket(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = SockRef::from(stream);
@@ -65,8 +65,8 @@ pub(super) fn configure_peer_socket(stream: &TcpStream, timeout: Duration) -> io
     socket.set_tcp_user_timeout(Some(timeout))
 }
 
-/// Disables `TCP_USER_TIMEOUT`, so that the other worker may read as slowly as its client. The relay then checks the
-/// worker's liveness while data is in flight.
+/// Disables `TCP_USER_TIMEOUT`, so that a slow client may stall the other worker's reads without losing the connection.
+/// The relay then checks that worker's liveness while data is in flight.
 pub(super) fn clear_user_timeout(stream: &TcpStream) -> io::Result<()> {
     SockRef::from(stream).set_tcp_user_timeout(None)
 }

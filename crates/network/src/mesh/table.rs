@@ -1,4 +1,5 @@
-//! Decides which task may receive a new connection. Holds the backends, local tasks, outliers and connection counts.
+//! Decides which task may receive a new connection. Holds the backends, local tasks, outliers (tasks and nodes that
+//! failed recently) and connection counts.
 //!
 //! The table is plain data behind one lock (see [`MeshCore`](super::core::MeshCore)). It does no I/O and takes the time
 //! as an argument. Checking a backend and counting the attempt happen in one critical section, so after
@@ -27,8 +28,9 @@ pub(super) struct BackendTable {
     ports: HashMap<ProtocolPort, PortBackends>,
     /// Published target ports per task.
     target_ports: HashMap<String, Vec<ProtocolPort>>,
-    /// The backends that ingress may reach, by task id, with one entry for each port.
+    /// The backends that ingress, the HTTP proxy, may reach, by task id, with one entry for each port.
     ingress_backends: HashMap<String, Vec<Arc<Backend>>>,
+    /// Whether ingress runs on this node.
     serves_routes: bool,
     local_tasks: HashMap<String, LocalTask>,
     /// The remote nodes to which this worker has connections.
@@ -44,7 +46,7 @@ struct PortBackends {
     service_name: String,
     backends: Vec<Arc<Backend>>,
     cursor: usize,
-    source: ClientAddressMode,
+    address_mode: ClientAddressMode,
 }
 
 /// Counts of one task's pending and open connections.
@@ -52,10 +54,11 @@ struct PortBackends {
 struct TaskConnections {
     dialing: usize,
     open: usize,
-    /// Pending or open connections from host ports, which no snapshot cancels.
+    /// Number of pending or open connections from host ports. These do not depend on the endpoints, so a new snapshot
+    /// never cancels them.
     host_port: usize,
     /// The number of open connections on which ingress may have a request in flight.
-    requests: usize,
+    with_requests: usize,
     /// Cancels pending attempts when the task is removed.
     stop_dialing: CancellationToken,
 }
@@ -66,7 +69,7 @@ impl TaskConnections {
             dialing: 0,
             open: 0,
             host_port: 0,
-            requests: 0,
+            with_requests: 0,
             stop_dialing: stop.child_token(),
         }
     }
@@ -85,7 +88,7 @@ pub(super) enum ConnectionOrigin {
     Published(ProtocolPort),
     /// Another worker, for this target port.
     Peer(ProtocolPort),
-    /// Ingress, here or on another node, for this port of a route.
+    /// Ingress, on this or another node, for this target port of an HTTP route.
     Ingress(u16),
 }
 
@@ -119,7 +122,7 @@ impl BackendTable {
         if snapshot.version < self.version {
             return false;
         }
-        let mut old = std::mem::take(&mut self.ports);
+        let mut old_ports = std::mem::take(&mut self.ports);
         for port in snapshot.all_ports() {
             let mut backends: Vec<_> = port.backends.iter().cloned().map(Arc::new).collect();
             backends.sort_by(|a, b| a.task_id.cmp(&b.task_id));
@@ -127,8 +130,8 @@ impl BackendTable {
             let entry = PortBackends {
                 service_name: port.service_name.clone(),
                 backends,
-                cursor: old.remove(&port.port()).map_or(0, |entry| entry.cursor),
-                source: port.source,
+                cursor: old_ports.remove(&port.port()).map_or(0, |entry| entry.cursor),
+                address_mode: port.source,
             };
             if self.ports.insert(port.port(), entry).is_some() {
                 tracing::warn!(port = %port.port(), "a port is published twice");
@@ -143,7 +146,8 @@ impl BackendTable {
                 .entry(backend.task_id.clone())
                 .or_default()
                 .push(Arc::new(backend.clone()));
-            // The task counts as listed even if it has no published port.
+            // `target_ports` also serves as the set of all tasks in the snapshot, so add the task even if it has no
+            // published port.
             self.target_ports.entry(backend.task_id.clone()).or_default();
         }
         let nodes = self.backend_per_node();
@@ -151,9 +155,9 @@ impl BackendTable {
             OutlierId::Node(id) => nodes.contains_key(id),
             OutlierId::Task(id) => self.target_ports.contains_key(id),
         });
-        for (task, usage) in &self.task_connections {
+        for (task, counts) in &self.task_connections {
             if !self.target_ports.contains_key(task) {
-                usage.stop_dialing.cancel();
+                counts.stop_dialing.cancel();
             }
         }
         true
@@ -165,9 +169,10 @@ impl BackendTable {
 
     /// Returns the mode in which client addresses of this port are passed to containers.
     pub fn client_address_mode(&self, port: ProtocolPort) -> ClientAddressMode {
-        self.ports.get(&port).map(|entry| entry.source).unwrap_or_default()
+        self.ports.get(&port).map(|entry| entry.address_mode).unwrap_or_default()
     }
 
+    /// Returns the name of the port's service and the number of its backends.
     pub fn service_summary(&self, port: ProtocolPort) -> Option<(&str, usize)> {
         let entry = self.ports.get(&port)?;
         Some((&entry.service_name, entry.backends.len()))
@@ -216,8 +221,8 @@ impl BackendTable {
         let Some(entry) = self.ports.get_mut(&port) else {
             return 0;
         };
-        // Advance past the backend that is actually chosen. Otherwise it would also receive the share of every outlier
-        // before it.
+        // Advance past the backend that is actually chosen. Otherwise that backend would also receive the connections
+        // that the skipped outliers before it would have had.
         let index = first.and_then(|first| entry.backends.iter().position(|b| *b == first));
         let index = index.unwrap_or(0);
         entry.cursor = (index + 1) % entry.backends.len().max(1);
@@ -241,13 +246,13 @@ impl BackendTable {
         &mut self,
         origin: ConnectionOrigin,
         task_id: &str,
-        remote: Option<&str>,
+        remote_node: Option<&str>,
     ) -> Option<ConnectionTokens> {
         if !self.is_listed(origin, task_id) {
             return None;
         }
         let stop = &self.stop;
-        let abort = match remote {
+        let abort = match remote_node {
             Some(id) => {
                 let node = self.node_connections.entry(id.to_owned()).or_insert_with(|| {
                     NodeConnections { connections: 0, abort: stop.child_token() }
@@ -257,16 +262,16 @@ impl BackendTable {
             }
             None => self.local_tasks.get(task_id)?.abort.clone(),
         };
-        let usage = self
+        let counts = self
             .task_connections
             .entry(task_id.to_owned())
             .or_insert_with(|| TaskConnections::new(stop));
-        if usage.stop_dialing.is_cancelled() {
+        if counts.stop_dialing.is_cancelled() {
             // The task was removed and added again while its old connections were draining.
-            usage.stop_dialing = stop.child_token();
+            counts.stop_dialing = stop.child_token();
         }
-        usage.dialing += 1;
-        let stop_dialing = usage.stop_dialing.clone();
+        counts.dialing += 1;
+        let stop_dialing = counts.stop_dialing.clone();
         Some(ConnectionTokens { stop_dialing, abort })
     }
 
@@ -274,45 +279,45 @@ impl BackendTable {
     /// then still end the attempt.
     pub fn mark_established(&mut self, origin: ConnectionOrigin, task_id: &str) -> bool {
         let listed = self.is_listed(origin, task_id);
-        if let Some(usage) = self.task_connections.get_mut(task_id).filter(|_| listed) {
-            usage.dialing -= 1;
-            usage.open += 1;
-            usage.requests += usize::from(matches!(origin, ConnectionOrigin::Ingress(_)));
+        if let Some(counts) = self.task_connections.get_mut(task_id).filter(|_| listed) {
+            counts.dialing -= 1;
+            counts.open += 1;
+            counts.with_requests += usize::from(matches!(origin, ConnectionOrigin::Ingress(_)));
         }
         listed
     }
 
-    pub fn end_dial(&mut self, task_id: &str, remote: Option<&str>) {
-        self.release(task_id, remote, |usage| usage.dialing -= 1);
+    pub fn end_dial(&mut self, task_id: &str, remote_node: Option<&str>) {
+        self.release(task_id, remote_node, |counts| counts.dialing -= 1);
     }
 
-    pub fn end_connection(&mut self, task_id: &str, remote: Option<&str>) {
-        self.release(task_id, remote, |usage| usage.open -= 1);
+    pub fn end_connection(&mut self, task_id: &str, remote_node: Option<&str>) {
+        self.release(task_id, remote_node, |counts| counts.open -= 1);
     }
 
     /// Records that ingress has no more requests on a connection, which may stay open for a while.
     pub fn end_requests(&mut self, task_id: &str) {
-        self.release(task_id, None, |usage| usage.requests -= 1);
+        self.release(task_id, None, |counts| counts.with_requests -= 1);
     }
 
     pub fn has_requests(&self, task_id: &str) -> bool {
-        self.task_connections.get(task_id).is_some_and(|usage| usage.requests > 0)
+        self.task_connections.get(task_id).is_some_and(|counts| counts.with_requests > 0)
     }
 
     fn release(
         &mut self,
         task_id: &str,
-        remote: Option<&str>,
-        change: impl FnOnce(&mut TaskConnections),
+        remote_node: Option<&str>,
+        decrement: impl FnOnce(&mut TaskConnections),
     ) {
-        if let Some(usage) = self.task_connections.get_mut(task_id) {
-            change(usage);
-            if usage.dialing == 0 && usage.open == 0 && usage.host_port == 0 {
+        if let Some(counts) = self.task_connections.get_mut(task_id) {
+            decrement(counts);
+            if counts.dialing == 0 && counts.open == 0 && counts.host_port == 0 {
                 self.task_connections.remove(task_id);
             }
         }
         if let Some((id, node)) =
-            remote.and_then(|id| Some((id, self.node_connections.get_mut(id)?)))
+            remote_node.and_then(|id| Some((id, self.node_connections.get_mut(id)?)))
         {
             node.connections -= 1;
             if node.connections == 0 {
@@ -326,27 +331,27 @@ impl BackendTable {
         &mut self,
         task_id: &str,
     ) -> Option<(Ipv4Addr, CancellationToken)> {
-        let LocalTask { ip, abort: removed, .. } = self.local_tasks.get(task_id)?.clone();
+        let LocalTask { ip, abort, .. } = self.local_tasks.get(task_id)?.clone();
         let stop = &self.stop;
-        let usage = self
+        let counts = self
             .task_connections
             .entry(task_id.to_owned())
             .or_insert_with(|| TaskConnections::new(stop));
-        usage.host_port += 1;
-        Some((ip, removed))
+        counts.host_port += 1;
+        Some((ip, abort))
     }
 
     pub fn end_host_connection(&mut self, task_id: &str) {
-        self.release(task_id, None, |usage| usage.host_port -= 1);
+        self.release(task_id, None, |counts| counts.host_port -= 1);
     }
 
     pub fn open_connections(&self, task_id: &str) -> usize {
-        self.task_connections.get(task_id).map_or(0, |usage| usage.open + usage.host_port)
+        self.task_connections.get(task_id).map_or(0, |counts| counts.open + counts.host_port)
     }
 
     /// Returns the number of open connections of all tasks.
     pub fn total_open_connections(&self) -> usize {
-        self.task_connections.values().map(|usage| usage.open + usage.host_port).sum()
+        self.task_connections.values().map(|counts| counts.open + counts.host_port).sum()
     }
 
     pub fn is_idle(&self, task_id: &str) -> bool {
@@ -355,10 +360,11 @@ impl BackendTable {
 
     /// Returns whether a connection attempt to a removed task is still pending.
     pub fn has_stale_dials(&self) -> bool {
-        let mut usage = self.task_connections.iter();
-        usage.any(|(task, usage)| usage.dialing > 0 && !self.target_ports.contains_key(task))
+        let mut tasks = self.task_connections.iter();
+        tasks.any(|(task, counts)| counts.dialing > 0 && !self.target_ports.contains_key(task))
     }
 
+    /// Returns whether the current snapshot lists the task as a backend for `origin`.
     fn is_listed(&self, origin: ConnectionOrigin, task_id: &str) -> bool {
         match origin {
             ConnectionOrigin::Published(port) => self

@@ -1,5 +1,6 @@
 //! The client that ingress (the HTTP proxy) uses to connect to a task. The server is part of the mesh, which runs in
-//! the node's *traffic process*. The `ingress` module has that server and describes the protocol.
+//! the node's *traffic process*, a separate process that the worker starts. The `ingress` module has that server and
+//! describes the protocol.
 
 use std::io::{self, IoSlice, IoSliceMut, Read as _};
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd, RawFd};
@@ -22,7 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Timeout for the mesh's reply. Only a hung mesh exceeds it, because each of its steps has a shorter timeout.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A connection from ingress to a task. The task counts as busy until the stream is dropped.
+/// A connection from ingress to a task. The mesh counts it as an open connection of the task until the stream is
+/// dropped.
 #[derive(Debug)]
 pub struct TaskStream {
     /// The data socket. For a local task it is really a TCP socket, but reading, writing and shutting down are the same
@@ -34,7 +36,7 @@ pub struct TaskStream {
 
 impl TaskStream {
     /// Connects to a task and returns once the task has accepted. Port 0 means the task's default port.
-    pub async fn connect(socket: &Path, task_id: &str, port: u16) -> io::Result<Self> {
+    pub async fn connect(socket_path: &Path, task_id: &str, port: u16) -> io::Result<Self> {
         let task_id = task_id.to_owned();
         let preamble = Preamble {
             task_id,
@@ -46,7 +48,7 @@ impl TaskStream {
         let request = preamble.encode().ok_or(io::ErrorKind::InvalidInput)?;
         let deadline = Instant::now() + RECONNECT_TIMEOUT;
         let (control, status, data) = loop {
-            match timeout(REPLY_TIMEOUT, request_connection(socket, &request)).await? {
+            match timeout(REPLY_TIMEOUT, request_connection(socket_path, &request)).await? {
                 Ok(reply) => break reply,
                 Err(error) if Instant::now() >= deadline => {
                     let message = format!("the traffic process does not answer: {error}");
@@ -73,21 +75,20 @@ impl TaskStream {
 }
 
 async fn request_connection(
-    socket: &Path,
+    socket_path: &Path,
     request: &[u8; PREAMBLE_LEN],
 ) -> io::Result<(UnixStream, u8, Option<OwnedFd>)> {
-    let mut control = UnixStream::connect(socket).await?;
+    let mut control = UnixStream::connect(socket_path).await?;
     control.write_all(request).await?;
     let (status, data) = control.async_io(Interest::READABLE, || receive_reply(&control)).await?;
     Ok((control, status, data))
 }
 
 fn receive_reply(control: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
-    let (mut status, mut control_buffer) = ([0], nix::cmsg_space!(RawFd));
+    let (mut status, mut cmsg_buffer) = ([0], nix::cmsg_space!(RawFd));
     let mut buffers = [IoSliceMut::new(&mut status)];
     let flags = MsgFlags::MSG_CMSG_CLOEXEC;
-    let message =
-        recvmsg::<()>(control.as_raw_fd(), &mut buffers, Some(&mut control_buffer), flags)?;
+    let message = recvmsg::<()>(control.as_raw_fd(), &mut buffers, Some(&mut cmsg_buffer), flags)?;
     if message.bytes == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }

@@ -63,7 +63,7 @@ pub struct IdentityTls {
 }
 
 impl IdentityTls {
-    /// Creates an instance that also picks up later rotations of the identity.
+    /// Creates the TLS configuration from `identity`. Later certificate renewals take effect automatically.
     pub fn new(identity: &TlsIdentity) -> Self {
         IdentityTls {
             identity: identity.clone(),

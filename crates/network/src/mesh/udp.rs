@@ -59,8 +59,8 @@ pub(super) async fn receive_loop(
             }
         };
         let mut datagram = buffer[..length].to_vec();
-        if let Some(flow) = flows.get(&addresses) {
-            match flow.try_send(datagram) {
+        if let Some(flow_queue) = flows.get(&addresses) {
+            match flow_queue.try_send(datagram) {
                 Ok(()) | Err(mpsc::error::TrySendError::Full(_)) => continue,
                 // The flow has just ended, so start a new flow with this datagram.
                 Err(mpsc::error::TrySendError::Closed(unsent)) => datagram = unsent,
@@ -77,8 +77,9 @@ pub(super) async fn receive_loop(
             }
             continue;
         };
+        // Remove ended flows whenever the map has doubled since the last sweep.
         if flows.len() > len_after_sweep * 2 + MAX_QUEUED_DATAGRAMS {
-            flows.retain(|_, flow| !flow.is_closed());
+            flows.retain(|_, flow_queue| !flow_queue.is_closed());
             len_after_sweep = flows.len();
         }
         core.counters.accepted.add(1);
@@ -142,7 +143,7 @@ pub(super) async fn connect_container(
 /// The destination of a flow's replies.
 enum ReplyPath {
     Client(Arc<UdpListener>, FlowAddresses),
-    /// Replies go through the tunnel to the worker that the client reached, with this flow id.
+    /// Replies go through the tunnel to the worker that received the client's datagrams, tagged with this flow id.
     Worker(mpsc::Sender<TunnelFrame>, u32),
 }
 
@@ -154,8 +155,8 @@ impl ReplyPath {
                     tracing::debug!(client = %addresses.client, %error, "failed to send a UDP reply");
                 }
             }
-            ReplyPath::Worker(outgoing, flow) => {
-                let _ = outgoing.try_send(TunnelFrame::Data(*flow, reply.to_vec()));
+            ReplyPath::Worker(outgoing, flow_id) => {
+                let _ = outgoing.try_send(TunnelFrame::Data(*flow_id, reply.to_vec()));
             }
         }
     }
@@ -250,32 +251,32 @@ pub(super) async fn serve_tunnel(core: &Arc<MeshCore>, stream: BoxStream) {
     let mut flows: HashMap<u32, mpsc::Sender<Vec<u8>>> = HashMap::new();
     while let Some(frame) = frames_in.recv().await {
         match frame {
-            TunnelFrame::Data(flow, datagram) => {
-                let sent = flows.get(&flow).map(|queue| queue.try_send(datagram));
+            TunnelFrame::Data(flow_id, datagram) => {
+                let sent = flows.get(&flow_id).map(|queue| queue.try_send(datagram));
                 if !matches!(sent, Some(Ok(()) | Err(mpsc::error::TrySendError::Full(_)))) {
-                    flows.remove(&flow);
-                    let _ = frames_out.try_send(TunnelFrame::End(flow));
+                    flows.remove(&flow_id);
+                    let _ = frames_out.try_send(TunnelFrame::End(flow_id));
                 }
             }
-            TunnelFrame::End(flow) => drop(flows.remove(&flow)),
-            TunnelFrame::Begin(flow, preamble) => {
+            TunnelFrame::End(flow_id) => drop(flows.remove(&flow_id)),
+            TunnelFrame::Begin(flow_id, preamble) => {
                 let (Some(preamble), Ok(permit)) =
                     (Preamble::decode(&preamble), core.flow_permits.clone().try_acquire_owned())
                 else {
-                    let _ = frames_out.try_send(TunnelFrame::End(flow));
+                    let _ = frames_out.try_send(TunnelFrame::End(flow_id));
                     continue;
                 };
                 let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
-                flows.insert(flow, sender);
+                flows.insert(flow_id, sender);
                 let (core, outgoing, closed) = (core.clone(), frames_out.clone(), closed.clone());
                 core.tracker.clone().spawn(async move {
                     let _permit = permit;
                     tokio::select! {
                         () = closed.cancelled() => return,
                         () = core.stop_accepting.cancelled() => {}
-                        () = serve_tunnel_flow(&core, preamble, &outgoing, flow, queue) => {}
+                        () = serve_tunnel_flow(&core, preamble, &outgoing, flow_id, queue) => {}
                     }
-                    let _ = outgoing.try_send(TunnelFrame::End(flow));
+                    let _ = outgoing.try_send(TunnelFrame::End(flow_id));
                 });
             }
         }
@@ -286,7 +287,7 @@ async fn serve_tunnel_flow(
     core: &Arc<MeshCore>,
     preamble: Preamble,
     outgoing: &mpsc::Sender<TunnelFrame>,
-    flow: u32,
+    flow_id: u32,
     queue: mpsc::Receiver<Vec<u8>>,
 ) {
     let Some(client_info) = preamble.client_info else { return };
@@ -300,6 +301,6 @@ async fn serve_tunnel_flow(
     let socket = connect_container(core, (ip, target.number).into(), &client_info).await;
     let (Ok(socket), Some(connection)) = (socket, attempt.into_connection()) else { return };
     core.counters.peer_served.add(1);
-    let reply_path = ReplyPath::Worker(outgoing.clone(), flow);
+    let reply_path = ReplyPath::Worker(outgoing.clone(), flow_id);
     relay_flow(core, queue, UdpUpstream::Container(socket), &reply_path, &connection).await;
 }

@@ -66,7 +66,7 @@ impl UdpListener {
             recvmsg::<SockaddrStorage>(fd, &mut buffers, Some(&mut control_buffer), flags)?;
         let client =
             message.address.as_ref().and_then(to_socket_addr).ok_or(io::ErrorKind::InvalidData)?;
-        let local = message.cmsgs()?.find_map(|control| match control {
+        let local = message.cmsgs()?.find_map(|cmsg| match cmsg {
             ControlMessageOwned::Ipv4PacketInfo(info) => {
                 Some(Ipv4Addr::from(u32::from_be(info.ipi_spec_dst.s_addr)).into())
             }
@@ -87,7 +87,7 @@ impl UdpListener {
         let to = SockaddrStorage::from(addresses.client);
         let buffers = [IoSlice::new(reply)];
         let (v4, v6);
-        let from = match addresses.local {
+        let packet_info = match addresses.local {
             IpAddr::V4(local) if !self.is_v6 => {
                 v4 = libc::in_pktinfo {
                     ipi_ifindex: 0,
@@ -107,11 +107,12 @@ impl UdpListener {
             }
         };
         let flags = MsgFlags::MSG_DONTWAIT;
-        sendmsg(self.socket.as_raw_fd(), &buffers, &[from], flags, Some(&to))?;
+        sendmsg(self.socket.as_raw_fd(), &buffers, &[packet_info], flags, Some(&to))?;
         Ok(())
     }
 }
 
+/// Returns the bound socket, and whether it is an IPv6 socket.
 fn bind(addr: SocketAddr, reuse_port: bool) -> io::Result<(Socket, bool)> {
     let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None)?;
     socket.set_nonblocking(true)?;
@@ -126,9 +127,9 @@ fn bind(addr: SocketAddr, reuse_port: bool) -> io::Result<(Socket, bool)> {
     Ok((socket, addr.is_ipv6()))
 }
 
-fn to_socket_addr(from: &SockaddrStorage) -> Option<SocketAddr> {
-    let v4 = from.as_sockaddr_in().map(|v4| SocketAddr::from((v4.ip(), v4.port())));
-    v4.or_else(|| from.as_sockaddr_in6().map(|v6| SocketAddr::from((v6.ip(), v6.port()))))
+fn to_socket_addr(address: &SockaddrStorage) -> Option<SocketAddr> {
+    let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::from((v4.ip(), v4.port())));
+    v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::from((v6.ip(), v6.port()))))
 }
 
 #[cfg(test)]
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn reply_is_sent_from_request_destination() {
+    async fn reply_comes_from_address_that_client_used() {
         let port = std::net::UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let listener = UdpListener::open(([0, 0, 0, 0], port).into(), false).unwrap();
         for destination in ["127.0.0.1", "127.7.7.7"] {
@@ -150,7 +151,7 @@ mod tests {
                 (&b"hello"[..], destination.into())
             );
             listener.send(b"world", addresses).await.unwrap();
-            // A connected socket receives nothing from another address.
+            // The client's socket is connected, so it receives the reply only if the reply comes from `destination`.
             let hang_timeout = std::time::Duration::from_secs(60);
             let reply = tokio::time::timeout(hang_timeout, client.recv(&mut buffer));
             assert_eq!(reply.await.unwrap().unwrap(), 5);

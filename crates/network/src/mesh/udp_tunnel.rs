@@ -1,8 +1,9 @@
 //! Multiplexes the UDP flows of many clients over one connection between two workers.
 //!
-//! The worker that the client reached opens the connection and starts flows; the other worker forwards them to
-//! containers. A frame consists of flow id (4 bytes), kind (1), length (2) and payload, with big-endian numbers. The
-//! first frame of a flow holds a format 2 preamble. A side that cannot keep up drops datagrams, as any network may.
+//! The worker that receives the client's datagrams opens the connection and starts flows; the other worker forwards
+//! them to containers. A frame consists of flow id (4 bytes), kind (1), length (2) and payload, with big-endian
+//! numbers. The first frame of a flow holds a preamble in format 2, which names the task and the client. A side that
+//! cannot keep up drops datagrams, as any network may.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,6 +27,7 @@ const BEGIN: u8 = 1;
 const DATA: u8 = 2;
 const END: u8 = 3;
 
+/// A frame on the tunnel. The first field of each variant is the flow id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum TunnelFrame {
     Begin(u32, Box<[u8; PREAMBLE_LEN]>),
@@ -36,13 +38,13 @@ pub(super) enum TunnelFrame {
 
 impl TunnelFrame {
     fn encode(&self) -> Vec<u8> {
-        let (flow, kind, payload): (u32, u8, &[u8]) = match self {
-            TunnelFrame::Begin(flow, preamble) => (*flow, BEGIN, preamble.as_slice()),
-            TunnelFrame::Data(flow, datagram) => (*flow, DATA, datagram),
-            TunnelFrame::End(flow) => (*flow, END, &[]),
+        let (flow_id, kind, payload): (u32, u8, &[u8]) = match self {
+            TunnelFrame::Begin(flow_id, preamble) => (*flow_id, BEGIN, preamble.as_slice()),
+            TunnelFrame::Data(flow_id, datagram) => (*flow_id, DATA, datagram),
+            TunnelFrame::End(flow_id) => (*flow_id, END, &[]),
         };
         let mut bytes = Vec::with_capacity(7 + payload.len());
-        bytes.extend(flow.to_be_bytes());
+        bytes.extend(flow_id.to_be_bytes());
         bytes.push(kind);
         // A datagram's length always fits in 16 bits.
         bytes.extend(u16::try_from(payload.len()).unwrap_or(u16::MAX).to_be_bytes());
@@ -51,16 +53,16 @@ impl TunnelFrame {
     }
 
     async fn read(reader: &mut (impl AsyncRead + Unpin)) -> io::Result<Self> {
-        let (flow, kind) = (reader.read_u32().await?, reader.read_u8().await?);
+        let (flow_id, kind) = (reader.read_u32().await?, reader.read_u8().await?);
         let mut payload = vec![0; usize::from(reader.read_u16().await?)];
         reader.read_exact(&mut payload).await?;
         match kind {
             BEGIN => {
                 let preamble = payload.try_into().map_err(|_| io::ErrorKind::InvalidData)?;
-                Ok(TunnelFrame::Begin(flow, Box::new(preamble)))
+                Ok(TunnelFrame::Begin(flow_id, Box::new(preamble)))
             }
-            DATA => Ok(TunnelFrame::Data(flow, payload)),
-            END => Ok(TunnelFrame::End(flow)),
+            DATA => Ok(TunnelFrame::Data(flow_id, payload)),
+            END => Ok(TunnelFrame::End(flow_id)),
             _ => Err(io::ErrorKind::InvalidData.into()),
         }
     }
@@ -142,18 +144,18 @@ impl UdpTunnel {
         // tunnel is dropped.
         let weak_tunnel = Arc::downgrade(&tunnel);
         // Mark the tunnel as closed even after a panic, so that new flows open another tunnel.
-        let close = tunnel.closed.clone().drop_guard();
+        let close_on_drop = tunnel.closed.clone().drop_guard();
         tokio::spawn(async move {
-            let _close = close;
+            let _close = close_on_drop;
             while let Some(frame) = incoming.recv().await {
                 let Some(tunnel) = weak_tunnel.upgrade() else { return };
                 match frame {
-                    TunnelFrame::Data(flow, datagram) => {
-                        if let Some(client) = lock(&tunnel.reply_senders).get(&flow) {
-                            let _ = client.try_send(datagram);
+                    TunnelFrame::Data(flow_id, datagram) => {
+                        if let Some(reply_sender) = lock(&tunnel.reply_senders).get(&flow_id) {
+                            let _ = reply_sender.try_send(datagram);
                         }
                     }
-                    TunnelFrame::End(flow) => drop(lock(&tunnel.reply_senders).remove(&flow)),
+                    TunnelFrame::End(flow_id) => drop(lock(&tunnel.reply_senders).remove(&flow_id)),
                     TunnelFrame::Begin(..) => break,
                 }
             }

@@ -19,22 +19,22 @@ use super::tls::{BoxStream, MeshTls};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn serve(core: &Arc<MeshCore>, mut peer: BoxStream) -> io::Result<()> {
-    let socket = core.config.volume_data_socket.as_ref();
-    let worker = match socket {
-        Some(socket) => UnixStream::connect(socket).await,
+    let socket_path = core.config.volume_data_socket.as_ref();
+    let local_worker = match socket_path {
+        Some(socket_path) => UnixStream::connect(socket_path).await,
         None => Err(io::ErrorKind::NotFound.into()),
     };
-    let Ok(mut worker) = worker else {
+    let Ok(mut local_worker) = local_worker else {
         reply(&mut peer, ReplyStatus::Unavailable as u8).await?;
         return peer.shutdown().await;
     };
     if core.config.sends_peer_id
         && let Some(node_id) = peer.client_node_id()
     {
-        worker.write_all(format!("{node_id}\n").as_bytes()).await?;
+        local_worker.write_all(format!("{node_id}\n").as_bytes()).await?;
     }
     reply(&mut peer, ReplyStatus::Connected as u8).await?;
-    relay::peer_to_local_worker(core, peer, worker).await
+    relay::peer_to_local_worker(core, peer, local_worker).await
 }
 
 /// Connects to another node's worker through its mesh port.

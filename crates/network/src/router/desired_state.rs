@@ -14,7 +14,7 @@ pub struct DesiredRouterState {
     pub node: String,
     /// All nodes that hold addresses, including this node, by ID.
     pub nodes: BTreeMap<String, RouterNode>,
-    /// The networks that this node has tasks in, by id. Others may be missing.
+    /// The networks that this node has tasks in, by id. Other networks may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,
     /// The cluster's address pool. These addresses are never routed externally, even if `networks` does not list them.
     pub address_pool: Vec<Subnet>,
@@ -28,7 +28,7 @@ pub struct DesiredRouterState {
 pub struct RouterNode {
     /// The address at which other nodes reach this node's host.
     pub underlay_ip: IpAddr,
-    /// The MTU of the underlay at that address.
+    /// The MTU of the underlay, the network between the hosts, at that address.
     pub mtu: u32,
     /// The address blocks from which the node assigns task addresses, across all networks.
     pub blocks: Vec<Subnet>,
@@ -79,8 +79,8 @@ pub enum RouterStateError {
 }
 
 impl DesiredRouterState {
-    /// Returns the IPv6 prefix and the dual-stack subset of this state. Its networks are internal, as IPv6 has no
-    /// external access.
+    /// Returns the IPv6 prefix and the dual-stack subset of this state. The subset's networks are all marked as
+    /// internal, because tasks have no external access over IPv6.
     pub fn ipv6_subset(&self) -> Option<(Ipv6Prefix, DesiredRouterState)> {
         let prefix = self.networks.values().find_map(|network| network.ipv6)?;
         let networks = self.networks.iter().filter(|(_, network)| network.ipv6 == Some(prefix));
@@ -124,13 +124,14 @@ impl DesiredRouterState {
     /// networks are omitted if either node has no key, because there is no unencrypted fallback.
     pub fn remote_blocks(&self) -> Vec<(&RouterNode, Subnet, TunnelKind)> {
         let networks = self.networks.values().filter(|network| network.encrypted);
-        let mut encrypted: Vec<Subnet> =
+        let mut encrypted_subnets: Vec<Subnet> =
             networks.flat_map(|network| &network.subnets).copied().collect();
-        encrypted.sort_by_key(|subnet| subnet.network());
+        encrypted_subnets.sort_by_key(|subnet| subnet.network());
         // Subnets do not overlap, so only the last subnet that starts at or before the block can contain it.
         let is_encrypted = |block: &Subnet| {
-            let before = encrypted.partition_point(|subnet| subnet.network() <= block.network());
-            encrypted[..before].last().is_some_and(|subnet| subnet.contains(block.network()))
+            let end =
+                encrypted_subnets.partition_point(|subnet| subnet.network() <= block.network());
+            encrypted_subnets[..end].last().is_some_and(|subnet| subnet.contains(block.network()))
         };
         let can_encrypt = self.local_node().is_some_and(|local| local.public_key.is_some());
         let mut remote = Vec::new();
@@ -177,12 +178,12 @@ impl DesiredRouterState {
             if !crate::bridge::is_valid_id(id) {
                 return Err(RouterStateError::InvalidTaskId(id.clone()));
             }
-            for (network, address) in &task.addresses {
-                let entry = self.networks.get(network);
+            for (network_id, address) in &task.addresses {
+                let entry = self.networks.get(network_id);
                 let is_in_network =
                     entry.is_some_and(|entry| entry.subnets.iter().any(|s| s.contains(*address)));
                 if !is_in_network {
-                    let (task, network) = (id.clone(), network.clone());
+                    let (task, network) = (id.clone(), network_id.clone());
                     return Err(RouterStateError::AddressOutsideNetwork {
                         task,
                         address: *address,

@@ -13,18 +13,22 @@
 //! # Usage by the router
 //!
 //! 1. Each full resync calls [`DirectDevice::ensure`], and passes the result to [`ProbeRunner::set_device`]. That call
-//!    also takes a set of initially reachable peers, which stay reachable unless they stop responding. The set allows a
-//!    restart without a change of routes, but the reconciler passes an empty set. All other peers start as unreachable.
-//! 2. [`ProbeRunner::reachable`] is up to date immediately afterwards. The router reconciles again whenever it changes.
+//!    also takes a set of initially reachable peers, which stay reachable unless they stop responding. With this set, a
+//!    worker could restart without changing routes, but the reconciler passes an empty set, so all peers start as
+//!    unreachable.
+//! 2. [`ProbeRunner::reachable`] is up to date immediately afterwards. The router reconciles again whenever the set of
+//!    reachable peers changes.
 //! 3. Without a device, `set_device(None, …)` stops all probing, and no peer is reachable.
 //!
-//! The device is up before any firewall rules exist. This is safe, because unmarked packets are not routed. Probes
-//! arrive with a TTL of 1, and the probe socket receives them before an `ingress` filter drops them.
+//! The device is up before any firewall rules exist. This is safe, because the router forwards only packets that its
+//! rules have marked as allowed. Probes arrive with a TTL of 1, and the probe socket receives them before a filter on
+//! the `ingress` hook drops them.
 //!
 //! # When the direct path is disabled
 //!
 //! Hosting providers monitor public networks for addresses that they did not assign, and suspend servers that use them.
-//! So no device is created, and nothing is sent, if the host's address is public or no peer is on the same LAN.
+//! So no device is created, and nothing is sent, if the host's address is public. The same applies if no peer is on the
+//! same LAN.
 
 pub(super) mod frame;
 mod host_rules;
@@ -138,8 +142,8 @@ async fn try_ensure(
     }
     let table = host_rules::table(&config.nft_table);
     let rules = host_rules::rules(&table, &config.direct_device, nic, &segment);
-    // Fail early if the kernel has just rejected these rules. Creating the device and deleting it again would notify
-    // the router of a change, which would trigger another reconciliation.
+    // Fail early if the kernel rejected the same rules recently. Otherwise the device would be created and deleted
+    // again, which would notify the router of a change and trigger another reconciliation.
     host_rules.check_not_rejected(&rules)?;
     let (index, is_new) = ensure_veth(inner, &segment).await?;
     sync_neighbours(&router.netlink, index, &segment).await?;
@@ -232,10 +236,10 @@ fn find_segment(
     }
     peers.retain(|peer, _| is_on_link(*peer));
     let unencrypted = desired.networks.values().filter(|network| !network.encrypted);
-    let unencrypted: Vec<Subnet> =
+    let unencrypted_subnets: Vec<Subnet> =
         unencrypted.flat_map(|network| &network.subnets).copied().collect();
     let is_unencrypted =
-        |block: &&Subnet| unencrypted.iter().any(|subnet| subnet.contains(block.network()));
+        |block: &&Subnet| unencrypted_subnets.iter().any(|subnet| subnet.contains(block.network()));
     let blocks = desired
         .local_node()
         .map(|node| node.blocks.iter().filter(is_unencrypted).copied().collect());
@@ -257,21 +261,21 @@ mod tests {
     fn peers_need_same_lan_mtu_and_unencrypted_blocks() {
         let host_ip = Ipv4Addr::new(192, 0, 2, 1);
         let peer = Ipv4Addr::new(192, 0, 2, 2);
-        let build =
+        let segment_for =
             |desired: &DesiredRouterState| find_segment(desired, host_ip, [2; 6], 1500, |_| true);
         let desired = sample::desired_state();
-        let unencrypted = build(&desired);
+        let unencrypted = segment_for(&desired);
         assert_eq!(unencrypted.peers, [(peer, vec![sample::subnet("10.1.0.16/28")])].into());
         assert_eq!(unencrypted.blocks.len(), 2);
         assert_eq!(find_segment(&desired, host_ip, [2; 6], 1500, |_| false).peers, BTreeMap::new());
 
-        let mut smaller = desired.clone();
-        smaller.nodes.get_mut("n2").unwrap().mtu = 1400;
-        assert_eq!(build(&smaller).peers, BTreeMap::new());
+        let mut smaller_mtu = desired.clone();
+        smaller_mtu.nodes.get_mut("n2").unwrap().mtu = 1400;
+        assert_eq!(segment_for(&smaller_mtu).peers, BTreeMap::new());
 
         let mut encrypted = desired;
         encrypted.networks.get_mut("1").unwrap().encrypted = true;
-        let encrypted = build(&encrypted);
+        let encrypted = segment_for(&encrypted);
         assert_eq!(encrypted.peers, BTreeMap::new());
         assert_eq!(encrypted.blocks, [sample::subnet("10.2.0.0/28")]);
     }

@@ -18,7 +18,8 @@ pub struct RulesetElements {
     sets: BTreeMap<&'static str, BTreeSet<SetElement>>,
     services: ServiceBackends,
     local_node_id: String,
-    /// The IPv6 prefix, and the elements of the IPv6 table, whose addresses are mirrored under that prefix.
+    /// The IPv6 prefix and the elements of the IPv6 table. Each IPv6 address is an IPv4 address embedded in that
+    /// prefix.
     ipv6: Option<(Ipv6Prefix, Box<RulesetElements>)>,
 }
 
@@ -61,8 +62,8 @@ impl RulesetElements {
                 }
             }
         }
-        let (services, node) = (desired.services.clone(), desired.node.clone());
-        RulesetElements { sets, services, local_node_id: node, ipv6: None }
+        let (services, local_node_id) = (desired.services.clone(), desired.node.clone());
+        RulesetElements { sets, services, local_node_id, ipv6: None }
     }
 
     /// Adds the IPv6 elements, given the dual-stack subset of the desired state.
@@ -218,7 +219,7 @@ mod tests {
         assert!(before.diff(&before).is_empty());
         desired.services.values_mut().next().unwrap().insert([10, 1, 0, 3].into());
         let batch = before.diff(&RulesetElements::from_desired(&desired)).to_string();
-        // Two and three tasks both use the map of size 12, so only reassigned buckets are sent.
+        // Services with two and with three tasks both use the map of size 12, so only reassigned buckets are sent.
         let lines: Vec<&str> = batch.lines().collect();
         assert_eq!(lines.len(), 2, "{batch}");
         assert!(lines[0].starts_with("delete element ip cluster cl_m12 { 10.1.0.200 . 1001 :"));

@@ -1,8 +1,8 @@
 //! The encrypted tunnel: a WireGuard device whose peers are the nodes with addresses in encrypted networks.
 //!
-//! WireGuard lets a peer send only from the peer's own addresses, so this port needs no guard rules, unlike the VXLAN
-//! port. Packets that a peer's router generates have the source address that all routers share, so WireGuard drops
-//! them. A datagram to a closed port therefore gets no reply, not even an ICMP error.
+//! WireGuard lets a peer send only from the peer's own addresses, so its UDP port needs no firewall rules against
+//! spoofing, unlike the VXLAN port. Packets that a peer's router generates have the source address that all routers
+//! share, so WireGuard drops them. A datagram to a closed port therefore gets no reply, not even an ICMP error.
 
 // Managers distribute the public keys, so a manager cannot decrypt recorded traffic, but could hand out false keys.
 //
@@ -64,14 +64,14 @@ pub async fn ensure_tunnel(
         }
         return Ok(None);
     };
-    let (encrypter, name) = match backend {
+    let (backend_kind, device_name) = match backend {
         WireguardBackend::Kernel => (*backend, WIREGUARD_DEVICE.to_owned()),
         WireguardBackend::Userspace => (*backend, config.wireguard_go_name.clone()),
     };
     let is_ipv6 = desired.local_node().is_some_and(|own| own.underlay_ip.is_ipv6());
     let mtu = mtu.saturating_sub(WIREGUARD_OVERHEAD[usize::from(is_ipv6)]);
     let mut device =
-        router.ensure_wireguard(host, encrypter, &config.wireguard_go_name, mtu).await?;
+        router.ensure_wireguard(host, backend_kind, &config.wireguard_go_name, mtu).await?;
     let key = state.key.as_ref().unwrap_or(key);
     let mut tunnel = tunnel_config(desired, key, config.encrypted_port);
     for (key, peer) in &mut tunnel.peers {
@@ -81,8 +81,10 @@ pub async fn ensure_tunnel(
     }
     let tunnel = Arc::new(tunnel);
     let configure = || {
-        let (name, tunnel) = (name.clone(), tunnel.clone());
-        netns::run_in(router.netns.as_fd(), move || wireguard::configure(encrypter, &name, &tunnel))
+        let (device_name, tunnel) = (device_name.clone(), tunnel.clone());
+        netns::run_in(router.netns.as_fd(), move || {
+            wireguard::configure(backend_kind, &device_name, &tunnel)
+        })
     };
     if let Err(error) = configure().await {
         // A device that `wireguard-go` created before the kernel had WireGuard does not support the kernel's netlink
@@ -90,7 +92,8 @@ pub async fn ensure_tunnel(
         tracing::debug!(%error, "recreating the encrypted tunnel");
         let deleted = router.netlink.delete_link(device.index).await;
         deleted.map_err(setup_error("removing the encrypted tunnel"))?;
-        device = router.ensure_wireguard(host, encrypter, &config.wireguard_go_name, mtu).await?;
+        device =
+            router.ensure_wireguard(host, backend_kind, &config.wireguard_go_name, mtu).await?;
         configure().await.map_err(setup_error("configuring the encrypted tunnel's peers"))?;
     }
     let endpoints = tunnel.peers.iter().filter_map(|(key, peer)| Some((*key, peer.endpoint?)));

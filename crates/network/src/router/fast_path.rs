@@ -166,7 +166,8 @@ async fn add_entries(
     router
         .load_rules(rules::supporting_rules(added, installed, devices.direct_index.is_some()))
         .await?;
-    // From here on the rules record every translated connection. Earlier ones are read from conntrack.
+    // From here on the rules record every connection that is translated (DNAT). Earlier connections are read from
+    // conntrack.
     let dnat_pairs =
         netns::run_in(router.netns.as_fd(), || conntrack::dnat_pairs(IpFamily::Ipv4)).await;
     let dnat_pairs = dnat_pairs.map_err(setup_error("reading translated connections"))?;
@@ -205,8 +206,8 @@ async fn create_device_and_table(
     router.load_rules(rules::base_table(devices.direct_index.is_some())).await.map(drop)
 }
 
-/// Returns whether netdev rules can match outgoing packets. Otherwise they cannot detect which connections the slow
-/// path translates, and the fast path would break some of them.
+/// Returns whether netdev rules can match outgoing packets. Without this hook, the rules cannot detect which
+/// connections the slow path translates (DNAT), and the fast path would break some of these connections.
 async fn has_egress_hook(router: &RouterNetns) -> Result<bool, RouterError> {
     match router.load_rules(rules::egress_probe()).await {
         Ok(_) => Ok(true),
@@ -237,6 +238,7 @@ async fn add_peers(
 }
 
 /// Builds the transaction that deletes `removed`. A network's chain and sets stay as long as `next` has that network.
+/// The module `rules` explains the names of the sets.
 fn removal_transaction(removed: &FastPathPlan, next: &FastPathPlan) -> NftTransaction {
     let mut transaction = NftTransaction::new(FAST_PATH_TABLE);
     let mut delete = |set: &str, keys: Vec<Vec<u8>>| {

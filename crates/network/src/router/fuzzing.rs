@@ -30,8 +30,9 @@ pub fn parse_probe(bytes: &[u8]) {
     }
 }
 
-/// Applies changes to services and tasks, encoded in three bytes each. Checks that no batch adds an existing element or
-/// deletes a missing element, and that the batches together have the same result as a single batch.
+/// Applies changes to services and tasks, encoded in three bytes each: the service, its first task address and its task
+/// count. Checks that no batch adds an existing element or deletes a missing element, and that the batches together
+/// have the same result as a single batch.
 pub fn check_element_batches(changes: &[u8]) {
     let mut desired = DesiredRouterState { node: "n".to_owned(), ..DesiredRouterState::default() };
     let mut before = RulesetElements::default();

@@ -54,34 +54,34 @@ impl HostTableState {
         }
     }
 
-    /// Loads the rules if they are missing or have changed.
+    /// Loads the rules, unless the table is intact and already has them.
     pub async fn load(
         &mut self,
-        text: String,
+        rules: String,
         table: &NftTableId,
         is_intact: bool,
     ) -> Result<(), RouterError> {
-        if is_intact && text == self.loaded_rules {
+        if is_intact && rules == self.loaded_rules {
             return Ok(());
         }
         (self.last_rejection, self.generation) = (None, None);
-        if let Err(error) = nft::load(&text).await {
+        if let Err(error) = nft::load(&rules).await {
             if let nft::NftError::Rejected { reason, .. } = &error {
-                self.last_rejection = Some((text, Instant::now(), reason.clone()));
+                self.last_rejection = Some((rules, Instant::now(), reason.clone()));
             }
             return Err(host_firewall_error(error));
         }
         self.listing = list_table(table).await.map_err(host_firewall_error)?;
-        self.loaded_rules = text;
+        self.loaded_rules = rules;
         Ok(())
     }
 
-    /// Returns the error of [`HostTableState::load`] again if it recently rejected the same rules, without running
-    /// `nft`.
-    pub fn check_not_rejected(&self, text: &str) -> Result<(), RouterError> {
+    /// Fails with the previous error, without running `nft`, if `nft` recently rejected the same rules in
+    /// [`HostTableState::load`].
+    pub fn check_not_rejected(&self, rules: &str) -> Result<(), RouterError> {
         match &self.last_rejection {
             Some((rejected, rejected_at, reason))
-                if rejected == text && rejected_at.elapsed() < REJECTED_RETRY_DELAY =>
+                if rejected == rules && rejected_at.elapsed() < REJECTED_RETRY_DELAY =>
             {
                 Err(host_firewall_error(nft::NftError::Rejected {
                     program: "nft",

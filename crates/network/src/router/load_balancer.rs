@@ -20,7 +20,7 @@ pub struct ServiceBuckets {
 }
 
 /// Assigns buckets to tasks, or returns `None` if there are no tasks. If the tasks outnumber the buckets of the largest
-/// map, a hash with `node` selects a subset, so that nodes use different tasks.
+/// map, a hash that includes the ID `node` selects a subset, so that different nodes use different tasks.
 pub fn assign_buckets(node: &str, tasks: &BTreeSet<Ipv4Addr>) -> Option<ServiceBuckets> {
     let mut tasks: Vec<Ipv4Addr> = tasks.iter().copied().collect();
     if tasks.len() > MAX_MAP_SIZE {
@@ -53,15 +53,15 @@ mod tests {
         for count in 1..=MAX_MAP_SIZE {
             let buckets = buckets_for(u32::try_from(count).unwrap()).unwrap();
             assert_eq!(buckets.task_by_bucket.len(), MAP_SIZES[buckets.map_index]);
-            let share = |task: u32| {
+            let bucket_count = |task: u32| {
                 buckets
                     .task_by_bucket
                     .iter()
                     .filter(|bucket| **bucket == Ipv4Addr::from(task))
                     .count()
             };
-            let shares = (0..u32::try_from(count).unwrap()).map(share);
-            let (min, max) = (shares.clone().min().unwrap(), shares.max().unwrap());
+            let bucket_counts = (0..u32::try_from(count).unwrap()).map(bucket_count);
+            let (min, max) = (bucket_counts.clone().min().unwrap(), bucket_counts.max().unwrap());
             assert!(min >= 1 && max - min <= 1, "{count}: {min} to {max}");
         }
         assert_eq!(buckets_for(1).unwrap().map_index, 0);

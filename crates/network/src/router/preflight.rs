@@ -59,7 +59,7 @@ async fn retry_on_timeout(
     check().await
 }
 
-async fn try_encryption(encrypter: WireguardBackend) -> Result<(), RouterError> {
+async fn try_encryption(backend: WireguardBackend) -> Result<(), RouterError> {
     let to_error = super::setup_error("trying encryption");
     let (key, host) = match (PrivateKey::generate(), Netlink::open()) {
         (Ok(key), Ok(host)) => (key, host),
@@ -73,7 +73,7 @@ async fn try_encryption(encrypter: WireguardBackend) -> Result<(), RouterError> 
         // The name must differ from the real router's, because `wireguard-go` may keep its sockets in a shared
         // directory.
         wireguard_go_name: "cluster-trial".to_owned(),
-        encryption: Some(EncryptionConfig { backend: encrypter, key }),
+        encryption: Some(EncryptionConfig { backend, key }),
         ..RouterConfig::default()
     };
     let router = RouterNetns::open(&config.netns).await?;
@@ -83,7 +83,7 @@ async fn try_encryption(encrypter: WireguardBackend) -> Result<(), RouterError> 
     let mut state = encryption::WireguardState::default();
     let result =
         encryption::ensure_tunnel(&router, &host, &config, &desired, 1500, false, &mut state).await;
-    // Remove the device: `wireguard-go` runs until then, and would keep the namespaces alive.
+    // Remove the device, because `wireguard-go` runs as long as it exists and would keep the namespaces alive.
     desired.networks.clear();
     encryption::ensure_tunnel(&router, &host, &config, &desired, 1500, false, &mut state).await?;
     result.map(drop)
@@ -107,11 +107,8 @@ fn in_scratch_namespaces<T: Send + 'static>(
 
 fn sample_state() -> DesiredRouterState {
     let node = |last_octet, blocks| {
-        let underlay = Ipv4Addr::new(192, 0, 2, last_octet).into();
-        (
-            format!("n{last_octet}"),
-            RouterNode { underlay_ip: underlay, mtu: 1500, blocks, public_key: None },
-        )
+        let underlay_ip = Ipv4Addr::new(192, 0, 2, last_octet).into();
+        (format!("n{last_octet}"), RouterNode { underlay_ip, mtu: 1500, blocks, public_key: None })
     };
     let subnet = Subnet::DEFAULT;
     DesiredRouterState {

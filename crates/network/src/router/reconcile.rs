@@ -41,9 +41,9 @@ use crate::{Ipv6Prefix, NetworkNotice, Subnet};
 pub struct ReconcilerState {
     /// The desired state, or `None` until the first one is applied. Until then the previous worker's setup is kept.
     pub desired: Option<Arc<DesiredRouterState>>,
-    /// The host's firewall rules that guard the tunnel port.
+    /// The host's firewall rules that protect the tunnel port against spoofed packets.
     guard_rules: HostTableState,
-    /// The host's firewall rules for the direct path.
+    /// The host's firewall rules for the direct path, which reaches peers on the same LAN without a tunnel.
     pub direct_rules: HostTableState,
     /// The ruleset generation after the last load, and the set elements that were loaded.
     loaded_ruleset: Option<(u32, RulesetElements)>,
@@ -62,7 +62,7 @@ pub struct ReconcilerState {
 #[derive(Debug, Default)]
 struct BaseSetup {
     tunnel: u32,
-    local_addr: Option<IpAddr>,
+    tunnel_source: Option<IpAddr>,
     wireguard_index: Option<u32>,
     uplink: u32,
     /// The device that reaches hosts on the same LAN without a tunnel.
@@ -109,8 +109,8 @@ impl ReconcilerState {
 
     /// Returns whether another program changed the router's ruleset.
     pub fn is_ruleset_modified(&self, router: &RouterNetns) -> bool {
-        let now = router.generation.current().ok();
-        self.loaded_ruleset.as_ref().map(|(generation, _)| *generation) != now
+        let current_generation = router.generation.current().ok();
+        self.loaded_ruleset.as_ref().map(|(generation, _)| *generation) != current_generation
     }
 }
 
@@ -160,8 +160,8 @@ impl RouterInner {
         // Reset the flag until the flush succeeds, so that all flows are checked after a failure below.
         let was_synced = std::mem::take(&mut state.udp_flows_synced) && before.is_some();
         state.loaded_ruleset = Some(sync_ruleset(router, before, next).await?);
-        let with_ipv6 = ipv6.iter().map(|(prefix, _)| IpFamily::Ipv6(*prefix));
-        let families: Vec<IpFamily> = std::iter::once(IpFamily::Ipv4).chain(with_ipv6).collect();
+        let ipv6_family = ipv6.iter().map(|(prefix, _)| IpFamily::Ipv6(*prefix));
+        let families: Vec<IpFamily> = std::iter::once(IpFamily::Ipv4).chain(ipv6_family).collect();
         if !lost_blocks.is_empty()
             && let Err(error) =
                 abort_lost_connections(router, desired, &families, lost_blocks).await
@@ -181,14 +181,14 @@ impl RouterInner {
         }
         state.udp_flows_synced = flushed.is_ok();
 
-        let BaseSetup { tunnel, local_addr, wireguard_index: encrypted, uplink, .. } = base;
+        let BaseSetup { tunnel, tunnel_source: local_addr, wireguard_index, uplink, .. } = base;
         let reachable = || self.probes.watch_reachable().borrow().clone();
         let direct = base.direct.as_ref().map(|device| (device.index, reachable()));
         let veths = BTreeMap::new();
         let mut devices = RouterDevices {
             tunnel,
             tunnel_source: local_addr,
-            wireguard_index: encrypted,
+            wireguard_index,
             uplink,
             direct,
             veths,
@@ -246,13 +246,14 @@ impl RouterInner {
         router.ensure_pinned(&config.netns)?;
         router.configure_routing().await?;
         let tunnel = router.ensure_tunnel(&self.host_netlink, config.tunnel_port, mtu).await?;
-        let guard = tunnel_guard::table(&config.nft_table);
-        let is_guarded = state.guard_rules.is_intact(&guard, &self.host_generation).await;
-        let rules = tunnel_guard::rules(&guard, config.tunnel_port, desired);
-        if let Err(error) = state.guard_rules.load(rules, &guard, is_guarded).await {
-            // Bring the tunnel down only after the load has failed. Doing so deletes the tunnel's routes, so
-            // connections are then refused instead of delayed.
-            if tunnel.is_up && !is_guarded {
+        let guard_table = tunnel_guard::table(&config.nft_table);
+        let is_guard_intact =
+            state.guard_rules.is_intact(&guard_table, &self.host_generation).await;
+        let rules = tunnel_guard::rules(&guard_table, config.tunnel_port, desired);
+        if let Err(error) = state.guard_rules.load(rules, &guard_table, is_guard_intact).await {
+            // Bring the tunnel down only after the load has failed, because that deletes the tunnel's routes, so
+            // connections are refused instead of delayed.
+            if tunnel.is_up && !is_guard_intact {
                 router
                     .netlink
                     .set_link_down(tunnel.index)
@@ -263,30 +264,30 @@ impl RouterInner {
         }
         let (uplink, mut notices) = self.ensure_uplink(router, desired).await?;
         router.bring_tunnel_up(&tunnel).await?;
-        let local_addr =
+        let tunnel_source =
             self.local_underlay(desired).await.map_err(setup_error("reading addresses"))?;
-        let is_behind_nat = local_addr.is_none() && desired.local_node().is_some();
-        let configured = &mut state.wireguard;
-        let encrypted = encryption::ensure_tunnel(
+        let is_behind_nat = tunnel_source.is_none() && desired.local_node().is_some();
+        let wireguard_state = &mut state.wireguard;
+        let wireguard_index = encryption::ensure_tunnel(
             router,
             &self.host_netlink,
             config,
             desired,
             mtu,
             is_behind_nat,
-            configured,
+            wireguard_state,
         )
         .await;
-        let encrypted = encrypted.unwrap_or_else(|error| {
+        let wireguard_index = wireguard_index.unwrap_or_else(|error| {
             // Unencrypted networks keep working.
             notices.push(NetworkNotice::NoEncryption { reason: error.format_with_cause() });
             None
         });
-        let ipv6 = match desired.ipv6_subnets().next() {
+        let ipv6_routes = match desired.ipv6_subnets().next() {
             Some((_, prefix)) => enable_ipv6(router, prefix, tunnel.index).await.map(Some),
             None => Ok(None),
         };
-        let ipv6 = ipv6.unwrap_or_else(|error| {
+        let ipv6_routes = ipv6_routes.unwrap_or_else(|error| {
             notices.push(NetworkNotice::NoIpv6 { reason: error.format_with_cause() });
             None
         });
@@ -299,12 +300,12 @@ impl RouterInner {
             .map_err(setup_error("reading its routes"))?;
         Ok(BaseSetup {
             tunnel: tunnel.index,
-            local_addr,
-            wireguard_index: encrypted,
+            tunnel_source,
+            wireguard_index,
             uplink,
             direct,
             routes,
-            ipv6_routes: ipv6,
+            ipv6_routes,
         })
     }
 
@@ -323,8 +324,8 @@ impl RouterInner {
         }
     }
 
-    /// Sets up the uplink and the host's firewall rules for it. Returns the index of the router's end, and notices
-    /// about blocked traffic.
+    /// Sets up the uplink, which is the veth pair between the router and the host, and the host's firewall rules for
+    /// it. Returns the interface index of the router's end, and notices about blocked traffic.
     async fn ensure_uplink(
         &self,
         router: &RouterNetns,
@@ -355,11 +356,11 @@ impl RouterInner {
             return Ok(InboundPorts::default());
         };
         let device = find_link_by_address(&self.host_netlink, links, own.underlay_ip).await?;
-        let mut tunnels = self.config.tunnel_ports();
+        let mut tunnel_ports = self.config.tunnel_ports();
         if self.config.encryption.is_none() {
-            tunnels.last = tunnels.first;
+            tunnel_ports.last = tunnel_ports.first;
         }
-        let ports = vec![PortRange::tcp(self.config.mesh_port), tunnels];
+        let ports = vec![PortRange::tcp(self.config.mesh_port), tunnel_ports];
         Ok(InboundPorts { device: device.map(|link| link.name.clone()), ports })
     }
 
@@ -432,11 +433,11 @@ async fn abort_lost_connections(
             let is_lost = is_lost.clone();
             move || conntrack::tcp_connections(family, &*is_lost)
         };
-        let streams = Arc::new(netns::run_in(router.netns.as_fd(), find).await?);
+        let lost_flows = Arc::new(netns::run_in(router.netns.as_fd(), find).await?);
         for task in desired.tasks.values() {
-            let (is_lost, streams) = (is_lost.clone(), streams.clone());
-            let should_abort = move |stream: &FlowTuple| {
-                is_lost(*stream.to.ip()) || streams.iter().any(|(client, _)| client == stream)
+            let (is_lost, lost_flows) = (is_lost.clone(), lost_flows.clone());
+            let should_abort = move |flow: &FlowTuple| {
+                is_lost(*flow.to.ip()) || lost_flows.iter().any(|(client, _)| client == flow)
             };
             netns::run_in_pinned(&task.netns, move || abort(family, should_abort)).await?;
         }
@@ -467,31 +468,33 @@ async fn sync_ruleset(
     loaded: Option<(u32, RulesetElements)>,
     next: RulesetElements,
 ) -> Result<(u32, RulesetElements), RouterError> {
-    let now = router.generation.current().map_err(setup_error("reading the ruleset generation"))?;
-    let mut first = next.clone();
+    let current =
+        router.generation.current().map_err(setup_error("reading the ruleset generation"))?;
+    let mut first_stage = next.clone();
     if let Some((generation, before)) = loaded {
-        if generation == now && (next.ipv6_prefix().is_none() || before.ipv6_prefix().is_some()) {
+        if generation == current && (next.ipv6_prefix().is_none() || before.ipv6_prefix().is_some())
+        {
             let batch = before.diff(&next);
             if batch.is_empty() {
-                return Ok((now, next));
+                return Ok((current, next));
             }
             tracing::debug!(%batch, "updating the router's set elements");
             match router.apply_batch(batch).await {
                 Ok(generation) => return Ok((generation, next)),
                 Err(error) => tracing::warn!(%error, "set update failed; reloading the ruleset"),
             }
-        } else if generation == now {
+        } else if generation == current {
             tracing::info!("adding IPv6 to the router's ruleset");
         } else {
             tracing::warn!("another program changed the router's ruleset; reloading it");
             // All traffic is blocked at this point. Services are slowest to load, so they follow in a second step.
-            first = next.without_services();
+            first_stage = next.without_services();
         }
     }
-    let text = rules::base_ruleset(first.ipv6_prefix())
-        + &RulesetElements::default().diff(&first).to_string();
+    let text = rules::base_ruleset(first_stage.ipv6_prefix())
+        + &RulesetElements::default().diff(&first_stage).to_string();
     router.load_rules(text).await?;
-    let rest = first.diff(&next);
+    let rest = first_stage.diff(&next);
     if !rest.is_empty() {
         router.apply_batch(rest).await?;
     }

@@ -30,7 +30,7 @@ pub struct RouterNetns {
     pub netlink: Netlink,
     pub changes: ChangeSubscription,
     pub generation: GenerationReader,
-    /// Number of ruleset generations that this process caused.
+    /// Number of ruleset changes that this process made. Each change advances the generation by one.
     pub own_change_count: AtomicU32,
 }
 
@@ -38,7 +38,7 @@ const fn sysctl(key: &'static str, value: &'static str) -> Sysctl {
     Sysctl { key, value, optional: false }
 }
 
-const fn optional(key: &'static str, value: &'static str) -> Sysctl {
+const fn optional_sysctl(key: &'static str, value: &'static str) -> Sysctl {
     Sysctl { key, value, optional: true }
 }
 
@@ -56,9 +56,9 @@ const SYSCTLS: &[Sysctl] = &[
     sysctl("net/ipv4/ip_early_demux", "0"),
     // Every forbidden connection must fail immediately, so ICMP errors are not rate-limited.
     sysctl("net/ipv4/icmp_ratelimit", "0"),
-    optional("net/ipv4/tcp_tw_reuse", "1"),
-    optional("net/ipv6/conf/all/disable_ipv6", "1"),
-    optional("net/ipv6/conf/default/disable_ipv6", "1"),
+    optional_sysctl("net/ipv4/tcp_tw_reuse", "1"),
+    optional_sysctl("net/ipv6/conf/all/disable_ipv6", "1"),
+    optional_sysctl("net/ipv6/conf/default/disable_ipv6", "1"),
 ];
 
 /// Sysctls that are written once a network has IPv6. Address autoconfiguration stays disabled.
@@ -67,7 +67,7 @@ const IPV6_SYSCTLS: [Sysctl; 7] = [
     sysctl("net/ipv6/conf/all/addr_gen_mode", "1"),
     sysctl("net/ipv6/conf/default/accept_ra", "0"),
     sysctl("net/ipv6/conf/all/forwarding", "1"),
-    optional("net/ipv6/icmp/ratelimit", "0"),
+    optional_sysctl("net/ipv6/icmp/ratelimit", "0"),
     sysctl("net/ipv6/conf/default/disable_ipv6", "0"),
     sysctl("net/ipv6/conf/all/disable_ipv6", "0"),
 ];
@@ -75,16 +75,17 @@ const IPV6_SYSCTLS: [Sysctl; 7] = [
 /// Connection tracking settings. They exist only after rules that need conntrack were loaded.
 const CONNTRACK_SYSCTLS: [Sysctl; 2] = [
     // Connections to services may be idle for weeks. This is the largest value that every kernel accepts.
-    optional("net/netfilter/nf_conntrack_tcp_timeout_established", "2147483"),
+    optional_sysctl("net/netfilter/nf_conntrack_tcp_timeout_established", "2147483"),
     // Otherwise out-of-window segments, as after loss and reordering, would skip NAT. Their receiver would not
     // recognize the connection, and would reset it.
-    optional("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
+    optional_sysctl("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
 ];
 
 const LOCAL_TABLE: u8 = 255;
 const MAIN_TABLE: u8 = 254;
 
-/// Policy routing rules: marked packets and the router's own packets are routed. All others are rejected or dropped.
+/// Policy routing rules. Packets that the firewall rules have marked, and the router's own packets, are routed. All
+/// other packets are rejected or dropped.
 const POLICY_RULES: [RoutingRule; 8] = [
     RoutingRule {
         priority: 5,
@@ -200,7 +201,7 @@ impl RouterNetns {
     pub async fn ensure_wireguard(
         &self,
         host: &Netlink,
-        encrypter: WireguardBackend,
+        backend: WireguardBackend,
         wireguard_go_name: &str,
         mtu: u32,
     ) -> Result<Link, RouterError> {
@@ -208,7 +209,7 @@ impl RouterNetns {
         let link = match self.netlink.link(WIREGUARD_DEVICE).await.map_err(step())? {
             Some(existing) => existing,
             None => {
-                match encrypter {
+                match backend {
                     WireguardBackend::Kernel => {
                         let added = host.add_wireguard(WIREGUARD_DEVICE, self.netns.as_fd()).await;
                         added.map_err(step())?;
@@ -245,12 +246,12 @@ impl RouterNetns {
     pub async fn ensure_uplink(
         &self,
         host: &Netlink,
-        device: &str,
+        host_device: &str,
         addresses: UplinkAddresses,
         mtu: u32,
     ) -> Result<Link, RouterError> {
         let step = || setup_error("creating the uplink");
-        let host_end = match host.link(device).await.map_err(step())? {
+        let host_end = match host.link(host_device).await.map_err(step())? {
             Some(host_end) if self.netlink.link(UPLINK_DEVICE).await.map_err(step())?.is_some() => {
                 host_end
             }
@@ -259,7 +260,7 @@ impl RouterNetns {
                     host.delete_link(old.index).await.map_err(step())?;
                 }
                 let pair = RoutedVethPair {
-                    name: device,
+                    name: host_device,
                     mac: mac_for_ip(addresses.host),
                     alias: "the way out of this node's tasks",
                     peer_name: UPLINK_DEVICE,
@@ -268,7 +269,7 @@ impl RouterNetns {
                     mtu,
                 };
                 host.add_routed_veth(pair).await.map_err(step())?;
-                let host_end = host.link(device).await.map_err(step())?;
+                let host_end = host.link(host_device).await.map_err(step())?;
                 host_end.ok_or_else(|| step()(io::ErrorKind::NotFound.into()))?
             }
         };
@@ -294,10 +295,10 @@ impl RouterNetns {
         link.ok_or_else(|| setup_error("finding its devices")(io::ErrorKind::NotFound.into()))
     }
 
-    /// Loads rules into the namespace. Returns the expected ruleset generation, which excludes concurrent external
-    /// changes.
+    /// Loads rules into the namespace. Returns the expected ruleset generation (the kernel's count of nftables
+    /// changes), which excludes concurrent external changes.
     pub async fn load_rules(&self, text: String) -> Result<u32, RouterError> {
-        // Skip an empty load: a concurrent change by another program would be attributed to it.
+        // Skip an empty script, because a concurrent change by another program would be counted as this load's change.
         if text.is_empty() {
             return self.generation();
         }
@@ -311,9 +312,9 @@ impl RouterNetns {
         loaded
             .map_err(setup_error("entering its namespace"))?
             .map_err(|source| RouterError::Firewall { namespace: "router", source })?;
-        let now = self.generation()?;
+        let after = self.generation()?;
         // A load advances the generation by at most one. Any further increase was caused by another program.
-        let increment = u32::from(now != before);
+        let increment = u32::from(after != before);
         self.own_change_count.fetch_add(increment, Ordering::Relaxed);
         Ok(before.wrapping_add(increment))
     }

@@ -13,10 +13,10 @@ pub struct RouterDevices {
     pub tunnel: u32,
     /// The host's advertised address, if a local interface has it. Peers accept tunnel packets only from this address.
     pub tunnel_source: Option<IpAddr>,
-    /// The WireGuard device. While it is unavailable, encrypted blocks are unreachable.
+    /// The WireGuard device. While it is unavailable, the address blocks of encrypted networks are unreachable.
     pub wireguard_index: Option<u32>,
     pub uplink: u32,
-    /// The direct path's device, and the hosts that are reachable through it.
+    /// The device of the direct path, and the hosts that it reaches without a tunnel.
     pub direct: Option<(u32, BTreeSet<Ipv4Addr>)>,
     /// The router's end of each task's veth pair, by task ID.
     pub veths: BTreeMap<String, u32>,
@@ -31,18 +31,19 @@ impl RouterDevices {
     }
 }
 
-/// Returns the router's routes: to local tasks, to remote blocks, and a default route via `host`, if given. Unassigned
-/// cluster addresses get an unreachable route, so that connections to them fail immediately.
+/// Returns the router's routes: to local tasks, to the address blocks of other nodes, and a default route via
+/// `host_ip`, if given. Unassigned cluster addresses get an unreachable route, so that connections to them fail
+/// immediately.
 pub fn router_routes(
     desired: &DesiredRouterState,
     devices: &RouterDevices,
-    host: Option<Ipv4Addr>,
+    host_ip: Option<Ipv4Addr>,
 ) -> BTreeMap<Ipv4Cidr, NextHop> {
     let mut routes = BTreeMap::new();
     let via =
         |device| NextHop { device: Some(device), source: Some(GATEWAY), ..NextHop::default() };
-    if host.is_some() {
-        let default_route = NextHop { gateway: host, source: None, ..via(devices.uplink) };
+    if host_ip.is_some() {
+        let default_route = NextHop { gateway: host_ip, source: None, ..via(devices.uplink) };
         routes.insert((Ipv4Addr::UNSPECIFIED, 0), default_route);
     }
     for subnet in desired.cluster_subnets() {
@@ -123,10 +124,10 @@ mod tests {
     fn router_has_routes_for_each_task_and_block() {
         let desired = sample::desired_state();
         let veths = [("a", 7), ("b", 8)].map(|(id, index)| (id.to_owned(), index)).into();
-        let local_addr = Some([192, 0, 2, 1].into());
+        let tunnel_source = Some([192, 0, 2, 1].into());
         let devices = RouterDevices {
             tunnel: 2,
-            tunnel_source: local_addr,
+            tunnel_source,
             uplink: 3,
             veths,
             ..RouterDevices::default()
@@ -137,7 +138,7 @@ mod tests {
         assert_eq!(route_to([10, 2, 0, 3], 32).device, Some(8));
         let block = route_to([10, 1, 0, 16], 28);
         assert_eq!((block.mtu, block.tunnel_peer), (Some(1450), Some([192, 0, 2, 2].into())));
-        assert_eq!(block.tunnel_source, local_addr, "peers accept only this source address");
+        assert_eq!(block.tunnel_source, tunnel_source, "peers accept only this source address");
         assert_eq!(route_to([10, 1, 0, 0], 24).device, None);
         assert_eq!(route_to([0, 0, 0, 0], 0).device, Some(3));
         // This task has no veth pair yet.

@@ -8,8 +8,8 @@
 //!
 //! IPv6 uses the same rules with different keywords, so both families behave identically.
 //!
-//! Published ports connect to tasks through transparent sockets in the router, bound to the client's address. A task's
-//! replies are delivered to such a socket regardless of their destination address.
+//! The proxy for published ports connects to tasks through transparent sockets in the router, bound to the client's
+//! address. A task's replies are delivered to such a socket regardless of their destination address.
 
 use std::fmt::Write;
 
@@ -44,8 +44,8 @@ pub const SETS: [(&str, &str); 9] = [
 ];
 
 /// Conntrack mark for accepted connections through a virtual IP to another node. Later packets of such a connection
-/// skip most rules. Only the ownership of their addresses is checked again, because nothing else that the rules check
-/// can change.
+/// skip most rules. The rules check only that both addresses still belong to their task or node, because the results of
+/// the other checks cannot change.
 const SERVICE_CT_MARK: u32 = 1;
 
 /// Key of a service's first bucket in a load balancing map. Bucket numbers are briefly stored as packet marks, so they
@@ -109,20 +109,22 @@ fn family_table(family: IpFamily) -> String {
         let kind = kind.replace("ipv4_addr", address_type);
         let _ = writeln!(sets, "set {name} {{ {kind}; }}");
     }
-    let mut balance = String::new();
+    let mut dnat_rules = String::new();
     for size in MAP_SIZES {
         // nft 1.0.2 rejects `numgen` in a concatenation, so the number passes through the packet's mark. The next
         // chain clears the mark.
         let name = map_name(size);
         let pick_bucket = format!("meta mark set numgen random mod {size} offset {FIRST_BUCKET}");
         let _ = writeln!(sets, "map {name} {{ type {address_type} . mark : {address_type}; }}");
-        let _ = writeln!(balance, "{pick_bucket} dnat {ip} to {ip} daddr . meta mark map @{name}");
+        let _ =
+            writeln!(dnat_rules, "{pick_bucket} dnat {ip} to {ip} daddr . meta mark map @{name}");
     }
     if family == IpFamily::Ipv4 {
-        let _ = writeln!(balance, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
+        let _ = writeln!(dnat_rules, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
     }
-    // Direct path probes are dropped here.
-    let probes = match family {
+    // Probes of the direct path have a TTL of 1. The prober's packet socket has already received them, so they are
+    // dropped.
+    let drop_probes = match family {
         IpFamily::Ipv4 => format!("iifname \"{DIRECT_DEVICE}\" ip ttl 1 drop\n"),
         IpFamily::Ipv6(_) => String::new(),
     };
@@ -133,11 +135,11 @@ table {ip} {NFT_TABLE} {{
 {sets}
 chain cl_services {{
 type nat hook prerouting priority -100; policy accept;
-{balance}}}
+{dnat_rules}}}
 chain cl_pass {{
 type filter hook prerouting priority -90; policy accept;
 iifname \"lo\" accept
-{probes}meta mark set 0
+{drop_probes}meta mark set 0
 ct mark {SERVICE_CT_MARK} iifname . {ip} saddr @cl_from {ip} daddr @cl_blocks meta mark set {ALLOWED_MARK} accept
 ct mark {SERVICE_CT_MARK} iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {ALLOWED_MARK} accept
 iifname \"{UPLINK_DEVICE}\" ct state established,related meta mark set {ALLOWED_MARK}

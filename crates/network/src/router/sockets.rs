@@ -1,7 +1,8 @@
-//! Opens sockets in the router's namespace for callers outside it, such as published ports.
+//! Opens sockets in the router's namespace for callers outside it, such as the proxy for published ports.
 //!
-//! A socket belongs to the namespace of the thread that opened it, so a dedicated thread stays in the router and opens
-//! them. Transparent sockets bind a client's address, and the router delivers the replies to them (see `rules.rs`).
+//! A socket belongs to the namespace of the thread that opened it, so a dedicated thread stays in the router's
+//! namespace and opens all sockets. Transparent sockets bind a client's address, and the router delivers the replies to
+//! them (see `rules.rs`).
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -69,8 +70,8 @@ impl RouterSockets {
                 TcpSocket::from_std_stream(socket.into()).connect(to).await
             };
             match result.await {
-                // The client's address is unusable: a recent connection or a connection through another port occupies
-                // it, or it may belong to a task, which would then receive the replies.
+                // The client's address is unusable. Either a recent connection or a connection through another port
+                // occupies it, or the address may belong to a task, which would then receive the replies.
                 Err(error) if is_address_unavailable(&error) => {
                     tracing::debug!(%client, %to, "cannot preserve the client address; using the router's");
                 }
@@ -104,9 +105,9 @@ impl RouterSockets {
 
     async fn open_socket(&self, kind: Type, client: Option<SocketAddrV4>) -> io::Result<Socket> {
         let thread_gone = || io::Error::other("the router's socket thread exited");
-        let (sender, socket) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         self.0.requests.send((kind, client, sender)).map_err(|_| thread_gone())?;
-        let socket = socket.await.map_err(|_| thread_gone())??;
+        let socket = receiver.await.map_err(|_| thread_gone())??;
         if let Some(client) = client {
             socket.set_ip_transparent_v4(true)?;
             socket.set_reuse_address(true)?;

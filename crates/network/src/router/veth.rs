@@ -22,7 +22,7 @@ const LOCAL_TABLE: u8 = 255;
 pub struct TaskNetConfig {
     addresses: Vec<Ipv4Addr>,
     routes: BTreeMap<Ipv4Cidr, NextHop>,
-    /// The IPv6 prefix, and the configuration that is mirrored under it.
+    /// The IPv6 prefix and the IPv6 configuration, whose addresses are stored as IPv4 and embedded in that prefix.
     ipv6: Option<(Ipv6Prefix, Box<TaskNetConfig>)>,
 }
 
@@ -63,10 +63,10 @@ pub async fn remove_stale(
     desired: &DesiredRouterState,
 ) -> std::io::Result<BTreeMap<String, Link>> {
     let mut veths = BTreeMap::new();
-    let names: std::collections::BTreeSet<String> =
+    let desired_names: std::collections::BTreeSet<String> =
         desired.tasks.keys().map(|id| veth_name(id)).collect();
     for link in router.netlink.links().await? {
-        if names.contains(&link.name) {
+        if desired_names.contains(&link.name) {
             veths.insert(link.name.clone(), link);
         } else if link.name.starts_with(VETH_PREFIX) && link.name.len() == veth_name("").len() {
             router.netlink.delete_link(link.index).await?;
@@ -81,7 +81,7 @@ pub async fn connect_task(
     id: &str,
     task: &RouterTask,
     config: &TaskNetConfig,
-    existing: Option<&Link>,
+    existing_veth: Option<&Link>,
     mtu: u32,
 ) -> Result<u32, RouterError> {
     let step = |step| task_error(id, step);
@@ -93,8 +93,8 @@ pub async fn connect_task(
     let task_end = task_end.map_err(step("finding its device"))?;
     // The route to Docker's DNS address is added only to a new veth pair, so that a running task keeps its initial
     // setup.
-    let is_new = existing.is_none() || task_end.is_none();
-    let router_end = match (existing, &task_end) {
+    let is_new = existing_veth.is_none() || task_end.is_none();
+    let router_end = match (existing_veth, &task_end) {
         (Some(router_end), Some(task_end)) => {
             for (netlink, end) in [(&router.netlink, router_end), (&container.netlink, task_end)] {
                 if end.mtu != mtu {
@@ -104,8 +104,8 @@ pub async fn connect_task(
             router_end.index
         }
         _ => {
-            // A single remaining end is useless: its peer disappeared with a namespace.
-            if let Some(old) = existing {
+            // If only one end exists, it is useless: its peer disappeared with a namespace.
+            if let Some(old) = existing_veth {
                 let deleted = router.netlink.delete_link(old.index).await;
                 deleted.map_err(step("deleting a stale veth"))?;
             }
@@ -176,7 +176,7 @@ async fn route_docker_dns(
 ) -> std::io::Result<()> {
     let (gateway, source) = (Some(GATEWAY), config.addresses.first().copied());
     let route = NextHop { device: Some(device), gateway, source, ..NextHop::default() };
-    // No other loopback address can arrive over the veth pair, because the router has no route for them.
+    // No other loopback address can arrive over the veth pair, because the router has no route for such addresses.
     netlink.enable_route_localnet(device).await?;
     netlink.replace_route(LOCAL_TABLE, (DOCKER_RESOLVER, 32), &route).await
 }
@@ -185,8 +185,10 @@ async fn route_docker_dns(
 /// the container may be running.
 async fn configure_task_end(netlink: &Netlink, config: &TaskNetConfig) -> std::io::Result<u32> {
     let device = netlink.link(CONTAINER_DEVICE).await?.ok_or(std::io::ErrorKind::NotFound)?.index;
-    let existing = netlink.addresses(device).await?;
-    for address in config.addresses.iter().filter(|address| !existing.contains(&(**address, 32))) {
+    let current_addresses = netlink.addresses(device).await?;
+    for address in
+        config.addresses.iter().filter(|address| !current_addresses.contains(&(**address, 32)))
+    {
         netlink.add_address(device, *address, 32).await?;
     }
     for index in [LOOPBACK_INDEX, device] {
@@ -206,7 +208,7 @@ async fn configure_task_end(netlink: &Netlink, config: &TaskNetConfig) -> std::i
             netlink.remove_route(MAIN_TABLE, *prefix, route).await?;
         }
     }
-    for (address, prefix_len) in existing {
+    for (address, prefix_len) in current_addresses {
         if !config.addresses.contains(&address) {
             netlink.remove_address(device, address, prefix_len).await?;
         }

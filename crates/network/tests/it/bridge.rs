@@ -140,17 +140,23 @@ fn outbound_is_masqueraded_and_inbound_is_blocked() {
             ..a.clone()
         };
         serve_client_ip(&external, 8080).await;
-        let (to, ip) = (external.ip, a.ip);
-        let source_ip = run_in_netns(&a.netns, move || fetch_client_ip(to, 8080)).await.unwrap();
+        let (external_ip, container_ip) = (external.ip, a.ip);
+        let source_ip =
+            run_in_netns(&a.netns, move || fetch_client_ip(external_ip, 8080)).await.unwrap();
         assert_eq!(source_ip, IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)));
-        let error =
-            run_in_netns(&external_netns, move || fetch_client_ip(ip, 80)).await.unwrap_err();
+        let error = run_in_netns(&external_netns, move || fetch_client_ip(container_ip, 80))
+            .await
+            .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TimedOut);
         // The same connection succeeds without the bridge's rules, which proves that they blocked it.
         sh("nft flush ruleset");
-        assert!(run_in_netns(&external_netns, move || fetch_client_ip(ip, 80)).await.is_ok());
+        assert!(
+            run_in_netns(&external_netns, move || fetch_client_ip(container_ip, 80)).await.is_ok()
+        );
         bridge.reconcile().await;
-        assert!(run_in_netns(&external_netns, move || fetch_client_ip(ip, 80)).await.is_err());
+        assert!(
+            run_in_netns(&external_netns, move || fetch_client_ip(container_ip, 80)).await.is_err()
+        );
     });
 }
 

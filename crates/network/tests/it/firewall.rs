@@ -71,7 +71,7 @@ fn egress_works_with_docker_default_drop_policy() {
         assert!(fixture.has_egress().await);
         let rules = sh("iptables -S FORWARD");
         assert_eq!(rules.matches("cluster0").count(), 2, "{rules}");
-        // An administrator's explicit drop rule stays effective, and another check adds no rules.
+        // An administrator's explicit drop rule stays effective, and reconciling again adds no rules.
         sh("iptables -A DOCKER-USER -d 192.0.2.2 -j DROP");
         fixture.bridge.reconcile().await;
         assert!(!fixture.has_egress().await);
@@ -155,9 +155,9 @@ fn flushed_rules_are_restored_automatically() {
         let maintenance = tokio::spawn(async move { bridge.run_maintenance().await });
         sh("nft flush ruleset");
         let ip = fixture.container.ip;
-        let flushed = Instant::now();
+        let flushed_at = Instant::now();
         while sh("nft list tables").lines().count() < 2 {
-            assert!(flushed.elapsed() < HANG_TIMEOUT, "the rules were not restored");
+            assert!(flushed_at.elapsed() < HANG_TIMEOUT, "the rules were not restored");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         assert!(
@@ -172,10 +172,11 @@ fn flushed_rules_are_restored_automatically() {
 fn host_forwards_only_container_traffic_unless_ip_forward_is_set() {
     on_test_host(|dir| async move {
         let fixture = BridgeFixture::new(&dir, "true").await;
-        let second = add_external_host(&fixture.bridge, &dir, 3).await;
+        let wire3_host = add_external_host(&fixture.bridge, &dir, 3).await;
         fixture.bridge.reconcile().await;
         let target = Ipv4Addr::new(192, 0, 2, 2);
-        let connect_through_host = || run_in_netns(&second, move || fetch_client_ip(target, PORT));
+        let connect_through_host =
+            || run_in_netns(&wire3_host, move || fetch_client_ip(target, PORT));
         assert!(connect_through_host().await.is_err(), "external traffic was forwarded");
         assert!(fixture.has_egress().await);
         assert_eq!(sh("cat /proc/sys/net/ipv4/ip_forward"), "0\n");
@@ -197,28 +198,28 @@ fn host_forwards_only_container_traffic_unless_ip_forward_is_set() {
 fn existing_per_device_forwarding_is_preserved() {
     on_test_host(|dir| async move {
         let fixture = BridgeFixture::new(&dir, "true").await;
-        let (second, third) = (
+        let (wire3_host, wire4_host) = (
             add_external_host(&fixture.bridge, &dir, 3).await,
             add_external_host(&fixture.bridge, &dir, 4).await,
         );
-        let netns = fixture.bridge.config().netns_dir.clone();
+        let netns_dir = fixture.bridge.config().netns_dir.clone();
         fixture.bridge.destroy().await.unwrap();
-        let settings = |name| format!("/proc/sys/net/ipv4/conf/{name}/forwarding");
-        // Enable forwarding per device, as systemd-networkd does. Replies arrive on the second device.
+        let sysctl_path = |name| format!("/proc/sys/net/ipv4/conf/{name}/forwarding");
+        // Enable forwarding per device, as systemd-networkd does. Requests arrive on `wire3`, and replies on `wire2`.
         for device in ["wire2", "wire3"] {
-            sh(&format!("echo 1 > {}", settings(device)));
+            sh(&format!("echo 1 > {}", sysctl_path(device)));
         }
         let target = Ipv4Addr::new(192, 0, 2, 2);
         let is_forwarded = async || {
-            let [enabled, other] = [&second, &third]
+            let [enabled, other] = [&wire3_host, &wire4_host]
                 .map(|from| run_in_netns(from, move || fetch_client_ip(target, PORT)));
             (enabled.await.is_ok(), other.await.is_ok())
         };
         assert_eq!(is_forwarded().await, (true, false));
-        let bridge = Bridge::ensure(BridgeConfig::new(&netns)).await.unwrap();
+        let bridge = Bridge::ensure(BridgeConfig::new(&netns_dir)).await.unwrap();
         assert_eq!(is_forwarded().await, (true, false), "with a bridge");
         drop(bridge);
-        let bridge = Bridge::ensure(BridgeConfig::new(&netns)).await.unwrap();
+        let bridge = Bridge::ensure(BridgeConfig::new(&netns_dir)).await.unwrap();
         assert_eq!(is_forwarded().await, (true, false), "after a worker restart");
         // A flush also deletes the record of which devices were forwarding.
         sh("nft flush ruleset");
@@ -227,7 +228,7 @@ fn existing_per_device_forwarding_is_preserved() {
         bridge.destroy().await.unwrap();
         assert_eq!(is_forwarded().await, (true, false), "without a bridge");
         let values = ["wire2", "wire3", "wire4", "default"]
-            .map(|name| sh(&format!("cat {}", settings(name))));
+            .map(|name| sh(&format!("cat {}", sysctl_path(name))));
         assert_eq!(values, ["1\n", "1\n", "0\n", "0\n"]);
     });
 }

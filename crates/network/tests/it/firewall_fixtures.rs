@@ -54,18 +54,18 @@ const RECORDED_COMMANDS: [(&str, &str); 9] = [
 impl TestFirewall {
     /// Loads only the recorded rules. Calls to `ufw` or `firewall-cmd` find no running firewall.
     pub fn load_recorded(kind: FirewallKind) -> Self {
-        let rules = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/firewalls");
+        let rules_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/firewalls");
         hide_host_sockets();
         sh(&match kind {
-            FirewallKind::Ufw => format!("iptables-nft-restore < {rules}/ufw.save"),
-            FirewallKind::Firewalld => format!("nft -j -f {rules}/firewalld.json"),
+            FirewallKind::Ufw => format!("iptables-nft-restore < {rules_dir}/ufw.save"),
+            FirewallKind::Firewalld => format!("nft -j -f {rules_dir}/firewalld.json"),
         });
         TestFirewall { is_real: false, _daemons: Vec::new() }
     }
 
     /// Runs a command that loads an administrator's custom rules.
-    pub fn load_custom(rules: &str) -> Self {
-        sh(rules);
+    pub fn load_custom(command: &str) -> Self {
+        sh(command);
         TestFirewall { is_real: true, _daemons: Vec::new() }
     }
 

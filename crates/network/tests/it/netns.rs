@@ -78,6 +78,7 @@ pub async fn serve_client_ip(attachment: &BridgeAttachment, port: u16) {
     });
 }
 
+/// Connects to a server of [`serve_client_ip`], and returns the source address that the server saw.
 pub fn fetch_client_ip(ip: Ipv4Addr, port: u16) -> std::io::Result<IpAddr> {
     let timeout = Duration::from_millis(1500);
     let mut stream = TcpStream::connect_timeout(&SocketAddr::from((ip, port)), timeout)?;
@@ -86,7 +87,8 @@ pub fn fetch_client_ip(ip: Ipv4Addr, port: u16) -> std::io::Result<IpAddr> {
     Ok(response.parse().unwrap())
 }
 
-/// Adds an external host at 192.0.`net`.2, with a route to the containers. The test host is .1 on their veth pair.
+/// Adds an external host at 192.0.`net`.2, with a route to the containers, and returns its namespace. The test host's
+/// end of their veth pair is `wire<net>`, at 192.0.`net`.1.
 pub async fn add_external_host(bridge: &Bridge, dir: &Path, net: u8) -> PathBuf {
     let netns = dir.join(format!("outside{net}"));
     let path = netns.display().to_string();

@@ -15,8 +15,8 @@ const BACKOFF_STEPS_MS: [u64; 4] = [MINUTE_MS, 10 * MINUTE_MS, 100 * MINUTE_MS, 
 /// Upper bound for the CA's `Retry-After`. The rate limits of Let's Encrypt last at most a week.
 const MAX_RETRY_AFTER_MS: u64 = 8 * DAY_MS;
 const MAX_PROBLEM_CHARS: usize = 1400;
-/// Interval between the DNS checks of one host. It is short because a site is down from its DNS change until the next
-/// check. [`super::MAX_DNS_CHECKS`] limits the rate over all hosts.
+/// Interval between the DNS checks of one host. It is short because a site has no certificate from the time its DNS
+/// record is changed until the next check. [`super::MAX_DNS_CHECKS`] limits the rate over all hosts.
 const DNS_CHECK_INTERVAL_MS: u64 = MINUTE_MS / 2;
 
 /// Builds the record of a failed order. `retry_after_ms` is the delay that the CA requested.
@@ -30,14 +30,14 @@ pub fn failed_order(
     let settings = hash_acme_settings(&state.ingress_settings().acme);
     let issuance = state.certificates().issuance(host);
     let previous = issuance
-        .and_then(|prior| prior.failure.as_ref())
-        .filter(|prior| prior.settings == settings);
+        .and_then(|record| record.failure.as_ref())
+        .filter(|failure| failure.settings == settings);
     let count = previous.map_or(0, |previous| previous.count).saturating_add(1);
     let mut wait_ms = BACKOFF_STEPS_MS[(count as usize).min(BACKOFF_STEPS_MS.len()) - 1];
     // The delay is capped, so that a certificate that is valid for a few days gets more than one or two retries.
     let certificate = issuance.and_then(|record| record.certificate.as_ref());
     if let Some(remaining_ms) =
-        certificate.and_then(|current| current.not_after_ms.checked_sub(now_ms))
+        certificate.and_then(|certificate| certificate.not_after_ms.checked_sub(now_ms))
     {
         wait_ms = wait_ms.min((remaining_ms / 4).max(HOUR_MS));
     }
@@ -47,7 +47,7 @@ pub fn failed_order(
         Some(requested_ms) => requested_ms.clamp(wait_ms / 60, MAX_RETRY_AFTER_MS),
         None => wait_ms,
     };
-    // Part of the text comes from the CA, and the text is printed on terminals.
+    // Part of `problem` comes from the CA, and it is printed on terminals, so control characters are replaced.
     let printable = problem.chars().map(|c| if c.is_control() { ' ' } else { c });
     FailedOrder {
         problem: printable.take(MAX_PROBLEM_CHARS).collect(),
@@ -61,14 +61,14 @@ pub fn failed_order(
 /// Returns the time of the next attempt, or 0 if no order has failed with these settings. A failure that is dated in
 /// the future is ignored, because the leader that recorded it had a wrong clock.
 pub(super) fn retry_at_ms(issuance: &IssuanceState, settings_digest: u64, now_ms: u64) -> u64 {
-    let applies = |failed: &&FailedOrder| {
-        failed.settings == settings_digest && failed.at_ms <= now_ms + MINUTE_MS
+    let applies = |failure: &&FailedOrder| {
+        failure.settings == settings_digest && failure.at_ms <= now_ms + MINUTE_MS
     };
     issuance.failure.as_ref().filter(applies).map_or(0, |failure| failure.retry_at_ms)
 }
 
-/// Returns the time of the first DNS check after `after_ms`. Checks are scheduled relative to the first one
-/// (`since_ms`), so that later ones need not be stored.
+/// Returns the time of the next DNS check after `after_ms`. Checks run at fixed intervals from `since_ms`, the time of
+/// the host's first check, so the times of later checks need not be stored.
 pub(super) fn next_dns_check_ms(since_ms: u64, after_ms: u64) -> u64 {
     after_ms + DNS_CHECK_INTERVAL_MS - after_ms.saturating_sub(since_ms) % DNS_CHECK_INTERVAL_MS
 }

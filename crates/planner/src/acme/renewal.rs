@@ -9,8 +9,8 @@ use super::backoff::host_jitter;
 /// Domains reserved by RFC 2606. Users who copy an example get an error at once, and no request goes to Let's Encrypt.
 const EXAMPLE_DOMAINS: [&str; 5] =
     ["example.com", "example.net", "example.org", "example", "invalid"];
-/// A certificate is used for at least its lifetime divided by this (11 hours of 90 days) before it is renewed, even if
-/// the CA or a wrong clock suggests an earlier time.
+/// A certificate is used for at least its lifetime divided by this number (11 hours for a 90-day certificate) before it
+/// is renewed, even if the CA or a wrong clock suggests an earlier time.
 const MIN_USE_DIVISOR: u64 = 200;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,11 +19,11 @@ pub enum CertificateIssuer {
     NotNeeded,
     Internal,
     Acme,
-    Impossible(IssuanceObstacle),
+    Impossible(UnissuableReason),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum IssuanceObstacle {
+pub enum UnissuableReason {
     /// The HTTP-01 challenge cannot validate a wildcard name.
     Wildcard,
     ExampleName,
@@ -41,10 +41,10 @@ pub fn issuer(state: &State, route: &Route) -> CertificateIssuer {
         }
         RouteTls::Internal => CertificateIssuer::Internal,
         RouteTls::Auto if host.starts_with('*') => {
-            CertificateIssuer::Impossible(IssuanceObstacle::Wildcard)
+            CertificateIssuer::Impossible(UnissuableReason::Wildcard)
         }
         RouteTls::Auto if is_lets_encrypt(state) && EXAMPLE_DOMAINS.iter().any(is_in_zone) => {
-            CertificateIssuer::Impossible(IssuanceObstacle::ExampleName)
+            CertificateIssuer::Impossible(UnissuableReason::ExampleName)
         }
         RouteTls::Auto => CertificateIssuer::Acme,
     }
@@ -73,8 +73,8 @@ pub(super) fn renew_at_ms(
     let Some(certificate) = &issuance.certificate else { return 0 };
     let acme = &state.ingress_settings().acme;
     let is_usable = match (&certificate.source, issuer) {
-        // Clients reject a certificate that was issued while the clock was far ahead, and will soon reject one from a
-        // CA that has been rotated.
+        // Clients reject a certificate that was issued while the clock was far ahead. They will soon also reject a
+        // certificate from a CA that has been rotated.
         (CertificateSource::Internal, CertificateIssuer::Internal) => {
             certificate.not_before_ms <= now_ms
                 && certificate.ca_generation == state.certificates().ca_generation()

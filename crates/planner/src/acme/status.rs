@@ -10,7 +10,7 @@ use cluster_model::ingress::Route;
 use cluster_model::ingress::certificates::TlsCertificate;
 
 use super::backoff::{self, DAY_MS};
-use super::renewal::{CertificateIssuer, IssuanceObstacle, is_due, is_staging, issuer};
+use super::renewal::{CertificateIssuer, UnissuableReason, is_due, is_staging, issuer};
 use super::serving_nodes;
 
 /// Upper bound of the warning period before expiry. A third of the lifetime would be too long for a certificate that is
@@ -31,23 +31,23 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
         return RouteCertificateStatus::default();
     }
     let host = &route.host;
-    let serving = state.certificates().served_certificate(host);
+    let served = state.certificates().served_certificate(host);
     let problem = issuance_problem(state, route, now_ms).or_else(|| {
-        let pending = state.certificates().revocations_of(host);
-        let reason = pending.iter().find_map(|revocation| revocation.problem.as_ref())?;
+        let revocations = state.certificates().revocations_of(host);
+        let reason = revocations.iter().find_map(|revocation| revocation.problem.as_ref())?;
         Some(format!("the previous certificate is not revoked yet: {reason}"))
     });
     RouteCertificateStatus {
-        is_pending: serving.is_none() && problem.is_none(),
+        is_pending: served.is_none() && problem.is_none(),
         problem: problem.unwrap_or_default(),
     }
 }
 
 fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String> {
     let host = &route.host;
-    let serving = state.certificates().served_certificate(host);
+    let served = state.certificates().served_certificate(host);
     match issuer(state, route) {
-        CertificateIssuer::NotNeeded => serving.filter(|(_, certificate)| expires_soon(certificate, now_ms)).map(|(name, certificate)| {
+        CertificateIssuer::NotNeeded => served.filter(|(_, certificate)| expires_soon(certificate, now_ms)).map(|(name, certificate)| {
             let expiry = describe_expiry(certificate, now_ms);
             format!("the uploaded certificate {expiry}; replace it: `clusterctl route cert '{name}'`")
         }),
@@ -56,11 +56,11 @@ fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String>
                 format!("clients accept no wildcard for a single label; use *.apps.{parent}")
             })
         }
-        CertificateIssuer::Impossible(IssuanceObstacle::Wildcard) => Some(format!(
+        CertificateIssuer::Impossible(UnissuableReason::Wildcard) => Some(format!(
             "a wildcard cannot be ordered over HTTP; upload a certificate with `clusterctl route \
              cert '{host}'`, or give each name a route"
         )),
-        CertificateIssuer::Impossible(IssuanceObstacle::ExampleName) => Some(
+        CertificateIssuer::Impossible(UnissuableReason::ExampleName) => Some(
             "Let's Encrypt issues no certificates for example names; use a name of your own, or \
              add `,tls=internal`"
                 .to_owned(),
@@ -109,7 +109,7 @@ pub fn warnings(state: &State, now_ms: u64) -> Vec<String> {
     texts
 }
 
-/// All warnings about the certificates of routes, including certificates that cannot be issued.
+/// Returns all warnings about the certificates of routes, including certificates that cannot be issued.
 pub fn typed_warnings(state: &State, now_ms: u64) -> Vec<ClusterWarning> {
     let unrevoked = state.certificates().revocations().iter().filter_map(|revocation| {
         let (host, reason) = (&revocation.host, revocation.problem.as_ref()?);
@@ -129,11 +129,11 @@ fn certificate_warnings(state: &State, now_ms: u64) -> Vec<ClusterWarning> {
     let has_serving_node = serving_nodes(state).next().is_some();
     let mut by_expiry = BTreeMap::new();
     for (route, service) in state.routes().filter(|(route, _)| route.is_https()) {
-        let serving = state.certificates().served_certificate(&route.host);
-        let expiring = serving.filter(|(_, certificate)| expires_soon(certificate, now_ms));
+        let served = state.certificates().served_certificate(&route.host);
+        let expiring = served.filter(|(_, certificate)| expires_soon(certificate, now_ms));
         let advice = match expiring {
-            // This advice is only for hosts that rely on an upload. If the upload was removed but is still served, the
-            // user needs to know why the ACME order fails instead.
+            // This advice is only for hosts that rely on an uploaded certificate. If that certificate was removed but
+            // is still served, the user instead needs to know why the ACME order fails.
             Some((name, _)) if issuer(state, route) == CertificateIssuer::NotNeeded => {
                 format!("upload a new one with `clusterctl route cert '{name}'`")
             }

@@ -1,4 +1,4 @@
-//! ACME state that the leader keeps outside the log: its running jobs, and the results of DNS checks and renewal
+//! ACME state that the leader keeps outside the Raft log: its running jobs, and the results of DNS checks and renewal
 //! queries that changed no replicated state.
 
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ struct HostHistory {
     /// The subject of the last renewal query (see [`AcmeJobOutcome::RenewalQueried`]), and the time at which the next
     /// query is due. For a failed contact update, the subject is the digest of the ACME settings.
     renewal_query: (u64, u64),
-    /// The last back-off. It is reset when an exchange with the CA runs to its end.
+    /// The last back-off delay. It is reset when a job other than a DNS check finishes without interruption.
     backoff_ms: u64,
     backoff_until_ms: u64,
 }
@@ -77,7 +77,7 @@ impl AcmeJobTracker {
         self.running.insert(host.to_owned(), (job, now_ms));
     }
 
-    /// Records the outcome of a host's job. `state` is the view with which the job started.
+    /// Records the outcome of a host's job. `state` is the cluster state at the start of the job.
     pub fn finish_job(&mut self, state: &State, host: &str, outcome: AcmeJobOutcome, now_ms: u64) {
         let Some((job, started_ms)) = self.running.remove(host) else { return };
         let settings_digest = hash_acme_settings(&state.ingress_settings().acme);
@@ -144,6 +144,7 @@ impl AcmeJobTracker {
             && history.dns_checked_ms.is_some_and(|at_ms| now_ms < at_ms + DNS_CHECK_TTL_MS)
     }
 
+    /// Returns the time at which the next query about `subject` is due, or 0 if the last query had another subject.
     pub(super) fn next_query_ms(&self, host: &str, subject: u64) -> u64 {
         let (last_subject, at_ms) = self.history(host).renewal_query;
         if last_subject == subject { at_ms } else { 0 }

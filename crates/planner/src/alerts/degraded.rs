@@ -11,19 +11,19 @@ use crate::slots::ServiceSlots;
 
 /// Duration for which a task that was ready may be not ready before that counts as a failure.
 const NOT_READY_GRACE_MS: u64 = MINUTE_MS;
-/// A task that is older than this already existed at the previous evaluation.
+/// A task that is older than this is assumed to have existed at the previous evaluation.
 const MAX_NEW_TASK_AGE_MS: u64 = 10 * SECOND_MS;
 
 #[derive(Debug, Default)]
 pub(super) struct DegradedTaskTracker {
     /// For each task that is not ready, the leader's uptime at which that becomes a failure.
     deadlines: BTreeMap<TaskId, u64>,
-    /// The highest number of killed processes that each task has reported.
+    /// The highest number of OOM-killed processes that each task has reported.
     oom_kills: BTreeMap<TaskId, u32>,
 }
 
 impl DegradedTaskTracker {
-    /// Returns a task that has not been ready for too long while other tasks are serving. If no task is serving, the
+    /// Returns a task that has been unready for too long while other tasks are serving. If no task is serving, the
     /// alert for a service that is down applies instead.
     pub fn find_unready_task<'a>(
         &mut self,
@@ -32,7 +32,7 @@ impl DegradedTaskTracker {
         slots: &'a ServiceSlots<'_>,
         is_first_eval: bool,
     ) -> Option<&'a Task> {
-        let previous = std::mem::take(&mut self.deadlines);
+        let old_deadlines = std::mem::take(&mut self.deadlines);
         let (mut overdue, mut has_serving_task) = (None, false);
         for task in slots.iter().flat_map(|slot| slot.tasks()).filter(|member| member.fills_slot())
         {
@@ -47,7 +47,7 @@ impl DegradedTaskTracker {
                 || !is_reachable(eval.state, task)
                 || rollout.is_some_and(|current| current.to == task.revision);
             let age_ms = eval.now.ms.saturating_sub(eval.now.corrected_ms(task.created_at_ms));
-            let deadline = match previous.get(&task.id) {
+            let deadline = match old_deadlines.get(&task.id) {
                 _ if is_exempt => eval.uptime_ms + STARTUP_GRACE_MS,
                 Some(deadline) => *deadline,
                 // The task has no deadline, so it was ready at the previous evaluation.
@@ -68,9 +68,9 @@ impl DegradedTaskTracker {
     pub fn new_oom_kills(&mut self, task: &Task) -> u32 {
         let Some(reported) = task.oom_kills() else { return 0 };
         let previous = self.oom_kills.entry(task.id).or_default();
-        let new = reported.saturating_sub(*previous);
-        *previous += new;
-        new
+        let new_kills = reported.saturating_sub(*previous);
+        *previous += new_kills;
+        new_kills
     }
 
     pub fn prune_ended_tasks(&mut self, eval: AlertEvaluation<'_>) {

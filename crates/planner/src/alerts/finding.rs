@@ -18,7 +18,7 @@ pub(super) struct AlertFinding {
     /// The condition is a normal, temporary result of a user's change. For example, a service that is starting has no
     /// ready task.
     pub is_expected: bool,
-    /// The finding keeps its alert open, but is not announced to targets that have not been notified yet.
+    /// The finding keeps its alert open, but is not announced to alert targets that have not been notified yet.
     pub is_muted: bool,
     /// Keys of the alerts that may be the cause of this finding, the most likely first.
     pub causes: Vec<String>,
@@ -62,7 +62,7 @@ impl AlertFinding {
     }
 }
 
-/// Returns whether a target with these filters subscribes to the service's alerts.
+/// Returns whether an alert target with these filters subscribes to the service's alerts.
 pub(super) fn matches_filters(filters: &[AlertFilter], service: &Service) -> bool {
     filters.is_empty()
         || filters.iter().any(|filter| match filter {

@@ -38,7 +38,7 @@ pub(super) fn collect_findings(eval: AlertEvaluation<'_>) -> Vec<AlertFinding> {
             };
             let causes = storm
                 .iter()
-                .filter(|active| is_in_zone(active))
+                .filter(|storm| is_in_zone(storm))
                 .map(|_| AlertKind::Storm.key(STORM_OBJECT));
             let finding = AlertFinding::new(AlertKind::NodeDown, name, &text, details_command());
             findings.push(AlertFinding {
@@ -68,8 +68,8 @@ pub(super) fn node_alert_keys(node: &Node) -> [String; 2] {
     [AlertKind::NodeDown.key(&node.name), AlertKind::Storm.key(STORM_OBJECT)]
 }
 
-/// Returns the keys of the alerts that explain why a task is not ready: the task is on a node that is down, or replaces
-/// a task that was.
+/// Returns the keys of the alerts that explain why a task is not ready: the task is on a node that is down, or it
+/// replaces a task on such a node.
 pub(super) fn outage_causes(eval: AlertEvaluation<'_>, task: &Task) -> Option<[String; 2]> {
     let state = eval.state;
     let down_node = |task: &Task| task.node.filter(|node| state.is_node_down(*node));
@@ -92,7 +92,7 @@ pub(super) fn affected_services<'a>(
     let nodes: Vec<&Node> = match finding.kind {
         AlertKind::Storm => state
             .nodes()
-            .filter(|member| state.is_node_down(member.id) && storm::counts_for_storms(member))
+            .filter(|node| state.is_node_down(node.id) && storm::counts_for_storms(node))
             .collect(),
         AlertKind::NodeDown => {
             state.node_named(&finding.object).and_then(|id| state.node(id)).into_iter().collect()
@@ -110,16 +110,17 @@ pub(super) fn affected_services<'a>(
     }
     let impacts = services.into_iter().filter_map(|(id, tasks)| {
         let service = state.service(id).filter(|service| !service.removed)?;
-        let reported = service.parent.and_then(|parent| state.service(parent)).unwrap_or(service);
+        let job_or_service =
+            service.parent.and_then(|parent| state.service(parent)).unwrap_or(service);
         let (is_replaced, text) = describe_impact(state, service, &tasks);
-        Some((is_replaced, reported, messages::single_line(&text)))
+        Some((is_replaced, job_or_service, messages::single_line(&text)))
     });
     let mut impacts: Vec<_> = impacts.collect();
     impacts.sort_by_key(|(is_replaced, service, _)| (*is_replaced, &service.spec.name));
     impacts.into_iter().map(|(_, service, text)| (service, text)).collect()
 }
 
-/// Returns whether the recovery of the service's tasks is unblocked, and a description of the impact.
+/// Returns whether nothing blocks the replacement of the service's tasks, and a description of the impact.
 fn describe_impact(state: &State, service: &Service, tasks: &[&Task]) -> (bool, String) {
     let (name, count) = (&service.spec.name, messages::pluralize(tasks.len(), "task"));
     let active_task = |task: &&Task| {

@@ -17,7 +17,8 @@ use crate::slots::ServiceSlots;
 /// limit would never reach the failed state.
 const RESTARTS_BEFORE_ALERT: u32 = 5;
 
-/// `missed` is the finding about a missed launch. A failure takes precedence, because it names a cause.
+/// Adds the job's findings. `missed` is the finding about a missed launch, if any. A failure takes precedence over it,
+/// because a failure names a cause.
 pub(super) fn collect_findings(
     eval: AlertEvaluation<'_>,
     service: &Service,
@@ -37,13 +38,13 @@ pub(super) fn collect_findings(
     findings.extend(unfinished.find_map(|run| {
         check_pending(eval, service, &ServiceSlots::for_service(eval.state, run.id))
     }));
-    // A successful launch that was not kept leaves only its timestamp. A launch that is still running does not resolve
-    // the alert yet.
-    let keeps_none =
+    // With `keep_succeeded == 0`, a successful launch is removed at once and leaves only `last_launch_ms`, so runs that
+    // finished before that time are ignored. A launch that is still running does not resolve an open alert yet.
+    let drops_successes =
         service.spec.job.schedule.as_ref().is_some_and(|schedule| schedule.keep_succeeded == 0);
     let is_running = |run: &&Service| run.run.outcome == JobOutcome::Unfinished;
-    let is_open = eval.find_open_alert(AlertKind::JobFailed, &service.spec.name).is_some();
-    if keeps_none && !(is_open && runs.iter().any(is_running)) {
+    let is_alert_open = eval.find_open_alert(AlertKind::JobFailed, &service.spec.name).is_some();
+    if drops_successes && !(is_alert_open && runs.iter().any(is_running)) {
         runs.retain(|run| is_running(run) || run.run.finished_at_ms >= service.last_launch_ms);
     }
     let since_success =
@@ -52,21 +53,21 @@ pub(super) fn collect_findings(
     findings.extend(failure.or(missed).or_else(|| check_removed_launch(eval, service)));
 }
 
-/// Reports a failed launch that has been removed. That can happen before the next evaluation, or long before the next
-/// launch.
+/// Reports a failed launch that has been removed. The removal can happen before the next evaluation, or long before the
+/// next launch.
 fn check_removed_launch(eval: AlertEvaluation<'_>, service: &Service) -> Option<AlertFinding> {
     let (state, name) = (eval.state, &service.spec.name);
     service.spec.job.schedule.as_ref()?;
-    let last =
+    let last_result =
         state.events()?.last_job_result(name).filter(|event| event.at_ms >= service.created_at_ms);
-    let Some(last) = last else {
-        // The launch's event expires after a day, so the open alert is continued.
+    let Some(last_result) = last_result else {
+        // The launch's event expires after a day. If an alert is already open, this finding keeps it open.
         let open = eval.find_open_alert(AlertKind::JobFailed, name)?;
         return Some(AlertFinding::for_service_verbatim(AlertKind::JobFailed, service, &open.text));
     };
-    let has_failed = last.happened != EventDetail::JobEnded { outcome: JobOutcome::Succeeded };
-    let text = format!("failed: its launch {} is not kept", last.name);
-    (has_failed && state.service_named(&last.name).is_none())
+    let has_failed = last_result.detail != EventDetail::JobEnded { outcome: JobOutcome::Succeeded };
+    let text = format!("failed: its launch {} is not kept", last_result.name);
+    (has_failed && state.service_named(&last_result.name).is_none())
         .then(|| AlertFinding::for_service(AlertKind::JobFailed, service, &text))
 }
 
@@ -79,12 +80,12 @@ fn check_run(state: &State, service: &Service, run: &Service) -> Option<AlertFin
         JobOutcome::Unfinished if tasks().any(keeps_retrying) => "keeps failing",
         JobOutcome::Unfinished | JobOutcome::Succeeded => return None,
     };
-    let failure = tasks().filter(|task| has_failed(task)).max_by_key(|task| task.version);
-    let cause = failure
+    let failed_task = tasks().filter(|task| has_failed(task)).max_by_key(|task| task.version);
+    let cause = failed_task
         .map(|task| format!(": {}", messages::describe_failure(state, task)))
         .unwrap_or_default();
     Some(AlertFinding {
-        task: failure.or_else(|| tasks().max_by_key(|task| task.version)).map(|task| task.id),
+        task: failed_task.or_else(|| tasks().max_by_key(|task| task.version)).map(|task| task.id),
         details_command: format!("clusterctl explain {}", run.spec.name),
         ..AlertFinding::for_service(AlertKind::JobFailed, service, &format!("{summary}{cause}"))
     })

@@ -54,7 +54,7 @@ impl LaunchTracker {
         let overlapping = match schedule.overlap {
             OverlapPolicy::Forbid => None,
             OverlapPolicy::Replace => {
-                previous.and_then(|prior| check_replaced(state, job, &prior, running.last()?))
+                previous.and_then(|previous| check_replaced(state, job, &previous, running.last()?))
             }
             OverlapPolicy::Allow => {
                 running.iter().nth_back(MAX_UNFINISHED_LAUNCHES - 1).map(|oldest| MissedLaunch {
@@ -93,15 +93,15 @@ fn last_end_event<'a>(state: &'a State, job: &Service) -> Option<&'a Event> {
     state.events()?.last_job_result(&job.spec.name).filter(|event| event.at_ms >= job.created_at_ms)
 }
 
-/// Returns the names and end times of successful launches. A launch that is not kept leaves only an event.
+/// Returns the names and end times of successful launches. A launch that has been removed leaves only an event.
 fn successes<'a>(state: &'a State, job: &Service) -> impl Iterator<Item = (&'a str, u64)> {
     let outcome = JobOutcome::Succeeded;
     let stored = state.launched_jobs(job.id).filter(move |launch| launch.run.outcome == outcome);
     let event = last_end_event(state, job)
-        .filter(|ended| ended.happened == EventDetail::JobEnded { outcome });
+        .filter(|ended| ended.detail == EventDetail::JobEnded { outcome });
     stored
-        .map(|child| (child.spec.name.as_str(), child.run.finished_at_ms))
-        .chain(event.map(|record| (record.name.as_str(), record.at_ms)))
+        .map(|launch| (launch.spec.name.as_str(), launch.run.finished_at_ms))
+        .chain(event.map(|event| (event.name.as_str(), event.at_ms)))
 }
 
 fn exists_or_ended(state: &State, job: &Service, launch: &str) -> bool {

@@ -21,7 +21,7 @@ pub(super) fn pluralize(count: usize, noun: &str) -> String {
 }
 
 /// Formats the time of day. The time zone is included because readers may be anywhere.
-pub(super) fn format_time(at_ms: u64) -> String {
+pub(super) fn format_time_of_day(at_ms: u64) -> String {
     let (hour, minute) = (at_ms % DAY_MS / HOUR_MS, at_ms % HOUR_MS / MINUTE_MS);
     format!("{hour:02}:{minute:02}:{:02} UTC", at_ms % MINUTE_MS / SECOND_MS)
 }
@@ -45,7 +45,7 @@ pub(super) fn describe_failure(state: &State, task: &Task) -> String {
         (None, Some(code)) => format!(": exited with code {code}"),
         (None, None) => String::new(),
     };
-    format!("{name} {verb}{location} at {}{reason}", format_time(status.at_ms))
+    format!("{name} {verb}{location} at {}{reason}", format_time_of_day(status.at_ms))
 }
 
 /// Describes a pending task, such as `db.1 has no node: its data is on worker-2`.

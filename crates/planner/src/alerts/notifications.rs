@@ -1,8 +1,9 @@
 //! Decides which target receives which notification: applies filters, groups dependent alerts under their cause, and
 //! sends reminders.
 //!
-//! In a stored alert, `told` is the set of targets that have been notified, and `told_ms` is the time of the first
-//! notification or the last reminder. A target's `pace` is the state of its rate limiter.
+//! A *finding* is a problem that the current evaluation has detected. In a stored alert, `told` is the set of targets
+//! that have been notified, and `told_ms` is the time of the first notification or the last reminder. A target's `pace`
+//! is the state of its rate limiter, and its `only` lists its service filters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,20 +33,21 @@ const REMINDER_INTERVAL_MS: u64 = 24 * HOUR_MS;
 pub(super) struct Notifier<'a> {
     eval: AlertEvaluation<'a>,
     findings: &'a FindingMap,
-    failures: &'a BTreeMap<String, u32>,
+    failure_counts: &'a BTreeMap<String, u32>,
     /// The messages for each target. Their ids are not assigned yet.
     messages: BTreeMap<String, Vec<AlertMessage>>,
 }
 
+/// Services, each with a line that describes how it is affected.
 type AffectedServices<'a> = [(&'a Service, String)];
 
 impl<'a> Notifier<'a> {
     pub fn new(
         eval: AlertEvaluation<'a>,
         findings: &'a FindingMap,
-        failures: &'a BTreeMap<String, u32>,
+        failure_counts: &'a BTreeMap<String, u32>,
     ) -> Self {
-        Self { eval, findings, failures, messages: BTreeMap::new() }
+        Self { eval, findings, failure_counts, messages: BTreeMap::new() }
     }
 
     /// Queues the resolution of an alert. `absent_ms` is the time since its condition cleared, which does not count
@@ -55,7 +57,7 @@ impl<'a> Notifier<'a> {
             format!("{text}, after {}", self.describe_duration_and_failures(alert, absent_ms));
         let details = vec![format!("It was: {}", alert.text)];
         let message = AlertMessage { details, ..self.new_message(alert, AlertPhase::Ended, title) };
-        for target in &alert.told {
+        for target in &alert.notified_targets {
             self.messages.entry(target.clone()).or_default().push(message.clone());
         }
     }
@@ -88,15 +90,15 @@ impl<'a> Notifier<'a> {
     ) -> Option<Alert> {
         let (state, now) = (self.eval.state, self.eval.now);
         let period_ms = if alert.reminders == 0 { FIRST_REMINDER_MS } else { REMINDER_INTERVAL_MS };
-        let is_reminder_due =
-            !alert.told.is_empty() && now.pending_deadline(alert.told_ms, period_ms).is_none();
+        let is_reminder_due = !alert.notified_targets.is_empty()
+            && now.pending_deadline(alert.notified_at_ms, period_ms).is_none();
         let mut updated = Alert { text: finding.text.clone(), ..alert.clone() };
         let mut affected = None;
         for (name, target) in state.monitoring().alerts.message_targets() {
-            let was_notified = alert.told.contains(name);
+            let was_notified = alert.notified_targets.contains(name);
             // A cause that has resolved still covers its dependent alerts during their grace period.
             let cause_was_notified = |cause: &String| {
-                open_alerts.get(cause).is_none_or(|parent| parent.told.contains(name))
+                open_alerts.get(cause).is_none_or(|parent| parent.notified_targets.contains(name))
             };
             let is_covered =
                 finding.is_muted || alert.cause.as_ref().is_some_and(cause_was_notified);
@@ -113,7 +115,7 @@ impl<'a> Notifier<'a> {
                 );
                 self.new_message(alert, AlertPhase::Reminder, title)
             } else if self.should_notify(name, &target.spec, finding, affected, open_alerts) {
-                updated.told.insert(name.clone());
+                updated.notified_targets.insert(name.clone());
                 self.new_message(alert, AlertPhase::Began, finding.text.clone())
             } else {
                 continue;
@@ -121,11 +123,11 @@ impl<'a> Notifier<'a> {
             let message = self.with_details(message, &target.spec, finding, affected, open_alerts);
             self.messages.entry(name.clone()).or_default().push(message);
         }
-        if !is_reminder_due && updated.told == alert.told {
+        if !is_reminder_due && updated.notified_targets == alert.notified_targets {
             return None;
         }
-        if is_reminder_due || alert.told.is_empty() {
-            (updated.told_ms, updated.reminders) =
+        if is_reminder_due || alert.notified_targets.is_empty() {
+            (updated.notified_at_ms, updated.reminders) =
                 (now.ms, alert.reminders + u32::from(is_reminder_due));
         }
         updated.failures = self.failure_count(alert);
@@ -134,14 +136,14 @@ impl<'a> Notifier<'a> {
 
     fn should_notify(
         &self,
-        name: &str,
+        target_name: &str,
         spec: &AlertTargetSpec,
         finding: &AlertFinding,
         affected: &AffectedServices<'_>,
         open_alerts: &OpenAlertMap,
     ) -> bool {
         let state = self.eval.state;
-        let is_taken_down = |service: &Service| {
+        let is_down_from_finding = |service: &Service| {
             let down = open_alerts.get(&AlertKind::ServiceDown.key(&service.spec.name));
             // A global service without nodes has no alert for being down, because it is not supposed to run anywhere.
             let runs_nowhere = || {
@@ -152,11 +154,13 @@ impl<'a> Notifier<'a> {
                 || runs_nowhere()
         };
         let is_relevant = |service: &Service| {
-            matches_filters(&spec.only, service) && (!spec.only_when_down || is_taken_down(service))
+            matches_filters(&spec.only, service)
+                && (!spec.only_when_down || is_down_from_finding(service))
         };
         match finding.kind {
-            AlertKind::TargetFails => finding.object != name,
-            // If one of these conditions takes the last ready task, the service's down alert opens too.
+            AlertKind::TargetFails => finding.object != target_name,
+            // If one of these conditions leaves the service without a ready task, a `ServiceDown` alert opens too, and
+            // the target receives that one.
             AlertKind::ServiceFails | AlertKind::ServiceWaits | AlertKind::UpdateFailed
                 if spec.only_when_down =>
             {
@@ -211,7 +215,7 @@ impl<'a> Notifier<'a> {
         AlertMessage {
             details,
             task: finding.task,
-            more: finding.details_command.clone(),
+            details_command: finding.details_command.clone(),
             ..message
         }
     }
@@ -225,13 +229,13 @@ impl<'a> Notifier<'a> {
             at_ms: self.eval.now.ms,
             title,
             details: Vec::new(),
-            more: String::new(),
+            details_command: String::new(),
             task: None,
         }
     }
 
     fn failure_count(&self, alert: &Alert) -> u32 {
-        self.failures.get(&alert.kind.key(&alert.object)).copied().unwrap_or(alert.failures)
+        self.failure_counts.get(&alert.kind.key(&alert.object)).copied().unwrap_or(alert.failures)
     }
 
     /// Formats the duration and the failure count of an alert, such as `12 min and 34 failures`.
@@ -257,29 +261,30 @@ impl<'a> Notifier<'a> {
         let (mut outbox, mut limiters) =
             (Vec::<(AlertMessage, BTreeSet<String>)>::new(), BTreeMap::new());
         for (name, target) in self.eval.state.monitoring().alerts.message_targets() {
-            let mut limiter = target.pace.clone();
+            let mut limiter = target.rate_limit.clone();
             let messages = self.messages.remove(name).unwrap_or_default();
             // A message may share only an outbox entry that comes after the entry of this target's previous message, so
             // that each target receives its messages in order.
             let mut position = 0;
             for message in rate_limit::admit(&mut limiter, messages, self.eval.now) {
-                let same = outbox[position..].iter().position(|(other, _)| *other == message);
-                position = same.map_or(outbox.len(), |offset| position + offset);
-                if same.is_none() {
+                let duplicate_offset =
+                    outbox[position..].iter().position(|(other, _)| *other == message);
+                position = duplicate_offset.map_or(outbox.len(), |offset| position + offset);
+                if duplicate_offset.is_none() {
                     outbox.push((message, BTreeSet::new()));
                 }
                 outbox[position].1.insert(name.clone());
             }
-            if limiter != target.pace {
+            if limiter != target.rate_limit {
                 limiters.insert(name.clone(), limiter);
             }
         }
         // The outbox would drop the excess anyway, and the record must fit into a log entry.
         outbox.drain(..outbox.len().saturating_sub(MAX_OUTBOX_MESSAGES));
-        let outgoing = |(message, targets)| OutboxEntry {
+        let to_entry = |(message, targets)| OutboxEntry {
             message: Arc::new(AlertMessage { id: new_id(), ..message }),
             targets,
         };
-        (outbox.into_iter().map(outgoing).collect(), limiters)
+        (outbox.into_iter().map(to_entry).collect(), limiters)
     }
 }

@@ -67,7 +67,8 @@ fn take_summary(limiter: &mut RateLimitState, now: PlanTime) -> AlertMessage {
     if held > details.len() {
         details.push(format!("and {} before these", held - details.len()));
     }
-    let since = messages::format_time(now.corrected_ms(std::mem::take(&mut limiter.held_since_ms)));
+    let since =
+        messages::format_time_of_day(now.corrected_ms(std::mem::take(&mut limiter.held_since_ms)));
     AlertMessage {
         id: 0,
         phase: AlertPhase::Summary,
@@ -79,7 +80,7 @@ fn take_summary(limiter: &mut RateLimitState, now: PlanTime) -> AlertMessage {
             messages::pluralize(held, "more alert")
         ),
         details,
-        more: "clusterctl alert ls".to_owned(),
+        details_command: "clusterctl alert ls".to_owned(),
         task: None,
     }
 }

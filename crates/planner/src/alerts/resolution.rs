@@ -85,14 +85,14 @@ fn for_service_alert(
         _ if !tasks().any(|task| task.should_run()) => (0, "is no longer to run any task"),
         // The update has already monitored its tasks for as long as the user configured.
         AlertKind::ServiceFails
-            if is_superseded(service, alert.revision) && !has_restarted(eval, service, 1) =>
+            if is_superseded(service, alert.revision) && !has_restarted_task(eval, service, 1) =>
         {
             (0, "no longer fails since its update")
         }
         AlertKind::ServiceFails => (RECOVERY_MS, "no longer fails"),
         // In a crash loop, each task is ready for a short time.
         _ if eval.find_open_alert(AlertKind::ServiceFails, &alert.object).is_some()
-            || has_restarted(eval, service, CRASH_LOOP_RESTARTS) =>
+            || has_restarted_task(eval, service, CRASH_LOOP_RESTARTS) =>
         {
             (RECOVERY_MS, "is up again")
         }
@@ -100,7 +100,7 @@ fn for_service_alert(
     }
 }
 
-fn has_restarted(eval: AlertEvaluation<'_>, service: &Service, times: u32) -> bool {
+fn has_restarted_task(eval: AlertEvaluation<'_>, service: &Service, times: u32) -> bool {
     let mut tasks = eval.state.tasks_of_service(service.id);
     tasks.any(|task| is_serving(eval.state, task) && task.restarts >= times)
 }

@@ -25,9 +25,11 @@ use crate::{UnreachableTasks, restart, schedule};
 const FAILURE_ALERT_DELAY_MS: u64 = SECOND_MS / 2;
 const DOWN_ALERT_DELAY_MS: u64 = 5 * SECOND_MS;
 const PENDING_ALERT_DELAY_MS: u64 = MINUTE_MS;
-/// Time allowed for pulling an image, starting a task and moving data. A rollout may make no progress for equally long.
+/// Time allowed for pulling an image, starting a task and moving data. It equals the time for which a rollout may make
+/// no progress.
 pub(super) const STARTUP_GRACE_MS: u64 = 10 * MINUTE_MS;
-/// Failures of old tasks that a node reports within this time after its return happened while it was down.
+/// If a node reports the failure of an old task within this time after its return, the failure is attributed to the
+/// node's outage.
 const NODE_RETURN_WINDOW_MS: u64 = MINUTE_MS;
 
 #[derive(Debug, Default)]
@@ -71,22 +73,22 @@ impl ServiceTracker {
         is_first_eval: bool,
     ) -> Option<AlertFinding> {
         let (state, name) = (eval.state, &service.spec.name);
-        let open = eval.find_open_alert(AlertKind::ServiceFails, name);
+        let open_alert = eval.find_open_alert(AlertKind::ServiceFails, name);
         let is_replaced = |task: &Task| is_superseded(service, task.revision);
-        let (mut new_failures, mut persistent, mut last) = (0u32, None, None::<&Task>);
+        let (mut new_failures, mut still_failing, mut last_failed) = (0u32, None, None::<&Task>);
         for slot in slots.iter() {
             let is_unhealthy =
                 |task: &&Task| task.is_unhealthy() && is_reachable(state, task) && task.is_up();
             let exhausted = exhausted_task(&slot).filter(|task| has_failed(task));
-            persistent = persistent.or(exhausted).or_else(|| slot.tasks().find(is_unhealthy));
+            still_failing = still_failing.or(exhausted).or_else(|| slot.tasks().find(is_unhealthy));
             for task in slot.tasks().filter(|task| has_failed(task) && !is_replaced(task)) {
                 let is_new = if is_first_eval {
-                    open.is_none() && is_recent(eval, &slot, task)
+                    open_alert.is_none() && failed_recently(eval, &slot, task)
                 } else {
                     !self.failed_tasks.contains(&task.id)
                 };
                 new_failures += u32::from(is_new && !ended_in_node_outage(eval, task));
-                last = last.filter(|last| last.version > task.version).or(Some(task));
+                last_failed = last_failed.filter(|last| last.version > task.version).or(Some(task));
             }
         }
         self.degraded.prune_ended_tasks(eval);
@@ -94,35 +96,42 @@ impl ServiceTracker {
             // A new leader does not know how long ago the processes were killed.
             let killed = self.degraded.new_oom_kills(task);
             new_failures = new_failures.saturating_add(if is_first_eval { 0 } else { killed });
-            last = last.filter(|last| last.version > task.version).or(Some(task));
+            last_failed = last_failed.filter(|last| last.version > task.version).or(Some(task));
         }
-        let persistent =
-            persistent.or(self.degraded.find_unready_task(eval, service, slots, is_first_eval));
+        let still_failing =
+            still_failing.or(self.degraded.find_unready_task(eval, service, slots, is_first_eval));
         if new_failures > 0 {
             (self.last_failure_ms, self.has_unreported_failure) = (Some(eval.uptime_ms), true);
         }
         let failed_within =
             |ms: u64| self.last_failure_ms.is_some_and(|at| eval.uptime_ms.saturating_sub(at) < ms);
-        self.has_unreported_failure &= open.is_none() && failed_within(RECOVERY_MS);
-        let is_ready = || {
+        self.has_unreported_failure &= open_alert.is_none() && failed_within(RECOVERY_MS);
+        let all_slots_ready = || {
             slots
                 .iter()
                 .all(|slot| slot.active_task().is_none_or(|active| is_serving(state, active)))
         };
-        let is_reportable = new_failures > 0 || self.has_unreported_failure || persistent.is_some();
-        if !is_reportable && (open.is_none() || is_ready()) {
+        let is_reportable =
+            new_failures > 0 || self.has_unreported_failure || still_failing.is_some();
+        if !is_reportable && (open_alert.is_none() || all_slots_ready()) {
             return None;
         }
-        if let Some(open) = open.filter(|_| is_first_eval) {
+        if let Some(open_alert) = open_alert.filter(|_| is_first_eval) {
             // The previous leader's failure count was recorded only together with its messages, so it may be too low.
             let active_tasks = slots.iter().filter_map(|slot| slot.active_task());
             let restarts = active_tasks.fold(0u32, |sum, task| sum.saturating_add(task.restarts));
-            new_failures = restarts.saturating_sub(open.failures);
+            new_failures = restarts.saturating_sub(open_alert.failures);
         }
-        let task = if new_failures > 0 { last.or(persistent) } else { persistent.or(last) };
+        let task = if new_failures > 0 {
+            last_failed.or(still_failing)
+        } else {
+            still_failing.or(last_failed)
+        };
         let text = match task {
             Some(task) => format!("fails: {}", messages::describe_failure(state, task)),
-            None => open.map(|_| "has tasks that are not ready since it failed".to_owned())?,
+            None => {
+                open_alert.map(|_| "has tasks that are not ready since it failed".to_owned())?
+            }
         };
         Some(AlertFinding {
             min_duration_ms: FAILURE_ALERT_DELAY_MS,
@@ -148,11 +157,11 @@ impl ServiceTracker {
         // ports may be unused on purpose, so a service without routes must listen only if it did before the outage.
         let is_down = eval.find_open_alert(AlertKind::ServiceDown, name).is_some();
         let listens = |task: &Task| {
-            let routed = service.route_ports();
-            if routed.is_empty() {
+            let route_ports = service.route_ports();
+            if route_ports.is_empty() {
                 return !(self.had_open_ports && task.open_ports().is_empty());
             }
-            routed.iter().any(|port| task.closed_route_port(service, *port).is_none())
+            route_ports.iter().any(|port| task.closed_route_port(service, *port).is_none())
         };
         if let Some(task) =
             all_tasks(slots).find(|task| is_serving(state, task) && (!is_down || listens(task)))
@@ -189,18 +198,19 @@ impl ServiceTracker {
             None => STARTUP_GRACE_MS,
         };
         let (reason, log_task) = not_ready_reason(eval, task);
-        // A node outage that took some of the tasks, perhaps days ago, does not explain why the other tasks are down.
+        // A node outage that stopped some of the tasks, perhaps days ago, does not explain why the other tasks are
+        // down.
         let is_explained =
             |task: &&Task| is_expected(task) || infrastructure::outage_causes(eval, task).is_some();
-        let nodes = desired.iter().find_map(|task| infrastructure::outage_causes(eval, task));
-        let nodes = nodes.filter(|_| desired.iter().all(is_explained));
+        let node_causes = desired.iter().find_map(|task| infrastructure::outage_causes(eval, task));
+        let node_causes = node_causes.filter(|_| desired.iter().all(is_explained));
         let service_causes =
             [AlertKind::ServiceFails, AlertKind::ServiceWaits].map(|kind| kind.key(name));
         Some(AlertFinding {
             min_duration_ms,
             fingerprint: min_duration_ms,
             is_expected: unexpected.is_none(),
-            causes: nodes.into_iter().flatten().chain(service_causes).collect(),
+            causes: node_causes.into_iter().flatten().chain(service_causes).collect(),
             task: Some(log_task.id),
             ..AlertFinding::for_service(
                 AlertKind::ServiceDown,
@@ -249,10 +259,11 @@ fn exhausted_task<'a>(slot: &Slot<'a>) -> Option<&'a Task> {
 
 /// Returns whether a task failed recently. This uses the creation time of its successor, which comes from a manager's
 /// clock.
-fn is_recent(eval: AlertEvaluation<'_>, slot: &Slot<'_>, failed: &Task) -> bool {
-    let later = slot.tasks().map(|task| task.created_at_ms).filter(|at| *at > failed.created_at_ms);
+fn failed_recently(eval: AlertEvaluation<'_>, slot: &Slot<'_>, failed: &Task) -> bool {
+    let later_creations =
+        slot.tasks().map(|task| task.created_at_ms).filter(|at| *at > failed.created_at_ms);
     let is_near = |at_ms: u64| at_ms.abs_diff(eval.now.ms) < RECOVERY_MS;
-    failed.should_run() || later.min().is_some_and(is_near)
+    failed.should_run() || later_creations.min().is_some_and(is_near)
 }
 
 /// Returns whether the task ended in its node's outage, which the alert about the node has already reported.
@@ -303,7 +314,8 @@ fn is_pending(eval: AlertEvaluation<'_>, task: &Task) -> bool {
         && restart::delay::delayed_until_ms(eval.state, task, eval.now.ms).is_none()
 }
 
-/// Reports tasks that wait for a node. `service` is the service that users know: for a launch, its scheduled parent.
+/// Reports tasks that wait for a node. `service` is the service that users know: if the tasks belong to one run of a
+/// scheduled service, it is that scheduled service.
 pub(super) fn check_pending(
     eval: AlertEvaluation<'_>,
     service: &Service,
@@ -322,14 +334,14 @@ pub(super) fn check_pending(
     };
     let is_expected = task.reason == TaskReason::Reschedule(RescheduleCause::Volume)
         || eval.state.tasks_of_slot(task.service, task.slot).any(is_stopping);
-    let nodes = infrastructure::outage_causes(eval, task).into_iter().flatten();
+    let node_causes = infrastructure::outage_causes(eval, task).into_iter().flatten();
     Some(AlertFinding {
         min_duration_ms: if is_expected { STARTUP_GRACE_MS } else { PENDING_ALERT_DELAY_MS },
         // The fingerprint restarts the timer, so that short waits of different tasks do not add up, and neither do an
         // expected wait and an unexpected one after it.
         fingerprint: if is_expected { !task.id.0 } else { task.id.0 },
         is_expected,
-        causes: nodes.chain([AlertKind::ServiceDown.key(&service.spec.name)]).collect(),
+        causes: node_causes.chain([AlertKind::ServiceDown.key(&service.spec.name)]).collect(),
         ..AlertFinding::for_service(AlertKind::ServiceWaits, service, &text)
     })
 }

@@ -40,25 +40,25 @@ impl WarningTracker {
             *counts.entry(kind).or_default() += 1;
         }
         for (&(object, kind), group) in &grouped {
-            let stored = self.alert_object_name(kind, object);
-            if eval.find_open_alert(AlertKind::Warning, &stored).is_none() {
+            let alert_object = self.alert_object_name(kind, object);
+            if eval.find_open_alert(AlertKind::Warning, &alert_object).is_none() {
                 let count = counts.entry(kind).or_default();
                 *count += 1;
                 if *count > MAX_ALERTS_PER_KIND {
                     continue;
                 }
             }
-            findings.push(to_finding(eval, kind, &stored, group));
+            findings.push(to_finding(eval, kind, &alert_object, group));
             // A certificate that has expired no longer "expires soon", but that must not be reported as a resolution.
             for milder in superseded_kinds(kind)
                 .iter()
                 .filter(|other| !grouped.contains_key(&(object, **other)))
             {
-                let stored = self.alert_object_name(*milder, object);
-                if eval.find_open_alert(AlertKind::Warning, &stored).is_some() {
+                let alert_object = self.alert_object_name(*milder, object);
+                if eval.find_open_alert(AlertKind::Warning, &alert_object).is_some() {
                     findings.push(AlertFinding {
                         is_muted: true,
-                        ..to_finding(eval, kind, &stored, group)
+                        ..to_finding(eval, kind, &alert_object, group)
                     });
                 }
             }
@@ -71,14 +71,14 @@ impl WarningTracker {
         if is_unqualified { object.to_owned() } else { kind.qualify_object(object) }
     }
 
-    /// Assigns the alerts of 0.3.0 to warnings. That version stored only the text, so the warning with the longest
-    /// common prefix continues the alert.
+    /// Assigns the alerts of 0.3.0 to warnings. That version stored only the text, so the warning whose text has the
+    /// longest common prefix with the alert's text continues the alert.
     fn adopt_legacy_alerts(&mut self, eval: AlertEvaluation<'_>, grouped: &GroupedWarnings<'_>) {
         self.legacy_alert_kinds
             .retain(|object, _| eval.find_open_alert(AlertKind::Warning, object).is_some());
         let candidates = grouped.iter().filter_map(|(&(object, kind), group)| {
-            let recorded = eval.find_open_alert(AlertKind::Warning, object)?.text.bytes();
-            let common = recorded.zip(group.first()?.text.bytes()).take_while(|(a, b)| a == b);
+            let alert_text = eval.find_open_alert(AlertKind::Warning, object)?.text.bytes();
+            let common = alert_text.zip(group.first()?.text.bytes()).take_while(|(a, b)| a == b);
             let has_own_alert =
                 eval.find_open_alert(AlertKind::Warning, &kind.qualify_object(object)).is_some();
             (!has_own_alert).then_some((common.count(), object, kind))

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
 use cluster_model::volume::backups::{BackupOperation, BackupRun};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::restore::PartRestore;
 use cluster_model::volume::{Part, PartName, Volume};
 use cluster_model::{NodeId, State};
@@ -19,7 +19,7 @@ use super::group::PartGroup;
 
 /// Returns the other parts of the group that could be in a set with this part. If a shared volume joins several
 /// replicas into one group, each slot forms its own set, so that restoring one replica does not restore all of them.
-pub fn candidates<'a>(group: &'a PartGroup, volume: &str, part: PartName) -> Vec<&'a PartAt> {
+pub fn candidates<'a>(group: &'a PartGroup, volume: &str, part: PartName) -> Vec<&'a PartAtEpoch> {
     let mut volumes = BTreeSet::new();
     let has_replicas = group.parts.iter().any(|part_ref| !volumes.insert(part_ref.volume.as_str()));
     let others = group.parts.iter().filter(|part_ref| part_ref.volume != volume);
@@ -32,12 +32,12 @@ pub fn candidates<'a>(group: &'a PartGroup, volume: &str, part: PartName) -> Vec
 pub fn backup_set_members(
     state: &State,
     group: &PartGroup,
-    part_ref: &PartAt,
-    work: BackupOperation,
-) -> Result<Vec<PartAt>, String> {
+    part_ref: &PartAtEpoch,
+    operation: BackupOperation,
+) -> Result<Vec<PartAtEpoch>, String> {
     let mut members = Vec::new();
     let Some((volume, part)) = find_part(state, part_ref) else { return Ok(members) };
-    if work != BackupOperation::Backup
+    if operation != BackupOperation::Backup
         || !is_point_in_time(volume, part)
         || !supports_backup_sets(state, part.home)
     {
@@ -67,13 +67,15 @@ pub fn backup_set_members(
 /// Returns the change that starts `run`, together with backups of the other set members under consecutive tickets.
 pub fn start_backup(
     state: &State,
-    part_ref: &PartAt,
+    part_ref: &PartAtEpoch,
     run: BackupRun,
-    members: &[PartAt],
+    members: &[PartAtEpoch],
 ) -> DataChange {
-    let last_ticket =
-        |part_ref: &PartAt| Some(find_part(state, part_ref)?.1.backups.backed_up.as_ref()?.ticket);
-    let opens_repository_first = run.stops && supports_backup_sets(state, run.node);
+    let last_ticket = |part_ref: &PartAtEpoch| {
+        Some(find_part(state, part_ref)?.1.backups.last_attempt.as_ref()?.ticket)
+    };
+    // `stops` means that the tasks are stopped for the backup.
+    let opens_repository_first = run.stops_tasks && supports_backup_sets(state, run.node);
     if members.is_empty() && !opens_repository_first {
         let change = PartChange::BeginRun { run, after: last_ticket(part_ref) };
         return DataChange::Part { at: part_ref.clone(), change };
@@ -85,14 +87,15 @@ pub fn start_backup(
             find_part(state, member).is_some_and(|(volume, part)| stops_tasks(volume, part));
         runs.push((
             member.clone(),
-            BackupRun { ticket, stops, ..run.clone() },
+            BackupRun { ticket, stops_tasks: stops, ..run.clone() },
             last_ticket(member),
         ));
     }
     DataChange::BeginBackups { runs }
 }
 
-/// Returns an error message if the restore must be aborted because that of another set member failed or was cancelled.
+/// Returns an error message if the restore must be aborted because the restore of another set member failed or was
+/// cancelled.
 pub(super) fn member_failure(state: &State, restore: &PartRestore) -> Option<String> {
     // A member whose restore is being undone is not the one that failed.
     let is_member =
@@ -104,7 +107,7 @@ pub(super) fn member_failure(state: &State, restore: &PartRestore) -> Option<Str
         .iter()
         .map(|part_ref| (part_ref, find_part(state, part_ref).map(|found| found.1)));
     let (part_ref, part) = members.find(|(_, part)| !part.is_some_and(is_pending))?;
-    let error = part.and_then(|part| part.restored.as_ref()?.error.as_deref());
+    let error = part.and_then(|part| part.last_restore.as_ref()?.error.as_deref());
     Some(format!("{part_ref} of the same set was not restored: {}", error.unwrap_or("it changed")))
 }
 

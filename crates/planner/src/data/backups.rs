@@ -1,10 +1,11 @@
 //! Decides when backups and repository checks run, and on which node.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
-//! replica on another node. A *ticket* is the id of one operation.
+//! replica on another node. A *ticket* is the id of one operation. A *dump* is a backup that the volume's backup
+//! command creates inside a task.
 
 use cluster_model::volume::backups::{BackupOperation, BackupRun};
-use cluster_model::volume::change::{PartAt, PartChange};
+use cluster_model::volume::change::{PartAtEpoch, PartChange};
 use cluster_model::volume::copies::CopyState;
 use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
 use cluster_model::{NodeId, State, Task};
@@ -17,7 +18,7 @@ const CHECK_INTERVAL_MS: u64 = 7 * DAY_MS;
 /// Delay before a failed backup is retried, unless the next regular backup is due earlier.
 const RETRY_DELAY_MS: u64 = 5 * 60 * 1000;
 
-pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt) {
+pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAtEpoch) {
     let state = plan.state.clone();
     let Some((volume, part)) = find_part(&state, part_ref) else { return };
     if let Some(run) = &part.backups.run {
@@ -27,9 +28,9 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         }
         return;
     }
-    let Some(work) = due_operation(plan, volume, part) else { return };
-    let Ok(mut run) = prepare_run(&state, part_ref, work, 0, plan.now.ms) else { return };
-    let Ok(members) = backup_sets::backup_set_members(&state, group, part_ref, work) else {
+    let Some(operation) = due_operation(plan, volume, part) else { return };
+    let Ok(mut run) = prepare_run(&state, part_ref, operation, 0, plan.now.ms) else { return };
+    let Ok(members) = backup_sets::backup_set_members(&state, group, part_ref, operation) else {
         return;
     };
     // A scheduled backup reads from the second copy, to keep the load off the home's disk. A manual backup runs on the
@@ -55,7 +56,7 @@ fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<Ba
     }
     // A backup to a damaged repository is reported as failed but still uploads its data, so early retries would fill
     // the backup target.
-    let may_retry = backups.checked.iter().all(|checked| checked.error.is_none());
+    let may_retry = backups.last_check.iter().all(|checked| checked.error.is_none());
     // Backups are aligned to whole intervals since the Unix epoch, so they do not drift and a new leader computes the
     // same times.
     let is_due = |last: &OperationOutcome| {
@@ -63,16 +64,19 @@ fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<Ba
             || may_retry && last.error.is_some() && plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)
     };
     let is_readable = part.written && part.is_settled() && !plan.state.is_home_down(part);
-    if interval_ms > 0 && is_readable && backups.backed_up.iter().all(is_due) {
+    if interval_ms > 0 && is_readable && backups.last_attempt.iter().all(is_due) {
         return Some(BackupOperation::Backup);
     }
     backups.last.as_ref()?;
-    match &backups.checked {
+    match &backups.last_check {
         // Repeat the kind of check that failed: the other kind might pass and hide the error.
         Some(OperationOutcome { error: Some(_), at_ms, .. }) => {
-            let work =
-                if backups.verified { BackupOperation::Verify } else { BackupOperation::Check };
-            plan.has_elapsed(*at_ms, DAY_MS).then_some(work)
+            let operation = if backups.was_trial_restore {
+                BackupOperation::Verify
+            } else {
+                BackupOperation::Check
+            };
+            plan.has_elapsed(*at_ms, DAY_MS).then_some(operation)
         }
         checked => {
             let since_ms = checked.as_ref().map_or(backups.since_ms, |last| last.at_ms);
@@ -81,23 +85,23 @@ fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<Ba
     }
 }
 
-/// Builds the run that would perform `work` on a part now. An error gives the reason why that is impossible, as a
-/// sentence without its subject (the part).
+/// Builds the run that would perform the operation `work` on a part now. An error gives the reason why that is
+/// impossible, as a sentence without its subject (the part).
 pub fn prepare_run(
     state: &State,
-    part_ref: &PartAt,
+    part_ref: &PartAtEpoch,
     work: BackupOperation,
     ticket: u64,
     now_ms: u64,
 ) -> Result<BackupRun, String> {
     let (volume, part) = find_part(state, part_ref).ok_or("has changed meanwhile; try again")?;
-    let run = |node| BackupRun {
+    let run_on = |node| BackupRun {
         ticket,
         work,
         node,
         begun_at_ms: now_ms,
         task: None,
-        stops: false,
+        stops_tasks: false,
         set: Vec::new(),
         awaits_repository: false,
     };
@@ -106,7 +110,9 @@ pub fn prepare_run(
     }
     if work != BackupOperation::Backup {
         let node = repository_readers(state, Some(part)).next();
-        return node.map(run).ok_or_else(|| "has no worker that could read its backups".to_owned());
+        return node
+            .map(run_on)
+            .ok_or_else(|| "has no worker that could read its backups".to_owned());
     }
     if !part.written || !part.is_settled() {
         return Err("has no data yet, or is being moved or restored".to_owned());
@@ -115,11 +121,11 @@ pub fn prepare_run(
         return Err("is on a node that is down, or whose worker needs an upgrade".to_owned());
     }
     if volume.spec.protection.backup_command.is_empty() {
-        return Ok(BackupRun { stops: stops_tasks(volume, part), ..run(part.home) });
+        return Ok(BackupRun { stops_tasks: stops_tasks(volume, part), ..run_on(part.home) });
     }
     let task = serving_task(state, volume, part);
     let task = task.ok_or("has no running task that could run its backup command")?;
-    Ok(BackupRun { task: Some(task.id), ..run(part.home) })
+    Ok(BackupRun { task: Some(task.id), ..run_on(part.home) })
 }
 
 /// Returns whether a backup must stop the part's tasks. On btrfs, a snapshot makes `--backup-stop` unnecessary.
@@ -156,7 +162,7 @@ pub fn is_overdue(volume: &Volume, part: &Part, now_ms: u64) -> bool {
 }
 
 /// Returns whether the node is running a backup operation. A worker runs one at a time, and a task must not be stopped
-/// only to wait in that queue.
+/// for a backup that would then only wait for its turn.
 pub fn is_busy(state: &State, node: NodeId) -> bool {
     busy_nodes(state).any(|busy| busy == node)
 }

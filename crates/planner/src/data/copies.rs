@@ -1,11 +1,11 @@
-//! Placement of second copies. A copy on an unsuitable node is kept until its replacement is current.
+//! Placement of second copies. A copy on an unsuitable node is kept until its replacement is current (up to date).
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
 //! replica on another node. A *ticket* is the id of one operation.
 
 use cluster_model::ClusterVersion;
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Node, NodeAvailability, NodeId, State};
@@ -18,7 +18,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let state = plan.state.clone();
     let parts =
         group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(&state, part_ref)?)));
-    let parts: Vec<(&PartAt, (&Volume, &Part))> = parts.collect();
+    let parts: Vec<(&PartAtEpoch, (&Volume, &Part))> = parts.collect();
     if parts.iter().any(|(_, (_, part))| !part.is_settled() || state.is_home_down(part)) {
         return;
     }
@@ -30,9 +30,9 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let replicated = replicated.into_iter().filter(|(_, (volume, part))| needs_copy(volume, part));
     let replicated: Vec<_> = replicated.collect();
     let Some((_, (_, first))) = replicated.first() else { return };
-    let seconds = replicated.iter().filter_map(|(_, (_, part))| part.second.as_ref());
+    let second_copies = replicated.iter().filter_map(|(_, (_, part))| part.second.as_ref());
     let replacements = replicated.iter().filter_map(|(_, (_, part))| part.replacement.as_ref());
-    let copies: Vec<&SecondCopy> = seconds.chain(replacements.clone()).collect();
+    let copies: Vec<&SecondCopy> = second_copies.chain(replacements.clone()).collect();
     // A replacement that fell behind has complete data, but would never be promoted.
     let is_stuck =
         |replica: &&SecondCopy| replica.state != CopyState::Current && keeps_failing(plan, replica);
@@ -40,40 +40,46 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
     let is_unsuitable = |node: NodeId| {
         copies.iter().any(|replica| replica.node == node && needs_replacement(plan, group, replica))
     };
-    let tried: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
-    let node = tried.iter().copied().find(|node| !is_unsuitable(*node) && !stuck.contains(node));
+    let copy_nodes: Vec<NodeId> = copies.iter().map(|copy| copy.node).collect();
+    let node =
+        copy_nodes.iter().copied().find(|node| !is_unsuitable(*node) && !stuck.contains(node));
     let node = node.or_else(|| {
-        plan.search_node(|| choose_node(&state, group, first.home, &tried))
-            .or(tried.first().copied())
+        plan.search_node(|| choose_node(&state, group, first.home, &copy_nodes))
+            .or(copy_nodes.first().copied())
     });
     let Some(node) = node else { return };
-    let mut replaced: Vec<PartAt> = Vec::new();
+    let mut replaced: Vec<PartAtEpoch> = Vec::new();
     for (part_ref, (_, part)) in &replicated {
-        let current = part.second.as_ref();
-        // While the group has no task, the service's disconnect policy is unknown, so the previous value is kept.
+        let existing = part.second.as_ref();
+        // `leased` means that the home must stop its containers when its lease from the managers expires, which follows
+        // from the service's disconnect policy. While the group has no task, that policy is unknown, so the previous
+        // value is kept.
         let leased = if group.tasks.is_empty() {
-            current.is_none_or(|second| second.leased)
+            existing.is_none_or(|second| second.leased)
         } else {
             !group.waits_for_home(&state)
         };
-        let (node, replacement) = match copy_to_replace(plan, part, node) {
+        let (node, replacement_node) = match copy_to_replace(plan, part, node) {
             Some(old) => (old.node, Some(node)),
             None => (node, None),
         };
-        replaced.extend(replacement.map(|_| PartAt::clone(part_ref)));
-        if current.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
+        replaced.extend(replacement_node.map(|_| PartAtEpoch::clone(part_ref)));
+        if existing.is_none_or(|second| (second.node, second.leased) != (node, leased)) {
             let ticket = (plan.new_ticket)();
             plan.change_part(part_ref, PartChange::PlaceSecond { node, leased, ticket });
         }
         let placed =
             find_part(&plan.state, part_ref).and_then(|(_, part)| part.replacement.as_ref());
-        if placed.map(|placed| placed.node) != replacement {
+        if placed.map(|placed| placed.node) != replacement_node {
             let ticket = (plan.new_ticket)();
-            plan.change_part(part_ref, PartChange::PlaceReplacement { node: replacement, ticket });
+            plan.change_part(
+                part_ref,
+                PartChange::PlaceReplacement { node: replacement_node, ticket },
+            );
         }
     }
     // The copies of a group switch together, when the last replacement is current.
-    let is_ready = |part_ref: &PartAt| {
+    let is_ready = |part_ref: &PartAtEpoch| {
         find_part(&plan.state, part_ref)
             .is_some_and(|(_, part)| plan.state.can_promote_replacement(part, node, plan.now.ms))
     };
@@ -87,8 +93,8 @@ fn needs_copy(volume: &Volume, part: &Part) -> bool {
 }
 
 /// Returns the part's second copy if it must be kept until a replacement on `node` is promoted. That includes a copy
-/// that is still filling, because it may be complete by the time the change is applied, and a copy whose node is down,
-/// because that node may return with the only remaining data.
+/// that is still in its initial sync, because it may be complete by the time the change is applied, and a copy whose
+/// node is down, because that node may return with the only remaining data.
 fn copy_to_replace<'a>(
     plan: &DataPlan<'_>,
     part: &'a Part,
@@ -106,14 +112,14 @@ fn is_down_too_long(plan: &DataPlan<'_>, node: &Node) -> bool {
 }
 
 fn keeps_failing(plan: &DataPlan<'_>, copy: &SecondCopy) -> bool {
-    copy.trouble.is_some() && plan.has_elapsed(copy.since_ms, REPLACE_AFTER_MS)
+    copy.error.is_some() && plan.has_elapsed(copy.since_ms, REPLACE_AFTER_MS)
 }
 
 fn needs_replacement(plan: &DataPlan<'_>, group: &PartGroup, second: &SecondCopy) -> bool {
     let Some(node) = plan.state.node(second.node) else { return true };
-    let never_fills = !second.is_consistent() && keeps_failing(plan, second);
+    let never_syncs = !second.is_consistent() && keeps_failing(plan, second);
     is_down_too_long(plan, node)
-        || never_fills
+        || never_syncs
         || !second.is_consistent() && node.description.worker.lacks_btrfs
         || node.spec.availability == NodeAvailability::Drain
         || !group.allows_node(&plan.state, node)
@@ -131,7 +137,7 @@ pub(crate) fn drain_blockers(state: &State, node: NodeId) -> Vec<String> {
             .parts
             .iter()
             .filter_map(|part_ref| Some((part_ref, find_part(state, part_ref)?.1)));
-        let parts: Vec<(&PartAt, &Part)> = parts.collect();
+        let parts: Vec<(&PartAtEpoch, &Part)> = parts.collect();
         if parts.iter().any(|(_, part)| !part.is_settled() || state.is_home_down(part)) {
             continue;
         }
@@ -142,7 +148,7 @@ pub(crate) fn drain_blockers(state: &State, node: NodeId) -> Vec<String> {
             let to = replacement.map(|entry| entry.node);
             let to = to.or_else(|| choose_node(state, group, part.home, &[node]));
             let Some(to) = to.and_then(|to| state.node(to)) else { continue };
-            let error = replacement.and_then(|entry| entry.trouble.as_ref());
+            let error = replacement.and_then(|entry| entry.error.as_ref());
             let error = error.map(|error| format!(": {error}")).unwrap_or_default();
             lines.push(format!(
                 "a new second copy of {part_ref} is being filled on {}{error}",
@@ -162,21 +168,26 @@ pub(crate) fn drain_blockers(state: &State, node: NodeId) -> Vec<String> {
 
 /// Chooses the node for a second copy. The node must be able to run the group's tasks. Another zone is preferred, and
 /// then the node with the least data.
-fn choose_node(state: &State, group: &PartGroup, home: NodeId, tried: &[NodeId]) -> Option<NodeId> {
+fn choose_node(
+    state: &State,
+    group: &PartGroup,
+    home: NodeId,
+    excluded: &[NodeId],
+) -> Option<NodeId> {
     let parts = group.parts.iter().filter_map(|part_ref| find_part(state, part_ref));
     let copied = parts.filter(|(volume, part)| needs_copy(volume, part));
     let bytes: u128 = copied.map(|(volume, _)| u128::from(volume.spec.size_bytes)).sum();
     let home_zone = state.node(home).map(node_zone);
     let has_free_space =
         |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes);
-    let others = state.nodes().filter(|node| node.id != home && !tried.contains(&node.id));
+    let others = state.nodes().filter(|node| node.id != home && !excluded.contains(&node.id));
     let mut nodes: Vec<&Node> =
         others.filter(|node| supports_btrfs(node) && has_free_space(node)).collect();
     nodes.sort_by_cached_key(|node| {
         (Some(node_zone(node)) == home_zone, state.reserved_volume_bytes(node.id), node.id)
     });
-    let unbound = group.state_without_data(state);
-    nodes.into_iter().find(|node| group.tasks_fit_on(&unbound, node)).map(|node| node.id)
+    let without_data = group.state_without_data(state);
+    nodes.into_iter().find(|node| group.tasks_fit_on(&without_data, node)).map(|node| node.id)
 }
 
 /// Returns the reason why a part has no second copy although its volume requires one.

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::fit::{self, NodeProjection, PlacementObstacle, PlacementRequest};
 use cluster_model::spec::DisconnectPolicy;
 use cluster_model::volume::PartName;
-use cluster_model::volume::change::PartAt;
+use cluster_model::volume::change::PartAtEpoch;
 use cluster_model::{Node, State, TaskId};
 
 use crate::volumes::movable_parts;
 
 #[derive(Clone, Debug, Default)]
 pub struct PartGroup {
-    pub parts: Vec<PartAt>,
+    pub parts: Vec<PartAtEpoch>,
     /// The active tasks that use these parts or wait for them.
     pub tasks: Vec<TaskId>,
 }
@@ -30,16 +30,17 @@ impl PartGroups {
             let parts = volume.parts.iter().filter(|(part, _)| !matches!(part, PartName::Node(_)));
             for (part, stored) in parts {
                 group_index.insert((name, *part), groups.len());
-                let part_ref = PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch };
+                let part_ref =
+                    PartAtEpoch { volume: name.to_owned(), part: *part, epoch: stored.epoch };
                 groups.push(PartGroup { parts: vec![part_ref], tasks: Vec::new() });
             }
         }
         // Union-find: each group that was merged into another points to that group.
         let mut parents: Vec<usize> = (0..groups.len()).collect();
-        let users = state
+        let volume_services = state
             .services()
             .filter(|candidate| crate::scope::service_volumes(candidate).next().is_some());
-        for service in users.filter(|service| !service.removed) {
+        for service in volume_services.filter(|service| !service.removed) {
             for task in state.tasks_of_service(service.id).filter(|task| task.fills_slot()) {
                 let used = movable_parts(state, service, task);
                 let used = used.filter_map(|(volume, part, _)| group_index.get(&(volume, part)));
@@ -86,22 +87,29 @@ impl PartGroup {
 
     /// Returns the state without the group's data, which is used to find other nodes where its tasks could run.
     pub(crate) fn state_without_data(&self, state: &State) -> State {
-        let mut unbound = state.clone();
-        self.parts.iter().for_each(|part_ref| unbound.forget_part(&part_ref.volume, part_ref.part));
-        unbound
+        let mut without_data = state.clone();
+        self.parts
+            .iter()
+            .for_each(|part_ref| without_data.forget_part(&part_ref.volume, part_ref.part));
+        without_data
     }
 
-    /// Returns whether the group's tasks could run on the node now. `unbound` is the result of
+    /// Returns whether the group's tasks could run on the node now. `without_data` is the result of
     /// [`Self::state_without_data`].
-    pub(crate) fn tasks_fit_on(&self, unbound: &State, node: &Node) -> bool {
+    pub(crate) fn tasks_fit_on(&self, without_data: &State, node: &Node) -> bool {
         // A task may share the network namespace of another service. That service's absence from the node is no
         // obstacle, because it follows the data too.
         let is_acceptable = |obstacle: Option<PlacementObstacle>| {
             obstacle.is_none_or(|obstacle| obstacle == PlacementObstacle::NoNetworkOwner)
         };
         fit::node_state_obstacle(node).is_none()
-            && self.placement_requests(unbound).all(|request| {
-                is_acceptable(fit::find_obstacle(unbound, node, request, NodeProjection::CURRENT))
+            && self.placement_requests(without_data).all(|request| {
+                is_acceptable(fit::find_obstacle(
+                    without_data,
+                    node,
+                    request,
+                    NodeProjection::CURRENT,
+                ))
             })
     }
 

@@ -2,12 +2,12 @@
 //! expires.
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. Data that a restore or
-//! takeover replaces is *set aside*: it is kept for a while instead of being deleted. A *ticket* is the id of one
-//! operation.
+//! takeover (failover to a replica) replaces is *set aside*: it is kept for a while instead of being deleted, and
+//! listed in the part's `asides`. A *ticket* is the id of one operation.
 
 use std::collections::BTreeMap;
 
-use cluster_model::volume::change::{PartAt, PartChange};
+use cluster_model::volume::change::{PartAtEpoch, PartChange};
 use cluster_model::volume::protection::StorageKind;
 use cluster_model::volume::restore::{ASIDE_RETENTION_MS, RestoreOrigin};
 use cluster_model::{Node, NodeId, State};
@@ -19,21 +19,22 @@ use super::{DataPlan, backup_sets, capable_node, find_part, is_capable, supports
 /// just started does not accept a dump yet.
 const RETRY_DELAY_MS: u64 = 10_000;
 
-pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt) {
+pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAtEpoch) {
     let state = plan.state.clone();
     let Some((volume, part)) = find_part(&state, part_ref) else { return };
     let Some(restore) = &part.restore else {
         // Data that was set aside does not expire while the home is down, because users may need to fall back on it.
         let is_expired =
             |at_ms| !state.is_home_down(part) && plan.has_elapsed(at_ms, ASIDE_RETENTION_MS);
-        if let Some(aside) = part.asides.iter().find(|aside| is_expired(aside.at_ms)) {
+        if let Some(aside) = part.set_aside.iter().find(|aside| is_expired(aside.at_ms)) {
             plan.change_part(part_ref, PartChange::DropAside { number: aside.number });
         }
         return;
     };
     let in_place = part.is_restored_in_place();
     if let Some(reason) = backup_sets::member_failure(&state, restore) {
-        // Until the home has reported a restore in place, it is unknown whether there is anything to undo.
+        // Until the home has reported the result of an in-place restore, it is unknown whether there is anything to
+        // undo.
         if !in_place || restore.set.is_staged {
             let (ticket, error) = (restore.ticket, Some(reason));
             plan.change_part(part_ref, PartChange::Finished { ticket, error, backup: None });
@@ -41,15 +42,15 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         return;
     }
     match restore.node {
-        // A restore in place is not failed here: it may already have changed the part, and only the home knows that.
+        // An in-place restore is not failed here: it may already have changed the part, and only the home knows that.
         Some(node) if state.is_node_down(node) && !in_place => {
             let name = state.node(node).map_or("", |node| node.name.as_str());
             let (ticket, error) = (restore.ticket, Some(format!("node {name} went down")));
             plan.change_part(part_ref, PartChange::Finished { ticket, error, backup: None });
         }
-        // A waiting dump restore would block backups and moves, and would replace the data whenever a task eventually
-        // starts.
-        Some(_) if restore.is_dump() && !restore.is_needed && group.tasks.is_empty() => {
+        // A dump is restored through a running task. While the restore waited for one, it would block backups and
+        // moves, and it would replace the data whenever a task eventually starts.
+        Some(_) if restore.is_dump() && !restore.has_no_other_data && group.tasks.is_empty() => {
             let error = Some("no task could read the dump; start its service first".to_owned());
             plan.change_part(
                 part_ref,
@@ -58,8 +59,13 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         }
         Some(_) => {}
         None => {
-            let last = part.restored.as_ref().filter(|last| last.ticket == restore.ticket);
-            if last.is_some_and(|last| !plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)) {
+            let last_attempt = part
+                .last_restore
+                .as_ref()
+                .filter(|last_attempt| last_attempt.ticket == restore.ticket);
+            if last_attempt
+                .is_some_and(|last_attempt| !plan.has_elapsed(last_attempt.at_ms, RETRY_DELAY_MS))
+            {
                 return;
             }
             let node = match restore.origin {
@@ -68,7 +74,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
                 }
                 RestoreOrigin::Aside { number, .. } => {
                     // Data set aside from another volume is on the node on which this part was created.
-                    let aside = part.asides.iter().find(|aside| aside.number == number);
+                    let aside = part.set_aside.iter().find(|aside| aside.number == number);
                     capable_node(&state, aside.map_or(part.home, |found| found.node))
                         .map(|node| node.id)
                 }
@@ -93,7 +99,7 @@ pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<
     if let Some(node) = locations.find_map(|node| capable_node(state, node)) {
         return Some(node.id);
     }
-    let unbound = group.state_without_data(state);
+    let without_data = group.state_without_data(state);
     let has_free_space =
         |node: &Node| state.free_volume_bytes(node).is_none_or(|free| free >= bytes.into());
     let mut part_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -110,5 +116,5 @@ pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<
         .filter(|candidate| is_suitable(candidate) && has_free_space(candidate))
         .collect();
     nodes.sort_by_cached_key(|node| (part_counts.get(&node.id), node.id));
-    nodes.into_iter().find(|node| group.tasks_fit_on(&unbound, node)).map(|node| node.id)
+    nodes.into_iter().find(|node| group.tasks_fit_on(&without_data, node)).map(|node| node.id)
 }

@@ -1,10 +1,13 @@
 //! Selects the snapshots that `service rollback --with-data` restores, one for each part (node-local instance of a
 //! volume).
+//!
+//! A snapshot holds the data as revision `of_revision` left it, and was taken before revision `before_revision` first
+//! used the part.
 
 use std::collections::BTreeSet;
 
 use cluster_model::fit::PlacementRequest;
-use cluster_model::volume::change::PartAt;
+use cluster_model::volume::change::PartAtEpoch;
 use cluster_model::volume::restore::{AsideCause, PartSnapshot};
 use cluster_model::volume::{Part, PartName};
 use cluster_model::{RolloutKind, Service, State, TaskSpec};
@@ -15,14 +18,14 @@ pub fn select_rollback_snapshots<'a>(
     state: &'a State,
     service: &Service,
     to: u32,
-) -> Result<Vec<(PartAt, &'a PartSnapshot)>, String> {
+) -> Result<Vec<(PartAtEpoch, &'a PartSnapshot)>, String> {
     let name = &service.spec.name;
     let spec =
         service.task_spec(to).ok_or_else(|| format!("revision {to} of `{name}` is not kept"))?;
     let abandoned = abandoned_revision(service, to);
     let touched =
         abandoned.map(|revision| touched_parts(state, service, to, revision)).unwrap_or_default();
-    let (mut selected, mut skipped) = (Vec::new(), None);
+    let (mut selected, mut skipped_error) = (Vec::new(), None);
     for volume in written_volumes(spec) {
         let missing_error = |subject: &str| {
             format!(
@@ -31,26 +34,28 @@ pub fn select_rollback_snapshots<'a>(
                  `clusterctl volume update {volume} --snapshots 3` keeps some from now on"
             )
         };
-        let stored = state.volume(volume).ok_or_else(|| missing_error(volume))?;
+        let stored_volume = state.volume(volume).ok_or_else(|| missing_error(volume))?;
         // Once the service runs revision `to` again, a volume that keeps no snapshots does not block the rollback of
         // the others. Version 0.3.0 behaves the same.
-        let may_skip = service.revision == to && stored.spec.protection.snapshots_kept() == 0;
-        for (part, stored) in &stored.parts {
-            let part_ref = PartAt { volume: volume.to_owned(), part: *part, epoch: stored.epoch };
+        let may_skip =
+            service.revision == to && stored_volume.spec.protection.snapshots_kept() == 0;
+        for (part, stored_part) in &stored_volume.parts {
+            let part_ref =
+                PartAtEpoch { volume: volume.to_owned(), part: *part, epoch: stored_part.epoch };
             let is_unused_slot =
                 matches!(part, PartName::Slot(slot) if *slot > service.replicas().max(1));
-            let is_touched =
-                touched.contains(&(volume, *part)) || !seems_untouched(state, service, stored, to);
-            match find_snapshot(service, stored, to, abandoned) {
+            let is_touched = touched.contains(&(volume, *part))
+                || !seems_untouched(state, service, stored_part, to);
+            match find_snapshot(service, stored_part, to, abandoned) {
                 _ if is_unused_slot || !is_touched => {}
                 Some(snapshot) => selected.push((part_ref, snapshot)),
-                None if may_skip => skipped = Some(missing_error(&part_ref.to_string())),
+                None if may_skip => skipped_error = Some(missing_error(&part_ref.to_string())),
                 None => return Err(missing_error(&part_ref.to_string())),
             }
         }
     }
     if selected.is_empty() {
-        Err(skipped.unwrap_or_else(|| {
+        Err(skipped_error.unwrap_or_else(|| {
             format!("no data of `{name}` has changed since revision {to}; leave --with-data out")
         }))
     } else {
@@ -114,9 +119,9 @@ fn touched_parts<'a>(
     };
     let written = written_volumes(spec);
     let volumes = written.iter().filter_map(|name| state.volume(name));
-    for (name, part) in volumes.flat_map(|volume| &volume.parts) {
+    for (part_name, part) in volumes.flat_map(|volume| &volume.parts) {
         if part.snapshots.iter().any(is_from_update) {
-            touched.extend(written.iter().map(|volume| (*volume, *name)));
+            touched.extend(written.iter().map(|volume| (*volume, *part_name)));
             touched.extend(written.iter().map(|volume| (*volume, PartName::All)));
         }
     }
@@ -138,7 +143,9 @@ fn find_snapshot<'a>(
     while let Some(snapshot) = snapshots.next() {
         if snapshot.of_revision == to {
             return match abandoned == Some(snapshot.before_revision) {
-                true if to < snapshot.before_revision => first_attempt(part, snapshot, snapshots),
+                true if to < snapshot.before_revision => {
+                    first_attempt_snapshot(part, snapshot, snapshots)
+                }
                 true => Some(snapshot),
                 false => (!was_used_again).then_some(snapshot),
             };
@@ -152,7 +159,7 @@ fn find_snapshot<'a>(
 /// Returns the snapshot of an update's first attempt. An update that is paused and resumed creates a snapshot at each
 /// attempt, and only the first is free of its changes. `earlier` is sorted from newest to oldest. Returns `None` if
 /// that snapshot was deleted.
-fn first_attempt<'a>(
+fn first_attempt_snapshot<'a>(
     part: &Part,
     last: &'a PartSnapshot,
     earlier: impl Iterator<Item = &'a PartSnapshot>,
@@ -160,7 +167,8 @@ fn first_attempt<'a>(
     let revisions = [last.of_revision, last.before_revision];
     let is_from_update = |snapshot: &&PartSnapshot| {
         // A restore in between has removed the changes of the attempts before it.
-        let mut restores = part.asides.iter().filter(|aside| aside.cause != AsideCause::Takeover);
+        let mut restores =
+            part.set_aside.iter().filter(|aside| aside.cause != AsideCause::Takeover);
         revisions.contains(&snapshot.of_revision)
             && revisions.contains(&snapshot.before_revision)
             && !restores.any(|aside| (snapshot.at_ms..last.at_ms).contains(&aside.at_ms))

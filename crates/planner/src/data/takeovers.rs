@@ -2,7 +2,8 @@
 //! *second copy*.
 //!
 //! Second copies take over when the home is down, there is no storm (an outage of many nodes at once), the copies are
-//! current, and the containers on the home are certain to have stopped.
+//! up to date, and the containers on the home are certain to have stopped. The parts that are taken over together share
+//! an id, their takeover's `order`.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -10,7 +11,7 @@ use std::ops::Deref;
 use cluster_model::State;
 use cluster_model::event::{Event, EventDetail, EventKind};
 use cluster_model::mutants::{Mutant, is};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::copies::{CopyState, LEASE_EXPIRY_MS, PendingTakeover, TakeoverCause};
 use cluster_model::volume::{Part, PartName};
 
@@ -21,7 +22,7 @@ use crate::storm::StormGuard;
 pub(super) fn plan(
     plan: &mut DataPlan<'_>,
     group: &PartGroup,
-    storms: &impl Deref<Target = StormGuard>,
+    storm_guard: &impl Deref<Target = StormGuard>,
 ) {
     let state = plan.state.clone();
     let parts = || {
@@ -29,19 +30,20 @@ pub(super) fn plan(
     };
     if let Some(takeover) = parts().find_map(|(_, part)| part.takeover()) {
         let order = takeover.order;
-        let ordered =
+        let takeover_parts =
             parts().filter(|(_, other)| other.takeover().is_some_and(|other| other.order == order));
-        return advance_takeover(plan, group, &ordered.collect::<Vec<_>>(), takeover);
+        return advance_takeover(plan, group, &takeover_parts.collect::<Vec<_>>(), takeover);
     }
-    let has_failed = |part: &Part| part.second.as_ref().is_some_and(|second| second.home_failed);
+    let has_home_failed =
+        |part: &Part| part.second.as_ref().is_some_and(|second| second.home_failed);
     let failed = parts().find(|(_, other)| {
-        other.second.is_some() && (state.is_home_down(other) || has_failed(other))
+        other.second.is_some() && (state.is_home_down(other) || has_home_failed(other))
     });
     let Some((_, failed)) = failed else { return };
     let cause =
         if state.is_home_down(failed) { TakeoverCause::Down } else { TakeoverCause::Failed };
     let is_in_storm =
-        state.node(failed.home).is_some_and(|home| storms.blocking_storm(home).is_some());
+        state.node(failed.home).is_some_and(|home| storm_guard.blocking_storm(home).is_some());
     if cause == TakeoverCause::Down && (is_in_storm || group.waits_for_home(&state) && !failed.lost)
     {
         return;
@@ -58,7 +60,7 @@ pub fn parts_to_take_over(
     state: &State,
     group: &PartGroup,
     part: &Part,
-) -> Result<Vec<PartAt>, String> {
+) -> Result<Vec<PartAtEpoch>, String> {
     let second_node = |part: &Part| part.second.as_ref().map(|second| second.node);
     let parts =
         group.parts.iter().filter_map(|part_ref| Some((part_ref, find_part(state, part_ref)?.1)));
@@ -105,10 +107,11 @@ pub fn unreplicated_companions(state: &State) -> BTreeMap<(String, PartName), Ve
 /// `apply` cannot record these events: managers of version 0.3.0 would not, so their event histories would diverge.
 pub fn cancelled_takeover_events(before: &State, state: &State, at_ms: u64) -> Vec<Event> {
     let mut events = Vec::new();
-    for (volume, earlier) in before.volumes() {
-        for (name, earlier) in &earlier.parts {
-            let Some(takeover) = earlier.takeover() else { continue };
-            let part_ref = PartAt { volume: volume.to_owned(), part: *name, epoch: earlier.epoch };
+    for (volume, old_volume) in before.volumes() {
+        for (name, old_part) in &old_volume.parts {
+            let Some(takeover) = old_part.takeover() else { continue };
+            let part_ref =
+                PartAtEpoch { volume: volume.to_owned(), part: *name, epoch: old_part.epoch };
             // A takeover that succeeds gives the part a new epoch.
             let Some((_, part)) = find_part(state, &part_ref) else { continue };
             if part.takeover().is_some() {
@@ -121,7 +124,7 @@ pub fn cancelled_takeover_events(before: &State, state: &State, at_ms: u64) -> V
                 Some(second) if state.is_node_down(second.node) => {
                     ": the second copy's node is down"
                 }
-                Some(second) if second.trouble.is_some() => ": the second copy reported an error",
+                Some(second) if second.error.is_some() => ": the second copy reported an error",
                 Some(second) if second.state != CopyState::Current => ": the second copy is late",
                 _ => "",
             };
@@ -135,30 +138,31 @@ pub fn cancelled_takeover_events(before: &State, state: &State, at_ms: u64) -> V
 fn advance_takeover(
     plan: &mut DataPlan<'_>,
     group: &PartGroup,
-    ordered: &[(&PartAt, &Part)],
+    takeover_parts: &[(&PartAtEpoch, &Part)],
     takeover: &PendingTakeover,
 ) {
-    let Some((_, first)) = ordered.first() else { return };
+    let Some((_, first)) = takeover_parts.first() else { return };
     let (state, order) = (&plan.state, takeover.order);
     let covers_group = parts_to_take_over(state, group, first).is_ok_and(|all| {
-        all.iter().all(|part_ref| ordered.iter().any(|(ordered, _)| *ordered == part_ref))
+        all.iter()
+            .all(|part_ref| takeover_parts.iter().any(|(other_ref, _)| *other_ref == part_ref))
     });
     let is_second_up = first.second.iter().all(|second| !state.is_node_down(second.node));
     // One of the second copies may have turned out to be behind.
     if !covers_group || !is_second_up || !state.is_takeover_valid(first, takeover) {
-        ordered.iter().for_each(|(part_ref, _)| {
-            plan.change_part(part_ref, PartChange::CallOffTakeover { order })
+        takeover_parts.iter().for_each(|(part_ref, _)| {
+            plan.change_part(part_ref, PartChange::CancelTakeover { order })
         });
         return;
     }
-    // The home stops its containers when its lease expires. That lease began with a response that the home received
-    // before it was declared down, so it began before the takeover. A previous leader's clock may have dated the
-    // takeover, so the wait starts no earlier than the start of this leader's term.
+    // The home stops its containers when its lease expires. That lease began with a manager's response that the home
+    // received before it was declared down, so the lease began before the takeover. The takeover's start time may come
+    // from a previous leader's clock, so the wait starts no earlier than the start of this leader's term.
     let since_ms = plan.now.corrected_ms(takeover.begun_at_ms).max(plan.now.leader_since_ms);
-    let has_stopped = takeover.cause != TakeoverCause::Down
+    let home_has_stopped = takeover.cause != TakeoverCause::Down
         || plan.now.ms >= since_ms.saturating_add(LEASE_EXPIRY_MS);
-    if has_stopped || is(Mutant::TakeoverTooEarly) {
-        let parts = ordered.iter().map(|(part_ref, _)| (*part_ref).clone()).collect();
+    if home_has_stopped || is(Mutant::TakeoverTooEarly) {
+        let parts = takeover_parts.iter().map(|(part_ref, _)| (*part_ref).clone()).collect();
         let ticket = (plan.new_ticket)();
         plan.add(DataChange::TakeOver { parts, order, ticket });
     }

@@ -16,7 +16,7 @@ use crate::now::upcoming_deadline;
 use crate::schedule;
 use crate::slots::{Slot, StageView, is_unplaced};
 
-/// Maximum time to wait for a slot, counted from the creation of its task.
+/// Maximum time to wait for a slot's task to start, counted from the creation of that task.
 const SLOT_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
 pub(super) struct DrainLimiter {
@@ -42,20 +42,21 @@ impl DrainLimiter {
         // Set if a moving task fits on no node, so that waiting gains nothing.
         let mut no_node_fits = false;
         let mut awaits_unhealthy = false;
-        let (mut has_staying_replica, mut at_risk) = (false, 0u32);
+        let (mut has_staying_replica, mut leaving_unreplaced) = (false, 0u32);
         for slot in view.slots.iter().filter(|slot| slot.active_or_ended_task().is_some()) {
             filled += 1;
             let has_healthy_task = slot.tasks().any(|task| is_healthy(state, task));
             healthy += u32::from(has_healthy_task);
-            let next = slot.replacement().filter(|next| !is_healthy(state, next));
+            let starting = slot.replacement().filter(|starting| !is_healthy(state, starting));
             if has_healthy_task {
                 let leaves = |task: &Task| move_reason(state, view.service, task).is_some();
                 let leaves = slot.active_task().is_some_and(leaves);
-                let may_start = next.is_some_and(|next| !is_unplaced(next));
+                let replacement_is_placed = starting.is_some_and(|task| !is_unplaced(task));
                 has_staying_replica |= !leaves;
-                at_risk += u32::from(leaves && !may_start);
+                leaving_unreplaced += u32::from(leaves && !replacement_is_placed);
             }
-            let Some(awaited) = (if has_healthy_task { next } else { slot.active_task() }) else {
+            let Some(awaited) = (if has_healthy_task { starting } else { slot.active_task() })
+            else {
                 continue;
             };
             let is_stuck = is_unplaced(awaited)
@@ -73,7 +74,7 @@ impl DrainLimiter {
         let unhealthy = total - healthy;
         let budget = view.service.spec.max_unavailable.resolve(total);
         let can_drop_unplaceable =
-            has_staying_replica && unhealthy.saturating_add(at_risk) <= budget;
+            has_staying_replica && unhealthy.saturating_add(leaving_unreplaced) <= budget;
         let allowed = budget.max(1);
         // A slot that is permanently broken must not block the other slots forever.
         let min_stops = u32::from(!awaits_unhealthy);

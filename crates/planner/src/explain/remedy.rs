@@ -69,16 +69,17 @@ pub(super) fn for_placed_task(
     current: &RankedNode<'_>,
 ) -> Vec<String> {
     let service = view.service(task.service);
-    let rules = service.and_then(|service| service.placement_spec(task.revision));
-    let (Some(service), Some(rules), Some(next)) = (service, rules, &inspection.best_other_node)
+    let spec = service.and_then(|service| service.placement_spec(task.revision));
+    let (Some(service), Some(spec), Some(alternative)) =
+        (service, spec, &inspection.best_other_node)
     else {
         return Vec::new();
     };
     // The counts exclude the task itself, so a higher count on its current node means that a move improves the balance.
     let uneven = inspection.strategy == PlacementStrategy::Spread
-        && current.service_tasks > next.service_tasks
-        && next.compare(current).is_lt();
-    let max = rules.placement.max_per_node;
+        && current.service_tasks > alternative.service_tasks
+        && alternative.compare(current).is_lt();
+    let max = spec.placement.max_per_node;
     let crowded = max > 0 && current.service_tasks >= max;
     let name = &service.spec.name;
     let restart_hint = || format!("place its tasks anew: clusterctl service restart {name}");
@@ -142,8 +143,9 @@ fn for_obstacle(
         PlacementObstacle::NoNetworkOwner => {
             let owner = spec.container.options.network_owner()?;
             let id = view.service_named(owner);
-            let runs = id.is_some_and(|id| view.tasks_of_service(id).any(Task::is_serving));
-            if runs && tally.homes().next().is_some() {
+            let owner_is_serving =
+                id.is_some_and(|id| view.tasks_of_service(id).any(Task::is_serving));
+            if owner_is_serving && tally.homes().next().is_some() {
                 format!(
                     "bring {owner} to the data: clusterctl service update --constraint-add \
                      node.hostname=={node} {owner}"
@@ -229,16 +231,16 @@ fn for_constraint(constraint: &Constraint, service: &str) -> String {
             return format!("add a node with {constraint}, or {drop_hint}");
         }
     };
-    let add = |value: &str| {
+    let label_hint = |value: &str| {
         let pair = shell_quote(&format!("{label}={value}"));
         format!("label a node: clusterctl node update --label-add {pair} NODE")
     };
     match &constraint.rule {
         ConstraintRule::Equal(value)
         | ConstraintRule::AtMost(value)
-        | ConstraintRule::AtLeast(value) => add(value),
-        ConstraintRule::In(values) => add(values.first().map_or("", String::as_str)),
-        ConstraintRule::Exists => add("true"),
+        | ConstraintRule::AtLeast(value) => label_hint(value),
+        ConstraintRule::In(values) => label_hint(values.first().map_or("", String::as_str)),
+        ConstraintRule::Exists => label_hint("true"),
         ConstraintRule::Less(_) | ConstraintRule::Greater(_) => {
             format!("give a node a label such that {constraint}")
         }

@@ -34,15 +34,15 @@ fn tasks_by_slot(state: &State) -> TasksBySlot<'_> {
     let mut slots = TasksBySlot::new();
     for task in state.tasks() {
         let is_completion = || {
-            let job = state.service(task.service).is_some_and(|s| s.spec.mode.is_job());
-            job && task.status.state == ObservedState::Complete
+            let is_job = state.service(task.service).is_some_and(|s| s.spec.mode.is_job());
+            is_job && task.status.state == ObservedState::Complete
         };
         if !(task.fills_slot() || is_completion()) {
             continue;
         }
-        let best = slots.entry((task.service, task.slot)).or_insert(task);
-        if task.creation_order() > best.creation_order() {
-            *best = task;
+        let newest = slots.entry((task.service, task.slot)).or_insert(task);
+        if task.creation_order() > newest.creation_order() {
+            *newest = task;
         }
     }
     slots
@@ -57,10 +57,10 @@ fn record_stopped(before: &State, after: &State, task: &Task, forecast: &mut For
         }
         _ => TaskReason::ScaleDown,
     };
-    let lost = slot_effect(before, task, Some(from), None, reason.to_string().into());
+    let effect = slot_effect(before, task, Some(from), None, reason.to_string().into());
     match reason {
-        TaskReason::Reschedule(RescheduleCause::Preempted) => forecast.preempted.push(lost),
-        _ => forecast.stopped.push(lost),
+        TaskReason::Reschedule(RescheduleCause::Preempted) => forecast.preempted.push(effect),
+        _ => forecast.stopped.push(effect),
     }
 }
 
@@ -92,14 +92,14 @@ fn record_changed(
             let interrupts = stops_first(after, next, from);
             let suffix = if interrupts { "; it stops before it starts there" } else { "" };
             let reason = format!("{}{suffix}", next.reason).into();
-            let moved = SlotEffect {
+            let effect = SlotEffect {
                 interrupts,
                 ..slot_effect(before, task, Some(from), Some(to), reason)
             };
             if from == to {
-                forecast.replaced.push(moved);
+                forecast.replaced.push(effect);
             } else {
-                forecast.moved.push(moved);
+                forecast.moved.push(effect);
             }
         }
     }
@@ -114,22 +114,22 @@ fn stops_first(after: &State, next: &Task, from: NodeId) -> bool {
 }
 
 /// Records a slot that has a new task, or whose task has become pending.
-fn record_started(after: &State, task: &Task, before: Option<&Task>, forecast: &mut Forecast) {
+fn record_started(after: &State, task: &Task, previous: Option<&Task>, forecast: &mut Forecast) {
     if task.node.is_some() {
         let reason = task.reason.to_string().into();
         forecast.started.push(slot_effect(after, task, None, task.node, reason));
         return;
     }
-    if before.is_none_or(|before| before.node.is_some()) {
+    if previous.is_none_or(|previous| previous.node.is_some()) {
         let reason = task.status.details.message.clone();
         let mut reason = reason.unwrap_or_else(|| "waits for a node".into());
         let old = task.extras.overlaps_with.and_then(|old| after.task(old));
         if old.is_some_and(Task::fills_slot) {
             reason = format!("stays until another node can take it: {reason}").into();
-        } else if before.is_some() {
+        } else if previous.is_some() {
             reason = format!("stops and waits: {reason}").into();
         }
-        let from = before.and_then(|before| before.node);
+        let from = previous.and_then(|previous| previous.node);
         forecast.pending.push(slot_effect(after, task, from, None, reason));
     }
 }

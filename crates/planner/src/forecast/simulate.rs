@@ -74,8 +74,8 @@ impl ClusterSimulation {
         self.truncated = true;
     }
 
-    /// Runs one pass as a leader would. Scheduled services are skipped, because their launches are no consequence of
-    /// the command.
+    /// Runs one pass as a leader would, and returns whether it changed anything or was truncated. Scheduled services
+    /// are skipped, because their launches are no consequence of the forecast command.
     fn plan(&mut self, full: bool) -> bool {
         let changes = self.state.changes(&self.last_planned);
         let full = full || changes.cluster || !changes.nodes.is_empty();
@@ -105,14 +105,14 @@ impl ClusterSimulation {
 
     /// Lets every connected worker carry out its assignments. Returns false if there was nothing to do.
     fn run_workers(&mut self) -> bool {
-        let ready: Vec<NodeId> = self
+        let ready_nodes: Vec<NodeId> = self
             .state
             .nodes()
             .filter(|node| node.state == NodeState::Ready)
             .map(|node| node.id)
             .collect();
         let mut reports = Vec::new();
-        for node in &ready {
+        for node in &ready_nodes {
             for task in self.state.tasks_of_node(*node) {
                 if let Some(state) = self.next_status(task) {
                     reports.push((*node, StatusReport::new(task.id, state, self.now_ms)));
@@ -124,13 +124,13 @@ impl ClusterSimulation {
         if has_reports {
             let _ = self.apply_command(&Command::RecordStatus { reports });
         }
-        self.complete_transfers(&ready) || has_reports
+        self.complete_transfers(&ready_nodes) || has_reports
     }
 
     /// Completes all pending data transfers. Returns false if there were none.
-    fn complete_transfers(&mut self, ready: &[NodeId]) -> bool {
-        let mut arrived = false;
-        for node in ready {
+    fn complete_transfers(&mut self, ready_nodes: &[NodeId]) -> bool {
+        let mut completed_any = false;
+        for node in ready_nodes {
             let sent = self.state.due_transfer_passes(*node).map(|sending| TransferReport {
                 ticket: sending.transfer.ticket,
                 last: sending.is_final,
@@ -140,7 +140,7 @@ impl ClusterSimulation {
             if copied.is_empty() {
                 continue;
             }
-            arrived = true;
+            completed_any = true;
             let _ = self.apply_command(&Command::RecordVolumes {
                 node,
                 copied,
@@ -148,7 +148,7 @@ impl ClusterSimulation {
                 at_ms,
             });
         }
-        arrived
+        completed_any
     }
 
     fn next_status(&self, task: &Task) -> Option<ObservedState> {

@@ -35,8 +35,8 @@ fn count_attempts(policy: &RestartPolicy, slot: &Slot<'_>, last: &Task, now_ms: 
     let history = || slot.tasks().filter(|task| task.revision == last.revision);
     let is_before_window =
         |task: &&Task| upcoming_deadline(now_ms, task.created_at_ms, window_ms).is_none();
-    let before = history().filter(is_before_window).map(|task| task.restarts);
-    let base = before.max().unwrap_or_else(|| {
+    let restarts_before = history().filter(is_before_window).map(|task| task.restarts);
+    let base = restarts_before.max().unwrap_or_else(|| {
         // No task from before the window is in the history, so the oldest task was itself an attempt within the window.
         history().map(|task| task.restarts).min().unwrap_or(0).saturating_sub(1)
     });

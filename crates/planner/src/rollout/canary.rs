@@ -70,8 +70,8 @@ pub(super) fn assess(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> Ca
 /// Returns the configured number of canaries, limited to the number of slots to update.
 fn desired_count(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> usize {
     let configured = usize::try_from(view.canary_count()).unwrap_or(usize::MAX);
-    let movable = |entry: &&SlotProgress<'_>| entry.outdated || is_canary(view, entry);
-    configured.min(progress.slots.iter().filter(movable).count())
+    let is_candidate = |entry: &&SlotProgress<'_>| entry.outdated || is_canary(view, entry);
+    configured.min(progress.slots.iter().filter(is_candidate).count())
 }
 
 fn canary_slots<'s, 'a>(

@@ -74,9 +74,9 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     propose_if_changed(view, rollout, steps);
 }
 
-/// Records the progress of a paused rollout, because slots whose update began before the pause still finish. The time
-/// for which their new tasks must run counts from the recorded progress: without the record, every pass would see a new
-/// task as ready just now, and the old task would never stop.
+/// Records the progress of a paused rollout, because slots whose update began before the pause still finish. A new task
+/// must run for some time before the old one stops, and that time counts from the recorded progress. Without the
+/// record, every pass would treat the new task as having just become ready, and the old task would never stop.
 fn record_paused_progress(view: &StageView<'_>, stored: &Rollout, steps: &mut StageSteps) {
     let done = view.rollout_progress().ready_slots.max(stored.done);
     // A pause by a user clears the time of the last progress.

@@ -100,25 +100,26 @@ fn must_leave(view: &StageView<'_>, task: &Task) -> bool {
 }
 
 fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
-    let canary = view.canary_count() > 0;
-    // The old task is not worth keeping.
+    let has_canaries = view.canary_count() > 0;
+    // An old task that is neither running nor about to run is not worth keeping.
     let only_new_is_viable = !is_worth_keeping(view, old) && !view.is_outdated(new);
-    if only_new_is_viable && !canary && (new.is_serving() || may_advance(view)) {
+    if only_new_is_viable && !has_canaries && (new.is_serving() || may_advance(view)) {
         return PairAction::HandOver;
     }
     if must_leave(view, new) || view.is_outdated(new) || !view.is_outdated(old) {
         return PairAction::Withdraw;
     }
-    let is_ready = !starts_before_stop(view) && view.is_prepared(new);
+    let is_prepared = !starts_before_stop(view) && view.is_prepared(new);
     if must_leave(view, old) && !updates_draining_task(view, slot, old) {
         // A slot can hold only two tasks, so an unpromoted canary makes way for the drain's replacement, which has the
         // old revision. This stage runs before `drain`, which would hand the slot to any serving replacement. The
         // canary stays if it alone serves the slot, or if the old task is pinned to its node and cannot move.
-        let keeps_old_revision = canary && view.is_serving(old) && old.extras.pinned_node.is_none();
-        let takes_over = (new.is_serving() || is_ready) && !keeps_old_revision;
+        let keeps_old_revision =
+            has_canaries && view.is_serving(old) && old.extras.pinned_node.is_none();
+        let takes_over = (new.is_serving() || is_prepared) && !keeps_old_revision;
         return if takes_over { PairAction::HandOver } else { PairAction::Withdraw };
     }
-    if new.is_serving() && !canary {
+    if new.is_serving() && !has_canaries {
         let settle_ms = view.rollout_progress().settle_ms;
         let settles_at =
             upcoming_deadline(view.now_ms, view.rollout_progress().ready_since(new), settle_ms)
@@ -131,13 +132,17 @@ fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) 
     if let Some(at_ms) = restart::delay::delayed_until_ms(view.state, new, view.now_ms) {
         return PairAction::WaitUntil(at_ms);
     }
-    if is_ready && may_advance(view) {
+    if is_prepared && may_advance(view) {
         return PairAction::HandOver;
     }
-    // The restart delay has elapsed, so a pending message means that no node fits.
+    // The restart delay has elapsed, so a replacement that the scheduler has not placed fits on no node.
     let stuck =
         is_unplaced(new) && (new.desired == DesiredState::Running || !starts_before_stop(view));
-    if stuck && !canary && may_advance(view) && capacity::fits_without_old_task(view, old, new) {
+    if stuck
+        && !has_canaries
+        && may_advance(view)
+        && capacity::fits_without_old_task(view, old, new)
+    {
         return PairAction::StopFirst;
     }
     PairAction::Wait

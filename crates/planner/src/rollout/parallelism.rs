@@ -113,17 +113,17 @@ fn slot_permit(
     status: &SlotProgress<'_>,
 ) -> UpdatePermit {
     let delay_ms = view.service.update_policy().delay_ms;
-    let until = |start_ms, duration_ms| {
+    let held_for = |start_ms, duration_ms| {
         upcoming_deadline(view.now_ms, start_ms, duration_ms)
             .map_or(UpdatePermit::Free, UpdatePermit::HeldUntil)
     };
     match (status.up_to_date_task, status.failure) {
         (Some(task), _) if task.is_serving() => {
-            until(progress.ready_since(task), delay_ms.max(progress.settle_ms))
+            held_for(progress.ready_since(task), delay_ms.max(progress.settle_ms))
         }
         // The slot was updated again after a pause, so its earlier failure does not release the permit.
         (Some(task), Some(_)) if task.fills_slot() && task.restarts == 0 => UpdatePermit::Held,
-        (_, Some(failure)) => until(failure.last.status.at_ms, delay_ms),
+        (_, Some(failure)) => held_for(failure.last.status.at_ms, delay_ms),
         (Some(_), None) if !status.waits_for_capacity() => UpdatePermit::Held,
         (_, None) => UpdatePermit::Free,
     }

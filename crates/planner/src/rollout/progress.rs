@@ -70,22 +70,26 @@ impl<'a> RolloutProgress<'a> {
     }
 
     fn count_progress(&mut self, view: &StageView<'_>, rollout: &Rollout) {
-        let is_recent = |task: &Task| task.created_at_ms >= rollout.started_at_ms;
+        let is_from_rollout = |task: &Task| task.created_at_ms >= rollout.started_at_ms;
         // In a rollback, some slots have run the target revision all along. They do not count as progress.
-        let counts = |task: &&Task| {
-            task.is_serving() && (rollout.kind == RolloutKind::Update || is_recent(task))
+        let is_progress = |task: &&Task| {
+            task.is_serving() && (rollout.kind == RolloutKind::Update || is_from_rollout(task))
         };
-        let serving =
-            self.slots.iter().filter_map(|status| status.task_from_update(view)).filter(counts);
+        let serving = self
+            .slots
+            .iter()
+            .filter_map(|status| status.task_from_update(view))
+            .filter(is_progress);
         self.ready_slots = u32::try_from(serving.clone().count()).unwrap_or(u32::MAX);
         let at_ms =
             if self.ready_slots > rollout.done { view.now_ms } else { rollout.progress_at_ms };
-        let last = serving.filter(|task| is_recent(task)).max_by_key(|task| task.version);
+        let last = serving.filter(|task| is_from_rollout(task)).max_by_key(|task| task.version);
         self.last_ready = last.map(|task| (task.id, at_ms));
     }
 
     /// Returns the time from which the update delay and the monitor period of a serving task count. A task may run long
-    /// before it is ready, and the state records that time only for the latest task, as the rollout's progress time.
+    /// before it is ready. The state records the time of becoming ready only for the latest task, as the rollout's
+    /// progress time, so the other tasks use their start time.
     pub fn ready_since(&self, task: &Task) -> u64 {
         let last = self.last_ready.filter(|(id, _)| *id == task.id);
         last.map_or(0, |(_, at_ms)| at_ms).max(task.status.started_at_ms)

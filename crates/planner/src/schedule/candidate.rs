@@ -12,7 +12,7 @@ pub(crate) struct CandidateNode<'a> {
     pub capacity: Resources,
     pub used: Resources,
     pub task_count: u32,
-    /// The share of `used` and `tasks` that belongs to tasks that are stopping.
+    /// The portions of `used` and `task_count` that belong to tasks that are stopping.
     pub stopping_usage: Resources,
     pub stopping_tasks: u32,
     /// Tasks that wait for the capacity of the stopping tasks. That capacity is not given to other tasks.
@@ -69,11 +69,11 @@ impl<'a> CandidateNode<'a> {
         state: &State,
         request: PlacementRequest<'_>,
     ) -> Option<PlacementObstacle> {
-        let blocked = fit::btrfs_obstacle(state, self.node, request)
+        let obstacle = fit::btrfs_obstacle(state, self.node, request)
             .or_else(|| fit::rollback_obstacle(state, request))
             .or_else(|| fit::allocation_obstacle(state, self.node.id, request));
-        if blocked.is_some() || !fit::has_extra_requirements(request.spec) {
-            return blocked;
+        if obstacle.is_some() || !fit::has_extra_requirements(request.spec) {
+            return obstacle;
         }
         fit::extra_obstacle(state, self.node, request, NodeProjection::CURRENT).or_else(|| {
             let expected = NodeProjection { is_gone: &fit::is_stopping, incoming: &self.claims };

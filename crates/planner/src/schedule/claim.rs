@@ -44,7 +44,7 @@ impl<'a> TaskPlacer<'a> {
     }
 }
 
-/// Returns the tasks on a node that are being preempted and that this priority outranks.
+/// Returns the tasks on a node that are being preempted and whose priority is far enough below `priority`.
 fn preempted_tasks<'s>(
     state: &'s State,
     node: &Node,

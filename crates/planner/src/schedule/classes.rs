@@ -29,7 +29,8 @@ struct NodePartition<'a> {
     class_of_node: Vec<usize>,
 }
 
-/// The tree of branches into which the spread levels divide the nodes.
+/// The tree of branches into which the spread levels (the keys over which a service spreads, such as zone and rack)
+/// divide the nodes.
 pub(super) struct SpreadTopology {
     /// The parent of each branch, which always has a lower index. The root is branch 0.
     pub parents: Vec<usize>,
@@ -47,8 +48,8 @@ impl<'a> NodeClassCache<'a> {
         let mut matches = vec![true; nodes.len()];
         for constraint in constraints {
             if is_unique_per_node(&constraint.key) {
-                for (meets, candidate) in matches.iter_mut().zip(nodes) {
-                    *meets = *meets && constraint.matches_node(candidate.node);
+                for (is_match, candidate) in matches.iter_mut().zip(nodes) {
+                    *is_match = *is_match && constraint.matches_node(candidate.node);
                 }
                 continue;
             }
@@ -58,8 +59,8 @@ impl<'a> NodeClassCache<'a> {
                 .iter()
                 .map(|node| constraint.matches_node(node))
                 .collect();
-            for (meets, class_index) in matches.iter_mut().zip(&partition.class_of_node) {
-                *meets &= class_matches[*class_index];
+            for (is_match, class_index) in matches.iter_mut().zip(&partition.class_of_node) {
+                *is_match &= class_matches[*class_index];
             }
         }
         matches

@@ -45,15 +45,20 @@ impl<'a> TaskPlacer<'a> {
     }
 
     fn start_replacement_on(&mut self, old: &Task, home: &Node) {
-        let base = self.ids.allocate_range(1);
+        let new_id = self.ids.allocate_range(1);
         let new = NewTask {
             desired: DesiredState::Running,
             beside: Some(old.id),
             ..NewTask::new(old.slot, TaskReason::Reschedule(RescheduleCause::Volume))
         };
         let (service, revision) = (old.service, old.revision);
-        self.draft.push(PlanStep::CreateTasks { service, revision, base, tasks: vec![new] });
-        self.draft.push(PlanStep::Assign { task: base, node: home.id });
+        self.draft.push(PlanStep::CreateTasks {
+            service,
+            revision,
+            base: new_id,
+            tasks: vec![new],
+        });
+        self.draft.push(PlanStep::Assign { task: new_id, node: home.id });
         self.draft.apply_pending();
     }
 }
@@ -75,8 +80,8 @@ fn movable_task<'s>(state: &'s State, owner: &Service, home: &Node) -> Option<&'
     let uses_network = |task: &Task| {
         let service = state.service(task.service);
         let spec = service.and_then(|service| service.task_spec(task.revision));
-        let used = spec.and_then(|spec| spec.container.options.network_owner());
-        task.holds_resources() && used == Some(owner.spec.name.as_str())
+        let network_owner = spec.and_then(|spec| spec.container.options.network_owner());
+        task.holds_resources() && network_owner == Some(owner.spec.name.as_str())
     };
     let request = PlacementRequest {
         service: owner.id,

@@ -1,6 +1,6 @@
-//! Fast path: picks a node from the index by load, without ranking all nodes. For a task without placement preferences,
-//! the best node is usually among the first in that index. The fast path returns the node that a full ranking would
-//! return, or none; debug builds verify that.
+//! Fast path: picks a node from the state's index of nodes sorted by load, without ranking all nodes. For a task
+//! without placement preferences, the best node is usually among the first in that index. The fast path returns the
+//! node that a full ranking would return, or none; debug builds verify that.
 //!
 //! Once one group of a pass has needed all nodes, the later groups use the full ranking too.
 
@@ -63,7 +63,8 @@ pub(super) fn is_applicable(state: &State, group: &TaskGroup<'_>) -> bool {
         && strategy(state, group.spec) == PlacementStrategy::Spread
 }
 
-/// The usable nodes, ordered by their number of tasks. Nodes are loaded lazily, and include the placements made since.
+/// The usable nodes, ordered by their number of tasks. Nodes are loaded lazily, and their counts include the placements
+/// of this scheduler run.
 pub(super) struct LeastLoadedNodes<'a> {
     visited: Vec<CandidateNode<'a>>,
     order: BTreeSet<LoadEntry>,

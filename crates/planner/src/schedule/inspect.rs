@@ -10,7 +10,7 @@ use cluster_model::{Node, NodeId, ObservedState, State, Task};
 use super::candidate::CandidateNode;
 use super::classes::NodeClassCache;
 use super::messages::ObstacleTally;
-use super::rank::{NodeRanking, NodeScore, utilization_with};
+use super::rank::{NodeRanking, NodeScore, utilization_with_task};
 use super::spread::BranchShare;
 use super::{TaskGroup, node_index};
 
@@ -22,19 +22,20 @@ pub(crate) struct PlacementInspection<'a> {
     pub failing_nodes: Vec<&'a Node>,
     /// The task's current node.
     pub current_node: Option<RankedNode<'a>>,
-    /// The best of the other suitable nodes on which the service's tasks start.
+    /// The best of the other suitable nodes, excluding nodes on which the revision was rejected or keeps failing.
     pub best_other_node: Option<RankedNode<'a>>,
 }
 
 /// A node with the values that determine its rank.
 pub(crate) struct RankedNode<'a> {
     pub node: &'a Node,
-    /// The shares of the node's spread branches, the outermost level first.
+    /// The task count and weight of each spread branch (such as a zone or rack) that contains the node, the outermost
+    /// level first.
     pub shares: Vec<BranchShare>,
     pub score: NodeScore,
     pub service_tasks: u32,
     pub tasks: u32,
-    /// The node's utilization with the task, in millionths.
+    /// The node's utilization once it has the task, in millionths.
     pub utilization: u32,
 }
 
@@ -89,7 +90,7 @@ pub(crate) fn inspect_with<'a>(
         score: ranking.score(index, &nodes[index]),
         service_tasks: ranking.service_tasks(index),
         tasks: nodes[index].task_count,
-        utilization: utilization_with(&nodes[index], spec),
+        utilization: utilization_with_task(&nodes[index], spec),
     };
     // Nodes that rejected the revision, for example for lack of the image, must not be suggested.
     let rejected = state.tasks_of_service(task.service).filter(|other| {
@@ -105,8 +106,8 @@ pub(crate) fn inspect_with<'a>(
         .filter(|index| Some(*index) != current && !is_avoided(nodes[*index].node))
         .map(ranked_node)
         .min_by(|first, other| {
-            let is_last = |ranked: &RankedNode<'_>| last_resort.contains(&ranked.node.id);
-            is_last(first).cmp(&is_last(other)).then_with(|| first.compare(other))
+            let is_last_resort = |ranked: &RankedNode<'_>| last_resort.contains(&ranked.node.id);
+            is_last_resort(first).cmp(&is_last_resort(other)).then_with(|| first.compare(other))
         });
     let failing_nodes = ranking.failing_nodes.iter().filter_map(|node| state.node(*node)).collect();
     let strategy = ranking.strategy();

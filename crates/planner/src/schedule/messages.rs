@@ -35,10 +35,13 @@ impl PendingExplanation {
     /// Returns whether the stored message differs at most in its numbers. These change whenever a task starts or stops,
     /// so storing every version would flood the log. API requests compute the current numbers.
     pub fn is_equivalent_to(&self, stored: &str) -> bool {
-        let is_kept = |c: &char| !c.is_ascii_digit() && *c != '.';
+        let is_not_numeric = |c: &char| !c.is_ascii_digit() && *c != '.';
         *self.message == *stored
             || self.has_counts
-                && stored.chars().filter(is_kept).eq(self.message.chars().filter(is_kept))
+                && stored
+                    .chars()
+                    .filter(is_not_numeric)
+                    .eq(self.message.chars().filter(is_not_numeric))
     }
 }
 
@@ -68,7 +71,7 @@ fn recovery_hint(state: &State, part: &Part) -> Option<&'static str> {
             "`clusterctl volume takeover` goes on with its copy"
         }
         _ if part.backups.last.is_some() => "`clusterctl volume restore` brings a backup back",
-        _ if part.lost && !part.asides.is_empty() => {
+        _ if part.lost && !part.set_aside.is_empty() => {
             "`clusterctl volume restore` brings back what was set aside"
         }
         _ if part.lost && !part.former_backup_target.is_empty() => {
@@ -88,8 +91,8 @@ pub(super) fn explain_no_node(
     request: PlacementRequest<'_>,
     nodes: &[CandidateNode<'_>],
 ) -> PendingExplanation {
-    let unbound = without_leaving_data(state, request);
-    let tally = ObstacleTally::new(unbound.as_ref().unwrap_or(state), request, nodes);
+    let without_data = without_leaving_data(state, request);
+    let tally = ObstacleTally::new(without_data.as_ref().unwrap_or(state), request, nodes);
     if nodes.is_empty() && request.task.extras.pinned_node.is_none() {
         return PendingExplanation::new(
             PendingReason::Nodes,
@@ -100,11 +103,11 @@ pub(super) fn explain_no_node(
         .nodes_by_obstacle
         .iter()
         .map(|(obstacle, nodes)| tally.describe_with_count(*obstacle, nodes.len()));
-    let pinned = request.task.extras.pinned_node.map(|target| match state.node(target) {
+    let pinned_clause = request.task.extras.pinned_node.map(|target| match state.node(target) {
         Some(node) => format!("it is for {} alone", node.name),
         None => "the node it is for was removed".to_owned(),
     });
-    let volumes = state.volume_homes(request).map(|(volume, home)| {
+    let data_clauses = state.volume_homes(request).map(|(volume, home)| {
         let part = state.parts_for(request).find(|(name, ..)| *name == volume);
         let name = state.node(home).map_or("a removed node", |node| node.name.as_str());
         let hint = part.and_then(|(.., part)| recovery_hint(state, part));
@@ -112,20 +115,22 @@ pub(super) fn explain_no_node(
         format!("the data of volume {volume} is on {name}{hint}")
     });
     let mut homes = state.volume_homes(request).map(|(_, home)| home);
-    let first = homes.next();
-    let is_split = homes.any(|home| Some(home) != first);
+    let first_home = homes.next();
+    let is_split = homes.any(|home| Some(home) != first_home);
     let move_hint = is_split.then(|| "`clusterctl volume move` brings them together".to_owned());
     let owner = request.spec.container.options.network_owner();
-    let lacks_owner =
-        first.is_some() && tally.nodes_by_obstacle.contains_key(&PlacementObstacle::NoNetworkOwner);
-    let home = first.and_then(|home| state.node(home)).filter(|_| lacks_owner && !is_split);
+    let lacks_owner = first_home.is_some()
+        && tally.nodes_by_obstacle.contains_key(&PlacementObstacle::NoNetworkOwner);
+    let home = first_home.and_then(|home| state.node(home)).filter(|_| lacks_owner && !is_split);
     let colocate_hint = owner.zip(home).map(|(owner, home)| {
         format!("the constraint node.hostname=={} brings {owner} there", home.name)
     });
-    let (volumes, clauses): (Vec<String>, Vec<String>) = (volumes.collect(), clauses.collect());
+    let (data_clauses, clauses): (Vec<String>, Vec<String>) =
+        (data_clauses.collect(), clauses.collect());
     // If the data should leave its node, the obstacles on the other nodes are the real cause, so they come first.
-    let (first, then) = if unbound.is_some() { (clauses, volumes) } else { (volumes, clauses) };
-    let reasons = pinned.into_iter().chain(first).chain(move_hint).chain(then);
+    let (leading, trailing) =
+        if without_data.is_some() { (clauses, data_clauses) } else { (data_clauses, clauses) };
+    let reasons = pinned_clause.into_iter().chain(leading).chain(move_hint).chain(trailing);
     let clauses: Vec<String> = reasons.chain(colocate_hint).collect();
     let volume_reason = state.volume_homes(request).next().map(|_| PendingReason::Volume);
     let reason = tally
@@ -152,16 +157,16 @@ fn without_leaving_data(state: &State, request: PlacementRequest<'_>) -> Option<
     };
     let mut leaving = state.parts_for(request).filter(|(.., part)| leaves(part)).peekable();
     leaving.peek()?;
-    let mut unbound = state.clone();
-    leaving.for_each(|(volume, part, _)| unbound.forget_part(volume, part));
-    Some(unbound)
+    let mut without_data = state.clone();
+    leaving.for_each(|(volume, part, _)| without_data.forget_part(volume, part));
+    Some(without_data)
 }
 
 /// The nodes that cannot accept a task, grouped by obstacle.
 pub(crate) struct ObstacleTally<'a> {
     state: &'a State,
     request: PlacementRequest<'a>,
-    /// Nodes that the task's target or the location of its data rules out are omitted.
+    /// Nodes that are ruled out because the task is pinned to another node, or has its data there, are omitted.
     pub nodes_by_obstacle: BTreeMap<PlacementObstacle, Vec<&'a Node>>,
     /// The nodes that can accept the task.
     pub suitable_nodes: Vec<&'a Node>,

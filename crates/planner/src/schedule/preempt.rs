@@ -257,32 +257,34 @@ impl VictimSearch<'_, '_> {
                 let task = self.preemptible[*i].task;
                 let within_budget = budgets_left.as_ref().is_none_or(|budgets_left| {
                     !is_healthy(self.state, task)
-                        || budgets_left
-                            .get(&task.service)
-                            .is_some_and(|budgets_left| *budgets_left > 0)
+                        || budgets_left.get(&task.service).is_some_and(|left| *left > 0)
                 });
                 within_budget && !chosen.contains(i) && self.freed_share(*i) > 0
             };
             let remaining: Vec<usize> = (0..self.preemptible.len()).filter(allowed).collect();
-            let lowest = remaining.iter().map(|i| self.preemptible[*i].priority).min()?;
-            let tier =
-                || remaining.iter().copied().filter(|i| self.preemptible[*i].priority == lowest);
-            let enough = |i: &usize| {
+            let lowest_priority = remaining.iter().map(|i| self.preemptible[*i].priority).min()?;
+            let tier = || {
+                remaining
+                    .iter()
+                    .copied()
+                    .filter(|i| self.preemptible[*i].priority == lowest_priority)
+            };
+            let makes_fit = |i: &usize| {
                 let mut extended = chosen.clone();
                 extended.push(*i);
                 self.fits(&extended)
             };
             let next = tier()
-                .filter(enough)
+                .filter(makes_fit)
                 .min_by_key(|i| self.reserved_share(*i))
                 .or_else(|| tier().max_by_key(|i| (self.freed_share(*i), Reverse(*i))))?;
             chosen.push(next);
             let task = self.preemptible[next].task;
-            if let Some(budgets_left) =
+            if let Some(left) =
                 budgets_left.as_mut().and_then(|budgets_left| budgets_left.get_mut(&task.service))
                 && is_healthy(self.state, task)
             {
-                *budgets_left = budgets_left.saturating_sub(1);
+                *left = left.saturating_sub(1);
             }
         }
         // Spare the victims that turn out to be unnecessary, starting with high-priority and large tasks.
@@ -318,7 +320,7 @@ impl VictimSearch<'_, '_> {
 
     /// Returns how much of the requested resources a victim would free, as a sum of millionths.
     fn freed_share(&self, i: usize) -> u128 {
-        let (requested, reserved) = (self.request.spec, self.preemptible[i].spec);
+        let (requested, victim) = (self.request.spec, self.preemptible[i].spec);
         let fraction = |reserved: u64, requested: u64| match requested {
             0 => 0,
             _ => u128::from(reserved.min(requested)) * PPM / u128::from(requested),
@@ -327,14 +329,14 @@ impl VictimSearch<'_, '_> {
             .host_ports
             .iter()
             .filter(|port| {
-                reserved.host_ports.iter().any(|reserved| reserved.node_port() == port.node_port())
+                victim.host_ports.iter().any(|reserved| reserved.node_port() == port.node_port())
             })
             .count();
         let generic = requested.generic.iter().map(|(kind, requested)| {
-            fraction(reserved.generic.get(kind).copied().unwrap_or(0), *requested)
+            fraction(victim.generic.get(kind).copied().unwrap_or(0), *requested)
         });
-        fraction(reserved.reservations.cpu_nanos, requested.reservations.cpu_nanos)
-            + fraction(reserved.reservations.memory_bytes, requested.reservations.memory_bytes)
+        fraction(victim.reservations.cpu_nanos, requested.reservations.cpu_nanos)
+            + fraction(victim.reservations.memory_bytes, requested.reservations.memory_bytes)
             + generic.sum::<u128>()
             + ports as u128 * PPM
     }
@@ -356,7 +358,7 @@ impl VictimSearch<'_, '_> {
             .filter(|task| is_healthy(self.state, task))
         {
             match budgets_left.get_mut(&task.service) {
-                Some(budgets_left @ 1..) => *budgets_left -= 1,
+                Some(left @ 1..) => *left -= 1,
                 _ => budget_violations += 1,
             }
         }

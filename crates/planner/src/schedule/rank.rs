@@ -78,7 +78,7 @@ impl<'a> NodeRanking<'a> {
     ) -> Self {
         let spec = group.spec;
         let mut service_tasks = vec![0u32; nodes.len()];
-        let ServiceHistory { failing_nodes: failing, has_ended_tasks: has_history } =
+        let ServiceHistory { failing_nodes, has_ended_tasks } =
             scan_siblings(state, group, now_ms, |node| {
                 if let Some(index) = node_index(nodes, node) {
                     service_tasks[index] += 1;
@@ -93,29 +93,32 @@ impl<'a> NodeRanking<'a> {
             self_affinity,
             tree: SpreadTree::flat([].into()),
             excluded_nodes: Vec::new(),
-            failing_nodes: failing,
-            has_ended_tasks: has_history,
+            failing_nodes,
+            has_ended_tasks,
         };
         let Placement { constraints, spread_over: levels, .. } = &spec.placement;
-        let mut meets = classes.match_constraints(constraints, nodes);
+        let mut eligible = classes.match_constraints(constraints, nodes);
         if spec.min_worker_version() > ClusterVersion::V0_1
             || state.uses_encrypted_network(spec)
             || state.uses_volume_objects(spec)
         {
-            for (meets, candidate) in meets.iter_mut().zip(nodes) {
-                *meets = *meets && fit::capability_obstacle(state, candidate.node, spec).is_none();
+            for (is_eligible, candidate) in eligible.iter_mut().zip(nodes) {
+                *is_eligible =
+                    *is_eligible && fit::capability_obstacle(state, candidate.node, spec).is_none();
             }
         }
-        let feasible = nodes.iter().enumerate().zip(&meets).filter_map(|((index, node), meets)| {
-            let fits =
-                *meets && node.state_obstacle.is_none() && node.resource_obstacle(spec).is_none();
-            fits.then(|| ranking.score(index, node))
-        });
+        let feasible =
+            nodes.iter().enumerate().zip(&eligible).filter_map(|((index, node), is_eligible)| {
+                let fits = *is_eligible
+                    && node.state_obstacle.is_none()
+                    && node.resource_obstacle(spec).is_none();
+                fits.then(|| ranking.score(index, node))
+            });
         ranking.tree = if levels.is_empty() {
             SpreadTree::flat(feasible.map(Reverse).collect())
         } else {
             let topology = classes.topology(levels, nodes);
-            SpreadTree::new(topology, nodes, feasible.collect(), &ranking.service_tasks, &meets)
+            SpreadTree::new(topology, nodes, feasible.collect(), &ranking.service_tasks, &eligible)
         };
         ranking
     }
@@ -125,9 +128,10 @@ impl<'a> NodeRanking<'a> {
     pub fn score(&self, index: usize, candidate: &CandidateNode<'_>) -> NodeScore {
         let (primary, secondary) = match self.strategy {
             PlacementStrategy::Spread => (self.service_tasks[index], candidate.task_count),
-            PlacementStrategy::BinPack => {
-                (u32::MAX - utilization_with(candidate, self.spec), u32::MAX - candidate.task_count)
-            }
+            PlacementStrategy::BinPack => (
+                u32::MAX - utilization_with_task(candidate, self.spec),
+                u32::MAX - candidate.task_count,
+            ),
         };
         let affinity = self.affinity_scores.get(index).copied().unwrap_or(0);
         NodeScore { affinity, primary, secondary, index: u32::try_from(index).unwrap_or(u32::MAX) }
@@ -135,11 +139,11 @@ impl<'a> NodeRanking<'a> {
 
     /// Removes and returns the best node that `decide` accepts.
     pub fn pop_best(&mut self, decide: &mut dyn FnMut(usize) -> NodeChoice) -> Option<NodeScore> {
-        let dropped = &mut self.excluded_nodes;
+        let excluded = &mut self.excluded_nodes;
         self.tree.pop_best(&mut |index| {
             let verdict = decide(index);
             if matches!(verdict, NodeChoice::Exclude) {
-                dropped.push(index);
+                excluded.push(index);
             }
             verdict
         })
@@ -161,7 +165,7 @@ impl<'a> NodeRanking<'a> {
 
     /// Puts an excluded node back, because it may fit one particular task.
     pub fn restore(&mut self, index: usize, candidate: &CandidateNode<'_>) {
-        if let Some(position) = self.excluded_nodes.iter().position(|dropped| *dropped == index) {
+        if let Some(position) = self.excluded_nodes.iter().position(|excluded| *excluded == index) {
             self.excluded_nodes.swap_remove(position);
             self.tree.push(self.score(index, candidate));
         }
@@ -252,14 +256,14 @@ fn score_affinities(
                 if other == service {
                     self_weight += weight;
                 }
-                let mut met = vec![false; nodes.len()];
+                let mut runs_service = vec![false; nodes.len()];
                 for task in state.tasks_of_service(other).filter(|task| task.fills_slot()) {
                     if let Some(index) = task.node.and_then(|node| node_index(nodes, node)) {
-                        met[index] = true;
+                        runs_service[index] = true;
                     }
                 }
-                for (score, met) in scores.iter_mut().zip(met) {
-                    *score -= if met { weight } else { 0 };
+                for (score, runs_service) in scores.iter_mut().zip(runs_service) {
+                    *score -= if runs_service { weight } else { 0 };
                 }
             }
         }
@@ -268,7 +272,7 @@ fn score_affinities(
 }
 
 /// Returns the larger of a node's reserved shares of CPU and memory once it has the task, in millionths.
-pub(super) fn utilization_with(candidate: &CandidateNode<'_>, spec: &TaskSpec) -> u32 {
+pub(super) fn utilization_with_task(candidate: &CandidateNode<'_>, spec: &TaskSpec) -> u32 {
     let Resources { cpu_nanos, memory_bytes } = candidate.capacity;
     let share = |used: u64, requested: u64, capacity: u64| {
         let reserved = u128::from(used) + u128::from(requested);

@@ -1,4 +1,5 @@
-//! Topology spreading: a tree with one level for each spread label, whose leaves are heaps of nodes.
+//! Topology spreading: a tree with one level for each spread label, whose leaves are heaps of nodes. A *branch* is the
+//! set of nodes with one value of a label, such as one zone.
 //!
 //! Each branch has a share of the tasks that is proportional to its weight, the CPU capacity of its usable nodes. Nodes
 //! without the label form one additional branch.
@@ -99,16 +100,16 @@ impl SpreadTree {
     ) -> Self {
         let mut branches: Vec<SpreadBranch> =
             topology.parents.iter().copied().map(SpreadBranch::new).collect();
-        let by_capacity = nodes
+        let weigh_by_cpu = nodes
             .iter()
             .zip(meets_constraints)
-            .filter(|(candidate, meets)| candidate.state_obstacle.is_none() && **meets)
+            .filter(|(candidate, is_match)| candidate.state_obstacle.is_none() && **is_match)
             .all(|(candidate, _)| candidate.capacity.cpu_nanos > 0);
         let entries =
             nodes.iter().zip(service_tasks).zip(&topology.leaf_of_node).zip(meets_constraints);
-        for (((candidate, tasks), leaf), _) in entries.filter(|(_, meets)| **meets) {
+        for (((candidate, tasks), leaf), _) in entries.filter(|(_, is_match)| **is_match) {
             let weight = match candidate.state_obstacle {
-                None if by_capacity => candidate.capacity.cpu_nanos,
+                None if weigh_by_cpu => candidate.capacity.cpu_nanos,
                 None => 1,
                 Some(_) => 0,
             };

@@ -4,12 +4,13 @@
 //! other parts that its tasks use. A *ticket* is the id of one transfer.
 //!
 //! A worker repeats the outcomes of all its transfers in each report until they are recorded. So the end of one
-//! transfer can be ignored until a report contains the others too, and one log entry then changes all homes.
+//! transfer can be ignored until a report also contains the ends of its companions' transfers. One log entry then
+//! changes all their homes.
 
 use std::cell::LazyCell;
 
 use cluster_model::State;
-use cluster_model::volume::change::PartAt;
+use cluster_model::volume::change::PartAtEpoch;
 use cluster_model::volume::transfer::{PartTransfer, TransferReport};
 use cluster_model::volume::{Part, PartName};
 
@@ -21,27 +22,27 @@ pub fn companion_parts<'a>(
     groups: &PartGroups,
     volume: &str,
     part: PartName,
-) -> Vec<(PartAt, &'a Part)> {
+) -> Vec<(PartAtEpoch, &'a Part)> {
     let find = |volume: &str, part: PartName| state.volume(volume)?.parts.get(&part);
-    let Some(own) = find(volume, part) else { return Vec::new() };
-    let mut all =
+    let Some(own_part) = find(volume, part) else { return Vec::new() };
+    let mut candidates =
         groups.group_of(volume, part).map(|group| group.parts.clone()).unwrap_or_default();
     for part_ref in parts_of_owner(state, volume, part) {
-        if !all.contains(&part_ref) {
-            all.push(part_ref);
+        if !candidates.contains(&part_ref) {
+            candidates.push(part_ref);
         }
     }
-    let others = all
+    let others = candidates
         .into_iter()
         .filter(|part_ref| (part_ref.volume.as_str(), part_ref.part) != (volume, part));
     let others = others.filter_map(|part_ref| {
         find(&part_ref.volume, part_ref.part).map(|other| (part_ref, other))
     });
-    others.filter(|(_, other)| other.home == own.home).collect()
+    others.filter(|(_, other)| other.home == own_part.home).collect()
 }
 
 /// Returns the parts that the volume's owning service mounts together with this part.
-fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
+fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAtEpoch> {
     let owner =
         state.volume(volume).and_then(|found| state.service(state.service_named(&found.owner)?));
     let mounted: Vec<&str> =
@@ -54,7 +55,7 @@ fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
         for (part, stored) in
             state.volume(name).into_iter().flat_map(|mounted_volume| &mounted_volume.parts)
         {
-            parts.push(PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch });
+            parts.push(PartAtEpoch { volume: name.to_owned(), part: *part, epoch: stored.epoch });
         }
     }
     // A part that all slots share ties them to one node.
@@ -70,41 +71,46 @@ fn parts_of_owner(state: &State, volume: &str, part: PartName) -> Vec<PartAt> {
 pub fn outcomes_to_record(state: &State, reported: &[TransferReport]) -> Vec<TransferReport> {
     let groups = LazyCell::new(|| PartGroups::from_state(state));
     let has_arrived = |transfer: &PartTransfer| {
-        let is_arrival = |copied: &TransferReport| {
-            copied.ticket == transfer.ticket && copied.last && copied.error.is_none()
+        // `last` marks the final copy pass, during which no task has the part attached.
+        let is_arrival = |report: &TransferReport| {
+            report.ticket == transfer.ticket && report.last && report.error.is_none()
         };
         transfer.closed && reported.iter().any(is_arrival)
     };
     let (mut outcomes, mut cancelled) = (Vec::new(), Vec::new());
     for outcome in reported {
         let is_end = outcome.last || outcome.error.is_some();
-        let found = state.transfers().find(|(.., moving)| moving.ticket == outcome.ticket);
+        let found = state.transfers().find(|(.., transfer)| transfer.ticket == outcome.ticket);
         // Imports and conversions do not change the home.
-        let found = found
-            .filter(|(.., stored, moving)| moving.source.is_none() && moving.to != stored.home);
-        let Some((volume, _, part, _, own)) = found.filter(|_| is_end) else {
+        let found = found.filter(|(.., stored, transfer)| {
+            transfer.source.is_none() && transfer.to != stored.home
+        });
+        let Some((volume, _, part, _, own_transfer)) = found.filter(|_| is_end) else {
             outcomes.push(outcome.clone());
             continue;
         };
-        let mut others = companion_parts(state, &groups, volume, part);
-        // An arrival does not wait for parts that other tasks still use, because these tasks may stop only after this
-        // part's task runs again.
-        others.retain(|(_, other)| outcome.error.is_some() || !other.is_attached());
-        let others = others.into_iter().filter_map(|(_, other)| other.transfer.as_ref());
-        let mut others = others.filter(|other| other.source.is_none() && other.to == own.to);
+        let mut companions = companion_parts(state, &groups, volume, part);
+        // A completed move does not wait for parts that other tasks still use, because these tasks may stop only after
+        // this part's task runs again.
+        companions.retain(|(_, other)| outcome.error.is_some() || !other.is_attached());
+        let companion_moves =
+            companions.into_iter().filter_map(|(_, other)| other.transfer.as_ref());
+        let mut companion_moves =
+            companion_moves.filter(|other| other.source.is_none() && other.to == own_transfer.to);
         if let Some(error) = &outcome.error {
             let error = format!("its task also needs {volume}/{part}: {error}");
-            cancelled.extend(others.map(|other| TransferReport {
+            cancelled.extend(companion_moves.map(|other| TransferReport {
                 ticket: other.ticket,
                 last: other.closed,
                 error: Some(error.clone()),
             }));
             outcomes.push(outcome.clone());
-        } else if others.all(has_arrived) {
+        } else if companion_moves.all(has_arrived) {
             outcomes.push(outcome.clone());
         }
     }
-    // `apply` ignores all outcomes after the first that ends a transfer, so a part's own error is the one that stays.
+    // `apply` uses only the first outcome that ends a transfer. The cancellations go last, so that a part's own error
+    // is recorded.
     outcomes.append(&mut cancelled);
     outcomes
 }

@@ -26,11 +26,14 @@ fn leader_with_app_route() -> AcmeLeader {
 fn unresolvable_host_is_polled_and_recorded_once() {
     let mut leader = leader_with_app_route();
     leader.unresolvable_hosts.insert(APP.into());
-    let index = leader.log_index;
+    let initial_log_index = leader.log_index;
     leader.run_for(10_000);
     assert_eq!(leader.certificate_problem(APP), "no name; next look-up in 20 seconds");
     leader.run_for(2 * HOUR - 10_000);
-    assert_eq!((leader.job_times(AcmeJob::CheckDns).len(), leader.log_index), (240, index + 1));
+    assert_eq!(
+        (leader.job_times(AcmeJob::CheckDns).len(), leader.log_index),
+        (240, initial_log_index + 1)
+    );
     leader.unresolvable_hosts.clear();
     leader.run_for(1);
     assert_eq!(leader.job_times(AcmeJob::Order), [2 * HOUR]);
@@ -160,9 +163,9 @@ fn lookups_are_rate_limited_without_delaying_new_hosts() {
     for (id, hosts) in (1..).zip(hosts.chunks(50)) {
         leader.create_routed_service(id, hosts);
     }
-    let dns = DnsProblem { problem: "no".into(), since_ms: START_MS };
+    let dns_problem = DnsProblem { problem: "no".into(), since_ms: START_MS };
     hosts.iter().for_each(|host| {
-        leader.apply_issuance_step(host, IssuanceStep::LookedUp(Some(dns.clone())))
+        leader.apply_issuance_step(host, IssuanceStep::LookedUp(Some(dns_problem.clone())))
     });
     leader.unresolvable_hosts = hosts.into_iter().collect();
     leader.run_for(3000);
@@ -216,13 +219,14 @@ fn lookup_interval_is_unaffected_by_many_routes() {
     assert_eq!(leader.job_times(AcmeJob::CheckDns).len(), 240);
 }
 
+/// Uploads a certificate and retires it after `after_ms`. A retired upload is served only until it is replaced.
 fn upload_and_retire(leader: &mut AcmeLeader, host: &str, after_ms: u64) {
     let certificate = Some(leader.new_certificate(CertificateSource::Uploaded));
     leader.change_certificates(CertificateChange::Upload { host: host.into(), certificate });
     leader.run_for(after_ms);
     leader.change_certificates(CertificateChange::RetireUpload {
         host: host.into(),
-        date_ms: leader.now_ms,
+        now_ms: leader.now_ms,
     });
 }
 
@@ -240,13 +244,13 @@ fn retired_upload_serves_only_hosts_awaiting_a_replacement() {
     const NEW: &str = "new.example.com";
     let mut leader = leader_with_app_route();
     leader.run_for(MINUTE);
-    let ordered = serving_source(&leader, APP);
+    let ordered_source = serving_source(&leader, APP);
     leader.order_failure = Some(None);
     leader.create_routed_service(2, &[NEW, WILDCARD]);
     upload_and_retire(&mut leader, WILDCARD, MINUTE);
     leader.run_for(DAY);
     let sources = [APP, NEW, WILDCARD].map(|host| serving_source(&leader, host));
-    assert_eq!(sources, [ordered, Some(CertificateSource::Uploaded), None]);
+    assert_eq!(sources, [ordered_source, Some(CertificateSource::Uploaded), None]);
 
     leader.remove_service(2);
     leader.run_for(2 * DAY);
@@ -298,6 +302,7 @@ fn compromised_certificate_is_revoked_once_after_replacement() {
     assert_eq!(acme::due_revocations(&leader.state).count(), 1);
 }
 
+/// Applies the random event with the number `event`. `id` selects the DNS zone.
 fn apply_event(leader: &mut AcmeLeader, event: u8, id: u64) {
     let zone = if id == 0 { "lab.internal".to_owned() } else { format!("{id}.example.com") };
     let hosts: Vec<_> = (0..8).map(|number| format!("{number}.{zone}")).collect();

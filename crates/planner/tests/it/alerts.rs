@@ -29,11 +29,13 @@ const OPS: &str = "ops";
 struct AlertWorld {
     world: TestWorld,
     evaluator: AlertEvaluator,
+    /// Time since the current leader was elected.
     uptime_ms: u64,
     last_id: u64,
     warnings: Vec<ClusterWarning>,
     /// Messages that each target has received since the test last took them.
     received: BTreeMap<String, Vec<AlertMessage>>,
+    /// Number of changes of the alert state that were written to the log.
     recorded_updates: usize,
     /// Name of a target to which no message is delivered.
     failing_target: &'static str,
@@ -125,7 +127,8 @@ impl AlertWorld {
         self.run_in_steps(seconds, 1);
     }
 
-    /// Workers take two steps between evaluations, so that the evaluator sees tasks in intermediate states.
+    /// Runs the cluster for `seconds`, and evaluates alerts every `step_seconds`. Workers take two steps between
+    /// evaluations, so that the evaluator sees tasks in intermediate states.
     fn run_in_steps(&mut self, seconds: u64, step_seconds: u64) {
         for _ in 0..seconds / step_seconds {
             self.advance_time(step_seconds * 1000);

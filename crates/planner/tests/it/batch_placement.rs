@@ -1,4 +1,5 @@
-//! A pass need not apply its placements to the state as it goes, but its later decisions must be the same as if it had.
+//! A planning pass may defer applying its placements to the state, but must decide as if it had applied each one at
+//! once.
 
 use cluster_model::{NodeId, ServiceId, Task};
 use proptest::prelude::*;
@@ -8,7 +9,7 @@ use crate::placing::{
 };
 use crate::world::{TestWorld, spec};
 
-fn create(world: &mut TestWorld, number: u64, params: &PlacementParams) {
+fn create_service(world: &mut TestWorld, number: u64, params: &PlacementParams) {
     let mut spec = spec(&format!("s{number}"), params.replicas);
     params.apply_to(&mut spec);
     // Use equal priorities, because preemption depends on which tasks are already placed.
@@ -34,7 +35,7 @@ proptest! {
         let place_all = |in_one_pass: bool, nodes: &[NodeParams]| {
             let mut world = build_world(nodes);
             for (number, params) in (1..).zip(&services) {
-                create(&mut world, number, params);
+                create_service(&mut world, number, params);
                 if !in_one_pass {
                     world.run_planner();
                 }

@@ -53,24 +53,24 @@ proptest! {
     ) {
         let mut state = state_with_rotation(workers);
         let mut index = 1000;
-        let mut step = |state: &mut State, command: SecurityCommand| {
+        let mut apply_command = |state: &mut State, command: SecurityCommand| {
             index += 1;
             apply(state, index, &Command::Secure(command)).reply
         };
         let nodes: Vec<NodeId> =
             std::iter::once(MANAGER).chain((100..100 + workers).map(NodeId)).collect();
         let round_robin = nodes.iter().copied().cycle().take(nodes.len() * 3).map(|node| (node, true));
-        let random = order.iter().map(|(node, plan)| (*node.get(&nodes), *plan));
-        for (node, plan) in random.chain(round_robin) {
+        let random = order.iter().map(|(node, runs_planner)| (*node.get(&nodes), *runs_planner));
+        for (node, runs_planner) in random.chain(round_robin) {
             if let Some(rotation) = state.ca_rotation() {
                 let (started_at_ms, phase) = (rotation.started_at_ms, rotation.phase);
-                step(&mut state, SecurityCommand::ConfirmCa { node, started_at_ms, phase }).unwrap();
+                apply_command(&mut state, SecurityCommand::ConfirmCa { node, started_at_ms, phase }).unwrap();
             }
-            if plan && let Some(advance) = cluster_planner::ca_rotation::plan(&state, 99) {
+            if runs_planner && let Some(advance) = cluster_planner::ca_rotation::plan(&state, 99) {
                 let trusted_cas = state.trusted_cas();
-                step(&mut state, advance.clone()).unwrap();
+                apply_command(&mut state, advance.clone()).unwrap();
                 // The same step from a second leader that planned from the same state is rejected as stale.
-                prop_assert!(step(&mut state, advance).is_err());
+                prop_assert!(apply_command(&mut state, advance).is_err());
                 prop_assert!(trusted_cas.starts_with("new"));
             }
         }

@@ -6,10 +6,10 @@ use cluster_model::{
 
 use crate::world::{CRASH_IMAGE, MIB, TestWorld, UNREADY_IMAGE, spec};
 
-fn canary_world(canary: u32) -> (TestWorld, ServiceId) {
+fn canary_world(canary_count: u32) -> (TestWorld, ServiceId) {
     let mut world = TestWorld::with_nodes(3);
     let mut spec = spec("web", 3);
-    spec.update.canary = canary;
+    spec.update.canary = canary_count;
     let web = world.create(1, spec);
     world.settle();
     world.advance_time(10);
@@ -24,14 +24,14 @@ fn serving_counts(world: &TestWorld, web: ServiceId) -> (usize, usize) {
 #[test]
 fn canaries_run_beside_old_tasks_until_promoted() {
     let (mut world, web) = canary_world(1);
-    let old: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
+    let old_tasks: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
     world.set_image(web, "web:2");
     world.settle_with_timers();
     assert_eq!(serving_counts(&world, web), (3, 1));
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.promoted), (RolloutState::AwaitingPromotion, false));
     assert_eq!(&*rollout.message, "1 canary healthy");
-    for task in &old {
+    for task in &old_tasks {
         assert_eq!(world.state.task(task.id), Some(task), "no old task is touched");
     }
     // The rollout waits for promotion indefinitely.
@@ -98,13 +98,13 @@ fn newer_update_replaces_the_canaries() {
 #[test]
 fn rollback_withdraws_only_the_canaries() {
     let (mut world, web) = canary_world(2);
-    let old: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
+    let old_tasks: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
     world.set_image(web, "web:2");
     world.settle_with_timers();
     world.roll_back(web).expect("rolled back");
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
     world.settle_with_timers();
-    assert_eq!(world.slot_tasks(web).into_iter().cloned().collect::<Vec<_>>(), old);
+    assert_eq!(world.slot_tasks(web).into_iter().cloned().collect::<Vec<_>>(), old_tasks);
 }
 
 #[test]
@@ -174,7 +174,7 @@ fn single_replica_with_canary(image: &str) -> (TestWorld, ServiceId) {
     world.settle();
     world.advance_time(10);
     world.join(NodeId(2), 1024 * MIB);
-    // The pause keeps the canary off the old task's node.
+    // Pausing node 1 keeps the canary off the old task's node.
     world.set_availability(NodeId(1), NodeAvailability::Pause);
     world.set_image(web, "web:2");
     world.settle_with_timers();

@@ -1,8 +1,7 @@
 //! Tests of clock jumps while a timer is pending: no timer fires early, and none is delayed by more than the size of
 //! the jump.
 //!
-//! Like the simulation, these tests move the clock by up to 400 days, in the middle of waits that must last a given
-//! time.
+//! Like the simulation, these tests move the clock by up to 400 days in either direction.
 
 use cluster_model::spec::{DisconnectPolicy, FailureAction, Mount, MountKind, UpdatePolicy};
 use cluster_model::{
@@ -32,8 +31,8 @@ fn jump_clock(world: &mut TestWorld, offset_ms: i64) {
     world.set_clock(to_ms);
 }
 
-/// Asserts that a one-hour timer fires after an hour, for every clock jump after 15 minutes. The tolerance covers only
-/// the time that tasks need to stop and the one-minute polling interval.
+/// Asserts that a one-hour timer fires after an hour, although the clock jumps after 15 minutes, for each of
+/// `CLOCK_OFFSETS_MS`. The tolerance covers only the time that tasks need to stop and the one-minute polling interval.
 fn assert_takes_an_hour(setup: impl Fn() -> TestWorld, has_fired: impl Fn(&TestWorld) -> bool) {
     for offset_ms in CLOCK_OFFSETS_MS {
         let mut world = setup();
@@ -59,10 +58,10 @@ fn assert_takes_an_hour(setup: impl Fn() -> TestWorld, has_fired: impl Fn(&TestW
 fn job_timeout_ignores_clock_jumps() {
     let setup = || {
         let mut world = new_world(1);
-        let mut long = job_spec(1, 1);
-        long.task.container.image = LONG_JOB_IMAGE.into();
-        long.job.max_run_duration_ms = Some(HOUR_MS);
-        world.create(1, long);
+        let mut job = job_spec(1, 1);
+        job.task.container.image = LONG_JOB_IMAGE.into();
+        job.job.max_run_duration_ms = Some(HOUR_MS);
+        world.create(1, job);
         world
     };
     assert_takes_an_hour(setup, |world| {
@@ -75,9 +74,9 @@ fn job_timeout_ignores_clock_jumps() {
 fn finished_job_ttl_ignores_clock_jumps() {
     let setup = || {
         let mut world = new_world(1);
-        let mut short = job_spec(1, 1);
-        short.job.ttl_after_finished_ms = Some(HOUR_MS);
-        world.create(1, short);
+        let mut job = job_spec(1, 1);
+        job.job.ttl_after_finished_ms = Some(HOUR_MS);
+        world.create(1, job);
         world
     };
     assert_takes_an_hour(setup, |world| world.state.service(ServiceId(1)).is_none());

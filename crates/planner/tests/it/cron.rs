@@ -1,4 +1,5 @@
-//! Tests of cron schedules: computing scheduled times, and launching jobs when they are due.
+//! Tests of cron schedules: computing scheduled times, and launching jobs when they are due. A *launch* is the job that
+//! a scheduled service, its parent, creates for one scheduled time.
 
 use std::sync::Arc;
 
@@ -175,10 +176,11 @@ fn two_leaders_launch_a_scheduled_time_once() {
     assert_eq!(launches(&world).len(), 1);
 }
 
-/// Plans and applies until nothing is left to do at the wall-clock time `date_ms`. Cluster time advances independently.
-fn settle_at(world: &mut TestWorld, date_ms: u64) -> Option<u64> {
+/// Plans and applies until nothing is left to do at the wall-clock time `wall_ms`, and returns the next wake-up time.
+/// Cluster time advances independently.
+fn settle_at(world: &mut TestWorld, wall_ms: u64) -> Option<u64> {
     loop {
-        let now = PlanTime { wall_ms: date_ms, ..world.now_ms.into() };
+        let now = PlanTime { wall_ms, ..world.now_ms.into() };
         let plan = cluster_planner::plan(
             &world.state,
             PlanScope::All,
@@ -201,15 +203,15 @@ fn launches_follow_wall_clock_jumps() {
     let last_launch =
         |world: &TestWorld| world.state.service(parent).expect("exists").last_launch_ms;
     let (period, started_ms) = (5 * MINUTE, last_launch(&world));
-    // Two hours forward: one launch for the last missed time, and the next launch five minutes later.
-    let ahead = (started_ms / period + 24) * period + 1_000;
-    let wake_at = settle_at(&mut world, ahead).expect("a next launch time");
-    assert_eq!((launches(&world).len(), last_launch(&world)), (1, ahead - 1_000));
+    // The clock jumps two hours ahead: one launch for the last missed time, and the next launch five minutes later.
+    let ahead_ms = (started_ms / period + 24) * period + 1_000;
+    let wake_at = settle_at(&mut world, ahead_ms).expect("a next launch time");
+    assert_eq!((launches(&world).len(), last_launch(&world)), (1, ahead_ms - 1_000));
     assert!((period - 1_000).abs_diff(wake_at - world.now_ms) < 10, "{wake_at}");
-    // Back by less than the possible clock skew between managers: the launch is not repeated.
-    settle_at(&mut world, ahead - 2 * period + 1_000);
-    assert_eq!((launches(&world).len(), last_launch(&world)), (1, ahead - 1_000));
-    // Back to the correct time: the next launch is not delayed by two hours.
+    // The clock jumps back by less than the possible clock skew between managers: the launch is not repeated.
+    settle_at(&mut world, ahead_ms - 2 * period + 1_000);
+    assert_eq!((launches(&world).len(), last_launch(&world)), (1, ahead_ms - 1_000));
+    // The clock returns to the correct time: the next launch is not delayed by two hours.
     let correct_ms = (started_ms / period + 1) * period - 1_000;
     settle_at(&mut world, correct_ms);
     assert_eq!((launches(&world).len(), last_launch(&world)), (1, correct_ms));

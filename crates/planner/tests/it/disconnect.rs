@@ -129,9 +129,9 @@ fn lost_task_does_not_count_as_restart() {
     let id = create_service(&mut world, 1, DisconnectPolicy::Replace);
     let node = world.slot_tasks(id)[0].node.expect("placed").0;
     lose_node(&mut world, node);
-    let next = world.slot_tasks(id)[0];
-    assert_eq!(next.restarts, 0);
-    assert!(matches!(next.reason, TaskReason::Reschedule(_)));
+    let replacement = world.slot_tasks(id)[0];
+    assert_eq!(replacement.restarts, 0);
+    assert!(matches!(replacement.reason, TaskReason::Reschedule(_)));
 }
 
 /// An unreachable worker knows only the policy that it received before the disconnect.
@@ -142,16 +142,16 @@ fn undelivered_stop_after_timeout_is_not_trusted() {
         (DisconnectPolicy::StopAfter { after_ms: 60_000 }, 5_000, Some(60_000)),
         (DisconnectPolicy::StopAfter { after_ms: 5_000 }, 60_000, Some(60_000)),
     ];
-    for (old_policy, after_ms, stops_after_ms) in cases {
+    for (old_policy, after_ms, effective_after_ms) in cases {
         let mut world = TestWorld::with_nodes(2);
         let id = create_service(&mut world, 2, old_policy);
         lose_node(&mut world, 2);
         world.update_service(id, |spec| spec.disconnect = DisconnectPolicy::StopAfter { after_ms });
         world.settle();
-        world.advance_time(stops_after_ms.unwrap_or(3_600_000));
+        world.advance_time(effective_after_ms.unwrap_or(3_600_000));
         world.settle();
         assert_eq!(world.tasks_per_node(id), [1, 1], "{old_policy:?}: the old task may still run");
-        if stops_after_ms.is_some() {
+        if effective_after_ms.is_some() {
             // Wait for the task's grace period plus a margin.
             world.advance_time(16_000);
             world.settle();
@@ -166,11 +166,11 @@ fn new_leader_times_stop_after_with_its_own_clock() {
     let mut world = TestWorld::with_nodes(2);
     let id = create_service(&mut world, 2, DisconnectPolicy::StopAfter { after_ms: 30_000 });
     lose_node(&mut world, 2);
-    let ms = world.now_ms + 600_000;
-    let now = cluster_planner::PlanTime { leader_since_ms: ms - 1_000, ..ms.into() };
+    let now_ms = world.now_ms + 600_000;
+    let now = cluster_planner::PlanTime { leader_since_ms: now_ms - 1_000, ..now_ms.into() };
     let mut ids = cluster_planner::IdGenerator::new(1);
     let plan = cluster_planner::plan(&world.state, cluster_planner::PlanScope::All, now, &mut ids);
     assert_eq!(plan.changes, []);
-    assert!(plan.wake_at_ms.is_some_and(|at_ms| at_ms > ms + 30_000), "{:?}", plan.wake_at_ms);
+    assert!(plan.wake_at_ms.is_some_and(|at_ms| at_ms > now_ms + 30_000), "{:?}", plan.wake_at_ms);
     assert_eq!(world.tasks_per_node(id), [1, 1]);
 }

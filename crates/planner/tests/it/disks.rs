@@ -26,28 +26,28 @@ impl SimulatedDisks {
         let is_running =
             |task: &&Task| task.status.state == ObservedState::Running && task.holds_resources();
         for task in state.tasks_of_node(node).filter(is_running) {
-            for (name, volume, part_name, record) in state.parts_of_task(task) {
-                assert!(record.written, "{name}/{part_name} is not marked as written: {task:?}");
+            for (name, volume, part_name, part) in state.parts_of_task(task) {
+                assert!(part.written, "{name}/{part_name} is not marked as written: {task:?}");
                 assert_eq!(
-                    record.home, node,
+                    part.home, node,
                     "{name}/{part_name} is written on a node other than its home: {task:?}"
                 );
-                let copy = self
+                let copy_writes = self
                     .copies
-                    .entry((node, volume.part_copy(name, part_name, record.epoch)))
+                    .entry((node, volume.part_copy(name, part_name, part.epoch)))
                     .or_default();
-                let last = self.last_writes.entry((volume.id, part_name)).or_default();
+                let last_write = self.last_writes.entry((volume.id, part_name)).or_default();
                 assert!(
-                    self.allows_lost_writes || copy == last,
+                    self.allows_lost_writes || copy_writes == last_write,
                     "{name}/{part_name} lacks writes: {task:?}"
                 );
-                (*copy, *last) = (*copy + 1, *last + 1);
+                (*copy_writes, *last_write) = (*copy_writes + 1, *last_write + 1);
             }
         }
     }
 
-    /// Performs the pending transfers and discards of `node`, and returns its report. Transfers to nodes in
-    /// `unreachable` are skipped.
+    /// Performs the pending transfers of `node`, deletes its discarded copies, and returns its report. Transfers to
+    /// nodes in `unreachable` are skipped.
     pub fn run_volume_jobs(
         &mut self,
         state: &State,
@@ -60,11 +60,12 @@ impl SimulatedDisks {
             .due_transfer_passes(node)
             .filter(|pending| !unreachable.contains(&pending.transfer.to))
         {
-            let copy =
+            let copy_at_epoch =
                 |epoch| outgoing.volume.part_copy(outgoing.volume_name, outgoing.part_name, epoch);
-            let content = self.copies.get(&(node, copy(outgoing.part.epoch))).copied().unwrap_or(0);
+            let write_count =
+                self.copies.get(&(node, copy_at_epoch(outgoing.part.epoch))).copied().unwrap_or(0);
             let (to, epoch) = (outgoing.transfer.to, outgoing.transfer.epoch);
-            self.copies.insert((to, copy(epoch)), content);
+            self.copies.insert((to, copy_at_epoch(epoch)), write_count);
             let fails = self.transfers_fail || self.failing_destination == Some(to);
             copied.push(TransferReport {
                 ticket: outgoing.transfer.ticket,

@@ -32,8 +32,11 @@ fn drain_moves_tasks_one_at_a_time() {
     }
     assert_eq!(tasks_on_node(&world, web, 1), 0);
     assert_eq!(world.serving_tasks(web).len(), 6);
-    let moved = TaskReason::Reschedule(RescheduleCause::NodeDrained);
-    assert_eq!(world.serving_tasks(web).iter().filter(|task| task.reason == moved).count(), 3);
+    let drain_reason = TaskReason::Reschedule(RescheduleCause::NodeDrained);
+    assert_eq!(
+        world.serving_tasks(web).iter().filter(|task| task.reason == drain_reason).count(),
+        3
+    );
     // Reactivating the node does not move tasks back.
     world.set_availability(NodeId(1), NodeAvailability::Active);
     world.settle();
@@ -129,7 +132,7 @@ fn failing_replacement_keeps_the_old_task_serving() {
         world.set_availability(old_node, NodeAvailability::Drain);
         for _ in 0..100 {
             world.run_planner();
-            // Only the other node's agent runs: that of the old task has nothing to report.
+            // Only the other node's agent runs. The agent of the old task's node has nothing to report.
             world.step_agent(NodeId(3 - old_node.0));
             world.advance_time(2_000);
         }
@@ -180,8 +183,11 @@ fn exclusive_task_stops_only_after_replacement_is_prepared() {
                 old.is_serving() || was_prepared,
                 "stopped before the replacement was prepared: {next:?}"
             );
-            let alive = |task: &&&Task| task.status.state == ObservedState::Running;
-            assert!(world.tasks(web).iter().filter(alive).count() <= 1, "two tasks run at once");
+            let is_running = |task: &&&Task| task.status.state == ObservedState::Running;
+            assert!(
+                world.tasks(web).iter().filter(is_running).count() <= 1,
+                "two tasks run at once"
+            );
             world.step_agents();
         }
         assert_eq!(world.serving_tasks(web).len(), 1);
@@ -189,7 +195,7 @@ fn exclusive_task_stops_only_after_replacement_is_prepared() {
     }
 }
 
-/// No other node can run the old revision. An update removes that constraint and must complete.
+/// The constraint of the old revision allows no other node. An update removes that constraint and must complete.
 #[test]
 fn update_unblocks_drain_of_unplaceable_revision() {
     for order in [UpdateOrder::StopFirst, UpdateOrder::StartFirst] {
@@ -286,9 +292,10 @@ fn paused_node_keeps_tasks_and_accepts_none() {
     assert_eq!(world.tasks_per_node(web), [1, 3]);
 }
 
-fn drain(world: &mut TestWorld, id: NodeId, drain: DrainPolicy) {
+fn drain(world: &mut TestWorld, id: NodeId, policy: DrainPolicy) {
     let node = world.state.node(id).expect("exists");
-    let spec = NodeSpec { availability: NodeAvailability::Drain, drain, ..node.spec.clone() };
+    let spec =
+        NodeSpec { availability: NodeAvailability::Drain, drain: policy, ..node.spec.clone() };
     let version = node.version;
     let at_ms = world.now_ms;
     world.apply(Command::UpdateNode { id, version, spec, at_ms }).expect("updated");

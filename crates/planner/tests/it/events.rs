@@ -25,7 +25,7 @@ fn record_events(world: &mut TestWorld) -> Vec<String> {
 }
 
 #[test]
-fn pending_tasks_emit_one_delayed_start_and_end_event() {
+fn pending_tasks_emit_one_event_at_start_and_end() {
     let mut world = world_with_events(1);
     world.set_availability(NodeId(1), NodeAvailability::Pause);
     world.create(1, spec("web", 3));
@@ -65,13 +65,13 @@ fn drain_and_update_emit_events() {
     let history = world.state.events().unwrap();
     let texts: Vec<_> =
         history.after(EventCursor::default()).map(|(_, event)| event.to_string()).collect();
-    let first = [
+    let expected_start = [
         "service web was created",
         "node node-1 was drained",
         "web: 1 task moved from node-1 to node-2 (node drained)",
         "service web was updated to revision 2",
     ];
-    assert_eq!(texts[..4], first);
+    assert_eq!(texts[..4], expected_start);
     assert!(
         texts.len() == 5 && texts[4].starts_with("web: the update to revision 2 is done"),
         "{texts:?}"

@@ -212,11 +212,11 @@ fn nodes_that_rejected_the_task_are_not_recommended() {
     let web = world.create(1, spec("web", 1));
     world.run_planner();
     let task = world.slot_task(web, 1);
-    let (id, first) = (task.id, task.node);
+    let (id, rejecting_node) = (task.id, task.node);
     world.exit_task(id, ObservedState::Rejected);
     world.settle_with_timers();
     let task = world.slot_task(web, 1);
-    assert_ne!(task.node, first);
+    assert_ne!(task.node, rejecting_node);
     let explanation = explain::task(&world.state, task.id, world.now_ms);
     assert!(
         explanation.verdict.contains("on the other suitable nodes its tasks did not start"),

@@ -78,10 +78,10 @@ impl ClusterFault {
             Self::SetAvailability { node, availability } => {
                 world.set_availability(NodeId(node), availability)
             }
-            Self::SetRack { node, is_rack_a: rack } => {
-                world.set_label(NodeId(node), "rack", if rack { "a" } else { "b" });
+            Self::SetRack { node, is_rack_a } => {
+                world.set_label(NodeId(node), "rack", if is_rack_a { "a" } else { "b" });
             }
-            Self::Exit { index: pick, state } => exit_container(world, pick, state),
+            Self::Exit { index, state } => exit_container(world, index, state),
             Self::StepAgent { node } => {
                 world.step_agent(NodeId(node));
             }

@@ -36,7 +36,7 @@ fn update_command(
     Command::update_service(id, version, spec, world.now_ms)
 }
 
-/// Returns the numbers of started, stopped, replaced or moved, preempted and pending tasks.
+/// Returns the numbers of tasks in this order: started, stopped, replaced plus moved, preempted, pending.
 fn effect_counts(forecast: &Forecast) -> [usize; 5] {
     [
         forecast.started.len(),
@@ -74,7 +74,7 @@ fn already_pending_tasks_are_not_listed() {
         &update_command(&world, id, |spec| spec.mode = ServiceMode::Replicated { replicas: 3 }),
     );
     assert_eq!(effect_counts(&result), [2, 0, 0, 0, 0]);
-    // A removal reports only the stopped task: the freed capacity does not fit the pending task.
+    // A removal reports only the stopped task, because the freed capacity is too small for the pending task.
     let command = Command::RemoveService { id: ServiceId(2), at_ms: world.now_ms, version: None };
     assert_eq!(effect_counts(&dry_run(&world, &command)), [0, 1, 0, 0, 0]);
 }
@@ -86,9 +86,9 @@ fn update_replaces_and_scale_down_stops_tasks() {
     world.settle();
     let result = dry_run(&world, &update_command(&world, id, |spec| spec.task.force_update += 1));
     assert_eq!(effect_counts(&result), [0, 0, 3, 0, 0]);
-    let fewer =
+    let scale_down =
         update_command(&world, id, |spec| spec.mode = ServiceMode::Replicated { replicas: 1 });
-    let result = dry_run(&world, &fewer);
+    let result = dry_run(&world, &scale_down);
     assert_eq!(effect_counts(&result), [0, 2, 0, 0, 0]);
     assert!(result.stopped.iter().all(|effect| &*effect.reason == "scale down"));
 }
@@ -178,7 +178,7 @@ fn several_changes_are_planned_together() {
     let nodes: Vec<_> = result.started.iter().map(|effect| effect.to).collect();
     assert_eq!((nodes.len(), result.pending.len()), (2, 1));
     assert_ne!(nodes[0], nodes[1]);
-    let twice = [create(91, "a"), create(92, "a")];
-    let refused = forecast(&world.state, &twice, world.now_ms, 7).unwrap_err();
+    let same_name_twice = [create(91, "a"), create(92, "a")];
+    let refused = forecast(&world.state, &same_name_twice, world.now_ms, 7).unwrap_err();
     assert!(matches!(refused, (1, ApplyError::NameTaken { .. })), "{refused:?}");
 }

@@ -1,5 +1,5 @@
-//! Tests of rollout gates, which require a new task to pass the health checks and open the ports that worked in the
-//! previous revision, and of rollouts of tasks that are slow to become ready.
+//! Tests of rollout gates, and of rollouts whose tasks are slow to become ready. A *gate* requires a new task to pass
+//! the health checks and to open the ports that worked in the previous revision.
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
@@ -12,8 +12,8 @@ use cluster_model::{
 
 use crate::world::{CRASH_IMAGE, TestWorld, UNREADY_IMAGE, spec};
 
-const FAILED_GATE: &str = "ended before it had been ready for the update's monitor time";
-const WAS_READY: &str = "was ready before it failed";
+const FAILED_GATE_MESSAGE: &str = "ended before it had been ready for the update's monitor time";
+const WAS_READY_MESSAGE: &str = "was ready before it failed";
 
 fn world_with_policy(replicas: u32, update: UpdatePolicy) -> (TestWorld, ServiceId) {
     let mut world = TestWorld::with_nodes(2);
@@ -37,7 +37,7 @@ fn report_status(
     let task = world.slot_task(web, slot);
     let report = StatusReport {
         message: Some(message.into()),
-        readiness: task.status.readiness_seq + 1,
+        readiness_seq: task.status.readiness_seq + 1,
         ..StatusReport::new(task.id, state, world.now_ms)
     };
     let reports =
@@ -126,7 +126,7 @@ fn gate_failure_after_monitor_time_pauses_rollout() {
     world.set_image(web, UNREADY_IMAGE);
     world.run_for(20_000);
     assert_eq!(world.serving_count(web, 1), 1);
-    report_status(&mut world, web, 1, ObservedState::Failed, FAILED_GATE);
+    report_status(&mut world, web, 1, ObservedState::Failed, FAILED_GATE_MESSAGE);
     world.run_for(1_000);
     assert_eq!((world.rollout(web).state, world.serving_count(web, 1)), (RolloutState::Paused, 2));
 }
@@ -220,7 +220,7 @@ fn losing_the_only_old_task_keeps_the_gate() {
 
 #[test]
 fn restart_of_the_old_task_does_not_lift_the_gate() {
-    for (last_message, ports) in [(WAS_READY, vec![80, 443]), ("", vec![])] {
+    for (last_message, ports) in [(WAS_READY_MESSAGE, vec![80, 443]), ("", vec![])] {
         let (mut world, web) = world_with_policy(1, UpdatePolicy::default());
         report_status(&mut world, web, 1, ObservedState::Failed, last_message);
         world.run_for(10_000);

@@ -18,9 +18,9 @@ pub struct PlanningLoop {
 impl PlanningLoop {
     /// Runs one pass and applies its plan. Asserts that a full pass afterwards finds no more changes.
     pub fn run_pass(&mut self, world: &mut TestWorld) -> Vec<PlanStep> {
-        let due = self.wake_at_ms.is_some_and(|at_ms| at_ms <= world.now_ms);
+        let is_wake_up_due = self.wake_at_ms.is_some_and(|at_ms| at_ms <= world.now_ms);
         let scope: Option<BTreeSet<ServiceId>> =
-            self.last_state.as_ref().filter(|_| !due).and_then(|last_state| {
+            self.last_state.as_ref().filter(|_| !is_wake_up_due).and_then(|last_state| {
                 let changes = world.state.changes(last_state);
                 let affected =
                     cluster_planner::affected_services(last_state, &world.state, &changes);
@@ -37,9 +37,9 @@ impl PlanningLoop {
         if !plan.changes.is_empty() {
             world.apply_plan(plan.changes.clone());
         }
-        let full = world.compute_plan(PlanScope::All);
-        assert_eq!(full.changes, vec![], "a full pass found changes that {scope:?} missed");
-        if let Some(at_ms) = full.wake_at_ms {
+        let full_plan = world.compute_plan(PlanScope::All);
+        assert_eq!(full_plan.changes, vec![], "a full pass found changes that {scope:?} missed");
+        if let Some(at_ms) = full_plan.wake_at_ms {
             assert!(self.wake_at_ms.is_some_and(|next_ms| next_ms <= at_ms), "a wake-up was lost");
         }
         self.last_state = Some(world.state.clone());

@@ -120,11 +120,11 @@ fn failure_tolerance_counts_only_reachable_voters() {
 fn any_peers() -> impl Strategy<Value = Vec<ManagerPeer>> {
     let peer = (any::<bool>(), 0..3 * REACHABLE_TIMEOUT_MS, 0..2 * MAX_PROMOTION_LAG);
     prop::collection::vec(peer, 1..8).prop_map(|rows| {
-        let peer = |(id, (voter, silent_ms, lag)): (u64, (bool, u64, u64))| ManagerPeer {
+        let peer = |(id, (is_voter, since_contact_ms, lag)): (u64, (bool, u64, u64))| ManagerPeer {
             id: NodeId(id),
             name: format!("m{id}"),
-            is_voter: voter,
-            since_contact_ms: if id == 1 { 0 } else { silent_ms },
+            is_voter,
+            since_contact_ms: if id == 1 { 0 } else { since_contact_ms },
             lag,
         };
         (1..).zip(rows).map(peer).collect()

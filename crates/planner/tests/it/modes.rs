@@ -178,17 +178,17 @@ impl TestRun {
 
     fn step(&mut self, op: &ClusterOp) {
         let world = &mut self.world;
-        let finished_before = finished_runs(world);
+        let finished_before = finished_job_tasks(world);
         match op {
-            ClusterOp::Create { service, params: kind } => {
+            ClusterOp::Create { service, params } => {
                 if world.state.service(ServiceId(*service)).is_none() {
                     // Real IDs are never reused, so drop the plans for the earlier service with this ID.
                     self.deferred_plans.clear();
-                    world.create(*service, kind.spec(&format!("s{service}")));
+                    world.create(*service, params.spec(&format!("s{service}")));
                 }
             }
-            ClusterOp::Update { service, params: kind } => {
-                world.update_service(ServiceId(*service), |spec| kind.apply_to(spec));
+            ClusterOp::Update { service, params } => {
+                world.update_service(ServiceId(*service), |spec| params.apply_to(spec));
             }
             ClusterOp::ForceUpdate { service } => {
                 world.update_service(ServiceId(*service), |spec| spec.task.force_update += 1);
@@ -209,18 +209,18 @@ impl TestRun {
                 let plan = world.compute_plan(PlanScope::All);
                 self.deferred_plans.push((world.now_ms, plan.changes));
             }
-            ClusterOp::ApplyDeferred { index: pick } => {
+            ClusterOp::ApplyDeferred { index } => {
                 // A proposal times out before a lease can expire.
                 self.deferred_plans.retain(|(at_ms, _)| at_ms + LEASE_MS > world.now_ms);
                 if !self.deferred_plans.is_empty() {
                     let (_, changes) =
-                        self.deferred_plans[pick % self.deferred_plans.len()].clone();
+                        self.deferred_plans[index % self.deferred_plans.len()].clone();
                     world.apply_plan(changes);
                 }
             }
         }
         check_invariants(&self.world);
-        check_finished(&self.world, &finished_before, op);
+        check_finished_jobs(&self.world, &finished_before, op);
     }
 
     fn stop_faults(&mut self) {
@@ -288,14 +288,14 @@ fn check_invariants(world: &TestWorld) {
             );
         }
         if service.spec.mode.is_global() {
-            let mut owners: BTreeMap<NodeId, u32> = BTreeMap::new();
+            let mut slot_by_node: BTreeMap<NodeId, u32> = BTreeMap::new();
             for task in world.tasks(service.id) {
                 let target = task.extras.pinned_node.expect("belongs to a node");
                 assert!(
                     task.node.is_none_or(|node| node == target),
                     "not on its target node: {task:?}"
                 );
-                let slot = *owners.entry(target).or_insert(task.slot);
+                let slot = *slot_by_node.entry(target).or_insert(task.slot);
                 assert_eq!(slot, task.slot, "two slots: {:#?}", world.tasks(service.id));
             }
         }
@@ -303,7 +303,7 @@ fn check_invariants(world: &TestWorld) {
 }
 
 /// Returns the task IDs of each finished job.
-fn finished_runs(world: &TestWorld) -> BTreeMap<ServiceId, BTreeSet<TaskId>> {
+fn finished_job_tasks(world: &TestWorld) -> BTreeMap<ServiceId, BTreeSet<TaskId>> {
     let is_finished =
         |service: &&Service| service.spec.mode.is_job() && service.run.finished_at_ms != 0;
     let tasks = |id| world.tasks(id).iter().map(|task| task.id).collect();
@@ -316,12 +316,12 @@ fn finished_runs(world: &TestWorld) -> BTreeMap<ServiceId, BTreeSet<TaskId>> {
 }
 
 /// Checks that a finished job starts no tasks unless it is reopened.
-fn check_finished(
+fn check_finished_jobs(
     world: &TestWorld,
     before: &BTreeMap<ServiceId, BTreeSet<TaskId>>,
     op: &ClusterOp,
 ) {
-    for (id, current) in finished_runs(world) {
+    for (id, current) in finished_job_tasks(world) {
         let Some(previous) = before.get(&id) else { continue };
         assert!(current.is_subset(previous), "{op:?} started tasks of a finished run");
     }
@@ -398,7 +398,7 @@ fn check_global(world: &TestWorld, service: &Service) {
     }
 }
 
-fn check_job(world: &TestWorld, service: &Service, expected: usize) {
+fn check_job(world: &TestWorld, service: &Service, completions: usize) {
     let done = completions_by_slot(world, service).len();
     let has_pending = world.slot_tasks(service.id).iter().any(|task| task.node.is_none());
     match service.run.outcome {
@@ -407,14 +407,14 @@ fn check_job(world: &TestWorld, service: &Service, expected: usize) {
                 world.tasks(service.id).iter().any(|task| task.extras.pinned_node == Some(node.id))
             };
             for node in world.state.nodes().filter(|node| node.accepts_tasks()) {
-                // A launch that has succeeded is not reopened for new nodes.
+                // A launch (one run of a scheduled job) that has succeeded is not reopened for new nodes.
                 assert!(
                     service.parent.is_some() || !meets_constraints(service, node) || has_task(node),
                     "{node:?} was skipped"
                 );
             }
         }
-        JobOutcome::Succeeded => assert_eq!(done, expected, "{:#?}", world.tasks(service.id)),
+        JobOutcome::Succeeded => assert_eq!(done, completions, "{:#?}", world.tasks(service.id)),
         JobOutcome::Failed | JobOutcome::TimedOut => {}
         JobOutcome::Unfinished => {
             let never_ran = service.spec.mode == ServiceMode::GlobalJob && done == 0;

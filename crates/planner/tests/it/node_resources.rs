@@ -22,9 +22,9 @@ fn task_spec<'a>(state: &'a State, task: &Task) -> &'a TaskSpec {
 
 /// Asserts that no node is overbooked; runs after every command. A task holds its resources until its exit is reported.
 pub fn assert_no_overbooking(before: &State, after: &State) {
-    let changed: BTreeSet<NodeId> =
+    let changed_nodes: BTreeSet<NodeId> =
         after.changes(before).tasks.iter().filter_map(|change| change.node).collect();
-    for node in changed.into_iter().filter_map(|id| after.node(id)) {
+    for node in changed_nodes.into_iter().filter_map(|id| after.node(id)) {
         let live: Vec<&Task> =
             after.tasks_of_node(node.id).filter(|task| task.holds_resources()).collect();
         let mut ports = BTreeSet::new();
@@ -52,10 +52,10 @@ pub fn assert_no_overbooking(before: &State, after: &State) {
         for task in &live {
             let is_newly_placed = before.task(task.id).is_none_or(|old| old.node.is_none());
             if is_newly_placed && max_per_node(after, task) > 0 {
-                // The same command may place tasks of other revisions under different rules, so they do not count.
+                // The same command may also place tasks of other revisions, which have other limits. These tasks do not
+                // count.
                 let is_counted = |other: &&&Task| {
-                    let was_placed =
-                        before.task(other.id).is_some_and(|was_placed| was_placed.node.is_some());
+                    let was_placed = before.task(other.id).is_some_and(|old| old.node.is_some());
                     was_placed || other.revision == task.revision
                 };
                 let live: Vec<&Task> = live.iter().filter(is_counted).copied().collect();

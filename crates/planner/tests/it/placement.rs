@@ -1,4 +1,5 @@
-//! Tests of placement: constraints, spread levels, strategies, affinities, host ports and generic resources.
+//! Tests of placement: constraints, spread levels, strategies, affinities, host ports and generic resources. A *spread
+//! level* is one label key in `spread_over`, and a *branch* is the set of nodes with the same value for that key.
 
 use cluster_model::node::GenericCapacity;
 use cluster_model::spec::{
@@ -346,7 +347,7 @@ fn pending_tasks_of_two_revisions_are_spread_together() {
     // The first updated task must serve for the settle time before other slots are updated.
     world.settle();
     world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
-    // A task that exited earlier than this would count as a failure of its revision.
+    // Wait, because an early exit would count as a failure of the task's revision.
     world.advance_time(10_000);
     for node in [1, 2] {
         world.set_availability(NodeId(node), NodeAvailability::Pause);
@@ -355,11 +356,11 @@ fn pending_tasks_of_two_revisions_are_spread_together() {
         world.exit_task(task, ObservedState::Complete);
     }
     world.settle_with_timers();
-    let waiting = |revision| {
+    let count_pending = |revision| {
         let tasks = world.slot_tasks(web);
         tasks.iter().filter(|task| task.node.is_none() && task.revision == revision).count()
     };
-    assert_eq!((waiting(1), waiting(2)), (3, 1));
+    assert_eq!((count_pending(1), count_pending(2)), (3, 1));
     for node in [1, 2] {
         world.set_availability(NodeId(node), NodeAvailability::Active);
     }
@@ -370,19 +371,19 @@ fn pending_tasks_of_two_revisions_are_spread_together() {
 #[test]
 fn later_placement_updates_the_pending_reason() {
     let mut world = TestWorld::with_nodes(1);
-    let reserving = |name: &str, cores: u64, memory_mib: u64| {
+    let spec_reserving = |name: &str, cores: u64, memory_mib: u64| {
         let mut spec = spec(name, 1);
         spec.task.reservations.cpu_nanos = cores * 1_000_000_000;
         spec.task.reservations.memory_bytes = memory_mib * MIB;
         spec
     };
-    let first = world.create(1, reserving("first", 0, 600));
+    let first = world.create(1, spec_reserving("first", 0, 600));
     world.settle();
-    let huge = world.create(2, reserving("huge", 2, 2000));
+    let huge = world.create(2, spec_reserving("huge", 2, 2000));
     world.settle();
     assert!(pending_message(&world, huge).contains("insufficient memory"));
     world.now_ms += 1_000;
-    let late = world.create(3, reserving("late", 3, 600));
+    let late = world.create(3, spec_reserving("late", 3, 600));
     world.settle();
     world.scale(first, 0);
     // Each pass asserts that a second pass would find no more changes.

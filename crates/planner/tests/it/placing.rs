@@ -101,15 +101,15 @@ pub fn any_node_params() -> impl Strategy<Value = NodeParams> {
 }
 
 pub fn any_placement_params() -> impl Strategy<Value = PlacementParams> {
-    let rare = |range: std::ops::Range<u64>| prop_oneof![3 => Just(0u64), 1 => range];
+    let usually_zero = |range: std::ops::Range<u64>| prop_oneof![3 => Just(0u64), 1 => range];
     let resources = (
         0u32..7,
         prop::sample::select(vec![0u8, 45, 50, 50, 55, 60, 100]),
         prop_oneof![1 => Just(0u64), 3 => 20u64..400],
-        rare(1..3),
+        usually_zero(1..3),
         prop_oneof![3 => Just(None), 1 => (80u16..82).prop_map(Some)],
-        rare(1..3),
-        rare(1..3),
+        usually_zero(1..3),
+        usually_zero(1..3),
     );
     let placement = (
         prop_oneof![3 => Just(0u32), 1 => 1u32..3],
@@ -124,7 +124,7 @@ pub fn any_placement_params() -> impl Strategy<Value = PlacementParams> {
     );
     (resources, placement).prop_map(|(resources, placement)| {
         let (replicas, priority, memory_mib, cores, port, gpus, licences) = resources;
-        let (max_per_node, spread, excluded_rack, packing, affinity, max_unavailable) = placement;
+        let (max_per_node, spread, excluded_rack, strategy, affinity, max_unavailable) = placement;
         PlacementParams {
             replicas,
             priority,
@@ -136,7 +136,7 @@ pub fn any_placement_params() -> impl Strategy<Value = PlacementParams> {
             max_per_node,
             spread,
             excluded_rack,
-            strategy: packing,
+            strategy,
             affinity,
             max_unavailable,
         }
@@ -211,18 +211,18 @@ pub fn build_world(nodes: &[NodeParams]) -> TestWorld {
 
 fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &PlacementOp) {
     match op {
-        PlacementOp::CreateOrUpdate { service, params: wish } => {
+        PlacementOp::CreateOrUpdate { service, params } => {
             let id = ServiceId(*service);
             if world.state.service(id).is_some() {
-                world.update_service(id, |spec| wish.apply_to(spec));
+                world.update_service(id, |spec| params.apply_to(spec));
             } else {
-                let mut spec = spec(&format!("s{service}"), wish.replicas);
-                wish.apply_to(&mut spec);
+                let mut spec = spec(&format!("s{service}"), params.replicas);
+                params.apply_to(&mut spec);
                 world.create(*service, spec);
             }
         }
         PlacementOp::Scale { service, replicas } => world.scale(ServiceId(*service), *replicas),
-        PlacementOp::Exit { index: pick } => {
+        PlacementOp::Exit { index } => {
             let running: Vec<TaskId> = world
                 .state
                 .tasks()
@@ -230,7 +230,7 @@ fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &Pla
                 .map(|task| task.id)
                 .collect();
             if !running.is_empty() {
-                world.exit_task(running[pick % running.len()], ObservedState::Failed);
+                world.exit_task(running[index % running.len()], ObservedState::Failed);
             }
         }
         PlacementOp::StepAgent { node } => {
@@ -241,9 +241,9 @@ fn step(world: &mut TestWorld, deferred_plans: &mut Vec<Vec<PlanStep>>, op: &Pla
         }
         PlacementOp::Plan => plan_and_check(world),
         PlacementOp::DeferPlan => deferred_plans.push(world.compute_plan(PlanScope::All).changes),
-        PlacementOp::ApplyDeferred { index: pick } => {
+        PlacementOp::ApplyDeferred { index } => {
             if !deferred_plans.is_empty() {
-                let changes = deferred_plans[pick % deferred_plans.len()].clone();
+                let changes = deferred_plans[index % deferred_plans.len()].clone();
                 world.apply_plan(changes);
             }
         }
@@ -341,12 +341,12 @@ fn check_preemption(before: &State, after: &State, changes: &[PlanStep]) {
         let spec = service.placement_spec(preemptor.revision).expect("exists");
         let request = PlacementRequest { service: service.id, spec, task: preemptor };
         for spared in &victims {
-            let gone = |task: &Task| fit::is_stopping(task) && task.id != spared.id;
+            let is_gone = |task: &Task| fit::is_stopping(task) && task.id != spared.id;
             let obstacle = fit::find_obstacle(
                 after,
                 node,
                 request,
-                NodeProjection { is_gone: &gone, incoming: &[] },
+                NodeProjection { is_gone: &is_gone, incoming: &[] },
             );
             assert!(obstacle.is_some(), "{spared:?} is preempted needlessly for {preemptor:?}");
         }
@@ -404,8 +404,8 @@ proptest! {
         // The lowest priority ensures that the task preempts no other.
         lone.priority = 0;
         let lone = world.create(99, lone);
-        let pass = world.compute_plan(PlanScope::All);
-        let creation: Vec<PlanStep> = pass
+        let plan = world.compute_plan(PlanScope::All);
+        let creation: Vec<PlanStep> = plan
             .changes
             .iter()
             .filter(|change| matches!(change, PlanStep::CreateTasks { .. }))
@@ -426,7 +426,7 @@ proptest! {
                 trial.task(task).is_some_and(|task| task.node.is_some())
             })
             .collect();
-        let chosen = pass.changes.iter().find_map(|change| match change {
+        let chosen = plan.changes.iter().find_map(|change| match change {
             PlanStep::Assign { task: placed, node } if *placed == task => Some(*node),
             _ => None,
         });
@@ -436,15 +436,15 @@ proptest! {
         }
     }
 
-    /// Each spread branch gets a share proportional to its capacity, regardless of the scale-up steps. Adding replicas
-    /// never reduces a branch's share.
+    /// Each rack gets a share of the tasks that is proportional to its capacity, regardless of the scale-up steps.
+    /// Adding replicas never reduces a rack's share.
     #[test]
     fn shares_follow_capacity(
-        cores in prop::collection::vec((1u64..9, 0u8..4), 1..8),
+        nodes in prop::collection::vec((1u64..9, 0u8..4), 1..8),
         steps in prop::collection::vec(1u32..12, 1..4),
     ) {
         let mut world = TestWorld::new();
-        for (number, (cores, rack)) in (1..).zip(&cores) {
+        for (number, (cores, rack)) in (1..).zip(&nodes) {
             world.join(NodeId(number), 1024 * MIB);
             if *rack > 0 {
                 world.set_label(NodeId(number), "rack", &rack.to_string());
@@ -462,16 +462,16 @@ proptest! {
             world.settle();
             let mut counts: BTreeMap<u8, u64> = BTreeMap::new();
             let mut weight: BTreeMap<u8, u64> = BTreeMap::new();
-            for ((cores, rack), tasks) in cores.iter().zip(world.tasks_per_node(web)) {
+            for ((cores, rack), tasks) in nodes.iter().zip(world.tasks_per_node(web)) {
                 *counts.entry(*rack).or_default() += tasks as u64;
                 *weight.entry(*rack).or_default() += cores;
             }
-            for (one, count_one) in &counts {
-                prop_assert!(*count_one >= before.get(one).copied().unwrap_or(0));
-                for (two, count_two) in &counts {
-                    let moved_is_better =
-                        (2 * count_one).saturating_sub(1) * weight[two] > (2 * count_two + 1) * weight[one];
-                    prop_assert!(!moved_is_better, "{counts:?} for {weight:?}");
+            for (rack, count) in &counts {
+                prop_assert!(*count >= before.get(rack).copied().unwrap_or(0));
+                for (other_rack, other_count) in &counts {
+                    let move_is_better =
+                        (2 * count).saturating_sub(1) * weight[other_rack] > (2 * other_count + 1) * weight[rack];
+                    prop_assert!(!move_is_better, "{counts:?} for {weight:?}");
                 }
             }
             before = counts;
@@ -483,21 +483,21 @@ proptest! {
     #[test]
     fn drains_respect_the_budget_and_complete(
         replicas in 2u32..9,
-        allowed in 0u32..4,
+        budget in 0u32..4,
         percent in any::<bool>(),
         drained in prop::collection::btree_set(1u64..5, 1..4),
         order in prop::collection::vec(1u64..5, 0..200),
     ) {
         let mut world = TestWorld::with_nodes(4);
         let mut web = spec("web", replicas);
-        let amount = if percent { CountOrPercent::Percent((allowed * 25).max(1)) } else { CountOrPercent::Count(allowed) };
-        web.max_unavailable = amount;
+        let max_unavailable = if percent { CountOrPercent::Percent((budget * 25).max(1)) } else { CountOrPercent::Count(budget) };
+        web.max_unavailable = max_unavailable;
         let web = world.create(1, web);
         world.settle();
         for node in &drained {
             world.set_availability(NodeId(*node), NodeAvailability::Drain);
         }
-        let max_starting = amount.resolve(replicas).max(1);
+        let max_starting = max_unavailable.resolve(replicas).max(1);
         let check = |world: &TestWorld| {
             let healthy = world.serving_tasks(web).len() as u32;
             assert!(healthy >= replicas, "{healthy} of {replicas} run");

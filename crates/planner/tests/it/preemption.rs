@@ -81,7 +81,7 @@ fn similar_priority_or_same_service_is_never_preempted() {
 #[test]
 fn victims_are_chosen_by_priority_then_count() {
     let mut world = TestWorld::with_nodes(2);
-    // Node 1: three tasks of priority 20; node 2: one of 20 and one of 10.
+    // Node 1 gets three tasks of priority 20. Node 2 gets one task of priority 10 and one of priority 30.
     world.set_availability(NodeId(2), cluster_model::NodeAvailability::Pause);
     let many = world.create(1, priority_spec("many", 3, 20, 300));
     world.settle();

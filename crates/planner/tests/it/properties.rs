@@ -126,17 +126,27 @@ fn any_update_policy() -> impl Strategy<Value = UpdatePolicy> {
         any::<bool>(),
     )
         .prop_map(
-            |(parallelism, delay_ms, monitor_ms, order, action, ratio, deadline, canary, auto)| {
+            |(
+                parallelism,
+                delay_ms,
+                monitor_ms,
+                order,
+                action,
+                max_failure_ratio_ppm,
+                deadline,
+                canary,
+                auto_promote,
+            )| {
                 UpdatePolicy {
                     parallelism,
                     delay_ms,
                     monitor_ms,
                     order,
                     failure_action: action,
-                    max_failure_ratio_ppm: ratio,
+                    max_failure_ratio_ppm,
                     progress_deadline_ms: deadline,
                     canary,
-                    auto_promote: auto,
+                    auto_promote,
                 }
             },
         )
@@ -230,15 +240,15 @@ impl TestRun {
     fn step(&mut self, op: &ClusterOp) {
         let world = &mut self.world;
         match op {
-            ClusterOp::Create { service, replicas, params: shape } => {
+            ClusterOp::Create { service, replicas, params } => {
                 if world.state.service(ServiceId(*service)).is_none() {
                     let mut spec = spec(&format!("s{service}"), *replicas);
-                    shape.apply_to(&mut spec);
+                    params.apply_to(&mut spec);
                     world.create(*service, spec);
                 }
             }
-            ClusterOp::Update { service, params: shape } => {
-                world.update_service(ServiceId(*service), |spec| shape.apply_to(spec));
+            ClusterOp::Update { service, params } => {
+                world.update_service(ServiceId(*service), |spec| params.apply_to(spec));
             }
             ClusterOp::Scale { service, replicas } => {
                 world.update_service(ServiceId(*service), |spec| {
@@ -246,8 +256,8 @@ impl TestRun {
                     spec.update.canary = spec.update.canary.min(*replicas);
                 })
             }
-            ClusterOp::ControlRollout { service, action: steer } => {
-                let _ = world.apply_rollout_action(ServiceId(*service), *steer);
+            ClusterOp::ControlRollout { service, action } => {
+                let _ = world.apply_rollout_action(ServiceId(*service), *action);
             }
             ClusterOp::RollBack { service } => {
                 let _ = world.roll_back(ServiceId(*service));
@@ -269,20 +279,20 @@ impl TestRun {
                 let plan = world.compute_plan(PlanScope::All);
                 self.deferred_plans.push(plan.changes);
             }
-            ClusterOp::ApplyDeferred { index: pick } => {
+            ClusterOp::ApplyDeferred { index } => {
                 if !self.deferred_plans.is_empty() {
-                    let changes = self.deferred_plans[pick % self.deferred_plans.len()].clone();
+                    let changes = self.deferred_plans[index % self.deferred_plans.len()].clone();
                     world.apply_plan(changes);
                 }
             }
-            ClusterOp::Replay { index: pick } => {
+            ClusterOp::Replay { index } => {
                 let replayable: Vec<&Command> = world
                     .log
                     .iter()
                     .filter(|c| matches!(c, Command::Plan { .. } | Command::RecordStatus { .. }))
                     .collect();
                 if !replayable.is_empty() {
-                    let command = replayable[pick % replayable.len()].clone();
+                    let command = replayable[index % replayable.len()].clone();
                     world.apply(command).expect("not refused as a whole");
                 }
             }
@@ -343,7 +353,8 @@ fn check_slot_steady_state(world: &TestWorld, service: &Service, slot: u32) {
     let slot_tasks: Vec<&Task> =
         world.slot_tasks(service.id).into_iter().filter(|task| task.slot == slot).collect();
     if slot_tasks.is_empty() {
-        // A slot that its restart policy leaves empty waits to be updated by a stuck or paused rollout.
+        // If the restart policy leaves a slot empty, the slot may be waiting for a stuck or paused rollout to update
+        // it.
         let in_rollout = service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
         let is_exhausted =
             |t: &Task| t.reason == TaskReason::Exhausted || (in_rollout && t.should_run());
@@ -377,11 +388,11 @@ fn check_slot_steady_state(world: &TestWorld, service: &Service, slot: u32) {
             task.status.details.message.is_some(),
             "pending without a status message: {task:?}"
         );
-        assert!(!placeable(world, task), "could be placed: {task:?}");
+        assert!(!is_placeable(world, task), "could be placed: {task:?}");
     }
 }
 
-fn placeable(world: &TestWorld, task: &Task) -> bool {
+fn is_placeable(world: &TestWorld, task: &Task) -> bool {
     let service = world.state.service(task.service).expect("exists");
     let spec = service.placement_spec(task.revision).expect("exists");
     let request = PlacementRequest { service: service.id, spec, task };

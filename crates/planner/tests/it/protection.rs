@@ -2,8 +2,8 @@
 //! workers report them.
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *ticket* is the id of
-//! one operation. An *epoch* numbers a part's authoritative copy. Replaced data is *set aside*: it is kept for a while
-//! instead of being deleted.
+//! one operation. An *epoch* numbers a part's authoritative copy. Replaced data is *set aside*: it is kept for a while,
+//! in the part's `asides`, instead of being deleted.
 
 mod backups;
 mod btrfs;
@@ -19,7 +19,7 @@ mod rollbacks;
 mod set_aside;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
 use cluster_model::volume::protection::ProtectionSpec;
 use cluster_model::volume::{Part, PartName, VolumeSpec};
@@ -56,8 +56,8 @@ impl TestWorld {
         self.apply(Command::ChangeData { change, at_ms: self.now_ms })
     }
 
-    fn part_ref(&self, volume: &str) -> PartAt {
-        PartAt { volume: volume.into(), part: FIRST_PART, epoch: self.part(volume).epoch }
+    fn part_ref(&self, volume: &str) -> PartAtEpoch {
+        PartAtEpoch { volume: volume.into(), part: FIRST_PART, epoch: self.part(volume).epoch }
     }
 
     fn change_part(&mut self, volume: &str, change: PartChange) -> Result<ApplyReply, ApplyError> {
@@ -102,30 +102,32 @@ impl TestWorld {
                 .iter()
                 .any(|second| second.node == node && second.epochs().any(|e| e == copy.epoch));
             let is_aside = part
-                .asides
+                .set_aside
                 .iter()
                 .any(|aside| aside.node == node && aside.epochs.contains(&copy.epoch));
             assert!((part.home, part.epoch) != (node, copy.epoch) && !is_second && !is_aside);
         }
     }
 
+    /// Sends the home's replication report (`Shipped`) for the part's second copy.
     fn report_copy_state(&mut self, volume: &str, state: CopyState) {
         let ticket = self.second_copy(volume).ticket;
-        let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+        let shipped =
+            PartChange::ReplicationReport { ticket, state, trouble: None, home_failed: false };
         self.change_part(volume, shipped).expect("reported");
     }
 
     /// Reports the result of the part's current restore or backup run.
     fn report_finished(&mut self, volume: &str, error: Option<&str>) {
         let part = self.part(volume);
-        let run = part.backups.run.as_ref().map(|run| run.ticket);
+        let backup_ticket = part.backups.run.as_ref().map(|backup_ticket| backup_ticket.ticket);
         let ticket = part
             .restore
             .as_ref()
             .map(|restore| restore.ticket)
-            .or(run)
+            .or(backup_ticket)
             .expect("a restore or backup is running");
-        let backup = (run.is_some() && error.is_none()).then(backups::sample_backup);
+        let backup = (backup_ticket.is_some() && error.is_none()).then(backups::sample_backup);
         let error = error.map(str::to_owned);
         self.change_part(volume, PartChange::Finished { ticket, error, backup }).expect("reported");
     }

@@ -39,7 +39,7 @@ fn try_queue(
     let spec = Arc::new(spec);
     let change = match world.state.service(id) {
         Some(existing) => {
-            ServiceChange::Update { id, version: existing.version, spec, give_up: vec![] }
+            ServiceChange::Update { id, version: existing.version, spec, remove_first: vec![] }
         }
         None => ServiceChange::Create { id, spec },
     };
@@ -186,7 +186,11 @@ fn unhealthy_dependency_fails_the_change() {
     let message = Some("unhealthy: exit code 1".into());
     let reports = vec![(
         NodeId(1),
-        cluster_model::testing::with_conditions(StatusReport { message, readiness: 99, ..running }),
+        cluster_model::testing::with_conditions(StatusReport {
+            message,
+            readiness_seq: 99,
+            ..running
+        }),
     )];
     world.apply(Command::RecordStatus { reports }).unwrap();
     world.settle();
@@ -281,7 +285,7 @@ fn automatic_rollback_does_not_cancel_queued_change() {
 
 #[test]
 fn queued_change_follows_secret_updates() {
-    for exists in [true, false] {
+    for service_exists in [true, false] {
         let mut world = TestWorld::with_nodes(1);
         let (kind, name, at_ms) = (FileKind::Secret, "key".to_owned(), 1);
         let (labels, content) = (Default::default(), FileContent::new(b"old".to_vec()));
@@ -309,7 +313,7 @@ fn queued_change_follows_secret_updates() {
             writable: false,
         };
         app.task.container.options.files.push(file_use);
-        if exists {
+        if service_exists {
             world.create(APP.0, app.clone());
         }
         world.create(1, one_shot_job("web:1"));
@@ -369,18 +373,23 @@ fn plan_does_not_depend_on_withdrawable_change() {
 
 #[test]
 fn port_handover_follows_order_or_records_refusal() {
-    let publishing = |name| ServiceSpec { ports: vec![PortSpec::new(80, 80)], ..spec(name, 1) };
+    let spec_with_port = |name| ServiceSpec { ports: vec![PortSpec::new(80, 80)], ..spec(name, 1) };
     for releases_port in [true, false] {
         let mut world = TestWorld::with_nodes(1);
         world.create(1, one_shot_job("web:1"));
-        let old = world.create(2, publishing("old"));
-        let next = if releases_port { spec("old", 1) } else { publishing("old") };
-        try_queue(&mut world, old, next, &[depends_on("job", DependencyCondition::Completed)])
-            .unwrap();
+        let old = world.create(2, spec_with_port("old"));
+        let updated_spec = if releases_port { spec("old", 1) } else { spec_with_port("old") };
+        try_queue(
+            &mut world,
+            old,
+            updated_spec,
+            &[depends_on("job", DependencyCondition::Completed)],
+        )
+        .unwrap();
         try_queue(
             &mut world,
             APP,
-            publishing("app"),
+            spec_with_port("app"),
             &[depends_on("old", DependencyCondition::Written)],
         )
         .unwrap();
@@ -461,7 +470,7 @@ fn forecast_excludes_queued_changes() {
     assert_eq!(forecast.started.len(), 1, "{forecast:?}");
 }
 
-/// The leader plans only for changed services, so queueing a change must count as one.
+/// The leader plans only for changed services, so queueing a change must mark a service as changed.
 #[test]
 fn queueing_alone_wakes_the_planner() {
     let mut world = TestWorld::with_nodes(1);
@@ -479,7 +488,8 @@ fn queueing_alone_wakes_the_planner() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// Each job is a pair: a bit mask in which bit `j` marks a dependency on job `j`, and whether the job fails.
+    /// `graph` has one pair for each job: a bit mask in which bit `j` marks a dependency on job `j`, and whether the
+    /// job fails.
     #[test]
     fn job_runs_exactly_if_all_dependencies_succeeded(
         graph in prop::collection::vec((any::<u8>(), prop::bool::weighted(0.2)), 1..8),

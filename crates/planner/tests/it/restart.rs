@@ -33,10 +33,10 @@ fn backoff_doubles_to_a_minute_and_resets_after_long_run() {
         let wait_ms = fail_task(&mut world, web);
         let (low, high) = (expected * 900, expected * 1_100);
         assert!((low..=high).contains(&wait_ms), "{wait_ms} ms instead of {expected} s");
-        let next = world.slot_task(web, 1);
-        restarts.push(next.restarts);
+        let replacement = world.slot_task(web, 1);
+        restarts.push(replacement.restarts);
         let desired = if expected == 0 { DesiredState::Running } else { DesiredState::Ready };
-        assert_eq!((next.desired, &next.reason), (desired, &TaskReason::Restart));
+        assert_eq!((replacement.desired, &replacement.reason), (desired, &TaskReason::Restart));
         assert_eq!(world.wake_at_ms.is_some(), expected > 0);
         world.settle_with_timers();
         assert_eq!(world.serving_tasks(web).len(), 1);
@@ -140,18 +140,21 @@ fn rejected_task_backs_off_and_tries_another_node() {
     spec.task.container.image = BAD_IMAGE.into();
     let web = world.create(1, spec);
     world.run_planner();
-    let first = world.slot_task(web, 1).node;
+    let first_node = world.slot_task(web, 1).node;
     world.step_agents();
     world.run_planner();
-    assert_ne!(world.slot_task(web, 1).node, first);
+    assert_ne!(world.slot_task(web, 1).node, first_node);
     world.step_agents();
     world.run_planner();
-    let next = world.slot_task(web, 1);
-    let wait_ms = next.extras.not_before_ms - world.now_ms;
+    let replacement = world.slot_task(web, 1);
+    let wait_ms = replacement.extras.not_before_ms - world.now_ms;
     assert!((900..=1_100).contains(&wait_ms), "{wait_ms}");
     // The failure happens during preparation, so the task is not assigned to a node until the back-off ends.
-    assert_eq!(next.node, None);
-    assert_eq!(next.status.details.message.as_deref(), Some("waits before the next attempt"));
+    assert_eq!(replacement.node, None);
+    assert_eq!(
+        replacement.status.details.message.as_deref(),
+        Some("waits before the next attempt")
+    );
     assert!(!world.step_agents());
     world.advance_time(wait_ms);
     world.run_planner();
@@ -298,8 +301,8 @@ fn completed_job_task_is_not_restarted() {
     world.settle();
     world.exit_task(TaskId(77), ObservedState::Complete);
     world.run_planner();
-    let created = |change: &PlanStep| matches!(change, PlanStep::CreateTasks { .. });
-    assert!(!world.run_planner().iter().any(created));
+    let is_creation = |change: &PlanStep| matches!(change, PlanStep::CreateTasks { .. });
+    assert!(!world.run_planner().iter().any(is_creation));
     assert_eq!(world.tasks(job).len(), 1);
 }
 
@@ -308,12 +311,12 @@ impl TestWorld {
     fn settle_until_assigned(&mut self, web: ServiceId) {
         for _ in 0..10 {
             self.run_planner();
-            let fresh = self.slot_tasks(web).iter().any(|task| {
+            let is_assigned = self.slot_tasks(web).iter().any(|task| {
                 task.status.state < ObservedState::Starting
                     && task.desired == DesiredState::Running
                     && task.node.is_some()
             });
-            if fresh {
+            if is_assigned {
                 return;
             }
             self.step_agents();

@@ -7,7 +7,7 @@ use cluster_model::{Command, ManagerMember, NodeId, ServiceId, testing};
 
 use crate::world::{TestWorld, spec};
 
-fn put_manager(world: &mut TestWorld, address: &str) {
+fn set_manager_address(world: &mut TestWorld, address: &str) {
     let manager = ManagerMember { name: "m".into(), address: address.into(), joined_at_ms: 1 };
     world.apply(Command::PutManager { id: NodeId(100), manager }).expect("written");
 }
@@ -22,23 +22,23 @@ fn create_with_role(world: &mut TestWorld, id: u64, key: ConstraintKey, role: &s
 }
 
 #[test]
-fn role_constraints_follow_moved_manager_for_new_tasks_only() {
+fn moving_the_manager_affects_only_new_tasks() {
     let mut world = TestWorld::with_nodes(2);
     world.apply(Command::Bootstrap(Box::new(testing::cluster(1)))).unwrap();
-    put_manager(&mut world, "10.0.0.1:7100");
+    set_manager_address(&mut world, "10.0.0.1:7100");
     let on_manager = create_with_role(&mut world, 1, ConstraintKey::MachineRole, "manager");
     let on_worker = create_with_role(&mut world, 2, ConstraintKey::MachineRole, "worker");
-    let legacy = create_with_role(&mut world, 3, ConstraintKey::NodeRole, "worker");
+    let by_node_role = create_with_role(&mut world, 3, ConstraintKey::NodeRole, "worker");
     world.settle_with_timers();
     assert_eq!(
         (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
         (vec![2, 0], vec![0, 2])
     );
-    let mut global = (*world.state.service(on_manager).unwrap().spec).clone();
-    (global.name, global.mode) = ("global".into(), ServiceMode::Global);
-    let global = world.create(4, global);
+    let mut global_spec = (*world.state.service(on_manager).unwrap().spec).clone();
+    (global_spec.name, global_spec.mode) = ("global".into(), ServiceMode::Global);
+    let global = world.create(4, global_spec);
     world.settle_with_timers();
-    put_manager(&mut world, "10.0.0.2:7100");
+    set_manager_address(&mut world, "10.0.0.2:7100");
     world.settle_with_timers();
     assert_eq!(
         (world.tasks_per_node(on_manager), world.tasks_per_node(on_worker)),
@@ -57,7 +57,7 @@ fn role_constraints_follow_moved_manager_for_new_tasks_only() {
     });
     world.settle_with_timers();
     assert_eq!(world.tasks_per_node(global), [1, 0]);
-    assert_eq!(world.tasks_per_node(legacy), [1, 1]);
+    assert_eq!(world.tasks_per_node(by_node_role), [1, 1]);
 
     let restored = round_trip(&world.state);
     assert!(restored.nodes().eq(world.state.nodes()), "roles are derived again from a snapshot");

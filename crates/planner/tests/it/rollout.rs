@@ -103,7 +103,7 @@ fn slot_returns_to_previous_revision_without_restart_policy() {
 
 #[test]
 fn one_shot_service_runs_each_release_once() {
-    for (condition, end) in [
+    for (condition, final_state) in [
         (RestartCondition::OnFailure, ObservedState::Complete),
         (RestartCondition::None, ObservedState::Complete),
         (RestartCondition::None, ObservedState::Failed),
@@ -119,7 +119,7 @@ fn one_shot_service_runs_each_release_once() {
             world.settle();
             assert_eq!(revisions(&world, migrate), [release]);
             let task = world.slot_task(migrate, 1).id;
-            world.exit_task(task, end);
+            world.exit_task(task, final_state);
             world.settle_with_timers();
             assert!(world.slot_tasks(migrate).is_empty(), "a task follows release {release}");
         }
@@ -141,8 +141,9 @@ fn bad_revision_takes_down_at_most_one_slot() {
         world.set_image(web, image);
         for _ in 0..300 {
             world.run_planner();
-            let up = world.serving_tasks(web).iter().filter(|task| task.revision == 1).count();
-            assert!(up >= min_serving, "{image}");
+            let old_serving =
+                world.serving_tasks(web).iter().filter(|task| task.revision == 1).count();
+            assert!(old_serving >= min_serving, "{image}");
             world.step_agents();
             world.advance_time(500);
         }
@@ -155,7 +156,7 @@ fn bad_revision_takes_down_at_most_one_slot() {
 }
 
 #[test]
-fn exhausted_new_revision_halts_the_update() {
+fn exhausted_restart_attempts_halt_the_update() {
     let (mut world, web) = world_with_replicas(3);
     world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
@@ -178,8 +179,8 @@ fn unplaceable_revision_stops_no_tasks() {
 #[test]
 fn non_running_slots_are_updated_first() {
     let (mut world, web) = world_with_replicas(3);
-    let third = world.slot_task(web, 3).id;
-    world.exit_task(third, ObservedState::Failed);
+    let slot_3_task = world.slot_task(web, 3).id;
+    world.exit_task(slot_3_task, ObservedState::Failed);
     world.set_image(web, "web:2");
     world.run_planner();
     assert_eq!(revisions(&world, web), [1, 1, 2]);
@@ -231,8 +232,8 @@ fn node_loss_does_not_spread_a_bad_revision() {
         world.run_planner();
         world.step_agents();
     }
-    let old = world.serving_tasks(web).iter().filter(|task| task.revision == 1).count();
-    assert_eq!(old, 6);
+    let old_serving = world.serving_tasks(web).iter().filter(|task| task.revision == 1).count();
+    assert_eq!(old_serving, 6);
 }
 
 #[test]
@@ -246,8 +247,8 @@ fn update_and_rollback_use_own_parallelism_and_delay() {
         spec.rollback.delay_ms = 1_000;
     });
     let mut seen = Vec::new();
-    let mut watch = |world: &mut TestWorld, ms| {
-        for _ in 0..ms / 50 {
+    let mut observe_counts = |world: &mut TestWorld, duration_ms| {
+        for _ in 0..duration_ms / 50 {
             world.run_for(50);
             assert!(world.serving_tasks(web).len() >= 2, "more than the bounds allow are down");
             let counts = (world.serving_count(web, 1), world.serving_count(web, 2));
@@ -258,12 +259,12 @@ fn update_and_rollback_use_own_parallelism_and_delay() {
         std::mem::take(&mut seen)
     };
     let started_ms = world.now_ms;
-    assert_eq!(watch(&mut world, 20_000), [(5, 0), (3, 2), (1, 4), (0, 5)]);
+    assert_eq!(observe_counts(&mut world, 20_000), [(5, 0), (3, 2), (1, 4), (0, 5)]);
     let rollout = world.rollout(web);
     assert_eq!((rollout.state, rollout.total, rollout.done), (RolloutState::Completed, 5, 5));
     assert!(rollout.since_ms > started_ms + 8_000 + 5_000, "delays and the last monitor time");
     world.roll_back(web).expect("rolled back");
-    assert_eq!(watch(&mut world, 12_000), [(0, 5), (3, 2), (5, 0)]);
+    assert_eq!(observe_counts(&mut world, 12_000), [(0, 5), (3, 2), (5, 0)]);
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
 }
 
@@ -443,10 +444,10 @@ fn plan_with_two_rollout_writes_is_accepted() {
         Command::Plan { changes, .. } => Some(changes),
         _ => None,
     });
-    let writes = |change: &&cluster_model::PlanStep| {
+    let is_rollout_write = |change: &&cluster_model::PlanStep| {
         matches!(change, cluster_model::PlanStep::SetRollout { .. })
     };
-    assert!(plans.map(|changes| changes.iter().filter(writes).count()).max() >= Some(2));
+    assert!(plans.map(|changes| changes.iter().filter(is_rollout_write).count()).max() >= Some(2));
     assert_eq!(world.rollout(web).state, RolloutState::Completed);
 }
 
@@ -460,11 +461,11 @@ fn update_past_its_deadline_stops_no_more_tasks() {
         spec.update.failure_action = FailureAction::Rollback;
     });
     world.run_planner();
-    let ready = |world: &TestWorld| {
+    let is_replacement_ready = |world: &TestWorld| {
         let tasks = world.tasks(web);
         tasks.iter().any(|task| task.revision == 2 && task.status.state == ObservedState::Ready)
     };
-    while !ready(&world) {
+    while !is_replacement_ready(&world) {
         world.step_agents();
     }
     world.advance_time(70_000);

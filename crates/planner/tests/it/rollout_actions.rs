@@ -54,7 +54,7 @@ fn new_slots_of_paused_rollout_get_previous_revision() {
 }
 
 #[test]
-fn exhausted_slot_of_paused_rollout_gets_previous_revision() {
+fn slot_out_of_attempts_reverts_in_paused_rollout() {
     let (mut world, web) = world_with_replicas(3);
     world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();

@@ -9,18 +9,18 @@ use cluster_planner::{IdGenerator, PlanScope, PlanTime};
 
 use crate::world::{BAD_IMAGE, CRASH_IMAGE, TestWorld, UNREADY_IMAGE, spec};
 
-fn world_with_policy(replicas: u32, update: UpdatePolicy) -> (TestWorld, ServiceId) {
+fn world_with_policy(replicas: u32, policy: UpdatePolicy) -> (TestWorld, ServiceId) {
     let mut world = TestWorld::with_nodes(3);
     let mut spec = spec("web", replicas);
-    spec.update = update;
+    spec.update = policy;
     let web = world.create(1, spec);
     world.settle();
     world.advance_time(10_000);
     (world, web)
 }
 
-fn failure_policy(ppm: u32, failure_action: FailureAction) -> UpdatePolicy {
-    UpdatePolicy { max_failure_ratio_ppm: ppm, failure_action, ..UpdatePolicy::default() }
+fn failure_policy(max_ratio_ppm: u32, failure_action: FailureAction) -> UpdatePolicy {
+    UpdatePolicy { max_failure_ratio_ppm: max_ratio_ppm, failure_action, ..UpdatePolicy::default() }
 }
 
 #[test]
@@ -152,9 +152,9 @@ fn new_leader_times_progress_deadline_with_own_clock() {
     world.set_image(web, UNREADY_IMAGE);
     world.run_for(5_000);
     // The new leader's clock is 25 minutes ahead of the previous leader's.
-    let since = world.now_ms + 1_500_000;
-    let paused_at = |ms: u64| {
-        let now = PlanTime { leader_since_ms: since, ..ms.into() };
+    let elected_at_ms = world.now_ms + 1_500_000;
+    let pauses_at = |now_ms: u64| {
+        let now = PlanTime { leader_since_ms: elected_at_ms, ..now_ms.into() };
         let plan =
             cluster_planner::plan(&world.state, PlanScope::All, now, &mut IdGenerator::new(7));
         plan.changes.iter().any(|change| {
@@ -162,8 +162,8 @@ fn new_leader_times_progress_deadline_with_own_clock() {
                 if rollout.state == RolloutState::Paused)
         })
     };
-    assert!(!paused_at(since + 1_000));
-    assert!(paused_at(since + 90_000), "the deadline passes on the new leader's clock");
+    assert!(!pauses_at(elected_at_ms + 1_000));
+    assert!(pauses_at(elected_at_ms + 90_000), "the deadline passes on the new leader's clock");
 }
 
 #[test]

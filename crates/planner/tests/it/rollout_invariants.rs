@@ -12,14 +12,14 @@ use cluster_model::{
 /// Checks the rollout invariants for a plan whose changes were all accepted.
 pub fn check(before: &State, changes: &[PlanStep], after: &State) {
     for service in after.services().filter(|service| !service.removed) {
-        let Some(old) = before.service(service.id) else { continue };
+        let Some(old_service) = before.service(service.id) else { continue };
         let replacements = TaskReplacements::from_plan(before, after, changes, service.id);
         check_parallelism(&replacements, after, service);
         check_start_first(&replacements, after, service);
-        if !after.needs_single_writer(service) && !before.needs_single_writer(old) {
-            check_canaries(&replacements, before, old, service);
+        if !after.needs_single_writer(service) && !before.needs_single_writer(old_service) {
+            check_canaries(&replacements, before, old_service, service);
         }
-        check_pause(&replacements, before, old, service);
+        check_pause(&replacements, before, old_service, service);
     }
 }
 
@@ -27,6 +27,7 @@ pub fn check(before: &State, changes: &[PlanStep], after: &State) {
 struct TaskReplacements<'a> {
     /// Tasks stopped for a newer revision, in their state before the plan, each with whether it was running.
     stopped: Vec<(&'a Task, bool)>,
+    /// Created tasks, each with its revision.
     created: Vec<(u32, &'a NewTask)>,
 }
 
@@ -70,8 +71,11 @@ fn is_up(task: &Task) -> bool {
 fn check_parallelism(replacements: &TaskReplacements<'_>, after: &State, service: &Service) {
     let is_current_update =
         |new: &&(u32, &NewTask)| new.0 == service.revision && new.1.reason == TaskReason::Update;
-    let stopped: BTreeSet<u32> = replacements.stopped.iter().map(|(task, _)| task.slot).collect();
-    let starts_replacement = |new: &NewTask| new.beside.is_some() || stopped.contains(&new.slot);
+    let stopped_slots: BTreeSet<u32> =
+        replacements.stopped.iter().map(|(task, _)| task.slot).collect();
+    // `beside` is the id of the old task, which keeps running during a start-first update.
+    let starts_replacement =
+        |new: &NewTask| new.beside.is_some() || stopped_slots.contains(&new.slot);
     let (replacing, refilling): (Vec<&NewTask>, Vec<&NewTask>) = replacements
         .created
         .iter()
@@ -80,8 +84,8 @@ fn check_parallelism(replacements: &TaskReplacements<'_>, after: &State, service
         .partition(|new| starts_replacement(new));
     let tasks: Vec<&Task> = after.tasks_of_service(service.id).collect();
     let slots: BTreeSet<u32> = tasks.iter().map(|task| task.slot).collect();
-    let slots = u32::try_from(slots.len()).expect("fits in u32");
-    let parallelism = service.update_policy().parallelism.resolve(slots);
+    let slot_count = u32::try_from(slots.len()).expect("fits in u32");
+    let parallelism = service.update_policy().parallelism.resolve(slot_count);
     if replacing.is_empty() || parallelism == 0 || service.canary_count() > 0 {
         return;
     }
@@ -117,14 +121,15 @@ fn check_start_first(replacements: &TaskReplacements<'_>, after: &State, service
     }
 }
 
-/// An old task is stopped for an unpromoted canary only if it must leave its node and does not serve.
+/// Checks that, until the canaries are promoted, an old task is stopped only if it must leave its node and serves no
+/// traffic.
 fn check_canaries(
     replacements: &TaskReplacements<'_>,
     before: &State,
-    old: &Service,
+    old_service: &Service,
     service: &Service,
 ) {
-    if old.canary_count() == 0 || service.canary_count() == 0 {
+    if old_service.canary_count() == 0 || service.canary_count() == 0 {
         return;
     }
     for task in replacements.stopped_while_running() {
@@ -141,14 +146,14 @@ fn check_canaries(
 fn check_pause(
     replacements: &TaskReplacements<'_>,
     before: &State,
-    old: &Service,
+    old_service: &Service,
     service: &Service,
 ) {
-    let paused = |service: &Service| {
+    let is_paused = |service: &Service| {
         let state = service.rollout.as_ref().map(|rollout| rollout.state);
         matches!(state, Some(RolloutState::Paused | RolloutState::PausedByUser))
     };
-    if !paused(old) || !paused(service) {
+    if !is_paused(old_service) || !is_paused(service) {
         return;
     }
     let is_rollback =

@@ -37,7 +37,7 @@ impl AutoscaledSite {
     }
 
     /// Runs the autoscaler once per second with this many in-flight requests, and returns the final replica count.
-    fn serve(&mut self, requests: u32, duration_ms: u64) -> u32 {
+    fn replicas_under_load(&mut self, requests: u32, duration_ms: u64) -> u32 {
         for _ in 0..duration_ms / 1000 {
             self.uptime_ms += 1000;
             let requests = [(WEB, requests)].into();
@@ -53,31 +53,31 @@ impl AutoscaledSite {
 #[test]
 fn scales_up_immediately_and_down_gradually() {
     let mut site = AutoscaledSite::new("web:1");
-    assert_eq!(site.serve(100, 1000), 2);
-    assert_eq!(site.serve(351, 2000), 8);
+    assert_eq!(site.replicas_under_load(100, 1000), 2);
+    assert_eq!(site.replicas_under_load(351, 2000), 8);
     assert_eq!(site.world.serving_tasks(WEB).len(), 8);
-    assert_eq!(site.serve(160, STABILIZATION_WINDOW_MS - 1000), 8);
-    assert_eq!(site.serve(0, 1000), 7);
-    assert_eq!(site.serve(0, SCALE_DOWN_INTERVAL_MS + 1000), 6);
-    assert_eq!(site.serve(0, 60_000), 4, "the peak of 160 requests is still recent");
-    assert_eq!(site.serve(0, STABILIZATION_WINDOW_MS), 2);
+    assert_eq!(site.replicas_under_load(160, STABILIZATION_WINDOW_MS - 1000), 8);
+    assert_eq!(site.replicas_under_load(0, 1000), 7);
+    assert_eq!(site.replicas_under_load(0, SCALE_DOWN_INTERVAL_MS + 1000), 6);
+    assert_eq!(site.replicas_under_load(0, 60_000), 4, "the peak of 160 requests is still recent");
+    assert_eq!(site.replicas_under_load(0, STABILIZATION_WINDOW_MS), 2);
     assert_eq!(site.world.serving_tasks(WEB).len(), 2);
-    assert_eq!(site.serve(u32::MAX, 1000), 10);
+    assert_eq!(site.replicas_under_load(u32::MAX, 1000), 10);
 }
 
 #[test]
 fn new_leader_waits_five_minutes_before_scaling_down() {
     let mut site = AutoscaledSite::new("web:1");
-    site.serve(300, 1000);
-    site.serve(0, STABILIZATION_WINDOW_MS - 10_000);
+    site.replicas_under_load(300, 1000);
+    site.replicas_under_load(0, STABILIZATION_WINDOW_MS - 10_000);
     (site.scaler, site.uptime_ms) = (RequestAutoscaler::default(), 0);
-    assert_eq!(site.serve(0, STABILIZATION_WINDOW_MS), 6);
-    assert_eq!(site.serve(0, 1000), 5);
+    assert_eq!(site.replicas_under_load(0, STABILIZATION_WINDOW_MS), 6);
+    assert_eq!(site.replicas_under_load(0, 1000), 5);
 }
 
 #[test]
 fn service_without_working_tasks_does_not_scale_up() {
-    assert_eq!(AutoscaledSite::new(BAD_IMAGE).serve(500, 5000), 2);
+    assert_eq!(AutoscaledSite::new(BAD_IMAGE).replicas_under_load(500, 5000), 2);
 }
 
 proptest! {
@@ -90,7 +90,7 @@ proptest! {
         let mut site = AutoscaledSite::new("web:1");
         let mut demand = Vec::new();
         for (requests, seconds) in phases {
-            let replicas = site.serve(requests, seconds * 1000);
+            let replicas = site.replicas_under_load(requests, seconds * 1000);
             demand.push((site.uptime_ms, requests.div_ceil(50).clamp(2, 10)));
             demand.retain(|(at_ms, _)| site.uptime_ms - at_ms < STABILIZATION_WINDOW_MS);
             prop_assert!(replicas <= 10 && demand.iter().all(|(_, needed)| *needed <= replicas));

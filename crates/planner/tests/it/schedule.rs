@@ -10,10 +10,10 @@ fn tasks_spread_over_nodes() {
     let web = world.create(1, spec("web", 9));
     world.settle();
     assert_eq!(world.tasks_per_node(web), [3, 3, 3]);
-    let one = world.create(2, spec("one", 1));
+    let single = world.create(2, spec("one", 1));
     world.join(NodeId(4), 1 << 30);
     world.run_planner();
-    assert_eq!(world.tasks_per_node(one), [0, 0, 0, 1], "the emptiest node");
+    assert_eq!(world.tasks_per_node(single), [0, 0, 0, 1], "the emptiest node");
 }
 
 #[test]
@@ -32,15 +32,15 @@ fn service_spread_takes_precedence_over_node_load() {
 #[test]
 fn reservations_are_respected_and_new_capacity_is_used() {
     let mut world = TestWorld::with_nodes(2);
-    let mut large = spec("web", 8);
-    large.task.reservations.memory_bytes = 300 * MIB;
-    let web = world.create(1, large);
+    let mut large_spec = spec("web", 8);
+    large_spec.task.reservations.memory_bytes = 300 * MIB;
+    let web = world.create(1, large_spec);
     world.settle();
     assert_eq!(world.tasks_per_node(web), [3, 3]);
-    let waiting: Vec<_> = world.slot_tasks(web).into_iter().filter(|t| t.node.is_none()).collect();
-    assert_eq!(waiting.len(), 2);
+    let pending: Vec<_> = world.slot_tasks(web).into_iter().filter(|t| t.node.is_none()).collect();
+    assert_eq!(pending.len(), 2);
     assert_eq!(
-        waiting[0].status.details.message.as_deref(),
+        pending[0].status.details.message.as_deref(),
         Some(
             "no suitable node: 2 nodes have insufficient memory (wants 300 MiB, at most 124 MiB free)"
         )
@@ -51,7 +51,7 @@ fn reservations_are_respected_and_new_capacity_is_used() {
 }
 
 #[test]
-fn explanations_count_every_obstacle() {
+fn pending_message_counts_nodes_by_reason() {
     let mut world = TestWorld::with_nodes(7);
     for (node, rack) in [(1, "a"), (2, "a"), (3, "x"), (4, "x"), (5, "x"), (6, "x"), (7, "x")] {
         world.set_label(NodeId(node), "rack", rack);
@@ -96,9 +96,9 @@ fn tasks_are_pending_until_a_worker_joins() {
     let message = world.slot_task(web, 1).status.details.message.clone();
     assert_eq!(message.as_deref(), Some("no suitable node: the cluster has no workers"));
     world.join(NodeId(1), 1 << 30);
-    // A scoped pass also considers pending tasks.
-    let none = std::collections::BTreeSet::new();
-    let plan = world.compute_plan(cluster_planner::PlanScope::Services(&none));
+    // A pass that is limited to certain services (here none) still schedules all pending tasks.
+    let no_services = std::collections::BTreeSet::new();
+    let plan = world.compute_plan(cluster_planner::PlanScope::Services(&no_services));
     assert!(matches!(plan.changes[..], [PlanStep::Assign { .. }, PlanStep::Assign { .. }]));
 }
 
@@ -109,22 +109,22 @@ fn restart_changes_node_only_if_another_is_as_good() {
     let web = world.create(2, spec("web", 1));
     world.settle();
     assert_eq!(world.tasks_per_node(busy), [1, 1]);
-    let first = world.slot_task(web, 1).node;
+    let first_node = world.slot_task(web, 1).node;
     let task = world.slot_task(web, 1).id;
     world.exit_task(task, ObservedState::Failed);
     world.run_planner();
-    assert_ne!(world.slot_task(web, 1).node, first, "the nodes are otherwise equal");
-    let second = world.slot_task(web, 1).node;
-    let loaded = if second == Some(NodeId(1)) { NodeId(2) } else { NodeId(1) };
+    assert_ne!(world.slot_task(web, 1).node, first_node, "the nodes are otherwise equal");
+    let second_node = world.slot_task(web, 1).node;
+    let loaded_node = if second_node == Some(NodeId(1)) { NodeId(2) } else { NodeId(1) };
     // With the other node more loaded, the task restarts on the node where it failed.
     world.settle_with_timers();
-    world.set_availability(second.expect("placed"), NodeAvailability::Pause);
+    world.set_availability(second_node.expect("placed"), NodeAvailability::Pause);
     world.create(3, spec("more", 3));
     world.settle();
-    world.set_availability(second.expect("placed"), NodeAvailability::Active);
-    assert!(world.state.node_usage(loaded).tasks > 2);
+    world.set_availability(second_node.expect("placed"), NodeAvailability::Active);
+    assert!(world.state.node_usage(loaded_node).tasks > 2);
     let task = world.slot_task(web, 1).id;
     world.exit_task(task, ObservedState::Failed);
     world.run_planner();
-    assert_eq!(world.slot_task(web, 1).node, second);
+    assert_eq!(world.slot_task(web, 1).node, second_node);
 }

@@ -47,7 +47,7 @@ fn old_tasks_stop_only_after_new_ones_serve() {
 }
 
 #[test]
-fn failed_new_task_is_withdrawn_and_old_one_kept() {
+fn failed_new_task_is_stopped_and_old_one_kept() {
     for image in [BAD_IMAGE, CRASH_IMAGE] {
         let (mut world, web) = start_first_world(3, 3);
         let old: Vec<Task> = world.serving_tasks(web).into_iter().cloned().collect();
@@ -86,7 +86,7 @@ fn failed_new_task_is_retried_within_failure_ratio() {
 }
 
 #[test]
-fn exhausted_new_task_pauses_rollout_with_a_message() {
+fn new_task_out_of_attempts_pauses_the_rollout() {
     let (mut world, web) = start_first_world(3, 1);
     world.update_service(web, |spec| {
         spec.task.container.image = CRASH_IMAGE.into();
@@ -120,13 +120,13 @@ fn slot_falls_back_to_stop_first_without_capacity() {
 
 #[test]
 fn unplaceable_update_keeps_old_tasks_and_pauses_at_deadline() {
-    let impossible: [fn(&mut cluster_model::spec::TaskSpec); 2] = [
+    let unplaceable_edits: [fn(&mut cluster_model::spec::TaskSpec); 2] = [
         |task| {
             task.placement.constraints = vec!["node.labels.rack==x".parse().expect("parses")];
         },
         |task| task.reservations.memory_bytes = 5_000 * MIB,
     ];
-    for edit in impossible {
+    for edit in unplaceable_edits {
         let (mut world, web) = start_first_world(2, 2);
         world.update_service(web, |spec| {
             edit(&mut spec.task);
@@ -244,7 +244,7 @@ fn paused_rollout_stops_the_old_task_after_the_new_one_has_settled() {
             world.images_fixed = true;
             world.settle();
         }
-        let state = if by_user {
+        let paused_state = if by_user {
             world.apply_rollout_action(web, RolloutAction::Pause).expect("paused");
             RolloutState::PausedByUser
         } else {
@@ -259,6 +259,10 @@ fn paused_rollout_stops_the_old_task_after_the_new_one_has_settled() {
         world.run_for(200);
         assert_eq!((world.serving_count(web, 1), world.serving_count(web, 2)), (1, 1), "{case}");
         world.settle_with_timers();
-        assert_eq!((world.rollout(web).state, world.rollout(web).done), (state, 1), "{case}");
+        assert_eq!(
+            (world.rollout(web).state, world.rollout(web).done),
+            (paused_state, 1),
+            "{case}"
+        );
     }
 }

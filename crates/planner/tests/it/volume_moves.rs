@@ -4,17 +4,17 @@
 use cluster_model::spec::{Mount, MountKind};
 use cluster_model::volume::PartName;
 use cluster_model::{NodeAvailability, NodeId, ServiceId};
-use cluster_planner::transfers::destination_obstacle;
+use cluster_planner::transfers::why_destination_unfit;
 
 use crate::world::{MIB, TestWorld, spec};
 
 fn create_database(world: &mut TestWorld) -> ServiceId {
     world.create_volume("data");
-    let mut db = spec("db", 1);
+    let mut db_spec = spec("db", 1);
     let kind = MountKind::Volume { name: "data".into() };
-    db.task.container.mounts = vec![Mount { kind, target: "/data".into(), read_only: false }];
-    db.task.reservations.memory_bytes = 600 * MIB;
-    let db = world.create(1, db);
+    db_spec.task.container.mounts = vec![Mount { kind, target: "/data".into(), read_only: false }];
+    db_spec.task.reservations.memory_bytes = 600 * MIB;
+    let db = world.create(1, db_spec);
     world.settle();
     db
 }
@@ -29,27 +29,27 @@ fn move_is_refused_if_the_task_cannot_follow() {
     let db = create_database(&mut world);
     let home = home_node(&world, db);
     let other = NodeId(3 - home.0);
-    let name = world.state.node(other).expect("exists").name.clone();
+    let other_name = world.state.node(other).expect("exists").name.clone();
     let refusal =
-        |world: &TestWorld| destination_obstacle(&world.state, "data", PartName::Slot(1), other);
+        |world: &TestWorld| why_destination_unfit(&world.state, "data", PartName::Slot(1), other);
     assert_eq!(refusal(&world), None);
     assert_eq!(
-        destination_obstacle(&world.state, "data", PartName::Slot(1), home),
+        why_destination_unfit(&world.state, "data", PartName::Slot(1), home),
         None,
         "the data is already there"
     );
 
-    let mut large = spec("large", 1);
-    large.task.reservations.memory_bytes = 600 * MIB;
-    let large = world.create(2, large);
+    let mut large_spec = spec("large", 1);
+    large_spec.task.reservations.memory_bytes = 600 * MIB;
+    let large = world.create(2, large_spec);
     world.settle();
     assert_eq!(world.slot_task(large, 1).node, Some(other));
-    let full = "it has insufficient memory (wants 600 MiB, 424 MiB free)";
-    assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: {full}")));
+    let no_memory = "it has insufficient memory (wants 600 MiB, 424 MiB free)";
+    assert_eq!(refusal(&world), Some(format!("{other_name} cannot take db.1: {no_memory}")));
     world.scale(large, 0);
     world.settle();
     world.set_availability(other, NodeAvailability::Pause);
-    assert_eq!(refusal(&world), Some(format!("{name} cannot take db.1: it is paused")));
+    assert_eq!(refusal(&world), Some(format!("{other_name} cannot take db.1: it is paused")));
     // Without a task, no placement rule restricts the move.
     world.scale(db, 0);
     world.settle();

@@ -1,4 +1,5 @@
-//! Tests of services with named volumes: a slot runs on the node that has its data (its home), or stays pending.
+//! Tests of services with named volumes. A *part* is one node-local instance of a volume, and its *home* is the node
+//! that stores it. A slot runs on the home of its part, or stays pending.
 
 use std::collections::BTreeSet;
 
@@ -49,11 +50,11 @@ fn slot_waits_for_its_home_and_explains_why() {
     world.disconnect(home);
     world.advance_time(60_000);
     world.settle();
-    let waiting = world.slot_tasks(db);
-    assert_eq!((waiting.len(), waiting[0].node), (1, None));
-    let reason = waiting[0].status.details.message.clone().expect("has a message");
-    let name = &world.state.node(home).expect("exists").name;
-    assert!(reason.contains(&format!("the data of volume data is on {name}")), "{reason}");
+    let pending = world.slot_tasks(db);
+    assert_eq!((pending.len(), pending[0].node), (1, None));
+    let reason = pending[0].status.details.message.clone().expect("has a message");
+    let home_name = &world.state.node(home).expect("exists").name;
+    assert!(reason.contains(&format!("the data of volume data is on {home_name}")), "{reason}");
     assert!(reason.contains("down"), "{reason}");
     world.join(home, 1 << 30);
     world.settle();
@@ -91,6 +92,7 @@ fn drain_moves_volume_data_with_the_task() {
     let after = task_nodes(&world, db);
     assert_eq!((after.len(), after[1]), (2, before[1]));
     assert_ne!(after[0], before[0]);
+    // A discard is a leftover copy of a part that its node has yet to delete.
     assert_eq!(world.state.discards().count(), 0, "nothing is left behind");
     // No other node is available, so the tasks stay.
     for node in after.iter().flatten() {
@@ -100,8 +102,8 @@ fn drain_moves_volume_data_with_the_task() {
     assert_eq!(task_nodes(&world, db), after);
     world.set_availability(after[0].expect("placed"), NodeAvailability::Active);
     world.settle();
-    let both = task_nodes(&world, db);
-    assert_eq!(both, [after[0], after[0]], "the second slot's data moved too");
+    let final_nodes = task_nodes(&world, db);
+    assert_eq!(final_nodes, [after[0], after[0]], "the second slot's data moved too");
 }
 
 #[test]
@@ -158,17 +160,18 @@ fn move_from_down_or_to_drained_node_is_rejected() {
     let part =
         world.state.volume("data").expect("created").parts.keys().next().copied().expect("one");
     let move_to = |world: &mut TestWorld, to| {
+        // The ticket is an arbitrary id for the move.
         let (volume, ticket, at_ms) = ("data".to_owned(), 7, world.now_ms);
         world.apply(Command::MovePart { volume, part, to: Some(to), ticket, at_ms })
     };
     world.set_availability(others[0], NodeAvailability::Drain);
-    let refused = move_to(&mut world, others[0]).unwrap_err().to_string();
-    assert!(refused.contains("drained"), "{refused}");
+    let error = move_to(&mut world, others[0]).unwrap_err().to_string();
+    assert!(error.contains("drained"), "{error}");
     world.disconnect(home);
     world.advance_time(60_000);
     world.settle();
-    let refused = move_to(&mut world, others[1]).unwrap_err().to_string();
-    assert!(refused.contains("is down"), "{refused}");
+    let error = move_to(&mut world, others[1]).unwrap_err().to_string();
+    assert!(error.contains("is down"), "{error}");
 }
 
 /// If either node goes down, the data stays on its home and the part records the reason.
@@ -180,24 +183,24 @@ fn move_fails_when_either_node_goes_down() {
     world.settle();
     let home = task_nodes(&world, db)[0].expect("placed");
     let other = world.state.nodes().map(|node| node.id).find(|id| *id != home).expect("another");
-    let part = |world: &TestWorld| {
+    let first_part = |world: &TestWorld| {
         let volume = world.state.volume("data").expect("created");
         volume.parts.iter().next().map(|(name, part)| (*name, part.clone())).expect("one")
     };
     for (ticket, lost_node) in [(7, other), (8, home)] {
         let (volume, to, at_ms) = ("data".to_owned(), Some(other), world.now_ms);
-        let (part_name, _) = part(&world);
+        let (part_name, _) = first_part(&world);
         let command = Command::MovePart { volume, part: part_name, to, ticket, at_ms };
         world.apply(command).expect("the move starts");
         world.disconnect(lost_node);
         world.settle();
-        assert!(part(&world).1.transfer.is_some(), "the node may return in time");
+        assert!(first_part(&world).1.transfer.is_some(), "the node may return in time");
         world.advance_time(60_000);
-        let (_, record) = part(&world);
-        let reason = record.trouble.expect("has an error").message;
-        let name = &world.state.node(lost_node).expect("exists").name;
-        assert!(reason.contains(&format!("{name} went down")), "{reason}");
-        assert_eq!((record.home, record.transfer), (home, None));
+        let (_, part) = first_part(&world);
+        let reason = part.transfer_failure.expect("has an error").message;
+        let lost_name = &world.state.node(lost_node).expect("exists").name;
+        assert!(reason.contains(&format!("{lost_name} went down")), "{reason}");
+        assert_eq!((part.home, part.transfer), (home, None));
         world.join(lost_node, 1 << 30);
         world.settle();
         assert_eq!(task_nodes(&world, db), [Some(home)], "the task runs on the home again");
@@ -241,7 +244,8 @@ fn drain_never_moves_task_to_an_empty_directory() {
     assert_eq!(task_nodes(&world, db), home);
 }
 
-/// This matters during an upgrade: older workers would mix up the data of different slots.
+/// This matters during an upgrade: older workers do not keep a separate part for each slot, and would mix up the slots'
+/// data.
 #[test]
 fn parts_are_placed_only_on_workers_that_support_them() {
     let mut world = TestWorld::with_nodes(2);
@@ -262,29 +266,29 @@ fn spec_in_network_of(name: &str, owner: &str) -> ServiceSpec {
 /// A typical media server: the downloader uses the network namespace of a VPN service, and shares a volume with other
 /// services.
 #[test]
-fn network_owner_moves_to_the_data() {
+fn network_namespace_owner_moves_to_the_data() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("media");
     let reader = world.create(1, spec_with_volume("reader", 1, "media"));
     let vpn = world.create(2, spec("vpn", 1));
     world.settle();
     let home = task_nodes(&world, reader);
-    let first = world.slot_task(vpn, 1).id;
+    let first_vpn_task = world.slot_task(vpn, 1).id;
     assert_ne!(task_nodes(&world, vpn), home);
-    let loader = world.create(3, spec_in_network_of("loader", "vpn"));
+    let downloader = world.create(3, spec_in_network_of("loader", "vpn"));
     for _ in 0..20 {
         world.run_planner();
         assert!(!world.serving_tasks(vpn).is_empty(), "the VPN serves throughout the move");
         world.step_agents();
     }
     world.settle();
-    assert_eq!((task_nodes(&world, vpn), task_nodes(&world, loader)), (home.clone(), home));
-    assert_ne!(world.slot_task(vpn, 1).id, first);
+    assert_eq!((task_nodes(&world, vpn), task_nodes(&world, downloader)), (home.clone(), home));
+    assert_ne!(world.slot_task(vpn, 1).id, first_vpn_task);
     assert_eq!(world.slot_tasks(vpn).len(), 1);
 }
 
 #[test]
-fn shared_network_owner_stays_and_remedy_is_shown() {
+fn namespace_owner_with_other_users_stays_with_a_hint() {
     let mut world = TestWorld::with_nodes(3);
     world.create_volume("media");
     let reader = world.create(1, spec_with_volume("reader", 1, "media"));
@@ -295,13 +299,14 @@ fn shared_network_owner_stays_and_remedy_is_shown() {
     world.create(3, other);
     world.settle();
     let before = task_nodes(&world, vpn);
-    let loader = world.create(4, spec_in_network_of("loader", "vpn"));
+    let downloader = world.create(4, spec_in_network_of("loader", "vpn"));
     world.settle();
-    assert_eq!((task_nodes(&world, vpn), task_nodes(&world, loader)), (before, vec![]));
+    assert_eq!((task_nodes(&world, vpn), task_nodes(&world, downloader)), (before, vec![]));
     let home = task_nodes(&world, reader)[0].expect("placed");
-    let home = &world.state.node(home).expect("exists").name;
-    let message = world.slot_task(loader, 1).status.details.message.clone().expect("has a message");
-    let remedy = format!("the constraint node.hostname=={home} brings vpn there");
+    let home_name = &world.state.node(home).expect("exists").name;
+    let message =
+        world.slot_task(downloader, 1).status.details.message.clone().expect("has a message");
+    let remedy = format!("the constraint node.hostname=={home_name} brings vpn there");
     assert!(message.ends_with(&remedy), "{message}");
 }
 
@@ -321,9 +326,9 @@ fn sized_volumes_are_placed_by_free_disk_space() {
     homes.sort_unstable();
     homes.dedup();
     assert_eq!((world.serving_tasks(db).len(), homes.len()), (3, 3), "one for each node");
-    let waiting =
+    let pending =
         world.slot_tasks(db).into_iter().find(|task| task.node.is_none()).expect("pending");
-    let reason = waiting.status.details.message.clone().expect("has a message");
+    let reason = pending.status.details.message.clone().expect("has a message");
     assert!(reason.contains("no room on the disk"), "{reason}");
 }
 
@@ -333,14 +338,14 @@ fn services_created_together_share_one_home() {
     world.create_volume("data");
     let mut job = spec_with_volume("job", 1, "data");
     job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 0 };
-    let all = [
+    let services = [
         world.create(1, spec_with_volume("api", 1, "data")),
         world.create(2, job),
         world.create(3, spec_with_volume("web", 1, "data")),
     ];
     world.settle();
     let nodes: BTreeSet<_> =
-        all.iter().flat_map(|id| world.tasks(*id)).map(|task| task.node).collect();
+        services.iter().flat_map(|id| world.tasks(*id)).map(|task| task.node).collect();
     assert_eq!(nodes.len(), 1, "{nodes:?}");
 }
 
@@ -351,15 +356,17 @@ fn slots_with_data_are_placed_first() {
     db_spec.task.reservations.memory_bytes = 600 << 20;
     let db = world.create(1, db_spec.clone());
     world.settle();
-    let [Some(first), Some(second)] = task_nodes(&world, db)[..] else { panic!("two nodes") };
+    let [Some(first_home), Some(second_home)] = task_nodes(&world, db)[..] else {
+        panic!("two nodes")
+    };
     world.apply(Command::RemoveService { id: db, at_ms: world.now_ms, version: None }).unwrap();
     world.settle();
     // The first slot's data is lost, and the next best node for that slot is the second slot's home.
-    world.apply(Command::RemoveNode { id: first, force: true, at_ms: world.now_ms }).unwrap();
+    world.apply(Command::RemoveNode { id: first_home, force: true, at_ms: world.now_ms }).unwrap();
     world.join(NodeId(3), 1 << 30);
     let db = world.create(2, db_spec);
     world.settle();
-    assert_eq!(task_nodes(&world, db), [Some(NodeId(3)), Some(second)]);
+    assert_eq!(task_nodes(&world, db), [Some(NodeId(3)), Some(second_home)]);
 }
 
 /// A service also uses the volumes that its tasks of older revisions still mount.
@@ -418,7 +425,8 @@ fn moving_a_part_stops_all_its_tasks() {
     world.create_volume("data");
     let first = world.create(1, spec_with_volume("first", 2, "data"));
     world.settle();
-    // The third slot starts out sharing another slot's part, and would get its own once the first service is removed.
+    // The third slot of `second` initially shares the part of slot 1, and would get its own part once `first` is
+    // removed.
     let second = world.create(2, spec_with_volume("second", 3, "data"));
     world.settle();
     world.apply(Command::RemoveService { id: first, at_ms: world.now_ms, version: None }).unwrap();
@@ -433,22 +441,23 @@ fn moving_a_part_stops_all_its_tasks() {
     assert_eq!((world.slot_task(second, 1).node, world.serving_tasks(second).len()), (to, 3));
 }
 
-/// This also holds during a replica's final sync, when its replacement cannot be placed on any node yet.
+/// Replicas move one at a time even during a replica's final data sync, when its replacement cannot be placed on any
+/// node yet.
 #[test]
 fn replicas_with_data_move_one_at_a_time() {
     let mut world = TestWorld::with_nodes(2);
-    let ids: Vec<_> = world.state.nodes().map(|node| node.id).collect();
-    world.set_availability(ids[1], NodeAvailability::Pause);
+    let nodes: Vec<_> = world.state.nodes().map(|node| node.id).collect();
+    world.set_availability(nodes[1], NodeAvailability::Pause);
     world.create_volume("data");
     let db = world.create(1, spec_with_volume("db", 3, "data"));
     world.settle();
-    world.set_availability(ids[1], NodeAvailability::Active);
-    world.set_availability(ids[0], NodeAvailability::Drain);
+    world.set_availability(nodes[1], NodeAvailability::Active);
+    world.set_availability(nodes[0], NodeAvailability::Drain);
     for _ in 0..200 {
         world.run_planner();
         let serving = world.tasks(db).iter().filter(|task| task.is_serving()).count();
         assert!(serving >= 2, "{serving} serve");
         world.step_agents();
     }
-    assert_eq!(task_nodes(&world, db), [Some(ids[1]); 3]);
+    assert_eq!(task_nodes(&world, db), [Some(nodes[1]); 3]);
 }

@@ -23,6 +23,7 @@ use cluster_planner::{
 };
 
 pub const MIB: u64 = 1 << 20;
+/// Time without a heartbeat after which a node is marked as down.
 pub const LEASE_MS: u64 = 3_000;
 /// Tasks with this image never start.
 pub const BAD_IMAGE: &str = "bad";
@@ -43,7 +44,9 @@ pub struct TestWorld {
     /// Time of each node's last heartbeat. Disconnected nodes send no heartbeats.
     heartbeats: BTreeMap<NodeId, u64>,
     pub disconnected: Vec<NodeId>,
+    /// All commands in the order in which they were applied, including rejected commands.
     pub log: Vec<Command>,
+    /// The time at which the last planning pass asked to run again.
     pub wake_at_ms: Option<u64>,
     /// If true, the special images above behave like a working image.
     pub images_fixed: bool,
@@ -82,7 +85,7 @@ impl TestWorld {
         let before = self.state.clone();
         self.log_index += 1;
         let reply = cluster_model::apply(&mut self.state, self.log_index, &command).reply;
-        checks::check_step(&before, &self.state);
+        checks::check_transition(&before, &self.state);
         self.track_containers(&command);
         self.disks.prune_removed_parts(&self.state);
         self.check_one_container_per_slot();
@@ -90,7 +93,8 @@ impl TestWorld {
         reply
     }
 
-    /// Simulates self-fencing: disconnected workers stop tasks whose `StopAfter` timeout and grace period have passed.
+    /// Simulates self-fencing: a disconnected worker stops each task whose `StopAfter` timeout and grace period have
+    /// passed.
     fn simulate_self_fencing(&mut self) {
         let (state, heartbeats, now_ms) = (&self.state, &self.heartbeats, self.now_ms);
         self.containers.retain(|id, node| {
@@ -143,8 +147,9 @@ impl TestWorld {
         }
         self.simulate_self_fencing();
         let heartbeats = &self.heartbeats;
-        let leases = |id: NodeId| heartbeats.get(&id).copied();
-        let plan = cluster_planner::liveness::plan(&self.state, &leases, LEASE_MS, self.now_ms);
+        let last_heartbeat = |id: NodeId| heartbeats.get(&id).copied();
+        let plan =
+            cluster_planner::liveness::plan(&self.state, &last_heartbeat, LEASE_MS, self.now_ms);
         if !plan.changes.is_empty() {
             let reply = self.apply_plan(plan.changes);
             assert!(
@@ -262,19 +267,20 @@ impl TestWorld {
     }
 
     pub fn compute_plan(&mut self, scope: PlanScope<'_>) -> ReconcilePlan {
-        let mut ids = self.ids.clone();
+        let mut cloned_ids = self.ids.clone();
         let now = PlanTime { adjustment: self.last_clock_jump, ..self.now_ms.into() };
         let plan = cluster_planner::plan(&self.state, scope, now, &mut self.ids);
-        // These fast-path limits are low enough for small clusters to reach them.
+        // The scheduler's fast path falls back to ranking all nodes at these limits, which are low enough for small
+        // clusters to reach. The limits must not affect the plan.
         let low_limits = ScanLimits { per_task: 3, per_group: 24 };
-        let limited_plan = plan_with_limits(&self.state, scope, now, &mut ids, low_limits);
+        let limited_plan = plan_with_limits(&self.state, scope, now, &mut cloned_ids, low_limits);
         assert_eq!(plan, limited_plan, "a plan depends on the fast-path limits");
         let refused = plan.notes.iter().find(|note| matches!(note, PlanNote::Refused { .. }));
         assert_eq!(refused, None, "a planner contradicts its own view: {plan:?}");
         plan
     }
 
-    /// Runs one full pass and applies its plan. Asserts that a second pass finds no more changes.
+    /// Runs one planning pass over all services and applies its plan. Asserts that a second pass finds no more changes.
     pub fn run_planner(&mut self) -> Vec<PlanStep> {
         let plan = self.compute_plan(PlanScope::All);
         let changes = plan.changes.clone();
@@ -289,14 +295,15 @@ impl TestWorld {
         if !plan.notes.contains(&PlanNote::Truncated) {
             let second_plan = self.compute_plan(PlanScope::All);
             let is_queue_change = |change: &PlanStep| {
-                matches!(change, PlanStep::MakeQueued { .. } | PlanStep::GiveUpQueued { .. })
+                matches!(change, PlanStep::ApplyQueued { .. } | PlanStep::FailQueued { .. })
             };
             if !second_plan.changes.is_empty() && second_plan.changes.iter().all(is_queue_change) {
                 return changes;
             }
             assert_eq!(second_plan.changes, vec![], "a second pass found more changes");
             // The first pass may request a wake-up that its own changes make unnecessary, but must never miss one.
-            let early_enough = |at_ms| self.wake_at_ms.is_some_and(|first| first <= at_ms);
+            let early_enough =
+                |at_ms| self.wake_at_ms.is_some_and(|first_wake_ms| first_wake_ms <= at_ms);
             assert!(second_plan.wake_at_ms.is_none_or(early_enough), "a wake-up was lost");
             self.wake_at_ms = second_plan.wake_at_ms;
         }
@@ -352,7 +359,7 @@ impl TestWorld {
         self.state.tasks_of_service(service).collect()
     }
 
-    /// Returns the tasks that occupy a slot: desired and not terminated.
+    /// Returns the tasks that occupy a slot, which excludes tasks that have terminated or are being stopped.
     pub fn slot_tasks(&self, service: ServiceId) -> Vec<&Task> {
         self.state.tasks_of_service(service).filter(|task| task.fills_slot()).collect()
     }

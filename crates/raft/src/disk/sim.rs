@@ -35,8 +35,8 @@ struct SimDiskInner {
 impl SimDiskInner {
     fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if let Some(left) = &mut self.space_left {
-            let full = || io::Error::from_raw_os_error(libc::ENOSPC);
-            *left = left.checked_sub(bytes).ok_or_else(full)?;
+            let no_space = || io::Error::from_raw_os_error(libc::ENOSPC);
+            *left = left.checked_sub(bytes).ok_or_else(no_space)?;
         }
         Ok(())
     }
@@ -63,7 +63,7 @@ impl SimDisk {
         self.0.lock().unwrap().syncs_left = Some(count);
     }
 
-    /// Delays every batch by `latency` before it is written.
+    /// Delays every batch of log records by `latency` before it is written.
     pub fn set_latency(&self, latency: Duration) {
         self.0.lock().unwrap().latency = latency;
     }
@@ -114,7 +114,7 @@ impl SimDisk {
     pub fn after_power_loss(&self, loss: WriteLoss) -> Self {
         let inner = self.0.lock().unwrap();
         let mut files = BTreeMap::new();
-        let mut budget = match loss {
+        let mut surviving_bytes = match loss {
             WriteLoss::AfterBytes(bytes) => bytes,
             WriteLoss::All | WriteLoss::RandomSectors(_) => 0,
         };
@@ -129,9 +129,9 @@ impl SimDisk {
                 apply_random_sectors(&mut bytes, &file.unsynced_writes, &mut rng);
             }
             for (offset, data) in &file.unsynced_writes {
-                let keep = budget.min(data.len());
+                let keep = surviving_bytes.min(data.len());
                 write_into(&mut bytes, *offset, &data[..keep]);
-                budget -= keep;
+                surviving_bytes -= keep;
             }
             let content =
                 FileContent { current: bytes.clone(), durable: bytes, unsynced_writes: Vec::new() };
@@ -172,16 +172,16 @@ fn write_into(bytes: &mut Vec<u8>, offset: usize, data: &[u8]) {
     bytes[offset..offset + data.len()].copy_from_slice(data);
 }
 
-/// Applies a random prefix of the pending writes to each sector. The kernel writes whole sectors from the page cache,
+/// Applies a random prefix of the unsynced writes to each sector. The kernel writes whole sectors from the page cache,
 /// so a sector that contains one write also contains all earlier writes to it.
-fn apply_random_sectors(bytes: &mut Vec<u8>, pending: &[(usize, Vec<u8>)], rng: &mut u64) {
-    let touched = pending.iter().flat_map(|(offset, data)| {
+fn apply_random_sectors(bytes: &mut Vec<u8>, unsynced_writes: &[(usize, Vec<u8>)], rng: &mut u64) {
+    let touched = unsynced_writes.iter().flat_map(|(offset, data)| {
         offset / SECTOR_SIZE..=(offset + data.len().saturating_sub(1)) / SECTOR_SIZE
     });
     let sectors: BTreeSet<usize> = touched.collect();
     for sector in sectors {
         let (begin, end) = (sector * SECTOR_SIZE, (sector + 1) * SECTOR_SIZE);
-        let parts: Vec<(usize, &[u8])> = pending
+        let sector_writes: Vec<(usize, &[u8])> = unsynced_writes
             .iter()
             .filter_map(|(offset, data)| {
                 let (from, to) = (begin.max(*offset), end.min(offset + data.len()));
@@ -191,8 +191,8 @@ fn apply_random_sectors(bytes: &mut Vec<u8>, pending: &[(usize, Vec<u8>)], rng: 
         *rng ^= *rng << 13;
         *rng ^= *rng >> 7;
         *rng ^= *rng << 17;
-        let persisted = usize::try_from(*rng >> 8).unwrap_or(0) % (parts.len() + 1);
-        for (from, data) in &parts[..persisted] {
+        let persisted_count = usize::try_from(*rng >> 8).unwrap_or(0) % (sector_writes.len() + 1);
+        for (from, data) in &sector_writes[..persisted_count] {
             write_into(bytes, *from, data);
         }
     }
@@ -207,9 +207,9 @@ impl DiskFile for SimFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let content = self.content.lock().unwrap();
         let start = usize::try_from(offset).unwrap();
-        let found =
+        let stored =
             content.current.get(start..start + buffer.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
-        buffer.copy_from_slice(found);
+        buffer.copy_from_slice(stored);
         Ok(())
     }
 

@@ -1,9 +1,9 @@
 //! Golden bytes of the messages between managers: openraft's own messages and the responses of `apply`.
 //!
 //! Messages are encoded without field names, so a manager of the previous release cannot decode a message with an added
-//! or reordered field. During a rolling upgrade its votes would no longer count, and no error would name the cause. If
-//! a new version of openraft fails this test, the message needs our own wire format that both releases support: a
-//! message in `raft.proto`, or a struct that this file pins.
+//! or reordered field. During a rolling upgrade that manager's votes would no longer count, and no error would name the
+//! cause. If a new version of openraft fails this test, the message needs our own wire format that both releases
+//! support: a message in `raft.proto`, or a struct that this file pins.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -39,8 +39,8 @@ struct GoldenMessage {
 
 fn message<T: Serialize + DeserializeOwned + Debug>(name: &str, value: &T) -> GoldenMessage {
     let round_trip = |bytes: &[u8]| {
-        let read: T = codec::decode(bytes).map_err(|error| format!("{error:?}"))?;
-        Ok((codec::encode(&read).unwrap().to_vec(), format!("{read:?}")))
+        let decoded: T = codec::decode(bytes).map_err(|error| format!("{error:?}"))?;
+        Ok((codec::encode(&decoded).unwrap().to_vec(), format!("{decoded:?}")))
     };
     let bytes = codec::encode(value).unwrap().to_vec();
     GoldenMessage { name: name.to_owned(), bytes, debug: format!("{value:?}"), round_trip }
@@ -67,7 +67,7 @@ fn raft_messages() -> Vec<GoldenMessage> {
         leader_commit: Some(log_id(4, 40)),
     };
     let heartbeat = AppendEntriesRequest::<Types> { entries: Vec::new(), ..append.clone() };
-    let refused: [TransferLeaderResponse<Types>; 2] = [
+    let transfer_errors: [TransferLeaderResponse<Types>; 2] = [
         Err(TransferLeaderError::VoteChanged { expected: leader_vote, actual: vote }),
         Err(TransferLeaderError::LogNotFlushed {
             expected: Some(log_id(5, 44)),
@@ -94,14 +94,15 @@ fn raft_messages() -> Vec<GoldenMessage> {
             &TransferLeaderRequest::<Types>::new(leader_vote, 3, Some(log_id(5, 44))),
         ),
         message::<TransferLeaderResponse<Types>>("transfer-taken", &Ok(())),
-        message("transfer-refused-vote", &refused[0]),
-        message("transfer-refused-log", &refused[1]),
+        message("transfer-refused-vote", &transfer_errors[0]),
+        message("transfer-refused-log", &transfer_errors[1]),
         message("snapshot-header", &(leader_vote, snapshot_meta_at(5, 44))),
         message("snapshot-response", &SnapshotResponse::<Types>::new(leader_vote)),
     ]
 }
 
-/// Returns the sample name of a reply. Add a new variant at the end of its enum, and here.
+/// Returns the sample name of a reply. A new variant must go at the end of `ApplyReply`, because variants are encoded
+/// by index.
 fn reply_name(reply: &ApplyReply) -> &'static str {
     match reply {
         ApplyReply::Done => "done",
@@ -111,8 +112,8 @@ fn reply_name(reply: &ApplyReply) -> &'static str {
     }
 }
 
-fn apply_error_name(refusal: &ApplyError) -> &'static str {
-    match refusal {
+fn apply_error_name(error: &ApplyError) -> &'static str {
+    match error {
         ApplyError::NotFound { .. } => "not-found",
         ApplyError::NameTaken { .. } => "name-taken",
         ApplyError::IdTaken(_) => "id-taken",
@@ -171,13 +172,13 @@ fn apply_responses() -> Vec<GoldenMessage> {
             service: text("web"),
         },
     ];
-    let replied = replies
+    let successes = replies
         .map(|reply| (format!("reply-{}", reply_name(&reply)), ApplyResponse(Some(Ok(reply)))));
-    let refused = apply_errors.map(|refusal| {
-        (format!("refusal-{}", apply_error_name(&refusal)), ApplyResponse(Some(Err(refusal))))
+    let failures = apply_errors.map(|error| {
+        (format!("refusal-{}", apply_error_name(&error)), ApplyResponse(Some(Err(error))))
     });
     let no_reply = [("no-reply".to_owned(), ApplyResponse(None))];
-    let all = no_reply.into_iter().chain(replied).chain(refused);
+    let all = no_reply.into_iter().chain(successes).chain(failures);
     all.map(|(name, response)| message(&name, &response)).collect()
 }
 
@@ -188,15 +189,18 @@ fn manager_messages_match_golden_bytes() {
     let current: Vec<_> = messages.iter().map(|m| (m.name.clone(), m.bytes.clone())).collect();
     let golden = load_golden("messages.hex", &current);
     for GoldenMessage { name, bytes, debug, round_trip } in &messages {
-        let old = &golden[name];
+        let golden_bytes = &golden[name];
         let rule = "managers of two releases work side by side in an upgrade";
-        let (written, read) = round_trip(old).unwrap_or_else(|error| {
+        let (reencoded, decoded) = round_trip(golden_bytes).unwrap_or_else(|error| {
             panic!("{rule}: `{name}` of the release before cannot be read: {error}")
         });
-        assert_eq!(&read, debug, "{rule}: `{name}` of the release before reads as something else");
         assert_eq!(
-            (hex(&written), hex(bytes)),
-            (hex(old), hex(old)),
+            &decoded, debug,
+            "{rule}: `{name}` of the release before reads as something else"
+        );
+        assert_eq!(
+            (hex(&reencoded), hex(bytes)),
+            (hex(golden_bytes), hex(golden_bytes)),
             "{rule}: the release before cannot read `{name}` as it is written now"
         );
     }

@@ -1,4 +1,4 @@
-//! Golden samples: one value of each pinned type, covering every variant of its components.
+//! Golden samples: one value of each type whose encoding the golden files pin, covering every variant of its fields.
 
 pub(super) mod certificates;
 pub(super) mod data;
@@ -54,7 +54,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
                     id: SERVICE,
                     version: 2,
                     spec: Arc::new(full_spec()),
-                    give_up: vec![TASK],
+                    remove_first: vec![TASK],
                 },
                 AT_MS,
             )),
@@ -109,8 +109,8 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         let command = Command::SteerRollout { id: SERVICE, steer, at_ms: AT_MS };
         all.push((format!("steer-{steer:?}").to_lowercase(), command));
     }
-    for (name, secure) in security_commands() {
-        all.push((format!("secure-{name}"), Command::Secure(secure)));
+    for (name, security) in security_commands() {
+        all.push((format!("secure-{name}"), Command::Secure(security)));
     }
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     let newer = newer.chain(routes::commands()).chain(certificates::commands());
@@ -125,7 +125,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     all
 }
 
-/// Wraps a sample in its envelope. Only one sample, which is named `by`, also records the user who sent the command.
+/// Wraps a sample in its envelope. Only the sample with the name "by" also records the user who sent the command.
 pub(super) fn envelope(name: &str, command: Command) -> Envelope {
     let envelope = Envelope::from(command);
     if name == "by" {
@@ -169,14 +169,14 @@ fn security_commands() -> [(&'static str, SecurityCommand); 7] {
 }
 
 fn security_command(name: &str) -> Command {
-    let found = security_commands().into_iter().find(|(known, _)| *known == name);
+    let found = security_commands().into_iter().find(|(sample_name, _)| *sample_name == name);
     Command::Secure(found.unwrap().1)
 }
 
 /// Builds a state by applying sample commands to an empty state, in an order in which each is accepted.
 pub(super) fn state() -> State {
     let plan = |changes| Command::Plan { at_ms: AT_MS, changes };
-    let report = |task, state, code| Command::RecordStatus {
+    let record_status = |task, state, code| Command::RecordStatus {
         reports: vec![(NODE, StatusReport { task, ..report(state, code) })],
     };
     let script = [
@@ -198,9 +198,9 @@ pub(super) fn state() -> State {
                 message: "no node has room".into(),
             },
         ]),
-        report(TASK, ObservedState::Accepted, None),
-        report(TASK, ObservedState::Running, None),
-        report(TASK, ObservedState::Failed, Some(137)),
+        record_status(TASK, ObservedState::Accepted, None),
+        record_status(TASK, ObservedState::Running, None),
+        record_status(TASK, ObservedState::Failed, Some(137)),
         security_command("set-cert-validity"),
         security_command("set-unlock-key"),
         security_command("rotate-data-keys"),
@@ -253,7 +253,7 @@ fn cluster() -> Cluster {
         lease_ms: 3000,
         managers: [(NodeId(1), manager("m1"))].into(),
         strategy: Default::default(),
-        upkeep: maintenance_settings(),
+        maintenance: maintenance_settings(),
     }
 }
 
@@ -342,8 +342,8 @@ pub(super) fn networked_state() -> State {
     let tasks = vec![new_task(900, TaskReason::ScaleUp)];
     let service = ServiceId(104);
     let create = PlanStep::CreateTasks { service, revision: 1, base: task, tasks };
-    let plan = vec![create, PlanStep::Assign { task, node: NODE }];
-    let plan = Command::Plan { at_ms: AT_MS, changes: plan };
+    let steps = vec![create, PlanStep::Assign { task, node: NODE }];
+    let plan = Command::Plan { at_ms: AT_MS, changes: steps };
     for (index, command) in (200..).zip([
         create_network(),
         create_in_network(),

@@ -17,6 +17,7 @@ pub(super) enum EntryLocation {
     Written { segment: u64, offset: u64 },
 }
 
+/// The metadata of one log entry, and the entry itself while it is cached.
 pub(super) struct EntrySlot {
     pub(super) term: u64,
     /// A unique number that distinguishes this entry from an entry that replaces it at the same index after a
@@ -36,6 +37,7 @@ pub(super) struct EntryIndex {
     pub(super) cached_bytes: usize,
     /// The log index below which no entry is cached.
     pub(super) first_cached_index: u64,
+    /// The current vote, purge position and commit position.
     pub(super) checkpoint: SegmentCheckpoint,
     pub(super) segments: BTreeMap<u64, Segment>,
 }
@@ -57,6 +59,7 @@ impl EntryIndex {
         self.first_index + self.slots.len() as u64
     }
 
+    /// Appends and caches an entry, and returns its serial number.
     pub(super) fn push(&mut self, entry: LogEntry, location: EntryLocation) -> u64 {
         if self.slots.is_empty() {
             self.first_index = entry.position.index;
@@ -131,7 +134,7 @@ impl EntryIndex {
         }
     }
 
-    /// Returns the number of the oldest segment that still contains a live entry.
+    /// Returns the number of the oldest segment that contains an entry that has not been purged.
     pub(super) fn oldest_live_segment(&self) -> Option<u64> {
         match self.slots.front()?.location {
             EntryLocation::Written { segment, .. } => Some(segment),
@@ -142,11 +145,11 @@ impl EntryIndex {
     pub(super) fn replay(&mut self, segment: u64, offset: u64, record: LogRecord) {
         match record {
             LogRecord::Entry(entry) => {
-                let purged = self
+                let is_purged = self
                     .checkpoint
                     .purged
                     .is_some_and(|position| entry.position.index <= position.index);
-                if !purged {
+                if !is_purged {
                     self.truncate(entry.position.index);
                     self.push(entry, EntryLocation::Written { segment, offset });
                 }

@@ -1,15 +1,15 @@
 //! Record framing: the layout of a record in a segment, and the scan of a segment after a crash.
 //!
-//! A record is `length | durable | body checksum | header checksum | body | 0xA5`. `durable` is the number of bytes of
-//! the segment that were known to be synced when the record was written. Recovery uses it to distinguish a torn tail
-//! from corruption: bytes below the `durable` of any later record were synced, so if their checksum fails now, the disk
-//! has changed them.
+//! A record is `length | durable_len | body checksum | header checksum | body | 0xA5`. `durable_len` is the number of
+//! bytes of the segment that were known to be synced when the record was written. Recovery uses it to distinguish a
+//! torn tail from corruption: bytes below the `durable_len` of any later record were synced, so if their checksum fails
+//! now, the disk has changed them.
 //!
 //! A segment is zero-filled before use, so a power loss during a write leaves a mix of new sectors and zeros. Invalid
 //! bytes that do not match this pattern are corruption.
 //!
-//! In an encrypted segment the body is encrypted and bound to the segment, the offset and `durable`. Checksums cover
-//! the ciphertext, so framing and the detection of torn writes need no key.
+//! In an encrypted segment the body is encrypted and bound to the segment, the offset and `durable_len`. Checksums
+//! cover the ciphertext, so framing and the detection of torn writes need no key.
 
 use bytes::{BufMut, Bytes};
 
@@ -64,6 +64,7 @@ pub(crate) enum LogRecord {
     Vote(StoredVote),
     /// Entries from this index on are discarded.
     Truncate(u64),
+    /// Entries up to this position are committed.
     Committed(LogPosition),
     /// Entries up to this position are covered by a snapshot and may be deleted.
     Purge(LogPosition),
@@ -71,9 +72,9 @@ pub(crate) enum LogRecord {
     Seal,
 }
 
-/// Returns the maximum record size, encrypted or not, of an entry with `payload` bytes.
-pub(crate) fn entry_size(payload: usize) -> usize {
-    HEADER_LEN + 18 + payload + ENCRYPTION_OVERHEAD + 1
+/// Returns the maximum record size, encrypted or not, of an entry with a payload of `payload_len` bytes.
+pub(crate) fn entry_size(payload_len: usize) -> usize {
+    HEADER_LEN + 18 + payload_len + ENCRYPTION_OVERHEAD + 1
 }
 
 /// Maximum size of a `Seal` record. Every segment reserves this much space.
@@ -89,11 +90,11 @@ pub(crate) struct RecordLocation {
 }
 
 impl RecordLocation {
-    fn aad(self, durable: u32) -> [u8; 20] {
+    fn aad(self, durable_len: u32) -> [u8; 20] {
         let mut aad = [0; 20];
         aad[..8].copy_from_slice(&self.segment.to_le_bytes());
         aad[8..16].copy_from_slice(&self.offset.to_le_bytes());
-        aad[16..].copy_from_slice(&durable.to_le_bytes());
+        aad[16..].copy_from_slice(&durable_len.to_le_bytes());
         aad
     }
 }
@@ -102,7 +103,7 @@ impl LogRecord {
     /// Appends the framed record to `out`, with an encrypted body if `cipher` is given.
     pub(crate) fn encode(
         &self,
-        durable: u32,
+        durable_len: u32,
         location: RecordLocation,
         cipher: Option<&FileCipher>,
         out: &mut Vec<u8>,
@@ -110,7 +111,7 @@ impl LogRecord {
         let start = out.len();
         out.extend_from_slice(&[0; HEADER_LEN]);
         match cipher {
-            Some(cipher) => cipher.seal(&location.aad(durable), out, |out| self.put_body(out)),
+            Some(cipher) => cipher.seal(&location.aad(durable_len), out, |out| self.put_body(out)),
             None => self.put_body(out),
         }
         let body = &out[start + HEADER_LEN..];
@@ -119,10 +120,10 @@ impl LogRecord {
         let body_checksum = crc32fast::hash(body);
         let header = &mut out[start..start + HEADER_LEN];
         header[0..4].copy_from_slice(&len.to_le_bytes());
-        header[4..8].copy_from_slice(&durable.to_le_bytes());
+        header[4..8].copy_from_slice(&durable_len.to_le_bytes());
         header[8..12].copy_from_slice(&body_checksum.to_le_bytes());
-        let sum = header_checksum(&header[..12], location.segment);
-        header[12..16].copy_from_slice(&sum.to_le_bytes());
+        let checksum = header_checksum(&header[..12], location.segment);
+        header[12..16].copy_from_slice(&checksum.to_le_bytes());
         out.put_u8(TRAILER);
     }
 
@@ -206,16 +207,16 @@ pub(crate) fn u32_at(bytes: &[u8], offset: usize) -> Option<u32> {
 }
 
 fn header_checksum(header: &[u8], segment_number: u64) -> u32 {
-    let mut sum = crc32fast::Hasher::new();
-    sum.update(header);
-    sum.update(&segment_number.to_le_bytes());
-    sum.finalize()
+    let mut checksum = crc32fast::Hasher::new();
+    checksum.update(header);
+    checksum.update(&segment_number.to_le_bytes());
+    checksum.finalize()
 }
 
 /// A record header whose checksum was verified.
 struct RecordHeader {
     len: usize,
-    durable: usize,
+    durable_len: usize,
     body_checksum: u32,
 }
 
@@ -228,12 +229,12 @@ fn parse_header(bytes: &[u8], offset: usize, segment_number: u64) -> Option<Reco
     }
     Some(RecordHeader {
         len: usize::try_from(len).ok()?,
-        durable: usize::try_from(u32_at(raw, 4)?).ok()?,
+        durable_len: usize::try_from(u32_at(raw, 4)?).ok()?,
         body_checksum: u32_at(raw, 8)?,
     })
 }
 
-/// Verifies a record's checksums, and returns its body, its `durable` field and the offset of the next record.
+/// Verifies a record's checksums, and returns its body, its `durable_len` field and the offset of the next record.
 fn parse_frame(
     bytes: &[u8],
     offset: usize,
@@ -250,20 +251,20 @@ fn parse_frame(
     {
         return Err("the record's checksum does not match");
     }
-    let durable = u32::try_from(header.durable).unwrap_or(u32::MAX);
-    Ok((body, durable, start + header.len + 1))
+    let durable_len = u32::try_from(header.durable_len).unwrap_or(u32::MAX);
+    Ok((body, durable_len, start + header.len + 1))
 }
 
 /// Decrypts a record's body, if there is a cipher, and decodes it.
 fn decode_body(
     body: &[u8],
-    durable: u32,
+    durable_len: u32,
     location: RecordLocation,
     cipher: Option<&FileCipher>,
 ) -> Result<LogRecord, &'static str> {
     let decoded = match cipher {
         Some(cipher) => {
-            let plaintext = cipher.unseal(&location.aad(durable), body);
+            let plaintext = cipher.unseal(&location.aad(durable_len), body);
             LogRecord::decode(&plaintext.ok_or("the record fails authentication")?)
         }
         None => LogRecord::decode(body),
@@ -277,8 +278,8 @@ pub(crate) fn read(
     location: RecordLocation,
     cipher: Option<&FileCipher>,
 ) -> Result<(LogRecord, usize), &'static str> {
-    let (body, durable, next) = parse_frame(bytes, 0, location.segment)?;
-    Ok((decode_body(body, durable, location, cipher)?, next))
+    let (body, durable_len, next_offset) = parse_frame(bytes, 0, location.segment)?;
+    Ok((decode_body(body, durable_len, location, cipher)?, next_offset))
 }
 
 /// The condition that ended the scan of a segment.
@@ -290,7 +291,8 @@ pub(crate) enum ScanEnd {
     Clean { end: usize },
     /// A torn write, which was never acknowledged, spans `end..dirty_end`.
     Torn { end: usize, dirty_end: usize },
-    /// The bytes at `offset` are invalid, and they were once durable or cannot result from a torn write.
+    /// The bytes at `offset` are invalid, and a torn write cannot explain it: they had been synced, or do not look
+    /// torn.
     Corrupted { offset: usize, detail: &'static str },
 }
 
@@ -304,16 +306,16 @@ pub(crate) fn scan(
 ) -> ScanEnd {
     let mut offset = from;
     loop {
-        let (body, durable, next) = match parse_frame(bytes, offset, segment_number) {
+        let (body, durable_len, next_offset) = match parse_frame(bytes, offset, segment_number) {
             Ok(framed) => framed,
             Err(detail) => return classify_tail(bytes, offset, segment_number, detail),
         };
         let location = RecordLocation { segment: segment_number, offset: offset as u64 };
-        match decode_body(body, durable, location, cipher) {
+        match decode_body(body, durable_len, location, cipher) {
             Ok(LogRecord::Seal) => return ScanEnd::Sealed,
             Ok(record) => {
                 on_record(offset, record);
-                offset = next;
+                offset = next_offset;
             }
             // The checksums are valid, so this is not a torn write.
             Err(detail) => return ScanEnd::Corrupted { offset, detail },
@@ -370,7 +372,7 @@ fn has_lost_sector(bytes: &[u8], span: std::ops::Range<usize>) -> bool {
 /// Returns whether a later record proves that the bytes at `offset` had been synced.
 fn was_durable(bytes: &[u8], offset: usize, dirty_end: usize, segment_number: u64) -> bool {
     (offset + 1..dirty_end).any(|start| {
-        parse_header(bytes, start, segment_number).is_some_and(|header| header.durable > offset)
+        parse_header(bytes, start, segment_number).is_some_and(|header| header.durable_len > offset)
             && parse_frame(bytes, start, segment_number).is_ok()
     })
 }

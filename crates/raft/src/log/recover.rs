@@ -1,4 +1,5 @@
-//! Log recovery at start-up: checks that no segment is missing, validates the end of each, and truncates a torn tail.
+//! Log recovery at start-up: checks that no segment is missing, validates the end of each segment, and truncates a torn
+//! tail.
 
 use super::index::EntryIndex;
 use super::record::{LogRecord, ScanEnd};
@@ -103,8 +104,8 @@ fn check_first_entry(
     Err(StorageError::MissingSegment { path })
 }
 
-/// Handles the end of a segment, and returns the active segment if this was the last. Only the last segment may lack a
-/// `Seal` record, and only its torn tail is truncated.
+/// Handles the end of a segment. For the last segment, returns the segment in which writing continues. Only the last
+/// segment may lack a `Seal` record, which marks a segment as complete, or have a torn tail, which is truncated.
 fn recover_tail(
     files: &LogFiles,
     index: &EntryIndex,

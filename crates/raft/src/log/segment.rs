@@ -81,7 +81,7 @@ fn encode_header(
     checkpoint: &SegmentCheckpoint,
     cipher: Option<&FileCipher>,
 ) -> [u8; FIRST_RECORD_OFFSET as usize] {
-    let mut block = [0u8; FIRST_RECORD_OFFSET as usize];
+    let mut header = [0u8; FIRST_RECORD_OFFSET as usize];
     let mut body = Vec::with_capacity(256);
     let format = if cipher.is_some() { FORMAT_ENCRYPTED } else { FORMAT_PLAINTEXT };
     body.extend_from_slice(&format.to_le_bytes());
@@ -99,31 +99,31 @@ fn encode_header(
         body.extend_from_slice(&value.term.to_le_bytes());
         body.extend_from_slice(&value.index.to_le_bytes());
     }
-    block[..8].copy_from_slice(MAGIC);
-    block[12..12 + body.len()].copy_from_slice(&body);
+    header[..8].copy_from_slice(MAGIC);
+    header[12..12 + body.len()].copy_from_slice(&body);
     if let Some(cipher) = cipher {
-        let key_block = cipher.key_block(&block[12..KEY_BLOCK_OFFSET]);
-        block[KEY_BLOCK_OFFSET..KEY_BLOCK_OFFSET + KEY_BLOCK_LEN].copy_from_slice(&key_block);
+        let key_block = cipher.key_block(&header[12..KEY_BLOCK_OFFSET]);
+        header[KEY_BLOCK_OFFSET..KEY_BLOCK_OFFSET + KEY_BLOCK_LEN].copy_from_slice(&key_block);
     }
-    let sum = crc32fast::hash(&block[12..]);
-    block[8..12].copy_from_slice(&sum.to_le_bytes());
-    block
+    let checksum = crc32fast::hash(&header[12..]);
+    header[8..12].copy_from_slice(&checksum.to_le_bytes());
+    header
 }
 
-fn decode_checkpoint(block: &[u8]) -> Option<SegmentCheckpoint> {
-    let position_at = |from: usize| -> Option<Option<LogPosition>> {
-        let is_set = *block.get(from)? != 0;
+fn decode_checkpoint(header: &[u8]) -> Option<SegmentCheckpoint> {
+    let position_at = |offset: usize| -> Option<Option<LogPosition>> {
+        let is_set = *header.get(offset)? != 0;
         let position =
-            LogPosition { term: u64_at(block, from + 1)?, index: u64_at(block, from + 9)? };
+            LogPosition { term: u64_at(header, offset + 1)?, index: u64_at(header, offset + 9)? };
         Some(is_set.then_some(position))
     };
     let vote = StoredVote {
-        committed: block[49] != 0,
-        term: u64_at(block, 50)?,
-        node: u64_at(block, 58)?,
+        committed: header[49] != 0,
+        term: u64_at(header, 50)?,
+        node: u64_at(header, 58)?,
     };
     Some(SegmentCheckpoint {
-        vote: (block[48] != 0).then_some(vote),
+        vote: (header[48] != 0).then_some(vote),
         purged: position_at(66)?,
         committed: position_at(83)?,
     })
@@ -230,15 +230,16 @@ fn open_cipher(
     if u32_at(bytes, 12) == Some(FORMAT_PLAINTEXT) {
         return Ok(None);
     }
-    let block = bytes.get(KEY_BLOCK_OFFSET..).and_then(|rest| rest.first_chunk::<KEY_BLOCK_LEN>());
-    let Some(block) = block else {
+    let key_block =
+        bytes.get(KEY_BLOCK_OFFSET..).and_then(|rest| rest.first_chunk::<KEY_BLOCK_LEN>());
+    let Some(key_block) = key_block else {
         return Err(StorageError::corrupted(
             path,
             KEY_BLOCK_OFFSET as u64,
             "the header has no key block",
         ));
     };
-    FileCipher::open(keys, &[&hkdf_context(owner, number)], &bytes[12..KEY_BLOCK_OFFSET], block)
+    FileCipher::open(keys, &[&hkdf_context(owner, number)], &bytes[12..KEY_BLOCK_OFFSET], key_block)
         .map(Some)
         .map_err(|error| key_block_error(path, KEY_BLOCK_OFFSET as u64, error))
 }
@@ -259,6 +260,7 @@ pub(crate) fn key_block_error(path: &Path, offset: u64, error: KeyBlockError) ->
     }
 }
 
+/// Validates the header of a segment, and returns the segment's capacity and checkpoint.
 fn check_header(
     path: &Path,
     bytes: &[u8],
@@ -270,39 +272,39 @@ fn check_header(
         len: bytes.len() as u64,
         expected: FIRST_RECORD_OFFSET,
     };
-    let Some(block) = bytes.get(..FIRST_RECORD_OFFSET as usize) else {
+    let Some(header) = bytes.get(..FIRST_RECORD_OFFSET as usize) else {
         return Err(truncated);
     };
-    if &block[..8] != MAGIC || u32_at(block, 8) != Some(crc32fast::hash(&block[12..])) {
+    if &header[..8] != MAGIC || u32_at(header, 8) != Some(crc32fast::hash(&header[12..])) {
         return Err(StorageError::corrupted(path, 0, "the file's header is invalid"));
     }
-    let read = || {
+    let parse_fields = || {
         Some((
-            u32_at(block, 12)?,
-            LogOwner { cluster_id: u64_at(block, 16)?, node_id: u64_at(block, 24)? },
-            u64_at(block, 32)?,
-            u64_at(block, 40)?,
-            decode_checkpoint(block)?,
+            u32_at(header, 12)?,
+            LogOwner { cluster_id: u64_at(header, 16)?, node_id: u64_at(header, 24)? },
+            u64_at(header, 32)?,
+            u64_at(header, 40)?,
+            decode_checkpoint(header)?,
         ))
     };
-    let Some((format, found, stored_number, capacity, checkpoint)) = read() else {
+    let Some((format, stored_owner, stored_number, capacity, checkpoint)) = parse_fields() else {
         return Err(truncated);
     };
     let path = path.to_path_buf();
     if format > FORMAT_ENCRYPTED {
         return Err(StorageError::NewerVersion { path, found: format, known: FORMAT_ENCRYPTED });
     }
-    if found.cluster_id != owner.cluster_id {
+    if stored_owner.cluster_id != owner.cluster_id {
         return Err(StorageError::OtherCluster {
             path,
-            found: found.cluster_id,
+            found: stored_owner.cluster_id,
             expected: owner.cluster_id,
         });
     }
-    if found.node_id != owner.node_id {
+    if stored_owner.node_id != owner.node_id {
         return Err(StorageError::OtherNode {
             path,
-            found: found.node_id,
+            found: stored_owner.node_id,
             expected: owner.node_id,
         });
     }

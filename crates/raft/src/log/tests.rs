@@ -1,3 +1,4 @@
+//! Tests of the log's durability, crash recovery and detection of corruption, on a simulated disk.
 mod encrypted;
 
 use std::path::Path;
@@ -74,12 +75,12 @@ fn truncation_and_later_appends_survive_restart() {
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..50).map(|i| entry(i, 200)).collect());
     run_and_wait(|done| log.truncate(30, done)).unwrap();
-    let other = LogEntry { position: LogPosition { term: 2, index: 30 }, ..entry(30, 10) };
-    append(&log, vec![other.clone()]);
+    let replacement = LogEntry { position: LogPosition { term: 2, index: 30 }, ..entry(30, 10) };
+    append(&log, vec![replacement.clone()]);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
     assert_eq!(log.purged_and_last().1, Some(LogPosition { term: 2, index: 30 }));
-    assert_eq!(read_all(&log).pop(), Some(other));
+    assert_eq!(read_all(&log).pop(), Some(replacement));
     close(log, thread);
 }
 
@@ -90,13 +91,13 @@ fn purge_removes_whole_segments_and_keeps_the_rest() {
     let vote = StoredVote { term: 9, node: 1, committed: false };
     run_and_wait(|done| log.save_vote(vote, done)).unwrap();
     append(&log, (0..200).map(|i| entry(i, 200)).collect());
-    let before = disk.paths().len();
+    let segments_before = disk.paths().len();
     let upto = LogPosition { term: 1, index: 150 };
     run_and_wait(|done| log.purge(upto, done)).unwrap();
     close(log, thread);
     assert!(
-        disk.paths().len() < before / 2,
-        "{} of {before} segments are left",
+        disk.paths().len() < segments_before / 2,
+        "{} of {segments_before} segments are left",
         disk.paths().len()
     );
     let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
@@ -104,8 +105,8 @@ fn purge_removes_whole_segments_and_keeps_the_rest() {
     assert_eq!(read_all(&log), (151..200).map(|i| entry(i, 200)).collect::<Vec<_>>());
     assert_eq!(log.vote(), Some(vote), "the vote must outlive the segment that recorded it");
     // A snapshot from the leader may cover more entries than the log contains.
-    let ahead = LogPosition { term: 4, index: 1000 };
-    run_and_wait(|done| log.purge(ahead, done)).unwrap();
+    let beyond_end = LogPosition { term: 4, index: 1000 };
+    run_and_wait(|done| log.purge(beyond_end, done)).unwrap();
     append(&log, vec![LogEntry { position: LogPosition { term: 4, index: 1001 }, ..entry(0, 5) }]);
     close(log, thread);
     let (log, thread) = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
@@ -152,20 +153,24 @@ fn disk_with_unsynced_batch() -> SimDisk {
 #[test]
 fn torn_write_is_truncated_without_losing_synced_entries() {
     let disk = disk_with_unsynced_batch();
-    for bytes in 0..=disk.unsynced_bytes() {
-        let crashed_disk = disk.after_power_loss(WriteLoss::AfterBytes(bytes));
+    for surviving_bytes in 0..=disk.unsynced_bytes() {
+        let crashed_disk = disk.after_power_loss(WriteLoss::AfterBytes(surviving_bytes));
         let (log, thread) =
-            open(&crashed_disk).unwrap_or_else(|error| panic!("{bytes} bytes: {error}"));
-        let found = read_all(&log);
-        assert!(found.len() >= 3, "{bytes} bytes: only {} entries are left", found.len());
+            open(&crashed_disk).unwrap_or_else(|error| panic!("{surviving_bytes} bytes: {error}"));
+        let recovered = read_all(&log);
+        assert!(
+            recovered.len() >= 3,
+            "{surviving_bytes} bytes: only {} entries are left",
+            recovered.len()
+        );
         assert_eq!(
-            found,
-            (0..found.len() as u64)
+            recovered,
+            (0..recovered.len() as u64)
                 .map(|i| entry(i, if i == 3 { 700 } else { 300 }))
                 .collect::<Vec<_>>()
         );
         // Appends continue at the truncation point, and no part of the torn write reappears.
-        let next = found.len() as u64;
+        let next = recovered.len() as u64;
         append(&log, vec![entry(next, 40)]);
         close(log, thread);
         let (log, thread) = open(&crashed_disk).unwrap();
@@ -190,12 +195,12 @@ fn recovery_makes_unsynced_entries_durable() {
         close(log, thread);
         disk.clear_faults();
         let (log, thread) = open(&disk).unwrap();
-        let found = read_all(&log);
-        assert_eq!(found.len(), 4, "the unsynced entry is readable");
+        let recovered = read_all(&log);
+        assert_eq!(recovered.len(), 4, "the unsynced entry is readable");
         let crashed_disk = disk.after_power_loss(WriteLoss::All);
         close(log, thread);
         let (log, thread) = open(&crashed_disk).unwrap();
-        assert_eq!(read_all(&log), found);
+        assert_eq!(read_all(&log), recovered);
         close(log, thread);
     }
 }
@@ -212,11 +217,11 @@ fn recovery_makes_unsynced_seal_durable() {
     close(log, thread);
     disk.clear_faults();
     let (log, thread) = open(&disk).unwrap();
-    let found = read_all(&log);
+    let recovered = read_all(&log);
     let crashed_disk = disk.after_power_loss(WriteLoss::All);
     close(log, thread);
     let (log, thread) = open(&crashed_disk).unwrap();
-    assert_eq!(read_all(&log), found);
+    assert_eq!(read_all(&log), recovered);
     close(log, thread);
 }
 
@@ -241,19 +246,20 @@ fn bit_flip_is_reported_with_file_and_offset() {
     close(log, thread);
     let path = segment::file_path(dir(), 1);
     let end = disk.bytes(&path).iter().rposition(|byte| *byte != 0).unwrap();
-    for flipped in (0..=end).filter(|flipped| !(128..512).contains(flipped)) {
+    for flip_offset in (0..=end).filter(|flip_offset| !(128..512).contains(flip_offset)) {
         let copy = disk.after_power_loss(WriteLoss::All);
-        copy.corrupt_file(&path, |bytes| bytes[flipped] ^= 1 << (flipped % 8));
+        copy.corrupt_file(&path, |bytes| bytes[flip_offset] ^= 1 << (flip_offset % 8));
         match open(&copy).map(|_| ()) {
             Err(StorageError::Corrupted { path: reported_path, offset, .. }) => {
                 assert_eq!(reported_path, path);
-                let record = (RECORD_SIZE) as u64;
+                let record_size = (RECORD_SIZE) as u64;
                 assert!(
-                    offset <= flipped as u64 && flipped as u64 <= offset + record.max(512),
-                    "flipped a bit at {flipped}, but the error reports {offset}"
+                    offset <= flip_offset as u64
+                        && flip_offset as u64 <= offset + record_size.max(512),
+                    "flipped a bit at {flip_offset}, but the error reports {offset}"
                 );
             }
-            other => panic!("a flipped bit at {flipped} gave {other:?}"),
+            other => panic!("a flipped bit at {flip_offset} gave {other:?}"),
         }
     }
 }
@@ -264,6 +270,7 @@ const RECORD_SIZE: usize = 16 + 18 + 100 + 1;
 fn later_record_distinguishes_corruption_from_lost_sector() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
+    // A payload of zeros looks like a lost sector, so only the next record proves that the first was synced.
     let zeros = LogEntry { payload: Bytes::from(vec![0; 1500]), ..entry(0, 0) };
     append(&log, vec![zeros]);
     append(&log, vec![entry(1, 10)]);
@@ -360,25 +367,28 @@ fn foreign_newer_and_truncated_segments_are_rejected() {
         )
         .map(|_| ())
     };
-    let foreign = try_open(LogOwner { cluster_id: 8, ..OWNER });
+    let other_cluster = try_open(LogOwner { cluster_id: 8, ..OWNER });
     assert!(
-        matches!(foreign, Err(StorageError::OtherCluster { found: 7, expected: 8, .. })),
-        "{foreign:?}"
+        matches!(other_cluster, Err(StorageError::OtherCluster { found: 7, expected: 8, .. })),
+        "{other_cluster:?}"
     );
-    let other = try_open(LogOwner { node_id: 2, ..OWNER });
+    let other_node = try_open(LogOwner { node_id: 2, ..OWNER });
     assert!(
-        matches!(other, Err(StorageError::OtherNode { found: 1, expected: 2, .. })),
-        "{other:?}"
+        matches!(other_node, Err(StorageError::OtherNode { found: 1, expected: 2, .. })),
+        "{other_node:?}"
     );
 
     let path = segment::file_path(dir(), 1);
-    let newer = disk.after_power_loss(WriteLoss::All);
-    newer.corrupt_file(&path, |bytes| {
+    let newer_format_disk = disk.after_power_loss(WriteLoss::All);
+    newer_format_disk.corrupt_file(&path, |bytes| {
         bytes[12] = 3;
         let sum = crc32fast::hash(&bytes[12..512]);
         bytes[8..12].copy_from_slice(&sum.to_le_bytes());
     });
-    assert!(matches!(open(&newer).map(|_| ()), Err(StorageError::NewerVersion { found: 3, .. })));
+    assert!(matches!(
+        open(&newer_format_disk).map(|_| ()),
+        Err(StorageError::NewerVersion { found: 3, .. })
+    ));
 
     let truncated_disk = disk.after_power_loss(WriteLoss::All);
     truncated_disk.corrupt_file(&path, |bytes| bytes.truncate(2000));
@@ -406,7 +416,7 @@ fn missing_segment_is_an_error() {
 fn queued_appends_share_a_sync() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
-    let before = disk.sync_count();
+    let syncs_before = disk.sync_count();
     let (sender, receiver) = mpsc::channel();
     for i in 0..2000 {
         let sender = sender.clone();
@@ -416,7 +426,7 @@ fn queued_appends_share_a_sync() {
     for _ in 0..2000 {
         receiver.recv().unwrap().unwrap();
     }
-    let syncs = disk.sync_count() - before;
+    let syncs = disk.sync_count() - syncs_before;
     assert!(syncs < 1000, "2000 appends took {syncs} syncs");
     close(log, thread);
 }
@@ -426,10 +436,10 @@ fn commit_marker_needs_no_extra_sync() {
     let disk = SimDisk::default();
     let (log, thread) = open(&disk).unwrap();
     append(&log, (0..10).map(|i| entry(i, 10)).collect());
-    let before = disk.sync_count();
+    let syncs_before = disk.sync_count();
     log.save_committed(LogPosition { term: 1, index: 8 }).unwrap();
     append(&log, vec![entry(10, 10)]);
-    assert_eq!(disk.sync_count() - before, 1);
+    assert_eq!(disk.sync_count() - syncs_before, 1);
     close(log, thread);
     let (log, thread) = open(&disk).unwrap();
     assert_eq!(log.committed(), Some(LogPosition { term: 1, index: 8 }));

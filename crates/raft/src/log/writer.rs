@@ -22,7 +22,7 @@ const MAX_CONTROL_RECORD_SIZE: usize = 64 + super::record::SEAL_SIZE;
 
 /// A request to the writer.
 pub(super) enum WriteOp {
-    /// Appends entries, each paired with its serial number in the index.
+    /// Appends entries, each paired with the serial number that `EntryIndex` assigned to it.
     Append { entries: Vec<(u64, LogEntry)>, done: DoneCallback },
     /// Writes a record, which must be durable before `done` is called.
     Record { record: LogRecord, done: DoneCallback },
@@ -49,12 +49,12 @@ pub(super) struct ActiveSegment {
     /// Offset of the next write.
     end: u64,
     /// Offset below which all bytes are synced.
-    durable: u64,
+    durable_len: u64,
 }
 
 impl ActiveSegment {
     pub(super) fn new(segment: Segment, end: u64) -> Self {
-        Self { segment, end, durable: end }
+        Self { segment, end, durable_len: end }
     }
 }
 
@@ -90,7 +90,7 @@ impl LogWriter {
         while !closing {
             let Ok(first) = queue.recv() else { break };
             match self.process_batch(first, queue) {
-                Some(is_last) => closing = is_last,
+                Some(is_closed) => closing = is_closed,
                 None => return,
             }
         }
@@ -105,7 +105,7 @@ impl LogWriter {
             tokio::time::sleep(self.files.disk.latency()).await;
             while let Ok(first) = queue.try_recv() {
                 match self.process_batch(first, &queue) {
-                    Some(is_last) => closing = is_last,
+                    Some(is_closed) => closing = is_closed,
                     None => return,
                 }
             }
@@ -124,8 +124,8 @@ impl LogWriter {
             batch.push(op);
         }
         // `Close` operations are not counted in `queued`.
-        let closing = batch.iter().filter(|op| matches!(op, WriteOp::Close)).count();
-        self.shared.queued.fetch_sub(batch.len() - closing, Ordering::Relaxed);
+        let close_count = batch.iter().filter(|op| matches!(op, WriteOp::Close)).count();
+        self.shared.queued.fetch_sub(batch.len() - close_count, Ordering::Relaxed);
         let mut callbacks = Vec::new();
         let result = self.write_batch(batch, &mut callbacks);
         if let Err(error) = result {
@@ -135,7 +135,7 @@ impl LogWriter {
         for done in callbacks {
             done(Ok(()));
         }
-        Some(closing > 0)
+        Some(close_count > 0)
     }
 
     fn finish(mut self) {
@@ -164,33 +164,33 @@ impl LogWriter {
         batch: Vec<WriteOp>,
         callbacks: &mut Vec<DoneCallback>,
     ) -> Result<(), StorageError> {
-        let mut failed = None;
+        let mut first_error = None;
         for op in batch {
             // After an error, only collect the remaining callbacks so that they can be failed.
             let result = match op {
                 WriteOp::Append { entries, done } => {
                     callbacks.push(done);
-                    self.buffer_entries(entries, failed.is_some())
+                    self.buffer_entries(entries, first_error.is_some())
                 }
                 WriteOp::Record { record, done } => {
                     callbacks.push(done);
                     self.has_purge |= matches!(record, LogRecord::Purge(_));
-                    if failed.is_some() {
+                    if first_error.is_some() {
                         Ok(())
                     } else {
                         self.buffer_and_request_sync(&record, MAX_CONTROL_RECORD_SIZE).map(drop)
                     }
                 }
-                WriteOp::Committed(position) if failed.is_none() => self
+                WriteOp::Committed(position) if first_error.is_none() => self
                     .buffer_record(&LogRecord::Committed(position), MAX_CONTROL_RECORD_SIZE)
                     .map(drop),
                 WriteOp::Committed(_) | WriteOp::Close => Ok(()),
             };
             if let Err(error) = result {
-                failed.get_or_insert(error);
+                first_error.get_or_insert(error);
             }
         }
-        if let Some(error) = failed {
+        if let Some(error) = first_error {
             return Err(error);
         }
         self.flush()?;
@@ -208,9 +208,9 @@ impl LogWriter {
     fn buffer_entries(
         &mut self,
         entries: Vec<(u64, LogEntry)>,
-        failed: bool,
+        batch_has_failed: bool,
     ) -> Result<(), StorageError> {
-        if failed {
+        if batch_has_failed {
             return Ok(());
         }
         for (serial, entry) in entries {
@@ -224,27 +224,27 @@ impl LogWriter {
     /// Adds a record to the buffer and returns its offset. Starts a new segment first if the active segment is full or
     /// has an old key.
     fn buffer_record(&mut self, record: &LogRecord, size: usize) -> Result<u64, StorageError> {
-        let needed = (size + SEAL_SIZE) as u64;
-        let needed_end = self.active.end + self.buffer.len() as u64 + needed;
+        let needed_bytes = (size + SEAL_SIZE) as u64;
+        let needed_end = self.active.end + self.buffer.len() as u64 + needed_bytes;
         if needed_end > self.active.segment.capacity || self.has_old_key() {
-            self.rotate(needed)?;
+            self.rotate(needed_bytes)?;
         }
         Ok(self.encode(record))
     }
 
     /// Returns whether the log has data keys, but the active segment is not encrypted with the current key.
     fn has_old_key(&self) -> bool {
-        let used = self.active.segment.cipher.as_ref().map(|cipher| cipher.key_id());
-        self.files.keys.as_ref().is_some_and(|keys| used != Some(keys.current().id()))
+        let active_key_id = self.active.segment.cipher.as_ref().map(|cipher| cipher.key_id());
+        self.files.keys.as_ref().is_some_and(|keys| active_key_id != Some(keys.current().id()))
     }
 
     /// Encodes a record into the buffer and returns its offset.
     fn encode(&mut self, record: &LogRecord) -> u64 {
-        let ActiveSegment { segment, end, durable } = &self.active;
+        let ActiveSegment { segment, end, durable_len: durable } = &self.active;
         let offset = *end + self.buffer.len() as u64;
-        let durable = u32::try_from(*durable).unwrap_or(u32::MAX);
+        let durable_len = u32::try_from(*durable).unwrap_or(u32::MAX);
         let location = RecordLocation { segment: segment.number, offset };
-        record.encode(durable, location, segment.cipher.as_deref(), &mut self.buffer);
+        record.encode(durable_len, location, segment.cipher.as_deref(), &mut self.buffer);
         offset
     }
 
@@ -276,7 +276,7 @@ impl LogWriter {
 
     fn sync(&mut self) -> Result<(), StorageError> {
         self.flush()?;
-        let ActiveSegment { segment, end, durable } = &mut self.active;
+        let ActiveSegment { segment, end, durable_len: durable } = &mut self.active;
         // A `Mutant` is a deliberate bug that only tests can enable.
         if !is(Mutant::AckBeforeSync) {
             segment.file.sync().map_err(StorageError::io("sync", &segment.path))?;
@@ -295,25 +295,26 @@ impl LogWriter {
         index.shrink_cache(self.files.settings.cache_bytes);
     }
 
-    /// Seals the active segment and creates the next.
-    fn rotate(&mut self, needed: u64) -> Result<(), StorageError> {
+    /// Closes the active segment with a `Seal` record, and creates the next segment with space for at least
+    /// `needed_bytes`.
+    fn rotate(&mut self, needed_bytes: u64) -> Result<(), StorageError> {
         self.encode(&LogRecord::Seal);
         self.sync()?;
         let number = self.active.segment.number + 1;
         let checkpoint = self.shared.index().checkpoint;
-        let segment = self.files.create_segment(number, needed, &checkpoint)?;
+        let segment = self.files.create_segment(number, needed_bytes, &checkpoint)?;
         self.shared.index().segments.insert(number, segment.clone());
         self.active = ActiveSegment::new(segment, segment::FIRST_RECORD_OFFSET);
         Ok(())
     }
 
-    /// Deletes the segments that contain no live entry, oldest first.
+    /// Deletes the segments whose entries have all been purged, oldest first.
     fn remove_purged_segments(&mut self) -> Result<(), StorageError> {
         let unneeded: Vec<Segment> = {
             let mut index = self.shared.index();
-            let keep = index.oldest_live_segment().unwrap_or(self.active.segment.number);
-            let rest = index.segments.split_off(&keep);
-            std::mem::replace(&mut index.segments, rest).into_values().collect()
+            let first_kept = index.oldest_live_segment().unwrap_or(self.active.segment.number);
+            let kept = index.segments.split_off(&first_kept);
+            std::mem::replace(&mut index.segments, kept).into_values().collect()
         };
         for segment in &unneeded {
             self.files

@@ -9,28 +9,29 @@ impl RaftNode {
     /// Checks that every manager can apply an encoded command. On a follower the check always passes, because only the
     /// leader appends.
     pub(crate) fn check_versions(&self, command: &[u8]) -> Result<(), VersionConflict> {
-        let needed = format::version_of(command);
+        let required = format::version_of(command);
         let is_leader = || self.leader().is_some_and(|(id, _)| id == self.id());
-        // The cluster's version was already agreed on, so a command within it needs no check. A manager that is older
-        // than the cluster's version stops by itself, and must not block the others.
-        if needed <= self.with_view(|view| view.state.version()) || !is_leader() {
+        // All managers have already agreed on the cluster's version, so a command of that version or an older one needs
+        // no check. A manager that is older than the cluster's version stops by itself, and must not block the other
+        // managers.
+        if required <= self.with_view(|view| view.state.version()) || !is_leader() {
             return Ok(());
         }
         let mut members = self.members();
         // Every supported release reads commands from before 0.4.0. For such a command, managers that have not reported
         // a version are therefore skipped.
         members.retain(|member| {
-            needed >= ClusterVersion::V0_4
+            required >= ClusterVersion::V0_4
                 || self.peer_versions().reported_version(member.id).is_some()
         });
         members.sort_by_key(|member| member.id);
         members.into_iter().try_for_each(|member| {
-            self.peer_versions().check_supports(member.id, member.address, needed)
+            self.peer_versions().check_supports(member.id, member.address, required)
         })
     }
 
-    /// Returns the newest version that all managers are assumed to support, or `None` while a manager's report is still
-    /// awaited.
+    /// Returns the newest version that all managers are assumed to support, or `None` while still waiting for a manager
+    /// to report its version.
     pub fn common_version(&self) -> Option<ClusterVersion> {
         let versions = self.peer_versions();
         self.members().iter().try_fold(versions.own_version(), |common, member| {
@@ -50,12 +51,13 @@ impl RaftNode {
     pub(crate) fn check_new_voter_version(&self, id: NodeId) -> Result<(), String> {
         let versions = self.peer_versions();
         let voters = self.members().into_iter().filter(|member| member.voter && member.id != id);
-        let common =
+        let min_version =
             voters.map(|voter| versions.reported_version(voter.id).unwrap_or_default()).min();
-        let common = common.unwrap_or_default().max(self.with_view(|view| view.state.version()));
+        let min_version =
+            min_version.unwrap_or_default().max(self.with_view(|view| view.state.version()));
         match versions.reported_version(id) {
-            Some(reported) if reported < common => Err(format!(
-                "manager {id} runs an older program than the others: it has version {reported}, they have {common}; start \
+            Some(reported) if reported < min_version => Err(format!(
+                "manager {id} runs an older program than the others: it has version {reported}, they have {min_version}; start \
                  the newer program there and join again"
             )),
             _ => Ok(()),

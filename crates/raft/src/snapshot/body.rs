@@ -69,8 +69,8 @@ pub(super) struct FileReader<'a> {
 
 impl Read for FileReader<'_> {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
-        let left = self.snapshot.len.saturating_sub(self.offset);
-        let count = out.len().min(usize::try_from(left).unwrap_or(usize::MAX));
+        let remaining = self.snapshot.len.saturating_sub(self.offset);
+        let count = out.len().min(usize::try_from(remaining).unwrap_or(usize::MAX));
         if count > 0 {
             self.snapshot.file.read_at(&mut out[..count], self.offset)?;
             self.offset += count as u64;

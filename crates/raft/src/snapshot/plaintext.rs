@@ -32,24 +32,31 @@ struct PlaintextView {
 pub(super) fn view(
     encrypted: SnapshotFile,
     header: Vec<u8>,
-    start: u64,
+    body_start: u64,
     cipher: FileCipher,
 ) -> Result<SnapshotFile, StorageError> {
-    let (header_len, tag) = (BLOCK_HEADER_BYTES as u64, TAG_LEN as u64);
+    let (block_header_len, tag_len) = (BLOCK_HEADER_BYTES as u64, TAG_LEN as u64);
     let truncated = || StorageError::Truncated {
         path: encrypted.path.clone(),
         len: encrypted.len,
-        expected: start + header_len + tag,
+        expected: body_start + block_header_len + tag_len,
     };
-    let body_len = encrypted.len.checked_sub(start + header_len + tag).ok_or_else(truncated)?;
-    let (full_blocks, rest) = (body_len / ENCRYPTED_BLOCK_LEN, body_len % ENCRYPTED_BLOCK_LEN);
-    let rest = if rest == 0 { 0 } else { rest.checked_sub(tag).ok_or_else(truncated)? };
-    let len = header.len() as u64 + full_blocks * PLAINTEXT_BLOCK_LEN + rest + header_len;
+    let body_len =
+        encrypted.len.checked_sub(body_start + block_header_len + tag_len).ok_or_else(truncated)?;
+    let (full_blocks, last_block_len) =
+        (body_len / ENCRYPTED_BLOCK_LEN, body_len % ENCRYPTED_BLOCK_LEN);
+    let last_block_len = if last_block_len == 0 {
+        0
+    } else {
+        last_block_len.checked_sub(tag_len).ok_or_else(truncated)?
+    };
+    let len =
+        header.len() as u64 + full_blocks * PLAINTEXT_BLOCK_LEN + last_block_len + block_header_len;
     let path = encrypted.path.clone();
     let view = PlaintextView {
         header,
         encrypted,
-        body_start: start,
+        body_start,
         cipher,
         len,
         cached_block: Mutex::new(None),
@@ -65,9 +72,14 @@ impl PlaintextView {
         let corrupted = |detail| {
             io::Error::other(StorageError::corrupted(&self.encrypted.path, offset, detail).chain())
         };
-        let mut head = [0; BLOCK_HEADER_BYTES];
-        self.encrypted.file.read_at(&mut head, offset)?;
-        let size = u64::from(u32::from_le_bytes([head[0], head[1], head[2], head[3]]));
+        let mut block_header = [0; BLOCK_HEADER_BYTES];
+        self.encrypted.file.read_at(&mut block_header, offset)?;
+        let size = u64::from(u32::from_le_bytes([
+            block_header[0],
+            block_header[1],
+            block_header[2],
+            block_header[3],
+        ]));
         if offset + BLOCK_HEADER_BYTES as u64 + size > end {
             return Err(corrupted("a block exceeds the maximum size"));
         }
@@ -84,15 +96,17 @@ impl PlaintextView {
         Ok(plain)
     }
 
-    /// Copies bytes from `offset` up to the end of the header or of the current block. Returns their number.
+    /// Copies bytes from `offset` up to the end of the header or of the current block. Returns the number of bytes
+    /// copied.
     fn read_some(&self, out: &mut [u8], offset: u64) -> io::Result<usize> {
         let copy = |from: &[u8], start: u64, out: &mut [u8]| {
             let start = usize::try_from(start).unwrap_or(usize::MAX);
-            let Some(left) = from.get(start..).filter(|left| !left.is_empty()) else {
+            let Some(remaining) = from.get(start..).filter(|remaining| !remaining.is_empty())
+            else {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             };
-            let count = left.len().min(out.len());
-            out[..count].copy_from_slice(&left[..count]);
+            let count = remaining.len().min(out.len());
+            out[..count].copy_from_slice(&remaining[..count]);
             Ok(count)
         };
         let Some(body_offset) = offset.checked_sub(self.header.len() as u64) else {
@@ -120,8 +134,8 @@ impl PlaintextView {
 
     /// Returns the number of blocks, not counting the empty end block, but at least one.
     fn data_block_count(&self) -> u64 {
-        let body = self.encrypted.len - self.body_start - (BLOCK_HEADER_BYTES + TAG_LEN) as u64;
-        body.div_ceil(ENCRYPTED_BLOCK_LEN).max(1)
+        let body_len = self.encrypted.len - self.body_start - (BLOCK_HEADER_BYTES + TAG_LEN) as u64;
+        body_len.div_ceil(ENCRYPTED_BLOCK_LEN).max(1)
     }
 
     /// Decrypts the empty end block, which directly follows the last data block.

@@ -50,17 +50,22 @@ impl IncomingSnapshot {
             return Ok(());
         }
         self.buffer.extend_from_slice(chunk);
-        let mut used = 0;
+        let mut total_consumed = 0;
         loop {
-            let offset = self.received - (self.buffer.len() - used) as u64;
-            let consumed =
-                consume_next(&self.store, file, &mut self.stage, &self.buffer[used..], offset)?;
+            let offset = self.received - (self.buffer.len() - total_consumed) as u64;
+            let consumed = consume_next(
+                &self.store,
+                file,
+                &mut self.stage,
+                &self.buffer[total_consumed..],
+                offset,
+            )?;
             if consumed == 0 {
                 break;
             }
-            used += consumed;
+            total_consumed += consumed;
         }
-        self.buffer.drain(..used);
+        self.buffer.drain(..total_consumed);
         Ok(())
     }
 
@@ -110,24 +115,26 @@ fn consume_next(
             if bytes.len() < FIXED_HEADER_LEN + meta_len as usize {
                 return Ok(0);
             }
-            let read = |out: &mut [u8], position: u64| {
+            let read_at = |out: &mut [u8], position: u64| {
                 let from = usize::try_from(position).map_err(std::io::Error::other)?;
-                let found = bytes.get(from..from + out.len());
-                out.copy_from_slice(found.ok_or(std::io::ErrorKind::UnexpectedEof)?);
+                let range = bytes.get(from..from + out.len());
+                out.copy_from_slice(range.ok_or(std::io::ErrorKind::UnexpectedEof)?);
                 Ok(())
             };
-            let SnapshotHeader { meta, body_offset: start, .. } =
-                store.parse_header(&file.path, bytes.len() as u64, read)?;
+            let SnapshotHeader { meta, body_offset, .. } =
+                store.parse_header(&file.path, bytes.len() as u64, read_at)?;
             let cipher = store.new_cipher(&file.path)?;
             let header = store.encode_header(&file.path, &meta, cipher.as_ref())?;
             file.file.write_at(&header, 0).map_err(StorageError::io("write", &file.path))?;
-            let body_start = header.len() as u64;
-            let writer = Box::new(body::writer(file.file.clone(), body_start, cipher));
+            let stored_header_len = header.len() as u64;
+            let writer = Box::new(body::writer(file.file.clone(), stored_header_len, cipher));
             *stage = ReceiveStage::Block { writer, number: 0 };
-            Ok(usize::try_from(start).unwrap_or(usize::MAX))
+            Ok(usize::try_from(body_offset).unwrap_or(usize::MAX))
         }
         ReceiveStage::Block { writer, number } => {
-            let Some((size, sum)) = u32_at(bytes, 0).zip(u32_at(bytes, 4)) else { return Ok(0) };
+            let Some((size, expected_checksum)) = u32_at(bytes, 0).zip(u32_at(bytes, 4)) else {
+                return Ok(0);
+            };
             let size = size as usize;
             if size > BLOCK_PAYLOAD_BYTES {
                 return Err(corrupted("a block exceeds the maximum size"));
@@ -135,7 +142,7 @@ fn consume_next(
             let Some(block) = bytes.get(BLOCK_HEADER_BYTES..BLOCK_HEADER_BYTES + size) else {
                 return Ok(0);
             };
-            if checksum(*number, block) != sum {
+            if checksum(*number, block) != expected_checksum {
                 return Err(corrupted("the block's checksum does not match"));
             }
             *number += 1;

@@ -29,8 +29,8 @@ fn only_newest_snapshot_remains_after_power_loss() {
     let store = open(&disk.after_power_loss(WriteLoss::All)).unwrap();
     let (meta, file) = store.current().unwrap();
     assert_eq!(meta, snapshot_meta_at(2, 900));
-    let (_, read) = store.read(&file).unwrap();
-    assert!(read == state, "the snapshot contains a different state");
+    let (_, read_state) = store.read(&file).unwrap();
+    assert!(read_state == state, "the snapshot contains a different state");
     assert_eq!(disk.paths().len(), 1);
 }
 
@@ -103,7 +103,7 @@ fn older_snapshot_does_not_replace_newer() {
 }
 
 #[test]
-fn unadopted_files_are_deleted() {
+fn unused_temporary_files_are_deleted() {
     let (disk, _) = disk_with_snapshot();
     let path = disk.paths().pop().unwrap();
     let bytes = disk.bytes(&path);
@@ -212,11 +212,11 @@ mod sealed {
     fn snapshot_is_sent_in_plaintext_and_stored_encrypted() {
         let (sender_keys, receiver_keys) = (keys(), keys());
         // One state fits in a single block, and the other needs several.
-        for (state, blocks) in [(State::default(), 1), (incompressible_state(20_000), 3)] {
+        for (state, min_blocks) in [(State::default(), 1), (incompressible_state(20_000), 3)] {
             let disk = disk_with_snapshot(&sender_keys, &state);
             let store = open_with(&disk, &sender_keys).unwrap();
             let (meta, file) = store.current().unwrap();
-            assert!(file.len as usize > (blocks - 1) * BLOCK_PAYLOAD_BYTES, "{}", file.len);
+            assert!(file.len as usize > (min_blocks - 1) * BLOCK_PAYLOAD_BYTES, "{}", file.len);
             let plain = store.plaintext_view(file).unwrap();
             let mut bytes = vec![0; plain.len as usize];
             plain.file.read_at(&mut bytes, 0).unwrap();
@@ -234,9 +234,9 @@ mod sealed {
                 assert_eq!(incoming.len(), plain.len);
                 let file = incoming.finish().unwrap();
                 let file = store.make_current(&meta, file).unwrap();
-                let (read_meta, read) = store.read(&file).unwrap();
+                let (read_meta, read_state) = store.read(&file).unwrap();
                 assert_eq!(read_meta, meta);
-                assert_same_state(&read, &state);
+                assert_same_state(&read_state, &state);
                 assert_eq!(store.key_id().unwrap(), Some(Some(receiver_keys.current().id())));
             }
             // A manager without keys stores the bytes unchanged.
@@ -247,11 +247,11 @@ mod sealed {
             // A flipped bit, an extra byte and a truncation are all rejected.
             for damage in 0..3 {
                 let mut bytes = bytes.clone();
-                let middle = bytes.len() - 12;
+                let near_end = bytes.len() - 12;
                 match damage {
-                    0 => bytes[middle] ^= 1,
+                    0 => bytes[near_end] ^= 1,
                     1 => bytes.push(0),
-                    _ => bytes.truncate(middle),
+                    _ => bytes.truncate(near_end),
                 }
                 let disk = SimDisk::default();
                 let store = open_with(&disk, &receiver_keys).unwrap();

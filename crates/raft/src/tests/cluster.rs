@@ -42,7 +42,7 @@ async fn writes_through_any_manager_are_visible_everywhere() {
     assert!(repeated.is_err());
 }
 
-/// A start is cancelled when a manager is stopped during start-up.
+/// The future of `RaftNode::start` is dropped when a manager is stopped during start-up.
 #[tokio::test(flavor = "multi_thread")]
 async fn start_can_be_cancelled_at_any_time() {
     let dir = TempDir::new().unwrap();
@@ -75,13 +75,13 @@ async fn overlapping_proposals_are_all_applied() {
 /// writes.
 fn spawn_writer(
     node: RaftNode,
-    next: Arc<AtomicU64>,
+    next_number: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
 ) -> tokio::task::JoinHandle<Vec<u64>> {
     tokio::spawn(async move {
         let mut acknowledged = Vec::new();
         while !stop.load(Ordering::Relaxed) {
-            let number = next.fetch_add(1, Ordering::Relaxed);
+            let number = next_number.fetch_add(1, Ordering::Relaxed);
             if node.propose(write_command(number)).await.is_ok() {
                 acknowledged.push(number);
             }
@@ -120,7 +120,7 @@ async fn in_flight_writes_succeed_when_leader_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reconnects_to_unreachable_peer_back_off() {
+async fn leader_backs_off_from_dead_peer() {
     let mut group = TestGroup::start(3, default_config).await;
     let leader = group.leader().await;
     let dead = (leader + 1) % 3;
@@ -149,7 +149,7 @@ async fn reconnects_to_unreachable_peer_back_off() {
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_loses_no_acknowledged_write() {
     let mut group = TestGroup::start(3, default_config).await;
-    let next = Arc::new(AtomicU64::new(1000));
+    let next_number = Arc::new(AtomicU64::new(1000));
     let mut acknowledged = Vec::new();
     for _ in 0..3 {
         let stop = Arc::new(AtomicBool::new(false));
@@ -158,20 +158,28 @@ async fn failover_loses_no_acknowledged_write() {
             .running()
             .filter(|manager| manager.id != group.managers[leader].id)
             .flat_map(|manager| {
-                (0..4).map(|_| spawn_writer(manager.node().clone(), next.clone(), stop.clone()))
+                (0..4).map(|_| {
+                    spawn_writer(manager.node().clone(), next_number.clone(), stop.clone())
+                })
             })
             .collect();
-        let before = next.load(Ordering::Relaxed);
-        poll_until(hang_timeout(), || (next.load(Ordering::Relaxed) > before + 50).then_some(()))
-            .await
-            .unwrap();
+        let before = next_number.load(Ordering::Relaxed);
+        poll_until(hang_timeout(), || {
+            (next_number.load(Ordering::Relaxed) > before + 50).then_some(())
+        })
+        .await
+        .unwrap();
         group.managers[leader].kill().await;
-        let killed = Instant::now();
-        let other = group.running().next().unwrap().node().clone();
-        while other.propose(write_command(next.fetch_add(1, Ordering::Relaxed))).await.is_err() {
-            assert!(killed.elapsed() < hang_timeout(), "no new leader accepts writes");
+        let killed_at = Instant::now();
+        let survivor = group.running().next().unwrap().node().clone();
+        while survivor
+            .propose(write_command(next_number.fetch_add(1, Ordering::Relaxed)))
+            .await
+            .is_err()
+        {
+            assert!(killed_at.elapsed() < hang_timeout(), "no new leader accepts writes");
         }
-        let outage = killed.elapsed();
+        let outage = killed_at.elapsed();
         eprintln!("a write was acknowledged {outage:?} after the leader was killed");
         stop.store(true, Ordering::Relaxed);
         for result in join_all(writers).await {
@@ -378,7 +386,7 @@ async fn measure_throughput_and_failover() {
         let per_client = 4000 / clients;
         let base = number;
         number += 4000;
-        let clients_done = (0..clients).map(|client| {
+        let client_tasks = (0..clients).map(|client| {
             let node = group.managers[leader].node().clone();
             tokio::spawn(async move {
                 for i in 0..per_client {
@@ -388,7 +396,7 @@ async fn measure_throughput_and_failover() {
                 }
             })
         });
-        join_all(clients_done).await;
+        join_all(client_tasks).await;
         let rate = (per_client * clients) as f64 / start.elapsed().as_secs_f64();
         eprintln!("{clients} clients: {rate:.0} writes/s");
     }
@@ -396,17 +404,17 @@ async fn measure_throughput_and_failover() {
     for _ in 0..15 {
         let leader = group.leader().await;
         group.managers[leader].kill().await;
-        let killed = Instant::now();
-        let other = group.running().next().unwrap().node().clone();
+        let killed_at = Instant::now();
+        let survivor = group.running().next().unwrap().node().clone();
         loop {
             number += 1;
-            if other.propose(write_command(number)).await.is_ok() {
+            if survivor.propose(write_command(number)).await.is_ok() {
                 break;
             }
         }
-        outages.push(killed.elapsed());
+        outages.push(killed_at.elapsed());
         group.managers[leader].start().await;
-        let index = other.view().applied_index;
+        let index = survivor.view().applied_index;
         group.assert_converged(index).await;
     }
     outages.sort();

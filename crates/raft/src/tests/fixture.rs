@@ -105,9 +105,9 @@ impl TestManager {
         let starting = runtime.spawn(async move {
             let listener = TcpListener::bind(address).await.unwrap();
             let node = RaftNode::start(config, connector).await.unwrap();
-            let serving = Server::builder().add_service(node.service());
+            let server = Server::builder().add_service(node.service());
             tokio::spawn(
-                serving.serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener)),
+                server.serve_with_incoming(tonic::transport::server::TcpIncoming::from(listener)),
             );
             node
         });

@@ -24,7 +24,7 @@ type Relay = (SocketAddr, AbortHandle);
 
 impl RelayNetwork {
     fn connector(&self, from: NodeId) -> Connector {
-        let (network, runtime, direct) = (self.clone(), Handle::current(), connector());
+        let (network, runtime, connect_directly) = (self.clone(), Handle::current(), connector());
         Arc::new(move |address, timeout| {
             let mut relays = network.0.lock().unwrap();
             let (relay_address, _) =
@@ -37,7 +37,7 @@ impl RelayNetwork {
                         runtime.spawn(relay(listener, address.to_owned())).abort_handle(),
                     )
                 });
-            direct(&relay_address.to_string(), timeout)
+            connect_directly(&relay_address.to_string(), timeout)
         })
     }
 
@@ -70,16 +70,16 @@ async fn leader_without_quorum_does_not_block_election() {
         TestGroup::start_unjoined_with_connector(5, |_| {}, |id| network.connector(id)).await;
     group.form_group().await;
     let leader = group.leader().await;
-    let [dead, one, two] = [1, 3, 4].map(|step| (leader + step) % 5);
+    let [dead, cut_off_a, cut_off_b] = [1, 3, 4].map(|step| (leader + step) % 5);
     group.managers[dead].kill().await;
-    for other in [one, two] {
-        let [leader_side, other_side] = [leader, other].map(|index| &group.managers[index]);
-        network.block_link(leader_side.id, other_side.address);
-        network.block_link(other_side.id, leader_side.address);
+    for follower in [cut_off_a, cut_off_b] {
+        let [leader_side, follower_side] = [leader, follower].map(|index| &group.managers[index]);
+        network.block_link(leader_side.id, follower_side.address);
+        network.block_link(follower_side.id, leader_side.address);
     }
     let cut_at = Instant::now();
     let mut number = 1000;
-    while group.managers[one].node().propose(write_command(number)).await.is_err() {
+    while group.managers[cut_off_a].node().propose(write_command(number)).await.is_err() {
         assert!(
             cut_at.elapsed() < hang_timeout(),
             "the three connected managers elected no leader"

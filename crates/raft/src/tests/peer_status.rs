@@ -10,18 +10,19 @@ use crate::leadership::is_caught_up;
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_succeed_during_leadership_handover() {
     let group = TestGroup::start(3, |_| {}).await;
-    let next = Arc::new(AtomicU64::new(1000));
+    let next_number = Arc::new(AtomicU64::new(1000));
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = group
         .managers
         .iter()
         .flat_map(|manager| {
             (0..4).map(|_| {
-                let (node, next, stop) = (manager.node().clone(), next.clone(), stop.clone());
+                let (node, next_number, stop) =
+                    (manager.node().clone(), next_number.clone(), stop.clone());
                 tokio::spawn(async move {
                     let mut failed = Vec::new();
                     while !stop.load(Ordering::Relaxed) {
-                        let number = next.fetch_add(1, Ordering::Relaxed);
+                        let number = next_number.fetch_add(1, Ordering::Relaxed);
                         if let Err(error) = node.propose(write_command(number)).await {
                             failed.push(format!("{number}: {error}"));
                         }
@@ -32,16 +33,16 @@ async fn writes_succeed_during_leadership_handover() {
         })
         .collect();
     for _ in 0..3 {
-        let before = next.load(Ordering::Relaxed);
-        let has_progress = || (next.load(Ordering::Relaxed) > before + 100).then_some(());
+        let before = next_number.load(Ordering::Relaxed);
+        let has_progress = || (next_number.load(Ordering::Relaxed) > before + 100).then_some(());
         poll_until(hang_timeout(), has_progress).await.expect("writes make progress");
         let leader = group.leader().await;
-        let old = group.managers[leader].node();
+        let old_leader = group.managers[leader].node();
         let successor =
-            old.hand_over_leadership().await.expect("another manager becomes the leader");
+            old_leader.hand_over_leadership().await.expect("another manager becomes the leader");
         assert_ne!(successor, group.managers[leader].id);
         assert!(
-            is_caught_up(&old.raft().metrics().borrow_watched()),
+            is_caught_up(&old_leader.raft().metrics().borrow_watched()),
             "the old leader has not caught up"
         );
     }

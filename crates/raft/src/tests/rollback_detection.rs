@@ -42,18 +42,18 @@ async fn rolled_back_manager_does_not_participate() {
     assert!(reason.contains("went back in time"), "{reason}");
 
     // The restored manager does not count towards the quorum.
-    let other = (group.leader().await + 1..)
+    let other_follower = (group.leader().await + 1..)
         .map(|index| index % 3)
         .find(|index| *index != restored)
         .unwrap();
-    group.managers[other].kill().await;
+    group.managers[other_follower].kill().await;
     let leader = group.running().find(|manager| manager.id != group.managers[restored].id).unwrap();
     leader
         .node()
         .propose(write_command(5000))
         .await
         .expect_err("no quorum without the restored manager");
-    group.managers[other].start().await;
+    group.managers[other_follower].start().await;
     let leader = group.leader().await;
     group.managers[leader].node().propose(write_command(5001)).await.unwrap();
 }
@@ -80,8 +80,8 @@ async fn rollback_is_detected_after_full_restart() {
     assert_eq!(view.state.node_count(), 101, "no acknowledged write is lost");
 }
 
-/// Only the manager's certificate was restored, not its log. The manager then looks like a new manager, which would
-/// vote for any candidate.
+/// Only the manager's certificate was restored, not its log. The manager then looks like a new manager, and without a
+/// check it would vote for any candidate.
 #[tokio::test(flavor = "multi_thread")]
 async fn manager_with_lost_log_does_not_vote() {
     let mut group = TestGroup::start(3, |_| {}).await;

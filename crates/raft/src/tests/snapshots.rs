@@ -35,7 +35,8 @@ async fn snapshot_failure_on_full_disk_is_retried() {
     // the next write replaces it.
     let has_tmp_file = |disk: &SimDisk| {
         disk.paths().iter().any(|path| {
-            path.extension().is_some_and(|kind| kind == "tmp") && !path.ends_with("heard.tmp")
+            path.extension().is_some_and(|extension| extension == "tmp")
+                && !path.ends_with("heard.tmp")
         })
     };
     // Each retry of the snapshot creates a temporary file and removes it again.

@@ -120,7 +120,7 @@ fn assert_newer_command_error(reason: &str) {
     }
 }
 
-/// This happens after a downgrade.
+/// A manager meets an unsupported command after it was downgraded.
 #[tokio::test(flavor = "multi_thread")]
 async fn manager_stops_with_reason_at_unsupported_command() {
     let mut group = upgraded_group().await;
@@ -137,8 +137,8 @@ async fn manager_stops_with_reason_at_unsupported_command() {
     assert!(node.view().state.node(NodeId(200)).is_none());
     drop(node);
     // The other managers continue, and the stopped manager catches up once it is upgraded again.
-    let other = group.leader().await;
-    let later = group.managers[other].node().propose(write_command(201)).await.unwrap();
+    let leader = group.leader().await;
+    let later = group.managers[leader].node().propose(write_command(201)).await.unwrap();
     restart(&mut group, offline, NEW).await;
     group.assert_converged(later.index).await;
     assert!(group.managers[offline].node().view().state.node(NodeId(200)).is_some());
@@ -166,10 +166,11 @@ async fn older_manager_cannot_join_newer_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn followers_learn_all_peer_versions() {
     let mut group = TestGroup::start(3, with_version(NEW)).await;
-    let all: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
+    let all_ids: Vec<u64> = group.managers.iter().map(|manager| manager.id.0).collect();
     let deadline = Instant::now() + hang_timeout();
     for manager in &group.managers {
-        while manager.node().peer_versions().known_versions().into_keys().collect::<Vec<_>>() != all
+        while manager.node().peer_versions().known_versions().into_keys().collect::<Vec<_>>()
+            != all_ids
         {
             assert!(Instant::now() < deadline, "a manager did not learn all versions");
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -204,7 +205,8 @@ async fn newer_append_is_rejected_with_upgrade_hint() {
     }
 }
 
-/// The leader may run a newer release, whose response a follower cannot decode.
+/// A follower must be able to compute a response itself, because it may be unable to decode the response of a leader
+/// that runs a newer release.
 #[tokio::test(flavor = "multi_thread")]
 async fn follower_computes_same_response_as_leader() {
     let group = TestGroup::start(3, |_| ()).await;

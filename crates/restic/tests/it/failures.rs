@@ -44,11 +44,14 @@ version) echo restic 0.12.1 compiled with go1.18.1 on linux/amd64 ;;
 *) echo 'Fatal: unsupported repository version' >&2; exit 1 ;;
 esac
 ";
-    // A child process writes the script, because a descriptor of this process could leak into another test's fork and
-    // cause ETXTBSY.
-    let mut write = std::process::Command::new("sh");
-    write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&program).arg(script);
-    assert!(write.status().unwrap().success());
+    // A child process writes the script, because a write descriptor of this process could leak into another test's fork
+    // and make the script's execution fail with ETXTBSY.
+    let mut write_script = std::process::Command::new("sh");
+    write_script
+        .args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#])
+        .arg(&program)
+        .arg(script);
+    assert!(write_script.status().unwrap().success());
     let repository =
         repository_at(dir.path().join("backups").to_str().unwrap(), "").with_program(program);
     assert!(repository.snapshots().await.unwrap().is_empty());
@@ -108,8 +111,8 @@ async fn killed_parent_leaves_no_partial_snapshot() {
         .output()
         .unwrap();
     assert_eq!(killed.status.signal(), Some(Signal::SIGKILL as i32), "{killed:?}");
-    let restic = fs::read_to_string(dir.path().join("restic")).unwrap();
-    let status = waitpid(Pid::from_raw(restic.trim().parse().unwrap()), None).unwrap();
+    let restic_pid = fs::read_to_string(dir.path().join("restic")).unwrap();
+    let status = waitpid(Pid::from_raw(restic_pid.trim().parse().unwrap()), None).unwrap();
     assert!(matches!(status, WaitStatus::Signaled(_, Signal::SIGKILL, _)), "{status:?}");
     assert_eq!(fs::read_dir(dir.path().join("repository/snapshots")).unwrap().count(), 0);
 }
@@ -118,8 +121,8 @@ async fn killed_parent_leaves_no_partial_snapshot() {
 async fn process_with_reused_pid_is_not_signaled() {
     let dir = tempfile::tempdir().unwrap();
     let repository = init_repository(dir.path()).await;
-    // A renamed restic plays the process that reused the pid. A wrapper script records each `unlock`, which would
-    // signal that process.
+    // A renamed restic holds a lock, and so looks like an unrelated process that reused the lock's pid. A wrapper
+    // script records each `unlock`, which would signal that process.
     let (program, unlock_marker) = (dir.path().join("program"), dir.path().join("unlock-called"));
     let script = format!(
         "#!/bin/sh\ncase \"$*\" in *unlock) touch {};; esac\nexec restic \"$@\"\n",
@@ -130,17 +133,17 @@ async fn process_with_reused_pid_is_not_signaled() {
     let path = std::env::var_os("PATH").unwrap();
     let restic =
         std::env::split_paths(&path).map(|entry| entry.join("restic")).find(|entry| entry.exists());
-    let database = dir.path().join("database");
-    symlink(restic.unwrap(), &database).unwrap();
-    let (owner, repository) =
-        (repository.clone().with_program(database), repository.with_program(program));
+    let renamed_restic = dir.path().join("database");
+    symlink(restic.unwrap(), &renamed_restic).unwrap();
+    let (lock_owner, repository) =
+        (repository.clone().with_program(renamed_restic), repository.with_program(program));
     let store = || repository.store_stream(METADATA, "dump", &b"rows"[..], async { Ok(()) });
 
     let concurrent_backup = async {
         store().await.unwrap();
         Err("given up".to_owned())
     };
-    owner
+    lock_owner
         .store_stream(METADATA, "dump", repeat(b'x').take(1 << 20), concurrent_backup)
         .await
         .unwrap_err();

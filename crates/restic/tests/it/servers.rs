@@ -70,9 +70,10 @@ async fn sftp_uses_credentials_and_rejects_wrong_keys() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let (host, user) = (generate_ssh_key(dir.path(), "host"), generate_ssh_key(dir.path(), "user"));
+    let (host_key_file, user_key_file) =
+        (generate_ssh_key(dir.path(), "host"), generate_ssh_key(dir.path(), "user"));
     let config = dir.path().join("sshd_config");
-    let (host_key, user_key) = (host.display(), user.display());
+    let (host_key, user_key) = (host_key_file.display(), user_key_file.display());
     let text = format!(
         "HostKey {host_key}\nAuthorizedKeysFile {user_key}.pub\nStrictModes no\nPasswordAuthentication no\n\
          KbdInteractiveAuthentication no\nSubsystem sftp internal-sftp\n"
@@ -98,14 +99,16 @@ async fn sftp_uses_credentials_and_rejects_wrong_keys() {
             &format!("SSH_PRIVATE_KEY={private_key}\nSSH_HOST_KEY={known_host}"),
         )
     };
-    round_trip(&with_keys(&user, &host)).await;
+    round_trip(&with_keys(&user_key_file, &host_key_file)).await;
     assert!(dir.path().join("volumes/db/1/config").exists());
-    for wrong in [with_keys(&user, &user), with_keys(&host, &host)] {
+    for wrong in
+        [with_keys(&user_key_file, &user_key_file), with_keys(&host_key_file, &host_key_file)]
+    {
         let opened = wrong.open_or_init().await;
         assert!(matches!(opened, Err(ResticError::Denied { .. })), "{opened:?}");
     }
     server_task.abort();
     server_task.await.unwrap_err();
-    let unreachable = with_keys(&user, &host).open_or_init().await;
+    let unreachable = with_keys(&user_key_file, &host_key_file).open_or_init().await;
     assert!(matches!(unreachable, Err(ResticError::Unreachable { .. })), "{unreachable:?}");
 }

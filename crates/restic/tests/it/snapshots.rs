@@ -21,8 +21,8 @@ async fn restore_preserves_owners_modes_links_and_xattrs() {
         fs::set_permissions(&path, Permissions::from_mode(mode)).unwrap();
     }
     let repository = init_repository(dir.path()).await.with_low_priority();
-    let label = NewSnapshotMetadata { method: "in-use", ..METADATA };
-    let id = repository.store_dir(label, &source, 4).await.unwrap();
+    let metadata = NewSnapshotMetadata { method: "in-use", ..METADATA };
+    let id = repository.store_dir(metadata, &source, 4).await.unwrap();
     let [listed] = &repository.snapshots().await.unwrap()[..] else {
         panic!("expected one snapshot")
     };
@@ -73,13 +73,13 @@ async fn retention_forgets_only_routine_snapshots_of_host() {
     let dir = tempfile::tempdir().unwrap();
     let repository = init_repository(dir.path()).await;
     let mut ids = Vec::new();
-    let aside = NewSnapshotMetadata { is_set_aside: true, ..METADATA };
-    for (label, name) in [
+    let set_aside = NewSnapshotMetadata { is_set_aside: true, ..METADATA };
+    for (metadata, name) in [
         (NewSnapshotMetadata { host: "db-0", ..METADATA }, "dump"),
-        (aside, "dump"),
+        (set_aside, "dump"),
         (METADATA, "old"),
     ] {
-        ids.push(repository.store_bytes(label, name, name.as_bytes()).await.unwrap());
+        ids.push(repository.store_bytes(metadata, name, name.as_bytes()).await.unwrap());
     }
     let stored = repository.store_stream(METADATA, "dump", &b"newest"[..], async { Ok(()) });
     let (newest, bytes) = stored.await.unwrap();
@@ -94,7 +94,7 @@ async fn retention_forgets_only_routine_snapshots_of_host() {
     let remaining = repository.snapshots().await.unwrap();
     let summary: Vec<_> = remaining
         .iter()
-        .map(|remaining| (&remaining.id, remaining.bytes, remaining.is_set_aside))
+        .map(|snapshot| (&snapshot.id, snapshot.bytes, snapshot.is_set_aside))
         .collect();
     assert_eq!(summary, [(&ids[0], 4, false), (&ids[1], 4, true), (&newest, bytes, false)]);
     assert_eq!(read_dump(&repository, &newest).await, b"newest");
@@ -127,13 +127,13 @@ async fn check_and_restore_detect_corruption() {
 #[tokio::test]
 async fn passwords_are_added_once_and_can_be_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let first = init_repository(dir.path()).await;
-    let second = first.with_password("second");
-    assert!(first.add_password("second").await.unwrap());
-    assert!(!first.add_password("second").await.unwrap());
-    second.remove_password(crate::PASSWORD).await.unwrap();
-    second.snapshots().await.unwrap();
-    assert!(matches!(first.snapshots().await, Err(ResticError::WrongPassword { .. })));
+    let old_handle = init_repository(dir.path()).await;
+    let new_handle = old_handle.with_password("second");
+    assert!(old_handle.add_password("second").await.unwrap());
+    assert!(!old_handle.add_password("second").await.unwrap());
+    new_handle.remove_password(crate::PASSWORD).await.unwrap();
+    new_handle.snapshots().await.unwrap();
+    assert!(matches!(old_handle.snapshots().await, Err(ResticError::WrongPassword { .. })));
 }
 
 #[tokio::test]

@@ -1,8 +1,8 @@
 //! Tracks how many records precede each file of a log. The shim stores this count at each rotation, because no other
 //! process sees every file. A reader that fell behind uses the counts to work out how many records it missed.
 //!
-//! Each line has the timestamp of a file's first record, a space, and the number of preceding records. The first line
-//! always describes the log's very first file.
+//! Each line of the `line-numbers` file has the timestamp of a log file's first record, a space, and the number of
+//! preceding records. The first line always describes the log's very first file.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader};
@@ -20,11 +20,11 @@ impl LineNumbers {
     /// Loads the numbers from a container's directory. An unreadable file or line is ignored.
     pub fn load(dir: &ContainerDir) -> Self {
         let text = fs::read_to_string(dir.join(FILE_NAME)).unwrap_or_default();
-        let entry = |line: &str| {
+        let parse_entry = |line: &str| {
             let (start_time, number) = line.split_once(' ')?;
             Some((start_time.parse().ok()?, number.parse().ok()?))
         };
-        Self(text.lines().filter_map(entry).collect())
+        Self(text.lines().filter_map(parse_entry).collect())
     }
 
     /// Returns the timestamp of the log's very first record.
@@ -72,10 +72,10 @@ impl LineCounter {
         }
         entries.drain(1..entries.len().saturating_sub(max_files as usize).max(1));
         let lines = entries.iter().map(|(start_time, number)| format!("{start_time} {number}\n"));
-        let temporary = dir.join(&format!("{FILE_NAME}.tmp"));
+        let tmp_path = dir.join(&format!("{FILE_NAME}.tmp"));
         // Errors such as a full disk are ignored: readers work without this file.
-        let _ = fs::write(&temporary, lines.collect::<String>())
-            .and_then(|()| fs::rename(&temporary, dir.join(FILE_NAME)));
+        let _ = fs::write(&tmp_path, lines.collect::<String>())
+            .and_then(|()| fs::rename(&tmp_path, dir.join(FILE_NAME)));
     }
 
     pub fn add_records(&mut self, records: &[u8]) {

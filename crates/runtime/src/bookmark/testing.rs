@@ -29,11 +29,11 @@ impl TestLog {
         self.write(1, bytes.as_ref());
     }
 
-    fn write(&mut self, pipe: usize, bytes: &[u8]) {
+    fn write(&mut self, pipe_index: usize, bytes: &[u8]) {
         // 4096 bytes is the minimum capacity of a pipe, so the write cannot block.
         for chunk in bytes.chunks(4096) {
-            self.pipes[pipe].write_all(chunk).expect("writing to the pipe");
-            self.output.copy_chunk(pipe).expect("reading from the pipe");
+            self.pipes[pipe_index].write_all(chunk).expect("writing to the pipe");
+            self.output.copy_chunk(pipe_index).expect("reading from the pipe");
         }
     }
 }

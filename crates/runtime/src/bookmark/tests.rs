@@ -24,20 +24,20 @@ struct CheckingReader {
 }
 
 impl CheckingReader {
-    fn read(&mut self, dir: &Path, bytes: usize) {
-        let files = match LogSnapshot::open(dir, self.position) {
+    fn read(&mut self, dir: &Path, min_bytes: usize) {
+        let snapshot = match LogSnapshot::open(dir, self.position) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => return,
             opened => opened.unwrap(),
         };
         let found = self
             .position
-            .map(|position| files.resume_position(position))
-            .or_else(|| files.seek_time(0).unwrap());
+            .map(|position| snapshot.resume_position(position))
+            .or_else(|| snapshot.seek_time(0).unwrap());
         let Some((position, missed)) = found else { return };
         self.position = Some(position);
         self.next_number += missed.unwrap();
         self.missed += missed.unwrap();
-        for (line, after) in files.read(position, bytes).unwrap() {
+        for (line, after) in snapshot.read(position, min_bytes).unwrap() {
             assert_eq!(line_number(&line), self.next_number);
             (self.position, self.next_number) = (Some(after), self.next_number + 1);
         }
@@ -76,21 +76,21 @@ fn concurrent_rotation_neither_skips_nor_repeats_lines() {
 }
 
 #[test]
-fn find_locates_first_record_after_timestamp() {
+fn seek_time_finds_first_later_record() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = TestLog::open(dir.path(), LogRotation { max_bytes: 4096, max_files: 3 });
     write_lines(&mut log, 0..500);
     let since = crate::process::unix_nanos() + 1;
     write_lines(&mut log, 500..600);
-    let files = LogSnapshot::open(dir.path(), None).unwrap();
-    let (position, missed) = files.seek_time(since).unwrap().unwrap();
-    assert_eq!((line_number(&files.read(position, 1).unwrap()[0].0), missed), (500, Some(0)));
-    assert_eq!(files.count_records_after(position).unwrap(), 100);
+    let snapshot = LogSnapshot::open(dir.path(), None).unwrap();
+    let (position, missed) = snapshot.seek_time(since).unwrap().unwrap();
+    assert_eq!((line_number(&snapshot.read(position, 1).unwrap()[0].0), missed), (500, Some(0)));
+    assert_eq!(snapshot.count_records_after(position).unwrap(), 100);
 
     // It is unknown how many of the deleted lines were written after `since`.
     write_lines(&mut log, 600..1200);
-    let files = LogSnapshot::open(dir.path(), None).unwrap();
-    assert_eq!(files.seek_time(since).unwrap().unwrap().1, None);
+    let snapshot = LogSnapshot::open(dir.path(), None).unwrap();
+    assert_eq!(snapshot.seek_time(since).unwrap().unwrap().1, None);
 }
 
 #[test]
@@ -101,10 +101,10 @@ fn missed_count_is_unknown_without_line_numbers() {
     let (position, _) = LogSnapshot::open(dir.path(), None).unwrap().seek_time(0).unwrap().unwrap();
     write_lines(&mut log, 1..500);
     fs::remove_file(dir.path().join(line_numbers::FILE_NAME)).unwrap();
-    let files = LogSnapshot::open(dir.path(), Some(position)).unwrap();
-    let (position, missed) = files.resume_position(position);
+    let snapshot = LogSnapshot::open(dir.path(), Some(position)).unwrap();
+    let (position, missed) = snapshot.resume_position(position);
     assert_eq!(
-        (missed, line_number(&files.read(position, 1 << 20).unwrap().pop().unwrap().0)),
+        (missed, line_number(&snapshot.read(position, 1 << 20).unwrap().pop().unwrap().0)),
         (None, 499)
     );
 }

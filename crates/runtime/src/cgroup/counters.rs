@@ -28,11 +28,11 @@ impl CounterReader {
         pid: Option<u32>,
         initial: ContainerCounters,
     ) -> Option<ContainerCounters> {
-        let pids = cgroup.v1_dir("pids").or_else(|| cgroup.v2_dir());
+        let pids_dir = cgroup.v1_dir("pids").or_else(|| cgroup.v2_dir());
         let memory = self.read_memory(cgroup).unwrap_or_default();
         let disks = self.read_disks(cgroup).unwrap_or_default();
         let process_io_bytes = cgroup.v1_dir("blkio").and_then(|dir| self.process_io_bytes(&dir));
-        let threads = pids.and_then(|dir| self.read_number(&dir, "pids.current")).unwrap_or(0);
+        let threads = pids_dir.and_then(|dir| self.read_number(&dir, "pids.current")).unwrap_or(0);
         let network = pid.and_then(|pid| self.read_network(pid));
         // CPU is read last: if the cgroup still exists now, any zeros above were not caused by its removal.
         Some(ContainerCounters {
@@ -48,10 +48,10 @@ impl CounterReader {
 
     fn read_cpu(&mut self, cgroup: &Cgroup) -> Option<CpuCounters> {
         let Some(cpuacct) = cgroup.v1_dir("cpuacct") else {
-            let times = ["usage_usec", "user_usec", "system_usec", "throttled_usec"];
+            let time_keys = ["usage_usec", "user_usec", "system_usec", "throttled_usec"];
             let text = self.read_text(&cgroup.v2_dir()?, "cpu.stat")?;
             let [total, user, system, throttled] =
-                parse_values(text, times).map(|micros| micros.saturating_mul(1000));
+                parse_values(text, time_keys).map(|micros| micros.saturating_mul(1000));
             let [periods, throttled_periods] = parse_values(text, ["nr_periods", "nr_throttled"]);
             return Some(CpuCounters {
                 total_nanos: total,
@@ -143,8 +143,8 @@ impl CounterReader {
         Some(disks)
     }
 
-    /// Sums the disk I/O of the cgroup's processes. A process inherits the counters of the children that it has reaped,
-    /// so exited processes still count.
+    /// Sums the bytes that the cgroup's processes read from and wrote to disk. A process inherits the counters of the
+    /// children that it has reaped, so exited processes still count.
     fn process_io_bytes(&mut self, dir: &Path) -> Option<[u64; 2]> {
         let pids = self.read_text(dir, "cgroup.procs")?.lines().take(MAX_IO_PROCESSES);
         let files: Vec<String> = pids.map(|pid| format!("{pid}/io")).collect();

@@ -109,7 +109,7 @@ mod tests {
                 Command::new("cat").stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
             let (mut input, mut output) = (cat.stdin.take().unwrap(), cat.stdout.take().unwrap());
             write_file(&nested.join("cgroup.procs"), &cat.id().to_string()).unwrap();
-            let frozen = cgroup.freeze(Instant::now() + TEST_TIMEOUT);
+            let freeze_result = cgroup.freeze(Instant::now() + TEST_TIMEOUT);
             input.write_all(b"x").unwrap();
             let ready_count = poll(&mut [PollFd::new(output.as_fd(), PollFlags::POLLIN)], 50u8);
             cgroup.thaw().unwrap();
@@ -117,7 +117,7 @@ mod tests {
             drop(input);
             cat.wait().unwrap();
             cgroup.remove(TEST_TIMEOUT).unwrap();
-            frozen.unwrap();
+            freeze_result.unwrap();
             assert_eq!(ready_count, Ok(0), "{}", dir.display());
         }
     }

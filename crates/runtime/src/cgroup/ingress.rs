@@ -1,5 +1,5 @@
-//! The `ingress` cgroup, a sibling of the containers' cgroups. It holds a process that is not a container, so the
-//! runtime does not manage it: the user of this crate starts and stops that process.
+//! The `ingress` cgroup, a sibling of the containers' cgroups. It holds the ingress process (the HTTP proxy), which is
+//! not a container. The runtime therefore does not manage that process: the user of this crate starts and stops it.
 
 use std::fs;
 use std::io;
@@ -31,7 +31,7 @@ impl IngressCgroup {
 
     /// Creates the cgroup, sets its limits and moves this process into it. Returns the memory controller's directory.
     /// If a limit cannot be set, the remaining steps still run before the error is returned.
-    pub fn enter(&self, memory_bytes: u64, pids: u64) -> io::Result<PathBuf> {
+    pub fn enter(&self, memory_bytes: u64, max_pids: u64) -> io::Result<PathBuf> {
         let cgroup = &self.0;
         let dirs: Vec<_> = if cgroup.hierarchies.is_unified() {
             cgroup.v2_dir().into_iter().collect()
@@ -42,13 +42,13 @@ impl IngressCgroup {
         if cgroup.hierarchies.is_unified() {
             self.delegate_controllers();
         }
-        let memory = cgroup.set_limits(&ContainerLimits {
+        let memory_result = cgroup.set_limits(&ContainerLimits {
             memory_bytes: Some(memory_bytes),
             ..ContainerLimits::default()
         });
-        let pids =
-            cgroup.set_limits(&ContainerLimits { pids: Some(pids), ..ContainerLimits::default() });
-        let limits_result = memory.and(pids).and(cgroup.disable_swap_v2());
+        let pids_result = cgroup
+            .set_limits(&ContainerLimits { pids: Some(max_pids), ..ContainerLimits::default() });
+        let limits_result = memory_result.and(pids_result).and(cgroup.disable_swap_v2());
         dirs.iter().try_for_each(|dir| write_file(&dir.join("cgroup.procs"), "0"))?;
         limits_result?;
         cgroup

@@ -43,13 +43,14 @@ impl Cgroup {
     /// the writes depends on whether the limit grows or shrinks.
     fn set_memory_v1(&self, dir: &Path, bytes: u64) -> io::Result<()> {
         let text = bytes.to_string();
-        let (limit, memsw_limit) =
+        let (limit_file, memsw_file) =
             (dir.join("memory.limit_in_bytes"), dir.join("memory.memsw.limit_in_bytes"));
-        if !memsw_limit.exists() {
-            return write_file(&limit, &text);
+        if !memsw_file.exists() {
+            return write_file(&limit_file, &text);
         }
-        let grows = read_number(&memsw_limit).is_some_and(|current| bytes > current);
-        let (first, second) = if grows { (&memsw_limit, &limit) } else { (&limit, &memsw_limit) };
+        let grows = read_number(&memsw_file).is_some_and(|current| bytes > current);
+        let (first, second) =
+            if grows { (&memsw_file, &limit_file) } else { (&limit_file, &memsw_file) };
         write_file(first, &text)?;
         write_file(second, &text)
     }

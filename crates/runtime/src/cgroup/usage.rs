@@ -51,8 +51,8 @@ impl Cgroup {
             v1_file("cpuacct", "cpuacct.usage").and_then(|path| read_number(&path)).or_else(cpu_v2);
         let limit = read(v1_file("memory", "memory.limit_in_bytes"), v2_file("memory.max"));
         let pids = read(v1_file("pids", "pids.current"), v2_file("pids.current")).unwrap_or(0);
-        let threads = self.v1_dir("pids").and_then(|dir| count_live_threads(&dir, "tasks"));
-        let threads = threads.or_else(|| {
+        let live_threads = self.v1_dir("pids").and_then(|dir| count_live_threads(&dir, "tasks"));
+        let live_threads = live_threads.or_else(|| {
             v2.as_ref().and_then(|dir| self::count_live_threads(dir, "cgroup.threads"))
         });
         CgroupUsage {
@@ -65,7 +65,7 @@ impl Cgroup {
             // cgroup v1 represents "no limit" as a huge number.
             memory_limit_bytes: limit.filter(|bytes| *bytes < 1 << 60),
             pids,
-            zombies: threads.map_or(0, |threads| pids.saturating_sub(threads)),
+            zombies: live_threads.map_or(0, |live_threads| pids.saturating_sub(live_threads)),
         }
     }
 }

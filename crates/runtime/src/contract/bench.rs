@@ -122,8 +122,9 @@ impl EmbeddedBench {
         let number = NEXT_BENCH_ID.fetch_add(1, Ordering::Relaxed);
         // Each bench has its own parent cgroup. Another test could remove a shared one during its cleanup, while this
         // test is creating a container below it.
-        let parent = format!("/cluster-runtime-test-{}-{number}", std::process::id());
-        let mut config = EmbeddedConfig::with_base_dir(&temp_dir.path().join("state"), parent);
+        let parent_cgroup = format!("/cluster-runtime-test-{}-{number}", std::process::id());
+        let mut config =
+            EmbeddedConfig::with_base_dir(&temp_dir.path().join("state"), parent_cgroup);
         config.shim_path = Some(shim.into());
         config.backend = backend;
         config.allow_privileged = true;
@@ -181,9 +182,12 @@ impl TestBench for EmbeddedBench {
             runtime.remove(&container.id, true).await.expect("remove");
         }
         self.simulate_crash();
-        let parent = self.config.cgroup_parent.clone();
+        let parent_cgroup = self.config.cgroup_parent.clone();
         let hierarchies = crate::cgroup::CgroupHierarchies::detect().expect("cgroups");
-        hierarchies.cgroup(&parent).remove(super::WAIT_TIMEOUT).expect("remove the test's cgroup");
+        hierarchies
+            .cgroup(&parent_cgroup)
+            .remove(super::WAIT_TIMEOUT)
+            .expect("remove the test's cgroup");
     }
 }
 
@@ -191,8 +195,8 @@ impl TestBench for EmbeddedBench {
 fn create_busybox_layer(layer: &Path) {
     let busybox = &cluster_test_programs::require("busybox");
     let binary = fs::read(busybox).expect("read busybox");
-    let dynamic = binary.windows(9).any(|bytes| bytes == b"/ld-linux");
-    assert!(!dynamic, "{busybox} is not static; `cargo xtask test` unpacks one that is");
+    let is_dynamic = binary.windows(9).any(|bytes| bytes == b"/ld-linux");
+    assert!(!is_dynamic, "{busybox} is not static; `cargo xtask test` unpacks one that is");
     for name in ["bin", "etc", "tmp", "proc", "sys", "dev", "root"] {
         fs::create_dir_all(layer.join(name)).expect("mkdir");
     }

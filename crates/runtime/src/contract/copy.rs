@@ -67,17 +67,18 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
         );
         let check =
             "cd /root/new; wc -l <b/numbers; readlink link; stat -c '%a %u:%g' b; rm -r /root/new";
-        let root = ExecSpec { user: Some("0".into()), ..shell_exec(check) };
-        let (_, out, err) = run_exec(&*bench, &id, root).await;
+        let check_as_root = ExecSpec { user: Some("0".into()), ..shell_exec(check) };
+        let (_, out, err) = run_exec(&*bench, &id, check_as_root).await;
         assert_eq!(out, format!("50000\n/etc\n750 {owner}\n"), "{err}");
     }
+    // `Look` prints the file type of a path. For a dangling symlink, it also prints the link's target on stderr.
     for (path, kind) in [("/tmp/a", "folder"), ("/etc/passwd", "file"), ("/none", "nothing")] {
         let (_, stdout, _) =
-            run_copy(&*bench, &id, CopyFiles::Look { path: path.into() }, &[]).await;
+            run_copy(&*bench, &id, CopyFiles::Stat { path: path.into() }, &[]).await;
         assert_eq!(stdout, kind.as_bytes(), "{path}");
     }
     run_exec(&*bench, &id, shell_exec("ln -s a/later /tmp/soon")).await;
-    let probe = CopyFiles::Look { path: "/tmp/soon".into() };
+    let probe = CopyFiles::Stat { path: "/tmp/soon".into() };
     let (_, stdout, link_target) = run_copy(&*bench, &id, probe, &[]).await;
     assert_eq!((stdout.as_slice(), link_target.as_str()), (&b"nothing"[..], "/tmp/a/later"));
     let (code, _, err) = run_copy(&*bench, &id, pack_operation("/none", "x"), &[]).await;
@@ -85,13 +86,13 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
     assert!(err.contains("/none: No such file"), "{err}");
 }
 
-/// The file exists only on the host, and no symlink or `..` path may reach it.
+/// A file that exists only on the host must not be reachable through a symlink or a path with `..`.
 async fn copy_cannot_escape_the_container(bench: Arc<dyn TestBench>) {
     let id = start_container(&*bench, running_spec(&*bench, "inside")).await;
     let host_file = bench.scratch_dir().join("secret");
     std::fs::write(&host_file, "of the machine").expect("write");
-    let link = format!("ln -s {} /tmp/file; ln -s / /tmp/root", host_file.display());
-    run_exec(&*bench, &id, shell_exec(&link)).await;
+    let create_links = format!("ln -s {} /tmp/file; ln -s / /tmp/root", host_file.display());
+    run_exec(&*bench, &id, shell_exec(&create_links)).await;
     for path in [
         host_file.display().to_string(),
         format!("/tmp/root/../../../..{}", host_file.display()),
@@ -100,6 +101,6 @@ async fn copy_cannot_escape_the_container(bench: Arc<dyn TestBench>) {
         let (code, _, err) = run_copy(&*bench, &id, pack_operation(&path, "x"), &[]).await;
         assert_eq!(code, Some(1), "{path}: {err}");
     }
-    let follow = CopyFiles::Pack { path: "/tmp/file".into(), name: "x".into(), follow: true };
-    assert_eq!(run_copy(&*bench, &id, follow, &[]).await.0, Some(1));
+    let pack_symlink = CopyFiles::Pack { path: "/tmp/file".into(), name: "x".into(), follow: true };
+    assert_eq!(run_copy(&*bench, &id, pack_symlink, &[]).await.0, Some(1));
 }

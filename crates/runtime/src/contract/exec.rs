@@ -47,8 +47,8 @@ pub async fn run_exec(
     (exit, out, err)
 }
 
-pub fn shell_exec(text: &str) -> ExecSpec {
-    ExecSpec::new(["sh", "-c", text])
+pub fn shell_exec(script: &str) -> ExecSpec {
+    ExecSpec::new(["sh", "-c", script])
 }
 
 async fn exec_returns_output_and_exit_code(bench: Arc<dyn TestBench>) {
@@ -76,7 +76,7 @@ async fn exec_reads_stdin(bench: Arc<dyn TestBench>) {
     let mut session = bench.runtime().exec(&id, spec).await.expect("exec");
     let mut stdin = session.stdin.take().expect("stdin was requested");
     let sent = vec![b'z'; 200_000];
-    let (written, read) = tokio::join!(
+    let (written, echoed) = tokio::join!(
         async {
             stdin.write_all(&sent).await.expect("write");
             drop(stdin);
@@ -88,7 +88,7 @@ async fn exec_reads_stdin(bench: Arc<dyn TestBench>) {
         }
     );
     let () = written;
-    assert_eq!(read, sent);
+    assert_eq!(echoed, sent);
     assert_eq!(within("exit", session.exit).await.expect("exit").code, Some(0));
     let (_, out, _) = run_exec(&*bench, &id, shell_exec("wc -c")).await;
     assert_eq!(out.trim(), "0", "stdin is empty unless requested");
@@ -201,8 +201,9 @@ async fn exec_descendants_are_killed_if_requested(bench: Arc<dyn TestBench>) {
     let id = start_container(&*bench, spec.clone()).await;
     let count_sleepers = || {
         let processes = std::fs::read_dir("/proc").expect("proc").flatten();
-        let lines = processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
-        lines.filter(|line| line.starts_with(b"sleep\x0098")).count()
+        let cmdlines =
+            processes.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
+        cmdlines.filter(|line| line.starts_with(b"sleep\x0098")).count()
     };
     let forks = "sleep 9801 & setsid sleep 9802 & (setsid sleep 9803 &) ;";
     for user in ["0", "web"] {

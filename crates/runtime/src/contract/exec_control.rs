@@ -1,5 +1,5 @@
-//! Contract cases for exec signals, terminals, zombie reaping, attached commands and toolboxes. A *toolbox* is a debug
-//! container that joins the namespaces of the container whose PID is in `options.beside`.
+//! Contract cases for exec signals, terminals, zombie reaping, commands that wait for a user to attach, and toolboxes.
+//! A *toolbox* is a debug container that joins the namespaces of the container whose PID is in `options.beside`.
 
 use std::sync::Arc;
 
@@ -50,10 +50,10 @@ async fn exec_receives_signals(bench: Arc<dyn TestBench>) {
 /// The container's init process is `sleep`, which does not reap orphans.
 async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn TestBench>) {
     let id = start_container(&*bench, command_spec(&*bench, "zombies", &["sleep", "600"])).await;
-    let reaping_exec = |text: &str| ExecSpec {
+    let reaping_exec = |script: &str| ExecSpec {
         kill_descendants: true,
         reap_descendants: true,
-        ..shell_exec(text)
+        ..shell_exec(script)
     };
     let (exit, _, _) =
         run_exec(&*bench, &id, reaping_exec("(sleep 9901 &); setsid sleep 9902 & exit 6")).await;
@@ -74,7 +74,7 @@ async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn TestBench>) {
     assert_eq!(zombies, "");
 }
 
-fn terminal_exec(user: &str, text: &str) -> ExecSpec {
+fn terminal_exec(user: &str, script: &str) -> ExecSpec {
     let terminal = Some(TerminalSize { rows: 33, columns: 111 });
     ExecSpec {
         attach_stdin: true,
@@ -82,7 +82,7 @@ fn terminal_exec(user: &str, text: &str) -> ExecSpec {
         kill_descendants: true,
         reap_descendants: true,
         user: Some(user.into()),
-        ..shell_exec(text)
+        ..shell_exec(script)
     }
 }
 
@@ -123,7 +123,7 @@ async fn ctrl_c_in_terminal_sends_sigint(bench: Arc<dyn TestBench>) {
 }
 
 fn with_attach_required(spec: ContainerSpec) -> ContainerSpec {
-    let options = RuntimeOptions { attended: true, ..spec.options.clone() };
+    let options = RuntimeOptions { waits_for_attach: true, ..spec.options.clone() };
     ContainerSpec { options, ..spec }
 }
 
@@ -191,7 +191,7 @@ async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn TestBench>) {
                  (readlink /proc/1/ns/$kind; readlink /proc/self/ns/$kind) | uniq | wc -l; done; \
                  cat /proc/1/comm";
     let mut spec = with_attach_required(shell_spec(&*bench, "beside", probe));
-    spec.options.beside = observed.pid;
+    spec.options.join_namespaces_of = observed.pid;
     spec.options.cap_add = vec!["SYS_PTRACE".into()];
     let toolbox = start_container(&*bench, spec).await;
     let (exit, out, err) = run_exec(&*bench, &toolbox, attach_exec_spec()).await;

@@ -74,17 +74,17 @@ async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn TestBench>) {
     if !cfg!(target_arch = "x86_64") {
         return;
     }
-    for (id, mode, user) in [("plain", 0o755, 33), ("setuid", 0o4755, 0)] {
+    for (id, mode, expected_euid) in [("plain", 0o755, 33), ("setuid", 0o4755, 0)] {
         let write = |path: &Path| elf::write(path, 64, EXIT_WITH_EUID, mode);
-        assert_eq!(run_program(&*bench, id, "web", write).await, Some(user), "{id}");
+        assert_eq!(run_program(&*bench, id, "web", write).await, Some(expected_euid), "{id}");
     }
     // A version 2 `security.capability` value with the effective flag set and CAP_NET_RAW permitted.
     let net_raw = [[1, 0, 0, 2], [0, 0x20, 0, 0], [0; 4], [0; 4], [0; 4]].concat();
-    for (id, value, expected) in [("no-cap", None, 1), ("file-cap", Some(net_raw), 0)] {
+    for (id, capability, expected) in [("no-cap", None, 1), ("file-cap", Some(net_raw), 0)] {
         let write = |path: &Path| {
             elf::write(path, 64, OPEN_RAW_SOCKET, 0o755);
-            if let Some(value) = value {
-                xattr::set(path, "security.capability", &value).expect("setcap");
+            if let Some(capability) = capability {
+                xattr::set(path, "security.capability", &capability).expect("setcap");
             }
         };
         assert_eq!(run_program(&*bench, id, "web", write).await, Some(expected), "{id}");
@@ -298,9 +298,9 @@ async fn host_dev_can_be_bind_mounted(bench: Arc<dyn TestBench>) {
     let dir = bench.scratch_dir().join("dev");
     fs::create_dir(&dir).expect("mkdir");
     fs::write(dir.join("sensor"), "21 C\n").expect("write");
-    let null = nix::sys::stat::makedev(1, 3);
+    let null_device = nix::sys::stat::makedev(1, 3);
     let mode = nix::sys::stat::Mode::from_bits_truncate(0o666);
-    nix::sys::stat::mknod(&dir.join("null"), nix::sys::stat::SFlag::S_IFCHR, mode, null)
+    nix::sys::stat::mknod(&dir.join("null"), nix::sys::stat::SFlag::S_IFCHR, mode, null_device)
         .expect("mknod");
     let bind = Mount::Bind { source: dir.clone(), target: "/dev".into(), ro: false };
     let spec = ContainerSpec {
@@ -367,16 +367,16 @@ async fn binary_can_be_added_before_start(bench: Arc<dyn TestBench>) {
         spec.options.filled_later = true;
         spec
     };
-    let (late, never) = (spec_for("late"), spec_for("never"));
-    bench.runtime().create(&late).await.expect("created");
-    bench.runtime().create(&never).await.expect("created");
-    bench.runtime().start(&never.id).await.expect("started");
-    let exit = within("exit", bench.runtime().wait(&never.id)).await.expect("exit");
+    let (with_binary, without_binary) = (spec_for("late"), spec_for("never"));
+    bench.runtime().create(&with_binary).await.expect("created");
+    bench.runtime().create(&without_binary).await.expect("created");
+    bench.runtime().start(&without_binary.id).await.expect("started");
+    let exit = within("exit", bench.runtime().wait(&without_binary.id)).await.expect("exit");
     assert_eq!(exit.code, Some(127));
     fs::write(dir.join("run"), "#!/bin/sh\nexit 7\n").expect("write");
     fs::set_permissions(dir.join("run"), PermissionsExt::from_mode(0o755)).expect("chmod");
-    bench.runtime().start(&late.id).await.expect("started");
-    let exit = within("exit", bench.runtime().wait(&late.id)).await.expect("exit");
+    bench.runtime().start(&with_binary.id).await.expect("started");
+    let exit = within("exit", bench.runtime().wait(&with_binary.id)).await.expect("exit");
     assert_eq!(exit.code, Some(7));
 }
 

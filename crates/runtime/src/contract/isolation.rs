@@ -41,8 +41,8 @@ async fn system_calls_are_filtered(bench: Arc<dyn TestBench>) {
 
 async fn default_capabilities_match_docker(bench: Arc<dyn TestBench>) {
     let (_, output) = run_container(&*bench, &shell_spec(&*bench, "caps", PRINT_CONFINEMENT)).await;
-    // CHOWN DAC_OVERRIDE FOWNER FSETID KILL SETGID SETUID SETPCAP NET_BIND_SERVICE NET_RAW SYS_CHROOT
-    // MKNOD AUDIT_WRITE SETFCAP; without MKNOD where devices are not controlled.
+    // The masks are CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, NET_RAW,
+    // SYS_CHROOT, MKNOD, AUDIT_WRITE and SETFCAP. The second mask lacks MKNOD, for hosts without cgroup device control.
     let expected = ["00000000a80425fb", "00000000a00425fb"];
     assert!(
         expected.iter().any(|caps| output.contains(&format!("CapEff:{caps}\nCapBnd:{caps}\n"))),
@@ -242,14 +242,14 @@ async fn container_has_private_namespaces(bench: Arc<dyn TestBench>) {
 
 async fn network_namespace_is_joined_by_path(bench: Arc<dyn TestBench>) {
     // Only a file descriptor keeps the namespace alive, so the test cannot leak it.
-    let (file, name) = std::thread::spawn(|| {
+    let (ns_file, ns_name) = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");
-        let file = fs::File::open("/proc/thread-self/ns/net").expect("open the namespace");
-        (file, fs::read_link("/proc/thread-self/ns/net").expect("read the namespace's name"))
+        let ns_file = fs::File::open("/proc/thread-self/ns/net").expect("open the namespace");
+        (ns_file, fs::read_link("/proc/thread-self/ns/net").expect("read the namespace's name"))
     })
     .join()
     .expect("thread");
-    let path = format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd());
+    let path = format!("/proc/{}/fd/{}", std::process::id(), ns_file.as_raw_fd());
     let spec = ContainerSpec {
         netns: Some(path.clone().into()),
         ..shell_spec(&*bench, "netns", "readlink /proc/self/ns/net")
@@ -257,6 +257,6 @@ async fn network_namespace_is_joined_by_path(bench: Arc<dyn TestBench>) {
     let created = bench.runtime().create(&spec).await.expect("create");
     assert_eq!(created.netns.to_str(), Some(path.as_str()));
     let (exit, output) = run_container(&*bench, &spec).await;
-    assert_eq!((exit.code, output.trim()), (Some(0), name.to_str().expect("utf-8")));
+    assert_eq!((exit.code, output.trim()), (Some(0), ns_name.to_str().expect("utf-8")));
     eventually("the namespace still exists", || fs::metadata(&path).is_ok()).await;
 }

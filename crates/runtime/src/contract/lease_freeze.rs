@@ -1,4 +1,6 @@
-//! Contract cases for leases and freezes. Their deadlines must be enforced even if the worker or the shim is dead.
+//! Contract cases for leases and freezes. A *lease* is a file that must be renewed regularly, or the container is
+//! killed. A *freeze* pauses the container with the cgroup freezer until it is thawed or a timeout expires. Both
+//! deadlines must be enforced even if the worker or the shim is dead.
 //!
 //! A *guard* is the shim's child process that enforces such a deadline. A *toolbox* is a debug container that joins the
 //! namespaces of the container whose PID is in `options.beside`.
@@ -63,11 +65,11 @@ async fn init_pid(bench: &dyn TestBench, id: &ContainerId) -> u32 {
 
 fn guard_pids(bench: &dyn TestBench, id: &ContainerId) -> Vec<u32> {
     let shim = shim_pid(bench, id).expect("a shim");
-    let name = format!("(cluster-guard) S {shim} ");
+    let stat_pattern = format!("(cluster-guard) S {shim} ");
     let entries = fs::read_dir("/proc").expect("/proc").flatten();
     entries
         .filter(|entry| {
-            fs::read_to_string(entry.path().join("stat")).is_ok_and(|s| s.contains(&name))
+            fs::read_to_string(entry.path().join("stat")).is_ok_and(|s| s.contains(&stat_pattern))
         })
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
         .collect()
@@ -125,7 +127,7 @@ async fn lease_expiry_also_kills_toolbox(bench: Arc<dyn TestBench>) {
     let lease = TestLease::assign_to(&mut spec);
     let id = start_container(&*bench, spec).await;
     let mut toolbox = command_spec(&*bench, "toolbox", &["sleep", "600"]);
-    toolbox.options.beside = Some(init_pid(&*bench, &id).await);
+    toolbox.options.join_namespaces_of = Some(init_pid(&*bench, &id).await);
     let toolbox = start_container(&*bench, toolbox).await;
     lease.write_renewal();
     let exit = within("the toolbox exits", bench.runtime().wait(&toolbox)).await.expect("wait");

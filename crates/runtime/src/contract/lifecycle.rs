@@ -44,12 +44,12 @@ async fn early_and_late_wait_return_same_exit(bench: Arc<dyn TestBench>) {
     let runtime = bench.runtime();
     let spec = exiting_spec(&*bench, "late", 3);
     runtime.create(&spec).await.expect("create");
-    let early = tokio::spawn({
+    let early_waiter = tokio::spawn({
         let (runtime, id) = (runtime.clone(), spec.id.clone());
         async move { runtime.wait(&id).await }
     });
     runtime.start(&spec.id).await.expect("start");
-    let first = within("early wait", early).await.expect("join").expect("wait");
+    let first = within("early wait", early_waiter).await.expect("join").expect("wait");
     let second = within("late wait", runtime.wait(&spec.id)).await.expect("wait");
     assert_eq!(first, second);
     let observed = runtime.inspect(&spec.id).await.expect("inspect").expect("exists");
@@ -183,13 +183,13 @@ async fn removing_running_container_requires_force(bench: Arc<dyn TestBench>) {
     runtime.start(&spec.id).await.expect("start");
     let error = runtime.remove(&spec.id, false).await.expect_err("the container is running");
     assert!(matches!(error, RuntimeError::WrongState { .. }), "{error}");
-    let waiting = tokio::spawn({
+    let waiter = tokio::spawn({
         let (runtime, id) = (runtime.clone(), spec.id.clone());
         async move { runtime.wait(&id).await }
     });
     tokio::task::yield_now().await;
     within("remove", runtime.remove(&spec.id, true)).await.expect("remove by force");
-    match within("waiter", waiting).await.expect("join") {
+    match within("waiter", waiter).await.expect("join") {
         Ok(exit) => assert_eq!(exit.signal, Some(9)),
         Err(error) => assert!(matches!(error, RuntimeError::NotFound { .. }), "{error}"),
     }
@@ -218,13 +218,13 @@ async fn list_filters_by_labels(bench: Arc<dyn TestBench>) {
             ContainerSpec { labels: label("service", service), ..running_spec(&*bench, name) };
         runtime.create(&spec).await.expect("create");
     }
-    let names = async |labels: &BTreeMap<String, String>| {
+    let list_ids = async |labels: &BTreeMap<String, String>| {
         let found = runtime.list(labels).await.expect("list");
         found.into_iter().map(|container| container.id.to_string()).collect::<Vec<_>>()
     };
-    assert_eq!(names(&BTreeMap::new()).await, ["a1", "a2", "b1"]);
-    assert_eq!(names(&label("service", "a")).await, ["a1", "a2"]);
-    assert!(names(&label("other", "a")).await.is_empty());
+    assert_eq!(list_ids(&BTreeMap::new()).await, ["a1", "a2", "b1"]);
+    assert_eq!(list_ids(&label("service", "a")).await, ["a1", "a2"]);
+    assert!(list_ids(&label("other", "a")).await.is_empty());
 }
 
 async fn lifecycle_emits_events(bench: Arc<dyn TestBench>) {
@@ -250,13 +250,13 @@ async fn lifecycle_emits_events(bench: Arc<dyn TestBench>) {
 
 async fn invalid_spec_error_names_the_field(bench: Arc<dyn TestBench>) {
     let runtime = bench.runtime();
-    let good = running_spec(&*bench, "bad");
+    let valid_spec = running_spec(&*bench, "bad");
     let modified = |change: fn(&mut ContainerSpec)| {
-        let mut spec = good.clone();
+        let mut spec = valid_spec.clone();
         change(&mut spec);
         spec
     };
-    let bad = [
+    let invalid_specs = [
         ("image.layers", modified(|spec| spec.image.layers.clear())),
         ("args", modified(|spec| spec.args = Some(Vec::new()))),
         ("env[0]", modified(|spec| spec.env = vec![("A=B".into(), String::new())])),
@@ -284,27 +284,27 @@ async fn invalid_spec_error_names_the_field(bench: Arc<dyn TestBench>) {
         ),
         ("log", modified(|spec| spec.log.max_files = 0)),
     ];
-    for (field, spec) in bad {
+    for (field, spec) in invalid_specs {
         match runtime.create(&spec).await.expect_err(field) {
             RuntimeError::Invalid { source, .. } => assert_eq!(source.field, field),
             other => panic!("{field}: {other}"),
         }
     }
-    assert_eq!(runtime.inspect(&good.id).await.expect("inspect"), None);
+    assert_eq!(runtime.inspect(&valid_spec.id).await.expect("inspect"), None);
 }
 
 async fn twenty_containers_run_concurrently(bench: Arc<dyn TestBench>) {
     let runtime = bench.runtime();
     let specs: Vec<_> =
         (0..20).map(|number| exiting_spec(&*bench, &format!("p{number}"), number)).collect();
-    let codes = futures::future::join_all(specs.iter().map(async |spec| {
+    let runs = futures::future::join_all(specs.iter().map(async |spec| {
         runtime.create(spec).await.expect("create");
         runtime.start(&spec.id).await.expect("start");
         let exit = runtime.wait(&spec.id).await.expect("wait");
         runtime.remove(&spec.id, false).await.expect("remove");
         exit.code
     }));
-    let codes = within("twenty containers", codes).await;
+    let codes = within("twenty containers", runs).await;
     assert_eq!(codes, (0..20).map(Some).collect::<Vec<_>>());
 }
 
@@ -328,11 +328,11 @@ async fn stats_cover_only_live_containers(bench: Arc<dyn TestBench>) {
             shell_spec(&*bench, "careless", "(sleep 0.3 &); (sleep 0.3 &); exec sleep 60");
         runtime.create(&no_reaper).await.expect("create");
         runtime.start(&no_reaper.id).await.expect("start");
-        let zombies = async {
+        let wait_for_zombies = async {
             while runtime.stats(Some(&no_reaper.id)).await.expect("stats")[0].zombies != 2 {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        within("two zombies", zombies).await;
+        within("two zombies", wait_for_zombies).await;
     }
 }

@@ -84,12 +84,12 @@ async fn follow_ends_when_container_exits(bench: Arc<dyn TestBench>) {
     runtime.start(&spec.id).await.expect("start");
     let first = within("the first line", follower.next()).await.expect("line").expect("logs");
     assert_eq!(first.text, b"first");
-    let mut from_now =
+    let mut late_follower =
         runtime.logs(&spec.id, LogQuery { follow: true, tail: Some(0), since_unix_nanos: None });
     // With `tail: 0`, the stream starts at the end of the log as of its first poll. Poll it before the container exits,
     // or it would miss the last line.
-    within("a new line", from_now.next()).await.expect("line").expect("logs");
-    let from_now = tokio::spawn(from_now.collect::<Vec<_>>());
+    within("a new line", late_follower.next()).await.expect("line").expect("logs");
+    let late_collector = tokio::spawn(late_follower.collect::<Vec<_>>());
     // The trap is installed after the first line, so resend the signal until the container exits.
     within("exit", async {
         while runtime
@@ -105,8 +105,8 @@ async fn follow_ends_when_container_exits(bench: Arc<dyn TestBench>) {
     .await;
     let rest: Vec<_> = within("the end of the stream", follower.collect()).await;
     assert_eq!(rest.last().expect("a last line").as_ref().expect("logs").text, b"last");
-    let late = within("the other stream's end", from_now).await.expect("join");
-    assert_eq!(late.last().expect("a last line").as_ref().expect("logs").text, b"last");
+    let late_lines = within("the other stream's end", late_collector).await.expect("join");
+    assert_eq!(late_lines.last().expect("a last line").as_ref().expect("logs").text, b"last");
 }
 
 async fn follow_continues_across_rotation(bench: Arc<dyn TestBench>) {
@@ -121,22 +121,22 @@ async fn follow_continues_across_rotation(bench: Arc<dyn TestBench>) {
     runtime.create(&spec).await.expect("create");
     let mut follower = runtime.logs(&spec.id, LogQuery { follow: true, ..LogQuery::default() });
     runtime.start(&spec.id).await.expect("start");
-    let mut followed = Vec::new();
+    let mut followed_lines = Vec::new();
     for _ in 0..2 {
-        followed.extend(
+        followed_lines.extend(
             within("a third of the lines", follower.by_ref().take(3000).collect::<Vec<_>>()).await,
         );
         runtime.signal(&spec.id, Signal::USR1).await.expect("signal");
     }
-    followed.extend(within("the end of the stream", follower.collect::<Vec<_>>()).await);
-    let number = |line: &LogLine| {
+    followed_lines.extend(within("the end of the stream", follower.collect::<Vec<_>>()).await);
+    let line_number = |line: &LogLine| {
         String::from_utf8_lossy(&line.text)
             .split(' ')
             .next()
             .and_then(|word| word.parse::<u32>().ok())
     };
     let numbers: Vec<_> =
-        followed.iter().map(|line| number(line.as_ref().expect("logs"))).collect();
+        followed_lines.iter().map(|line| line_number(line.as_ref().expect("logs"))).collect();
     assert_eq!(numbers, (0..9000).map(Some).collect::<Vec<_>>());
     let total_bytes: u64 = (0..10)
         .filter_map(|age| {
@@ -151,7 +151,7 @@ async fn follow_continues_across_rotation(bench: Arc<dyn TestBench>) {
         .sum();
     assert!(total_bytes <= 4 * (128 << 10), "{total_bytes}");
     let remaining = read_log_lines(&*bench, &spec.id, LogQuery::default()).await;
-    assert_eq!(remaining.last().and_then(number), Some(8999));
+    assert_eq!(remaining.last().and_then(line_number), Some(8999));
     assert!(remaining.len() < 9000, "old files are dropped");
     let tail =
         read_log_lines(&*bench, &spec.id, LogQuery { tail: Some(3000), ..LogQuery::default() })

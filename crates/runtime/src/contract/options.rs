@@ -213,18 +213,18 @@ async fn cdi_device_is_added_by_name(bench: Arc<dyn TestBench>) {
         bench.scratch_dir().join("library").display()
     );
     fs::write(dir.join("vendor.yaml"), cdi_spec).expect("write");
-    let device =
+    let with_device =
         |name: &str| RuntimeOptions { devices: strings(&[name]), ..RuntimeOptions::default() };
     let script = "echo $DRIVER; cat /lib/driver; head -c 3 /dev/gpu0 | wc -c";
     let (_, output) = run_container(
         &*bench,
-        &spec_with_options(&*bench, "gpu", script, device("vendor.com/gpu=0")),
+        &spec_with_options(&*bench, "gpu", script, with_device("vendor.com/gpu=0")),
     )
     .await;
     assert_eq!(output, "yes\ndriver\n3\n");
     let reason = expect_create_error(
         &*bench,
-        &spec_with_options(&*bench, "gpu-7", "true", device("vendor.com/gpu=7")),
+        &spec_with_options(&*bench, "gpu-7", "true", with_device("vendor.com/gpu=7")),
     )
     .await;
     assert!(
@@ -288,11 +288,14 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
     let logs = async || crate::contract::logs::read_log_text(&*bench, &spec.id).await;
     within("the command logs its pid", async { while logs().await.is_empty() {} }).await;
     assert_ne!(logs().await, "1\n");
-    let listing = "ls /proc/1/fd | wc -l; grep -l '^State:.Z' /proc/[0-9]*/status | wc -l";
+    let count_fds_and_zombies =
+        "ls /proc/1/fd | wc -l; grep -l '^State:.Z' /proc/[0-9]*/status | wc -l";
     within("no zombies and no host descriptors", async {
-        while run_exec(&*bench, &spec.id, ExecSpec::new(["sh", "-c", listing])).await.1 != "3\n0\n"
-        {
-        }
+        while run_exec(&*bench, &spec.id, ExecSpec::new(["sh", "-c", count_fds_and_zombies]))
+            .await
+            .1
+            != "3\n0\n"
+        {}
     })
     .await;
     bench.runtime().signal(&spec.id, Signal::TERM).await.expect("signal");
@@ -300,9 +303,9 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.code, Some(7));
     assert!(logs().await.ends_with("asked\n"));
     // If a signal kills the command, the exit code is 128 plus the signal number, as in a shell.
-    let killed = RuntimeOptions { init: true, ..RuntimeOptions::default() };
+    let options = RuntimeOptions { init: true, ..RuntimeOptions::default() };
     let (exit, _) =
-        run_container(&*bench, &spec_with_options(&*bench, "init-9", "kill -9 $$", killed)).await;
+        run_container(&*bench, &spec_with_options(&*bench, "init-9", "kill -9 $$", options)).await;
     assert_eq!(exit.code, Some(137));
 }
 

@@ -36,19 +36,19 @@ async fn entrypoint_and_args_combine_as_in_docker(bench: Arc<dyn TestBench>) {
     image.entrypoint = strings(&["echo", "entry"]);
     image.cmd = strings(&["cmd"]);
     let plain = ContainerSpec::new(container_id("plain"), image);
-    let args = ContainerSpec {
+    let with_args = ContainerSpec {
         id: container_id("args"),
         args: Some(strings(&["a b", "c"])),
         ..plain.clone()
     };
-    let entrypoint = ContainerSpec {
+    let with_entrypoint = ContainerSpec {
         id: container_id("entry"),
         entrypoint: Some(strings(&["echo", "mine"])),
         ..plain.clone()
     };
     assert_eq!(run_container(&*bench, &plain).await.1, "entry cmd\n");
-    assert_eq!(run_container(&*bench, &args).await.1, "entry a b c\n");
-    assert_eq!(run_container(&*bench, &entrypoint).await.1, "mine\n");
+    assert_eq!(run_container(&*bench, &with_args).await.1, "entry a b c\n");
+    assert_eq!(run_container(&*bench, &with_entrypoint).await.1, "mine\n");
 }
 
 async fn env_workdir_user_and_hostname_apply(bench: Arc<dyn TestBench>) {
@@ -95,21 +95,21 @@ async fn signals_reach_the_command(bench: Arc<dyn TestBench>) {
 
 async fn failed_create_leaves_nothing_behind(bench: Arc<dyn TestBench>) {
     let runtime = bench.runtime();
-    let good = shell_spec(&*bench, "again", "exit 4");
-    let mut no_layer = good.clone();
+    let valid_spec = shell_spec(&*bench, "again", "exit 4");
+    let mut no_layer = valid_spec.clone();
     no_layer.image.layers = vec![bench.scratch_dir().join("missing-layer")];
-    let missing = Mount::Bind {
+    let missing_bind = Mount::Bind {
         source: bench.scratch_dir().join("missing-file"),
         target: "/x".into(),
         ro: true,
     };
-    let bad = [
+    let failing_specs = [
         ("no-such-program", command_spec(&*bench, "again", &["no-such-program"])),
-        ("nobody-knows", ContainerSpec { user: Some("nobody-knows".into()), ..good.clone() }),
-        ("missing-file", ContainerSpec { mounts: vec![missing], ..good.clone() }),
+        ("nobody-knows", ContainerSpec { user: Some("nobody-knows".into()), ..valid_spec.clone() }),
+        ("missing-file", ContainerSpec { mounts: vec![missing_bind], ..valid_spec.clone() }),
         ("missing-layer", no_layer),
     ];
-    for (expected, spec) in bad {
+    for (expected, spec) in failing_specs {
         match runtime.create(&spec).await.expect_err(expected) {
             RuntimeError::Refused { reason, .. } => {
                 assert!(reason.contains(expected), "{expected}: {reason}")
@@ -118,9 +118,9 @@ async fn failed_create_leaves_nothing_behind(bench: Arc<dyn TestBench>) {
         }
         assert_eq!(runtime.inspect(&spec.id).await.expect("inspect"), None);
         assert!(!bench.container_dir(&spec.id).exists(), "{expected}");
-        assert!(cgroup_dirs(&*bench, &good).is_empty(), "{expected}");
+        assert!(cgroup_dirs(&*bench, &valid_spec).is_empty(), "{expected}");
     }
-    assert_eq!(run_container(&*bench, &good).await.0.code, Some(4));
+    assert_eq!(run_container(&*bench, &valid_spec).await.0.code, Some(4));
 }
 
 async fn nothing_is_left_after_remove(bench: Arc<dyn TestBench>) {
@@ -168,11 +168,11 @@ async fn command_does_not_run_before_start(bench: Arc<dyn TestBench>) {
 
 async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
     let program = bench.scratch_dir().join("program");
-    let mount = |spec| ContainerSpec {
+    let with_program_mount = |spec| ContainerSpec {
         mounts: vec![Mount::Bind { source: program.clone(), target: "/program".into(), ro: true }],
         ..spec
     };
-    let spec = mount(command_spec(&*bench, "program", &["/program"]));
+    let spec = with_program_mount(command_spec(&*bench, "program", &["/program"]));
     let set_mode =
         |mode| fs::set_permissions(&program, PermissionsExt::from_mode(mode)).expect("chmod");
     fs::write(&program, "#!/bin/sh\nexit 5\n").expect("write");
@@ -188,7 +188,7 @@ async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
     set_mode(0o700);
     assert_eq!(run_container(&*bench, &spec).await.0.code, Some(5), "root may execute it");
     fs::write(&program, [0x7f, b'E', b'L', b'F', 9, 9, 9]).expect("write");
-    let spec = mount(command_spec(&*bench, "garbage", &["/program"]));
+    let spec = with_program_mount(command_spec(&*bench, "garbage", &["/program"]));
     bench.runtime().create(&spec).await.expect("create");
     if bench.runtime().start(&spec.id).await.is_ok() {
         let exit = within("exit", bench.runtime().wait(&spec.id)).await.expect("wait");

@@ -169,6 +169,7 @@ async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn TestBench>) {
     }
 }
 
+/// The shim dies while no runtime instance is running, so the loss is detected only by `recover`.
 async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn TestBench>) {
     let spec = running_spec(&*bench, "both");
     let pid = start_and_inspect(&*bench, &spec).await.pid.expect("pid");
@@ -189,6 +190,7 @@ async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn TestBench
     assert!(cgroup_dirs(&*bench, &spec).is_empty());
 }
 
+/// The shim dies while the runtime instance is watching it.
 async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn TestBench>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "watched");
@@ -361,20 +363,20 @@ async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
     let spec = ContainerSpec { mounts: vec![mount], ..shell_spec(&*bench, "chatty", script) };
     let runtime = bench.runtime();
     start_and_inspect(&*bench, &spec).await;
-    let mut log = String::new();
+    let mut log_text = String::new();
     for _ in 0..2 {
-        log = wait_for_more_lines(&*bench, &spec.id, &log, 20).await;
+        log_text = wait_for_more_lines(&*bench, &spec.id, &log_text, 20).await;
         kill_shim(&*bench, &spec.id).await;
     }
-    log = wait_for_more_lines(&*bench, &spec.id, &log, 20).await;
+    log_text = wait_for_more_lines(&*bench, &spec.id, &log_text, 20).await;
     // Pause the container. Once its `rests` line is logged, the shim has no buffered output to lose.
     fs::write(control_dir.join("rest"), "").expect("write");
-    while !log.ends_with("rests\n") {
-        log = wait_for_more_lines(&*bench, &spec.id, &log, 1).await;
+    while !log_text.ends_with("rests\n") {
+        log_text = wait_for_more_lines(&*bench, &spec.id, &log_text, 1).await;
     }
     kill_shim(&*bench, &spec.id).await;
     fs::remove_file(control_dir.join("rest")).expect("remove");
-    wait_for_more_lines(&*bench, &spec.id, &log, 20).await;
+    wait_for_more_lines(&*bench, &spec.id, &log_text, 20).await;
     within("an exec", async {
         while runtime.exec(&spec.id, ExecSpec::new(["true"])).await.is_err() {}
     })
@@ -382,8 +384,8 @@ async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
     fs::write(control_dir.join("stop"), "").expect("write");
     within("exit", runtime.wait(&spec.id)).await.expect("wait");
 
-    let all = read_log_text(&*bench, &spec.id).await;
-    let (before, after) = all.split_once("rests\n").expect("the container paused");
+    let full_log = read_log_text(&*bench, &spec.id).await;
+    let (before, after) = full_log.split_once("rests\n").expect("the container paused");
     let numbers =
         |text: &str| text.lines().map_while(|line| line.parse().ok()).collect::<Vec<u32>>();
     let (before, after) = (numbers(before), numbers(after));
@@ -399,7 +401,7 @@ async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
         (next..).take(after.len()).collect::<Vec<_>>(),
         "no line is lost or duplicated"
     );
-    assert!(all.ends_with("end\n"));
+    assert!(full_log.ends_with("end\n"));
     assert!(Path::new(&bench.container_dir(&spec.id)).exists());
 }
 

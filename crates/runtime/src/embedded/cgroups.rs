@@ -13,7 +13,7 @@ use crate::spec::{ContainerId, ContainerLimits};
 use crate::status::{ContainerState, ContainerStats, ObservedContainer};
 
 impl EmbeddedRuntime {
-    pub(super) async fn read_usage(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>> {
+    pub(super) async fn read_stats(&self, id: Option<&ContainerId>) -> Result<Vec<ContainerStats>> {
         let entries = match id {
             Some(id) => vec![self.entry(id)?],
             None => self.inner.lock_entries().values().cloned().collect(),

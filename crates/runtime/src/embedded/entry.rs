@@ -44,7 +44,7 @@ pub struct EntryStatus {
     pub started_unix_ms: Option<u64>,
 }
 
-/// Lifecycle phase of an entry: the states that callers can observe, plus an internal phase before and after them.
+/// Lifecycle phase of an entry. Callers can observe the container only in the phase `Visible`.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum EntryPhase {
     /// The container is being created, and is hidden from callers.
@@ -131,7 +131,8 @@ impl ContainerEntry {
         });
     }
 
-    /// Records the exit of a live container, and calls `on_exit` before any waiter wakes. Otherwise does nothing.
+    /// Records the exit, and calls `on_exit` before any waiter wakes. Does nothing unless the container is created or
+    /// running.
     pub fn set_exited(&self, exit: ContainerExit, on_exit: impl FnOnce()) {
         self.status.send_if_modified(|status| {
             let alive = matches!(

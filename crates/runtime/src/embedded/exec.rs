@@ -1,5 +1,5 @@
-//! The runtime's side of an exec. The runtime creates three pipes and sends the process's ends to the shim with the
-//! request. For an exec with a terminal, it receives the PTY master over a socket instead.
+//! The runtime's side of an exec. The runtime creates three pipes, and sends the exec process's pipe ends to the shim
+//! with the request. For an exec with a terminal, the runtime instead receives the PTY master over a *console socket*.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -36,9 +36,9 @@ const MAX_PENDING_SIGNALS: usize = 16;
 pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSession> {
     let id = entry.spec.id.clone();
     let refused = |reason: String| RuntimeError::Refused { id: id.clone(), action: "exec", reason };
-    // An exec without arguments attaches a user: it starts the command of a container that waits for this (option
-    // `attended`).
-    let is_attach = exec.args.is_empty() && entry.spec.options.attended;
+    // A container with the option `attended` delays its command until a user attaches. An exec without arguments is
+    // that attach, and starts the command.
+    let is_attach = exec.args.is_empty() && entry.spec.options.waits_for_attach;
     let has_command = exec.args.first().is_some_and(|program| !program.is_empty());
     if exec.copy_files.is_none() && !is_attach && !has_command {
         return Err(refused("there is no command".to_owned()));
@@ -47,6 +47,7 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
     let wants_stdin = exec.attach_stdin;
     let console =
         exec.terminal_size.map(|_| open_console(&entry.socket)).transpose().map_err(shim_error)?;
+    // Shims of earlier releases close the connection when they receive a terminal or copy request.
     let uses_newer_protocol = console.is_some() || exec.copy_files.is_some();
     let request = build_request(exec, console.as_ref());
     let line = control::encode_request(&request).map_err(shim_error)?;
@@ -108,7 +109,7 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
 /// Opens a console socket for one exec, next to the shim's control socket.
 fn open_console(shim_socket: &Path) -> io::Result<ConsoleSocket> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
-    // By the time that a number is reused, its previous socket has long been closed.
+    // By the time a number is reused, the previous socket with that number has long been closed.
     let number = NEXT.fetch_add(1, Ordering::Relaxed) % 10_000;
     ConsoleSocket::open(&shim_socket.with_extension(format!("t{number}")))
 }
@@ -119,9 +120,8 @@ fn build_request(exec: ExecSpec, console: Option<&ConsoleSocket>) -> ShimRequest
         env: exec.env,
         workdir: exec.workdir,
         user: exec.user,
-        // The protocol's `whole` means "kill all descendants", and `kept` means "run below a reaper process".
-        whole: exec.kill_descendants,
-        kept: exec.kill_descendants && exec.reap_descendants,
+        kill_descendants: exec.kill_descendants,
+        reap_descendants: exec.kill_descendants && exec.reap_descendants,
     };
     match (exec.copy_files, exec.terminal_size, console) {
         (Some(copy), ..) => ShimRequest::Copy(copy),
@@ -194,11 +194,11 @@ fn send_with_fds(socket: &Path, line: &[u8], fds: &[OwnedFd; 3]) -> io::Result<B
     use std::io::Write;
     let mut stream = BlockingStream::connect(socket)?;
     stream.set_write_timeout(Some(SEND_TIMEOUT))?;
-    let raw = fds.each_ref().map(AsRawFd::as_raw_fd);
+    let raw_fds = fds.each_ref().map(AsRawFd::as_raw_fd);
     let sent = sendmsg::<()>(
         stream.as_raw_fd(),
         &[IoSlice::new(line)],
-        &[ControlMessage::ScmRights(&raw)],
+        &[ControlMessage::ScmRights(&raw_fds)],
         MsgFlags::MSG_NOSIGNAL,
         None,
     )?;

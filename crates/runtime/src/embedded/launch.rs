@@ -25,7 +25,7 @@ use crate::spec::ContainerId;
 use crate::status::ContainerState;
 use crate::sys;
 
-/// Maximum time for a shim to set up a container. Each of the shim's helpers times out after 30 s.
+/// Maximum time for a shim to set up a container. Each of the shim's forked helper processes times out after 30 s.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum size of the reply that a new shim prints on stdout.
 const MAX_REPLY_BYTES: u64 = 1 << 20;
@@ -74,11 +74,11 @@ pub async fn create(
         .await
         .map_err(|_| RuntimeError::ShutDown { action: "create" })?;
     let warm_up = spawn_migration_warm_up(inner);
-    let (task_entry, parent) =
+    let (entry_clone, parent_cgroup) =
         (entry.clone(), inner.hierarchies.cgroup(&inner.config.cgroup_parent));
     let prepare_result = run_blocking("create", move || {
-        parent.create_dirs().map_err(io_error("make the cgroup", parent.path()))?;
-        prepare_dir(&task_entry)
+        parent_cgroup.create_dirs().map_err(io_error("make the cgroup", parent_cgroup.path()))?;
+        prepare_dir(&entry_clone)
     })
     .await;
     let launched = match prepare_result {
@@ -88,7 +88,7 @@ pub async fn create(
         Err(error) => Err(error),
     };
     // The warm-up has normally finished by now. Await it anyway, so that `create_permits` also bounds the number of
-    // warm-ups. The panic hook logs a panic in it.
+    // warm-ups. The result can be ignored, because the panic hook logs any panic.
     let _ = warm_up.await;
     let status = match launched {
         Ok(()) => {
@@ -105,9 +105,9 @@ pub async fn create(
     status
 }
 
-/// Prepares in the background for a fast cgroup migration. The first migration after a pause waits for an RCU grace
-/// period in the kernel. Triggering that wait now shortens it for the shim, which moves the container's process into
-/// its cgroup about 10 ms from now.
+/// Speeds up the shim's move of the container's process into its cgroup (a *migration*), which happens about 10 ms from
+/// now. The first migration after an idle period waits for an RCU grace period in the kernel. Triggering that wait now,
+/// in the background, shortens it for the shim.
 fn spawn_migration_warm_up(inner: &EmbeddedInner) -> JoinHandle<()> {
     let hierarchies = inner.hierarchies.clone();
     tokio::task::spawn_blocking(move || {
@@ -159,13 +159,14 @@ async fn start_shim(
     timeout: Duration,
 ) -> Result<()> {
     let shim_error = |source| RuntimeError::Shim { id: id.clone(), action, source };
+    // The attempt file names the latest launch, so that the shim of an earlier launch cannot take over the container.
     let attempt = format!("{:x}.{:x}", std::process::id(), unix_nanos());
     let (attempt_file, attempt_id) = (dir.attempt_path(), attempt.clone());
     run_blocking(action, move || {
         write_atomically(&attempt_file, &attempt_id).map_err(io_error("write", &attempt_file))
     })
     .await?;
-    let options = ShimArgs {
+    let shim_args = ShimArgs {
         container_dir: dir.path().to_owned(),
         socket: inner.socket_path(id),
         cgroup: inner.cgroup_path(id),
@@ -174,13 +175,13 @@ async fn start_shim(
         adopt,
         cdi_dirs: inner.config.cdi_dirs.clone(),
     };
-    let (program, args) = (inner.shim_binary.path.clone(), options.to_args());
+    let (program, args) = (inner.shim_binary.path.clone(), shim_args.to_args());
     let log_path = dir.join("shim.log");
-    let log = log_path.clone();
+    let log_path_clone = log_path.clone();
     let runtime = tokio::runtime::Handle::current();
     let mut child = tokio::task::spawn_blocking(move || {
         let _context = runtime.enter();
-        spawn_shim(&program, args, &log)
+        spawn_shim(&program, args, &log_path_clone)
     })
     .await
     .map_err(|_| RuntimeError::ShutDown { action })?
@@ -219,9 +220,9 @@ fn write_atomically(path: &Path, text: &str) -> io::Result<()> {
 fn spawn_shim(
     program: &Path,
     args: Vec<OsString>,
-    log: &Path,
+    log_path: &Path,
 ) -> io::Result<tokio::process::Child> {
-    let log = fs::OpenOptions::new().append(true).create(true).open(log)?;
+    let log = fs::OpenOptions::new().append(true).create(true).open(log_path)?;
     let mut command = Command::new(program);
     command
         .arg0("cluster-shim")
@@ -285,7 +286,7 @@ pub fn kill_and_remove_cgroup(inner: &EmbeddedInner, id: &ContainerId) -> Result
     cgroup.remove(CGROUP_DRAIN_TIMEOUT).map_err(io_error("remove the cgroup", &path))
 }
 
-/// Waits for the shim to exit, kills it after a timeout, and takes its lock.
+/// Waits for the shim to exit, kills it after a timeout, and then takes the lock on the container's directory.
 fn stop_shim_and_lock(dir: &ContainerDir) -> io::Result<Option<fs::File>> {
     let deadline = Instant::now() + SHIM_EXIT_TIMEOUT;
     loop {
@@ -298,7 +299,7 @@ fn stop_shim_and_lock(dir: &ContainerDir) -> io::Result<Option<fs::File>> {
     }
 }
 
-/// Kills the shim that holds the lock. The container keeps running.
+/// Kills the shim that holds the lock on the container's directory. The container keeps running.
 pub fn kill_shim(dir: &ContainerDir, pid: u32) -> io::Result<()> {
     let pidfd = sys::pidfd_open(pid)?;
     // The PID may have been reused before the pidfd was opened, so check that it still holds the lock.

@@ -50,8 +50,8 @@ pub async fn recover_all(inner: &Arc<EmbeddedInner>) -> Result<()> {
             }
         }
     }
-    let task_inner = inner.clone();
-    run_blocking("recover", move || remove_leftovers(&task_inner)).await
+    let inner_clone = inner.clone();
+    run_blocking("recover", move || remove_leftovers(&inner_clone)).await
 }
 
 /// Recovers one container from its directory and adds its entry. Does nothing if the entry exists already.
@@ -136,28 +136,28 @@ fn probe_container(
     let deadline = Instant::now() + SHIM_REPLY_TIMEOUT;
     loop {
         let record: Option<StateRecord> = read_json(&dir.state_path()).unwrap_or(None);
-        let process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
+        let init_process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
         let shim_pid = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))?;
         if shim_pid.is_none() && !dir.state_path().exists() && !dir.exit_path().exists() {
             tracing::info!(%id, "removing a container whose creation never finished");
             launch::clean_up_blocking(inner, id, dir)?;
             return Ok(ProbeOutcome::Removed);
         }
-        let status = |phase| EntryStatus {
+        let status_with_phase = |phase| EntryStatus {
             phase,
-            init_process: process.clone(),
+            init_process: init_process.clone(),
             created_unix_ms: record
                 .as_ref()
                 .map(|record| record.created_unix_ms)
                 .unwrap_or_default(),
             started_unix_ms: record.as_ref().and_then(|record| record.started_unix_ms),
         };
-        match determine_condition(inner, id, dir, process.as_deref())? {
+        match determine_condition(inner, id, dir, init_process.as_deref())? {
             ContainerCondition::Exited(mut exit) => {
                 if exit.source == ExitSource::Observed {
                     exit.source = ExitSource::Replayed;
                 }
-                return Ok(ProbeOutcome::Found(status(EntryPhase::Visible(
+                return Ok(ProbeOutcome::Found(status_with_phase(EntryPhase::Visible(
                     ContainerState::Exited(exit),
                 ))));
             }
@@ -169,17 +169,18 @@ fn probe_container(
             Ok(ShimReply::State { state, pid, created_unix_ms, started_unix_ms }) => {
                 // A damaged state file is harmless while the shim is alive: the init process is the shim's child, so
                 // the reported PID is valid.
-                let process = match process.filter(|process| process.id.pid == pid) {
-                    Some(process) => process,
-                    None => match ProcessId::from_pid(pid) {
-                        Ok(id) => InitHandle::new(id),
-                        Err(_) => continue,
-                    },
-                };
+                let init_process =
+                    match init_process.filter(|init_process| init_process.id.pid == pid) {
+                        Some(process) => process,
+                        None => match ProcessId::from_pid(pid) {
+                            Ok(id) => InitHandle::new(id),
+                            Err(_) => continue,
+                        },
+                    };
                 let phase = EntryPhase::Visible(state);
                 return Ok(ProbeOutcome::Found(EntryStatus {
                     phase,
-                    init_process: Some(process),
+                    init_process: Some(init_process),
                     created_unix_ms,
                     started_unix_ms,
                 }));
@@ -210,24 +211,24 @@ fn query_state(socket: &Path, deadline: Instant) -> io::Result<ShimReply> {
 
 /// Removes the cgroups below the parent cgroup, and the sockets in the run directory, that belong to no container.
 fn remove_leftovers(inner: &EmbeddedInner) -> Result<()> {
-    let known: Vec<ContainerId> = inner.lock_entries().keys().cloned().collect();
+    let known_ids: Vec<ContainerId> = inner.lock_entries().keys().cloned().collect();
     for name in inner.hierarchies.cgroup(&inner.config.cgroup_parent).children() {
         match ContainerId::new(name.as_str()) {
             Ok(_) if name == crate::cgroup::ingress::CGROUP_NAME => {}
-            Ok(id) if !known.contains(&id) && inner.find_entry(&id).is_none() => {
+            Ok(id) if !known_ids.contains(&id) && inner.find_entry(&id).is_none() => {
                 tracing::info!(%id, "removing a cgroup that belongs to no container");
                 launch::kill_and_remove_cgroup(inner, &id)?;
             }
             _ => {}
         }
     }
-    let sockets: Vec<_> = known.iter().map(|id| inner.socket_path(id)).collect();
+    let known_sockets: Vec<_> = known_ids.iter().map(|id| inner.socket_path(id)).collect();
     let run_dir = &inner.config.run_dir;
     for file in fs::read_dir(run_dir).map_err(io_error("read", run_dir))?.flatten() {
         let path = file.path();
         // Keep sockets that accept connections: they belong to containers that were created in the meantime.
         if path.extension().is_some_and(|extension| extension == "s")
-            && !sockets.contains(&path)
+            && !known_sockets.contains(&path)
             && UnixStream::connect(&path).is_err()
         {
             let _ = fs::remove_file(&path);

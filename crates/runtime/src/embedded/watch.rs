@@ -23,14 +23,15 @@ use crate::sys;
 /// Delay before a container is checked again after a failure. It doubles up to `MAX_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
-/// Maximum time to wait for the kernel to report the exit status of a process that another parent reaps.
+/// Maximum time to wait for a pidfd to report an exit status. The kernel reports it only after the process's parent has
+/// reaped the process.
 const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The condition of a container whose shim does not respond.
 pub enum ContainerCondition {
     /// The container has exited.
     Exited(ContainerExit),
-    /// A shim holds the container's lock, so the request should be retried.
+    /// A shim holds the container's lock, so the request to the shim should be retried.
     ShimAlive,
     /// The container is alive but has no shim.
     RunningWithoutShim,
@@ -41,7 +42,7 @@ pub enum ContainerCondition {
 pub fn spawn(inner: &Arc<EmbeddedInner>, entry: &Arc<ContainerEntry>) {
     let (inner, weak_entry) = (Arc::downgrade(inner), Arc::downgrade(entry));
     let task = tokio::spawn(async move {
-        // The panic hook has logged the panic.
+        // If `watch` panics, the panic hook logs the panic, so it can be ignored here.
         while AssertUnwindSafe(watch(inner.clone(), weak_entry.clone()))
             .catch_unwind()
             .await
@@ -93,10 +94,15 @@ async fn handle_shim_disconnect(
     inner: &Arc<EmbeddedInner>,
     entry: &Arc<ContainerEntry>,
 ) -> Result<Option<ContainerExit>> {
-    let (task_inner, task_entry) = (inner.clone(), entry.clone());
+    let (inner_clone, entry_clone) = (inner.clone(), entry.clone());
     let condition = run_blocking("watch", move || {
-        let process = task_entry.status().init_process;
-        determine_condition(&task_inner, &task_entry.spec.id, &task_entry.dir, process.as_deref())
+        let init_process = entry_clone.status().init_process;
+        determine_condition(
+            &inner_clone,
+            &entry_clone.spec.id,
+            &entry_clone.dir,
+            init_process.as_deref(),
+        )
     })
     .await?;
     match condition {
@@ -116,7 +122,7 @@ pub fn determine_condition(
     inner: &EmbeddedInner,
     id: &ContainerId,
     dir: &ContainerDir,
-    process: Option<&InitHandle>,
+    init_process: Option<&InitHandle>,
 ) -> Result<ContainerCondition> {
     // Check the lock before the exit file, because a shim writes the file before it releases the lock.
     let has_shim = is_locked(dir)?;
@@ -135,7 +141,8 @@ pub fn determine_condition(
         tracing::warn!(%id, %error, "the state record is damaged");
         None
     });
-    let init_id = process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
+    let init_id =
+        init_process.map(|process| &process.id).or(record.as_ref().map(|record| &record.init));
     if record.is_some() && init_id.is_some_and(|init| init.is_alive()) {
         return Ok(ContainerCondition::RunningWithoutShim);
     }
@@ -144,13 +151,13 @@ pub fn determine_condition(
         .map_err(io_error("read", std::path::Path::new("/proc/sys/kernel/random/boot_id")))?;
     let rebooted = match init_id {
         Some(init) => init.boot_id != current_boot,
-        // A power failure may have lost the state file, and with it the boot ID. Use the control socket instead: it is
-        // on an in-memory file system, and a shim removes it only after the container's exit. If both the socket and
+        // A power failure may have lost the state file, and with it the boot ID. Check the control socket instead: it
+        // is on an in-memory file system, and a shim removes it only after the container's exit. If both the socket and
         // the exit file are missing, the host has rebooted.
         None => !has_exit_file && !inner.socket_path(id).exists(),
     };
     let (code, signal) =
-        process.filter(|_| !rebooted).and_then(exit_status_from_pidfd).unwrap_or_default();
+        init_process.filter(|_| !rebooted).and_then(exit_status_from_pidfd).unwrap_or_default();
     let exit = ContainerExit {
         code,
         signal,

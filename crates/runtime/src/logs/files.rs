@@ -72,9 +72,9 @@ impl LogFiles {
 
     /// Returns the fingerprint of the current log file, or `None` if that file does not exist.
     pub fn fingerprint(&self) -> Option<LogFileFingerprint> {
-        let file = fs::metadata(self.0.log_path(0)).ok()?;
-        let modified = (file.mtime(), file.mtime_nsec());
-        Some(LogFileFingerprint { inode: file.ino(), length: file.len(), modified })
+        let metadata = fs::metadata(self.0.log_path(0)).ok()?;
+        let modified = (metadata.mtime(), metadata.mtime_nsec());
+        Some(LogFileFingerprint { inode: metadata.ino(), length: metadata.len(), modified })
     }
 
     /// Opens a reader that starts at the oldest record.
@@ -88,14 +88,14 @@ impl LogFiles {
 impl LogFileReader {
     /// Extends the reader to the data written since the last call. Returns whether there is new data.
     pub fn refresh_length(&mut self) -> io::Result<bool> {
-        let before = self.remaining_bytes();
+        let remaining_before = self.remaining_bytes();
         let newer = newer_files(&self.dir, self.files.back().map(|last| last.inode))?;
         // Read the length after listing the newer files: if there are any, this file has reached its final length.
         if let Some(last) = self.files.back_mut() {
             last.length = last.file.metadata()?.len();
         }
         self.files.extend(newer);
-        Ok(self.remaining_bytes() > before)
+        Ok(self.remaining_bytes() > remaining_before)
     }
 
     /// Reads the next chunk of complete records, all from one file. Returns `None` at the end of the log.
@@ -166,18 +166,18 @@ impl LogFileReader {
 
     /// Seeks forward to the first record within the last `bytes` of the log. Returns the number of bytes skipped.
     pub fn seek_to_last_bytes(&mut self, bytes: u64) -> io::Result<u64> {
-        let before = self.remaining_bytes();
-        if before <= bytes {
+        let remaining_before = self.remaining_bytes();
+        if remaining_before <= bytes {
             return Ok(0);
         }
-        self.offset += before - bytes;
+        self.offset += remaining_before - bytes;
         while self.files.len() > 1 && self.offset >= self.files[0].length {
             let offset = self.offset - self.files[0].length;
             self.drop_files(1);
             self.offset = offset;
         }
         self.offset = self.files[0].record_start(self.offset)?;
-        Ok(before - self.remaining_bytes())
+        Ok(remaining_before - self.remaining_bytes())
     }
 
     /// Returns the number of unread lines. A line that is split into several records counts once.
@@ -224,8 +224,8 @@ impl OpenFile {
 
     /// Returns the offset of the first record that starts at or after `offset`.
     fn record_start(&self, offset: u64) -> io::Result<u64> {
-        let Some(before) = offset.checked_sub(1) else { return Ok(0) };
-        let end = memchr::memchr(b'\n', &self.read_bytes(before, WINDOW_BYTES)?);
+        let Some(previous_offset) = offset.checked_sub(1) else { return Ok(0) };
+        let end = memchr::memchr(b'\n', &self.read_bytes(previous_offset, WINDOW_BYTES)?);
         Ok(offset + end.unwrap_or(0) as u64)
     }
 
@@ -251,8 +251,8 @@ fn newer_files(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<O
     for _ in 0..MAX_LISTING_ATTEMPTS {
         files = open_newest_first(dir, known_inode)?;
         let Some(newest) = files.first() else { break };
-        // If a complete rotation happened during the listing, the order is unreliable, so retry. While `log` is
-        // missing, `log.1` is the newest file.
+        // If a complete rotation happened during the listing, the order is unreliable, so retry. During a rotation the
+        // current file `log` is briefly missing, and `log.1` is then the newest file.
         let current = fs::metadata(dir.log_path(0)).or_else(|_| fs::metadata(dir.log_path(1)));
         if current.is_ok_and(|current| current.ino() == newest.inode) {
             break;
@@ -262,8 +262,8 @@ fn newer_files(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<O
     Ok(files)
 }
 
-/// Opens the files from newest to oldest. A concurrent rotation renames them from oldest to newest, so the two cross
-/// once: this scan may see one file twice and find one name missing, but it never misses a file.
+/// Opens the files from newest to oldest. A concurrent rotation renames them in the opposite order, so the scan and the
+/// rotation cross once. The scan may then see one file twice and find one name missing, but it never misses a file.
 fn open_newest_first(dir: &ContainerDir, known_inode: Option<u64>) -> io::Result<Vec<OpenFile>> {
     let mut files: Vec<OpenFile> = Vec::new();
     let mut was_missing = false;

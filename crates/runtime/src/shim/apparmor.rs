@@ -13,7 +13,7 @@ const LOADED_PROFILES_PATH: &str = "/sys/kernel/security/apparmor/profiles";
 /// so without the default profile, a binary in the container would get the profile of the host's binary at the same
 /// path.
 pub fn select_profile(options: &RuntimeOptions) -> Option<String> {
-    if let Some(pid) = options.beside {
+    if let Some(pid) = options.join_namespaces_of {
         // A toolbox needs the profile of its target container in order to inspect that container's processes.
         let path = format!("/proc/{pid}/attr/apparmor/current");
         return parse_profile_name(&fs::read_to_string(path).unwrap_or_default());
@@ -39,8 +39,9 @@ pub fn can_trace_toolbox(options: &RuntimeOptions, profile: Option<&str>) -> boo
         && capabilities::for_container(options, u64::MAX).contains(&"CAP_SYS_PTRACE")
 }
 
-/// Switches this process to `profile` immediately. A profile normally takes effect at exec, but the init and reaper
-/// helpers never exec. Errors are ignored: the container's other processes are then unable to inspect this one.
+/// Switches this process to `profile` immediately. A profile normally takes effect at `execve`, but the built-in init
+/// and the reaper never call it. Errors are ignored; their only effect is that the container's other processes cannot
+/// inspect this process.
 pub fn change_profile(profile: Option<&str>) {
     if let Some(profile) = profile {
         let _ = fs::write(

@@ -55,7 +55,7 @@ pub struct ContainerHandle {
     pub cgroup_path: PathBuf,
     /// The host's cgroup hierarchies and their features.
     pub hierarchies: CgroupHierarchies,
-    /// Socket on which the backend sends the terminal, if the container has one.
+    /// Socket on which the backend sends the PTY master, if the container has a terminal.
     pub console_socket: PathBuf,
     /// Directories with the host's CDI (Container Device Interface) files.
     pub cdi_dirs: Vec<PathBuf>,
@@ -74,9 +74,9 @@ impl ContainerHandle {
         let console = self.spec.options.tty.then(|| ConsoleSocket::open(&self.console_socket));
         let console = console.transpose().context("create a terminal")?;
         let output = stdio.stdout.try_clone().context("open the output")?;
-        let created = self.create_with_root(&root, stdio, console.as_ref());
+        let create_result = self.create_with_root(&root, stdio, console.as_ref());
         checked_binds::unpin_sources(&self.pinned_binds_dir());
-        let pid = created?;
+        let pid = create_result?;
         if let Some(console) = console {
             console.spawn_copier(&self.dir, output).context("receive the terminal")?;
         }
@@ -98,7 +98,7 @@ impl ContainerHandle {
                     youki::create(&self.dir, &self.oci_container_id, stdio, confinement, console)?;
                 self.attach_device_filter(&devices).context("limit the container's devices")?;
                 // `beside` is set if the container joins the namespaces of another container.
-                if self.spec.netns.is_none() && self.spec.options.beside.is_none() {
+                if self.spec.netns.is_none() && self.spec.options.join_namespaces_of.is_none() {
                     sys::bring_up_loopback(pid).context("bring up the container's loopback")?;
                 }
                 Ok(pid)
@@ -141,9 +141,11 @@ impl ContainerHandle {
                 let (process, confinement) = self.describe_exec(init.pid, request, size, &stdio)?;
                 let spec = json!({"ociVersion": "1.0.2", "process": process});
                 let spec = serde_json::from_value(spec).context("describe the process")?;
-                // `kept` requests a reaper process.
-                let role =
-                    if request.kept { ProcessRole::ExecWithReaper } else { ProcessRole::Exec };
+                let role = if request.reap_descendants {
+                    ProcessRole::ExecWithReaper
+                } else {
+                    ProcessRole::Exec
+                };
                 let cgroup = self.hierarchies.cgroup(&self.cgroup_path);
                 let ulimits = &self.spec.options.ulimits;
                 let launcher = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
@@ -152,16 +154,16 @@ impl ContainerHandle {
             }),
             OciBackend::Runc => {
                 let path = self.dir.join("exec.json");
-                let written = helper::run(&keep_fds, || {
+                let write_result = helper::run(&keep_fds, || {
                     let (process, _) = self.describe_exec(init.pid, request, size, &stdio)?;
                     write_json(&path, &process, false).context("write the process file")
                 });
-                let started = written.and_then(|()| {
+                let exec_result = write_result.and_then(|()| {
                     let streams = ExecStreams { stdio, console_socket: console };
                     runc::exec(&self.dir, &self.oci_container_id, &path, streams, exec_cgroup)
                 });
                 let _ = fs::remove_file(&path);
-                started
+                exec_result
             }
         }
     }
@@ -221,7 +223,7 @@ impl ContainerHandle {
     ) -> Result<(ProcessConfinement, Value), ShimError> {
         let root = open_root(root_path)?;
         let options = &self.spec.options;
-        if (options.init || options.attended) && self.backend == OciBackend::Runc {
+        if (options.init || options.waits_for_attach) && self.backend == OciBackend::Runc {
             return Err(ShimError::refused("runc has no built-in init process; use libcontainer"));
         }
         if !options.secret_env.is_empty() && self.backend == OciBackend::Runc {
@@ -280,10 +282,11 @@ impl ContainerHandle {
         &self,
         init_pid: u32,
         request: &ExecRequest,
-        terminal: Option<TerminalSize>,
+        terminal_size: Option<TerminalSize>,
         stdio: &StdioFds,
     ) -> Result<(Value, ProcessConfinement), ShimError> {
-        // Use the root as the container sees it, because this path also works in a shim that adopted the container.
+        // Use the container's root below `/proc`. Unlike the overlay's mount point, this path also works in a shim that
+        // adopted the container.
         let root_path = PathBuf::from(format!("/proc/{init_pid}/root"));
         let root = RootFs::open(&root_path).context("open the container's root")?;
         let identity = root.resolve_user(
@@ -300,7 +303,7 @@ impl ContainerHandle {
             )));
         }
         let template = self.oci_template(&identity, &root_path, &[]);
-        Ok((template.exec_process(request, terminal), template.confinement()?))
+        Ok((template.exec_process(request, terminal_size), template.confinement()?))
     }
 
     fn effective_user<'a>(&'a self, requested: Option<&'a str>) -> &'a str {
@@ -314,7 +317,8 @@ impl ContainerHandle {
         self.dir.join("held")
     }
 
-    /// Returns all mounts. Volumes declared by the image are stored in the container's directory and removed with it.
+    /// Returns all mounts. Volumes declared by the image are stored in the container's directory and removed with that
+    /// directory.
     fn mounts(&self) -> Vec<Mount> {
         self.spec.all_mounts(&self.dir.join("vol"))
     }

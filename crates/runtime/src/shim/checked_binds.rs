@@ -44,7 +44,7 @@ pub fn pin_sources(
     Ok(())
 }
 
-/// Unmounts the pinned sources. Call this once the container has its own mounts of them.
+/// Unmounts the pinned sources. Call this once the container has mounted them in its own mount namespace.
 pub fn unpin_sources(pin_dir: &Path) {
     for entry in fs::read_dir(pin_dir).into_iter().flatten().flatten() {
         // This fails for an entry that was never mounted, which is harmless.

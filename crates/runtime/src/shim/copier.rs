@@ -50,10 +50,10 @@ pub fn start(
     let container = ContainerRoot::open(init, exec_cgroup).context("find the container's files")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
-        let streams = dup2_stdin(&stdio.stdin)
+        let dup_result = dup2_stdin(&stdio.stdin)
             .and_then(|()| dup2_stdout(&stdio.stdout))
             .and_then(|()| dup2_stderr(&stdio.stderr));
-        if streams.is_err() {
+        if dup_result.is_err() {
             return 1;
         }
         sys::close_all_except(&[
@@ -110,7 +110,7 @@ fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
         .and_then(|input| Ok((input, to_file(io::stdout().as_fd())?)))
         .context("open the streams")?;
     let result = match copy {
-        CopyFiles::Look { path } => resolve_symlinks(path).map(|link_target| {
+        CopyFiles::Stat { path } => resolve_symlinks(path).map(|link_target| {
             let kind = match PathKind::from_path(path) {
                 PathKind::Directory => "folder",
                 PathKind::File => "file",

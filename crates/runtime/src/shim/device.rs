@@ -1,4 +1,4 @@
-//! Host devices that are passed into a container, by path or through the host's CDI files.
+//! Host devices that are passed into a container, by path or through the host's CDI (Container Device Interface) files.
 
 pub mod filter;
 
@@ -62,12 +62,12 @@ impl ContainerDevices {
         }
     }
 
-    /// Resolves devices given as `PATH[:PATH_INSIDE[:rwm]]` or as qualified CDI names. `user` is the container's UID
-    /// and GID.
+    /// Resolves devices given as `PATH[:PATH_INSIDE[:rwm]]` or as qualified CDI names. `uid_gid` identifies the
+    /// container's user.
     pub fn resolve(
         devices: &[String],
         cdi_dirs: &[PathBuf],
-        user: (u32, u32),
+        uid_gid: (u32, u32),
     ) -> Result<Self, ShimError> {
         let mut resolved = Self::default();
         let mut cdi_names = Vec::new();
@@ -79,7 +79,7 @@ impl ContainerDevices {
             }
         }
         if !cdi_names.is_empty() {
-            cdi::add_devices(&mut resolved, &cdi_names, cdi_dirs, user)?;
+            cdi::add_devices(&mut resolved, &cdi_names, cdi_dirs, uid_gid)?;
         }
         Ok(resolved)
     }
@@ -184,9 +184,9 @@ fn collect_nodes(
     for entry in fs::read_dir(source)? {
         let entry = entry?;
         let name = entry.file_name();
-        let per_container = source == Path::new("/dev")
-            && PER_CONTAINER_ENTRIES.iter().any(|per_container| name == *per_container);
-        if per_container || entry.file_type()?.is_symlink() {
+        let is_per_container = source == Path::new("/dev")
+            && PER_CONTAINER_ENTRIES.iter().any(|excluded| name == *excluded);
+        if is_per_container || entry.file_type()?.is_symlink() {
             continue;
         }
         let (path, node_path) = (entry.path(), target.join(&name));

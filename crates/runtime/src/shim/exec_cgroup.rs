@@ -76,7 +76,7 @@ impl ExecCgroup {
 }
 
 impl ExecCgroup {
-    /// Kills all members except the reaper, which reaps them and then exits by itself.
+    /// Kills all members except the reaper, the exec's supervising process, which reaps them and then exits by itself.
     pub fn kill_all_except(&self, reaper_pid: u32, reaper_pidfd: BorrowedFd<'_>) {
         for _ in 0..MAX_KILL_ROUNDS {
             kill(self.member_pids().into_iter().filter(|pid| *pid != reaper_pid));

@@ -81,20 +81,23 @@ fn elf_interpreter(file: &File, header: &[u8]) -> Option<PathBuf> {
     let is_64_bit = header[4] == 2;
     // Field offsets for this ELF class: the program header table's position, entry size and entry count in the file
     // header, and the segment's position and length in an entry. The last value is the word size.
-    let (table, size, count, offset, length, word_size) =
+    let (table_field, entry_size_field, count_field, offset_field, length_field, word_size) =
         if is_64_bit { (32, 54, 56, 8, 32, 8) } else { (28, 42, 44, 4, 16, 4) };
-    let (table, size, count) =
-        (read_le(header, table, word_size)?, read_le(header, size, 2)?, read_le(header, count, 2)?);
-    for index in 0..count.min(64) {
+    let (table_offset, entry_size, entry_count) = (
+        read_le(header, table_field, word_size)?,
+        read_le(header, entry_size_field, 2)?,
+        read_le(header, count_field, 2)?,
+    );
+    for index in 0..entry_count.min(64) {
         let mut entry = [0; 56];
-        let entry = entry.get_mut(..usize::try_from(size).ok()?)?;
-        file.read_exact_at(entry, table.checked_add(index * size)?).ok()?;
+        let entry = entry.get_mut(..usize::try_from(entry_size).ok()?)?;
+        file.read_exact_at(entry, table_offset.checked_add(index * entry_size)?).ok()?;
         if read_le(entry, 0, 4)? == PT_INTERP {
             let length =
-                usize::try_from(read_le(entry, length, word_size)?).ok()?.min(MAX_PATH_BYTES);
-            let mut text = vec![0; length];
-            file.read_exact_at(&mut text, read_le(entry, offset, word_size)?).ok()?;
-            return text.split(|byte| *byte == 0).next().map(bytes_to_path);
+                usize::try_from(read_le(entry, length_field, word_size)?).ok()?.min(MAX_PATH_BYTES);
+            let mut path_bytes = vec![0; length];
+            file.read_exact_at(&mut path_bytes, read_le(entry, offset_field, word_size)?).ok()?;
+            return path_bytes.split(|byte| *byte == 0).next().map(bytes_to_path);
         }
     }
     None

@@ -41,7 +41,8 @@ pub enum ProcessRole {
     Init,
     /// An exec. The error is returned to the process that started the exec.
     Exec,
-    /// An exec that runs below a reaper process. The reaper receives the failure as its child's exit code.
+    /// An exec that runs below a reaper, a process that reaps the exec's orphaned descendants. The reaper receives the
+    /// failure as its child's exit code.
     ExecWithReaper,
 }
 
@@ -56,11 +57,11 @@ pub struct ProcessConfinement {
     pub bounding_set: Option<Vec<&'static str>>,
     /// Whether the built-in init runs as PID 1 and supervises the command.
     pub uses_init: bool,
-    /// Whether the container waits for an exec to run its command.
+    /// Whether PID 1 only waits, and the command is started later by the exec of a client that attaches.
     pub waits_for_attach: bool,
     /// Whether the executable may still be missing at creation, because files are added before the start.
     pub command_added_later: bool,
-    /// Whether the caller mounts its own `/dev`, which must be moved from its staging path into place.
+    /// Whether the container spec has its own mount for `/dev`, which must be moved from its staging path into place.
     pub has_custom_dev: bool,
     /// Working directory of the container's command.
     pub working_dir: PathBuf,
@@ -81,8 +82,8 @@ impl ConfiningExecutor {
         Self { confinement, role }
     }
 
-    /// Blocks all signals in the built-in init, so that they stay pending until it waits for them. Otherwise the kernel
-    /// would discard signals that PID 1 receives before then, and a stop request would be lost.
+    /// Blocks all signals in the built-in init, so that they stay pending until the init waits for them. Otherwise the
+    /// kernel would discard signals that PID 1 receives earlier, and a stop request would be lost.
     fn block_signals(&self) -> Result<(), ShimError> {
         let uses_builtin_init = self.confinement.uses_init || self.confinement.waits_for_attach;
         if self.role != ProcessRole::Init || !uses_builtin_init {
@@ -92,7 +93,7 @@ impl ConfiningExecutor {
     }
 
     /// Stops later host mounts from propagating into the container: a disk mounted below a bind source would otherwise
-    /// appear there, writable. Also moves the caller's `/dev` into place.
+    /// appear in the container, writable. Also moves a custom `/dev` mount from its staging path into place.
     ///
     /// This is done here because libcontainer ignores the propagation options of individual mounts. It can only make
     /// all mounts private before it mounts anything, and that would keep alive mounts that the host unmounts in the
@@ -111,7 +112,8 @@ impl ConfiningExecutor {
         Ok(())
     }
 
-    /// Enters the working directory and creates it if needed, as runc does: it may be missing in a volume.
+    /// Enters the working directory and creates it if needed, as runc does, because a mounted volume may not contain
+    /// it.
     fn enter_working_dir(&self) -> Result<(), ShimError> {
         if self.role != ProcessRole::Init {
             return Ok(());
@@ -218,9 +220,10 @@ fn with_secrets(
     inherited: impl Iterator<Item = (OsString, OsString)>,
     secrets: &[CString],
 ) -> Vec<CString> {
-    let name = |entry: &CString| entry.as_bytes().split(|byte| *byte == b'=').next().map(Vec::from);
+    let variable_name =
+        |entry: &CString| entry.as_bytes().split(|byte| *byte == b'=').next().map(Vec::from);
     let is_replaced = |inherited: &OsString| {
-        secrets.iter().any(|secret| name(secret).as_deref() == Some(inherited.as_bytes()))
+        secrets.iter().any(|secret| variable_name(secret).as_deref() == Some(inherited.as_bytes()))
     };
     let inherited = inherited.filter(|(name, _)| !is_replaced(name));
     // These variables came from the kernel, so they contain no NUL bytes.
@@ -253,10 +256,10 @@ fn resolve_command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     let args = process.args().as_deref().unwrap_or_default();
     let program = args.first().ok_or_else(|| ShimError::refused("there is no command"))?;
     let variables = process.env().iter().flatten();
-    let path =
+    let search_path =
         variables.filter_map(|entry| entry.strip_prefix("PATH=")).next_back().unwrap_or_default();
     let existing: Vec<PathBuf> =
-        candidate_paths(program, path).filter(|path| is_file(path)).collect();
+        candidate_paths(program, search_path).filter(|path| is_file(path)).collect();
     if existing.is_empty() {
         return Err(ShimError::Refused(format!("`{program}` {NOT_IN_IMAGE}")));
     }
@@ -273,9 +276,9 @@ fn resolve_command(spec: &Spec) -> Result<(CString, Vec<CString>), ShimError> {
     Ok((to_cstring(path.as_os_str().as_bytes())?, args))
 }
 
-fn candidate_paths(program: &str, path: &str) -> impl Iterator<Item = PathBuf> {
+fn candidate_paths(program: &str, search_path: &str) -> impl Iterator<Item = PathBuf> {
     // A name with a slash is an absolute path or is relative to the working directory, so `PATH` is not searched.
-    let dirs = if program.contains('/') { "" } else { path };
+    let dirs = if program.contains('/') { "" } else { search_path };
     dirs.split(':').map(move |dir| Path::new(dir).join(program))
 }
 

@@ -42,8 +42,9 @@ pub struct StateRecord {
     pub shim_pid: u32,
     /// The backend that created the container. An adopting shim continues to use it.
     pub backend: OciBackend,
-    /// The ID under which the backend knows the container. Every attempt gets a new ID.
-    pub runtime_id: String,
+    /// The ID under which the backend knows the container. Every attempt to create the container gets a new ID.
+    #[serde(rename = "runtime_id")]
+    pub oci_container_id: String,
     /// Cgroup path in every hierarchy.
     pub cgroup: PathBuf,
     /// Time at which the container was created.
@@ -92,7 +93,7 @@ impl ContainerDir {
         self.join("lock")
     }
 
-    /// Returns the path of the file that identifies the current shim start.
+    /// Returns the path of the file with the ID of the latest attempt to start a shim.
     pub fn attempt_path(&self) -> PathBuf {
         self.join("attempt")
     }

@@ -98,10 +98,10 @@ fn spec_with_options() -> ContainerSpec {
         system_paths_unconfined: true,
         apparmor: Some("mine".into()),
         privileged: true,
-        attended: false,
+        waits_for_attach: false,
         filled_later: false,
         checked_binds: Vec::new(),
-        beside: None,
+        join_namespaces_of: None,
         lease: None,
     };
     spec
@@ -112,7 +112,7 @@ fn sample_state_record() -> StateRecord {
         init: ProcessId { pid: 41, starttime: 1234, boot_id: "boot".into() },
         shim_pid: 40,
         backend: OciBackend::Libcontainer,
-        runtime_id: "task-1-1".into(),
+        oci_container_id: "task-1-1".into(),
         cgroup: "/cluster/task-1".into(),
         created_unix_ms: 1_800_000_000_000,
         started_unix_ms: Some(1_800_000_000_001),
@@ -125,8 +125,8 @@ fn sample_exec_request() -> ExecRequest {
         env: vec![("A".into(), "1".into())],
         workdir: Some("/srv".into()),
         user: Some("web".into()),
-        whole: true,
-        kept: false,
+        kill_descendants: true,
+        reap_descendants: false,
     }
 }
 
@@ -155,7 +155,7 @@ fn cases() -> Vec<GoldenCase> {
         case("request-exec", &ShimRequest::Exec(sample_exec_request())),
         case(
             "request-exec-kept",
-            &ShimRequest::Exec(ExecRequest { kept: true, ..sample_exec_request() }),
+            &ShimRequest::Exec(ExecRequest { reap_descendants: true, ..sample_exec_request() }),
         ),
         case(
             "request-exec-in-terminal",
@@ -167,7 +167,7 @@ fn cases() -> Vec<GoldenCase> {
                 },
             ),
         ),
-        case("request-copy-look", &ShimRequest::Copy(CopyFiles::Look { path: "/srv".into() })),
+        case("request-copy-look", &ShimRequest::Copy(CopyFiles::Stat { path: "/srv".into() })),
         case(
             "request-copy-pack",
             &ShimRequest::Copy(CopyFiles::Pack {
@@ -206,17 +206,19 @@ fn cases() -> Vec<GoldenCase> {
 #[test]
 fn shim_formats_match_the_golden_file() {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("tests/golden/shim.lines");
-    let lines = cases();
+    let current_cases = cases();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
-        let text: String = lines.iter().map(|(name, text, _)| format!("{name} {text}\n")).collect();
+        let text: String =
+            current_cases.iter().map(|(name, text, _)| format!("{name} {text}\n")).collect();
         std::fs::write(&path, text).expect("the golden file");
     }
     let text = std::fs::read_to_string(&path).expect("the golden file");
     let golden: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
     let names = |lines: &[(&str, &str)]| lines.iter().map(|l| l.0.to_owned()).collect::<Vec<_>>();
-    let current: Vec<(&str, &str)> = lines.iter().map(|(name, text, _)| (*name, &**text)).collect();
+    let current: Vec<(&str, &str)> =
+        current_cases.iter().map(|(name, text, _)| (*name, &**text)).collect();
     assert_eq!(names(&golden), names(&current), "run again with UPDATE_GOLDEN=1 for new lines");
-    for ((name, expected), (_, current, round_trip)) in golden.iter().zip(&lines) {
+    for ((name, expected), (_, current, round_trip)) in golden.iter().zip(&current_cases) {
         assert_eq!(current, expected, "{name} is encoded differently");
         assert_eq!(round_trip(expected), *expected, "{name} does not survive a round trip");
     }
@@ -227,7 +229,7 @@ fn shim_formats_match_the_golden_file() {
 fn missing_and_unknown_request_fields_are_tolerated() {
     let older = r#"{"exec":{"args":["ls"],"env":[],"workdir":null,"user":null}}"#;
     let Ok(ShimRequest::Exec(request)) = serde_json::from_str(older) else { panic!("{older}") };
-    assert!(!request.whole);
+    assert!(!request.kill_descendants);
     let newer = r#"{"exec":{"args":["ls"],"env":[],"workdir":null,"user":null,"tty":true}}"#;
     assert!(matches!(serde_json::from_str(newer), Ok(ShimRequest::Exec(_))));
 }

@@ -1,8 +1,9 @@
 //! Guards are watchdog processes, forked from the shim, that act at a deadline. The lease guard kills a container whose
-//! lease has expired, and the freeze guard thaws a frozen container.
+//! [`Lease`] was not renewed in time. The freeze guard thaws a container that the cgroup freezer has paused for too
+//! long.
 //!
-//! They are separate processes because the shim's event loop may block on a disk or a helper, and the shim may be
-//! killed. They do no disk I/O, sleep between checks, and exit with the container.
+//! They are separate processes because the shim's event loop may block on a disk or on a forked helper process, and the
+//! shim may be killed. They do no disk I/O, sleep between checks, and exit with the container.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};

@@ -15,19 +15,20 @@ use super::error::{ErrorContext as _, ShimError};
 use crate::shim::apparmor;
 use crate::sys;
 
-/// Interval after which an attached container (see [`wait_for_exec`]) exits if no other process is running in it.
+/// Interval after which the init in [`wait_for_exec`] exits if no other process is running in the container.
 const IDLE_TIMEOUT_SECS: u32 = 60;
 /// Exit code when no client attached in time. The `timeout` command uses the same code.
 const EXIT_IDLE_TIMEOUT: i32 = 124;
 
-/// Runs `command` in a child process and supervises it until it exits. `command` returns only on failure.
+/// Runs `command` in a child process and supervises the child until it exits. `command` calls `execve`, and returns an
+/// exit code only on failure.
 pub fn supervise(
     apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,
 ) -> Result<Infallible, ShimError> {
     // Block signals before the fork, so that no SIGCHLD is missed.
-    let all = SigSet::all();
-    all.thread_block().context("block signals")?;
+    let all_signals = SigSet::all();
+    all_signals.thread_block().context("block signals")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         command()
@@ -55,8 +56,8 @@ pub fn supervise(
     }
 }
 
-/// Runs as PID 1 of an attached container, whose command is started later by the exec of a client that attaches. Reaps
-/// zombies until it receives a signal to stop or the idle timeout expires.
+/// Runs as PID 1 of a container whose command is started later, by the exec of a client that attaches. Reaps zombies
+/// until this process receives a signal to stop or the idle timeout expires.
 pub fn wait_for_exec(apparmor_profile: Option<&str>) -> Result<Infallible, ShimError> {
     apparmor::change_profile(apparmor_profile);
     SigSet::all().thread_block().context("block signals")?;

@@ -19,8 +19,8 @@ use crate::spec::Mount;
 /// Maximum number of symlinks in one path, the same as in the kernel.
 const MAX_SYMLINKS: u32 = 40;
 
-/// Files in `/proc` that may be mounted over, as in runc. Programs such as lxcfs use them to show containers their
-/// share of the host's resources. Any other mount would redirect operations on `/proc` to the image's files, which
+/// Files in `/proc` that may be mounted over, as in runc. Programs such as lxcfs replace them to show a container its
+/// own resource limits and usage. Any other mount would redirect operations on `/proc` to the image's files, which
 /// breaks many programs and the container's own confinement.
 const ALLOWED_PROC_TARGETS: [&str; 10] = [
     "cpuinfo",
@@ -38,8 +38,9 @@ const ALLOWED_PROC_TARGETS: [&str; 10] = [
 const PROC_MOUNT_ERROR: &str =
     "only the kernel's own files can be in /proc; no image with a VOLUME there runs";
 
-/// Temporary mount point for a `/dev` that the spec mounts. libcontainer creates device nodes in any directory at
-/// `/dev`, which would fail if that is the host's `/dev`. The mount is therefore moved to `/dev` only after the setup.
+/// Temporary mount point for a mount in the spec whose target is `/dev`. libcontainer creates device nodes in whatever
+/// is mounted at `/dev`, which would fail if that is the host's `/dev`. The mount is therefore moved to `/dev` only
+/// after the setup.
 pub const DEV_STAGING_PATH: &str = "/dev/.given";
 
 /// If a mount targets `/dev`, redirects it and the mounts below it to [`DEV_STAGING_PATH`]. Returns whether there was
@@ -74,14 +75,14 @@ impl MountResolver {
     /// Resolves the target of `mount` in place and records the mount. Parent mounts must be resolved first.
     pub fn resolve_mount(&mut self, mount: &mut Mount) -> Result<(), ShimError> {
         let resolved = self.resolve_path(mount.target());
-        let allowed = resolved.and_then(|resolved| {
+        let checked = resolved.and_then(|resolved| {
             if is_allowed_target(mount, &resolved) {
                 Ok(resolved)
             } else {
                 Err(ShimError::refused(PROC_MOUNT_ERROR))
             }
         });
-        let resolved = allowed.context(format_args!("mount {}", mount.target().display()))?;
+        let resolved = checked.context(format_args!("mount {}", mount.target().display()))?;
         let source = match mount {
             Mount::Bind { source, .. } | Mount::Volume { host_path: source, .. } => {
                 Some(source.clone())
@@ -101,7 +102,7 @@ impl MountResolver {
     pub fn resolve_path(&self, path: &Path) -> Result<PathBuf, ShimError> {
         let mut resolved = PathBuf::from("/");
         let mut pending = reversed_components(path);
-        let mut links = 0;
+        let mut link_count = 0;
         while let Some(component) = pending.pop() {
             if component == ".." {
                 // The parent of the root is the root itself.
@@ -111,8 +112,8 @@ impl MountResolver {
             resolved.push(component);
             let link = self.to_host_path(&resolved).and_then(|path| fs::read_link(path).ok());
             let Some(link) = link else { continue };
-            links += 1;
-            if links > MAX_SYMLINKS {
+            link_count += 1;
+            if link_count > MAX_SYMLINKS {
                 return Err(ShimError::refused("the image has a symlink loop"));
             }
             resolved.pop();
@@ -266,19 +267,19 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir(root.path().join("run")).unwrap();
         fs::set_permissions(root.path().join("run"), fs::Permissions::from_mode(0o750)).unwrap();
-        let mode = |mut mount: Mount| {
+        let resolved_mode = |mut mount: Mount| {
             MountResolver::new(root.path()).resolve_mount(&mut mount).unwrap();
             let Mount::Tmpfs { mode, .. } = mount else { panic!("{mount:?}") };
             mode
         };
-        assert_eq!(mode(tmpfs("/run")), Some(0o750));
-        assert_eq!(mode(tmpfs("/new")), None);
+        assert_eq!(resolved_mode(tmpfs("/run")), Some(0o750));
+        assert_eq!(resolved_mode(tmpfs("/new")), None);
         let explicit_mode = Mount::Tmpfs {
             target: "/run".into(),
             size: None,
             mode: Some(0o700),
             options: Vec::new(),
         };
-        assert_eq!(mode(explicit_mode), Some(0o700));
+        assert_eq!(resolved_mode(explicit_mode), Some(0o700));
     }
 }

@@ -50,7 +50,8 @@ pub struct ExecLauncher<'a> {
 }
 
 impl ExecLauncher<'_> {
-    /// Starts the process that `spec` describes and returns its PID. The nearest subreaper adopts the process.
+    /// Starts the process that `spec` describes and returns its PID. When the caller exits, the process is reparented
+    /// to the nearest subreaper, which is the shim.
     ///
     /// The calling process is afterwards as confined as the container, so it can only report the result and exit.
     pub fn start(
@@ -72,10 +73,10 @@ impl ExecLauncher<'_> {
         let (reader, writer) = pipe2(OFlag::O_CLOEXEC).context("create a pipe")?;
         let child = single_threaded.fork(|| {
             sys::close_all_except(&[writer.as_raw_fd()]);
-            let session = setsid().map_err(io::Error::from);
-            let session = session
+            let session_result = setsid().map_err(io::Error::from);
+            let session_result = session_result
                 .and_then(|_| if has_terminal { sys::set_controlling_terminal() } else { Ok(()) });
-            let reason = match session {
+            let reason = match session_result {
                 Ok(()) => {
                     executor.exec(spec).map_or_else(|error| error.to_string(), |()| String::new())
                 }

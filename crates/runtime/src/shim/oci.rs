@@ -1,8 +1,8 @@
 //! Generates a container's OCI runtime spec from a fixed template. The image never supplies the spec.
 //!
 //! The template has Docker's default capabilities, masked and read-only paths and seccomp filter, and private
-//! namespaces. It is written as JSON because both backends read the same file. Capabilities and filter are included
-//! only for runc; libcontainer receives them as a [`ProcessConfinement`].
+//! namespaces. It is written as JSON because both backends, libcontainer and runc, read the same file. The capabilities
+//! and the seccomp filter are included only for runc; libcontainer receives them as a [`ProcessConfinement`].
 
 mod mounts;
 
@@ -83,8 +83,9 @@ impl OciTemplate<'_> {
         for (name, value) in &options.sysctls {
             sysctls[name] = json!(value);
         }
-        if options.beside.is_some() {
-            // `beside` names another container whose namespaces this one joins, so their sysctls must not be changed.
+        if options.join_namespaces_of.is_some() {
+            // `beside` is the PID of another container whose namespaces this container joins. The sysctls of these
+            // shared namespaces must not be changed.
             sysctls = json!({});
         }
         let mut linux = json!({
@@ -149,7 +150,7 @@ impl OciTemplate<'_> {
             capabilities,
             bounding_set: (!options.no_new_privileges).then(|| self.capabilities()),
             uses_init: options.init,
-            waits_for_attach: options.attended,
+            waits_for_attach: options.waits_for_attach,
             command_added_later: options.filled_later,
             has_custom_dev: false,
             working_dir: working_dir(self.spec),
@@ -227,7 +228,7 @@ impl OciTemplate<'_> {
     }
 
     fn namespaces(&self) -> Value {
-        if let Some(pid) = self.spec.options.beside {
+        if let Some(pid) = self.spec.options.join_namespaces_of {
             let join_namespace = |kind: &str, name: &str| json!({"type": kind, "path": format!("/proc/{pid}/ns/{name}")});
             return json!([
                 join_namespace("pid", "pid"), join_namespace("network", "net"), join_namespace("ipc", "ipc"),
@@ -285,13 +286,14 @@ fn available_capabilities() -> u64 {
         .unwrap_or(u64::MAX)
 }
 
-/// Returns rules that allow only the standard harmless devices, whose nodes the backends create. Other nodes may be
-/// created, because archives contain some, but not opened. libcontainer has the same rules for cgroup v1.
+/// Returns rules that allow only the standard harmless devices, whose nodes the backends create. A container may create
+/// other device nodes, because extracting an archive can require that, but may not open them. libcontainer has the same
+/// rules for cgroup v1.
 fn default_device_rules() -> Vec<Value> {
     let mut rules = vec![json!({"allow": false, "access": "rwm"})];
     rules.extend(["c", "b"].map(|kind| json!({"allow": true, "type": kind, "access": "m"})));
     // In order: null, zero, full, tty, random, urandom, console, ptmx, net/tun and all pseudo-terminals.
-    let numbers = [
+    let device_numbers = [
         (1, Some(3)),
         (1, Some(5)),
         (1, Some(7)),
@@ -303,7 +305,7 @@ fn default_device_rules() -> Vec<Value> {
         (10, Some(200)),
         (136, None),
     ];
-    for (major, minor) in numbers {
+    for (major, minor) in device_numbers {
         rules.push(
             json!({"allow": true, "type": "c", "major": major, "minor": minor, "access": "rwm"}),
         );

@@ -20,7 +20,7 @@ use crate::spec::LogRotation;
 /// Maximum number of bytes read from a FIFO at once, which bounds one iteration of the event loop.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// Maximum time to wait for a terminal's remaining output after the container exits.
+/// Maximum time to wait, after the container exits, for the remaining output of its terminal.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reads the container's output FIFOs and writes their lines to the log.
@@ -42,7 +42,7 @@ struct LogFileWriter {
     rotation: LogRotation,
     file: File,
     size: u64,
-    counter: LineCounter,
+    line_counter: LineCounter,
     /// Whether the last write failed and may have left a partial record.
     has_torn_record: bool,
     /// The error that has caused output to be dropped since the last successful write.
@@ -117,7 +117,7 @@ impl OutputCollector {
             }
         }
         if self.log.loss_reason.is_some() {
-            // Try to write the gap marker, because the disk may have free space again.
+            // Try to write the line that marks the lost output, because the disk may have free space again.
             self.log.write_or_drop(&[]);
         }
         Ok(())
@@ -168,13 +168,13 @@ impl LogFileWriter {
             file.write_all(b"\n")?;
             size += 1;
         }
-        let counter = LineCounter::open(&dir)?;
+        let line_counter = LineCounter::open(&dir)?;
         Ok(Self {
             dir,
             rotation,
             file,
             size,
-            counter,
+            line_counter,
             has_torn_record: false,
             loss_reason: None,
             loss_reported: false,
@@ -219,7 +219,7 @@ impl LogFileWriter {
             self.rotate()?;
         }
         if self.size == 0 {
-            self.counter.begin_file(&self.dir, records, self.rotation.max_files);
+            self.line_counter.begin_file(&self.dir, records, self.rotation.max_files);
         }
         if self.has_torn_record {
             self.file.write_all(b"\n")?;
@@ -227,7 +227,7 @@ impl LogFileWriter {
         }
         self.file.write_all(records)?;
         self.size += records.len() as u64;
-        self.counter.add_records(records);
+        self.line_counter.add_records(records);
         Ok(())
     }
 
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
     use crate::logs::LogLine;
 
-    fn lines(dir: &ContainerDir, rotation_index: u32) -> Vec<LogLine> {
+    fn read_log_lines(dir: &ContainerDir, rotation_index: u32) -> Vec<LogLine> {
         let text = fs::read(dir.log_path(rotation_index)).expect("log");
         text.split(|byte| *byte == b'\n')
             .filter(|line| !line.is_empty())
@@ -304,7 +304,7 @@ mod tests {
         err.write_all(&vec![b'x'; MAX_TEXT_BYTES + 5]).expect("write");
         err.write_all(b"\n").expect("write");
         output.finish().expect("finish");
-        let lines = lines(&container_dir, 0);
+        let lines = read_log_lines(&container_dir, 0);
         let summary: Vec<_> =
             lines.iter().map(|line| (line.stream, line.partial, line.text.len())).collect();
         use OutputStream::{Stderr, Stdout};
@@ -336,7 +336,7 @@ mod tests {
         }
         assert!(!container_dir.log_path(2).exists());
         assert!(fs::metadata(container_dir.log_path(0)).expect("log").len() <= 4096);
-        assert!(lines(&container_dir, 0).last().expect("line").text.starts_with(b"19 "));
+        assert!(read_log_lines(&container_dir, 0).last().expect("line").text.starts_with(b"19 "));
         fs::write(container_dir.log_path(0), b"2000-01-01T00:00").expect("tear");
         let mut output = OutputCollector::open(&container_dir, rotation).expect("open");
         output.open_writers().expect("writers")[0].write_all(b"whole\n").expect("write");
@@ -365,7 +365,7 @@ mod tests {
         output.log.file = file;
         emit(&mut output, b"after\n");
         output.finish().expect("finish");
-        let texts: Vec<_> = lines(&container_dir, 0)
+        let texts: Vec<_> = read_log_lines(&container_dir, 0)
             .iter()
             .map(|line| String::from_utf8_lossy(&line.text).into_owned())
             .collect();

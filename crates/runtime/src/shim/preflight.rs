@@ -1,4 +1,5 @@
-//! Checks that this host can satisfy a container's spec, to report a clear error before the backend fails with its own.
+//! Checks that this host can satisfy a container's spec, so that the user gets a clear error instead of an obscure one
+//! from the OCI backend.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -112,14 +113,14 @@ mod tests {
 
     #[test]
     fn interface_sysctls_map_to_the_default_entry() {
-        let file = |name: &str| sysctl_path(name).to_str().unwrap().to_owned();
-        assert_eq!(file("kernel.msgmax"), "kernel/msgmax");
-        assert_eq!(file("net.core.somaxconn"), "net/core/somaxconn");
+        let path_of = |name: &str| sysctl_path(name).to_str().unwrap().to_owned();
+        assert_eq!(path_of("kernel.msgmax"), "kernel/msgmax");
+        assert_eq!(path_of("net.core.somaxconn"), "net/core/somaxconn");
         let default_path = "net/ipv4/conf/default/route_localnet";
-        assert_eq!(file("net.ipv4.conf.eth0.route_localnet"), default_path);
-        assert_eq!(file("net.ipv4.conf.eth0.100.route_localnet"), default_path);
+        assert_eq!(path_of("net.ipv4.conf.eth0.route_localnet"), default_path);
+        assert_eq!(path_of("net.ipv4.conf.eth0.100.route_localnet"), default_path);
         assert_eq!(
-            file("net.ipv6.neigh.eth0.gc_stale_time"),
+            path_of("net.ipv6.neigh.eth0.gc_stale_time"),
             "net/ipv6/neigh/default/gc_stale_time"
         );
     }
@@ -127,9 +128,9 @@ mod tests {
     #[test]
     fn excessive_ulimit_error_shows_requested_and_allowed_values() {
         let before = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        let nofile = |hard| check_ulimit(&Ulimit { name: "nofile".into(), soft: hard, hard });
-        nofile(Some(before.1)).unwrap();
-        let error = nofile(None).unwrap_err().to_string();
+        let check_nofile = |hard| check_ulimit(&Ulimit { name: "nofile".into(), soft: hard, hard });
+        check_nofile(Some(before.1)).unwrap();
+        let error = check_nofile(None).unwrap_err().to_string();
         assert!(error.starts_with("nofile unlimited is more than this node allows ("), "{error}");
         assert_eq!(getrlimit(Resource::RLIMIT_NOFILE).unwrap(), before, "the limit is restored");
     }

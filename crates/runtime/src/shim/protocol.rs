@@ -27,10 +27,11 @@ pub enum ShimRequest {
     Wait,
     /// Runs an additional process in the container; see [`ExecRequest`].
     Exec(ExecRequest),
-    /// Runs an additional process in a new terminal, which is sent to the runtime over a socket. An older shim closes
-    /// the connection instead.
+    /// Runs an additional process in a new terminal, whose PTY master is sent to the runtime over a socket. An older
+    /// shim closes the connection instead.
     ExecInTerminal(ExecRequest, TerminalRequest),
-    /// Copies files, like an exec without a program. An older shim closes the connection instead.
+    /// Copies files between the container and three descriptors, which are passed as for `Exec`. An older shim closes
+    /// the connection instead.
     Copy(CopyFiles),
     /// Signals the process that this connection's `Exec` started. There is no reply. An older shim closes the
     /// connection instead, which kills the process.
@@ -47,7 +48,7 @@ pub enum ShimRequest {
 /// The terminal settings of an exec.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct TerminalRequest {
-    /// Socket on which the runtime receives the terminal.
+    /// Socket on which the runtime receives the PTY master.
     pub console: std::path::PathBuf,
     /// Initial size of the terminal.
     pub size: TerminalSize,
@@ -66,10 +67,12 @@ pub struct ExecRequest {
     pub user: Option<String>,
     /// Whether the process's descendants are killed when it exits. Older workers omit this field.
     #[serde(default)]
-    pub whole: bool,
+    #[serde(rename = "whole")]
+    pub kill_descendants: bool,
     /// Whether the process runs below a reaper process, which reaps its orphans.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub kept: bool,
+    #[serde(rename = "kept")]
+    pub reap_descendants: bool,
 }
 
 impl std::fmt::Debug for ExecRequest {

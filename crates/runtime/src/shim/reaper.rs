@@ -11,11 +11,12 @@ use super::error::{ErrorContext as _, ShimError};
 use crate::shim::apparmor;
 use crate::sys::{self, ChildExit};
 
-/// Maximum number of scans for remaining children. Each scan kills at least one, unless the reaper lacks permission.
+/// Maximum number of scans for remaining children. Each scan kills at least one child, unless the reaper lacks
+/// permission.
 const MAX_KILL_ROUNDS: u32 = 1000;
 
-/// Runs `command` in a child process and supervises it and its descendants until they exit. `command` returns only on
-/// failure. The reaper switches to the program's `apparmor_profile`.
+/// Runs `command` in a child process, and supervises the child and its descendants until they exit. `command` calls
+/// `execve`, and returns an exit code only on failure. The reaper switches to the program's `apparmor_profile`.
 pub fn supervise(
     apparmor_profile: Option<&str>,
     command: impl FnOnce() -> i32,

@@ -28,7 +28,7 @@ pub fn enter_own_mount_namespace() -> io::Result<()> {
 
 /// Mounts the root filesystem and returns its path.
 ///
-/// The process temporarily changes into the container's directory, because the kernel accepts at most one page of
+/// The process temporarily changes into the container's directory, because the kernel accepts at most one page of mount
 /// options and relative paths are short.
 pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathBuf> {
     let layers = dedup_layers(layers);
@@ -38,6 +38,7 @@ pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathB
             layers.len()
         )));
     }
+    // The merged root, overlayfs's upper and work directories, and a directory of short symlinks to the layers.
     for name in ["m", "up", "wk", "l", EMPTY_DIR] {
         fs::create_dir(dir.join(name))?;
     }

@@ -1,7 +1,7 @@
 //! Docker's default seccomp filter, as BPF for libcontainer and as OCI JSON for runc.
 //!
-//! The shim's libcontainer is built without libseccomp, so it silently ignores the seccomp profile in an OCI spec. Its
-//! exec also drops the profile. The filter is therefore compiled here and installed by
+//! The shim's libcontainer is built without libseccomp, so it silently ignores the seccomp profile in an OCI spec.
+//! libcontainer's exec also drops the profile. The filter is therefore compiled here and installed by
 //! [`ConfiningExecutor`](super::executor::ConfiningExecutor), for the init process and for every exec. If the filter
 //! cannot be installed, the command does not run.
 //!
@@ -116,7 +116,7 @@ fn build_filter_for<S: AsRef<str>>(
 /// Returns the same filter as an OCI seccomp profile, for runc.
 pub fn oci_profile<S: AsRef<str>>(capabilities: &[S]) -> Value {
     let architectures = architectures(std::env::consts::ARCH);
-    let names: Vec<&str> =
+    let architecture_names: Vec<&str> =
         architectures.iter().flatten().map(|architecture| architecture.name).collect();
     let allowed = allowed_syscalls(capabilities);
     let allow = |name: &str, args: Value| json!({"names": [name], "action": "SCMP_ACT_ALLOW", "args": args});
@@ -144,7 +144,7 @@ pub fn oci_profile<S: AsRef<str>>(capabilities: &[S]) -> Value {
     json!({
         "defaultAction": "SCMP_ACT_ERRNO",
         "defaultErrnoRet": libc::EPERM,
-        "architectures": names,
+        "architectures": architecture_names,
         "syscalls": rules,
     })
 }

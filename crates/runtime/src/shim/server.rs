@@ -1,7 +1,7 @@
 //! The shim's event loop, which reaps children, copies output and handles requests.
 //!
-//! The loop is single-threaded and uses one `poll`. It otherwise blocks only on helpers, which have timeouts. It ends
-//! once the container has exited and the exit is recorded.
+//! The loop is single-threaded. It blocks only in one `poll` and while it waits for helpers (short-lived forks of the
+//! shim), which have timeouts. It ends once the container has exited and the exit is recorded.
 
 mod client;
 mod exec;
@@ -32,8 +32,8 @@ use crate::sys;
 
 /// Maximum number of concurrent connections. Further connections are closed immediately.
 const MAX_CLIENTS: usize = 256;
-/// Maximum time to wait for the exit status of an adopted container. The status is available only after the init
-/// process's new parent has reaped it.
+/// Maximum time to wait for the exit status of a container that this shim adopted from a previous shim. The status is
+/// available only after the init process's new parent has reaped it.
 const EXIT_STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum time to wait for the container's last processes to leave its cgroup.
 const CGROUP_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,12 +59,13 @@ pub struct ShimServer {
     clients: BTreeMap<u64, ClientConnection>,
     next_client_id: u64,
     next_exec_cgroup_id: u64,
-    /// Progress of the command. Used only for attached containers, whose command is started by an exec.
+    /// The state of the container's command. Used only for attached containers.
     attached_command: AttachedCommand,
     guards: ActiveGuards,
 }
 
-/// The state of an attached container's command, which is started by an exec instead of by the init process.
+/// The state of an attached container's command. The command of such a container is started by a client's exec instead
+/// of by the init process, so that it uses the client's streams.
 enum AttachedCommand {
     NotStarted,
     Running(u32),
@@ -75,6 +76,7 @@ enum AttachedCommand {
 struct PollEvents {
     child_exited: bool,
     has_new_connections: bool,
+    /// Whether the container's stdout and stderr are readable, in this order.
     output: [bool; 2],
     init_exited: bool,
     clients: Vec<u64>,
@@ -83,16 +85,16 @@ struct PollEvents {
 impl ShimServer {
     /// Creates a server for a container that was just created or adopted.
     pub fn new(
-        handle: ContainerHandle,
-        record: StateRecord,
+        container: ContainerHandle,
+        state_record: StateRecord,
         init: InitProcess,
         output: OutputCollector,
         listener: UnixListener,
         signals: SignalFd,
     ) -> Self {
         Self {
-            container: handle,
-            state_record: record,
+            container,
+            state_record,
             init,
             output,
             listener,
@@ -143,20 +145,20 @@ impl ShimServer {
     }
 
     fn poll(&self) -> io::Result<PollEvents> {
-        let input = PollFlags::POLLIN;
+        let readable = PollFlags::POLLIN;
         let [out, err] = self.output.readers();
         let mut poll_fds = vec![
-            PollFd::new(self.signals.as_fd(), input),
-            PollFd::new(self.listener.as_fd(), input),
-            PollFd::new(out, input),
-            PollFd::new(err, input),
+            PollFd::new(self.signals.as_fd(), readable),
+            PollFd::new(self.listener.as_fd(), readable),
+            PollFd::new(out, readable),
+            PollFd::new(err, readable),
             PollFd::new(
                 self.init.pidfd.as_fd(),
-                if self.init.is_child { PollFlags::empty() } else { input },
+                if self.init.is_child { PollFlags::empty() } else { readable },
             ),
         ];
         let first_client_index = poll_fds.len();
-        poll_fds.extend(self.clients.values().map(|client| PollFd::new(client.as_fd(), input)));
+        poll_fds.extend(self.clients.values().map(|client| PollFd::new(client.as_fd(), readable)));
         loop {
             match poll(&mut poll_fds, PollTimeout::NONE) {
                 Ok(_) => break,
@@ -194,7 +196,7 @@ impl ShimServer {
             if pid == self.state_record.init.pid && self.init.is_child {
                 init_status = Some(status);
             }
-            if matches!(self.attached_command, AttachedCommand::Running(command) if command == pid)
+            if matches!(self.attached_command, AttachedCommand::Running(command_pid) if command_pid == pid)
             {
                 self.attached_command = AttachedCommand::Exited(status);
                 // The command has exited, so kill the init process. The signal fails harmlessly if the init process has
@@ -261,8 +263,8 @@ impl ShimServer {
             source,
         };
         if let Err(error) = write_json(&self.container.dir.exit_path(), &exit, true) {
-            // Continue, so that waiting clients still receive the exit status. A runtime that asks later reports an
-            // unknown exit code.
+            // Continue, so that waiting clients still receive the exit status. Without the record, a runtime that
+            // inspects the container later reports an unknown exit code.
             let _ = writeln!(io::stderr(), "failed to write the exit record: {error}");
         }
         self.init.state = ContainerState::Exited(exit);
@@ -301,8 +303,8 @@ impl ShimServer {
     }
 
     fn handle_request(&mut self, client_id: u64, request: ShimRequest, fds: Vec<OwnedFd>) {
-        // Signals and new processes do not wait for a freeze to end. They thaw the container, and the client that froze
-        // it learns that the freeze ended early.
+        // If the container's cgroup is frozen, signals and new processes do not wait for it to thaw. They thaw it at
+        // once, and the client that froze it learns that the freeze ended early.
         let needs_thawing = !matches!(request, ShimRequest::State | ShimRequest::Wait);
         let was_frozen = needs_thawing && self.thaw();
         let reply = match request {

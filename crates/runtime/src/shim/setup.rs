@@ -1,4 +1,5 @@
-//! Shim start-up: detaches from the worker, takes the lock, creates or adopts the container, and runs the event loop.
+//! Shim start-up: detaches from the worker, locks the container's directory, creates the container or adopts it from a
+//! shim that died, and runs the event loop.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -28,73 +29,73 @@ use crate::sys;
 /// Maximum time that a failed create waits for its processes to leave the cgroup.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum time to wait for the lock, which a superseded shim may hold briefly.
+/// Maximum time to wait for the directory's lock, which the shim of an earlier start attempt may hold briefly.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the shim until the container exits.
-pub fn run(options: &ShimArgs) -> Result<(), ShimError> {
-    let dir = ContainerDir::new(&options.container_dir);
+pub fn run(args: &ShimArgs) -> Result<(), ShimError> {
+    let dir = ContainerDir::new(&args.container_dir);
     detach().context("detach from the worker")?;
     let lock = acquire_lock(&dir).context(format_args!("lock {}", dir.path().display()))?;
     // Before modifying anything, check that the directory's `attempt` file still names this shim's start attempt. The
-    // worker that started this shim may have died, and the next worker may have replaced the directory with a new one
-    // of the same name.
+    // worker process that started this shim may have died, and the restarted worker may have replaced the directory
+    // with a new one of the same name.
     let current_attempt = fs::read_to_string(dir.attempt_path()).unwrap_or_default();
-    if current_attempt != options.attempt_id {
+    if current_attempt != args.attempt_id {
         return Err(ShimError::Refused(format!(
             "start {} was superseded by `{current_attempt}`",
-            options.attempt_id
+            args.attempt_id
         )));
     }
     let listener =
-        listen(&options.socket).context(format_args!("listen on {}", options.socket.display()))?;
+        listen(&args.socket).context(format_args!("listen on {}", args.socket.display()))?;
     let spec: ContainerSpec = read_json(&dir.spec_path())
         .context("read the spec")?
         .ok_or_else(|| ShimError::refused("there is no spec.json"))?;
     let output = OutputCollector::open(&dir, spec.log).context("open the log")?;
     let hierarchies = CgroupHierarchies::detect().context("find the cgroup mounts")?;
     let signals = block_child_signal().context("block SIGCHLD")?;
-    let record: Option<StateRecord> =
-        if options.adopt { read_json(&dir.state_path()).context("read the state")? } else { None };
-    let runtime_id = match &record {
-        Some(record) => record.runtime_id.clone(),
+    let existing_record: Option<StateRecord> =
+        if args.adopt { read_json(&dir.state_path()).context("read the state")? } else { None };
+    let oci_container_id = match &existing_record {
+        Some(record) => record.oci_container_id.clone(),
         None => format!("{}.{:x}", spec.id, unix_time_ms()),
     };
-    let cgroup = options.cgroup.clone();
-    let backend = record.as_ref().map_or(options.backend, |record| record.backend);
-    let console_socket = options.socket.with_extension("t");
-    let cdi_dirs = options.cdi_dirs.clone();
+    let cgroup_path = args.cgroup.clone();
+    let backend = existing_record.as_ref().map_or(args.backend, |record| record.backend);
+    let console_socket = args.socket.with_extension("t");
+    let cdi_dirs = args.cdi_dirs.clone();
     let handle = ContainerHandle {
         dir,
         spec,
         backend,
-        oci_container_id: runtime_id,
-        cgroup_path: cgroup,
+        oci_container_id,
+        cgroup_path,
         hierarchies,
         console_socket,
         cdi_dirs,
     };
-    let (record, init) = match record {
+    let (record, init) = match existing_record {
         Some(record) => {
             // Kill leftover execs, whose client connections closed with the previous shim. Dropping an `ExecCgroup`
             // kills its processes.
             drop(ExecCgroup::find_stale(&handle.hierarchies.cgroup(&handle.cgroup_path)));
             adopt(record)?
         }
-        None if options.adopt => return Err(ShimError::refused("there is nothing to adopt")),
+        None if args.adopt => return Err(ShimError::refused("there is nothing to adopt")),
         None => create(&handle, &output)?,
     };
     print_reply(&ShimReply::Pid { pid: record.init.pid, at_unix_ms: record.created_unix_ms });
     redirect_stdout_to_null().context("close the pipe to the worker")?;
     let server = ShimServer::new(handle, record, init, output, listener, signals);
     let result = server.serve();
-    let _ = fs::remove_file(&options.socket);
+    let _ = fs::remove_file(&args.socket);
     drop(lock);
     result.context("serve")
 }
 
-/// Starts a new session, so that signals for the worker do not reach the shim, and becomes the subreaper for processes
-/// that helpers leave behind.
+/// Starts a new session, so that signals for the worker do not reach the shim. Also makes the shim a subreaper, so that
+/// it inherits the processes that its short-lived helper forks leave behind.
 fn detach() -> io::Result<()> {
     // This fails only for a process group leader, which a manually started shim may be.
     let _ = setsid();
@@ -207,7 +208,7 @@ fn try_create(
         init,
         shim_pid: std::process::id(),
         backend: handle.backend,
-        runtime_id: handle.oci_container_id.clone(),
+        oci_container_id: handle.oci_container_id.clone(),
         cgroup: handle.cgroup_path.clone(),
         created_unix_ms: unix_time_ms(),
         started_unix_ms: None,

@@ -1,8 +1,8 @@
 //! Receives the pseudo-terminals that the backends create in the container and send over a socket.
 //!
-//! The output of a container's terminal goes to its log. A separate process holds the master side and copies it into
-//! the stdout FIFO, so that the terminal survives the loss of the shim. The terminal of an exec is sent to the runtime
-//! instead.
+//! The output of a container's terminal goes to its log. A separate process, the *copier*, holds the master side and
+//! copies its output into the stdout FIFO, so that the terminal stays open if the shim dies. The terminal of an exec is
+//! sent to the runtime instead.
 
 use std::fs::File;
 use std::io::{self, IoSliceMut, Read, Write};
@@ -17,7 +17,7 @@ use nix::sys::termios::{OutputFlags, SetArg, tcgetattr, tcsetattr};
 use crate::shim::files::ContainerDir;
 use crate::sys;
 
-/// Name of the file that the copying process locks while it runs.
+/// Name of the file that the copier locks while it runs.
 const LOCK_FILE: &str = "terminal";
 
 /// The socket on which a backend sends the master side of the terminal that it created.
@@ -44,8 +44,8 @@ impl ConsoleSocket {
     pub fn receive_pty_master(&self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _) = self.listener.accept()?;
-        let mut name = [0; 64];
-        let mut iov = [IoSliceMut::new(&mut name)];
+        let mut payload = [0; 64];
+        let mut iov = [IoSliceMut::new(&mut payload)];
         let mut cmsg_buffer = cmsg_space!([RawFd; 1]);
         let message = recvmsg::<()>(
             stream.as_raw_fd(),
@@ -97,7 +97,7 @@ fn copy_output(mut terminal: File, mut output: File) {
     }
 }
 
-/// Returns whether the copying process has exited, so that all terminal output is in the FIFO.
+/// Returns whether the copier has exited, in which case all terminal output is in the FIFO.
 pub fn has_copier_exited(dir: &ContainerDir) -> bool {
     File::open(dir.join(LOCK_FILE))
         .is_ok_and(|lock| sys::flock(&lock, libc::LOCK_SH | libc::LOCK_NB).is_ok())

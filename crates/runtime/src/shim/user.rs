@@ -33,7 +33,7 @@ pub struct UserIdentity {
 pub struct RootFs(OwnedFd);
 
 impl RootFs {
-    /// Opens the merged root.
+    /// Opens the root filesystem that is mounted at `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         Ok(Self(nix::fcntl::open(
             path,
@@ -111,30 +111,30 @@ impl RootFs {
     /// Looks up `uid|name[:gid|group]` in the image's passwd and group files. `groups` lists supplementary groups by
     /// GID or name.
     pub fn resolve_user(&self, user: &str, groups: &[String]) -> Result<UserIdentity, ShimError> {
-        let passwd = self.read("etc/passwd").context("read the image's /etc/passwd")?;
-        let group = self.read("etc/group").context("read the image's /etc/group")?;
-        let mut identity = resolve_user(user, &passwd, &group)?;
+        let passwd_file = self.read("etc/passwd").context("read the image's /etc/passwd")?;
+        let group_file = self.read("etc/group").context("read the image's /etc/group")?;
+        let mut identity = resolve_user(user, &passwd_file, &group_file)?;
         for name in groups {
-            identity.extra_gids.push(resolve_gid(name, &group)?);
+            identity.extra_gids.push(resolve_gid(name, &group_file)?);
         }
         Ok(identity)
     }
 }
 
 pub(super) fn resolve_user(
-    text: &str,
-    passwd: &str,
-    group: &str,
+    user_spec: &str,
+    passwd_file: &str,
+    group_file: &str,
 ) -> Result<UserIdentity, ShimError> {
-    let (user, requested_group) = match text.split_once(':') {
+    let (user, requested_group) = match user_spec.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
-        None => (text, None),
+        None => (user_spec, None),
     };
     let user = if user.is_empty() { "0" } else { user };
     // The format is name:password:uid:gid:comment:home:shell. Hand-written entries may omit trailing fields.
-    let entry = entries(passwd).find(|fields| field(fields, 0) == user).or_else(|| {
-        let number: u32 = user.parse().ok()?;
-        entries(passwd).find(|fields| field(fields, 2).parse() == Ok(number))
+    let entry = entries(passwd_file).find(|fields| field(fields, 0) == user).or_else(|| {
+        let uid: u32 = user.parse().ok()?;
+        entries(passwd_file).find(|fields| field(fields, 2).parse() == Ok(uid))
     });
     let mut identity = UserIdentity::default();
     match (&entry, user.parse()) {
@@ -156,10 +156,10 @@ pub(super) fn resolve_user(
         }
     }
     match requested_group {
-        Some(name) => identity.gid = resolve_gid(name, group)?,
+        Some(name) => identity.gid = resolve_gid(name, group_file)?,
         None => {
             let name = entry.as_ref().map_or(user, |fields| field(fields, 0));
-            identity.extra_gids = entries(group)
+            identity.extra_gids = entries(group_file)
                 .filter(|fields| field(fields, 3).split(',').any(|member| member == name))
                 .filter_map(|fields| field(&fields, 2).parse().ok())
                 .filter(|gid| *gid != identity.gid)
@@ -173,9 +173,9 @@ pub(super) fn resolve_user(
 }
 
 /// Resolves a group name or number to a GID.
-fn resolve_gid(name: &str, group: &str) -> Result<u32, ShimError> {
+fn resolve_gid(name: &str, group_file: &str) -> Result<u32, ShimError> {
     // name:password:gid:members
-    let found = entries(group)
+    let found = entries(group_file)
         .find(|fields| field(fields, 0) == name)
         .and_then(|fields| field(&fields, 2).parse().ok());
     found.or_else(|| name.parse().ok()).ok_or_else(|| {
@@ -183,8 +183,8 @@ fn resolve_gid(name: &str, group: &str) -> Result<u32, ShimError> {
     })
 }
 
-fn entries(table: &str) -> impl Iterator<Item = Vec<&str>> {
-    table.lines().map(|line| line.split(':').collect())
+fn entries(file_content: &str) -> impl Iterator<Item = Vec<&str>> {
+    file_content.lines().map(|line| line.split(':').collect())
 }
 
 fn field<'a>(entry: &[&'a str], index: usize) -> &'a str {

@@ -34,30 +34,30 @@ pub struct PopulateOptions {
     pub force_owner: bool,
 }
 
-/// Creates the volume from the image's directory at `target`, unless the volume already exists.
+/// Creates `volume_dir` from the image's directory at `mount_target`, unless the volume already exists.
 pub fn create(
-    volume: &Path,
-    target: &Path,
+    volume_dir: &Path,
+    mount_target: &Path,
     root: &RootFs,
     options: PopulateOptions,
 ) -> io::Result<()> {
-    if volume.exists() {
+    if volume_dir.exists() {
         return Ok(());
     }
-    let Some(parent) = volume.parent() else {
+    let Some(parent) = volume_dir.parent() else {
         return Err(io::ErrorKind::InvalidFilename.into());
     };
     fs::create_dir_all(parent)?;
-    let parent_file = File::open(parent)?;
+    let locked_parent = File::open(parent)?;
     // The lock is released when the file is closed, at the latest when this process exits.
-    crate::sys::flock(&parent_file, libc::LOCK_EX)?;
-    if volume.exists() {
+    crate::sys::flock(&locked_parent, libc::LOCK_EX)?;
+    if volume_dir.exists() {
         return Ok(());
     }
-    let staging_dir = safe_path::prepare_staging_dir(volume)?;
+    let staging_dir = safe_path::prepare_staging_dir(volume_dir)?;
     let (uid, gid) = options.default_owner;
     lchown(&staging_dir, Some(uid), Some(gid))?;
-    if let Some(image_dir) = root.open_dir(target)? {
+    if let Some(image_dir) = root.open_dir(mount_target)? {
         // This is race-free: no process runs in the container yet, and the copy follows no symlinks.
         let source = PathBuf::from(format!("/proc/self/fd/{}", image_dir.as_raw_fd()));
         if options.copy_files {
@@ -71,8 +71,8 @@ pub fn create(
     if options.durable {
         nix::unistd::syncfs(File::open(&staging_dir)?)?;
     }
-    fs::rename(&staging_dir, volume)?;
-    if options.durable { parent_file.sync_all() } else { Ok(()) }
+    fs::rename(&staging_dir, volume_dir)?;
+    if options.durable { locked_parent.sync_all() } else { Ok(()) }
 }
 
 /// Copies a directory's contents recursively. `hard_links` maps each multiply linked inode to its first copy.
@@ -88,8 +88,8 @@ fn copy_dir(
         let kind = metadata.file_type();
         if !kind.is_dir() && metadata.nlink() > 1 {
             let inode = (metadata.dev(), metadata.ino());
-            if let Some(first) = hard_links.get(&inode) {
-                fs::hard_link(first, &target)?;
+            if let Some(first_copy) = hard_links.get(&inode) {
+                fs::hard_link(first_copy, &target)?;
                 continue;
             }
             hard_links.insert(inode, target.clone());
@@ -120,8 +120,8 @@ fn copy_metadata(source: &Path, copy: &Path, metadata: &Metadata) -> io::Result<
     if !is_link {
         fs::set_permissions(copy, fs::Permissions::from_mode(metadata.mode() & 0o7777))?;
         for name in xattr::list_deref(source)? {
-            let text = name.to_string_lossy();
-            if SKIPPED_XATTR_PREFIXES.iter().any(|prefix| text.starts_with(prefix)) {
+            let name_text = name.to_string_lossy();
+            if SKIPPED_XATTR_PREFIXES.iter().any(|prefix| name_text.starts_with(prefix)) {
                 continue;
             }
             if let Some(value) = xattr::get_deref(source, &name)? {
@@ -129,7 +129,7 @@ fn copy_metadata(source: &Path, copy: &Path, metadata: &Metadata) -> io::Result<
             }
         }
     }
-    let time = TimeSpec::new(metadata.mtime(), metadata.mtime_nsec());
-    utimensat(AT_FDCWD, copy, &time, &time, UtimensatFlags::NoFollowSymlink)?;
+    let mtime = TimeSpec::new(metadata.mtime(), metadata.mtime_nsec());
+    utimensat(AT_FDCWD, copy, &mtime, &mtime, UtimensatFlags::NoFollowSymlink)?;
     Ok(())
 }

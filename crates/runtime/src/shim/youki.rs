@@ -1,5 +1,5 @@
-//! The backend that uses libcontainer, the library of the youki runtime. Everything here runs in a forked helper, never
-//! in the shim itself.
+//! The backend that uses libcontainer, the library of the youki runtime. Everything here runs in a *helper*, a
+//! short-lived fork of the shim, and never in the shim itself.
 
 use std::error::Error;
 use std::os::fd::OwnedFd;

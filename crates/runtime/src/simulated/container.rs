@@ -17,7 +17,7 @@ pub struct SimulatedContainer {
     pub created_unix_ms: u64,
     pub lifecycle: watch::Sender<ContainerLifecycle>,
     pub exit_timer: Mutex<Option<AbortHandle>>,
-    /// Time at which the freeze ends, on the boot-time clock that leases use.
+    /// Time at which the frozen container thaws, in milliseconds since the host booted.
     pub frozen_until_ms: Mutex<Option<u64>>,
 }
 
@@ -47,11 +47,11 @@ impl SimulatedContainer {
 
     /// Returns the container's log, which has one line once the container has started.
     pub fn logs(self: Arc<Self>, query: &LogQuery) -> LogStream {
-        let started = self.lifecycle().started_unix_ms.map(|ms| ms.saturating_mul(1_000_000));
-        let matching = started.filter(|nanos| {
+        let started_nanos = self.lifecycle().started_unix_ms.map(|ms| ms.saturating_mul(1_000_000));
+        let matching_nanos = started_nanos.filter(|nanos| {
             query.since_unix_nanos.is_none_or(|since| *nanos >= since) && query.tail != Some(0)
         });
-        let line = matching.map(|unix_nanos| {
+        let line = matching_nanos.map(|unix_nanos| {
             let text = format!("simulated {} started", self.spec.id).into_bytes();
             Ok(LogLine {
                 unix_nanos: unix_nanos.min(crate::process::unix_nanos()),
@@ -64,13 +64,13 @@ impl SimulatedContainer {
         if !query.follow {
             return lines.boxed();
         }
-        let end = futures::stream::once(async move {
+        let wait_for_exit = futures::stream::once(async move {
             let mut lifecycle = self.lifecycle.subscribe();
             let _ = lifecycle
                 .wait_for(|lifecycle| lifecycle.state.exit().is_some() || lifecycle.removed)
                 .await;
         });
-        lines.chain(end.filter_map(|()| async { None })).boxed()
+        lines.chain(wait_for_exit.filter_map(|()| async { None })).boxed()
     }
 
     pub fn lifecycle(&self) -> ContainerLifecycle {

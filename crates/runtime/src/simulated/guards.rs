@@ -1,4 +1,5 @@
-//! Leases and freezes of simulated containers.
+//! Simulates leases and the cgroup freezer. A container with a *lease* (a time-limited permission to run) is killed
+//! when the lease expires, and a frozen container thaws at a deadline.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -10,9 +11,9 @@ use crate::lease::now_ms;
 use crate::spec::ContainerId;
 
 impl SimulatedRuntime {
-    /// Kills the containers whose lease has expired. A Tokio task normally does this for each container, but it ends
-    /// with the Tokio runtime that created the container. Callers whose containers outlive that Tokio runtime must call
-    /// this method instead.
+    /// Kills the containers whose lease has expired. A Tokio task normally does this for each container, but that task
+    /// stops with the Tokio runtime that created the container. Callers whose containers outlive that Tokio runtime
+    /// must call this method themselves.
     pub fn enforce_leases(&self) {
         for container in lock(&self.inner.containers).values() {
             self.inner.enforce_lease(container);

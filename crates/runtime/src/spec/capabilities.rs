@@ -68,24 +68,25 @@ pub const ALL: [&str; 41] = [
 /// Returns the kernel's name for a capability given in any case, with or without the `CAP_` prefix.
 pub fn canonical_name(text: &str) -> Option<&'static str> {
     let text = text.to_ascii_uppercase();
-    let short = text.strip_prefix("CAP_").unwrap_or(&text);
-    ALL.into_iter().find(|name| name.strip_prefix("CAP_") == Some(short))
+    let unprefixed = text.strip_prefix("CAP_").unwrap_or(&text);
+    ALL.into_iter().find(|name| name.strip_prefix("CAP_") == Some(unprefixed))
 }
 
 /// Returns a container's capabilities. `grantable_mask` has a bit for each capability that this runtime can grant.
 pub fn for_container(options: &RuntimeOptions, grantable_mask: u64) -> Vec<&'static str> {
     let canonical =
         |names: &[String]| names.iter().filter_map(|name| canonical_name(name)).collect::<Vec<_>>();
-    let contains_all = |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
+    let has_all_keyword =
+        |names: &[String]| names.iter().any(|name| name.eq_ignore_ascii_case("ALL"));
     let (added, dropped) = (canonical(&options.cap_add), canonical(&options.cap_drop));
     let without_dropped = |names: &[&'static str]| -> Vec<&'static str> {
         names.iter().filter(|name| !dropped.contains(name)).copied().collect()
     };
     let mut names = if options.privileged {
         ALL.to_vec()
-    } else if contains_all(&options.cap_add) {
+    } else if has_all_keyword(&options.cap_add) {
         without_dropped(&ALL)
-    } else if contains_all(&options.cap_drop) {
+    } else if has_all_keyword(&options.cap_drop) {
         added
     } else {
         let mut names = without_dropped(&DEFAULT);

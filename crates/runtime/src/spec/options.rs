@@ -65,23 +65,25 @@ pub struct RuntimeOptions {
     /// Makes this an attached container: its command is started by an exec without arguments and uses that exec's
     /// streams. The container exits with the command's status, or after a timeout if no client attaches.
     #[serde(skip_serializing_if = "unset")]
-    pub attended: bool,
-    /// Indicates that files are added to the volumes between creation and start, so the executable may not exist at
-    /// creation.
+    #[serde(rename = "attended")]
+    pub waits_for_attach: bool,
+    /// Indicates that files are added to the volumes after the container is created and before it starts, so its
+    /// executable may not exist yet when it is created.
     #[serde(skip_serializing_if = "unset")]
     pub filled_later: bool,
-    /// Environment variables whose values are read from host files at the start and are never persisted.
+    /// Environment variables whose values are read from host files when the container starts, and are never persisted.
     #[serde(skip_serializing_if = "unset")]
     pub secret_env: Vec<(String, PathBuf)>,
     /// Bind sources that were already validated. The mount fails if a component of such a path has become a symlink.
     #[serde(skip_serializing_if = "unset")]
     pub checked_binds: Vec<PathBuf>,
-    /// Makes this a toolbox (debug container): the host PID of a process in the target container, whose PID, network
-    /// and IPC namespaces this container joins instead of creating its own.
+    /// Host PID of a process in another container, whose PID, network and IPC namespaces this container joins instead
+    /// of creating its own. Set for toolboxes (debug containers).
     #[serde(skip_serializing_if = "unset")]
-    pub beside: Option<u32>,
-    /// When this lease expires, the container is killed, together with its execs and all containers that joined its
-    /// namespaces.
+    #[serde(rename = "beside")]
+    pub join_namespaces_of: Option<u32>,
+    /// A time-limited permission to run. When it expires, the container is killed, together with its execs and all
+    /// containers that joined its namespaces.
     #[serde(skip_serializing_if = "unset")]
     pub lease: Option<Lease>,
 }

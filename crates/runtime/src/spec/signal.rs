@@ -98,11 +98,12 @@ impl FromStr for Signal {
         }
         let upper = text.to_ascii_uppercase();
         let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-        let offset = |prefix| {
+        let offset_after = |prefix| {
             let offset = name.strip_prefix(prefix).and_then(|n: &str| n.parse::<u8>().ok());
             offset.filter(|n| *n <= 30)
         };
-        let realtime = offset("RTMIN+").map(|n| 34 + n).or(offset("RTMAX-").map(|n| 64 - n));
+        let realtime =
+            offset_after("RTMIN+").map(|n| 34 + n).or(offset_after("RTMAX-").map(|n| 64 - n));
         let mut names = NAMES.iter().chain(&ALIASES);
         names
             .find(|(known, _)| *known == name)

@@ -69,9 +69,9 @@ impl ContainerSpec {
 
     /// Rejects sizes that would otherwise make `execve` fail only after the whole setup.
     fn validate_size(&self, command: &[String]) -> Result<(), InvalidSpec> {
-        let env = self.env.iter().map(|(name, value)| name.len() + value.len() + 2);
-        let longest = command.iter().map(String::len).chain(env.clone()).max().unwrap_or(0);
-        let total: usize = command.iter().map(|arg| arg.len() + 1).chain(env).sum();
+        let env_sizes = self.env.iter().map(|(name, value)| name.len() + value.len() + 2);
+        let longest = command.iter().map(String::len).chain(env_sizes.clone()).max().unwrap_or(0);
+        let total: usize = command.iter().map(|arg| arg.len() + 1).chain(env_sizes).sum();
         if longest > MAX_ARG_BYTES {
             return Err(InvalidSpec::new(
                 "env",
@@ -98,22 +98,25 @@ impl ContainerSpec {
             return Err(InvalidSpec::new("workdir", "must be an absolute path without `..`"));
         }
         for (index, mount) in self.mounts.iter().enumerate() {
-            let field = |name: &str| format!("mounts[{index}].{name}");
+            let field_path = |name: &str| format!("mounts[{index}].{name}");
             if !is_clean_absolute_path(mount.target()) || mount.target() == Path::new("/") {
                 return Err(InvalidSpec::new(
-                    field("target"),
+                    field_path("target"),
                     "must be an absolute path below `/`, without `..`",
                 ));
             }
-            let host = match mount {
+            let host_field = match mount {
                 Mount::Bind { source, .. } => Some(("source", source)),
                 Mount::Volume { host_path, .. } => Some(("host_path", host_path)),
                 Mount::Tmpfs { .. } => None,
             };
-            if let Some((name, path)) = host
+            if let Some((name, path)) = host_field
                 && !is_clean_absolute_path(path)
             {
-                return Err(InvalidSpec::new(field(name), "must be an absolute path without `..`"));
+                return Err(InvalidSpec::new(
+                    field_path(name),
+                    "must be an absolute path without `..`",
+                ));
             }
         }
         Ok(())

@@ -32,13 +32,14 @@ fn spec(id: &str, layer: PathBuf) -> ContainerSpec {
     spec
 }
 
-/// This is not a test, but the agent process that the tests below start and kill.
+/// This is not a test, but the agent process that the tests below start and kill. It keeps the container `old` running,
+/// and repeatedly creates, starts and removes the container `new`.
 #[tokio::test]
 #[ignore = "started by the tests that kill it"]
 async fn agent_process() {
-    let Ok(state) = std::env::var(STATE_ENV) else { return };
+    let Ok(base_dir) = std::env::var(STATE_ENV) else { return };
     let var = |name| std::env::var(name).expect("set by the test");
-    let mut config = EmbeddedConfig::with_base_dir(state.as_ref(), var(CGROUP_ENV));
+    let mut config = EmbeddedConfig::with_base_dir(base_dir.as_ref(), var(CGROUP_ENV));
     config.shim_path = Some(SHIM.into());
     config.backend = var(BACKEND_ENV).parse().expect("backend");
     let runtime = EmbeddedRuntime::open(config).expect("open");
@@ -47,29 +48,29 @@ async fn agent_process() {
     let old = spec("old", var(LAYER_ENV).into());
     let new = spec("new", var(LAYER_ENV).into());
     loop {
-        let replace = async {
+        let cycle_new = async {
             runtime.create(&new).await?;
             runtime.start(&new.id).await?;
             runtime.remove(&new.id, true).await
         };
-        let keep = async {
+        let keep_old = async {
             runtime.create(&old).await?;
             runtime.start(&old.id).await
         };
-        let (replaced, kept) = tokio::join!(replace, keep);
-        replaced.expect("replace");
-        kept.expect("keep");
+        let (cycle_result, keep_result) = tokio::join!(cycle_new, keep_old);
+        cycle_result.expect("replace");
+        keep_result.expect("keep");
     }
 }
 
 async fn assert_recovers_after_kills(backend: OciBackend) {
     let bench = EmbeddedBench::new_unopened(SHIM, backend);
     let layer = bench.image().layers[0].clone();
-    let state = bench.config().state_dir.parent().expect("parent").to_owned();
+    let base_dir = bench.config().state_dir.parent().expect("parent").to_owned();
     for delay_ms in KILL_DELAYS_MS {
         let mut agent = Command::new(std::env::current_exe().expect("own path"))
             .args(["killed::agent_process", "--exact", "--ignored", "--nocapture"])
-            .env(STATE_ENV, &state)
+            .env(STATE_ENV, &base_dir)
             .env(LAYER_ENV, &layer)
             .env(CGROUP_ENV, &bench.config().cgroup_parent)
             .env(BACKEND_ENV, backend.name())

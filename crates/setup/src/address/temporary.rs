@@ -28,11 +28,11 @@ impl LocalIpv6 {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
         let ip = u128::from_str_radix(fields.next()?, 16).ok()?;
-        let device = u32::from_str_radix(fields.next()?, 16).ok()?;
-        let prefix = u32::from_str_radix(fields.next()?, 16).ok()?;
+        let device_index = u32::from_str_radix(fields.next()?, 16).ok()?;
+        let prefix_len = u32::from_str_radix(fields.next()?, 16).ok()?;
         let _scope = fields.next()?;
         let flags = u8::from_str_radix(fields.next()?, 16).ok()?;
-        Some(Self { ip: ip.into(), device_index: device, prefix_len: prefix, flags })
+        Some(Self { ip: ip.into(), device_index, prefix_len, flags })
     }
 
     fn has_flag(&self, flag: u8) -> bool {
@@ -56,15 +56,15 @@ fn parse(table: &str) -> Vec<LocalIpv6> {
 
 /// Maps a temporary address to a permanent address of the same device and network. Returns `ip` unchanged if it is not
 /// temporary or has no such counterpart.
-pub(super) fn prefer_permanent(ip: IpAddr, local: &[LocalIpv6]) -> IpAddr {
+pub(super) fn prefer_permanent(ip: IpAddr, addresses: &[LocalIpv6]) -> IpAddr {
     let is_temporary = |local: &&LocalIpv6| IpAddr::V6(local.ip) == ip && local.has_flag(TEMPORARY);
-    let Some(temporary) = local.iter().find(is_temporary) else { return ip };
+    let Some(temporary) = addresses.iter().find(is_temporary) else { return ip };
     let is_counterpart = |local: &&LocalIpv6| {
         let same_network =
             local.device_index == temporary.device_index && local.network() == temporary.network();
         same_network && !local.has_flag(TEMPORARY | DAD_FAILED | DEPRECATED | TENTATIVE)
     };
-    local.iter().find(is_counterpart).map_or(ip, |local| local.ip.into())
+    addresses.iter().find(is_counterpart).map_or(ip, |local| local.ip.into())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Enrollment tests. A fake `systemctl` script records its arguments and, on `start`, runs shell code that the test
-//! provides.
+//! provides. It reads the unit's state from the files `load`, `active` and `sub`, and copies the environment file to
+//! `seen-env` on `start`. The files `identity` and `member` stand for the daemon's enrollment state.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -23,13 +24,13 @@ const JOURNALCTL: &str = "#!/bin/sh\necho \"error: port 7101 is taken\"\n";
 
 struct FakeHost {
     dir: TempDir,
-    name: &'static str,
+    node_name: &'static str,
 }
 
 impl FakeHost {
     /// Creates a host on which `systemctl start` runs the shell code `on_start`.
     fn new(on_start: &str) -> Self {
-        let host = Self { dir: tempfile::tempdir().unwrap(), name: "w1" };
+        let host = Self { dir: tempfile::tempdir().unwrap(), node_name: "w1" };
         for (name, text) in [("systemctl", SYSTEMCTL), ("journalctl", JOURNALCTL)] {
             fs::write(host.path(name), text).unwrap();
             fs::set_permissions(host.path(name), fs::Permissions::from_mode(0o755)).unwrap();
@@ -72,10 +73,10 @@ impl FakeHost {
             unit: "cluster-worker",
             command: "cluster-worker join",
             env_file: &self.path("env"),
-            defaults: &self.path("defaults"),
+            defaults_file: &self.path("defaults"),
             data_dir: &self.path("data"),
-            persistent_settings: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
-            explicit_settings: pairs(&[("CLUSTER_WORKER_NAME", self.name)]),
+            persistent_settings: pairs(&[("CLUSTER_WORKER_NAME", self.node_name)]),
+            explicit_settings: pairs(&[("CLUSTER_WORKER_NAME", self.node_name)]),
             other_one_time_names: &["CLUSTER_WORKER_JOIN"],
             one_time_settings: pairs(&[("CLUSTER_JOIN_TOKEN", "secret")]),
             read_state: &read_state,
@@ -104,11 +105,11 @@ fn enrollment_starts_unit_and_removes_token() {
     assert_eq!(host.settings(), Some(pairs(&[("CLUSTER_WORKER_NAME", "w1")])));
     assert!(host.calls().contains("enable cluster-worker.service"));
 
-    let started = host.calls().matches("start ").count();
+    let start_count = host.calls().matches("start ").count();
     assert_eq!(host.enroll().unwrap(), EnrollOutcome::AlreadyMember);
-    assert_eq!(host.calls().matches("start ").count(), started, "nothing was started again");
+    assert_eq!(host.calls().matches("start ").count(), start_count, "nothing was started again");
 
-    host.name = "w2";
+    host.node_name = "w2";
     let error = host.enroll().unwrap_err().to_string();
     assert!(error.contains("CLUSTER_WORKER_NAME=w1 and not w2"), "{error}");
 }
@@ -255,7 +256,7 @@ fn unit_with_pending_restart_is_stopped_first() {
 fn defaults_file_overrides_member_setting() {
     let mut host = FakeHost::new(BECOME_READY);
     assert_eq!(host.enroll().unwrap(), EnrollOutcome::Enrolled);
-    host.name = "w2";
+    host.node_name = "w2";
     fs::write(host.path("defaults"), "CLUSTER_WORKER_NAME=w2\n").unwrap();
     assert_eq!(host.enroll().unwrap(), EnrollOutcome::AlreadyMember);
 }
@@ -290,9 +291,9 @@ fn certificate_received_during_rollback_is_kept() {
 
 #[test]
 fn queued_start_job_is_not_a_failure() {
-    let state = |is_queued| UnitState {
+    let state = |has_queued_job| UnitState {
         active_state: "inactive".into(),
-        has_queued_job: is_queued,
+        has_queued_job,
         ..Default::default()
     };
     assert!(has_start_failed(&state(false), INACTIVE_TIMEOUT * 2));

@@ -256,9 +256,9 @@ pub fn evaluate(facts: &HostFacts) -> Vec<PreflightFinding> {
     let checks = CHECKS.iter().filter(|check| check.role.is_none_or(|role| role == facts.role));
     checks
         .filter_map(|check| {
-            let CheckVerdict { level, observed: seen, fix } = (check.evaluate)(facts)?;
-            let (name, why) = (check.name, check.rationale);
-            Some(PreflightFinding { name, role: facts.role, level, seen, why, fix })
+            let CheckVerdict { level, observed, fix } = (check.evaluate)(facts)?;
+            let (name, rationale) = (check.name, check.rationale);
+            Some(PreflightFinding { name, role: facts.role, level, observed, rationale, fix })
         })
         .collect()
 }
@@ -268,16 +268,16 @@ pub fn check_names() -> impl Iterator<Item = &'static str> {
     CHECKS.iter().map(|check| check.name)
 }
 
-fn ok(seen: impl Into<String>) -> Option<CheckVerdict> {
-    Some(CheckVerdict { level: Severity::Ok, observed: seen.into(), fix: String::new() })
+fn ok(observed: impl Into<String>) -> Option<CheckVerdict> {
+    Some(CheckVerdict { level: Severity::Ok, observed: observed.into(), fix: String::new() })
 }
 
 fn problem_verdict(
     level: Severity,
-    seen: impl Into<String>,
+    observed: impl Into<String>,
     fix: impl Into<String>,
 ) -> Option<CheckVerdict> {
-    Some(CheckVerdict { level, observed: seen.into(), fix: fix.into() })
+    Some(CheckVerdict { level, observed: observed.into(), fix: fix.into() })
 }
 
 #[cfg(test)]
@@ -292,18 +292,18 @@ mod tests {
                 assert_eq!(finding.level, Severity::Ok, "{finding:?}");
                 assert_eq!(finding.fix, "", "{finding:?}");
             }
-            let worker_only = findings.iter().any(|finding| finding.name == "cgroup");
-            assert_eq!(worker_only, role == DaemonRole::Worker);
+            let has_worker_check = findings.iter().any(|finding| finding.name == "cgroup");
+            assert_eq!(has_worker_check, role == DaemonRole::Worker);
         }
     }
 
     #[test]
     fn check_names_are_unique_and_kebab_case() {
-        let mut all: Vec<&str> = check_names().collect();
-        assert!(all.iter().all(|n| n.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')));
-        let count = all.len();
-        all.sort_unstable();
-        all.dedup();
-        assert_eq!(all.len(), count);
+        let mut names: Vec<&str> = check_names().collect();
+        assert!(names.iter().all(|n| n.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')));
+        let count = names.len();
+        names.sort_unstable();
+        names.dedup();
+        assert_eq!(names.len(), count);
     }
 }

@@ -43,14 +43,17 @@ pub struct WorkerFacts {
     /// Result of building a test bridge in a scratch network namespace. An error means that the namespace could not be
     /// created.
     pub bridge_probe: Result<NetworkDryRun, String>,
-    /// Result of the router probe that the worker also runs at start-up. `None` for a worker without a router.
+    /// Result of building a test router (the network namespace that forwards the tasks' packets), as the worker also
+    /// does at start-up. `None` for a worker without a router.
     pub router_probe: Option<Result<(), String>>,
     pub nft_version: Result<String, String>,
+    /// Name of the bridge device for containers.
     pub bridge: String,
     /// The iptables-legacy tables that are loaded in addition to nftables.
     pub legacy_tables: Vec<String>,
     /// Whether bridged packets also traverse the IP firewall (`bridge-nf-call-iptables`).
     pub bridge_is_filtered: bool,
+    /// State of `net.ipv4.ip_forward`.
     pub forwarding: SysctlState,
     pub reverse_path: ReversePathFilter,
     pub subnet: Subnet,
@@ -60,14 +63,16 @@ pub struct WorkerFacts {
     pub xattr_probe: Result<(), String>,
     /// First and last ephemeral port (`ip_local_port_range`).
     pub ephemeral_ports: Option<(u16, u16)>,
+    /// Value of `ip_local_reserved_ports`, such as `80,7000-7101`.
     pub reserved_ports: String,
+    /// The smaller of `kernel.pid_max` and `kernel.threads-max`.
     pub pids_max: Option<u64>,
     pub inotify_instances: Option<u64>,
     /// Maximum number of memory mappings for each process (`vm.max_map_count`).
     pub max_map_count: Option<u64>,
     /// Whether the kernel reclaims memory with the multi-generational LRU.
     pub multi_gen_lru: bool,
-    /// State of ports 80 and 443, which ingress uses for routes.
+    /// State of ports 80 and 443, on which the ingress proxy serves HTTP routes.
     pub route_ports: Vec<PortProbe>,
     /// Firewall rules that block external clients from ports 80 and 443.
     pub route_firewall_blockers: Vec<FirewallBlocker>,
@@ -133,8 +138,8 @@ pub struct PortOwner {
 }
 
 impl PortOwner {
-    /// Returns whether the process is the role's daemon, or the traffic process, a helper of the worker that holds its
-    /// published ports.
+    /// Returns whether the process is the role's daemon. For a worker, this includes the traffic process, a helper that
+    /// holds the published ports.
     pub fn is_daemon_of(&self, role: DaemonRole) -> bool {
         self.command == role.binary_name()
             || (role == DaemonRole::Worker && self.command == "cluster-traffic")

@@ -40,7 +40,7 @@ pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
     };
     let (managers, clocks) = managers::probe_all(options).await;
     let data_dir = storage::probe_data_dir(&options.data_dir);
-    let firewall_blocks = network::firewall_blocks(options).await;
+    let firewall_blockers = network::firewall_blockers(options).await;
     let name = options.name.clone().or_else(|| read_trimmed("/proc/sys/kernel/hostname"));
     HostFacts {
         role: options.role,
@@ -50,7 +50,7 @@ pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
         data_dir,
         port: port::probe(options.listen, options.port),
         metrics_port: port::probe(options.listen, metrics_port),
-        firewall_blockers: firewall_blocks,
+        firewall_blockers,
         selinux: selinux::probe(options.role),
         file_limits: FileLimits {
             nr_open: read_number("/proc/sys/fs/nr_open"),
@@ -65,10 +65,10 @@ pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
     }
 }
 
-async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
+async fn gather_worker(options: &PreflightOptions, existing_data_dir: &Path) -> WorkerFacts {
     let network = network::probe(options).await;
-    let (overlay, xattr) = storage::probe_layer_support(dir);
-    let smaller = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
+    let (overlay_probe, xattr_probe) = storage::probe_layer_support(existing_data_dir);
+    let min_known = |a: Option<u64>, b: Option<u64>| a.into_iter().chain(b).min();
     WorkerFacts {
         bridge_probe: network.bridge_probe,
         router_probe: network.router_probe,
@@ -81,12 +81,12 @@ async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
         subnet: options.subnet,
         routes: network.routes,
         cgroup: cgroup::probe(&options.cgroup_parent),
-        overlay_probe: overlay,
-        xattr_probe: xattr,
+        overlay_probe,
+        xattr_probe,
         ephemeral_ports: network.ephemeral_ports,
         reserved_ports: read_trimmed("/proc/sys/net/ipv4/ip_local_reserved_ports")
             .unwrap_or_default(),
-        pids_max: smaller(
+        pids_max: min_known(
             read_number("/proc/sys/kernel/pid_max"),
             read_number("/proc/sys/kernel/threads-max"),
         ),
@@ -96,8 +96,8 @@ async fn gather_worker(options: &PreflightOptions, dir: &Path) -> WorkerFacts {
         route_ports: ROUTE_PORTS.map(|number| port::probe(options.listen, number)).into(),
         route_firewall_blockers: network::public_port_blockers(options, &ROUTE_PORTS).await,
         has_rsync: command_succeeds("rsync", "--version").await,
-        ext4_probe: images::probe_image(dir, "ext4").await,
-        btrfs_probe: images::probe_image(dir, "btrfs").await,
+        ext4_probe: images::probe_image(existing_data_dir, "ext4").await,
+        btrfs_probe: images::probe_image(existing_data_dir, "btrfs").await,
         name_servers: network::name_servers(
             &read_trimmed("/etc/resolv.conf").unwrap_or_default(),
             &read_trimmed("/run/systemd/resolve/resolv.conf").unwrap_or_default(),

@@ -10,8 +10,8 @@ pub fn format_findings(findings: &[PreflightFinding]) -> String {
     let mut rows: Vec<(&PreflightFinding, Vec<&str>)> = Vec::new();
     for finding in findings {
         let duplicate = rows.iter_mut().find(|(other, _)| {
-            (other.name, other.level, &other.seen, &other.fix)
-                == (finding.name, finding.level, &finding.seen, &finding.fix)
+            (other.name, other.level, &other.observed, &other.fix)
+                == (finding.name, finding.level, &finding.observed, &finding.fix)
         });
         match duplicate {
             Some((_, roles)) => roles.push(finding.role.as_str()),
@@ -26,10 +26,10 @@ pub fn format_findings(findings: &[PreflightFinding]) -> String {
         let _ = writeln!(
             text,
             "{level:8}  {:name_width$}  {roles:role_width$}  {}",
-            finding.name, finding.seen
+            finding.name, finding.observed
         );
         if finding.level != Severity::Ok {
-            let _ = writeln!(text, "          why: {}", finding.why);
+            let _ = writeln!(text, "          why: {}", finding.rationale);
             let _ = writeln!(text, "          fix: {}", finding.fix);
         }
     }
@@ -43,12 +43,12 @@ mod tests {
 
     #[test]
     fn identical_findings_are_merged_and_failures_show_fix() {
-        let finding = |role, level, seen: &str, fix: &str| PreflightFinding {
+        let finding = |role, level, observed: &str, fix: &str| PreflightFinding {
             name: "port",
             role,
             level,
-            seen: seen.into(),
-            why: "ports matter",
+            observed: observed.into(),
+            rationale: "ports matter",
             fix: fix.into(),
         };
         let findings = [

@@ -39,26 +39,28 @@ impl fmt::Display for EnvWarning {
 /// Returns all variables, or the number of the first invalid line with an error message.
 pub fn parse_lines(text: &str) -> Result<Vec<EnvLine>, (usize, String)> {
     let numbered = (1..).zip(text.lines().map(str::trim_start));
-    let non_empty = numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    non_empty
-        .map(|(number, line)| parse_line(number, line).map_err(|problem| (number, problem)))
+    let variable_lines = numbered.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
+    variable_lines
+        .map(|(line_number, line)| {
+            parse_line(line_number, line).map_err(|problem| (line_number, problem))
+        })
         .collect()
 }
 
-fn parse_line(number: usize, line: &str) -> Result<EnvLine, String> {
+fn parse_line(line_number: usize, line: &str) -> Result<EnvLine, String> {
     // Accept an `export` prefix, as shells and Docker Compose do.
-    let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
-    let line = exported.unwrap_or(line).trim_start();
+    let after_export = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
+    let line = after_export.unwrap_or(line).trim_start();
     let Some((key, value)) = line.split_once('=') else {
         let key = line.trim_end();
         return if key.contains(char::is_whitespace) {
             Err(format!("`{}` is not KEY=VALUE; write for example A=1", excerpt(key)))
         } else {
-            Ok(EnvLine { line_number: number, pair: key.to_owned(), warning: None })
+            Ok(EnvLine { line_number, pair: key.to_owned(), warning: None })
         };
     };
     check_key(key, value)?;
-    Ok(EnvLine { line_number: number, pair: line.to_owned(), warning: detect_warning(value) })
+    Ok(EnvLine { line_number, pair: line.to_owned(), warning: detect_warning(value) })
 }
 
 fn detect_warning(value: &str) -> Option<EnvWarning> {

@@ -40,9 +40,9 @@ impl BackupJob {
         let restoring = async {
             let found = self.until_cancelled(find_backup(&repository, host, &item.newest)).await;
             if found.is_err() {
-                // A repair of the repository may have removed the backup that was looked for. The repair does not
-                // remove the damage marker, which makes every new backup count as failed, so the marker must be
-                // rechecked although this job fails.
+                // A repair of the repository may have removed the backup `item.newest`, but it leaves the damage marker
+                // (see `super::damage`), which makes every new backup count as failed. So the marker is rechecked
+                // although this job fails.
                 self.until_cancelled(Box::pin(clear_marker_if_intact(&repository, item))).await?;
             }
             let (backup, method) = found?;
@@ -61,13 +61,14 @@ impl BackupJob {
                     })
                 };
             }
-            let (root, name) = (node.dirs.root().to_owned(), node.name.clone());
-            blocking(move || ensure_free_space(&root, &name, backup.bytes)).await?;
+            let (root, node_name) = (node.dirs.root().to_owned(), node.name.clone());
+            blocking(move || ensure_free_space(&root, &node_name, backup.bytes)).await?;
             let reading = Box::pin(repository.restore(&backup.id, &scratch));
             self.until_cancelled(mark_on_damage(&repository, item, reading)).await?;
             let Some(limit) = volume_capacity(item) else { return Ok(()) };
-            let files = scratch.join(cluster_restic::SNAPSHOT_DIR_NAME);
-            let needed = blocking(move || Ok(source::tree_size(&files).allocated_bytes)).await?;
+            let restored_dir = scratch.join(cluster_restic::SNAPSHOT_DIR_NAME);
+            let needed =
+                blocking(move || Ok(source::tree_size(&restored_dir).allocated_bytes)).await?;
             if needed > limit {
                 let advice = larger_size_advice(item.from.as_ref(), needed);
                 return Err(BackupError::BackupExceedsVolume { id: backup.id, advice });
@@ -89,7 +90,8 @@ impl BackupJob {
     }
 }
 
-/// Estimates how many bytes of files a new image of the volume holds. Returns `None` for a volume without a size.
+/// Estimates how many bytes of files fit into a new disk image of the volume. Returns `None` for a volume without a
+/// size limit.
 pub fn volume_capacity(item: &pb::BackUpPart) -> Option<u64> {
     let from = item.from.as_ref().filter(|from| from.size_bytes > 0)?;
     let size = from.size_bytes;
@@ -102,21 +104,21 @@ pub fn volume_capacity(item: &pb::BackUpPart) -> Option<u64> {
     Some(size.saturating_sub(overhead))
 }
 
-/// Explains a backup whose restored files take `bytes`, which is more than the volume holds.
+/// Returns advice to enlarge a volume that is too small for a backup whose restored files take `bytes`.
 pub fn larger_size_advice(stored: Option<&pb::StoredCopy>, bytes: u64) -> String {
     let copy = stored.and_then(|stored| stored.copy.as_ref());
     let volume = copy.map_or("VOLUME", |copy| copy.volume.as_str());
     let needed = bytes.div_ceil(1 << 20);
     // The file system's metadata takes a share of the size.
-    let size = needed + needed / 4 + 16;
+    let suggested_mib = needed + needed / 4 + 16;
     format!(
         "its files take up to {needed} MiB when restored, which the volume cannot hold; enlarge it with \
-         `clusterctl volume update --size {size}M {volume}`"
+         `clusterctl volume update --size {suggested_mib}M {volume}`"
     )
 }
 
 /// Fails unless the disk that holds `dir` has enough free space to restore `bytes`. Blocking.
-pub fn ensure_free_space(dir: &Path, node: &str, bytes: u64) -> io::Result<()> {
+pub fn ensure_free_space(dir: &Path, node_name: &str, bytes: u64) -> io::Result<()> {
     let space = statvfs(dir)?;
     let to_bytes = |blocks: u64| blocks.saturating_mul(space.fragment_size());
     let free = to_bytes(space.blocks_available());
@@ -129,7 +131,7 @@ pub fn ensure_free_space(dir: &Path, node: &str, bytes: u64) -> io::Result<()> {
     }
     let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
     Err(io::Error::other(format!(
-        "it needs {needed} MiB on the disk of {node}, where {free} MiB are free"
+        "it needs {needed} MiB on the disk of {node_name}, where {free} MiB are free"
     )))
 }
 

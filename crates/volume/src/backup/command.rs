@@ -27,7 +27,7 @@ const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const RESTORE_IDLE_TIMEOUT: Duration = Duration::from_secs(12 * 60 * 60);
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const CHUNK_BYTES: usize = 64 << 10;
-/// Length of the tail of a command's stderr that is reported.
+/// Maximum number of bytes from the end of a command's stderr that are reported.
 const MAX_STDERR_BYTES: usize = 600;
 
 /// A running backup or restore command. Dropping it kills the process.
@@ -42,15 +42,15 @@ pub async fn store_dump(
     task: &str,
     command_line: &str,
     repository: &ResticRepository,
-    label: NewSnapshotMetadata<'_>,
+    metadata: NewSnapshotMetadata<'_>,
 ) -> Result<(String, u64), BackupError> {
     let ExecSession { stdout, stderr, exit, .. } =
         DumpCommand::start(node, task, command_line, false).await?.session;
-    let (mut dump, stream) = tokio::io::duplex(CHUNK_BYTES);
+    let (mut dump_writer, dump_reader) = tokio::io::duplex(CHUNK_BYTES);
     let (outcome_tx, command_outcome) = oneshot::channel();
-    let writing = async {
+    let running_command = async {
         let forwarding = async {
-            copy_until_eof(stdout, &mut dump, BACKUP_IDLE_TIMEOUT).await?;
+            copy_until_eof(stdout, &mut dump_writer, BACKUP_IDLE_TIMEOUT).await?;
             timeout(BACKUP_IDLE_TIMEOUT, exit)
                 .await
                 .map_err(|_| BackupError::IdleTimeout(BACKUP_IDLE_TIMEOUT))
@@ -59,14 +59,14 @@ pub async fn store_dump(
         let outcome =
             outcome.and_then(|(exit, stderr_text)| check_exit("backup", exit, stderr_text));
         let _ = outcome_tx.send(outcome.map_err(|error| error.to_string()));
-        drop(dump);
+        drop(dump_writer);
         std::future::pending().await
     };
     let command_outcome =
         async { command_outcome.await.unwrap_or_else(|_| Err("it was cut off".to_owned())) };
     tokio::select! {
-        stored = repository.store_stream(label, DUMP_FILE_NAME, stream, command_outcome) => Ok(stored?),
-        never = writing => never,
+        stored = repository.store_stream(metadata, DUMP_FILE_NAME, dump_reader, command_outcome) => Ok(stored?),
+        never = running_command => never,
     }
 }
 
@@ -93,22 +93,25 @@ impl DumpCommand {
         }
     }
 
-    /// Feeds a dump to the command and waits for it to exit. Its stdin is closed only after the complete dump.
+    /// Feeds the dump with this backup id to the command, and waits for the command to exit. The command's stdin is
+    /// closed only after the complete dump.
     pub async fn feed_dump(
         &mut self,
         repository: &ResticRepository,
         id: &str,
     ) -> Result<(), BackupError> {
         let ExecSession { stdin, stdout, stderr, exit, .. } = &mut self.session;
-        let (mut sink, dump) = tokio::io::duplex(CHUNK_BYTES);
-        let fetching = async move { repository.dump(id, DUMP_FILE_NAME, &mut sink).await };
+        let (mut dump_writer, dump_reader) = tokio::io::duplex(CHUNK_BYTES);
+        let fetching = async move { repository.dump(id, DUMP_FILE_NAME, &mut dump_writer).await };
         let feeding = async {
             let input = stdin.as_mut().ok_or(BackupError::StdinUnavailable)?;
-            let consumed_all =
-                match tokio::join!(fetching, copy_until_eof(dump, input, RESTORE_IDLE_TIMEOUT)) {
-                    (Ok(_) | Err(ResticError::Stream(_)), forwarded) => forwarded?,
-                    (Err(error), _) => return Err(BackupError::from(error)),
-                };
+            let consumed_all = match tokio::join!(
+                fetching,
+                copy_until_eof(dump_reader, input, RESTORE_IDLE_TIMEOUT)
+            ) {
+                (Ok(_) | Err(ResticError::Stream(_)), forwarded) => forwarded?,
+                (Err(error), _) => return Err(BackupError::from(error)),
+            };
             *stdin = None;
             Ok(consumed_all)
         };

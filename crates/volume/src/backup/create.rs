@@ -30,9 +30,10 @@ pub(super) struct StoredBackup {
     pub method: BackupMethod,
 }
 
-/// A repository that was opened and listed.
+/// An open repository, with its list of snapshots.
 pub(super) struct OpenRepository {
     pub repository: ResticRepository,
+    /// The restic host name of the volume's backups.
     pub host: String,
     /// The snapshots that the repository had before this backup.
     pub existing: Vec<ResticSnapshot>,
@@ -57,17 +58,19 @@ impl BackupJob {
     ) -> Result<OpenRepository, BackupError> {
         let node = &self.volumes.node;
         let (repository, host) = repository_from_pb(node, item.repository.as_ref())?;
+        // `item.stopped` means that tasks were stopped for this backup, and are waiting for it.
         let repository = if item.stopped { repository } else { repository.with_low_priority() };
         if let Some(dir) = repository.target().local_path() {
-            let with_backups = directory_with_backups(dir, item).map(Path::to_owned);
-            let (dir, name) = (dir.to_owned(), node.name.clone());
-            let check = move || check_mounted(&dir, with_backups.as_deref(), &name);
+            let required_dir = directory_with_backups(dir, item).map(Path::to_owned);
+            let (dir, node_name) = (dir.to_owned(), node.name.clone());
+            let check = move || check_mounted(&dir, required_dir.as_deref(), &node_name);
             self.until_cancelled(blocking(check)).await?;
         }
         let target = repository.target().clone();
         self.until_cancelled(blocking(move || target.check_persistent())).await?;
         let listed = self.until_cancelled(repository.open_or_init()).await;
-        // The keys are shared even if opening failed, because the repository may lack this worker's password.
+        // The managers get access to the key files even if opening failed, because the repository may lack this
+        // worker's password, which the leader must then add.
         self.until_cancelled(
             super::ownership::grant_managers_key_access(&repository).map(Ok::<_, BackupError>),
         )
@@ -116,8 +119,8 @@ impl BackupJob {
                 remedy: damage::recovery_hint(&repository, item),
             });
         }
-        let name = method.name().to_owned();
-        *created = Some(Backup { id, bytes: size.bytes, method: name, ..Backup::default() });
+        let method_name = method.name().to_owned();
+        *created = Some(Backup { id, bytes: size.bytes, method: method_name, ..Backup::default() });
         let retention =
             self.until_cancelled(apply_retention(&repository, host, item, &existing)).await;
         retention.map_err(|error| error.context("the backup was made, but older ones stay"))?;
@@ -131,8 +134,8 @@ impl BackupJob {
         if size.bytes <= limit || previous_backup.is_some_and(|snapshot| snapshot.bytes > limit) {
             return Ok(());
         }
-        let has_holes = self.until_cancelled(repository.supports_sparse_restore()).await?;
-        let needed = if has_holes { size.allocated_bytes } else { size.bytes };
+        let restores_sparse = self.until_cancelled(repository.supports_sparse_restore()).await?;
+        let needed = if restores_sparse { size.allocated_bytes } else { size.bytes };
         if needed > limit {
             let advice = larger_size_advice(item.from.as_ref(), needed);
             return Err(BackupError::NewBackupExceedsVolume { advice });
@@ -154,10 +157,10 @@ impl BackupJob {
             return Box::pin(self.store_files(item, repository, host)).await;
         }
         let node = &self.volumes.node;
-        let label =
+        let metadata =
             NewSnapshotMetadata { host, method: BackupMethod::Dump.name(), is_set_aside: false };
         let dump =
-            Box::pin(command::store_dump(node, &item.task_id, &item.command, repository, label));
+            Box::pin(command::store_dump(node, &item.task_id, &item.command, repository, metadata));
         let (id, bytes) = self.until_cancelled(dump).await?;
         Ok(StoredBackup {
             id,
@@ -184,13 +187,15 @@ impl BackupJob {
             (false, true) => BackupMethod::Stopped,
             (false, false) => BackupMethod::InUse,
         };
-        let label = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
-        let since = mtime::unreliable_since(SystemTime::now());
-        let storing = Box::pin(repository.store_dir(label, &source.dir, source.size.bytes));
+        let metadata = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
+        let recent_since = mtime::unreliable_since(SystemTime::now());
+        let storing = Box::pin(repository.store_dir(metadata, &source.dir, source.size.bytes));
         let stored = self.until_cancelled(storing).await;
         if method == BackupMethod::InUse {
             let dir = source.dir.clone();
-            if let Err(error) = blocking(move || source::mark_recent_files(&dir, since)).await {
+            if let Err(error) =
+                blocking(move || source::mark_recent_files(&dir, recent_since)).await
+            {
                 tracing::warn!(
                     error = error_chain(&error),
                     "failed to mark recently changed files for the next backup"
@@ -212,12 +217,13 @@ impl BackupJob {
     }
 }
 
-/// Returns the innermost directory that must exist because the managers know of backups in it.
+/// Returns the innermost directory that must exist because the managers know of backups in it. `item.newest` is the id
+/// of the newest backup that they have recorded for this repository.
 fn directory_with_backups<'a>(repository: &'a Path, item: &pb::BackUpPart) -> Option<&'a Path> {
     if !item.newest.is_empty() {
         return Some(repository);
     }
-    // The repository of a part is TARGET/volumes/VOLUME/PART.
+    // The repository is at TARGET/volumes/VOLUME/PART, so this is TARGET.
     repository.ancestors().nth(3).filter(|_| item.target_has_backups)
 }
 
@@ -228,7 +234,8 @@ async fn apply_retention(
     existing: &[ResticSnapshot],
 ) -> Result<(), ResticError> {
     let applied = match remove_expired(repository, host, item, existing).await {
-        // Pruning may be slow, so it is left to the weekly check if stopped tasks are waiting for the report.
+        // Pruning may be slow, so it is left to the weekly check if stopped tasks are waiting for this backup to
+        // finish.
         Ok(true) if !item.stopped => repository.prune().await,
         other => other.map(drop),
     };
@@ -298,13 +305,13 @@ mod tests {
     #[test]
     fn first_backup_requires_target_dir_only_with_other_backups() {
         let repository = Path::new("/share/volumes/db/1");
-        let needed = |newest: &str, target_has_backups: bool| {
+        let required_dir = |newest: &str, target_has_backups: bool| {
             let newest = newest.to_owned();
             let item = pb::BackUpPart { newest, target_has_backups, ..Default::default() };
             directory_with_backups(repository, &item)
         };
-        assert_eq!(needed("", false), None);
-        assert_eq!(needed("", true), Some(Path::new("/share")));
-        assert_eq!(needed("0123abcd", false), Some(repository));
+        assert_eq!(required_dir("", false), None);
+        assert_eq!(required_dir("", true), Some(Path::new("/share")));
+        assert_eq!(required_dir("0123abcd", false), Some(repository));
     }
 }

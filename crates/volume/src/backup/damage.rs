@@ -5,7 +5,7 @@
 //! repository, and new backups are stored but reported as failed.
 //!
 //! The marker is in the repository, so every worker sees it, and it is gone when the user replaces the repository. If
-//! the user repairs the repository instead, a check of all its data removes the marker.
+//! the user repairs the repository instead, the next successful check of all data removes the marker.
 
 use cluster_daemon::error_chain;
 use cluster_pb::dispatcher::v1 as pb;
@@ -58,8 +58,8 @@ pub async fn clear_marker_if_intact(
 
 async fn mark(repository: &ResticRepository, report: &str) -> Result<(), ResticError> {
     if !has_damage_marker(&repository.snapshots().await?) {
-        let label = NewSnapshotMetadata { host: MARKER, method: MARKER, is_set_aside: false };
-        repository.store_bytes(label, MARKER, report.as_bytes()).await?;
+        let metadata = NewSnapshotMetadata { host: MARKER, method: MARKER, is_set_aside: false };
+        repository.store_bytes(metadata, MARKER, report.as_bytes()).await?;
     }
     Ok(())
 }

@@ -80,12 +80,14 @@ pub enum BackupError {
     UnexpectedCommand(String),
     #[error("files are restored only into a new copy, and this one is in use")]
     CopyInUse,
+    /// A restore in place was ordered, but its source belongs to a different copy of the volume.
     #[error("the managers named data of another copy for a restore in place")]
     WrongSource,
     #[error("{source}; {advice}")]
     VolumeFull { source: cluster_restic::ResticError, advice: String },
     #[error("nothing was restored: {0}")]
     Isolation(#[from] IsolationError),
+    /// The worker stopped while a restore command was reading a dump.
     #[error("it was cut off on {node}; {PARTIAL_READ_HINT}")]
     Interrupted { node: String },
     #[error("the restore command did not read all of the dump")]

@@ -1,8 +1,12 @@
 //! Keeps network clients away from tasks whose data is being restored, because the restore would erase their writes.
 //!
-//! *Flow*: the managers list the tasks, and [`run`] installs and removes the filters of `cluster_network::isolation`.
-//! *Guarantees*: a listed task is isolated before its container starts and before its dump is read ([`ensure_isolated`]). Its
-//! filter is removed once the managers no longer list it and the restore command has ended.
+//! *Flow*: the managers list the tasks to isolate, and [`run`] installs and removes the packet filters of
+//! `cluster_network::isolation`.
+//!
+//! *Guarantees*: a listed task is isolated before its container starts and before its restore command reads a dump
+//! ([`ensure_isolated`]). The filter is removed once the managers no longer list the task and the restore command has
+//! ended.
+//!
 //! *On failure* of this worker the filters stay in the kernel. Each has a marker file, through which the restarted
 //! worker finds it. That worker removes no filter before it has received work orders from a manager.
 
@@ -66,10 +70,13 @@ pub async fn ensure_isolated(
     if !is_listed {
         return Ok(None);
     }
-    Box::pin(ensure_listed(volumes, task)).await.map_err(IsolationError)
+    Box::pin(install_for_task(volumes, task)).await.map_err(IsolationError)
 }
 
-async fn ensure_listed(volumes: &LocalVolumes, task: &str) -> io::Result<Option<IsolationGuard>> {
+async fn install_for_task(
+    volumes: &LocalVolumes,
+    task: &str,
+) -> io::Result<Option<IsolationGuard>> {
     let mut filters = volumes.isolation.filters.lock().await;
     let Some(owner) = namespace_owner(&volumes.node, task).await? else { return Ok(None) };
     let Some(peers) = desired_filters(volumes).await?.remove(&owner) else { return Ok(None) };
@@ -173,9 +180,9 @@ async fn install(
     let id = owner.to_string();
     if let Some(namespace) = node.services.network_namespace(&id) {
         // The marker is written first, so that no filter exists without a marker.
-        let markers = node.dirs.isolation_markers_dir();
-        tokio::fs::create_dir_all(&markers).await?;
-        tokio::fs::write(markers.join(&id), b"").await?;
+        let markers_dir = node.dirs.isolation_markers_dir();
+        tokio::fs::create_dir_all(&markers_dir).await?;
+        tokio::fs::write(markers_dir.join(&id), b"").await?;
         isolation::isolate(&namespace, &peers).await?;
         tracing::info!(task_id = id, "the task is isolated from its clients for a restore");
     }

@@ -59,9 +59,9 @@ fn journal_dir(dirs: &VolumeDirs) -> PathBuf {
 }
 
 fn step_path(dirs: &VolumeDirs, ticket: u64, step: RestoreStep) -> PathBuf {
-    let step = match step {
+    let suffix = match step {
         RestoreStep::Started => "begun",
         RestoreStep::Done => "done",
     };
-    journal_dir(dirs).join(format!("{ticket}.{step}"))
+    journal_dir(dirs).join(format!("{ticket}.{suffix}"))
 }

@@ -27,17 +27,17 @@ pub async fn grant_managers_key_access(repository: &ResticRepository) {
 /// Changes the owner of the files that `restic key add` needs in TARGET/volumes/VOLUME/PART. Symlinks below the target
 /// are not followed, because other users can write there. Blocking.
 fn chown_keys_to_target_owner(repository: &Path) -> io::Result<()> {
-    let volumes = repository.ancestors().nth(2).filter(|path| path.ends_with("volumes"));
-    let Some(target) = volumes.and_then(Path::parent) else { return Ok(()) };
+    let volumes_dir = repository.ancestors().nth(2).filter(|path| path.ends_with("volumes"));
+    let Some(target) = volumes_dir.and_then(Path::parent) else { return Ok(()) };
     let mut directory = File::open(target)?;
     let owner = directory.metadata()?.uid();
     for name in repository.strip_prefix(target).map_err(io::Error::other)? {
         directory = open_and_chown(&directory, name, owner)?;
     }
     open_and_chown(&directory, "config", owner)?;
-    let keys = open_and_chown(&directory, "keys", owner)?;
-    for key in fs::read_dir(proc_fd_path(&keys))? {
-        open_and_chown(&keys, key?.file_name(), owner)?;
+    let keys_dir = open_and_chown(&directory, "keys", owner)?;
+    for key in fs::read_dir(proc_fd_path(&keys_dir))? {
+        open_and_chown(&keys_dir, key?.file_name(), owner)?;
     }
     open_and_chown(&directory, "locks", owner).map(drop)
 }
@@ -73,12 +73,15 @@ mod tests {
             fs::write(repository.join(file), "").unwrap();
         }
         chown(target.path(), Some(70), None).unwrap();
-        let owner = |name: &str| repository.join(name).metadata().unwrap().uid();
+        let owner_of = |name: &str| repository.join(name).metadata().unwrap().uid();
         chown_keys_to_target_owner(&repository).unwrap();
-        assert_eq!(["../..", "..", ".", "config", "keys", "keys/one", "locks"].map(owner), [70; 7]);
+        assert_eq!(
+            ["../..", "..", ".", "config", "keys", "keys/one", "locks"].map(owner_of),
+            [70; 7]
+        );
 
         symlink("../data", repository.join("keys/link")).unwrap();
         chown_keys_to_target_owner(&repository).unwrap_err();
-        assert_eq!(owner("data"), 0);
+        assert_eq!(owner_of("data"), 0);
     }
 }

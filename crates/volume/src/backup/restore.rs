@@ -43,9 +43,9 @@ impl BackupJob {
             None => {}
         }
         let (repository, host) = repository_from_pb(node, from.repository.as_ref())?;
-        let chosen = Box::pin(self.choose_backup(from, &repository, host)).await?;
+        let chosen_id = Box::pin(self.choose_backup(from, &repository, host)).await?;
         let (backup, method) =
-            self.until_cancelled(find_backup(&repository, host, &chosen)).await?;
+            self.until_cancelled(find_backup(&repository, host, &chosen_id)).await?;
         let id = &backup.id;
         match (method == BackupMethod::Dump, from.command.is_empty()) {
             (true, true) => Err(BackupError::MissingRestoreCommand(id.clone())),
@@ -68,16 +68,18 @@ impl BackupJob {
         backup: &ResticSnapshot,
     ) -> Result<(), BackupError> {
         let (mount_ref, format) = self.acquire_copy(item.to.as_ref())?;
+        // Files need a new copy. A nonzero `set_aside`, the number for the set-aside data, orders a restore in place.
         if item.set_aside != 0
             || self.volumes.attachments.wait_detached(mount_ref.copy_dir()).now_or_never().is_none()
         {
             return Err(BackupError::CopyInUse);
         }
         let (volumes, ref_clone, bytes) = (self.volumes.clone(), mount_ref.clone(), backup.bytes);
-        let target = blocking(move || prepare_copy(&volumes, &ref_clone, format, bytes)).await?;
+        let restore_dir =
+            blocking(move || prepare_copy(&volumes, &ref_clone, format, bytes)).await?;
         // After a failure, the managers order the incomplete copy to be discarded.
         let restoring =
-            Box::pin(repository.restore(&backup.id, &target)).map(|restored| match restored {
+            Box::pin(repository.restore(&backup.id, &restore_dir)).map(|restored| match restored {
                 Err(source @ ResticError::Full { .. }) if format.size_bytes > 0 => {
                     let advice = larger_size_advice(item.to.as_ref(), bytes);
                     Err(BackupError::VolumeFull { source, advice })
@@ -97,7 +99,8 @@ impl BackupJob {
         id: &str,
     ) -> Result<(), BackupError> {
         let node = &self.volumes.node;
-        // The task is isolated first, so that the set-aside data contains every acknowledged write.
+        // The task is isolated from its network clients first, so that the set-aside data contains every acknowledged
+        // write.
         let _guard = isolation::ensure_isolated(&self.volumes, &from.task_id).await?;
         let set_aside_error = |error: BackupError| {
             error.context("nothing was restored, as the present data cannot be kept")
@@ -113,17 +116,22 @@ impl BackupJob {
             };
             blocking(set_aside_data).await.map_err(|error| set_aside_error(error.into()))?;
         } else if !from.backup_command.is_empty() {
-            let label =
+            let metadata =
                 NewSnapshotMetadata { host, method: BackupMethod::Dump.name(), is_set_aside: true };
-            let dump =
-                command::store_dump(node, &from.task_id, &from.backup_command, repository, label);
+            let dump = command::store_dump(
+                node,
+                &from.task_id,
+                &from.backup_command,
+                repository,
+                metadata,
+            );
             self.until_cancelled(dump).await.map_err(set_aside_error)?;
         }
         self.record_step(RestoreStep::Started).await?;
         let mut command = DumpCommand::start(node, &from.task_id, &from.command, true).await?;
-        let read = self.until_cancelled(command.feed_dump(repository, id)).await;
+        let fed = self.until_cancelled(command.feed_dump(repository, id)).await;
         command.terminate().await;
-        read.map_err(|error| BackupError::DumpPartlyRead(Box::new(error)))
+        fed.map_err(|error| BackupError::DumpPartlyRead(Box::new(error)))
     }
 }
 
@@ -161,8 +169,10 @@ fn finalize_copy(volumes: &LocalVolumes, copy_dir: &Path, format: StorageFormat)
         // The history metadata was restored with the files, so its `replaced` marker still names set-aside data of the
         // copy that was backed up. The marker does not apply to this new copy, and is cleared.
         let subvolumes = volumes.subvolumes(copy_dir);
-        let history =
-            DataHistory { replaced: String::new(), ..subvolumes.history(&subvolumes.data_path())? };
+        let history = DataHistory {
+            replace_marker: String::new(),
+            ..subvolumes.history(&subvolumes.data_path())?
+        };
         subvolumes.set_history(&subvolumes.data_path(), &history)?;
     }
     file_systems.sync(copy_dir)?;

@@ -43,7 +43,7 @@ pub(crate) async fn run(volumes: &Arc<LocalVolumes>) {
             if is_running || volumes.is_finished(ticket) {
                 continue;
             }
-            let restore = async move {
+            let job = async move {
                 let outcome = catch_panic(restore(&volumes, &item, &from)).await;
                 let error = error_message(outcome.unwrap_or_else(|panic| Err(panic.into())));
                 match error.as_str() {
@@ -52,7 +52,7 @@ pub(crate) async fn run(volumes: &Arc<LocalVolumes>) {
                 }
                 volumes.record_finished(pb::FinishedWork { ticket, error, backup: None });
             };
-            started.insert(ticket, running.spawn(restore));
+            started.insert(ticket, running.spawn(job));
         }
         // The sender is part of `volumes`, so the channel is never closed.
         let _ = desired.changed().await;
@@ -66,12 +66,12 @@ async fn restore(
 ) -> Result<(), BackupError> {
     let stored = item.to.clone().ok_or(InvalidCopy::Absent)?;
     let format = StorageFormat { size_bytes: stored.size_bytes, btrfs: stored.btrfs };
-    let to = volumes.node.dirs.copy_dir(&decode_required_copy(&stored.copy)?);
-    volumes.attachments.wait_detached(&to).await;
+    let to_dir = volumes.node.dirs.copy_dir(&decode_required_copy(&stored.copy)?);
+    volumes.attachments.wait_detached(&to_dir).await;
     let mut candidates = Vec::new();
     for copy in &from.copies {
         let dir = volumes.node.dirs.copy_dir(&decode_required_copy(&Some(copy.clone()))?);
-        let is_in_use = dir == to || is_in_use(&volumes.desired.borrow(), copy);
+        let is_in_use = dir == to_dir || is_live_copy(&volumes.desired.borrow(), copy);
         candidates.push(CandidateCopy {
             mount_ref: volumes.mount_refs.acquire(dir, item.ticket),
             is_in_use,
@@ -79,8 +79,8 @@ async fn restore(
     }
     let (file_systems, from) = (volumes.node.file_systems.clone(), from.clone());
     let source = blocking(move || find_source(&file_systems, candidates, &from)).await?;
-    if source.mount_ref.copy_dir() == to {
-        let (subvolumes, number) = (volumes.subvolumes(&to), item.set_aside);
+    if source.mount_ref.copy_dir() == to_dir {
+        let (subvolumes, number) = (volumes.subvolumes(&to_dir), item.set_aside);
         let replace = move || {
             let RestoreSource { path, mount_ref: _mount_ref, .. } = source;
             subvolumes.replace(&path, number)
@@ -94,20 +94,21 @@ async fn restore(
         // A container that the managers have abandoned may still be stopping.
         volumes.attachments.wait_detached(source.mount_ref.copy_dir()).await;
     }
-    let to = Arc::new(volumes.mount_refs.acquire(to, item.ticket));
-    let data = volumes.open(&to, format).await?;
+    let to_ref = Arc::new(volumes.mount_refs.acquire(to_dir, item.ticket));
+    let data = volumes.open(&to_ref, format).await?;
     Ok(volumes.node.file_systems.copy_files(&source.path, &data).await?)
 }
 
-/// Returns whether the copy is the live part or its second copy (replica). Such a copy has not been set aside as a
-/// whole, so its current data must never be used as the source of a restore.
-fn is_in_use(work: &pb::VolumeWork, copy: &pb::PartCopy) -> bool {
+/// Returns whether the copy is the part that tasks use (listed in `sizes`) or its second copy, a replica (listed in
+/// `hold`). Such a copy has not been set aside as a whole, so its current data must never be used as the source of a
+/// restore.
+fn is_live_copy(work: &pb::VolumeWork, copy: &pb::PartCopy) -> bool {
     let primaries = work.sizes.iter().map(|part| &part.copy);
     primaries.chain(work.hold.iter().map(|part| &part.copy)).any(|used| used.as_ref() == Some(copy))
 }
 
-/// A directory that may contain the source. A copy's directory is named by its epoch (generation number) and is renamed
-/// when the epoch changes, so there can be several candidates.
+/// A copy directory that may contain the data to restore. The directory is named by the copy's epoch (generation
+/// number) and is renamed when the epoch changes, so there can be several candidates.
 struct CandidateCopy {
     mount_ref: MountRef,
     is_in_use: bool,
@@ -135,7 +136,7 @@ fn find_source(
     for CandidateCopy { mount_ref, is_in_use } in candidates {
         let may_be_set_aside = subvolume_kind == SubvolumeKind::SetAside && !is_in_use;
         let Some(kind) = file_systems.kind(mount_ref.copy_dir())? else {
-            // An empty directory may be the former mount point of an image.
+            // An empty directory may be the former mount point of a disk image.
             let has_files = fs::read_dir(mount_ref.copy_dir())
                 .is_ok_and(|mut entries| entries.next().is_some());
             if has_files && may_be_set_aside {
@@ -166,6 +167,7 @@ fn find_source(
                 was_live_data: true,
             });
         }
+        // A second copy has no `data`, only replicated snapshots (rounds).
         let round = subvolumes.newest_complete_round()?.ok_or_else(missing)?;
         let path = subvolumes.path(SubvolumeKind::Round, round);
         return Ok(RestoreSource { path, mount_ref, was_live_data: false });

@@ -1,9 +1,9 @@
 //! Backs up the volumes of one task as a set, and chooses a complete set for a restore. The backup of each volume is a
 //! *member* of the set, and has its own *ticket* (work order id).
 //!
-//! *Flow.* All repositories are opened, all snapshots are taken while the tasks are frozen, and the members are
-//! uploaded one after another. Members without btrfs are read directly, because the managers keep their tasks stopped
-//! until the report.
+//! *Flow.* All repositories are opened, all snapshots are taken while the tasks' containers are frozen (paused), and
+//! the members are uploaded one after another. Members without btrfs are read directly, because the managers keep their
+//! tasks stopped until this worker reports the result.
 //!
 //! *On failure* of one upload, the earlier uploads are removed and all members report the error. The retention policy
 //! is applied to complete sets only, so repeated failures cannot evict the last complete set. If this worker dies
@@ -35,7 +35,8 @@ use crate::storage::mount_refs::MountRef;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 use crate::unwind::blocking;
 
-/// Timeout for removing a member of a failed set. The target may be unreachable, and stopped tasks wait for the report.
+/// Timeout for removing a member of a failed set. The backup target may be unreachable, and stopped tasks are waiting
+/// for the job's result.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The files of one member of a backup set, captured at the same moment as the other members.
@@ -83,6 +84,7 @@ impl BackupJob {
         items: &[pb::BackUpPart],
         permits: &Semaphore,
     ) -> Result<Vec<pb::FinishedWork>, BackupError> {
+        // `item.set` names all members of the set, so an order is missing if the lengths differ.
         if items.iter().any(|item| item.set.len() != items.len()) {
             return Err(BackupError::SetMemberCancelled);
         }
@@ -164,11 +166,11 @@ impl BackupJob {
         for (item, copy) in items.iter().zip(copies) {
             let (volumes, mount_ref, kind) =
                 (self.volumes.clone(), copy.mount_ref.clone(), copy.kind);
-            let locate = move || {
+            let inspect = move || {
                 source::inspect_source(&volumes, mount_ref.copy_dir(), kind, ticket, started)
             };
             let source =
-                blocking(locate).await.map_err(|cause| member_error(item, cause.into()))?;
+                blocking(inspect).await.map_err(|cause| member_error(item, cause.into()))?;
             members.push(BackupSetMember {
                 source,
                 set: SnapshotSet { at_ms, members: item.set.clone() },
@@ -210,15 +212,16 @@ impl BackupJob {
         let BackupSetMember { source, set } = member;
         let method =
             if source.is_snapshot { BackupMethod::Snapshot } else { BackupMethod::Stopped };
-        let label = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
+        let metadata = NewSnapshotMetadata { host, method: method.name(), is_set_aside: false };
         let storing =
-            Box::pin(repository.store_set_member(label, set, &source.dir, source.size.bytes));
+            Box::pin(repository.store_set_member(metadata, set, &source.dir, source.size.bytes));
         let id = self.until_cancelled(storing).await?;
         Ok(StoredBackup { id, size: source.size, method })
     }
 
     /// Applies the retention policy to the repositories of the members that did not fail. All members share one backup
-    /// target, so if the user has lowered the retention of any member, the space must be freed before the next attempt.
+    /// target, so if the user has lowered the retention of any member, that member's space must be freed before the
+    /// next attempt.
     async fn free_space_of_others(
         &self,
         items: &[pb::BackUpPart],
@@ -238,7 +241,8 @@ impl BackupJob {
     }
 
     /// Returns the id of the backup to restore, or an empty id for the newest. Each member of a set chooses
-    /// independently, and all select the newest complete set.
+    /// independently, and all select the newest complete set. `from.partners` has the repositories of the other volumes
+    /// that the same tasks use.
     pub(super) async fn choose_backup(
         &self,
         from: &pb::FromBackup,
@@ -258,8 +262,8 @@ impl BackupJob {
             if !backups.iter().any(|backup| backup.set_members.contains(name)) {
                 continue;
             }
-            let partner = repository_from_pb(&self.volumes.node, Some(config))?.0;
-            let listed = self.until_cancelled(Box::pin(list_if_present(&partner))).await;
+            let partner_repository = repository_from_pb(&self.volumes.node, Some(config))?.0;
+            let listed = self.until_cancelled(Box::pin(list_if_present(&partner_repository))).await;
             let partner_backups =
                 listed.map_err(|cause| cause.context(format!("reading the backups of {name}")))?;
             backups.retain(|backup| {

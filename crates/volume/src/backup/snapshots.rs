@@ -1,10 +1,12 @@
 //! Pre-update snapshots. They are taken between two revisions of a service, while the data is at rest, and are stored
 //! in the volume's disk image. A *part* is one node-local instance of a volume, and its *home* is the node that has it.
 //!
-//! *Flow*: [`snapshot_before_start`] runs after the previous container has released a part, and records the next writer in the
-//! image. [`run`] prunes surplus snapshots and collects the state to report. *Guarantee*: snapshots are deleted when
-//! the task needs their space. The exception is the snapshot from before the last update, while it occupies less than a
-//! tenth of the image.
+//! *Flow*: [`snapshot_before_start`] runs after the previous container has released a part, and records the *writer*
+//! (the service and revision) of the next container in the image. [`run`] prunes surplus snapshots and collects the
+//! state to report.
+//!
+//! *Guarantee*: snapshots are deleted when the task needs their space. The exception is the snapshot from before the
+//! last update, while it occupies less than a tenth of the image.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -43,7 +45,8 @@ struct PartSnapshots {
     /// The existing snapshots, oldest first.
     snapshots: Vec<SnapshotInfo>,
     pruned_for_space: bool,
-    /// Set if the image is nearly full but keeps its last snapshot. Its free space is not polled before this time.
+    /// Set if the image is nearly full but keeps its last snapshot. The image's free space is not polled before this
+    /// time.
     recheck_at: Option<Instant>,
 }
 
@@ -53,15 +56,15 @@ impl PartSnapshots {
     }
 }
 
-/// Snapshots the written volumes if the task's revision differs from the previous writer's. Call this before the
-/// container starts, with its copies attached and their mount references held. Blocking.
+/// Snapshots the volumes that a task mounts writable, if its revision differs from the previous writer's. Call this
+/// before the container starts, with its copies attached and their mount references held. Blocking.
 pub fn snapshot_before_start<'a>(
     volumes: &LocalVolumes,
     writer: &ServiceRevision,
-    written: impl Iterator<Item = &'a AssignedVolume>,
+    writable: impl Iterator<Item = &'a AssignedVolume>,
 ) {
     let at_ms = unix_time_ms();
-    for assigned in written.filter(|assigned| assigned.btrfs) {
+    for assigned in writable.filter(|assigned| assigned.btrfs) {
         let Some(copy) = &assigned.copy else { continue };
         let subvolumes = volumes.subvolumes(&volumes.node.dirs.copy_dir(copy));
         // The managers may not have sent the snapshot limit yet, so only an explicit zero disables the snapshot.
@@ -92,57 +95,58 @@ fn record_writer(subvolumes: &CopySubvolumes, next: &NextWriter<'_>) -> io::Resu
     let _lock = subvolumes.lock_exclusive()?;
     let data = subvolumes.data_path();
     let mut history = subvolumes.history(&data)?;
-    let is_own = |writer: &ServiceRevision| writer.service == next.writer.service;
-    let last = history.writers.iter().find(|writer| is_own(writer)).cloned();
+    let is_same_service = |writer: &ServiceRevision| writer.service == next.writer.service;
+    let last = history.writers.iter().find(|writer| is_same_service(writer)).cloned();
     if last.as_ref() == Some(next.writer) {
         return Ok(());
     }
     let mut result = Ok(());
     if let Some(previous) = last.filter(|_| next.snapshots_enabled) {
         let (snapshots, before_revision) = (list_snapshots(subvolumes)?, next.writer.revision);
-        // Replicas of both revisions start alternately during an update. Only the first snapshot has no writes of the
-        // new revision.
-        let is_same =
-            |info: &SnapshotInfo| info.of == previous && info.before_revision == before_revision;
-        if next.exclusive || !snapshots.iter().any(is_same) {
+        // During a rolling update, replicas of the old and the new revision start alternately. Only the first snapshot
+        // between the two revisions has no writes of the new revision, so it is not repeated.
+        let is_same_update = |info: &SnapshotInfo| {
+            info.written_by == previous && info.before_revision == before_revision
+        };
+        if next.exclusive || !snapshots.iter().any(is_same_update) {
             let newest =
                 snapshots.last().map_or(0, |info| info.number).max(history.snapshot.number);
             let number = newest.saturating_add(1);
             history.snapshot =
-                SnapshotInfo { number, at_ms: next.at_ms, of: previous, before_revision };
+                SnapshotInfo { number, at_ms: next.at_ms, written_by: previous, before_revision };
             subvolumes.set_history(&data, &history)?;
             result = subvolumes.snapshot(SubvolumeKind::PreUpdate, number).map(drop);
         }
     }
     // The writer is recorded even without a snapshot. Otherwise a later snapshot would be mistaken for the previous
     // revision's data.
-    history.writers.retain(|writer| !is_own(writer));
+    history.writers.retain(|writer| !is_same_service(writer));
     history.writers.push(next.writer.clone());
     history.writers.drain(..history.writers.len().saturating_sub(MAX_WRITERS));
     subvolumes.set_history(&data, &history).and(result)
 }
 
 fn list_snapshots(subvolumes: &CopySubvolumes) -> io::Result<Vec<SnapshotInfo>> {
-    let info = |number| {
+    let read_info = |number| {
         let history = subvolumes.history(&subvolumes.path(SubvolumeKind::PreUpdate, number))?;
         Ok(SnapshotInfo { number, ..history.snapshot })
     };
-    subvolumes.list(SubvolumeKind::PreUpdate)?.into_iter().map(info).collect()
+    subvolumes.list(SubvolumeKind::PreUpdate)?.into_iter().map(read_info).collect()
 }
 
 /// Reports the snapshots of each part for which the managers have an outdated list.
 pub(crate) fn report(volumes: &LocalVolumes) -> Vec<pb::KeptSnapshots> {
     let (work, now_ms) = (volumes.desired.borrow(), unix_time_ms());
-    let all = lock(&volumes.snapshots.by_copy);
+    let by_copy = lock(&volumes.snapshots.by_copy);
     let to_pb = |info: &SnapshotInfo| pb::KeptSnapshot {
         number: info.number,
         age_ms: now_ms.saturating_sub(info.at_ms),
-        service_id: info.of.service.clone(),
-        of_revision: info.of.revision,
+        service_id: info.written_by.service.clone(),
+        of_revision: info.written_by.revision,
         before_revision: info.before_revision,
     };
     let changed = work.sizes.iter().filter_map(|part| {
-        let state = all
+        let state = by_copy
             .get(&sized_part_dir(volumes, part)?)
             .filter(|state| !state.is_known_to_managers(part))?;
         let snapshots = state.snapshots.iter().map(to_pb).collect();
@@ -198,8 +202,8 @@ async fn reconcile_part(
     });
     match pruned.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
         Ok(Some(current)) => {
-            let mut all = lock(&volumes.snapshots.by_copy);
-            let state = all.entry(copy_dir).or_default();
+            let mut by_copy = lock(&volumes.snapshots.by_copy);
+            let state = by_copy.entry(copy_dir).or_default();
             // The flag stays set until the managers have received the new list.
             let pruned_for_space = current.pruned_for_space
                 || state.pruned_for_space && !state.is_known_to_managers(part);
@@ -226,7 +230,7 @@ fn prune(
     part: &pb::SizedPart,
     restore_source_numbers: &[u64],
 ) -> io::Result<PartSnapshots> {
-    if subvolumes.prune_asides(&part.asides, &part.removed_asides)? {
+    if subvolumes.prune_set_aside(&part.asides, &part.removed_asides)? {
         subvolumes.reclaim_space()?;
     }
     let numbers = subvolumes.list(SubvolumeKind::PreUpdate)?;
@@ -251,7 +255,7 @@ fn prune(
         }
         match subvolumes.delete(SubvolumeKind::PreUpdate, number) {
             Ok(()) => pruned_for_space |= index >= surplus,
-            // The kernel refuses to delete a snapshot that a move is sending.
+            // The kernel refuses to delete a snapshot that is being sent to another node for a volume move.
             Err(error) => {
                 tracing::debug!(%error, number, "failed to delete a snapshot");
                 break;
@@ -264,19 +268,26 @@ fn prune(
     Ok(PartSnapshots { snapshots: list_snapshots(subvolumes)?, pruned_for_space, recheck_at })
 }
 
-/// Orders the snapshots from old to new, except that the snapshot from the start of the last update comes last. If that
-/// update was reverted or resumed, the later snapshots contain the changes of its failed revision.
+/// Orders the snapshots from old to new, except that the snapshot from the start of the last update comes last. That
+/// one is the most valuable: if the update was reverted or resumed, the later snapshots contain the changes of the
+/// failed revision.
 fn deletion_order(subvolumes: &CopySubvolumes, mut numbers: Vec<u64>) -> io::Result<Vec<u64>> {
     let (mut last_update, mut start) = (None, None);
     for (index, number) in numbers.iter().enumerate().rev() {
         let history = subvolumes.history(&subvolumes.path(SubvolumeKind::PreUpdate, *number))?;
-        let (from, to) = (history.snapshot.of.revision, history.snapshot.before_revision);
-        // A restore changes `replaced` and discards the changes of earlier attempts, so it starts a new update.
-        let update = (history.snapshot.of.service, from.min(to), from.max(to), history.replaced);
+        let (old_revision, new_revision) =
+            (history.snapshot.written_by.revision, history.snapshot.before_revision);
+        // A restore changes `history.replaced` and discards the changes of earlier attempts, so it starts a new update.
+        let update = (
+            history.snapshot.written_by.service,
+            old_revision.min(new_revision),
+            old_revision.max(new_revision),
+            history.replace_marker,
+        );
         if *last_update.get_or_insert_with(|| update.clone()) != update {
             break;
         }
-        if from < to {
+        if old_revision < new_revision {
             start = Some(index);
         }
     }
@@ -310,8 +321,8 @@ fn is_still_nearly_full(subvolumes: &CopySubvolumes) -> io::Result<bool> {
 /// Returns when an image that has snapshots is nearly full.
 async fn wait_until_nearly_full(volumes: &LocalVolumes) {
     let watched: Vec<(CopySubvolumes, Option<Instant>)> = {
-        let all = lock(&volumes.snapshots.by_copy);
-        let with_snapshots = all.iter().filter(|(_, state)| !state.snapshots.is_empty());
+        let by_copy = lock(&volumes.snapshots.by_copy);
+        let with_snapshots = by_copy.iter().filter(|(_, state)| !state.snapshots.is_empty());
         with_snapshots
             .map(|(copy_dir, state)| (volumes.subvolumes(copy_dir), state.recheck_at))
             .collect()
@@ -332,7 +343,7 @@ async fn wait_until_nearly_full(volumes: &LocalVolumes) {
     }
 }
 
-/// Returns the snapshots of a part that pending restores read.
+/// Returns the numbers of the part's snapshots that pending restores read.
 fn restore_sources(work: &pb::VolumeWork, part: &pb::SizedPart) -> Vec<u64> {
     let sources = work.restore.iter().filter_map(|item| match &item.source {
         Some(pb::restore_part::Source::Copy(from)) => Some(from),

@@ -82,26 +82,29 @@ pub fn mount(
     Ok(Some(kind))
 }
 
-/// Snapshots `data`, or, in a second copy (replica), the newest replicated snapshot. This is the second step of
-/// [`open`], for btrfs only. Tasks may be frozen meanwhile, so slow work belongs in [`inspect_source`].
+/// Snapshots the subvolume `data`, or, in a second copy (replica), the newest replicated snapshot. This is the second
+/// step of [`open`], for btrfs only. Containers may be frozen (paused) meanwhile, so slow work belongs in
+/// [`inspect_source`].
 pub fn snapshot(
     volumes: &LocalVolumes,
     subvolumes: &CopySubvolumes,
     ticket: u64,
 ) -> io::Result<()> {
-    let (file_systems, to) =
+    let (file_systems, snapshot_path) =
         (&volumes.node.file_systems, subvolumes.path(SubvolumeKind::Backup, ticket));
     let explain = |error| explain_volume_full(error, subvolumes.copy_dir(), &volumes.node.name);
     subvolumes.ensure_dir(SubvolumeKind::Backup).map_err(explain)?;
     if subvolumes.data_path().try_exists()? {
-        return file_systems.snapshot(&subvolumes.data_path(), &to, true).map_err(explain);
+        return file_systems
+            .snapshot(&subvolumes.data_path(), &snapshot_path, true)
+            .map_err(explain);
     }
     let _lock = subvolumes.lock_exclusive()?;
     let round = subvolumes
         .newest_complete_round()?
         .ok_or_else(|| missing_data_error(volumes, &subvolumes.data_path()))?;
     file_systems
-        .snapshot(&subvolumes.path(SubvolumeKind::Round, round), &to, false)
+        .snapshot(&subvolumes.path(SubvolumeKind::Round, round), &snapshot_path, false)
         .map_err(explain)
 }
 
@@ -165,25 +168,26 @@ fn prepare_snapshot(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> 
     while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(snapshot.join(&dir))? {
             let entry = entry?;
-            let (metadata, name) = (entry.metadata()?, dir.join(entry.file_name()));
+            let (metadata, relative_path) = (entry.metadata()?, dir.join(entry.file_name()));
             if metadata.is_dir() {
                 // After a rollback, `data` itself has only the stub directory, so the backup loses nothing.
                 let is_subvolume = |live: fs::Metadata| live.ino() != SUBVOLUME_STUB_INODE;
                 if metadata.ino() == SUBVOLUME_STUB_INODE
-                    && data.join(&name).symlink_metadata().is_ok_and(is_subvolume)
+                    && data.join(&relative_path).symlink_metadata().is_ok_and(is_subvolume)
                 {
                     return Err(io::Error::other(format!(
                         "`{}` in it is a btrfs subvolume, which backups would leave out: replace it by a folder",
-                        name.display()
+                        relative_path.display()
                     )));
                 }
-                pending_dirs.push(name);
+                pending_dirs.push(relative_path);
             } else if metadata.is_file() && metadata.ctime() >= since {
-                let (unchanged, flags) = (
+                let (same_mtime, flags) = (
                     TimeSpec::new(metadata.mtime(), metadata.mtime_nsec()),
                     UtimensatFlags::NoFollowSymlink,
                 );
-                match utimensat(AT_FDCWD, &entry.path(), &TimeSpec::UTIME_OMIT, &unchanged, flags) {
+                match utimensat(AT_FDCWD, &entry.path(), &TimeSpec::UTIME_OMIT, &same_mtime, flags)
+                {
                     // EPERM means that the file is immutable or append-only, so its size reveals any change.
                     Ok(()) | Err(Errno::EPERM) => {}
                     Err(errno) => return Err(errno.into()),
@@ -194,9 +198,9 @@ fn prepare_snapshot(snapshot: &Path, data: &Path, since: i64) -> io::Result<()> 
     Ok(())
 }
 
-/// After a backup of files in use, updates the ctime of the files that changed since `since`, so that the next backup
-/// reads them again. A write to a mapped page that is already dirty changes no timestamp, and restic would skip the
-/// file.
+/// Updates the ctime of the files that changed at or after `since`, so that the next backup reads them again. This
+/// follows a backup of files that were in use: a write to a mapped page that is already dirty changes no timestamp, and
+/// restic would skip the file.
 ///
 /// The ctime is updated by setting the access time, which a read may change too. Files that vanish meanwhile or are
 /// immutable are skipped.
@@ -208,7 +212,7 @@ pub fn mark_recent_files(root: &Path, since: i64) -> io::Result<()> {
         let options = OpenHow::new()
             .flags(OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
             .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        let Ok(directory) = openat2(&root_directory, dir.as_path(), options) else { continue };
+        let Ok(dir_fd) = openat2(&root_directory, dir.as_path(), options) else { continue };
         for entry in fs::read_dir(root.join(&dir)).into_iter().flatten().flatten() {
             let (Ok(metadata), name) = (entry.metadata(), entry.file_name()) else { continue };
             if metadata.is_dir() {
@@ -216,7 +220,7 @@ pub fn mark_recent_files(root: &Path, since: i64) -> io::Result<()> {
             } else if metadata.is_file() && metadata.ctime() >= since {
                 let (now, unchanged) = (TimeSpec::UTIME_NOW, TimeSpec::UTIME_OMIT);
                 let flags = UtimensatFlags::NoFollowSymlink;
-                let _ = utimensat(&directory, name.as_os_str(), &now, &unchanged, flags);
+                let _ = utimensat(&dir_fd, name.as_os_str(), &now, &unchanged, flags);
             }
         }
     }

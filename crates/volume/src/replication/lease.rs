@@ -2,11 +2,13 @@
 //! that uses such a part runs only while a manager or the secondary responds to this node.
 //!
 //! *Flow*: the managers specify which copies have a lease. The first heartbeat that a manager or the secondary
-//! acknowledges *arms* the lease: it creates the copy's lease file, which the shims read. Later heartbeats renew it.
-//! After [`LEASE_STOP_MS`] without an acknowledgement, supervisors stop their containers. After [`LEASE_KILL_MS`] the
-//! shims kill them.
+//! acknowledges *arms* the lease, which creates the copy's lease file for the shims to read. Later heartbeats renew the
+//! lease. After [`LEASE_STOP_MS`] without an acknowledgement, task supervisors stop their containers. After
+//! [`LEASE_KILL_MS`] the shims kill them.
+//!
 //! *Guarantees*: a lease counts from the time when the heartbeat was *sent*, so it never expires later on this node
 //! than the responder assumes. The files are in memory, so no call in this module waits for a disk.
+//!
 //! *On failure*: a restarted worker resumes from the files. A reboot clears them, so no container with a btrfs copy
 //! starts before the managers have specified whether the copy has a lease.
 
@@ -29,7 +31,8 @@ use crate::orders::{AssignedVolume, copy_from_pb};
 /// Maximum age of a heartbeat that may arm a lease. A lease counts from its heartbeat, so an older heartbeat would
 /// create a nearly expired lease, which would stop a container that is already running.
 const MAX_ARMING_AGE_MS: u64 = LEASE_STOP_MS / 3;
-/// For this long after a late renewal, a killed container is still attributed to the expired lease.
+/// For this long after a renewal that came too late to prevent the kill, a container's death is still attributed to the
+/// expired lease.
 const KILL_ATTRIBUTION_WINDOW_MS: u64 = 5_000;
 
 pub struct VolumeLeases {
@@ -47,8 +50,8 @@ struct LeaseState {
     armed: BTreeMap<PathBuf, ArmedLease>,
     /// When the newest acknowledged heartbeat was sent.
     last_heartbeat: Option<BootInstant>,
-    /// Number of consecutive failed writes.
-    failures: u32,
+    /// Number of consecutive failed writes of lease files.
+    write_failures: u32,
     /// The worker is about to stop for longer than a lease lasts.
     is_shutting_down: bool,
 }
@@ -199,16 +202,16 @@ impl LeaseState {
         };
         match file::write(&path, sent.since_boot_ms()) {
             Ok(()) => {
-                self.failures = 0;
+                self.write_failures = 0;
                 self.armed.insert(
                     path,
                     ArmedLease { renewed_at: sent, is_confirmed: true, late_renewal_at },
                 );
             }
             Err(error) => {
-                self.failures = self.failures.saturating_add(1);
+                self.write_failures = self.write_failures.saturating_add(1);
                 // The warning is rate-limited, because a full directory would trigger it at every heartbeat.
-                if self.failures.is_power_of_two() {
+                if self.write_failures.is_power_of_two() {
                     let file = path.display();
                     tracing::warn!(%error, %file, "failed to renew a lease; its tasks will stop");
                 }

@@ -1,10 +1,11 @@
 //! The primary side of replication: keeps the second copies (replicas) of this node's parts (volume instances) current.
 //! A *round* replicates one snapshot, and a *ticket* is the id of a work order from the managers.
 //!
-//! *Flow*: every third of `max-loss`, a [`round`] sends the changes, for all volumes of one container
-//! [together](consistency_group). On a separate connection the primary sends a [`heartbeat`] to the secondary, whose
-//! response renews the lease. The copy's [`status`] is derived from both, and is reported to the managers when it
-//! changes. None of this needs a manager: the last work orders stay valid until new ones arrive.
+//! *Flow*: three times in each `max-loss` period (the accepted replication lag), a [`round`] sends the changes, for all
+//! volumes of one container [together](consistency_group). On a separate connection the primary sends a [`heartbeat`]
+//! to the secondary, whose response renews the [lease](super::lease) that lets the part's tasks run. The copy's
+//! [`status`] is derived from rounds and heartbeats, and is reported to the managers when it changes. None of this
+//! needs a manager: the last work orders stay valid until new ones arrive.
 //!
 //! *On failure* of this worker only time is lost: both sides list their snapshots to find a common one.
 
@@ -41,8 +42,8 @@ use crate::orders::decode_required_copy;
 use crate::unwind::{catch_panic, restart_on_panic};
 use crate::volumes::LocalVolumes;
 
-/// Maximum number of concurrent rounds. Full sends leave one permit for incremental rounds, which keep other copies
-/// current.
+/// Maximum number of concurrent rounds. Full (non-incremental) sends may take all permits but one, so that incremental
+/// rounds can keep other copies current.
 const MAX_CONCURRENT_ROUNDS: usize = 4;
 /// Interval between checks for due rounds and for status changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -129,8 +130,8 @@ impl Primaries {
         let mut desired = self.volumes.desired.subscribe();
         let mut running = JoinSet::new();
         loop {
-            let items = desired.borrow_and_update().ship.clone();
-            self.reconcile_links(&items, &mut running);
+            let orders = desired.borrow_and_update().ship.clone();
+            self.reconcile_links(&orders, &mut running);
             for link in self.all_links() {
                 self.publish_status(&link);
                 self.start_round_if_due(&link, &mut running);
@@ -139,7 +140,7 @@ impl Primaries {
                 biased;
                 _ = desired.changed() => {}
                 Some(_) = running.join_next() => {}
-                () = tokio::time::sleep(POLL_INTERVAL), if !items.is_empty() => {}
+                () = tokio::time::sleep(POLL_INTERVAL), if !orders.is_empty() => {}
             }
         }
     }
@@ -148,10 +149,10 @@ impl Primaries {
         lock(&self.links).values().cloned().collect()
     }
 
-    fn reconcile_links(self: &Arc<Self>, items: &[pb::ShipPart], running: &mut JoinSet<()>) {
+    fn reconcile_links(self: &Arc<Self>, orders: &[pb::ShipPart], running: &mut JoinSet<()>) {
         let mut links = lock(&self.links);
         let mut previous = std::mem::take(&mut *links);
-        for item in items {
+        for item in orders {
             let (Ok(from), Ok(to)) =
                 (decode_required_copy(&item.from), decode_required_copy(&item.to))
             else {
@@ -194,9 +195,9 @@ impl Primaries {
         let (primaries, link_ref) = (self.clone(), link.clone());
         running.spawn(async move {
             // The two loops restart separately, so that a panic in the disk check does not let the lease expire.
-            let report = |error| lock(&link_ref.status).record_panic(error);
-            let heartbeats = restart_on_panic(|| primaries.run_heartbeats(&link_ref), report);
-            let disk_check = restart_on_panic(|| primaries.watch_disk(&link_ref), report);
+            let record_panic = |error| lock(&link_ref.status).record_panic(error);
+            let heartbeats = restart_on_panic(|| primaries.run_heartbeats(&link_ref), record_panic);
+            let disk_check = restart_on_panic(|| primaries.watch_disk(&link_ref), record_panic);
             let both = async { tokio::join!(heartbeats, disk_check) };
             link_ref.cancellation.run_until_cancelled(both).await;
         });
@@ -216,8 +217,9 @@ impl Primaries {
         if self.missed_final_round(link) {
             lock(&link.status).mark_final_round_missed();
         }
-        let is_enforced = !lock(&link.item).leased || self.volumes.leases.is_armed(&link.from);
-        let report = lock(&link.status).report(link.ticket, is_enforced);
+        let is_lease_enforced =
+            !lock(&link.item).leased || self.volumes.leases.is_armed(&link.from);
+        let report = lock(&link.status).report(link.ticket, is_lease_enforced);
         let mut statuses = lock(&self.volumes.replication.statuses);
         let Some(report) = report else { return drop(statuses.remove(&link.ticket)) };
         let previous = statuses.insert(link.ticket, report.clone());
@@ -272,7 +274,7 @@ impl Primaries {
 
     /// Runs one round for a group, and updates the status of its members. If `is_whole_group` is false, the round is
     /// the initial sync of a copy that has not yet joined its consistency group. `is_final_round` means that the tasks
-    /// have stopped, for a move or a planned stop.
+    /// have stopped, for a volume move or a planned stop of the worker.
     async fn replicate(
         &self,
         group: &[Arc<ReplicationLink>],
@@ -288,7 +290,7 @@ impl Primaries {
         });
         let parts: Vec<OutgoingPart> = parts.collect();
         let peer = group.first().ok_or(io::ErrorKind::InvalidInput)?.peer();
-        let options = RoundOptions { is_move: false, urgent: is_final_round, round: None };
+        let options = RoundOptions { is_move: false, urgent: is_final_round, existing_round: None };
         let cancellation =
             select_all(group.iter().map(|member| Box::pin(member.cancellation.cancelled())));
         let outcome = tokio::select! {

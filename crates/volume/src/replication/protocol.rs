@@ -39,7 +39,7 @@ pub fn is_btrfs_error(error: &io::Error) -> bool {
 /// Converts snapshots to byte streams and back. A copy is identified by its mount point.
 #[async_trait]
 pub trait SnapshotTransport: Send + Sync {
-    /// Lists the snapshots of a copy, as of its last sync.
+    /// Lists the snapshots of a copy, as of the last sync of its file system.
     async fn list(&self, copy_dir: &Path) -> io::Result<SnapshotListing>;
     /// Writes the changes from `parent` to `snapshot`, or the full snapshot if there is no parent. Cancel-safe.
     async fn send(
@@ -53,7 +53,7 @@ pub trait SnapshotTransport: Send + Sync {
     async fn receive(&self, dir: &Path, from: &mut DynReader<'_>) -> io::Result<()>;
     /// Returns whether the file system has become read-only after I/O errors.
     async fn has_disk_failed(&self, copy_dir: &Path) -> bool;
-    /// Shrinks the image to this size if it is larger. Cancel-safe.
+    /// Shrinks the copy's disk image to this size if it is larger. Cancel-safe.
     async fn shrink(&self, _copy_dir: &Path, _size_bytes: u64) -> io::Result<()> {
         Ok(())
     }
@@ -63,9 +63,9 @@ pub trait SnapshotTransport: Send + Sync {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotListing {
     pub rounds: BTreeMap<u64, String>,
-    /// The pre-update snapshots.
+    /// The pre-update snapshots, which are taken before a new revision of a service starts.
     pub snapshots: BTreeMap<u64, String>,
-    /// The rounds since which `data` has not changed.
+    /// The rounds since which the live subvolume `data` has not changed.
     #[serde(skip)]
     pub unchanged_since: Vec<u64>,
     /// A subvolume that a task created inside `data`. Snapshots would omit it.
@@ -78,6 +78,7 @@ pub struct SnapshotListing {
 #[serde(rename_all = "snake_case")]
 pub enum SnapshotId {
     Round(u64),
+    /// A pre-update snapshot.
     Snapshot(u64),
 }
 
@@ -93,9 +94,9 @@ impl SnapshotId {
 /// Returns the number of the round after `newest`. The upper 32 bits are a counter. The lower 32 bits are random, so
 /// that two nodes that create rounds independently do not give different data the same number.
 pub fn next_round(newest: u64) -> io::Result<u64> {
-    let count = u32::try_from((newest >> 32) + 1);
-    let count = count.map_err(|_| io::Error::other(format!("no round follows {newest}")))?;
-    Ok(u64::from(count) << 32 | u64::from(rand::random::<u32>()))
+    let counter = u32::try_from((newest >> 32) + 1);
+    let counter = counter.map_err(|_| io::Error::other(format!("no round follows {newest}")))?;
+    Ok(u64::from(counter) << 32 | u64::from(rand::random::<u32>()))
 }
 
 /// The worker of another node.
@@ -176,12 +177,12 @@ impl<C: PeerConnection> IncomingConnection<C> {
         (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
         // The traffic process (the mesh proxy on this node) writes the peer's node id on a line before the JSON
         // request. Earlier releases omit that line.
-        let mut sender = None;
+        let mut sender_node_id = None;
         if !line.starts_with('{') {
-            sender = Some(line.trim_end().to_owned());
+            sender_node_id = Some(line.trim_end().to_owned());
             line.clear();
             (&mut stream).take(MAX_REQUEST_LINE_BYTES).read_line(&mut line).await?;
         }
-        Ok(Self { sender_node_id: sender, request_line: line, stream })
+        Ok(Self { sender_node_id, request_line: line, stream })
     }
 }

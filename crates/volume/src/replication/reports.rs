@@ -15,7 +15,7 @@ use super::protocol::PastInstant;
 pub struct ReplicationReports {
     /// Status of each second copy that this node replicates to, keyed by ticket.
     pub(crate) statuses: Mutex<BTreeMap<u64, pb::ShippedPart>>,
-    /// Takeover results of the second copies on this node, keyed by ticket.
+    /// Takeover (failover) results of the second copies on this node, keyed by ticket.
     pub(crate) takeover_results: Mutex<BTreeMap<u64, pb::ReadyPart>>,
     /// The time up to which each second copy on this node has all writes, keyed by its directory.
     pub(crate) as_of: Mutex<BTreeMap<PathBuf, PastInstant>>,
@@ -24,15 +24,17 @@ pub struct ReplicationReports {
 impl ReplicationReports {
     /// Returns the statuses that differ from the managers' view, and the results of requested takeovers.
     pub fn report(&self, work: &pb::VolumeWork) -> (Vec<pb::ShippedPart>, Vec<pb::ReadyPart>) {
-        let (statuses, ready) = (lock(&self.statuses), lock(&self.takeover_results));
-        let statuses = work.ship.iter().filter_map(|item| {
+        let (statuses, results) = (lock(&self.statuses), lock(&self.takeover_results));
+        // `ship` has the orders to replicate from this node, each with the status that the managers have recorded
+        // (`known`). `hold` has the orders to keep a second copy here.
+        let changed = work.ship.iter().filter_map(|item| {
             let status = statuses.get(&item.ticket)?;
             status_differs(status, &item.known.clone().unwrap_or_default()).then(|| status.clone())
         });
-        let ready = work.hold.iter().filter_map(|item| {
-            ready.get(&item.ticket).filter(|ready| ready.takeover == item.takeover).cloned()
+        let requested = work.hold.iter().filter_map(|item| {
+            results.get(&item.ticket).filter(|result| result.takeover == item.takeover).cloned()
         });
-        (statuses.collect(), ready.collect())
+        (changed.collect(), requested.collect())
     }
 
     /// Returns the replication lag of a second copy on this node: the copy has all writes that are older than this.

@@ -4,10 +4,11 @@
 //! *Flow*: [`receive`] writes incoming rounds to the [`store`] of each copy. This module responds to the primary's
 //! heartbeats. [`reconcile`] maintains each copy and performs takeovers.
 //!
-//! *Guarantee.* A heartbeat response is a promise not to take over during the lease. It is sent only while this
-//! process's newest work orders list the copy, the ticket and the sender, and order no takeover. A takeover waits for a
-//! full lease after the last response. A restarted worker does not know when it last responded, so it counts the lease
-//! from the time when it first learned of the copy.
+//! *Guarantee.* The primary's tasks run only while it has a [lease](super::lease), and a heartbeat response is a
+//! promise not to take over (fail over) during that lease. A response is sent only while this process's newest work
+//! orders list the copy, the ticket and the sender, and order no takeover. A takeover waits for a full lease after the
+//! last response. A restarted worker does not know when it last responded, so it counts the lease from the time when it
+//! first learned of the copy.
 
 mod receive;
 mod reconcile;
@@ -34,7 +35,8 @@ use super::protocol::{DynWriter, PastInstant, SnapshotTransport};
 use crate::orders::decode_required_copy;
 use crate::volumes::LocalVolumes;
 
-/// Maximum number of snapshots that are received concurrently. Full sends leave one permit for incremental ones.
+/// Maximum number of snapshots that are received concurrently. Full (non-incremental) sends may take all permits but
+/// one.
 const MAX_CONCURRENT_RECEIVES: usize = 4;
 /// A heartbeat connection that is idle for this long is closed, because the primary is gone.
 const HEARTBEAT_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -61,11 +63,12 @@ struct Secondary {
 }
 
 struct SecondaryState {
-    /// Time of the last heartbeat response. No promise was made after it.
+    /// Time of the last heartbeat response. The promise not to take over counts from this time.
     last_response_at: Instant,
-    /// Whether the primary last reported the copy as late. `None` means that this process has neither received nor
-    /// loaded that flag.
+    /// Whether the primary last reported the copy as late (lagging by more than `max-loss`). `None` means that this
+    /// process has neither received nor loaded that flag.
     is_late: Option<bool>,
+    /// The copy has all writes up to this time.
     as_of: Option<PastInstant>,
     /// The newest complete round, as in [`HeartbeatResponse`].
     round: Option<u64>,
@@ -89,9 +92,9 @@ impl Secondaries {
         let mut running = JoinSet::new();
         let mut reconcilers: Vec<(pb::HoldPart, Arc<Secondary>, AbortHandle)> = Vec::new();
         loop {
-            let items = desired.borrow_and_update().hold.clone();
+            let hold_orders = desired.borrow_and_update().hold.clone();
             let previous = std::mem::take(&mut reconcilers);
-            for item in items {
+            for item in hold_orders {
                 let Ok(copy) = decode_required_copy(&item.copy) else { continue };
                 let secondary = self.get_or_create(&self.volumes.node.dirs.copy_dir(&copy));
                 let handle = match previous.iter().find(|(old, ..)| *old == item) {
@@ -106,10 +109,10 @@ impl Secondaries {
                 }
             }
             let reports = &self.volumes.replication;
-            lock(&reports.takeover_results).retain(|ticket, ready| {
+            lock(&reports.takeover_results).retain(|ticket, result| {
                 reconcilers
                     .iter()
-                    .any(|(entry, ..)| (entry.ticket, entry.takeover) == (*ticket, ready.takeover))
+                    .any(|(entry, ..)| (entry.ticket, entry.takeover) == (*ticket, result.takeover))
             });
             lock(&reports.as_of)
                 .retain(|dir, _| reconcilers.iter().any(|entry| entry.1.copy_dir == *dir));
@@ -125,7 +128,7 @@ impl Secondaries {
     }
 
     fn get_or_create(&self, copy_dir: &Path) -> Arc<Secondary> {
-        let new = || {
+        let new_secondary = || {
             let (last_response_at, error) = (Instant::now(), String::new());
             let state =
                 SecondaryState { last_response_at, is_late: None, as_of: None, round: None, error };
@@ -137,11 +140,11 @@ impl Secondaries {
                 state_changed: Notify::new(),
             })
         };
-        lock(&self.by_dir).entry(copy_dir.to_owned()).or_insert_with(new).clone()
+        lock(&self.by_dir).entry(copy_dir.to_owned()).or_insert_with(new_secondary).clone()
     }
 
-    /// Serves one request. `sender` is the peer's node id from the mesh, which a traffic process of an earlier release
-    /// does not provide.
+    /// Serves one request. `sender` is the peer's node id as this node's mesh proxy reports it, or `None` if that proxy
+    /// is from an earlier release.
     pub async fn serve(
         &self,
         sender: Option<&str>,
@@ -150,8 +153,10 @@ impl Secondaries {
         writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
         let served = match request {
-            ReplicationRequest::Questions {} => self.serve_heartbeats(sender, reader, writer).await,
-            ReplicationRequest::Images { ticket, to } => {
+            ReplicationRequest::Heartbeats {} => {
+                self.serve_heartbeats(sender, reader, writer).await
+            }
+            ReplicationRequest::PullImages { ticket, to } => {
                 self.fetch_images(sender, ticket, &to, writer).await
             }
             ReplicationRequest::Round(offer) => {
@@ -208,7 +213,7 @@ impl Secondaries {
             self.record_as_of(&secondary, &mut state, Some(PastInstant::ago(age_ms)));
         }
         let age_ms = state.as_of.map(PastInstant::age_ms);
-        Ok(HeartbeatResponse { round: state.round, age_ms, trouble: state.error.clone() })
+        Ok(HeartbeatResponse { round: state.round, age_ms, error: state.error.clone() })
     }
 
     fn record_as_of(
@@ -218,10 +223,10 @@ impl Secondaries {
         as_of: Option<PastInstant>,
     ) {
         state.as_of = as_of;
-        let mut all = lock(&self.volumes.replication.as_of);
+        let mut as_of_by_dir = lock(&self.volumes.replication.as_of);
         match as_of {
-            Some(as_of) => all.insert(secondary.copy_dir.clone(), as_of),
-            None => all.remove(&secondary.copy_dir),
+            Some(as_of) => as_of_by_dir.insert(secondary.copy_dir.clone(), as_of),
+            None => as_of_by_dir.remove(&secondary.copy_dir),
         };
     }
 

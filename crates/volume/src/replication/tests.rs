@@ -51,6 +51,7 @@ struct TestNetwork {
     panics: AtomicBool,
 }
 
+/// Connects a worker to the others on the test network. The string is the dialing worker's node id.
 struct TestDialer(String, Arc<TestNetwork>);
 
 #[async_trait]
@@ -67,12 +68,12 @@ impl PeerDialer for TestDialer {
         let net = self.1.clone();
         let upstream = async move {
             let (mut buffer, mut is_round) = (vec![0; 1 << 16], None);
-            while let read @ 1.. = from_client.read(&mut buffer).await? {
+            while let length @ 1.. = from_client.read(&mut buffer).await? {
                 if *is_round.get_or_insert(buffer.starts_with(b"{\"round\"")) {
                     drop(net.stalled.subscribe().wait_for(|stalled| !stalled).await);
                 }
-                net.sent_bytes.fetch_add(read as u64, Ordering::Relaxed);
-                to_server.write_all(&buffer[..read]).await?;
+                net.sent_bytes.fetch_add(length as u64, Ordering::Relaxed);
+                to_server.write_all(&buffer[..length]).await?;
             }
             to_server.shutdown().await
         };
@@ -142,12 +143,12 @@ impl TestWorker {
         )
     }
 
-    /// Sends the worker the orders to replicate these parts as their primary.
+    /// Sends the worker the orders to replicate these parts (volume instances) as their primary.
     fn set_primary_orders(&self, ship: &[pb::ShipPart]) {
         self.volumes.set_desired(pb::VolumeWork { ship: ship.to_vec(), ..Default::default() });
     }
 
-    /// Sends the worker the orders to hold these second copies.
+    /// Sends the worker the orders to hold these second copies (replicas).
     fn set_secondary_orders(&self, hold: &[pb::HoldPart]) {
         self.volumes.set_desired(pb::VolumeWork { hold: hold.to_vec(), ..Default::default() });
     }
@@ -227,7 +228,7 @@ async fn wait_until<T, E: std::fmt::Debug>(poll: impl Fn() -> Result<T, E>) -> T
     loop {
         match poll() {
             Ok(value) => return value,
-            Err(seen) => assert!(Instant::now() < deadline, "still {seen:?}"),
+            Err(last_seen) => assert!(Instant::now() < deadline, "still {last_seen:?}"),
         }
         sleep(Duration::from_millis(50)).await;
     }

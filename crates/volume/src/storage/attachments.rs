@@ -110,6 +110,7 @@ impl AttachmentTable {
     /// Waits until no container uses the copy.
     pub async fn wait_detached(&self, copy_dir: &Path) {
         let uses_copy = |attachment: &VolumeAttachment| {
+            // The mutant is a deliberate bug that only tests switch on.
             !is(Mutant::CopiedTooEarly) && attachment.copies.iter().any(|dir| dir == copy_dir)
         };
         let _ = self.0.subscribe().wait_for(|table| !table.values().any(uses_copy)).await;

@@ -13,7 +13,7 @@ use nix::mount::{MsFlags, mount};
 
 use super::image_files::run;
 
-/// `mkfs.btrfs` refuses less than 109 MiB.
+/// Minimum size of a disk image. `mkfs.btrfs` refuses less than 109 MiB.
 pub const MIN_IMAGE_BYTES: u64 = 128 << 20;
 /// The kernel refuses to resize a btrfs to less than this.
 pub(crate) const MIN_RESIZE_BYTES: u64 = 256 << 20;
@@ -23,6 +23,7 @@ pub(crate) const MOUNT_OPTIONS: &str = "nodiscard,nodatacow,noatime";
 
 const RECLAIM_TIMEOUT: &str = "60s";
 const SUPERBLOCK_OFFSET: u64 = 64 << 10;
+/// The offset of the magic number in the superblock, and its value.
 const MAGIC: (u64, [u8; 8]) = (0x40, *b"_BHRfS_M");
 const UUID_OFFSET: u64 = 0x20;
 const TOTAL_BYTES_OFFSET: u64 = 0x70;
@@ -95,29 +96,29 @@ fn kernel_supports(file_system: &str, directory: &Path) -> bool {
 
 /// Returns the size of the file system in an image, or `None` if it is not btrfs.
 pub(crate) fn file_system_size(image: &File) -> io::Result<Option<u64>> {
-    let field = |offset: u64| {
+    let read_field = |offset: u64| {
         let mut bytes = [0; 8];
         image.read_exact_at(&mut bytes, SUPERBLOCK_OFFSET + offset).map(|()| bytes)
     };
-    if field(MAGIC.0)? == MAGIC.1 {
-        Ok(Some(u64::from_le_bytes(field(TOTAL_BYTES_OFFSET)?)))
+    if read_field(MAGIC.0)? == MAGIC.1 {
+        Ok(Some(u64::from_le_bytes(read_field(TOTAL_BYTES_OFFSET)?)))
     } else {
         Ok(None)
     }
 }
 
-/// Returns the bytes written since the last commit (up to 30 seconds ago), which `statvfs` still counts as free.
-/// Returns `None` if the image is not a mounted btrfs.
+/// Returns the bytes written since the last btrfs transaction commit (up to 30 seconds ago), which `statvfs` still
+/// counts as free. Returns `None` if the image is not a mounted btrfs.
 pub(crate) fn uncommitted_bytes(image: &Path) -> Option<u64> {
     let mut uuid = [0; 16];
     File::open(image).ok()?.read_exact_at(&mut uuid, SUPERBLOCK_OFFSET + UUID_OFFSET).ok()?;
     let hex = format!("{:032x}", u128::from_be_bytes(uuid));
-    let name = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &hex[group]).join("-");
-    let file = format!("/sys/fs/btrfs/{name}/allocation/data/bytes_reserved");
+    let uuid_text = [0..8, 8..12, 12..16, 16..20, 20..32].map(|group| &hex[group]).join("-");
+    let file = format!("/sys/fs/btrfs/{uuid_text}/allocation/data/bytes_reserved");
     std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
-/// Runs a read-only check of all metadata. File contents are not read.
+/// Returns whether a read-only check of all metadata finds errors. File contents are not read.
 pub(crate) fn is_damaged(device: &Path) -> bool {
     let checked = command().args(["check", "--readonly"]).arg(device).output();
     checked.is_ok_and(|checked| !checked.status.success())
@@ -150,13 +151,13 @@ pub(crate) fn delete(subvolume: &Path) -> io::Result<()> {
     }
 }
 
-/// Deletes a subvolume with its nested subvolumes. These are found by inode number: tasks choose their names, so a
-/// listing cannot be parsed safely.
+/// Deletes a subvolume with its nested subvolumes. These are found by inode number, because tasks choose their names,
+/// so the output of `btrfs subvolume list` cannot be parsed safely.
 pub(crate) fn delete_recursively(subvolume: &Path) -> io::Result<()> {
     if find_nested_subvolume(subvolume)?.is_none() {
         return delete(subvolume);
     }
-    let (mut directories, mut found) = (vec![subvolume.to_owned()], Vec::new());
+    let (mut directories, mut subvolumes) = (vec![subvolume.to_owned()], Vec::new());
     while let Some(directory) = directories.pop() {
         for entry in std::fs::read_dir(&directory)? {
             let entry = entry?;
@@ -170,15 +171,15 @@ pub(crate) fn delete_recursively(subvolume: &Path) -> io::Result<()> {
                 let paths = [directory.as_path(), Path::new("ro"), Path::new("false")];
                 run_tool("btrfs", &["property", "set", "-t", "subvol"], &paths)?;
             }
-            found.push(directory);
+            subvolumes.push(directory);
         }
     }
     // Children were found after their parents, so the reverse order deletes them first.
-    found.iter().rev().try_for_each(|path| delete(path))
+    subvolumes.iter().rev().try_for_each(|path| delete(path))
 }
 
-/// Frees the space of deleted subvolumes now. The kernel does this in the background, and on its own starts only after
-/// 30 seconds.
+/// Frees the space of deleted subvolumes now. Otherwise the kernel's cleaner thread starts to do this only after 30
+/// seconds.
 pub(crate) fn reclaim(mount_point: &Path) -> io::Result<()> {
     // The first commit wakes the cleaner thread. The second commit makes the freed space usable.
     run_tool("btrfs", &["filesystem", "sync"], &[mount_point])?;

@@ -58,10 +58,10 @@ pub fn mount(
 ) -> Result<PathBuf, MountError> {
     let name = &volume.name;
     let dir = mount_point(&node.dirs, task, volume);
-    let failed = |source| MountError::PrepareDirectory { name: name.clone(), source };
+    let prepare_error = |source| MountError::PrepareDirectory { name: name.clone(), source };
     let _guard = shared_mount_point(&node.dirs, volume).map(|_| lock(&SHARED_MOUNT_LOCK));
-    fs::create_dir_all(&dir).map_err(failed)?;
-    if is_mounted(&dir).map_err(failed)? {
+    fs::create_dir_all(&dir).map_err(prepare_error)?;
+    if is_mounted(&dir).map_err(prepare_error)? {
         return Ok(dir);
     }
     if let Err(error) = dir.ancestors().nth(2).map_or(Ok(()), make_shared) {
@@ -81,7 +81,7 @@ pub fn mount(
     if !options.is_empty() {
         command.args(["-o", &options]);
     }
-    let output = command.arg("--").arg(device).arg(&dir).output().map_err(failed)?;
+    let output = command.arg("--").arg(device).arg(&dir).output().map_err(prepare_error)?;
     if output.status.success() {
         return Ok(dir);
     }
@@ -93,35 +93,35 @@ pub fn mount(
     Err(MountError::Mount { name: name.clone(), reason })
 }
 
-/// Returns the source to mount. If bind mounts are restricted to some directories, a volume must not expose any other
-/// part of the node either.
+/// Returns the source to mount. If the worker restricts bind mounts to the directories in `allowed_binds`, a volume
+/// must not expose any other files of the node either.
 fn mount_source(
-    allowed: &[PathBuf],
-    kind: &str,
+    allowed_binds: &[PathBuf],
+    fs_type: &str,
     options: &str,
-    mount_source: &str,
+    device: &str,
 ) -> Result<PathBuf, String> {
     /// File system types that expose none of the node's files.
     const NON_LOCAL_TYPES: [&str; 6] = ["ceph", "cifs", "nfs", "nfs4", "smb3", "tmpfs"];
     /// With any of these options, the kernel ignores the file system type.
     const BIND_OPTIONS: [&str; 4] = ["bind", "rbind", "move", "remount"];
     let is_bind = options.split(',').any(|option| BIND_OPTIONS.contains(&option.trim()));
-    if allowed.is_empty() || NON_LOCAL_TYPES.contains(&kind) && !is_bind {
-        return Ok(mount_source.into());
+    if allowed_binds.is_empty() || NON_LOCAL_TYPES.contains(&fs_type) && !is_bind {
+        return Ok(device.into());
     }
-    let resolved = Path::new(mount_source).canonicalize();
-    let resolved = resolved.map_err(|error| format!("{mount_source}: {error}"))?;
-    if is_bind && allowed.iter().any(|dir| resolved.starts_with(dir)) {
+    let resolved = Path::new(device).canonicalize();
+    let resolved = resolved.map_err(|error| format!("{device}: {error}"))?;
+    if is_bind && allowed_binds.iter().any(|dir| resolved.starts_with(dir)) {
         Ok(resolved)
     } else {
-        Err(format!("{mount_source}: the worker was started with --allow-bind for other folders"))
+        Err(format!("{device}: the worker was started with --allow-bind for other folders"))
     }
 }
 
 /// Resolves the host names in mount options to addresses. The kernel does not resolve names; it only passes a CIFS
 /// server's name on to that server.
 fn resolve_addresses(
-    kind: &str,
+    fs_type: &str,
     options: &str,
     device: &str,
     resolve: impl Fn(&str) -> io::Result<IpAddr>,
@@ -138,7 +138,7 @@ fn resolve_addresses(
         });
     }
     let has_address = |option: &String| option.starts_with("addr=") || option.starts_with("ip=");
-    if ["cifs", "smb3"].contains(&kind) && !resolved.iter().any(has_address) {
+    if ["cifs", "smb3"].contains(&fs_type) && !resolved.iter().any(has_address) {
         let host = device.trim_start_matches(['/', '\\']).split(['/', '\\']).next();
         resolved.extend(host.map(addr_option).transpose()?);
     }

@@ -1,4 +1,4 @@
-//! The interface to the file systems that hold copies with a size limit. Production uses image files
+//! The interface to the file systems of volumes that have a size limit. Production uses image files
 //! ([`super::image_files::ImageFiles`]), and simulations use [`simulated`] file systems.
 //!
 //! A *copy* is one instance of a volume's data on this node. It is identified by its directory, which is the mount
@@ -20,7 +20,7 @@ const RESERVE_PERCENT: u64 = 10;
 /// The storage format of a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageFormat {
-    /// Size of the image, or 0 for a plain directory.
+    /// Size of the image file, or 0 for a plain directory.
     pub size_bytes: u64,
     /// Whether a new image is formatted as btrfs. An existing image keeps its file system.
     pub btrfs: bool,
@@ -73,7 +73,7 @@ pub trait FileSystems: Send + Sync {
         true
     }
 
-    /// Creates an empty subvolume. This and all following methods apply to btrfs only.
+    /// Creates an empty subvolume. This method and all following ones apply to btrfs only.
     fn create_subvolume(&self, subvolume: &Path) -> io::Result<()>;
     /// Creates a snapshot atomically and durably. Fails if `to` exists.
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;

@@ -1,6 +1,6 @@
 //! Takes snapshots of several volumes at one moment, for replication and backups. The containers that use the volumes
-//! are frozen meanwhile, so that the snapshots are crash-consistent with each other. A *copy* is one instance of a
-//! volume's data on this node.
+//! are frozen (paused) meanwhile, so that the snapshots are crash-consistent with each other. A *copy* is one instance
+//! of a volume's data on this node.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -41,13 +41,14 @@ pub(crate) async fn snapshot(
         let _guard = volumes.freeze_lock.lock().await;
         let tasks = tasks_using(volumes, copies);
         let freeze = async |task: &TaskId| runtime.freeze(&container_id(*task), limit).await;
-        let frozen = join_all(tasks.iter().map(freeze)).await;
-        let created = for_each_copy(copies, take_snapshot.clone()).await;
+        let freeze_results = join_all(tasks.iter().map(freeze)).await;
+        let snapshot_result = for_each_copy(copies, take_snapshot.clone()).await;
         let mut frozen_tasks = BTreeSet::new();
         let mut is_consistent = true;
-        for (task, frozen) in tasks.into_iter().zip(frozen) {
-            match frozen {
+        for (task, freeze_result) in tasks.into_iter().zip(freeze_results) {
+            match freeze_result {
                 Ok(()) => {
+                    // `thaw` returns false if the freeze had already expired.
                     is_consistent &= runtime.thaw(&container_id(task)).await.unwrap_or(false);
                     frozen_tasks.insert(task);
                 }
@@ -58,7 +59,7 @@ pub(crate) async fn snapshot(
                 }
             }
         }
-        created?;
+        snapshot_result?;
         // Another container may have started meanwhile.
         for task in
             tasks_using(volumes, copies).into_iter().filter(|task| !frozen_tasks.contains(task))
@@ -77,11 +78,11 @@ pub(crate) async fn snapshot(
 }
 
 fn tasks_using(volumes: &LocalVolumes, copies: &[CopySubvolumes]) -> Vec<TaskId> {
-    let mut containers = volumes.attachments.copies_by_task();
-    containers.retain(|(_, dirs)| {
+    let mut copies_by_task = volumes.attachments.copies_by_task();
+    copies_by_task.retain(|(_, dirs)| {
         copies.iter().any(|copy| dirs.iter().any(|dir| dir == copy.copy_dir()))
     });
-    containers.into_iter().map(|(task, _)| task).collect()
+    copies_by_task.into_iter().map(|(task, _)| task).collect()
 }
 
 /// Runs `work` on all copies concurrently, and waits for all of them, even if one fails.

@@ -72,15 +72,15 @@ pub fn open(
 }
 
 /// Creates the data directory that [`open`] returned, unless it exists. Blocking.
-pub fn ensure_data_dir(data: &Path) -> io::Result<()> {
-    let Some(parent) = data.parent().filter(|_| !data.exists()) else { return Ok(()) };
+pub fn ensure_data_dir(data_dir: &Path) -> io::Result<()> {
+    let Some(parent) = data_dir.parent().filter(|_| !data_dir.exists()) else { return Ok(()) };
     fs::create_dir_all(parent)?;
     // Shims take the same lock when they populate the directory.
-    let _lock = lock_parent(data)?;
-    if data.exists() {
+    let _lock = lock_parent(data_dir)?;
+    if data_dir.exists() {
         return Ok(());
     }
-    fs::rename(safe_path::prepare_staging_dir(data)?, data)
+    fs::rename(safe_path::prepare_staging_dir(data_dir)?, data_dir)
 }
 
 /// Mounts an existing copy, and grows it to its requested size as far as that is possible now. Blocking.
@@ -121,9 +121,9 @@ pub fn measure_usage(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<Imag
 pub fn capacity(dirs: &VolumeDirs) -> io::Result<u64> {
     let space = statvfs(dirs.root())?;
     let mut allocated = 0;
-    for volume in list_dir(&dirs.parts_dir())? {
+    for volume_dir in list_dir(&dirs.parts_dir())? {
         for file in
-            list_dir(&volume)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
+            list_dir(&volume_dir)?.iter().filter(|path| path.extension() == Some("img".as_ref()))
         {
             // Holes in an image are already counted as available.
             allocated += file.metadata()?.blocks() * STAT_BLOCK_BYTES;
@@ -151,10 +151,11 @@ pub(crate) fn list_dir(dir: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Locks the parent directory. For a copy, this excludes creating, growing and mounting any copy of the same volume.
-fn lock_parent(copy_dir: &Path) -> io::Result<Flock<File>> {
-    let volume = File::open(copy_dir.parent().unwrap_or(copy_dir))?;
-    Flock::lock(volume, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+/// Locks the parent directory of `path`. If `path` is a copy's directory, the lock serializes creating, growing and
+/// mounting all copies of that volume.
+fn lock_parent(path: &Path) -> io::Result<Flock<File>> {
+    let parent = File::open(path.parent().unwrap_or(path))?;
+    Flock::lock(parent, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
 }
 
 pub fn image_path(copy_dir: &Path) -> PathBuf {

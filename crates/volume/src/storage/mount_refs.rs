@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use cluster_daemon::lock;
 
+/// All current references, each as the copy's directory and the owner's id.
 #[derive(Clone, Default)]
 pub struct MountRefs(Arc<Mutex<Vec<(PathBuf, u64)>>>);
 

@@ -12,7 +12,7 @@ use nix::mount::{MsFlags, mount};
 /// the same for the whole host. Blocking.
 pub fn make_shared(dir: &Path) -> io::Result<()> {
     // Mounts belong to the calling thread's namespace, which in tests differs from the main thread's.
-    if !is_private(&fs::read_to_string("/proc/thread-self/mountinfo")?, dir) {
+    if !needs_shared_mount(&fs::read_to_string("/proc/thread-self/mountinfo")?, dir) {
         return Ok(());
     }
     let none = None::<&str>;
@@ -21,7 +21,7 @@ pub fn make_shared(dir: &Path) -> io::Result<()> {
 }
 
 /// Returns whether the directory is on a mount that is not shared, and has no mounts below it yet.
-fn is_private(mountinfo: &str, dir: &Path) -> bool {
+fn needs_shared_mount(mountinfo: &str, dir: &Path) -> bool {
     let mut enclosing: Option<(&str, bool)> = None;
     let dir = dir.display().to_string();
     let dir = dir.replace('\\', "\\134").replace(' ', "\\040");
@@ -53,14 +53,15 @@ mod tests {
         let root = "22 1 8:1 / / rw - ext4 /dev/sda1 rw\n";
         let disk = "30 22 8:2 / /my\\040data rw shared:7 master:1 - ext4 /dev/sda2 rw\n";
         let copy = "31 22 7:0 / /var/parts/db-1/1-1 rw - ext4 /dev/loop0 rw\n";
-        let is_private = |lines: &[&str], dir: &str| is_private(&lines.concat(), dir.as_ref());
-        assert!(is_private(&[root, disk], "/var/parts"));
-        assert!(is_private(&[root, copy], "/var/part"));
+        let needs_shared_mount =
+            |lines: &[&str], dir: &str| needs_shared_mount(&lines.concat(), dir.as_ref());
+        assert!(needs_shared_mount(&[root, disk], "/var/parts"));
+        assert!(needs_shared_mount(&[root, copy], "/var/part"));
         assert!(
-            !is_private(&[root, copy], "/var/parts"),
+            !needs_shared_mount(&[root, copy], "/var/parts"),
             "a bind mount would hide the existing mounts"
         );
-        assert!(!is_private(&[root, disk], "/my data/parts"));
-        assert!(!is_private(&[&root.replace("rw -", "rw shared:1 -")], "/var/parts"));
+        assert!(!needs_shared_mount(&[root, disk], "/my data/parts"));
+        assert!(!needs_shared_mount(&[&root.replace("rw -", "rw shared:1 -")], "/var/parts"));
     }
 }

@@ -77,11 +77,11 @@ fn next_action(
 /// Blocking.
 pub fn seed(volume: &Path, files: &[SeedFile]) -> io::Result<Vec<PathBuf>> {
     let _guard = lock(&SEED_LOCK);
-    let dir = File::open(volume)?;
+    let volume_dir = File::open(volume)?;
     // Some file systems have no extended attributes. There, only the first version of each file is written.
     let mut records = xattr::get(volume, RECORDS_XATTR).ok().flatten().unwrap_or_default();
-    let before = records.clone();
-    let mut changed = Vec::new();
+    let old_records = records.clone();
+    let mut skipped_paths = Vec::new();
     for file in files {
         let path_key = fingerprint(file.path.as_os_str().as_encoded_bytes());
         let index = records.chunks_exact(RECORD_BYTES).position(|record| record[..8] == path_key);
@@ -101,10 +101,10 @@ pub fn seed(volume: &Path, files: &[SeedFile]) -> io::Result<Vec<PathBuf>> {
         };
         let current = read_fingerprint(&parent, file_name)?;
         match next_action(seeded, current, new) {
-            SeedAction::Write => write(&parent, file_name, file, &dir)?,
+            SeedAction::Write => write(&parent, file_name, file, &volume_dir)?,
             SeedAction::Skip => {
                 if seeded.is_some_and(|seeded| seeded != new) && current != Some(new) {
-                    changed.push(file.path.to_owned());
+                    skipped_paths.push(file.path.to_owned());
                 }
                 // A file that existed before the first seeding belongs to the container, so it gets no record.
                 if current != Some(new) {
@@ -119,13 +119,13 @@ pub fn seed(volume: &Path, files: &[SeedFile]) -> io::Result<Vec<PathBuf>> {
     }
     let surplus = (records.len() / RECORD_BYTES).saturating_sub(MAX_RECORDS);
     records.drain(..surplus * RECORD_BYTES);
-    if records != before
+    if records != old_records
         && let Err(error) = xattr::set(volume, RECORDS_XATTR, &records)
     {
         let volume = volume.display();
         tracing::warn!(%volume, %error, "failed to record seeded files; later versions will not be applied");
     }
-    Ok(changed)
+    Ok(skipped_paths)
 }
 
 /// Returns the fingerprint of a file, or `None` if the file does not exist.
@@ -200,7 +200,7 @@ mod tests {
     #[test]
     fn files_modified_by_container_are_not_updated() {
         let volume = tempfile::tempdir().unwrap();
-        let (conf, deep) = (volume.path().join("app.conf"), volume.path().join("a/b/c"));
+        let (conf, nested) = (volume.path().join("app.conf"), volume.path().join("a/b/c"));
         let seed = |content: &str| {
             let file = |path: &str| SeedFile {
                 path: path.into(),
@@ -212,18 +212,18 @@ mod tests {
         };
         let read = |path: &Path| fs::read_to_string(path).unwrap();
         assert!(seed("one").is_empty());
-        assert_eq!((read(&conf).as_str(), read(&deep).as_str()), ("one", "one"));
+        assert_eq!((read(&conf).as_str(), read(&nested).as_str()), ("one", "one"));
         assert_eq!(fs::metadata(&conf).unwrap().mode() & 0o777, 0o644);
         // An unmodified file is updated.
         assert!(seed("two").is_empty());
         assert_eq!(read(&conf), "two");
         // The container modifies one file and removes the other.
         fs::write(&conf, "own").unwrap();
-        fs::remove_file(&deep).unwrap();
+        fs::remove_file(&nested).unwrap();
         assert!(seed("two").is_empty());
         assert_eq!(seed("three"), [Path::new("app.conf"), Path::new("a/b/c")]);
         assert_eq!(read(&conf), "own");
-        assert!(!deep.exists());
+        assert!(!nested.exists());
     }
 
     #[test]

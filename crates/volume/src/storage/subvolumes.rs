@@ -49,7 +49,8 @@ pub struct DataHistory {
     pub snapshot: SnapshotInfo,
     /// Marks a completed [`CopySubvolumes::replace`], as `COPY~NUMBER` of the data that was set aside. The number alone
     /// would be ambiguous, because a restore can carry this metadata into another volume.
-    pub replaced: String,
+    #[serde(rename = "replaced")]
+    pub replace_marker: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,7 +66,9 @@ pub struct SnapshotInfo {
     pub number: u64,
     pub at_ms: u64,
     /// The revision that wrote the snapshot's data.
-    pub of: ServiceRevision,
+    #[serde(rename = "of")]
+    pub written_by: ServiceRevision,
+    /// The revision of the update before which the snapshot was taken.
     pub before_revision: u32,
 }
 
@@ -176,7 +179,8 @@ impl CopySubvolumes {
         self.file_systems.sync(&self.copy_dir)
     }
 
-    /// Deletes `data` with any nested subvolumes. The managers order this only if the primary has all of these files.
+    /// Deletes `data` with any nested subvolumes. The managers order this only if the primary copy, on another node,
+    /// has all the files in `data`.
     pub fn delete_data(&self) -> io::Result<()> {
         let _lock = self.lock_exclusive()?;
         self.file_systems.delete_recursively(&self.data_path())?;
@@ -210,8 +214,11 @@ impl CopySubvolumes {
         self.file_systems.snapshot(source, &staging, true)?;
         // Snapshot numbers continue from the current data, not from the source.
         let snapshot = self.history(&data)?.snapshot;
-        let replaced = self.aside_name(number);
-        self.set_history(&staging, &DataHistory { snapshot, replaced, ..self.history(&staging)? })?;
+        let replace_marker = self.replace_marker(number);
+        self.set_history(
+            &staging,
+            &DataHistory { snapshot, replace_marker, ..self.history(&staging)? },
+        )?;
         if data.try_exists()? {
             // An interrupted attempt may have left this snapshot. It contains nothing that `data` lacks.
             self.delete(SubvolumeKind::SetAside, number)?;
@@ -232,16 +239,17 @@ impl CopySubvolumes {
 
     /// Returns whether [`Self::replace`] has completed with this number.
     pub fn has_replaced(&self, number: u64) -> io::Result<bool> {
-        Ok(self.history(&self.data_path())?.replaced == self.aside_name(number))
+        Ok(self.history(&self.data_path())?.replace_marker == self.replace_marker(number))
     }
 
-    /// Deletes the set-aside data that users `removed`, or that has expired and is not `kept`. Returns whether any was
-    /// deleted. A failed deletion is only logged, so that it does not block snapshots and replication.
-    pub fn prune_asides(&self, kept: &[u64], removed: &[u64]) -> io::Result<bool> {
+    /// Deletes the set-aside data whose number is in `removed` (by a user), or that has expired and is not in `kept`.
+    /// Returns whether any data was deleted. A failed deletion is only logged, so that it does not block snapshots and
+    /// replication.
+    pub fn prune_set_aside(&self, kept: &[u64], removed: &[u64]) -> io::Result<bool> {
         let mut has_deleted = false;
         for number in self.list(SubvolumeKind::SetAside)? {
             let has_expired = !kept.contains(&number)
-                && self.aside_age(number)? >= Duration::from_millis(ASIDE_RETENTION_MS);
+                && self.set_aside_age(number)? >= Duration::from_millis(ASIDE_RETENTION_MS);
             if !has_expired && !removed.contains(&number) {
                 continue;
             }
@@ -257,14 +265,15 @@ impl CopySubvolumes {
     }
 
     /// Returns the time since this data was set aside.
-    pub fn aside_age(&self, number: u64) -> io::Result<Duration> {
-        let changed = self.path(SubvolumeKind::SetAside, number).metadata()?.ctime();
-        let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(changed.max(0).unsigned_abs());
-        Ok(changed.elapsed().unwrap_or_default())
+    pub fn set_aside_age(&self, number: u64) -> io::Result<Duration> {
+        let ctime = self.path(SubvolumeKind::SetAside, number).metadata()?.ctime();
+        let set_aside_at =
+            SystemTime::UNIX_EPOCH + Duration::from_secs(ctime.max(0).unsigned_abs());
+        Ok(set_aside_at.elapsed().unwrap_or_default())
     }
 
-    /// Reads a subvolume's history. A missing or unreadable history counts as empty, so that it never keeps a task from
-    /// its data.
+    /// Reads a subvolume's history. A missing or unreadable history counts as empty, so that it never prevents a task
+    /// from using its data.
     pub fn history(&self, subvolume: &Path) -> io::Result<DataHistory> {
         if !subvolume.try_exists()? {
             return Ok(DataHistory::default());
@@ -284,15 +293,15 @@ impl CopySubvolumes {
         Flock::lock(root, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
     }
 
-    fn aside_name(&self, number: u64) -> String {
-        let parts = self.copy_dir.ancestors().nth(2).unwrap_or(&self.copy_dir);
+    fn replace_marker(&self, number: u64) -> String {
+        let parts_dir = self.copy_dir.ancestors().nth(2).unwrap_or(&self.copy_dir);
         format!(
             "{}~{number}",
-            self.copy_dir.strip_prefix(parts).unwrap_or(&self.copy_dir).display()
+            self.copy_dir.strip_prefix(parts_dir).unwrap_or(&self.copy_dir).display()
         )
     }
 
-    /// Updates the ctime of `data`, from which [`Self::aside_age`] counts.
+    /// Updates the ctime of `data`, from which [`Self::set_aside_age`] counts.
     fn touch_data(&self) -> io::Result<()> {
         fs::set_permissions(self.data_path(), self.data_path().metadata()?.permissions())
     }

@@ -34,6 +34,7 @@ pub fn measure(volumes: &LocalVolumes, parts: Vec<pb::SizedPart>) -> Vec<pb::Mea
             });
         }
         let usage = image_files::measure_usage(&dir, part.size_bytes).ok().flatten()?;
+        // `lacks_room` is the reason why the image cannot grow, and `age_ms` is the replication lag.
         Some(pb::MeasuredPart {
             used_bytes: Some(usage.used_bytes),
             size_bytes: usage.size_bytes,

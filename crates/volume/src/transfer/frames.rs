@@ -48,7 +48,7 @@ pub async fn decode(
         if is_last {
             return Ok(String::from_utf8_lossy(frame).into_owned());
         }
-        // Write errors are ignored: the reader may exit early, and the result is still needed.
+        // Write errors are ignored: the local rsync may exit early, and the result is still needed.
         let _ = to.write_all(frame).await;
         let _ = to.flush().await;
     }

@@ -1,5 +1,5 @@
-//! Prepares the destination after each round (one run of rsync), so that the last round leaves identical bytes on both
-//! sides.
+//! Prepares the destination of a volume transfer after each round (one run of rsync), so that the last round leaves
+//! identical bytes on both sides.
 //!
 //! rsync skips files with the same size and mtime. While a container writes, a file may change without a new mtime:
 //! within the same clock tick, or through mapped memory that the kernel has not written back yet. Files that were
@@ -47,7 +47,7 @@ pub struct RsyncRound {
     pub data_dir: PathBuf,
     /// Unix time in seconds from which mtimes are unreliable (see [`unreliable_since`]). It is `None` for the last
     /// round, during which no task writes.
-    pub doubtful_since: Option<i64>,
+    pub unreliable_since: Option<i64>,
 }
 
 impl RsyncRound {
@@ -56,19 +56,19 @@ impl RsyncRound {
         let marker = marker_path(&self.copy_dir);
         if let Some(content) = files::read(&marker)? {
             let since = String::from_utf8_lossy(&content).parse().unwrap_or(i64::MIN);
-            Self { doubtful_since: Some(since), ..self.clone() }.end()?;
+            Self { unreliable_since: Some(since), ..self.clone() }.end()?;
         }
-        let Some(since) = self.doubtful_since else { return Ok(()) };
+        let Some(since) = self.unreliable_since else { return Ok(()) };
         files::replace(&marker, since.to_string().as_bytes())
     }
 
     /// Resets unreliable mtimes, and syncs all data to disk.
     pub fn end(&self) -> io::Result<()> {
-        if let Some(since) = self.doubtful_since {
+        if let Some(since) = self.unreliable_since {
             reset_for_next_round(&self.data_dir, since, &mut BTreeSet::new())?;
         }
         nix::unistd::syncfs(fs::File::open(&self.data_dir)?)?;
-        if self.doubtful_since.is_some() {
+        if self.unreliable_since.is_some() {
             fs::remove_file(marker_path(&self.copy_dir))?;
         }
         fs::File::open(self.copy_dir.parent().unwrap_or(&self.copy_dir))?.sync_all()

@@ -1,6 +1,6 @@
 //! Receives volume data from other workers with rsync. Only transfers that the managers announced in a work order are
-//! accepted, and only into a directory that is not in use yet. The *ticket* is the id of that order. The tasks'
-//! container images are pulled first, while the tasks keep running on the old node.
+//! accepted, and only into a directory that is not in use yet. The *ticket* is the id of that order. The container
+//! images of the tasks that move with the volume are pulled first, while these tasks keep running on the old node.
 
 use std::io;
 use std::process::Stdio;
@@ -31,11 +31,11 @@ const ALLOWED_LONG_OPTIONS: [&str; 6] =
 pub async fn serve(
     volumes: &LocalVolumes,
     sender: Option<&str>,
-    line: &str,
+    request_line: &str,
     reader: &mut (impl tokio::io::AsyncBufRead + Unpin + Send),
     writer: &mut (impl tokio::io::AsyncWrite + Unpin + Send),
 ) -> io::Result<()> {
-    let result = match serde_json::from_str(line) {
+    let result = match serde_json::from_str(request_line) {
         Ok(request) => receive_until_cancelled(volumes, sender, request, reader, writer).await,
         Err(error) => Err(TransferError::UnknownRequest(error)),
     };
@@ -53,52 +53,56 @@ async fn receive_until_cancelled(
     writer: &mut (impl tokio::io::AsyncWrite + Unpin + Send),
 ) -> Result<(), TransferError> {
     let (ticket, node) = (request.ticket, volumes.node.name.clone());
-    let announced =
-        |work: &pb::VolumeWork| work.receive.iter().find(|item| item.ticket == ticket).cloned();
+    let find_order =
+        |work: &pb::VolumeWork| work.receive.iter().find(|order| order.ticket == ticket).cloned();
     let mut desired = volumes.desired.subscribe();
-    let orders = desired.wait_for(|work| announced(work).is_some());
+    let orders = desired.wait_for(|work| find_order(work).is_some());
     let orders = tokio::time::timeout(WORK_ORDER_TIMEOUT, orders).await.ok().and_then(Result::ok);
-    let item = orders.and_then(|work| announced(&work));
-    let Some(item) = item else { return Err(TransferError::NoWorkOrder { node }) };
-    if !is_allowed_sender(sender, &item) {
+    let order = orders.and_then(|work| find_order(&work));
+    let Some(order) = order else { return Err(TransferError::NoWorkOrder { node }) };
+    if !is_allowed_sender(sender, &order) {
         return Err(TransferError::WrongSender { node });
     }
     tokio::select! {
-        result = receive(volumes, item, request, reader, writer) => result,
-        _ = desired.wait_for(|work| announced(work).is_none()) => Err(TransferError::Cancelled { node }),
+        result = receive(volumes, order, request, reader, writer) => result,
+        _ = desired.wait_for(|work| find_order(work).is_none()) => Err(TransferError::Cancelled { node }),
     }
 }
 
-/// Checks the sender's identity. Managers and traffic processes of earlier releases do not provide it, and then the
-/// ticket alone authorizes the transfer.
-fn is_allowed_sender(sender: Option<&str>, item: &pb::ReceivePart) -> bool {
-    item.from_node_id.is_empty() || sender.is_none_or(|sender| sender == item.from_node_id)
+/// Checks the sender's node id. With managers of earlier releases the order names no sender, and with their traffic
+/// processes `sender` is unknown. The ticket alone then authorizes the transfer.
+fn is_allowed_sender(sender: Option<&str>, order: &pb::ReceivePart) -> bool {
+    order.from_node_id.is_empty() || sender.is_none_or(|sender| sender == order.from_node_id)
 }
 
 async fn receive(
     volumes: &LocalVolumes,
-    item: pb::ReceivePart,
+    order: pb::ReceivePart,
     request: TransferRequest,
     reader: &mut (impl tokio::io::AsyncBufRead + Unpin + Send),
     writer: &mut (impl tokio::io::AsyncWrite + Unpin + Send),
 ) -> Result<(), TransferError> {
     let on_node =
         |error| TransferError::OnNode { node: volumes.node.name.clone(), source: Box::new(error) };
-    let failed = |error| on_node(TransferError::Io(error));
-    for image in &item.images {
-        volumes.node.services.pull_image(image).await.map_err(failed)?;
+    let io_error = |error| on_node(TransferError::Io(error));
+    for image in &order.images {
+        volumes.node.services.pull_image(image).await.map_err(io_error)?;
     }
-    let TransferRequest { ticket, args, doubtful_since } = request;
+    let TransferRequest { ticket, args, unreliable_since: doubtful_since } = request;
     let mount_ref = Arc::new(
         volumes
             .mount_refs
-            .acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&item.to)?), ticket),
+            .acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&order.to)?), ticket),
     );
-    let format = StorageFormat { size_bytes: item.size_bytes, btrfs: item.btrfs };
-    let data_dir = volumes.open(&mount_ref, format).await.map_err(failed)?;
+    let format = StorageFormat { size_bytes: order.size_bytes, btrfs: order.btrfs };
+    let data_dir = volumes.open(&mount_ref, format).await.map_err(io_error)?;
     let args = validate_args(args)?;
-    let round = RsyncRound { copy_dir: mount_ref.copy_dir().to_owned(), data_dir, doubtful_since };
-    begin_round(&round).await.map_err(failed)?;
+    let round = RsyncRound {
+        copy_dir: mount_ref.copy_dir().to_owned(),
+        data_dir,
+        unreliable_since: doubtful_since,
+    };
+    begin_round(&round).await.map_err(io_error)?;
     let mounts = SandboxMounts { to: Some(&round.data_dir), ..SandboxMounts::default() };
     let rsync = rsync_command(&volumes.node.dirs, &mounts).and_then(|mut rsync| {
         let rsync = rsync.args(args).args([".", DESTINATION_DIR]);
@@ -121,11 +125,11 @@ async fn receive(
         result = &mut completion => result,
         () = &mut forward_input => completion.await,
     };
-    forwarded.map_err(failed)?;
+    forwarded.map_err(io_error)?;
     // The receiving rsync also reports files that vanished at the source.
-    let is_last = doubtful_since.is_none();
-    check_exit(&output.map_err(failed)?, is_last).map_err(on_node)?;
-    end_round(&round).await.map_err(failed)
+    let is_last_round = doubtful_since.is_none();
+    check_exit(&output.map_err(io_error)?, is_last_round).map_err(on_node)?;
+    end_round(&round).await.map_err(io_error)
 }
 
 /// Validates rsync's options, and drops the path after them, because this worker chooses the destination.
@@ -172,7 +176,7 @@ mod tests {
             |args: &str| validate_args(args.split(' ').map(str::to_owned).collect());
         let usual = "--server -SlHogDtpAXre.iLsfxCIvu --delete --numeric-ids --inplace . /etc";
         assert_eq!(validate_args(usual).expect("the usual options are accepted").len(), 5);
-        for other in [
+        for forbidden in [
             "",
             ".",
             "-logDtpr . /",
@@ -180,7 +184,7 @@ mod tests {
             "--server -r --log-file=/x . /",
             "--server -rK . /",
         ] {
-            validate_args(other).expect_err(other);
+            validate_args(forbidden).expect_err(forbidden);
         }
     }
 }

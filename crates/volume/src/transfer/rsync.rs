@@ -42,14 +42,14 @@ pub async fn copy_locally(
         DESTINATION_DIR,
     ]);
     let output = rsync.stdin(Stdio::null()).output().await;
-    check_exit(&output.map_err(TransferError::from_spawn)?, round.doubtful_since.is_none())?;
+    check_exit(&output.map_err(TransferError::from_spawn)?, round.unreliable_since.is_none())?;
     Ok(end_round(&round).await?)
 }
 
 /// Copies a complete directory that no task is writing.
 pub async fn copy_files(dirs: &VolumeDirs, from: &Path, to: &Path) -> Result<(), TransferError> {
     let round =
-        RsyncRound { copy_dir: to.to_owned(), data_dir: to.to_owned(), doubtful_since: None };
+        RsyncRound { copy_dir: to.to_owned(), data_dir: to.to_owned(), unreliable_since: None };
     copy_locally(dirs, from, round, &[FIRST_ROUND_ARG]).await
 }
 
@@ -77,9 +77,9 @@ pub fn check_exit(output: &Output, is_last_round: bool) -> Result<(), TransferEr
     if output.status.success() || is_tolerable && !is_last_round {
         return Ok(());
     }
-    let first = stderr.lines().find(|line| !line.trim().is_empty());
+    let first_line = stderr.lines().find(|line| !line.trim().is_empty());
     let message =
-        first.map_or_else(|| format!("rsync ended with {}", output.status), str::to_owned);
+        first_line.map_or_else(|| format!("rsync ended with {}", output.status), str::to_owned);
     Err(TransferError::RsyncFailed(message))
 }
 

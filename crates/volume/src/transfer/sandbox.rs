@@ -146,11 +146,11 @@ fn enter_sandbox(args: &RsyncArgs) -> io::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
     // The paths are opened first, because the new root may hide them.
     let mut binds = Vec::new();
-    let mut links = Vec::new();
+    let mut symlinks = Vec::new();
     for path in SYSTEM_PATHS {
         let system_path = Path::new("/").join(path);
         match fs::read_link(&system_path) {
-            Ok(target) => links.push((path, target)),
+            Ok(target) => symlinks.push((path, target)),
             Err(_) if system_path.exists() => binds.push((open_path(&system_path)?, path, false)),
             Err(_) => {}
         }
@@ -168,7 +168,7 @@ fn enter_sandbox(args: &RsyncArgs) -> io::Result<()> {
     let root = &args.root;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     mount(Some("root"), root, Some("tmpfs"), flags, Some("mode=0755,size=1m"))?;
-    for (path, target) in links {
+    for (path, target) in symlinks {
         symlink(target, prepare_path(root, path)?)?;
     }
     for (file, path, is_writable) in binds {

@@ -1,8 +1,8 @@
 //! Sends the data of a volume instance (a *part*) with rsync: to another node over the mesh, or to another directory (a
 //! *copy*) on this node.
 //!
-//! While tasks are writing, the data is copied in rounds. Each round transfers the changes made during the previous
-//! one.
+//! While tasks are writing, the data is pre-copied in rounds (runs of rsync). Each round transfers the changes made
+//! during the previous one. The last round runs while the tasks are stopped.
 
 use std::fs;
 use std::io;
@@ -46,8 +46,10 @@ pub struct TransferRequest {
     pub ticket: u64,
     /// The arguments for the receiver's rsync.
     pub args: Vec<String>,
-    /// Files with a newer mtime are compared by content in the next round. This is `None` in the last round.
-    pub doubtful_since: Option<i64>,
+    /// Unix time in seconds. Files with a newer mtime are compared by content in the next round. This is `None` in the
+    /// last round.
+    #[serde(rename = "doubtful_since")]
+    pub unreliable_since: Option<i64>,
 }
 
 /// Sends parts with rsync.
@@ -64,60 +66,66 @@ impl PartSender for RsyncSender {
     async fn send_part(
         &self,
         volumes: &LocalVolumes,
-        item: &pb::SendPart,
+        order: &pb::SendPart,
     ) -> Result<(), TransferError> {
-        let acquire = |copy| Arc::new(volumes.mount_refs.acquire(copy, item.ticket));
-        let format = StorageFormat { size_bytes: item.size_bytes, btrfs: item.btrfs };
+        let acquire = |copy_dir| Arc::new(volumes.mount_refs.acquire(copy_dir, order.ticket));
+        let format = StorageFormat { size_bytes: order.size_bytes, btrfs: order.btrfs };
         // This reference keeps the source mounted until the transfer is complete.
         let mut source_ref = None;
-        let from = match item.path.as_str() {
+        // `path` is set only if a host directory is imported into the volume.
+        let source_dir = match order.path.as_str() {
             "" => {
-                let copy = volumes.node.dirs.copy_dir(&decode_required_copy(&item.from)?);
-                if item.written {
-                    check_data_exists(&copy, item.size_bytes)?;
+                let copy_dir = volumes.node.dirs.copy_dir(&decode_required_copy(&order.from)?);
+                if order.written {
+                    check_data_exists(&copy_dir, order.size_bytes)?;
                 }
-                if item.last {
-                    volumes.attachments.wait_detached(&copy).await;
+                if order.last {
+                    volumes.attachments.wait_detached(&copy_dir).await;
                 }
-                let from = volumes.open(source_ref.insert(acquire(copy)), format).await?;
-                if !item.written {
+                let source_dir = volumes.open(source_ref.insert(acquire(copy_dir)), format).await?;
+                if !order.written {
                     // No task has used the part yet, so an empty directory is transferred.
-                    image_files::ensure_data_dir(&from)?;
+                    image_files::ensure_data_dir(&source_dir)?;
                 }
-                from
+                source_dir
             }
             path => resolve_import_path(volumes, path)?,
         };
         let mut local_target = None;
-        if item.node_id == volumes.node.id {
+        if order.node_id == volumes.node.id {
             let format_of = |target: &pb::StoredCopy| StorageFormat {
                 size_bytes: target.size_bytes,
                 btrfs: target.btrfs,
             };
-            let to = acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&item.to)?));
-            let dir = volumes.open(&to, item.stored.as_ref().map_or(format, format_of)).await?;
-            local_target = Some((to, dir));
+            let target_ref = acquire(volumes.node.dirs.copy_dir(&decode_required_copy(&order.to)?));
+            // `stored` is the destination's storage format, if the order specifies one.
+            let dir =
+                volumes.open(&target_ref, order.stored.as_ref().map_or(format, format_of)).await?;
+            local_target = Some((target_ref, dir));
         }
         let mut mode_arg =
-            if volumes.is_precopied(item) { LATER_ROUND_ARG } else { FIRST_ROUND_ARG };
+            if volumes.is_precopied(order) { LATER_ROUND_ARG } else { FIRST_ROUND_ARG };
         let mut durations = Vec::new();
         loop {
             let started = Instant::now();
-            let doubtful_since = (!item.last).then(|| mtime::unreliable_since(SystemTime::now()));
+            let unreliable_since =
+                (!order.last).then(|| mtime::unreliable_since(SystemTime::now()));
             match &local_target {
-                Some((to, dir)) => {
-                    let (copy_dir, data_dir) = (to.copy_dir().to_owned(), dir.clone());
+                Some((target_ref, dir)) => {
+                    let (copy_dir, data_dir) = (target_ref.copy_dir().to_owned(), dir.clone());
                     // Device files are not imported from directories outside the cluster's volumes.
-                    let devices = if item.path.is_empty() { "--devices" } else { "--no-devices" };
-                    let round = RsyncRound { copy_dir, data_dir, doubtful_since };
-                    copy_locally(&volumes.node.dirs, &from, round, &[mode_arg, devices]).await?;
+                    let devices = if order.path.is_empty() { "--devices" } else { "--no-devices" };
+                    let round = RsyncRound { copy_dir, data_dir, unreliable_since };
+                    copy_locally(&volumes.node.dirs, &source_dir, round, &[mode_arg, devices])
+                        .await?;
                 }
                 None => {
-                    send_to_peer(volumes, &self.0, item, &from, mode_arg, doubtful_since).await?
+                    send_to_peer(volumes, &self.0, order, &source_dir, mode_arg, unreliable_since)
+                        .await?
                 }
             }
             durations.push(started.elapsed());
-            if item.last || has_converged(&durations) {
+            if order.last || has_converged(&durations) {
                 return Ok(());
             }
             mode_arg = LATER_ROUND_ARG;
@@ -164,17 +172,17 @@ fn resolve_import_path(volumes: &LocalVolumes, path: &str) -> Result<PathBuf, Tr
 async fn send_to_peer(
     volumes: &LocalVolumes,
     tls: &dyn MeshTls,
-    item: &pb::SendPart,
-    from: &Path,
+    order: &pb::SendPart,
+    source_dir: &Path,
     mode_arg: &str,
-    doubtful_since: Option<i64>,
+    unreliable_since: Option<i64>,
 ) -> Result<(), TransferError> {
     let address: IpAddr =
-        item.address.parse().map_err(|_| TransferError::InvalidPeerAddress("address"))?;
+        order.address.parse().map_err(|_| TransferError::InvalidPeerAddress("address"))?;
     let port =
-        u16::try_from(item.mesh_port).map_err(|_| TransferError::InvalidPeerAddress("port"))?;
-    let socket = PipeSocket::bind(volumes.node.dirs.rsync_socket(item.ticket))?;
-    let mounts = SandboxMounts { from: Some(from), socket: Some(&socket.path), to: None };
+        u16::try_from(order.mesh_port).map_err(|_| TransferError::InvalidPeerAddress("port"))?;
+    let socket = PipeSocket::bind(volumes.node.dirs.rsync_socket(order.ticket))?;
+    let mounts = SandboxMounts { from: Some(source_dir), socket: Some(&socket.path), to: None };
     let mut rsync =
         rsync_command(&volumes.node.dirs, &mounts).map_err(TransferError::from_spawn)?;
     rsync.args(ARCHIVE_ARGS).arg(mode_arg);
@@ -191,10 +199,10 @@ async fn send_to_peer(
         // Skip the host and the program name, because the receiver chooses both itself.
         let args = command.into_iter().skip(2).collect();
         let mut request =
-            serde_json::to_vec(&TransferRequest { ticket: item.ticket, args, doubtful_since })?;
+            serde_json::to_vec(&TransferRequest { ticket: order.ticket, args, unreliable_since })?;
         request.push(b'\n');
         let address = SocketAddr::new(address, port);
-        let peer = connect_for_volume_data(tls, &item.node_id, address).await?;
+        let peer = connect_for_volume_data(tls, &order.node_id, address).await?;
         let (mut reader, mut writer) = tokio::io::split(peer);
         writer.write_all(&request).await?;
         writer.flush().await?;
@@ -217,20 +225,20 @@ async fn send_to_peer(
         result = &mut relay => (Some(result), exited.await),
         // rsync may have exited before it connected to the socket.
         output = &mut exited => {
-            let is_sent = output.as_ref().is_ok_and(|output| check_exit(output, item.last).is_ok());
-            let result = tokio::time::timeout(if is_sent { SYNC_RESULT_TIMEOUT } else { ERROR_RESULT_TIMEOUT }, relay).await;
+            let rsync_succeeded = output.as_ref().is_ok_and(|output| check_exit(output, order.last).is_ok());
+            let result = tokio::time::timeout(if rsync_succeeded { SYNC_RESULT_TIMEOUT } else { ERROR_RESULT_TIMEOUT }, relay).await;
             (result.ok(), output)
         }
     };
     match result {
-        Some(Ok(result)) if result.is_empty() => check_exit(&output?, item.last),
+        Some(Ok(result)) if result.is_empty() => check_exit(&output?, order.last),
         Some(Ok(result)) => Err(TransferError::Remote(result)),
         Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
             Err(TransferError::PeerClosed)
         }
         Some(Err(error)) => Err(TransferError::Connection(error)),
         None => {
-            check_exit(&output?, item.last)?;
+            check_exit(&output?, order.last)?;
             Err(TransferError::ReceiptNotConfirmed)
         }
     }

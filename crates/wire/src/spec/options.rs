@@ -67,6 +67,7 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
         log: LogOptions {
             max_size_bytes: log.max_size_bytes,
             max_files: log.max_files,
+            // `keep_off` disables the copy of the task's last log lines on a second worker.
             keep_off: log.keep_off,
         },
         image_check: HealthCheckOverrides {

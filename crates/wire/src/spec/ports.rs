@@ -15,7 +15,7 @@ pub fn from_pb(field: &str, port: &pb::PortSpec) -> Result<PortSpec, DecodeError
         }
     };
     let source = match wire::Source::try_from(port.source) {
-        Ok(wire::Source::Unspecified | wire::Source::Visitor) => SourceMode::Visitor,
+        Ok(wire::Source::Unspecified | wire::Source::Visitor) => SourceMode::Client,
         Ok(wire::Source::Node) => SourceMode::Node,
         Ok(wire::Source::ProxyV1) => SourceMode::ProxyV1,
         Ok(wire::Source::ProxyV2) => SourceMode::ProxyV2,
@@ -44,7 +44,7 @@ pub fn to_pb(port: PortSpec, is_host_port: bool) -> pb::PortSpec {
         TransportProtocol::Udp => wire::Protocol::Udp,
     };
     let source = match port.source {
-        SourceMode::Visitor => wire::Source::Unspecified,
+        SourceMode::Client => wire::Source::Unspecified,
         SourceMode::Node => wire::Source::Node,
         SourceMode::ProxyV1 => wire::Source::ProxyV1,
         SourceMode::ProxyV2 => wire::Source::ProxyV2,

@@ -104,8 +104,7 @@ fn specs_round_trip() {
     });
     model.task.health.startup = Some(Probe::new(ProbeAction::Exec(vec!["x".into()])));
     model.task.host_ports = vec![PortSpec::new(80, 8080)];
-    for source in [SourceMode::Visitor, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2]
-    {
+    for source in [SourceMode::Client, SourceMode::Node, SourceMode::ProxyV1, SourceMode::ProxyV2] {
         for protocol in [TransportProtocol::Tcp, TransportProtocol::Udp] {
             model.ports.push(PortSpec { protocol, source, ..PortSpec::new(53, 5353) });
         }

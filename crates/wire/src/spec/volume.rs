@@ -22,16 +22,16 @@ fn protection_from_pb(protection: pb::VolumeProtection) -> Result<ProtectionSpec
     if protection.copies > 2 {
         return Err(field_error("copies", "write 1 or 2"));
     }
-    let keep =
+    let retention =
         (!protection.backup_keep.is_empty()).then(|| protection.backup_keep.parse()).transpose();
     Ok(ProtectionSpec {
         second_copy: protection.copies == 2,
         max_loss_ms: protection.max_loss_ms,
         // With `copies == 1`, zero snapshots is the default, so it is normalized to `None`. If `copies` is unset, the
-        // volume may still get a second copy, for which zero is not the default, so an explicit zero is kept.
+        // volume may still get a second copy. Zero is then not the default, so an explicit zero is kept.
         snapshots: protection.snapshots.filter(|count| *count > 0 || protection.copies != 1),
         backup_every_ms: protection.backup_every_ms,
-        backup_keep: keep.map_err(|problem: String| field_error("backup_keep", problem))?,
+        backup_keep: retention.map_err(|problem: String| field_error("backup_keep", problem))?,
         backup_command: protection.backup_command,
         restore_command: protection.restore_command,
         backup_stop: protection.backup_stop,

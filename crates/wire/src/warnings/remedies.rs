@@ -35,8 +35,8 @@ pub(super) fn lost_part_remedies(volume: &Volume, part_name: &str, part: &Volume
 }
 
 /// Returns the remedy for a part that has no second copy although its volume requires one.
-pub fn missing_copy_remedy(volume: &str, part: &VolumePart) -> String {
-    let part_name = format!("{volume}/{}", part.name);
+pub fn missing_copy_remedy(volume_name: &str, part: &VolumePart) -> String {
+    let part_name = format!("{volume_name}/{}", part.name);
     if part.node_down {
         format!(
             "wait for the home, or switch it off and restore a backup with `clusterctl volume restore {part_name} \
@@ -44,7 +44,7 @@ pub fn missing_copy_remedy(volume: &str, part: &VolumePart) -> String {
         )
     } else if !part.moves_to.is_empty() {
         format!(
-            "it gets one after the move, whose progress `clusterctl volume inspect {volume}` shows"
+            "it gets one after the move, whose progress `clusterctl volume inspect {volume_name}` shows"
         )
     } else if part.converting {
         format!(
@@ -53,7 +53,7 @@ pub fn missing_copy_remedy(volume: &str, part: &VolumePart) -> String {
     } else {
         format!(
             "if this lasts, look at `clusterctl node ls` and add or undrain a worker that can hold the copy, or \
-             give up the copy with `clusterctl volume update {volume} --copies 1`"
+             give up the copy with `clusterctl volume update {volume_name} --copies 1`"
         )
     }
 }

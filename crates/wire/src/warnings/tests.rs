@@ -6,7 +6,7 @@ use cluster_pb::types::v1::{VolumeProtection, VolumeSpec};
 
 use super::*;
 
-fn warnings(backup_every_ms: u64, part: VolumePart) -> String {
+fn warning_texts(backup_every_ms: u64, part: VolumePart) -> String {
     let protection = Some(VolumeProtection { backup_every_ms, ..Default::default() });
     let spec = Some(VolumeSpec { protection, ..Default::default() });
     let volume = Volume { name: "db".into(), spec, ..Default::default() };
@@ -26,9 +26,9 @@ fn lost_part_warning_lists_recovery_options_before_reset() {
     let set_aside = vec![SetAside { number: 7, ..Default::default() }];
     let former_backup_target = "/old".to_owned();
     for (text, command) in [
-        (warnings(0, VolumePart { set_aside, ..lost() }), "volume restore db/1~7"),
-        (warnings(1000, lost()), "volume backups db/1"),
-        (warnings(0, VolumePart { former_backup_target, ..lost() }), "--backup-to /old"),
+        (warning_texts(0, VolumePart { set_aside, ..lost() }), "volume restore db/1~7"),
+        (warning_texts(1000, lost()), "volume backups db/1"),
+        (warning_texts(0, VolumePart { former_backup_target, ..lost() }), "--backup-to /old"),
     ] {
         let (before, _) = text.split_once("volume reset db/1").expect("the last resort");
         assert!(before.contains(command), "{text}");
@@ -38,12 +38,12 @@ fn lost_part_warning_lists_recovery_options_before_reset() {
 #[test]
 fn part_warnings_name_a_command() {
     let empty = VolumePart::default;
-    let restored = || Some(WorkOutcome { error: "no space".into(), ..Default::default() });
-    let backups = Some(PartBackups { overdue: true, ..Default::default() });
-    let failed_backup = Some(PartBackups { backed_up: restored(), ..Default::default() });
-    let failed_check = Some(PartBackups { checked: restored(), ..Default::default() });
+    let failed_outcome = || Some(WorkOutcome { error: "no space".into(), ..Default::default() });
+    let overdue_backup = Some(PartBackups { overdue: true, ..Default::default() });
+    let failed_backup = Some(PartBackups { backed_up: failed_outcome(), ..Default::default() });
+    let failed_check = Some(PartBackups { checked: failed_outcome(), ..Default::default() });
     let rollback_remedy = "`try again`".to_owned();
-    let blocked = || VolumePart {
+    let takeover_blocked = || VolumePart {
         uncopied_companions: vec!["log/1".into()],
         ..with_second_copy("current", "")
     };
@@ -61,15 +61,24 @@ fn part_warnings_name_a_command() {
         (VolumePart { node_down: true, ..with_second_copy("filling", "") }, "db/1 --home-is-off`"),
         (with_second_copy("filling", "no space"), "node drain w2`"),
         (VolumePart { converting: true, trouble: "full".into(), ..empty() }, "move db/1 NODE`"),
-        (VolumePart { backups, ..empty() }, "volume backup db/1`"),
+        (VolumePart { backups: overdue_backup, ..empty() }, "volume backup db/1`"),
         (VolumePart { backups: failed_backup, ..empty() }, "volume backup db/1`"),
         (VolumePart { backups: failed_check, ..empty() }, "volume verify db/1`"),
-        (VolumePart { restoring: true, restored: restored(), ..empty() }, "db/1 --backup ID`"),
-        (VolumePart { rollback_remedy, restored: restored(), ..empty() }, "no space; `try again`"),
-        (blocked(), "volume update log --copies 2`"),
-        (VolumePart { node_down: true, ..blocked() }, "restore log/1 --home-is-off --node w2`"),
+        (
+            VolumePart { restoring: true, restored: failed_outcome(), ..empty() },
+            "db/1 --backup ID`",
+        ),
+        (
+            VolumePart { rollback_remedy, restored: failed_outcome(), ..empty() },
+            "no space; `try again`",
+        ),
+        (takeover_blocked(), "volume update log --copies 2`"),
+        (
+            VolumePart { node_down: true, ..takeover_blocked() },
+            "restore log/1 --home-is-off --node w2`",
+        ),
     ] {
-        let text = warnings(0, part);
+        let text = warning_texts(0, part);
         assert!(text.contains(command), "{text}");
     }
 }
@@ -89,17 +98,20 @@ fn copy_node_is_listed_only_in_warning_about_that_copy() {
 
 #[test]
 fn failing_replacement_warning_has_cause_and_command() {
-    let replaced = |trouble: &str, node_down| {
+    let with_replacement = |trouble: &str, node_down| {
         let (node, state, trouble) = ("w3".to_owned(), "filling".to_owned(), trouble.to_owned());
         let copy = SecondCopy { node, state, trouble, node_down, ..Default::default() };
         VolumePart { replacement: Some(copy), ..with_second_copy("current", "") }
     };
     for (part, cause) in
-        [(replaced("no space", false), "no space"), (replaced("", true), "is down")]
+        [(with_replacement("no space", false), "no space"), (with_replacement("", true), "is down")]
     {
-        let text = warnings(0, part);
+        let text = warning_texts(0, part);
         assert!(text.contains(cause) && text.contains("`clusterctl node drain w3`"), "{text}");
     }
-    assert_eq!(warnings(0, replaced("", false)), "");
-    assert_eq!(warnings(0, VolumePart { node_down: true, ..replaced("no space", false) }), "");
+    assert_eq!(warning_texts(0, with_replacement("", false)), "");
+    assert_eq!(
+        warning_texts(0, VolumePart { node_down: true, ..with_replacement("no space", false) }),
+        ""
+    );
 }

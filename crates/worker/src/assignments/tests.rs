@@ -91,17 +91,20 @@ fn chunked_full_set_applies_atomically() {
     assert_eq!(table.tasks.keys().copied().collect::<Vec<_>>(), [TaskId(1), TaskId(2)]);
 }
 
-/// Newer managers might send such a spec.
+/// Newer managers might send a spec that this worker cannot decode.
 #[test]
 fn unreadable_spec_does_not_block_other_tasks() {
-    let mut newer = spec("web:1");
+    let mut unreadable_spec = spec("web:1");
     let mount = types::Mount { kind: 99, target: "/data".into(), ..Default::default() };
-    newer.container.as_mut().unwrap().mounts.push(mount);
-    let other = |id, spec| pb::Assignment { revision: 2, ..task(id, "running", spec) };
-    let set = vec![task(1, "running", Some(spec("web:1"))), other(2, Some(newer))];
+    unreadable_spec.container.as_mut().unwrap().mounts.push(mount);
+    let revision_2_task = |id, spec| pb::Assignment { revision: 2, ..task(id, "running", spec) };
+    let full_set =
+        vec![task(1, "running", Some(spec("web:1"))), revision_2_task(2, Some(unreadable_spec))];
     let mut receiver = AssignmentReceiver::default();
-    let table =
-        receiver.accept(&AssignmentTable::default(), message(1, 5, true, set)).unwrap().unwrap();
+    let table = receiver
+        .accept(&AssignmentTable::default(), message(1, 5, true, full_set))
+        .unwrap()
+        .unwrap();
     assert_eq!(table.tasks.keys().copied().collect::<Vec<_>>(), [TaskId(1)]);
     let unreadable = receiver.take_unreadable();
     assert_eq!((unreadable.len(), unreadable[0].0), (1, TaskId(2)));
@@ -112,8 +115,10 @@ fn unreadable_spec_does_not_block_other_tasks() {
     );
 
     // The managers assume that this node has the spec, and omit it.
-    let table =
-        receiver.accept(&table, message(2, 6, false, vec![other(3, None)])).unwrap().unwrap();
+    let table = receiver
+        .accept(&table, message(2, 6, false, vec![revision_2_task(3, None)]))
+        .unwrap()
+        .unwrap();
     assert_eq!(table.tasks.len(), 1);
     assert_eq!(receiver.take_unreadable()[0].0, TaskId(3));
 }
@@ -135,8 +140,8 @@ fn malformed_assignment_is_rejected_with_field_name() {
 
 fn sample_assignment(id: u64) -> Assignment {
     let mut receiver = AssignmentReceiver::default();
-    let set = message(1, 1, true, vec![task(id, "running", Some(spec("web:1")))]);
-    let table = receiver.accept(&AssignmentTable::default(), set).unwrap().unwrap();
+    let full_set = message(1, 1, true, vec![task(id, "running", Some(spec("web:1")))]);
+    let table = receiver.accept(&AssignmentTable::default(), full_set).unwrap().unwrap();
     (*table.tasks[&TaskId(id)]).clone()
 }
 

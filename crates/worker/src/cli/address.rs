@@ -57,7 +57,7 @@ pub(super) async fn watch_changes(
             () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let data = node.data.clone();
-        // Managers send IP addresses, not host names, so no DNS lookup can delay this.
+        // The stored addresses of the managers are IP addresses, not host names, so no DNS lookup can delay the check.
         let detect = move || source_ip_towards(&MemberRecord::load(&data).ok()??.managers);
         let Some(detected) = run_blocking(detect).await.ok().flatten() else { continue };
         if should_switch(current, detected) {
@@ -83,10 +83,12 @@ mod tests {
 
     #[test]
     fn address_switches_except_to_or_from_loopback() {
-        let [one, two, local] = [[10, 0, 0, 1], [10, 0, 0, 2], [127, 0, 0, 1]].map(IpAddr::from);
+        let [one, two, loopback] = [[10, 0, 0, 1], [10, 0, 0, 2], [127, 0, 0, 1]].map(IpAddr::from);
         assert!(should_switch(one, two));
         assert!(
-            !should_switch(one, one) && !should_switch(one, local) && !should_switch(local, one)
+            !should_switch(one, one)
+                && !should_switch(one, loopback)
+                && !should_switch(loopback, one)
         );
     }
 }

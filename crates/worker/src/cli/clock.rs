@@ -10,7 +10,8 @@ use crate::contact::SessionState;
 use crate::node::{Node, wireguard_key};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of polls between two updates of the key's last-use time, which the next start compares with the clock.
+/// Number of polls between two updates of the key's last-use time, which the worker compares with the clock at its next
+/// start.
 const POLLS_PER_USE_RECORD: u32 = 12;
 
 /// Rotates the WireGuard key after each backward step of the clock, as soon as managers can distribute the new key.

@@ -69,7 +69,7 @@ impl DataDirArgs {
     /// path.
     fn to_existing_data_dir(&self) -> anyhow::Result<DataDir> {
         let data = self.to_data_dir()?;
-        if !data.images().is_dir() {
+        if !data.images_dir().is_dir() {
             let path = data.root().display();
             anyhow::bail!(
                 "{path} is not a worker's data directory: set the right one with --data-dir"
@@ -108,7 +108,7 @@ pub(super) fn run(command: ImageCommand) -> anyhow::Result<()> {
     let lines = match DataDirLock::acquire(data.root()) {
         Ok(_lock) => {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let store = ImageStore::open(&data.images())?;
+            let store = ImageStore::open(&data.images_dir())?;
             runtime.block_on(socket::execute(&store, &data, request))?
         }
         Err(LockError::InUse { .. }) => send_with_retry(&data, &request)?,

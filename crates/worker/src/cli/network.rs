@@ -1,5 +1,5 @@
-//! Sets up the worker's networking: the bridge for node-local containers, the router for tasks in the cluster's
-//! networks, and the traffic process, which serves published ports and DNS.
+//! Sets up the worker's networking: the bridge for node-local containers, the router (a network namespace that forwards
+//! the packets of tasks in the cluster's networks), and the traffic process, which serves published ports and DNS.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ pub(super) async fn prepare(
     let (router, router_error) = if is_default_bridge {
         match ensure_router(args, data).await {
             Ok(router) => (Some(router), None),
-            // Running tasks would be unreachable without the router, so fail; the next start may succeed.
+            // Running tasks would be unreachable without the router, so the start fails; the next start may succeed.
             Err(error) if has_routed_tasks(&args.run_dir) => {
                 return Err(error.context("taking over the router of running tasks"));
             }
@@ -72,17 +72,17 @@ pub(super) async fn prepare(
     } else {
         (None, None)
     };
-    let listen = args.listen_address(advertise);
+    let listen_ip = args.listen_address(advertise);
     let settings = TrafficSettings {
         node: node_id.to_owned(),
         identity: data.root().to_owned(),
-        publish: listen,
-        mesh: SocketAddr::new(listen, args.mesh_port),
+        publish: listen_ip,
+        mesh: SocketAddr::new(listen_ip, args.mesh_port),
         bridge: bridge.config().subnet,
         router: router.is_some().then(|| router_netns_path(&args.run_dir)).transpose()?,
         resolv_conf: RESOLV_CONF.into(),
-        worker: Some(data.volumes().worker_socket()),
-        names_senders: true,
+        volume_data_socket: Some(data.volumes().worker_socket()),
+        sends_peer_id: true,
         ingress: Some(IngressSocket { path: ingress::tasks_socket(data), uid: ingress_user.uid }),
     };
     let traffic = TrafficHandle::start(&std::path::absolute(&args.run_dir)?, settings).await?;
@@ -90,17 +90,17 @@ pub(super) async fn prepare(
     if let Some((router, encryption)) = router {
         let mtu = router.mtu(advertise).await.context("detecting the MTU")?;
         let local_node = LocalNodeConfig {
-            node: node_id.to_owned(),
+            node_id: node_id.to_owned(),
             underlay_address: advertise,
             mtu,
             encryption,
         };
-        let (bridged, names) = (BridgeNetwork(bridge.clone()), Arc::new(traffic.clone()));
+        let (bridged, dns) = (BridgeNetwork(bridge.clone()), Arc::new(traffic.clone()));
         let routed = RoutedNetwork::new(
             local_node,
             bridged,
             router.clone(),
-            names,
+            dns,
             task_netns_dir(&args.run_dir),
         );
         routing = Some(RouterHandles { driver: routed, router });
@@ -171,10 +171,10 @@ async fn ensure_router(
 
 /// Returns the WireGuard implementation and key for encrypted networks, or `None` if this host has no implementation.
 async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::EncryptionConfig>> {
-    let encrypter = cluster_daemon::run_blocking(router::detect_wireguard_backend)
+    let backend = cluster_daemon::run_blocking(router::detect_wireguard_backend)
         .await?
         .context("probing for encryption support")?;
-    let Some(encrypter) = encrypter else {
+    let Some(backend) = backend else {
         tracing::info!(
             "neither kernel WireGuard nor wireguard-go is available; tasks of encrypted networks cannot run here"
         );
@@ -183,7 +183,7 @@ async fn detect_encryption(data: &DataDir) -> anyhow::Result<Option<router::Encr
     let data = data.clone();
     let key =
         cluster_daemon::run_blocking(move || wireguard_key::load_or_generate(&data)).await??;
-    Ok(Some(router::EncryptionConfig { backend: encrypter, key }))
+    Ok(Some(router::EncryptionConfig { backend, key }))
 }
 
 impl NetworkSetup {

@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn reserve_is_subtracted_from_capacity() {
-        let half = Resources { cpu_nanos: 500_000_000, memory_bytes: 256 << 20 };
-        assert_eq!(parse_reserve("cpu=0.5,memory=256M"), Ok(half));
+        let reserve = Resources { cpu_nanos: 500_000_000, memory_bytes: 256 << 20 };
+        assert_eq!(parse_reserve("cpu=0.5,memory=256M"), Ok(reserve));
         assert_eq!(parse_reserve("memory=1.5GiB").unwrap().memory_bytes, 3 << 29);
         for invalid in
             ["", "cpu", "cpu=x", "cpu=-1", "cpu=1,cpu=2", "disk=1", "memory=1Q", "cpu=1e3", "cpu=."]
@@ -205,7 +205,7 @@ mod tests {
             assert!(error.contains("cpu=0.5,memory=256M"), "{invalid}: {error}");
         }
         let capacity = Resources { cpu_nanos: 2_000_000_000, memory_bytes: 1 << 30 };
-        let left = allocatable(capacity, half).unwrap();
+        let left = allocatable(capacity, reserve).unwrap();
         assert_eq!((left.cpu_nanos, left.memory_bytes), (1_500_000_000, 768 << 20));
         assert_eq!(allocatable(capacity, Resources::default()), Ok(capacity));
         let error = allocatable(capacity, parse_reserve("cpu=2").unwrap()).unwrap_err();

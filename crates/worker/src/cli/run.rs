@@ -1,7 +1,7 @@
 //! Runs the worker daemon: start-up checks, the first join, construction of the node's components, and signal handling.
 //!
 //! A *second copy* is the replica of a volume on another node. A *leased* volume may be used only while this node holds
-//! its lease.
+//! its lease, a time-limited permission to write.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -99,7 +99,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     };
     drop(starting);
     scope.spawn("status", OnError::Log, report_status(worker.session.clone(), is_first_start));
-    scope.spawn("watchdog", OnError::Log, watchdog(worker.watchdog.clone()));
+    scope.spawn("watchdog", OnError::Log, feed_watchdog(worker.watchdog.clone()));
     let stop_signal =
         async { if is_stopping { StopRequest::WholeNode } else { signals.recv().await } };
     let outcome = tokio::select! {
@@ -123,7 +123,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     if let Err(stuck) = scope.drain(DRAIN_TIMEOUT).await {
         tracing::warn!(error = %stuck, "some background tasks did not stop in time");
     }
-    // Stop ingress only after the drain: its supervisor would have restarted it.
+    // Stop the ingress process only after the background tasks have ended, because its supervisor would restart it.
     if outcome.as_ref().is_err_and(|cause| cause.is::<NodeRemovedError>()) {
         ingress::stop_and_clean_up(&args.run_dir, &args.cgroup_parent).await;
         ingress::remove_files(&data);
@@ -183,7 +183,7 @@ async fn report_status(mut session: watch::Receiver<SessionState>, is_first_star
 }
 
 /// Feeds the systemd watchdog as long as the session loop makes progress.
-async fn watchdog(timer: Arc<WatchdogTimer>) {
+async fn feed_watchdog(timer: Arc<WatchdogTimer>) {
     systemd::run_watchdog(|| {
         let alive = timer.elapsed() < SESSION_STALL_TIMEOUT;
         async move { alive }
@@ -204,7 +204,7 @@ async fn start_worker(
     systemd::notify_status("joining the cluster, unless already a member");
     let (identity, member) = load_or_join(args, &data).await?;
     systemd::notify_status("taking over containers");
-    let first_start = member.start_count == 1;
+    let is_first_start = member.start_count == 1;
     let managers = [member.managers.as_slice(), &args.join].concat();
     let advertise = match args.advertise {
         Some(address) => address,
@@ -264,13 +264,13 @@ async fn start_worker(
         ingress: Some(ingress),
         export_host_metrics: !args.no_node_metrics,
     };
-    let (name, sender) = (config.member.name.clone(), Arc::new(RsyncSender::new(&config.tls)));
+    let (name, rsync) = (config.member.name.clone(), Arc::new(RsyncSender::new(&config.tls)));
     let (dialer, tls) = (Arc::new(MeshDialer::new(&config.tls)), config.tls.clone());
     let worker = worker::start(config, scope).await?;
     let WorkerHandle { node, volumes, session, revision_images, .. } = &worker;
     scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
     let replication = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
-    let sender = Arc::new(replication.part_sender(sender));
+    let sender = Arc::new(replication.part_sender(rsync));
     // Volume data and network traffic depend on the loops that are spawned with `OnError::Shutdown`. If such a loop
     // panics, the worker exits, so that the service manager restarts it.
     scope.spawn("copies", OnError::Shutdown, replication.clone().run());
@@ -299,7 +299,7 @@ async fn start_worker(
         description::watch_devices(node.advertised.labels.clone(), default_cdi_dirs(), labels);
     scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
-    Ok((worker, replication, first_start))
+    Ok((worker, replication, is_first_start))
 }
 
 fn serve_metrics(
@@ -338,7 +338,7 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
             };
             let name = node_name(args)?;
             let timeout = Duration::from_secs(args.join_timeout);
-            let key = KeyAndCsr::load_or_generate(&data.join_key())?;
+            let key = KeyAndCsr::load_or_generate(&data.join_key_file())?;
             let (identity, managers) =
                 join::join(&args.join, &token, &name, &key, timeout, &NetTransport::default())
                     .await?;
@@ -348,7 +348,7 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
             joined.store(data)?;
             identity.store(data.root())?;
             // Removal is best effort: the file is never read again.
-            let _ = fs::remove_file(data.join_key());
+            let _ = fs::remove_file(data.join_key_file());
             tracing::info!(
                 node_id = identity.node_id,
                 cluster_id = identity.cluster_id,
@@ -386,7 +386,7 @@ fn node_name(args: &RunArgs) -> anyhow::Result<String> {
 }
 
 async fn open_images(data: &DataDir) -> anyhow::Result<ImageStore> {
-    let path = data.images();
+    let path = data.images_dir();
     let opened = tokio::task::spawn_blocking(move || ImageStore::open(&path));
     Ok(opened.await.context("opening the image store")??)
 }
@@ -403,7 +403,7 @@ fn registry_options(args: &RunArgs) -> RegistryOptions {
 
 fn open_runtime(args: &RunArgs, data: &DataDir) -> anyhow::Result<EmbeddedRuntime> {
     let config = EmbeddedConfig {
-        state_dir: data.containers(),
+        state_dir: data.containers_dir(),
         run_dir: absolute(&args.run_dir)?.join("shim"),
         allow_privileged: args.allow_privileged,
         no_new_privileges: args.no_new_privileges,

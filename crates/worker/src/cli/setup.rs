@@ -79,20 +79,20 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let file = args.token_file.as_deref();
     let source = TokenSource { argument: args.token.as_deref(), file, role: "worker" };
     let token = source.read()?;
-    let ca = join::parse_token(&token)?.ca_digest;
-    check_data_dir(&args.data_dir, &ca)?;
+    let ca_digest = join::parse_token(&token)?.ca_digest;
+    check_data_dir(&args.data_dir, &ca_digest)?;
     check_name_and_labels(args)?;
     let join_settings =
         vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), token)];
     if enroll_state(&args.data_dir) != EnrollState::Member {
-        args.enroll.run_preflight(run_checks(&preflight_options(args, ca)))?;
+        args.enroll.run_preflight(run_checks(&preflight_options(args, ca_digest)))?;
     }
     let settings = persistent_settings(args);
     let plan = EnrollPlan {
         unit: UNIT,
         command: COMMAND,
         env_file: &args.env_file,
-        defaults: &args.defaults_file,
+        defaults_file: &args.defaults_file,
         data_dir: &args.data_dir,
         // These settings are compared with the existing ones. The data directory is left out, because it is compared
         // separately.
@@ -143,7 +143,7 @@ fn persistent_settings(args: &JoinArgs) -> EnvSettings {
     settings
 }
 
-fn preflight_options(args: &JoinArgs, ca: CaDigest) -> PreflightOptions {
+fn preflight_options(args: &JoinArgs, ca_digest: CaDigest) -> PreflightOptions {
     let defaults = PreflightOptions::new(cluster_setup::preflight::DaemonRole::Worker);
     let listen = match args.advertise {
         Some(advertise) if advertise.is_loopback() => advertise,
@@ -155,7 +155,7 @@ fn preflight_options(args: &JoinArgs, ca: CaDigest) -> PreflightOptions {
         listen,
         port: args.mesh_port.unwrap_or(DEFAULT_MESH_PORT),
         managers: args.managers.clone(),
-        ca_digest: Some(ca),
+        ca_digest: Some(ca_digest),
         subnet: args.subnet.unwrap_or(defaults.subnet),
         ..defaults
     }
@@ -170,7 +170,7 @@ fn enroll_state(data_dir: &Path) -> EnrollState {
 }
 
 /// Rejects a data directory that belongs to another cluster or role.
-fn check_data_dir(data_dir: &Path, ca: &CaDigest) -> anyhow::Result<()> {
+fn check_data_dir(data_dir: &Path, ca_digest: &CaDigest) -> anyhow::Result<()> {
     let path = data_dir.display();
     let Some(owner) = DataDirOwner::load(data_dir).with_context(|| format!("cannot use {path}"))?
     else {
@@ -180,7 +180,7 @@ fn check_data_dir(data_dir: &Path, ca: &CaDigest) -> anyhow::Result<()> {
         let role = owner.role;
         bail!("field `--data-dir`: {path} belongs to a {role}; a worker needs a folder of its own");
     }
-    if !owner.has_trusted_ca(ca) {
+    if !owner.has_trusted_ca(ca_digest) {
         bail!(
             "this machine is a worker of cluster {} already, and the token is of another cluster; to \
              move it, drain and remove it there (`clusterctl node rm`), `systemctl disable --now \
@@ -234,8 +234,8 @@ mod tests {
         assert_eq!(persistent_settings(&args), expected);
         assert_eq!(args.enroll.wait.as_secs(), 90);
         assert!(check_name_and_labels(&args).is_ok());
-        let ca = CaDigest::from_der(b"");
-        assert_eq!(preflight_options(&args, ca).port, 7201);
+        let ca_digest = CaDigest::from_der(b"");
+        assert_eq!(preflight_options(&args, ca_digest).port, 7201);
         assert!(
             TestCli::try_parse_from(["x", "--token", "t"]).is_err(),
             "a manager address is required"

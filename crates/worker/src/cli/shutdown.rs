@@ -24,7 +24,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 
 use crate::node::data_dir::DataDir;
-use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
+use crate::task::container::{STOP_GRACE_LABEL, STOP_SIGNAL_LABEL};
 use crate::{ingress, traffic};
 
 /// Grace period of a container that does not specify one.
@@ -57,7 +57,7 @@ pub(super) fn run(args: StopContainersArgs) -> anyhow::Result<()> {
     telemetry::init(args.log_format, "info")?;
     cluster_daemon::panics::record_in_data_dir(&args.data_dir, "worker");
     let data = DataDir::new(std::path::absolute(&args.data_dir)?);
-    if !data.containers().exists() {
+    if !data.containers_dir().exists() {
         // No worker has ever run in this directory.
         return Ok(());
     }
@@ -71,7 +71,7 @@ pub(super) fn run(args: StopContainersArgs) -> anyhow::Result<()> {
         locked => locked?,
     };
     let config = EmbeddedConfig {
-        state_dir: data.containers(),
+        state_dir: data.containers_dir(),
         run_dir: std::path::absolute(&args.run_dir)?.join("shim"),
         ..EmbeddedConfig::with_base_dir(data.root(), args.cgroup_parent.clone())
     };
@@ -139,7 +139,8 @@ async fn stop_container(
 ) -> cluster_runtime::Result<ContainerExit> {
     let label = |name: &str| container.labels.get(name).map(String::as_str);
     let signal = label(STOP_SIGNAL_LABEL).and_then(|text| text.parse().ok());
-    let grace = label(GRACE_LABEL).and_then(|text| text.parse().ok()).map(Duration::from_millis);
+    let grace =
+        label(STOP_GRACE_LABEL).and_then(|text| text.parse().ok()).map(Duration::from_millis);
     runtime
         .stop(&container.id, signal.unwrap_or(Signal::TERM), grace.unwrap_or(DEFAULT_GRACE_PERIOD))
         .await

@@ -1,7 +1,7 @@
 //! Determines why the worker is asked to exit: for a restart, or because its containers stop too.
 //!
-//! The difference matters for volumes that this node uses under a lease and replicates to another node (the *second
-//! copy*).
+//! The difference matters for volumes that this node uses under a *lease* (a time-limited permission to write) and
+//! replicates to another node (the *second copy*).
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -34,9 +34,9 @@ pub(super) struct StopSignals {
 
 impl StopSignals {
     pub fn listen() -> anyhow::Result<Self> {
-        let node_signal = unix::signal(SignalKind::user_defined1());
-        let node_signal = node_signal.context("listening for SIGUSR1")?;
-        Ok(Self { signals: SignalListener::listen()?, sigusr1: node_signal })
+        let sigusr1 = unix::signal(SignalKind::user_defined1());
+        let sigusr1 = sigusr1.context("listening for SIGUSR1")?;
+        Ok(Self { signals: SignalListener::listen()?, sigusr1 })
     }
 
     /// Waits for the next signal. SIGUSR1 announces a stop of the node, for init systems other than systemd.
@@ -84,7 +84,7 @@ async fn list_jobs() -> anyhow::Result<String> {
 }
 
 /// Returns whether the output of `systemctl list-jobs` has a job that stops the containers. Each line has the ID, unit,
-/// type and state of a job. The containers' job stays queued until the worker has exited.
+/// type and state of a job. The stop job of cluster-containers.service stays queued until the worker has exited.
 fn stops_containers(jobs: &str) -> bool {
     jobs.lines().any(|job| {
         matches!(

@@ -1,5 +1,5 @@
-//! The connection between a worker and a companion. Each message is length-prefixed JSON. A reply has the same number
-//! as its request, and replies may arrive in any order.
+//! The connection between a worker and a companion, a helper process that outlives the worker. Each message is
+//! length-prefixed JSON. A reply carries the id of its request, and replies may arrive in any order.
 //!
 //! Either side may run a newer release than the other. An unsupported message fails only that request, and the
 //! connection stays open.
@@ -33,7 +33,8 @@ const UNTRUSTED_REPLY_TIMEOUT_SECS: u32 = 10;
 
 #[derive(Serialize, Deserialize)]
 struct MessageEnvelope<T> {
-    number: u64,
+    #[serde(rename = "number")]
+    request_id: u64,
     content: T,
 }
 
@@ -45,9 +46,12 @@ impl Frame {
         Self::read_up_to(reader, MAX_MESSAGE_BYTES).await
     }
 
-    async fn read_up_to(reader: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Self> {
+    async fn read_up_to(
+        reader: &mut (impl AsyncRead + Unpin),
+        max_bytes: usize,
+    ) -> io::Result<Self> {
         let length = reader.read_u32().await? as usize;
-        if length > max {
+        if length > max_bytes {
             return Err(io::ErrorKind::InvalidData.into());
         }
         let mut message = vec![0; length];
@@ -55,23 +59,24 @@ impl Frame {
         Ok(Self(message))
     }
 
-    /// Returns the message's number and content, or `None` if the content is not a `T`. A mismatch is detected early,
-    /// at the name of the variant.
+    /// Returns the message's request id and content, or `None` if the content is not a `T`. A mismatch is detected
+    /// early, at the name of the enum variant.
     pub fn decode<T: DeserializeOwned>(&self) -> Option<(u64, T)> {
-        let MessageEnvelope { number, content } = serde_json::from_slice(&self.0).ok()?;
+        let MessageEnvelope { request_id: number, content } =
+            serde_json::from_slice(&self.0).ok()?;
         Some((number, content))
     }
 
-    /// Returns the message's number, or `None` if the frame is not a valid message of any release.
+    /// Returns the message's request id, or `None` if the frame is not a valid message of any release.
     pub fn request_id(&self) -> Option<u64> {
-        self.decode().map(|(number, IgnoredAny)| number)
+        self.decode().map(|(request_id, IgnoredAny)| request_id)
     }
 }
 
 /// Encodes a message with its length prefix.
-pub(super) fn encode<T: Serialize>(number: u64, content: &T) -> io::Result<Vec<u8>> {
+pub(super) fn encode<T: Serialize>(request_id: u64, content: &T) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; 4];
-    serde_json::to_writer(&mut bytes, &MessageEnvelope { number, content })?;
+    serde_json::to_writer(&mut bytes, &MessageEnvelope { request_id, content })?;
     let length = u32::try_from(bytes.len() - 4).map_err(io::Error::other)?;
     bytes[..4].copy_from_slice(&length.to_be_bytes());
     Ok(bytes)
@@ -102,19 +107,19 @@ impl<K: CompanionKind> CompanionLink<K> {
     pub async fn connect(socket: &Path) -> io::Result<Arc<Self>> {
         let stream = UnixStream::connect(socket).await?;
         let pid = stream.peer_cred()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw);
-        let max = if K::IS_TRUSTED { MAX_MESSAGE_BYTES } else { MAX_UNTRUSTED_MESSAGE_BYTES };
+        let max_bytes = if K::IS_TRUSTED { MAX_MESSAGE_BYTES } else { MAX_UNTRUSTED_MESSAGE_BYTES };
         let (mut reader, mut writer) = stream.into_split();
         let (outgoing, mut messages) = mpsc::channel::<Vec<u8>>(SEND_QUEUE_CAPACITY);
         let (pending, closed) = (Arc::<PendingReplies>::default(), CancellationToken::new());
         let (callers, cancel) = (pending.clone(), closed.clone());
         tokio::spawn(async move {
             let read = async {
-                while let Ok(frame) = Frame::read_up_to(&mut reader, max).await
-                    && let Some(number) = frame.request_id()
+                while let Ok(frame) = Frame::read_up_to(&mut reader, max_bytes).await
+                    && let Some(request_id) = frame.request_id()
                 {
-                    if let Some(caller) = lock(&callers).remove(&number) {
+                    if let Some(reply_sender) = lock(&callers).remove(&request_id) {
                         // The caller may have been cancelled.
-                        let _ = caller.send(frame);
+                        let _ = reply_sender.send(frame);
                     }
                 }
             };
@@ -166,10 +171,10 @@ impl<K: CompanionKind> CompanionLink<K> {
     }
 
     async fn call(&self, request: &impl Serialize) -> Option<Frame> {
-        let number = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let message = encode(number, request).ok()?;
-        let (caller, reply) = oneshot::channel();
-        lock(&self.pending).insert(number, caller);
+        let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let message = encode(request_id, request).ok()?;
+        let (reply_sender, reply) = oneshot::channel();
+        lock(&self.pending).insert(request_id, reply_sender);
         let reply = async {
             self.outgoing.send(message).await.ok()?;
             reply.await.ok()
@@ -235,12 +240,12 @@ mod tests {
 
     #[tokio::test]
     async fn frames_round_trip_and_malformed_ones_are_rejected() {
-        let bytes = encode(7, &ControlRequest::<()>::Share { shares: true }).unwrap();
+        let bytes = encode(7, &ControlRequest::<()>::SharePorts { enabled: true }).unwrap();
         assert_eq!(bytes, b"\0\0\0\x30{\"number\":7,\"content\":{\"share\":{\"shares\":true}}}");
         let received = Frame::read(&mut bytes.as_slice()).await.unwrap();
         assert!(matches!(
             received.decode(),
-            Some((7, ControlRequest::<()>::Share { shares: true }))
+            Some((7, ControlRequest::<()>::SharePorts { enabled: true }))
         ));
         for malformed in [&bytes[..bytes.len() - 1], &[0xff; 9], b"\0\0\0\x02{}"] {
             let frame = Frame::read(&mut &malformed[..]).await;

@@ -1,5 +1,6 @@
-//! The messages between a worker and a companion: requests that are specific to a kind, and control requests that start
-//! and replace a companion of any kind.
+//! The messages between a worker and a companion, which is a helper process that serves traffic and outlives the
+//! worker. Each kind of companion has its own requests, and all kinds share the control requests that start and replace
+//! them.
 
 use std::fs;
 use std::io;
@@ -51,22 +52,28 @@ pub trait CompanionKind: 'static {
 #[serde(rename_all = "snake_case")]
 pub(super) enum ControlRequest<Settings> {
     /// Initializes the process; always the first request. An initialized process keeps its settings and returns them.
-    Begin {
+    #[serde(rename = "begin")]
+    Initialize {
         settings: Settings,
         /// Whether a predecessor still listens on the same ports.
-        shares: bool,
+        #[serde(rename = "shares")]
+        share_ports: bool,
     },
     /// Sets whether another process may listen on the same ports.
-    Share {
-        shares: bool,
+    #[serde(rename = "share")]
+    SharePorts {
+        #[serde(rename = "shares")]
+        enabled: bool,
     },
     /// Requests the next page of listening sockets, ordered by address and starting after `after`. A reply without
     /// sockets is the last.
-    Lend {
+    #[serde(rename = "lend")]
+    GetListeners {
         after: Option<SocketAddr>,
     },
     /// Requests the process's settings and desired state, for its successor.
-    Recall,
+    #[serde(rename = "recall")]
+    GetState,
     /// Makes the process stop accepting, and exit when its last connection closes.
     Retire,
     Stop,
@@ -76,13 +83,17 @@ pub(super) enum ControlRequest<Settings> {
 #[serde(rename_all = "snake_case")]
 pub(super) enum ControlReply<Settings, DesiredState> {
     Done,
-    Begun {
+    #[serde(rename = "begun")]
+    Initialized {
         settings: Settings,
-        program: ExecutableId,
+        #[serde(rename = "program")]
+        executable: ExecutableId,
     },
-    Recalled {
+    #[serde(rename = "recalled")]
+    State {
         settings: Settings,
-        wanted: DesiredState,
+        #[serde(rename = "wanted")]
+        desired: DesiredState,
     },
     /// The request failed, or the process does not support it.
     Refused(String),
@@ -110,8 +121,8 @@ impl ExecutableId {
     }
 
     fn from_path(path: &str) -> io::Result<Self> {
-        let file = fs::metadata(path)?;
-        Ok(Self { device: file.dev(), inode: file.ino(), modified: file.mtime() })
+        let metadata = fs::metadata(path)?;
+        Ok(Self { device: metadata.dev(), inode: metadata.ino(), modified: metadata.mtime() })
     }
 }
 

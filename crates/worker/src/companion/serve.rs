@@ -1,5 +1,5 @@
-//! The server in the companion process. It handles the worker's requests, keeps running when the worker exits, and
-//! hands over to a successor.
+//! The server in a companion process. It handles the worker's requests, keeps running when the worker exits, and hands
+//! its state and listening sockets over to the process that replaces it.
 
 use std::fs;
 use std::io;
@@ -51,7 +51,7 @@ pub trait CompanionService<K: CompanionKind>: Sized + Send + Sync + 'static {
     fn retire(&self) -> BoxFuture<'static, ()>;
 }
 
-/// Serves the workers that connect to `socket`, until a worker stops this process or it has retired.
+/// Serves the workers that connect to `socket`, until a worker stops this process or the process has finished retiring.
 pub async fn run<K: CompanionKind, S: CompanionService<K>>(
     socket: &Path,
     context: S::Context,
@@ -121,11 +121,11 @@ enum IncomingRequest<K: CompanionKind> {
 
 impl<K: CompanionKind> IncomingRequest<K> {
     fn decode(frame: Frame) -> Option<(u64, Self)> {
-        if let Some((number, control)) = frame.decode() {
-            return Some((number, Self::Control(control)));
+        if let Some((request_id, control)) = frame.decode() {
+            return Some((request_id, Self::Control(control)));
         }
         match frame.decode() {
-            Some((number, request)) => Some((number, Self::Request(request))),
+            Some((request_id, request)) => Some((request_id, Self::Request(request))),
             None => Some((frame.request_id()?, Self::Unknown)),
         }
     }
@@ -138,9 +138,9 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
     /// Serves one worker connection. Requests run concurrently, and each reply is sent as soon as it is ready.
     async fn serve(self: Arc<Self>, stream: UnixStream) {
         let (mut reader, mut writer) = stream.into_split();
-        let (replies, mut ready) = mpsc::channel::<OutgoingReply>(REPLY_QUEUE_CAPACITY);
+        let (replies, mut reply_queue) = mpsc::channel::<OutgoingReply>(REPLY_QUEUE_CAPACITY);
         let write = async {
-            while let Some((reply, sockets)) = ready.recv().await {
+            while let Some((reply, sockets)) = reply_queue.recv().await {
                 if socket_handover::write_with_sockets(&mut writer, &reply, &sockets).await.is_err()
                 {
                     return;
@@ -149,11 +149,11 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
         };
         let read = async {
             while let Ok(frame) = Frame::read(&mut reader).await
-                && let Some((number, incoming)) = IncomingRequest::decode(frame)
+                && let Some((request_id, incoming)) = IncomingRequest::decode(frame)
             {
                 let (server, replies) = (self.clone(), replies.clone());
                 tokio::spawn(async move {
-                    if let Ok(reply) = server.dispatch(number, incoming).await {
+                    if let Ok(reply) = server.dispatch(request_id, incoming).await {
                         // The worker may have disconnected.
                         let _ = replies.send(reply).await;
                     }
@@ -168,7 +168,7 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
 
     async fn dispatch(
         &self,
-        number: u64,
+        request_id: u64,
         incoming: IncomingRequest<K>,
     ) -> io::Result<OutgoingReply> {
         let mut sockets = Vec::new();
@@ -176,12 +176,16 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
             (IncomingRequest::Unknown, _) => {
                 ControlReply::Refused("this release does not know that".into())
             }
-            (IncomingRequest::Control(ControlRequest::Begin { settings, shares }), _) => {
-                self.initialize(settings, shares).await.unwrap_or_else(|error| {
-                    self.shutdown.cancel();
-                    ControlReply::Refused(format!("{error:#}"))
-                })
-            }
+            (
+                IncomingRequest::Control(ControlRequest::Initialize {
+                    settings,
+                    share_ports: shares,
+                }),
+                _,
+            ) => self.initialize(settings, shares).await.unwrap_or_else(|error| {
+                self.shutdown.cancel();
+                ControlReply::Refused(format!("{error:#}"))
+            }),
             (IncomingRequest::Control(ControlRequest::Stop), _) => {
                 self.shutdown.cancel();
                 ControlReply::Done
@@ -190,35 +194,39 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
             (IncomingRequest::Request(request), Some((_, service))) => {
                 K::record(&mut lock(&self.desired), &request);
                 let reply = service.handle(request, &self.desired).await;
-                return Ok((encode(number, &reply)?, sockets));
+                return Ok((encode(request_id, &reply)?, sockets));
             }
-            (IncomingRequest::Control(ControlRequest::Share { shares }), Some((_, service))) => {
-                match service.set_port_sharing(shares) {
-                    Ok(()) => ControlReply::Done,
-                    Err(error) => ControlReply::Refused(error.to_string()),
-                }
-            }
-            (IncomingRequest::Control(ControlRequest::Lend { after }), Some((_, service))) => {
+            (
+                IncomingRequest::Control(ControlRequest::SharePorts { enabled: shares }),
+                Some((_, service)),
+            ) => match service.set_port_sharing(shares) {
+                Ok(()) => ControlReply::Done,
+                Err(error) => ControlReply::Refused(error.to_string()),
+            },
+            (
+                IncomingRequest::Control(ControlRequest::GetListeners { after }),
+                Some((_, service)),
+            ) => {
                 sockets =
                     service.listeners(after, socket_handover::SOCKETS_MAX).unwrap_or_default();
                 ControlReply::Done
             }
-            (IncomingRequest::Control(ControlRequest::Recall), Some((settings, _))) => {
+            (IncomingRequest::Control(ControlRequest::GetState), Some((settings, _))) => {
                 let desired = lock(&self.desired).clone();
-                ControlReply::Recalled { settings: settings.clone(), wanted: desired }
+                ControlReply::State { settings: settings.clone(), desired }
             }
             (IncomingRequest::Control(ControlRequest::Retire), Some((_, service))) => {
                 // A retired process receives no more changes, so a successor must not start from its state.
                 *lock(&self.desired) = K::DesiredState::default();
-                let (retired, shutdown) = (service.retire(), self.shutdown.clone());
+                let (drained, shutdown) = (service.retire(), self.shutdown.clone());
                 tokio::spawn(async move {
-                    retired.await;
+                    drained.await;
                     shutdown.cancel();
                 });
                 ControlReply::Done
             }
         };
-        Ok((encode(number, &reply)?, sockets))
+        Ok((encode(request_id, &reply)?, sockets))
     }
 
     async fn initialize(
@@ -233,13 +241,13 @@ impl<K: CompanionKind, S: CompanionService<K>> CompanionServer<K, S> {
             anyhow::Ok((settings, service))
         };
         let (settings, _) = self.service.get_or_try_init(start_service).await?;
-        Ok(ControlReply::Begun { settings: settings.clone(), program: self.executable })
+        Ok(ControlReply::Initialized { settings: settings.clone(), executable: self.executable })
     }
 }
 
 /// Fetches the listening sockets of all predecessors.
-async fn inherit_listeners(sockets: &SocketPaths) -> Vec<TcpListener> {
-    let paths = sockets.replaced();
+async fn inherit_listeners(socket_paths: &SocketPaths) -> Vec<TcpListener> {
+    let paths = socket_paths.replaced();
     let fetch = move || {
         let results =
             paths.iter().map(|socket| socket_handover::fetch_listeners(socket, usize::MAX));

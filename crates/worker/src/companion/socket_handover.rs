@@ -30,11 +30,11 @@ pub(super) async fn write_with_sockets(
 ) -> io::Result<()> {
     let mut sent = 0;
     if !sockets.is_empty() {
-        let raw: Vec<RawFd> = sockets.iter().map(|socket| socket.as_raw_fd()).collect();
+        let fds: Vec<RawFd> = sockets.iter().map(|socket| socket.as_raw_fd()).collect();
         let stream = writer.as_ref();
         let send = || {
             let parts = [IoSlice::new(message)];
-            let rights = [ControlMessage::ScmRights(&raw)];
+            let rights = [ControlMessage::ScmRights(&fds)];
             let flags = MsgFlags::MSG_NOSIGNAL;
             Ok(sendmsg::<()>(stream.as_raw_fd(), &parts, &rights, flags, None)?)
         };
@@ -50,8 +50,7 @@ pub(super) fn fetch_listeners(socket: &Path, limit: usize) -> io::Result<Vec<Tcp
     stream.set_read_timeout(Some(READ_TIMEOUT))?;
     let (mut listeners, mut after) = (Vec::new(), None::<SocketAddr>);
     while listeners.len() < limit {
-        // `Lend` requests the next page of listening sockets, starting after the given address.
-        stream.write_all(&encode(1, &ControlRequest::<()>::Lend { after })?)?;
+        stream.write_all(&encode(1, &ControlRequest::<()>::GetListeners { after })?)?;
         let sockets = receive_sockets(&mut stream)?;
         let Some(last) = sockets.last() else { break };
         after = Some(last.local_addr()?);
@@ -62,10 +61,10 @@ pub(super) fn fetch_listeners(socket: &Path, limit: usize) -> io::Result<Vec<Tcp
 
 /// Receives the sockets that are attached to the next message, and discards the message body.
 fn receive_sockets(stream: &mut UnixStream) -> io::Result<Vec<TcpListener>> {
-    let mut length = [0; 4];
+    let mut length_prefix = [0; 4];
     let mut cmsg_buffer = nix::cmsg_space!([RawFd; SOCKETS_MAX]);
-    let (read, sockets) = {
-        let mut parts = [IoSliceMut::new(&mut length)];
+    let (bytes_read, sockets) = {
+        let mut parts = [IoSliceMut::new(&mut length_prefix)];
         let flags = MsgFlags::MSG_CMSG_CLOEXEC;
         let message = recvmsg::<()>(stream.as_raw_fd(), &mut parts, Some(&mut cmsg_buffer), flags)?;
         let rights = message.cmsgs()?.filter_map(|part| match part {
@@ -74,12 +73,12 @@ fn receive_sockets(stream: &mut UnixStream) -> io::Result<Vec<TcpListener>> {
         });
         (message.bytes, rights.flatten().map(to_owned_fd).map(TcpListener::from).collect())
     };
-    if read == 0 {
+    if bytes_read == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    stream.read_exact(&mut length[read..])?;
-    let rest = u64::from(u32::from_be_bytes(length));
-    io::copy(&mut stream.take(rest), &mut io::sink())?;
+    stream.read_exact(&mut length_prefix[bytes_read..])?;
+    let body_length = u64::from(u32::from_be_bytes(length_prefix));
+    io::copy(&mut stream.take(body_length), &mut io::sink())?;
     Ok(sockets)
 }
 
@@ -100,7 +99,7 @@ mod tests {
     async fn all_sockets_arrive_in_order_across_messages() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("old.sock");
-        let old = tokio::net::UnixListener::bind(&socket).unwrap();
+        let predecessor = tokio::net::UnixListener::bind(&socket).unwrap();
         let mut listeners: Vec<TcpListener> =
             (0..SOCKETS_MAX + 3).map(|_| TcpListener::bind("127.0.0.1:0").unwrap()).collect();
         listeners.sort_by_key(|socket| socket.local_addr().unwrap());
@@ -109,10 +108,10 @@ mod tests {
         };
         let expected = addresses(&listeners);
         let fetched = tokio::task::spawn_blocking(move || fetch_listeners(&socket, usize::MAX));
-        let (mut reader, mut writer) = old.accept().await.unwrap().0.into_split();
+        let (mut reader, mut writer) = predecessor.accept().await.unwrap().0.into_split();
         loop {
             let request = Frame::read(&mut reader).await.unwrap().decode();
-            let Some((_, ControlRequest::<()>::Lend { after })) = request else {
+            let Some((_, ControlRequest::<()>::GetListeners { after })) = request else {
                 panic!("expected a request for sockets")
             };
             let from =

@@ -1,4 +1,4 @@
-//! Connects to this node's companion process, or starts one.
+//! Connects to this node's companion process, which serves traffic and outlives the worker, or starts a new one.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -63,8 +63,8 @@ impl SocketPaths {
         links
     }
 
-    /// Renames the current socket to free its name for the next process. Workers then find the process among the
-    /// replaced ones.
+    /// Renames the current process's socket, so that its successor can use the name. Workers then find the old process
+    /// with [`Self::replaced`].
     pub fn mark_replaced(&self) -> std::io::Result<()> {
         let renamed = self.run_dir.join(format!("{}-{:014}.sock", self.name, unix_time_ms()));
         fs::rename(self.current(), renamed)
@@ -73,38 +73,40 @@ impl SocketPaths {
 
 /// Returns a link to a process that runs with these settings, and links to the processes that it replaces.
 pub(super) async fn connect_or_spawn<K: CompanionKind>(
-    sockets: &SocketPaths,
+    socket_paths: &SocketPaths,
     settings: &K::Settings,
     configure: impl FnOnce(&mut Command),
 ) -> anyhow::Result<(Arc<CompanionLink<K>>, Vec<Arc<CompanionLink<K>>>)> {
-    let socket = sockets.current();
-    let mut predecessors = sockets.connect_replaced::<K>().await;
+    let socket = socket_paths.current();
+    let mut predecessors = socket_paths.connect_replaced::<K>().await;
     if let Ok(link) = CompanionLink::<K>::connect(&socket).await {
-        // `Begin` initializes a process. One that is already initialized replies with its settings and executable.
-        match link.control(ControlRequest::Begin { settings, shares: false }).await {
-            Some(ControlReply::Begun { settings: running, program })
+        // A process that is already initialized replies with its current settings and executable.
+        match link.control(ControlRequest::Initialize { settings, share_ports: false }).await {
+            Some(ControlReply::Initialized { settings: running_settings, executable: program })
                 if link.executable_id(program) == Some(ExecutableId::current()?)
-                    && running == *settings =>
+                    && running_settings == *settings =>
             {
                 return Ok((link, predecessors));
             }
             // The process was started before this host rejoined under another node ID, so it is stopped without a
             // handover.
-            Some(ControlReply::Begun { settings: running, .. })
-                if K::node_id(&running) != K::node_id(settings) =>
+            Some(ControlReply::Initialized { settings: running_settings, .. })
+                if K::node_id(&running_settings) != K::node_id(settings) =>
             {
                 link.stop().await;
             }
             // With any other reply or none, the process still holds the ports.
             _ => {
-                sockets.mark_replaced().context("renaming the socket of the replaced process")?;
+                socket_paths
+                    .mark_replaced()
+                    .context("renaming the socket of the replaced process")?;
                 predecessors.push(link);
                 tracing::info!("{} move to a new process; open connections stay", K::DESCRIPTION);
             }
         }
     }
     for link in &predecessors {
-        link.control(ControlRequest::Share { shares: true }).await;
+        link.control(ControlRequest::SharePorts { enabled: true }).await;
     }
     let mut child = spawn_process::<K>(&socket, configure)?;
     let initialize = async {
@@ -113,10 +115,10 @@ pub(super) async fn connect_or_spawn<K: CompanionKind>(
             _ = child.wait() => bail!("the process that serves {} exited during start-up", K::DESCRIPTION),
         };
         match link
-            .control(ControlRequest::Begin { settings, shares: !predecessors.is_empty() })
+            .control(ControlRequest::Initialize { settings, share_ports: !predecessors.is_empty() })
             .await
         {
-            Some(ControlReply::Begun { .. }) => Ok(link),
+            Some(ControlReply::Initialized { .. }) => Ok(link),
             Some(ControlReply::Refused(error)) => bail!(error),
             _ => bail!("the process that serves {} exited during start-up", K::DESCRIPTION),
         }

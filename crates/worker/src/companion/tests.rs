@@ -79,11 +79,11 @@ impl CompanionService<WordSet> for WordSet {
 /// Starts a companion server on `socket`, and returns once it is listening.
 async fn spawn_server(socket: PathBuf) -> JoinHandle<anyhow::Result<()>> {
     let path = socket.clone();
-    let running = tokio::spawn(async move { serve::run::<WordSet, WordSet>(&path, ()).await });
-    while !socket.exists() && !running.is_finished() {
+    let server = tokio::spawn(async move { serve::run::<WordSet, WordSet>(&path, ()).await });
+    while !socket.exists() && !server.is_finished() {
         tokio::task::yield_now().await;
     }
-    running
+    server
 }
 
 #[tokio::test]
@@ -91,19 +91,23 @@ async fn successor_inherits_state_only_from_the_same_node() {
     for (node, expected) in [("n1", vec!["old"]), ("n2", vec![])] {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("words.sock");
-        let old = spawn_server(socket.clone()).await;
-        let first = Companion::<WordSet>::start(dir.path(), "n1".into()).await.unwrap();
-        first.apply(WordRequest::Add("old".into())).await.unwrap();
+        let old_process = spawn_server(socket.clone()).await;
+        let old_worker = Companion::<WordSet>::start(dir.path(), "n1".into()).await.unwrap();
+        old_worker.apply(WordRequest::Add("old".into())).await.unwrap();
         // Simulate a worker that started an upgrade and then died.
         std::fs::rename(&socket, dir.path().join("words-1.sock")).unwrap();
-        let _new = spawn_server(socket).await;
+        let _new_process = spawn_server(socket).await;
 
-        let second = Companion::<WordSet>::start(dir.path(), node.into()).await.unwrap();
+        let new_worker = Companion::<WordSet>::start(dir.path(), node.into()).await.unwrap();
         assert_eq!(
-            Vec::from_iter(second.request_with_retry(&WordRequest::List).await.unwrap()),
+            Vec::from_iter(new_worker.request_with_retry(&WordRequest::List).await.unwrap()),
             expected
         );
-        timeout(HANG_TIMEOUT, old).await.expect("the replaced process must exit").unwrap().unwrap();
+        timeout(HANG_TIMEOUT, old_process)
+            .await
+            .expect("the replaced process must exit")
+            .unwrap()
+            .unwrap();
     }
 }
 
@@ -111,10 +115,10 @@ async fn successor_inherits_state_only_from_the_same_node() {
 async fn request_before_initialization_fails_but_link_stays_open() {
     let dir = tempfile::tempdir().unwrap();
     let socket = dir.path().join("words.sock");
-    let _running = spawn_server(socket.clone()).await;
+    let _server = spawn_server(socket.clone()).await;
     let link = CompanionLink::<WordSet>::connect(&socket).await.unwrap();
     assert!(matches!(link.request(&WordRequest::List).await, Err(LinkError::Refused)));
-    link.control(ControlRequest::Begin { settings: &"n1".to_owned(), shares: false })
+    link.control(ControlRequest::Initialize { settings: &"n1".to_owned(), share_ports: false })
         .await
         .unwrap();
     assert!(link.request(&WordRequest::List).await.is_ok());
@@ -124,8 +128,8 @@ async fn request_before_initialization_fails_but_link_stays_open() {
 async fn accept_all_requests(mut stream: UnixStream) {
     while let Ok(frame) = Frame::read(&mut stream).await {
         let reply: ControlReplyOf<WordSet> = match frame.decode() {
-            Some((_, ControlRequest::Begin { settings, .. })) => {
-                ControlReply::Begun { settings, program: ExecutableId::current().unwrap() }
+            Some((_, ControlRequest::Initialize { settings, .. })) => {
+                ControlReply::Initialized { settings, executable: ExecutableId::current().unwrap() }
             }
             _ => ControlReply::Done,
         };
@@ -139,14 +143,14 @@ async fn process_exiting_before_supervision_is_replaced() {
     let listener = UnixListener::bind(dir.path().join("words.sock")).unwrap();
     let accept = async || tokio::spawn(accept_all_requests(listener.accept().await.unwrap().0));
     let start = Companion::<WordSet>::start(dir.path(), "n1".into());
-    let (started, first) = tokio::join!(start, accept());
+    let (started, first_process) = tokio::join!(start, accept());
     let companion = started.unwrap();
-    first.abort();
+    first_process.abort();
     let link = companion.link.borrow().clone().unwrap();
     link.closed().await;
 
     let supervisor = tokio::spawn(async move { companion.supervise().await });
-    let next = timeout(HANG_TIMEOUT, accept()).await;
-    assert!(next.is_ok(), "the worker did not reconnect");
+    let reconnected = timeout(HANG_TIMEOUT, accept()).await;
+    assert!(reconnected.is_ok(), "the worker did not reconnect");
     supervisor.abort();
 }

@@ -80,7 +80,8 @@ impl DockerProxy {
     pub async fn serve(self: Arc<Self>, mut client: UnixStream) {
         let (mut reader, mut writer) = client.split();
         // Wait for the request: clients discard a response that arrives before they have sent one.
-        let Ok(Some(first)) = timeout(FIRST_BYTE_TIMEOUT, read_chunk(&mut reader)).await else {
+        let Ok(Some(first_chunk)) = timeout(FIRST_BYTE_TIMEOUT, read_chunk(&mut reader)).await
+        else {
             return;
         };
         match Box::pin(self.open_with_retry()).await {
@@ -90,7 +91,7 @@ impl DockerProxy {
                     current.as_ref().is_none_or(|manager| manager.address != address)
                 };
                 tokio::select! {
-                    () = forward_requests(first, &mut reader, input) => {}
+                    () = forward_requests(first_chunk, &mut reader, input) => {}
                     () = forward_responses(output, &mut writer) => {}
                     _ = manager.wait_for(has_changed) => {}
                 }
@@ -161,11 +162,11 @@ async fn read_chunk(reader: &mut ReadHalf<'_>) -> Option<Vec<u8>> {
 
 /// Forwards the client's input to the manager. Returns when the client has closed both directions.
 async fn forward_requests(
-    first: Vec<u8>,
+    first_chunk: Vec<u8>,
     reader: &mut ReadHalf<'_>,
     input: mpsc::Sender<ServeDockerRequest>,
 ) {
-    let mut next = Some(first);
+    let mut next = Some(first_chunk);
     while let Some(data) = next {
         // Ignore send errors: a manager that has stopped reading may still respond.
         let _ = input.send(ServeDockerRequest { task_id: String::new(), data }).await;

@@ -24,7 +24,7 @@ use nix::unistd::fchdir;
 /// unless the mounted socket is one of the `stale` sockets.
 pub fn replace(pid: u32, target: &Path, stale: &[PathBuf], new: &Path) -> io::Result<()> {
     let inode = |file: fs::Metadata| (file.dev(), file.ino());
-    let stale: Vec<_> = stale.iter().flat_map(fs::metadata).map(inode).collect();
+    let stale_inodes: Vec<_> = stale.iter().flat_map(fs::metadata).map(inode).collect();
     let mount = detached_mount(new)?;
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let fd_dir = File::open("/proc/self/fd")?;
@@ -32,7 +32,7 @@ pub fn replace(pid: u32, target: &Path, stale: &[PathBuf], new: &Path) -> io::Re
         unshare(CloneFlags::CLONE_FS)?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)?;
         let old = open_target(target)?;
-        if !stale.contains(&inode(old.metadata()?)) {
+        if !stale_inodes.contains(&inode(old.metadata()?)) {
             return Err(io::Error::other(
                 "the mount target in the container is not a known socket",
             ));

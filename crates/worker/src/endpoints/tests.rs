@@ -1,6 +1,6 @@
 use super::*;
 
-fn service(id: &str, backends: usize) -> pb::ServiceEndpoints {
+fn service(id: &str, backend_count: usize) -> pb::ServiceEndpoints {
     let backend = |n: usize| pb::Backend {
         task_id: format!("t{n}"),
         node_id: "n".into(),
@@ -11,7 +11,7 @@ fn service(id: &str, backends: usize) -> pb::ServiceEndpoints {
         service_id: id.into(),
         service_name: id.into(),
         ports: vec![PortSpec { published: 80, target: 8080, ..Default::default() }],
-        backends: (0..backends).map(backend).collect(),
+        backends: (0..backend_count).map(backend).collect(),
         ..Default::default()
     }
 }
@@ -19,8 +19,8 @@ fn service(id: &str, backends: usize) -> pb::ServiceEndpoints {
 #[test]
 fn chunks_and_deltas_produce_complete_tables() {
     let mut receiver = EndpointsReceiver::default();
-    let early = pb::Endpoints { version: 1, ..Default::default() };
-    assert!(matches!(receiver.accept(early), Err(EndpointsError::DeltaBeforeFullTable)));
+    let early_delta = pb::Endpoints { version: 1, ..Default::default() };
+    assert!(matches!(receiver.accept(early_delta), Err(EndpointsError::DeltaBeforeFullTable)));
     let first = pb::Endpoints {
         version: 2,
         full: true,
@@ -38,8 +38,8 @@ fn chunks_and_deltas_produce_complete_tables() {
     let table = receiver.accept(last).unwrap().unwrap();
     let table = table.endpoints;
     assert_eq!((table.version, table.ports.len()), (2, 2));
-    let change = pb::Endpoints { version: 3, gone: vec!["a".into()], ..Default::default() };
-    let table = receiver.accept(change).unwrap().unwrap().endpoints;
+    let delta = pb::Endpoints { version: 3, gone: vec!["a".into()], ..Default::default() };
+    let table = receiver.accept(delta).unwrap().unwrap().endpoints;
     assert_eq!(table.ports.len(), 1);
     assert_eq!(table.ports[0].backends[1].node_mesh_addr.to_string(), "10.0.0.1:7101");
     assert_eq!(table.ports[0].backends[0].target_port, 8080);
@@ -54,20 +54,20 @@ fn service_delta_keeps_other_backends() {
         services: vec![service],
         ..Default::default()
     };
-    let tasks = |receiver: &mut EndpointsReceiver, message| -> Vec<String> {
+    let backends_after = |receiver: &mut EndpointsReceiver, message| -> Vec<String> {
         let table = receiver.accept(message).unwrap().unwrap().endpoints;
         table.ports[0].backends.iter().map(|backend| backend.task_id.clone()).collect()
     };
-    assert_eq!(tasks(&mut receiver, message(1, service("a", 2))), ["t0", "t1"]);
-    let mut change = service("a", 0);
-    change.delta = true;
-    change.gone = vec!["t0".into()];
-    change.backends =
+    assert_eq!(backends_after(&mut receiver, message(1, service("a", 2))), ["t0", "t1"]);
+    let mut delta = service("a", 0);
+    delta.delta = true;
+    delta.gone = vec!["t0".into()];
+    delta.backends =
         vec![pb::Backend { task_id: "t7".into(), ..service("a", 1).backends[0].clone() }];
-    assert_eq!(tasks(&mut receiver, message(2, change.clone())), ["t1", "t7"]);
+    assert_eq!(backends_after(&mut receiver, message(2, delta.clone())), ["t1", "t7"]);
     // Applying the same delta again changes nothing.
-    assert_eq!(tasks(&mut receiver, message(3, change)), ["t1", "t7"]);
-    assert_eq!(tasks(&mut receiver, message(4, service("a", 1))), ["t0"]);
+    assert_eq!(backends_after(&mut receiver, message(3, delta)), ["t1", "t7"]);
+    assert_eq!(backends_after(&mut receiver, message(4, service("a", 1))), ["t0"]);
 }
 
 #[test]

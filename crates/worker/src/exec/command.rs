@@ -108,7 +108,7 @@ async fn run_in_container(
         user.send(ToUser::Credit(INPUT_WINDOW_BYTES as u64)).await?;
     }
     let ExecSession { stdin, stdout, stderr, exit, signals, terminal } = session;
-    let control = ExecControls { signals, terminal };
+    let controls = ExecControls { signals, terminal };
     // The channel is bounded by the user's flow-control credit.
     let (input, queued) = mpsc::unbounded_channel();
     let unread = AtomicUsize::new(0);
@@ -127,11 +127,11 @@ async fn run_in_container(
         (pin!(completion), pin!(write_stdin(stdin, queued, &unread, user)));
     let error = tokio::select! {
         ended = &mut completion => return ended,
-        error = handle_requests(requests, input, &unread, &control) => error,
+        error = handle_requests(requests, input, &unread, &controls) => error,
         never = &mut stdin_writer => match never {},
     };
     if is_copy {
-        // The copy sees a premature end of input. Give it time to remove its partial files.
+        // The file copy sees a premature end of its input. Give it time to remove its partial files.
         let cleanup = async {
             tokio::select! {
                 _ = completion => {}
@@ -150,13 +150,13 @@ struct ExecControls {
 }
 
 fn terminal_size_from_pb(size: control::TerminalSize) -> TerminalSize {
-    let cells = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
-    TerminalSize { rows: cells(size.rows), columns: cells(size.columns) }
+    let to_u16 = |count: u32| u16::try_from(count).unwrap_or(u16::MAX);
+    TerminalSize { rows: to_u16(size.rows), columns: to_u16(size.columns) }
 }
 
 fn copy_from_pb(copy: control::CopyFiles) -> Option<CopyFiles> {
     Some(match copy.action? {
-        Action::Look(path) => CopyFiles::Look { path: path.into() },
+        Action::Look(path) => CopyFiles::Stat { path: path.into() },
         Action::Pack(PackFiles { path, name, follow }) => {
             CopyFiles::Pack { path: path.into(), name: name.into(), follow }
         }
@@ -226,7 +226,7 @@ async fn handle_requests(
     requests: &mut Streaming<ExecRequest>,
     input: mpsc::UnboundedSender<Vec<u8>>,
     unread: &AtomicUsize,
-    control: &ExecControls,
+    controls: &ExecControls,
 ) -> ExecError {
     let mut input = Some(input);
     loop {
@@ -244,18 +244,18 @@ async fn handle_requests(
             Ok(Some(FromUser::Signal(number))) => {
                 if let Some(signal) = u8::try_from(number).ok().and_then(Signal::new) {
                     // Drop the signal if the queue is full: with that many pending, one more makes no difference.
-                    let _ = control.signals.try_send(signal);
+                    let _ = controls.signals.try_send(signal);
                 }
             }
             Ok(Some(FromUser::Resize(new_size))) => {
-                if let Some(terminal) = &control.terminal {
+                if let Some(terminal) = &controls.terminal {
                     // Ignore errors: the terminal may already be closed.
                     let _ = terminal.resize(terminal_size_from_pb(new_size));
                 }
             }
             Ok(Some(FromUser::Start(_) | FromUser::Input(_))) => {}
             Ok(None) => return ExecError::Disconnected,
-            Err(reason) => return reason,
+            Err(error) => return error,
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Resolves and probes a name from a task's network, to diagnose connectivity between two services.
+//! Resolves a DNS name from inside a task's network and connects to the resulting addresses, to diagnose connectivity
+//! between two services.
 
 use std::net::Ipv4Addr;
 
@@ -51,6 +52,7 @@ fn probes_to_pb(
         Some(EgressPath::Encrypted) => "encrypted",
         None => "",
     };
+    // In the protocol, `reaction` is the outcome of connecting, and `way` is the route to the address.
     let probes = probes.iter().map(|(address, outcome)| AddressTried {
         address: address.to_string(),
         reaction: outcome_name(outcome).to_owned(),

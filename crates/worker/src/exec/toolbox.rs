@@ -2,9 +2,10 @@
 //! have no shell.
 //!
 //! *Flow*: the image is pulled if it is missing. The container shares the task's PID, network and IPC namespaces. Its
-//! main process is the user's command, which the user's exec starts.
+//! main process is the user's command, which starts when the user's exec attaches to the container.
 //!
-//! *On failure*: if the worker dies, the container exits with the command, and the next worker removes it at start-up.
+//! *On failure*: if the worker dies, the container exits with the command, and the restarted worker removes the
+//! container.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -77,7 +78,8 @@ impl Toolbox {
     }
 }
 
-/// Removes the container if it is a toolbox that an earlier worker process left behind. Returns whether it is one.
+/// Removes the container if it is a toolbox, which an earlier worker process has left behind. Returns whether the
+/// container was a toolbox.
 pub async fn remove_if_leftover(node: &Node, id: &ContainerId) -> bool {
     let is_toolbox = id.as_str().starts_with(ID_PREFIX);
     if is_toolbox {
@@ -136,8 +138,8 @@ fn container_spec(
     let id = ContainerId::new(id).map_err(|error| failure_result(error.to_string()))?;
     let root = ImageRoot { volumes: Vec::new(), ..ImageRoot::from(image) };
     let non_empty = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
-    let files = RESOLVER_FILES.map(|name| (node.data.task_dir(task).join(name), name));
-    let files = files.into_iter().filter(|(source, _)| source.exists());
+    let resolver_files = RESOLVER_FILES.map(|name| (node.data.task_dir(task).join(name), name));
+    let resolver_files = resolver_files.into_iter().filter(|(source, _)| source.exists());
     Ok(ContainerSpec {
         entrypoint: Some(args),
         env: start.env.iter().map(|entry| parse_env_entry(entry)).collect(),
@@ -145,7 +147,7 @@ fn container_spec(
         user: Some(non_empty(&start.user).unwrap_or_else(|| "0".to_owned())),
         workdir: non_empty(&start.workdir).map(Into::into),
         hostname: Some("toolbox".to_owned()),
-        mounts: files
+        mounts: resolver_files
             .map(|(source, name)| Mount::Bind {
                 source,
                 target: format!("/etc/{name}").into(),
@@ -154,9 +156,9 @@ fn container_spec(
             .collect(),
         options: RuntimeOptions {
             // The command starts only when the user attaches.
-            attended: true,
+            waits_for_attach: true,
             // Share the namespaces of the task's process.
-            beside: Some(task_pid),
+            join_namespaces_of: Some(task_pid),
             cap_add: vec![PTRACE_CAPABILITY.to_owned()],
             ..RuntimeOptions::default()
         },

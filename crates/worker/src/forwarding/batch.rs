@@ -26,7 +26,8 @@ pub enum EntryStream {
     LossNotice,
 }
 
-/// A loss notice for each gap in the checkpoint, followed by log lines grouped by task.
+/// The entries of one request: a loss notice for each unreported range of lost lines, followed by log lines grouped by
+/// task.
 #[derive(Default)]
 pub struct LogBatch {
     pub entries: Vec<BatchEntry>,
@@ -64,11 +65,11 @@ impl BatchEntry {
 pub fn group_by_stream(
     entries: &[BatchEntry],
 ) -> impl Iterator<Item = (&SourceLabels, EntryStream, Vec<&BatchEntry>)> {
-    let tasks = entries.chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source));
-    let groups = tasks.flat_map(|task| {
+    let by_task = entries.chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source));
+    let groups = by_task.flat_map(|task_entries| {
         let entries_of =
-            |stream| task.iter().filter(|entry| entry.stream == stream).collect::<Vec<_>>();
-        EntryStream::ALL.map(|stream| (&*task[0].source, stream, entries_of(stream)))
+            |stream| task_entries.iter().filter(|entry| entry.stream == stream).collect::<Vec<_>>();
+        EntryStream::ALL.map(|stream| (&*task_entries[0].source, stream, entries_of(stream)))
     });
     groups.filter(|(_, _, entries)| !entries.is_empty())
 }

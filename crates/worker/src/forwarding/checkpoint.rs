@@ -16,7 +16,8 @@ use crate::node::atomic_file;
 
 const FILE_NAME: &str = "ledger.json";
 const VERSION: u32 = 1;
-/// Maximum number of per-task gaps. Further losses are aggregated for the whole node.
+/// Maximum number of gaps (unreported losses) that are recorded for individual tasks. Further losses are aggregated for
+/// the whole node.
 const GAPS_MAX: usize = 1000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,7 +38,8 @@ pub struct TargetCheckpoint {
 pub struct TaskCursor {
     pub source: Arc<SourceLabels>,
     /// The position after the last forwarded line, or `None` while the log is empty.
-    pub place: Option<CursorPosition>,
+    #[serde(rename = "place")]
+    pub position: Option<CursorPosition>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

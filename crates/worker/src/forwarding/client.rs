@@ -65,7 +65,7 @@ impl TargetClient {
         batch: &Arc<LogBatch>,
         range: Range<usize>,
     ) -> Result<SendOutcome, SendError> {
-        let (batch, entries) = (batch.clone(), range.len());
+        let (batch, entry_count) = (batch.clone(), range.len());
         let encode = match self.format {
             LogTargetFormat::Loki => loki::encode,
             LogTargetFormat::Otlp => otlp::encode,
@@ -73,15 +73,15 @@ impl TargetClient {
         };
         let body = run_blocking(move || encode(&batch.entries[range])).await;
         let body = body.map_err(|error| SendError::new(error.to_string()))?;
-        let sent = async {
+        let send = async {
             match &self.client {
-                ProtocolClient::Http(client) => client.send(body, entries).await,
+                ProtocolClient::Http(client) => client.send(body, entry_count).await,
                 ProtocolClient::Syslog(client) => {
                     client.send(&body).await.map(|()| SendOutcome::Accepted)
                 }
             }
         };
-        tokio::time::timeout(RESPONSE_TIMEOUT, sent).await.unwrap_or_else(|_| {
+        tokio::time::timeout(RESPONSE_TIMEOUT, send).await.unwrap_or_else(|_| {
             let reason = format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs());
             Err(SendError { may_be_too_large: true, ..SendError::new(reason) })
         })

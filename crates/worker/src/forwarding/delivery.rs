@@ -101,9 +101,9 @@ impl BatchDelivery {
             let notice = Arc::new(LogBatch { entries: vec![notice], ..LogBatch::default() });
             match client.send(&notice, 0..1).await? {
                 SendOutcome::Accepted => self.sent_loss_notice = true,
-                SendOutcome::PartlyAccepted { reason: why, .. }
-                | SendOutcome::Rejected { reason: why, .. } => {
-                    return Err(SendError::new(why));
+                SendOutcome::PartlyAccepted { reason: notice_error, .. }
+                | SendOutcome::Rejected { reason: notice_error, .. } => {
+                    return Err(SendError::new(notice_error));
                 }
             }
         }

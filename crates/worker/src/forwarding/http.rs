@@ -1,8 +1,8 @@
 //! Posts batches to Loki and to OTLP receivers, and classifies their responses.
 //!
-//! Only 400, 413 and 422 mean that the lines themselves were rejected. All other errors are retried, although OTLP
-//! requires that only for 429 and 502 to 504: a wrong password or path can be fixed, and the lines wait in their files
-//! at no cost.
+//! Only the status codes 400, 413 and 422 mean that the lines themselves were rejected. All other errors are retried,
+//! although OTLP requires retries only for 429 and 502 to 504: a wrong password or path can be fixed, and the lines
+//! wait in their files at no cost.
 
 use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
@@ -33,8 +33,8 @@ pub struct HttpLogClient {
 }
 
 impl HttpLogClient {
-    /// Creates a client. If `published_addr` is set, the client connects there instead of to the host in `address`.
-    /// `secret` holds the HTTP headers to send with each request.
+    /// Creates a client. `published_addr` is set for a target that runs in the cluster, and the client then connects
+    /// there instead of to the host in `address`. `secret` holds the HTTP headers to send with each request.
     pub fn new(
         address: &LogTargetAddress,
         published_addr: Option<SocketAddr>,
@@ -42,6 +42,7 @@ impl HttpLogClient {
         secret: &[u8],
     ) -> Result<Self, ClientSetupError> {
         let scheme = if address.is_tls { "https" } else { "http" };
+        // `login` is the `user:password` part of the URL.
         let login = address.login.as_ref().map(|login| format!("{}@", login.expose()));
         let (login, path) = (login.unwrap_or_default(), address.path.expose());
         let port = published_addr.map_or(address.port, |published_addr| published_addr.port());
@@ -128,7 +129,7 @@ impl HttpLogClient {
             text => format!("HTTP {status}: {text}"),
         };
         match (status.as_u16(), loki::ignored_line_count(&text, entry_count)) {
-            // Vendors publish base URLs, to which OpenTelemetry's own exporters append the path.
+            // Log vendors document only a base URL, because OpenTelemetry's own exporters append `/v1/logs` to it.
             (404, _)
                 if self.format == LogTargetFormat::Otlp
                     && !self.url.path().ends_with("/v1/logs") =>

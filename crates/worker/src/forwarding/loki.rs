@@ -48,8 +48,8 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
 }
 
 /// Returns the number of lines that Loki ignored as too old. Loki's response describes only one stream, so the number
-/// is returned only if that stream contains all `entry_count` entries of the request. The number avoids bisecting,
-/// which is too slow for the thousands of old lines after a long outage.
+/// is returned only if that stream contains all `entry_count` entries of the request. With the number, the sender need
+/// not bisect the batch, which is too slow for the thousands of old lines after a long outage.
 pub fn ignored_line_count(response: &str, entry_count: usize) -> Option<u64> {
     let (ignored, rest) = response.rsplit_once("total ignored: ")?.1.split_once(" out of ")?;
     let total: usize = rest.split_whitespace().next()?.parse().ok()?;

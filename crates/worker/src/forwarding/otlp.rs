@@ -86,15 +86,16 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
         std::sync::Arc::ptr_eq(&prev.source, &next.source)
             && (prev.stream == EntryStream::LossNotice) == (next.stream == EntryStream::LossNotice)
     };
-    let tasks = entries.chunk_by(same_resource).map(|entries| ResourceLogs {
+    let resources = entries.chunk_by(same_resource).map(|entries| ResourceLogs {
         resource: resource(&entries[0].source, entries[0].stream),
         scope_logs: ScopeLogs { log_records: entries.iter().map(log_record).collect() },
     });
-    ExportRequest { resource_logs: tasks.collect() }.encode_to_vec()
+    ExportRequest { resource_logs: resources.collect() }.encode_to_vec()
 }
 
 fn resource(source: &SourceLabels, stream: EntryStream) -> Resource {
-    // Loki creates one stream for each instance ID, and loss notices need their own stream.
+    // Loki creates one stream for each instance ID. Notices of lost lines need a stream of their own, because they are
+    // newer than the log lines around them.
     let instance = if stream == EntryStream::LossNotice { stream.name() } else { &source.task };
     let attributes = [
         ("service.name", source.service.as_str()),
@@ -122,8 +123,8 @@ fn attribute(key: &str, value: &str) -> KeyValue {
     KeyValue { key: key.to_owned(), value: AnyValue { string_value: Some(value.to_owned()) } }
 }
 
-/// Returns the number of lines that a successful request dropped, and the reason. A message without a count is only a
-/// warning, and yields `None`.
+/// Returns the number of lines that the receiver dropped from a successful request, and the reason. A response with a
+/// message but no count is only a warning, and yields `None`.
 pub fn rejected_lines(body: &[u8]) -> Option<(u64, String)> {
     let partial = ExportResponse::decode(body).ok()?.partial_success?;
     let dropped =

@@ -1,4 +1,6 @@
-//! Reads batches from the log files, and updates the checkpoint with the result of each delivery. All functions block.
+//! Reads batches from the log files for one log target, and updates the target's checkpoint with the result of each
+//! delivery. A *retained* log is that of a removed container, which is kept until it has been sent. All functions
+//! block.
 
 use std::fs;
 use std::io;
@@ -24,7 +26,7 @@ const ENTRY_OVERHEAD_BYTES: usize = 48;
 /// Maximum time to wait for the rest of a partial line.
 const PARTIAL_LINE_TIMEOUT_NANOS: u64 = 1_000_000_000;
 /// If a line is older than its predecessor by at least this much, the clock was set back and the line keeps its
-/// timestamp.
+/// timestamp. With a smaller difference, the line is sent as one nanosecond newer than its predecessor.
 const CLOCK_STEP_NANOS: u64 = 1_000_000;
 
 #[derive(Debug, thiserror::Error)]
@@ -45,18 +47,18 @@ pub struct TargetReader {
 }
 
 impl TargetReader {
-    pub fn open(dir: PathBuf, containers: PathBuf, created_at_ms: u64) -> Self {
+    pub fn open(dir: PathBuf, containers_dir: PathBuf, created_at_ms: u64) -> Self {
         // This host's clock may be behind the managers' clocks.
         let checkpoint = TargetCheckpoint::load(
             &dir,
             now_unix_nanos().min(created_at_ms.saturating_mul(1_000_000)),
         );
-        Self { checkpoint, saved_checkpoint: None, dir, containers_dir: containers }
+        Self { checkpoint, saved_checkpoint: None, dir, containers_dir }
     }
 
-    /// Adds new tasks to the checkpoint. The filter is evaluated only once for each task. It excludes the service that
-    /// runs the target itself, but that exclusion ends while the service is being removed, and a second evaluation
-    /// would then forward the target's own logs.
+    /// Adds new tasks to the checkpoint. The filter is evaluated only once for each task. If the target runs as a
+    /// service of the cluster, the filter excludes that service, but only until the service's removal begins. A second
+    /// evaluation would then forward the target's own logs.
     pub fn discover_tasks(
         &mut self,
         assigned: &AssignedTasks,
@@ -65,7 +67,7 @@ impl TargetReader {
     ) {
         let new_cursor = |source: Option<SourceLabels>| {
             let selected = source.filter(|source| filter.selects(&source.service, &source.stack));
-            selected.map(|source| TaskCursor { source: Arc::new(source), place: None })
+            selected.map(|source| TaskCursor { source: Arc::new(source), position: None })
         };
         for (task, assignment) in assigned {
             let task = task.to_string();
@@ -83,13 +85,13 @@ impl TargetReader {
         }
     }
 
-    /// Reads a batch of about `bytes` bytes. Losses are detected in every log, even after the batch is full.
-    pub fn read(&mut self, bytes: usize) -> LogBatch {
+    /// Reads a batch of about `max_bytes` bytes. Losses are detected in every log, even after the batch is full.
+    pub fn read(&mut self, max_bytes: usize) -> LogBatch {
         let mut batch = LogBatch::default();
         for (task, cursor) in self.cursors_oldest_first() {
             let read = self.open_at_cursor(&task, &cursor).and_then(|opened| match opened {
                 Some((files, position)) => {
-                    append_lines(&files, position, &cursor.source, bytes, &mut batch)
+                    append_lines(&files, position, &cursor.source, max_bytes, &mut batch)
                 }
                 None => Ok(()),
             });
@@ -105,13 +107,14 @@ impl TargetReader {
     pub fn commit(&mut self, batch: &LogBatch, delivery: &BatchDelivery) {
         let checkpoint = &mut self.checkpoint;
         let completed = &batch.entries[..delivery.completed_entries];
-        let notices = completed.iter().take_while(|entry| entry.end_position.is_none()).count();
-        checkpoint.gaps.drain(..notices);
+        let notice_count =
+            completed.iter().take_while(|entry| entry.end_position.is_none()).count();
+        checkpoint.gaps.drain(..notice_count);
         for lines in
-            completed[notices..].chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source))
+            completed[notice_count..].chunk_by(|prev, next| Arc::ptr_eq(&prev.source, &next.source))
         {
             if let Some(Some(cursor)) = checkpoint.tasks.get_mut(&lines[0].source.task_id) {
-                cursor.place = lines[lines.len() - 1].end_position;
+                cursor.position = lines[lines.len() - 1].end_position;
             }
         }
         let lost_before = checkpoint.lost_lines;
@@ -120,7 +123,7 @@ impl TargetReader {
             checkpoint.record_loss(source, GapCause::Refused, Some(*lines));
         }
         checkpoint.sent_lines +=
-            (completed.len() - notices) as u64 - (checkpoint.lost_lines - lost_before);
+            (completed.len() - notice_count) as u64 - (checkpoint.lost_lines - lost_before);
     }
 
     /// Saves the checkpoint, and deletes retained logs that are fully sent or exceed the limits.
@@ -132,17 +135,18 @@ impl TargetReader {
         self.release_retained_logs();
         // Save before deleting logs. Otherwise, after a crash in between, the checkpoint would refer to missing logs.
         let stored = self.store();
-        let Self { checkpoint, containers_dir: containers, .. } = self;
+        let Self { checkpoint, containers_dir, .. } = self;
         let mut vanished = Vec::new();
         checkpoint.tasks.retain(|task, cursor| {
-            // Check the container first: its log is retained before the container is removed.
-            if containers.join(task).exists() {
+            // Check for the container before the retained log, because the log is retained before the container is
+            // removed.
+            if containers_dir.join(task).exists() {
                 return true;
             }
             match cursor {
                 None => drop(fs::remove_dir_all(retained_dir.join(task))),
                 Some(_) if retained_dir.join(task).exists() => return true,
-                Some(cursor) => vanished.extend(cursor.place.map(|_| cursor.source.clone())),
+                Some(cursor) => vanished.extend(cursor.position.map(|_| cursor.source.clone())),
             }
             retained_dir.join(task).exists()
         });
@@ -161,11 +165,12 @@ impl TargetReader {
     /// Stops tracking retained logs that have no more lines, and the oldest ones beyond the limits.
     fn release_retained_logs(&mut self) {
         let retained_ids = retained::task_ids(&self.dir);
-        let (mut tasks, mut bytes) = (0, 0);
+        let (mut task_count, mut bytes) = (0, 0);
         for (task, cursor) in self.cursors_oldest_first().into_iter().rev() {
             if !retained_ids.contains(&task) || self.containers_dir.join(&task).exists() {
                 continue;
             }
+            // `Ok(None)` keeps the log. `Ok(Some(n))` releases it, with `n` lines unsent.
             let lost = self.open_at_cursor(&task, &cursor).and_then(|opened| {
                 let Some((files, CursorPosition { bookmark, .. })) = opened else {
                     return Ok(Some(0));
@@ -173,8 +178,8 @@ impl TargetReader {
                 if files.read(bookmark, 1)?.is_empty() {
                     return Ok(Some(0));
                 }
-                (tasks, bytes) = (tasks + 1, bytes + files.total_bytes());
-                let over_limit = tasks > retained::TASKS_MAX || bytes > retained::BYTES_MAX;
+                (task_count, bytes) = (task_count + 1, bytes + files.total_bytes());
+                let over_limit = task_count > retained::TASKS_MAX || bytes > retained::BYTES_MAX;
                 over_limit.then(|| files.count_records_after(bookmark)).transpose()
             });
             if let Some(lost) = lost.transpose() {
@@ -188,10 +193,10 @@ impl TargetReader {
     /// before the log of its successor.
     fn cursors_oldest_first(&self) -> Vec<(String, TaskCursor)> {
         let tasks = self.checkpoint.tasks.iter();
-        let mut tasks: Vec<_> =
+        let mut cursors: Vec<_> =
             tasks.filter_map(|(task, cursor)| Some((task.clone(), cursor.clone()?))).collect();
-        tasks.sort_by_key(|(_, cursor)| cursor.place.map_or(u64::MAX, |last| last.unix_nanos));
-        tasks
+        cursors.sort_by_key(|(_, cursor)| cursor.position.map_or(u64::MAX, |last| last.unix_nanos));
+        cursors
     }
 
     /// Opens a task's log at its cursor, and records lines that were lost to rotation. Returns `None` if the log is
@@ -199,11 +204,12 @@ impl TargetReader {
     fn open_at_cursor(
         &mut self,
         task: &str,
-        previous: &TaskCursor,
+        old_cursor: &TaskCursor,
     ) -> io::Result<Option<(LogSnapshot, CursorPosition)>> {
-        let from = previous.place.map(|position| position.bookmark);
+        let from = old_cursor.position.map(|position| position.bookmark);
         let mut files = LogSnapshot::open(&self.containers_dir.join(task), from);
-        // Check for a retained log afterwards: the container's removal may have started in the meantime.
+        // Check for a retained log only after opening the container's log, because the container's removal may have
+        // started in the meantime.
         let retained_dir = retained::root_dir(&self.dir).join(task);
         if retained_dir.exists() {
             files = LogSnapshot::open(&retained_dir, from);
@@ -214,33 +220,33 @@ impl TargetReader {
             None => files.seek_time(self.checkpoint.since_unix_nanos)?,
         };
         let Some((bookmark, missed)) = start else { return Ok(None) };
-        self.checkpoint.record_loss(&previous.source, GapCause::Rotated, missed);
+        self.checkpoint.record_loss(&old_cursor.source, GapCause::Rotated, missed);
         let initial_nanos = bookmark.file_start_time().saturating_sub(1);
         let position = CursorPosition {
             bookmark,
-            unix_nanos: previous.place.map_or(initial_nanos, |last| last.unix_nanos),
+            unix_nanos: old_cursor.position.map_or(initial_nanos, |last| last.unix_nanos),
         };
-        let cursor = TaskCursor { source: previous.source.clone(), place: Some(position) };
+        let cursor = TaskCursor { source: old_cursor.source.clone(), position: Some(position) };
         self.checkpoint.tasks.insert(task.to_owned(), Some(cursor));
         Ok(Some((files, position)))
     }
 }
 
-/// Appends lines from one log until the batch holds `bytes` bytes.
+/// Appends lines from one log until the batch holds `max_bytes` bytes.
 fn append_lines(
     files: &LogSnapshot,
     mut position: CursorPosition,
     source: &Arc<SourceLabels>,
-    bytes: usize,
+    max_bytes: usize,
     batch: &mut LogBatch,
 ) -> io::Result<()> {
-    if batch.bytes >= bytes {
+    if batch.bytes >= max_bytes {
         return Ok(());
     }
     // Read extra bytes, so that the last line is complete.
-    let records = files.read(position.bookmark, bytes - batch.bytes + 2 * LINE_BYTES_MAX)?;
+    let records = files.read(position.bookmark, max_bytes - batch.bytes + 2 * LINE_BYTES_MAX)?;
     let mut records = records.into_iter().peekable();
-    while let Some((mut line, mut bookmark)) = records.next().filter(|_| batch.bytes < bytes) {
+    while let Some((mut line, mut bookmark)) = records.next().filter(|_| batch.bytes < max_bytes) {
         while let Some((piece, end)) = records.next_if(|next| continues_line(&line, next)) {
             line.text.extend(piece.text);
             (line.partial, bookmark) = (piece.partial, end);

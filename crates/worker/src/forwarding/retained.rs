@@ -21,22 +21,22 @@ pub fn root_dir(target_dir: &Path) -> PathBuf {
     target_dir.join("ended")
 }
 
-/// Retains a task's log for all targets, even if their filter excludes the task: the filters are unknown before the
-/// first session.
+/// Retains a task's log for all targets, even if their filter excludes the task: the filters are unknown until the
+/// worker has connected to a manager.
 pub fn retain_log(data: &DataDir, task: TaskId, source: Option<&SourceLabels>) -> io::Result<()> {
-    let container = data.containers().join(task.to_string());
+    let container_dir = data.containers_dir().join(task.to_string());
     for target_dir in fs::read_dir(data.log_targets_dir()).into_iter().flatten().flatten() {
         let root = root_dir(&target_dir.path());
         let (log_dir, temp_dir) = (root.join(task.to_string()), root.join(format!("{task}.tmp")));
         // A running sender enforces `TASKS_MAX`. This limit of twice as many logs bounds the directory while no sender
         // runs.
         let has_capacity = fs::read_dir(&root).is_ok_and(|entries| entries.count() < 2 * TASKS_MAX);
-        if !has_capacity || log_dir.exists() || !container.exists() {
+        if !has_capacity || log_dir.exists() || !container_dir.exists() {
             continue;
         }
         let _ = fs::remove_dir_all(&temp_dir);
         fs::create_dir(&temp_dir)?;
-        let result = link_log(&container, &temp_dir)
+        let result = link_log(&container_dir, &temp_dir)
             .and_then(|()| fs::write(temp_dir.join(SOURCE_FILE), serde_json::to_vec(&source)?))
             .and_then(|()| fs::rename(&temp_dir, &log_dir));
         result.inspect_err(|_| drop(fs::remove_dir_all(&temp_dir)))?;

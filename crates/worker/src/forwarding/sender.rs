@@ -48,9 +48,9 @@ pub struct TargetSender {
 }
 
 impl TargetSender {
-    pub fn new(shared: &Arc<LogForwarder>, dir: PathBuf, own_address: IpAddr) -> Self {
+    pub fn new(forwarder: &Arc<LogForwarder>, dir: PathBuf, own_address: IpAddr) -> Self {
         Self {
-            forwarder: shared.clone(),
+            forwarder: forwarder.clone(),
             dir,
             own_address,
             client: None,
@@ -72,11 +72,11 @@ impl TargetSender {
 
     async fn forward(
         &mut self,
-        configs: &mut watch::Receiver<pb::LogOrder>,
+        config_updates: &mut watch::Receiver<pb::LogOrder>,
         stop: &CancellationToken,
     ) -> Result<(), JoinError> {
-        let (dir, containers) = (self.dir.clone(), self.forwarder.data.containers());
-        let created_at_ms = configs.borrow().created_at_ms;
+        let (dir, containers) = (self.dir.clone(), self.forwarder.data.containers_dir());
+        let created_at_ms = config_updates.borrow().created_at_ms;
         let mut reader = run_blocking(move || {
             let mut reader = TargetReader::open(dir, containers, created_at_ms);
             // Create the target's directory now, for the logs of removed containers. The loop below reports any error.
@@ -86,16 +86,17 @@ impl TargetSender {
         .await?;
         loop {
             let started = Instant::now();
-            // Read the assignments before the config. The config excludes the service that runs the target before that
-            // service's tasks are assigned, so in this order no such task is seen with an outdated filter.
+            // Read the assignments before the config. If the target runs as a service of the cluster, the filter
+            // excludes that service before its tasks are assigned, so in this order no such task is seen with an
+            // outdated filter.
             let assigned = self.forwarder.assigned_tasks.borrow().clone();
-            let config = self.apply_config(configs.borrow_and_update());
-            let (shared, bytes) = (self.forwarder.clone(), self.batch_bytes);
+            let config = self.apply_config(config_updates.borrow_and_update());
+            let (forwarder, max_bytes) = (self.forwarder.clone(), self.batch_bytes);
             let filter = filter_from_pb(config.filter.clone());
             let batch;
             (reader, batch) = run_blocking(move || {
-                reader.discover_tasks(&assigned, &shared.node_name, &filter);
-                let batch = Arc::new(reader.read(bytes));
+                reader.discover_tasks(&assigned, &forwarder.node_name, &filter);
+                let batch = Arc::new(reader.read(max_bytes));
                 (reader, batch)
             })
             .await?;
@@ -117,7 +118,7 @@ impl TargetSender {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Ok(()) = configs.changed() => configs.mark_changed(),
+                Ok(()) = config_updates.changed() => config_updates.mark_changed(),
                 () = sleep_until(next_send) => {}
             }
         }
@@ -148,13 +149,13 @@ impl TargetSender {
             }
         }
         if let Some(client) = &self.client {
-            let stopped = async {
+            let grace_expired = async {
                 stop.cancelled().await;
                 sleep(SHUTDOWN_GRACE).await;
             };
             tokio::select! {
                 () = delivery.run(client, batch) => {}
-                () = stopped => {}
+                () = grace_expired => {}
             }
         }
         Ok(delivery)
@@ -170,7 +171,7 @@ impl TargetSender {
         let has_more =
             batch.bytes >= self.batch_bytes || delivery.completed_entries < batch.entries.len();
         let bytes = match delivery.oversized_entry_count {
-            Some(entries) => batch.bytes / batch.entries.len() * entries / 2,
+            Some(entry_count) => batch.bytes / batch.entries.len() * entry_count / 2,
             None => self.batch_bytes + BATCH_GROWTH_BYTES,
         };
         self.batch_bytes = bytes.clamp(BATCH_BYTES_MIN, BATCH_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! The labels that identify the origin of log lines to a target.
+//! The labels with which a log target identifies the origin of log lines.
 
 use serde::{Deserialize, Serialize};
 
@@ -20,7 +20,7 @@ impl SourceLabels {
     /// Returns the labels of a task, or `None` if its logs must not leave this node.
     pub fn from_assignment(assignment: &Assignment, node: &str) -> Option<Self> {
         let service = &assignment.service_name;
-        // `keep_off` keeps the task's logs off other hosts.
+        // The log option `keep_off` forbids sending the task's logs to other hosts.
         (!assignment.spec.container.options.log.keep_off).then(|| Self {
             service: service.clone(),
             stack: assignment.stack.clone(),

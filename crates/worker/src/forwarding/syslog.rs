@@ -33,7 +33,8 @@ pub struct SyslogClient {
 }
 
 impl SyslogClient {
-    /// Creates a client. If `published_addr` is set, the client connects there instead of to the host in `address`.
+    /// Creates a client. `published_addr` is set for a target that runs in the cluster, and the client then connects
+    /// there instead of to the host in `address`.
     pub fn new(
         address: &LogTargetAddress,
         published_addr: Option<SocketAddr>,
@@ -110,8 +111,8 @@ pub fn encode(entries: &[BatchEntry]) -> Vec<u8> {
 /// Returns the length of the next message's text, without splitting a UTF-8 character.
 fn chunk_length(text: &[u8]) -> usize {
     let is_char_boundary = |index: &usize| text.get(*index).is_none_or(|byte| byte & 0xc0 != 0x80);
-    let cut = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(is_char_boundary);
-    cut.unwrap_or(TEXT_BYTES_MAX).min(text.len())
+    let boundary = (TEXT_BYTES_MAX - 3..=TEXT_BYTES_MAX).rfind(is_char_boundary);
+    boundary.unwrap_or(TEXT_BYTES_MAX).min(text.len())
 }
 
 #[cfg(test)]
@@ -134,8 +135,8 @@ mod tests {
         let server = server.with_single_cert(vec![cert.cert.der().clone()], key).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = LogTargetAddress::parse("syslog+tls://logs").unwrap();
-        let trust = cluster_image::tls_config_from_pem(&cert.cert.pem()).unwrap();
-        let client = SyslogClient::new(&address, listener.local_addr().ok(), trust).unwrap();
+        let client_tls = cluster_image::tls_config_from_pem(&cert.cert.pem()).unwrap();
+        let client = SyslogClient::new(&address, listener.local_addr().ok(), client_tls).unwrap();
         let receive = async {
             let (socket, _) = listener.accept().await.unwrap();
             let mut stream = TlsAcceptor::from(Arc::new(server)).accept(socket).await.unwrap();

@@ -33,7 +33,7 @@ fn write_lines(log: &mut TestLog, numbers: Range<u64>) {
 
 /// Asserts that each of `count` lines either arrives once and in order, or is reported as lost to both the target and
 /// the managers. Returns the number of lost lines.
-async fn wait_for_lines(node: &TestNode, loki: &MockLoki, count: u64) -> u64 {
+async fn wait_and_count_lost(node: &TestNode, loki: &MockLoki, count: u64) -> u64 {
     let is_done = |report: &LogProgress| report.sent_lines + report.lost_lines >= count;
     let progress =
         node.wait_for_progress(1, |report| is_done(report) && report.error.is_empty()).await;
@@ -75,7 +75,7 @@ async fn recovered_target_gets_remaining_lines_and_loss_count() {
     let mut log = node.add_task(1, "web", SMALL_FILES);
     node.start(vec![target_config(1, &loki.url())]).await;
     write_lines(&mut log, 0..100);
-    assert_eq!(wait_for_lines(&node, &loki, 100).await, 0);
+    assert_eq!(wait_and_count_lost(&node, &loki, 100).await, 0);
     loki.set_mode(LokiMode::Disconnects);
     write_lines(&mut log, 100..5000);
     node.wait_for_progress(1, |report| !report.error.is_empty() && report.lost_lines > 4000).await;
@@ -85,7 +85,7 @@ async fn recovered_target_gets_remaining_lines_and_loss_count() {
     write_lines(&mut log, 5000..10_000);
     loki.set_mode(LokiMode::Healthy);
     node.restart().await;
-    assert!(wait_for_lines(&node, &loki, 10_000).await > 9000);
+    assert!(wait_and_count_lost(&node, &loki, 10_000).await > 9000);
     assert_eq!(loki.line_numbers().last(), Some(&9999));
 }
 
@@ -102,7 +102,7 @@ async fn slow_target_blocks_neither_writer_nor_other_targets() {
     node.wait_for_progress(2, |report| report.sent_lines + report.lost_lines == 20_000).await;
     assert_eq!((slow.request_count(), slow.line_numbers().len()), (1, 0));
     slow.set_mode(LokiMode::Healthy);
-    assert!(wait_for_lines(&node, &slow, 20_000).await > 0);
+    assert!(wait_and_count_lost(&node, &slow, 20_000).await > 0);
 }
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn bisection_finds_the_rejected_lines() {
                 + "bad\n"
                 + &numbered_lines(901..1000),
         );
-        assert_eq!(wait_for_lines(&node, &loki, 1000).await, 2);
+        assert_eq!(wait_and_count_lost(&node, &loki, 1000).await, 2);
         assert!(loki.request_count() < 45, "{}", loki.request_count());
         let refusal = node.wait_for_progress(1, |_| true).await.refusal;
         assert_eq!(refusal, "HTTP 400 Bad Request: Max entry size exceeded");
@@ -138,7 +138,7 @@ async fn target_rejecting_everything_loses_no_lines() {
         assert!(error.starts_with(&format!("HTTP {status}")), "{error}");
         assert!(error.ends_with("cannot POST /…"), "{error}");
         loki.set_mode(LokiMode::Healthy);
-        assert_eq!(wait_for_lines(&node, &loki, 50).await, 0);
+        assert_eq!(wait_and_count_lost(&node, &loki, 50).await, 0);
     }
 }
 
@@ -150,7 +150,7 @@ async fn batches_shrink_to_the_target_limit() {
         loki.set_mode(LokiMode::LimitsBodySize { status, bytes: 40_000 });
         node.start(vec![target_config(1, &loki.url())]).await;
         log.write_stdout(numbered_lines(0..10_000));
-        assert_eq!(wait_for_lines(&node, &loki, 10_000).await, 0);
+        assert_eq!(wait_and_count_lost(&node, &loki, 10_000).await, 0);
     }
 }
 
@@ -173,7 +173,7 @@ async fn lines_too_old_for_loki_need_no_bisection() {
     loki.set_mode(LokiMode::IgnoresBelow(300));
     node.start(vec![target_config(1, &loki.url())]).await;
     log.write_stdout(numbered_lines(0..500));
-    assert_eq!((wait_for_lines(&node, &loki, 500).await, loki.request_count()), (300, 2));
+    assert_eq!((wait_and_count_lost(&node, &loki, 500).await, loki.request_count()), (300, 2));
 }
 
 #[tokio::test]
@@ -181,17 +181,17 @@ async fn rotated_secret_applies_and_is_never_stored() {
     let (mut node, loki) = (TestNode::new(), MockLoki::start().await);
     let mut log = node.add_task(1, "web", SMALL_FILES);
     loki.set_mode(LokiMode::RequiresAuth("Bearer s3cret-2"));
-    let first = target_config(1, &loki.url());
+    let base_config = target_config(1, &loki.url());
     let with_token = |token: &str| {
         let headers = format!("Authorization: Bearer {token}\n").into_bytes();
-        vec![LogOrder { headers, ..first.clone() }]
+        vec![LogOrder { headers, ..base_config.clone() }]
     };
     node.start(with_token("s3cret/1")).await;
     write_lines(&mut log, 0..10);
     let error = node.wait_for_progress(1, |report| !report.error.is_empty()).await.error;
     assert_eq!(error, "HTTP 401 Unauthorized: unknown: Bearer …");
     node.set_targets(with_token("s3cret-2"));
-    assert_eq!(wait_for_lines(&node, &loki, 10).await, 0);
+    assert_eq!(wait_and_count_lost(&node, &loki, 10).await, 0);
     let checkpoint = std::fs::read_to_string(node.target_dir(1).join("ledger.json")).unwrap();
     assert!(!checkpoint.contains("s3cret") && !checkpoint.contains("127.0.0.1"));
 
@@ -218,7 +218,7 @@ async fn in_cluster_target_uses_published_port_without_own_logs() {
         published_port: Some(loki.port.into()),
         ..config
     }]);
-    assert_eq!(wait_for_lines(&node, &loki, 10).await, 0);
+    assert_eq!(wait_and_count_lost(&node, &loki, 10).await, 0);
 }
 
 #[tokio::test]
@@ -232,7 +232,7 @@ async fn logs_of_removed_tasks_are_retained_until_sent() {
     node.remove_task(1).await;
     loki.set_mode(LokiMode::Healthy);
     node.restart().await;
-    assert_eq!(wait_for_lines(&node, &loki, 300).await, 0);
+    assert_eq!(wait_and_count_lost(&node, &loki, 300).await, 0);
     let retained = super::retained::root_dir(&node.target_dir(1));
     wait_until("removal of the retained log", || {
         std::fs::read_dir(&retained).unwrap().count() == 0
@@ -246,15 +246,15 @@ async fn retained_logs_beyond_the_limit_count_as_lost() {
     loki.set_mode(LokiMode::Disconnects);
     node.start(vec![target_config(1, &loki.url())]).await;
     node.stop().await;
-    let tasks = super::retained::TASKS_MAX as u64 + 5;
-    for task in 0..tasks {
+    let task_count = super::retained::TASKS_MAX as u64 + 5;
+    for task in 0..task_count {
         write_lines(&mut node.add_task(task + 1, "job", SMALL_FILES), 2 * task..2 * task + 2);
         node.remove_task(task + 1).await;
     }
     node.restart().await;
     node.wait_for_progress(1, |report| report.lost_lines == 10).await;
     loki.set_mode(LokiMode::Healthy);
-    assert_eq!(wait_for_lines(&node, &loki, 2 * tasks).await, 10);
+    assert_eq!(wait_and_count_lost(&node, &loki, 2 * task_count).await, 10);
     assert_eq!(loki.line_numbers()[0], 10);
     assert_eq!(
         loki.lines_of_stream("cluster")[0],
@@ -274,5 +274,5 @@ async fn node_local_logs_are_not_forwarded() {
     }
     node.remove_task(2).await;
     write_lines(&mut node.add_task(3, "web", SMALL_FILES), 0..10);
-    assert_eq!(wait_for_lines(&node, &loki, 10).await, 0);
+    assert_eq!(wait_and_count_lost(&node, &loki, 10).await, 0);
 }

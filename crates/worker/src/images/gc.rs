@@ -35,13 +35,13 @@ pub async fn run_image_gc(
     revision_images: Arc<RevisionImages>,
     limit_percent: u8,
 ) {
-    let Some(stored) = node.drivers.images.store_access() else { return };
+    let Some(store_access) = node.drivers.images.store_access() else { return };
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
         if let Err(error) =
-            collect_garbage(&node.data, &revision_images, stored, limit_percent).await
+            collect_garbage(&node.data, &revision_images, store_access, limit_percent).await
         {
             tracing::warn!(error = error_chain(&error), "image garbage collection failed");
         }
@@ -56,21 +56,23 @@ async fn collect_garbage(
 ) -> Result<(), cluster_image::ImageError> {
     let space = store.capacity().await?;
     let percent = |percent: u64| space.total_bytes / 100 * percent;
-    let free = 100 - u64::from(limit_percent.min(100));
-    if limit_percent >= 100 || space.free_bytes >= percent(free) {
+    let min_free_percent = 100 - u64::from(limit_percent.min(100));
+    if limit_percent >= 100 || space.free_bytes >= percent(min_free_percent) {
         return Ok(());
     }
-    let mut kept = revision_images.latest_list.subscribe();
+    let mut updates = revision_images.latest_list.subscribe();
     revision_images.refresh_requested.notify_one();
-    if timeout(MANAGER_TIMEOUT, kept.changed()).await.is_err() {
+    if timeout(MANAGER_TIMEOUT, updates.changed()).await.is_err() {
         tracing::warn!("disk is nearly full, but no manager reported which images to keep");
         return Ok(());
     }
-    let kept = kept.borrow().clone();
-    let needed = super::images_to_keep(data, &kept).await;
+    let revision_list = updates.borrow().clone();
+    let needed = super::images_to_keep(data, &revision_list).await;
     // Keep all images that were loaded from archives: no registry may have them, so they could not be pulled again.
     let needed = KeepSet { keep_loaded_images: true, ..needed };
-    let freed = store.reclaim_space(needed, percent((free + HEADROOM_PERCENT).min(100))).await?;
+    let freed = store
+        .reclaim_space(needed, percent((min_free_percent + HEADROOM_PERCENT).min(100)))
+        .await?;
     if freed.bytes > 0 {
         tracing::info!(
             images = freed.references,
@@ -83,7 +85,7 @@ async fn collect_garbage(
 
 /// Returns the images and layers that this node's running and stopped containers use. Works without a running worker.
 pub async fn images_in_use(data: &DataDir) -> KeepSet {
-    let dir = data.containers();
+    let dir = data.containers_dir();
     let digests = cluster_daemon::run_blocking(move || {
         let dirs = std::fs::read_dir(dir).into_iter().flatten().flatten();
         dirs.flat_map(|container| container_digests(&container.path())).collect()
@@ -105,8 +107,8 @@ struct StoredImageRoot {
     layers: Vec<PathBuf>,
 }
 
-fn container_digests(container: &Path) -> Vec<Digest> {
-    let Ok(spec) = std::fs::read(container.join("spec.json")) else { return Vec::new() };
+fn container_digests(container_dir: &Path) -> Vec<Digest> {
+    let Ok(spec) = std::fs::read(container_dir.join("spec.json")) else { return Vec::new() };
     let Ok(container) = serde_json::from_slice::<StoredContainerSpec>(&spec) else {
         return Vec::new();
     };

@@ -1,7 +1,7 @@
 //! The Unix socket through which `cluster-worker image …` reaches a running worker.
 //!
-//! Only one process can own the image store, so a second process sends its request to the first. The socket is in the
-//! data directory, and only its owner can open it. The request and the reply are each one line of JSON.
+//! Only one process can own the image store, so the command sends its request to the worker that owns it. The socket is
+//! in the data directory, and only the socket's owner can open it. The request and the reply are each one line of JSON.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
@@ -279,7 +279,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         write_layout(&dir.path().join("layout"));
         let data = DataDir::new(dir.path().join("data"));
-        let store = ImageStore::open(&data.images()).unwrap();
+        let store = ImageStore::open(&data.images_dir()).unwrap();
         let run = |request| execute(&store, &data, request);
         let remove =
             |name: &str, force| ImageRequest::Remove { images: vec![name.to_owned()], force };
@@ -290,8 +290,8 @@ mod tests {
 
         // Simulate a container, running or stopped, that was created from the image.
         let image = store.list().await.unwrap().remove(0);
-        let layer = data.images().join("layers").join(image.diff_ids[0].hex()).join("fs");
-        let container = data.containers().join("c1");
+        let layer = data.images_dir().join("layers").join(image.diff_ids[0].hex()).join("fs");
+        let container = data.containers_dir().join("c1");
         std::fs::create_dir_all(&container).unwrap();
         let spec = serde_json::json!({
             "image": {"name": "app:1", "layers": [layer]},
@@ -318,7 +318,7 @@ mod tests {
         let deep = dir.path().join("d".repeat(120));
         std::fs::create_dir(&deep).unwrap();
         let data = DataDir::new(deep);
-        let store = ImageStore::open(&data.images()).unwrap();
+        let store = ImageStore::open(&data.images_dir()).unwrap();
         let server = ImageServer::bind(&data, store).unwrap();
         let running = tokio::spawn(server.run());
         let replies = cluster_daemon::run_blocking({

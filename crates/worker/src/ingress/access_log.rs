@@ -1,5 +1,5 @@
-//! Streams the access log of one host name as log lines, for a manager's client. The reader treats the files as
-//! untrusted input.
+//! Streams the access log of one host name to a manager, for a user who requested it. The sandboxed ingress process
+//! writes the files, so they are read as untrusted input.
 
 use std::time::{Duration, SystemTime};
 

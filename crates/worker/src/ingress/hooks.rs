@@ -24,7 +24,8 @@ const REQUEST_BYTES_MAX: u64 = 8 << 10;
 const REPLY_BYTES_MAX: u64 = 1 << 20;
 /// Timeout for the peer to send or read a message.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the manager, which queries a registry. The time that the caller waits for the rollout is added to it.
+/// Timeout for the manager's reply, which includes a query to an image registry. If the hook's caller waits for the
+/// rollout, that time is added.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_ROLLOUT_WAIT: Duration = Duration::from_secs(3600);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -120,8 +121,8 @@ async fn write_json(stream: &mut UnixStream, message: &impl Serialize) -> io::Re
     stream.shutdown().await
 }
 
-async fn read_json<T: DeserializeOwned>(stream: &mut UnixStream, max: u64) -> io::Result<T> {
+async fn read_json<T: DeserializeOwned>(stream: &mut UnixStream, max_bytes: u64) -> io::Result<T> {
     let mut bytes = Vec::new();
-    stream.take(max).read_to_end(&mut bytes).await?;
+    stream.take(max_bytes).read_to_end(&mut bytes).await?;
     Ok(serde_json::from_slice(&bytes)?)
 }

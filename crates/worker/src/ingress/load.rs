@@ -42,7 +42,8 @@ fn add_counts(
     }
 }
 
-/// Polls the ingress processes once per window and publishes the total load. Runs for as long as ingress does.
+/// Polls the ingress processes once per window, and publishes the total number of in-flight requests of each service.
+/// Runs for as long as ingress does.
 pub(super) async fn poll_load(
     process: Arc<Companion<IngressKind>>,
     mut autoscaled_services: watch::Receiver<BTreeSet<String>>,

@@ -15,10 +15,11 @@ use crate::companion::CompanionKind;
 /// of its config.
 const MAX_CERTIFICATES_PER_CHANGE: usize = 500;
 
-/// Start-up settings of an ingress process. They are also passed on the command line, because the process sandboxes
-/// itself before it handles any request.
+/// Start-up settings of an ingress process. They are passed on the command line as well as in the first request,
+/// because the process sandboxes itself before it handles any request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressSettings {
+    /// The node's ID.
     pub node: String,
     /// The node name to show on error pages.
     pub node_name: String,
@@ -28,7 +29,8 @@ pub struct IngressSettings {
     pub cgroup_parent: PathBuf,
     pub memory_bytes: u64,
     /// Whether the process inherits the HTTP listener as stdin, and the HTTPS listener as stdout.
-    pub listens: [bool; 2],
+    #[serde(rename = "listens")]
+    pub has_listener: [bool; 2],
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -40,7 +42,8 @@ pub enum IngressRequest {
         services: BTreeSet<String>,
     },
     /// Requests the current number of in-flight requests, summed over all services.
-    UnderWay,
+    #[serde(rename = "under_way")]
+    InFlightCount,
     /// Requests the counters of finished requests. Ingress processes of 0.3.0 do not support this request.
     RouteRequests,
 }
@@ -50,7 +53,8 @@ pub enum IngressRequest {
 pub enum IngressReply {
     Done,
     /// The change was ignored because the process already has a newer version.
-    Ahead,
+    #[serde(rename = "ahead")]
+    StaleVersion,
     Load(BTreeMap<String, u32>),
     Count(u32),
     RouteRequests(Vec<RouteRequests>),
@@ -60,14 +64,16 @@ pub enum IngressReply {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConfigChange {
-    /// The endpoints version. A worker that has just started may be behind the process, which then ignores the change.
+    /// The version of the endpoint table. A worker that has just started may have an older version than the process,
+    /// which then ignores the change.
     pub version: u64,
     pub services: BTreeMap<String, Option<Arc<ServiceConfig>>>,
     pub certificates: BTreeMap<String, Option<Arc<Certificate>>>,
     pub rules: Option<Arc<ProxyRules>>,
     /// The host names of all certificates. It is set only on the last change of a full sync, whose `services` are
     /// complete too. The process then removes all certificates and services that are not listed.
-    pub whole: Option<BTreeSet<String>>,
+    #[serde(rename = "whole")]
+    pub all_hosts: Option<BTreeSet<String>>,
 }
 
 /// The config that the process serves. Its fields are never serialized, so a new process inherits nothing from its
@@ -99,7 +105,7 @@ impl ServedConfig {
             config.proxy_protocol = rules.proxy_protocol;
             config.node_address = rules.node_address;
         }
-        if let Some(hosts) = &change.whole {
+        if let Some(hosts) = &change.all_hosts {
             config.services.retain(|id, _| change.services.contains_key(id));
             config.certificates.retain(|host, _| hosts.contains(host));
             self.is_whole = true;
@@ -118,7 +124,7 @@ impl ServedConfig {
             proxy_protocol,
             node_address,
         } = config;
-        let whole = Some(certificates.keys().cloned().collect());
+        let all_hosts = Some(certificates.keys().cloned().collect());
         let mut changes = batch_certificates(
             version,
             certificates.into_iter().map(|(host, cert)| (host, Some(cert))),
@@ -133,7 +139,7 @@ impl ServedConfig {
                 proxy_protocol,
                 node_address,
             })),
-            whole,
+            all_hosts,
             ..ConfigChange::default()
         });
         changes
@@ -152,13 +158,16 @@ pub fn batch_certificates(
     batches
 }
 
-/// Applies `changed` to `all`. An unchanged value keeps its `Arc`, so the proxy can see that no reload is needed.
-fn merge<T: Eq>(all: &mut BTreeMap<String, Arc<T>>, changed: &BTreeMap<String, Option<Arc<T>>>) {
-    for (key, value) in changed {
+/// Applies `changes` to `entries`. An unchanged value keeps its `Arc`, so the proxy can see that no reload is needed.
+fn merge<T: Eq>(
+    entries: &mut BTreeMap<String, Arc<T>>,
+    changes: &BTreeMap<String, Option<Arc<T>>>,
+) {
+    for (key, value) in changes {
         match value {
-            Some(value) if all.get(key) == Some(value) => {}
-            Some(value) => drop(all.insert(key.clone(), value.clone())),
-            None => drop(all.remove(key)),
+            Some(value) if entries.get(key) == Some(value) => {}
+            Some(value) => drop(entries.insert(key.clone(), value.clone())),
+            None => drop(entries.remove(key)),
         }
     }
 }

@@ -25,8 +25,7 @@ cluster_daemon::metrics! {
 pub async fn render(run_dir: &Path) -> String {
     let mut text = Exposition::default();
     let request = async |request| companion::request::<IngressKind>(run_dir, &request).await;
-    // `UnderWay` requests the number of in-flight requests.
-    if let Ok(IngressReply::Count(count)) = request(IngressRequest::UnderWay).await {
+    if let Ok(IngressReply::Count(count)) = request(IngressRequest::InFlightCount).await {
         text.add(REQUESTS, &[], count.into());
     }
     if let Ok(IngressReply::RouteRequests(routes)) = request(IngressRequest::RouteRequests).await {
@@ -56,16 +55,16 @@ mod tests {
 
     #[test]
     fn reply_is_bounded_in_routes_and_bytes() {
-        let reply = |length| {
+        let truncated = |name_length| {
             let route = RouteRequests {
                 service: "web".into(),
-                route: "a".repeat(length),
+                route: "a".repeat(name_length),
                 by_class: [1; 5],
             };
             truncate_routes(vec![route; MAX_ROUTES + 1])
         };
-        assert_eq!(reply(20).len(), MAX_ROUTES);
-        let bytes = serde_json::to_vec(&IngressReply::RouteRequests(reply(500))).unwrap().len();
+        assert_eq!(truncated(20).len(), MAX_ROUTES);
+        let bytes = serde_json::to_vec(&IngressReply::RouteRequests(truncated(500))).unwrap().len();
         assert!((900_000..1 << 20).contains(&bytes), "{bytes}");
     }
 

@@ -40,7 +40,8 @@ impl IngressPorts {
         self.listeners.each_ref().map(Option::is_some)
     }
 
-    /// Adopts the handed-over sockets that are bound to the ingress ports, and drops any others that the process sent.
+    /// Adopts the sockets that a running ingress process has handed over, if they are bound to the ingress ports. Drops
+    /// all other sockets.
     pub fn adopt(&mut self, sockets: Vec<TcpListener>) {
         for socket in sockets {
             let is_bound_to = |port: &u16| mesh::is_bound_to(&socket, (self.address, *port).into());

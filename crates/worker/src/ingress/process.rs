@@ -46,8 +46,8 @@ pub struct IngressArgs {
 pub fn run(args: &IngressArgs) -> anyhow::Result<()> {
     let settings: IngressSettings =
         serde_json::from_str(&args.settings).context("parsing the ingress settings")?;
-    let sockets =
-        sandbox::take_sockets(settings.listens).context("taking over the inherited sockets")?;
+    let sockets = sandbox::take_sockets(settings.has_listener)
+        .context("taking over the inherited sockets")?;
     telemetry::init(args.log_format, "info")?;
     panics::record_in_preopened_file("ingress");
     let mut builder = match mesh::runtime_threads() {
@@ -77,7 +77,8 @@ struct IngressContext {
 
 struct IngressService {
     proxy: Ingress,
-    /// The listening sockets, kept for handover to the next worker until this process retires.
+    /// The listening sockets, which a restarted worker fetches from this process. They are dropped when this process
+    /// retires (stops accepting connections).
     sockets: Mutex<Vec<(TcpListener, Scheme)>>,
     /// The config that the proxy serves. It is separate from the companion's desired state, which is cleared on
     /// retirement, because a retired process continues to apply changes.
@@ -123,7 +124,7 @@ impl CompanionService<IngressKind> for IngressService {
             IngressRequest::RouteRequests => IngressReply::RouteRequests(metrics::truncate_routes(
                 self.proxy.request_counts_by_route(),
             )),
-            IngressRequest::UnderWay => {
+            IngressRequest::InFlightCount => {
                 let counts = self.proxy.in_flight_requests().into_values();
                 IngressReply::Count(counts.fold(0, u32::saturating_add))
             }
@@ -131,7 +132,7 @@ impl CompanionService<IngressKind> for IngressService {
     }
 
     /// Does nothing: the successor inherits the same sockets, so the ports need not be shared.
-    fn set_port_sharing(&self, _shares: bool) -> io::Result<()> {
+    fn set_port_sharing(&self, _enabled: bool) -> io::Result<()> {
         Ok(())
     }
 
@@ -152,12 +153,12 @@ impl IngressService {
     async fn apply_change(&self, change: &ConfigChange) -> IngressReply {
         let mut served = self.served_config.lock().await;
         if change.version < served.version {
-            return IngressReply::Ahead;
+            return IngressReply::StaleVersion;
         }
         let was_complete = served.is_whole;
         served.apply(change);
         let (proxy, config) = (self.proxy.clone(), served.config.clone());
-        let trim_heap = change.whole.is_some();
+        let trim_heap = change.all_hosts.is_some();
         // Use a blocking thread, so that requests are still served while certificates are parsed.
         let configured = tokio::task::spawn_blocking(move || {
             proxy.configure(config);
@@ -168,8 +169,8 @@ impl IngressService {
         if let Err(error) = configured.await {
             tracing::error!(%error, "failed to apply a route change");
         }
-        // Accept connections only once the config is complete. Until then this process lacks routes, so the predecessor
-        // should get the connections.
+        // Accept connections only once the config is complete. Until then this process lacks routes, so the process
+        // that it replaces should get the connections.
         if served.is_whole && !was_complete {
             self.start_accepting();
         }

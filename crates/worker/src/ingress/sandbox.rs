@@ -1,9 +1,9 @@
 //! Sandboxes the ingress process: it drops the privileges that it inherited from root before it reads any client data.
 //!
-//! The process keeps its listening sockets, its log, the panic record and the socket for its worker. It sees one
-//! directory and has no network of its own: its connections come from the listening sockets and from the traffic
-//! process. Many of the restrictions apply only to the calling thread and to threads that it starts later, so no other
-//! thread may exist yet.
+//! The process keeps its listening sockets, its stderr, the file in which it records panics, and the socket for its
+//! worker. It sees one directory and has no network of its own: its connections come from the listening sockets and
+//! from the worker's traffic process. Many of the restrictions apply only to the calling thread and to threads that it
+//! starts later, so no other thread may exist yet.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,8 +26,8 @@ use super::messages::IngressSettings;
 /// Maximum number of threads in the cgroup, which holds this process and the processes that it replaced.
 const PIDS_MAX: u64 = 256;
 
-/// Closes all inherited descriptors except the log, and returns the HTTP and HTTPS listeners. Call this before opening
-/// any file.
+/// Closes all inherited descriptors except stderr, and returns the HTTP and HTTPS listeners, which were passed as stdin
+/// and stdout. Call this before opening any file.
 pub(super) fn take_sockets(is_listening: [bool; 2]) -> io::Result<[Option<TcpListener>; 2]> {
     let names = fs::read_dir("/proc/self/fd")?.flatten().map(|entry| entry.file_name());
     let open: Vec<RawFd> = names.filter_map(|name| name.to_str()?.parse().ok()).collect();
@@ -57,7 +57,7 @@ pub(super) fn enter_sandbox(settings: &IngressSettings) -> anyhow::Result<Option
     let cgroup = IngressCgroup::from_parent(&settings.cgroup_parent);
     let entered = cgroup.and_then(|cgroup| cgroup.enter(settings.memory_bytes, PIDS_MAX));
     let limit = entered.and_then(|dir| MemoryLimit::open(&dir));
-    // Some hosts boot without the memory controller. That is not fatal, as containers run there too.
+    // Some hosts boot without the memory controller. That is not fatal, because such hosts run containers too.
     let limit = limit
         .inspect_err(|error| tracing::warn!(%error, "ingress runs without a memory limit"))
         .ok();

@@ -19,13 +19,13 @@ pub(super) struct IngressSnapshot {
 }
 
 impl IngressSnapshot {
-    pub fn new(node: &str, endpoints: &Endpoints, routes: Arc<IngressRoutes>) -> Self {
+    pub fn new(node_id: &str, endpoints: &Endpoints, routes: Arc<IngressRoutes>) -> Self {
         let mut tasks = HashMap::new();
         // All ports of a service have the same tasks.
         for port in &endpoints.routed {
             let backends = port.backends.iter();
-            let backends =
-                backends.map(|b| TaskConfig { id: b.task_id.clone(), is_local: b.node_id == node });
+            let backends = backends
+                .map(|b| TaskConfig { id: b.task_id.clone(), is_local: b.node_id == node_id });
             tasks.entry(port.service_id.clone()).or_insert_with(|| backends.collect());
         }
         Self { version: endpoints.version, routes, tasks }
@@ -132,19 +132,19 @@ mod tests {
 
     #[test]
     fn deltas_match_full_sync_and_stale_changes_are_ignored() {
-        let (before, mut fewer) = (snapshot(1, "t1", &routes(3)), routes(2));
+        let (before, mut fewer_routes) = (snapshot(1, "t1", &routes(3)), routes(2));
         let rules =
             pb::IngressRules { trusted_proxies: vec!["10.0.0.0/8".into()], ..Default::default() };
-        fewer.apply(pb::Ingress { rules: Some(rules), ..Default::default() });
-        let now = snapshot(2, "t2", &fewer);
-        for changes in [now.changes_since(&before), now.full_config().into_changes()] {
+        fewer_routes.apply(pb::Ingress { rules: Some(rules), ..Default::default() });
+        let after = snapshot(2, "t2", &fewer_routes);
+        for changes in [after.changes_since(&before), after.full_config().into_changes()] {
             let mut served = before.full_config();
             let unchanged = served.config.certificates["h0"].clone();
             changes
                 .iter()
                 .chain(&before.full_config().into_changes())
                 .for_each(|c| served.apply(c));
-            assert_eq!(served, now.full_config());
+            assert_eq!(served, after.full_config());
             assert_eq!((served.config.services.len(), served.config.trusted_proxies.len()), (2, 1));
             assert!(Arc::ptr_eq(&unchanged, &served.config.certificates["h0"]));
         }

@@ -17,8 +17,8 @@ use crate::node::atomic_file;
 
 const VERSION: u32 = 1;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Each write is followed by a delay of this multiple of its duration. This limits the disk load when the file is
-/// large: 10,000 certificates take about 30 MB.
+/// After each write, the writer sleeps this many times as long as the write took. This limits the disk load when the
+/// file is large: 10,000 certificates take about 30 MB.
 const THROTTLE_FACTOR: u32 = 4;
 
 #[derive(Serialize, Deserialize)]

@@ -1,8 +1,8 @@
 //! The ingress supervisor: runs the ingress process while there are routes, and stops it when there are none.
 //!
-//! *Flow*: the supervisor opens the ports, connects to the process or starts it, and sends it each change. It starts
-//! over when the process exits, or when a port that the process lacks becomes free. A process that is still running is
-//! then replaced as in an upgrade.
+//! *Flow*: the supervisor opens the ports, connects to the process or starts it, and sends it each change. The
+//! supervisor starts over when the process exits, or when port 80 or 443 becomes free after another program had it. A
+//! process that is still running is then replaced as in an upgrade.
 //!
 //! *On failure*: the error is reported to the managers, the ports are closed, and updates are acknowledged without
 //! waiting until ingress works again.
@@ -93,8 +93,8 @@ impl IngressSupervisor {
                     continue;
                 }
                 Some(_) => self.stop().await,
-                // The routes are unknown. Leave a running process unchanged, because it has more state than this
-                // worker.
+                // The routes are unknown. Leave a running process unchanged, because it may still have the routes that
+                // this worker lacks.
                 None => {}
             }
             self.acknowledge_generation();
@@ -113,8 +113,8 @@ impl IngressSupervisor {
             self.desired.borrow_and_update().clone();
         (self.generation, self.routes_from_manager) = (generation, routes.is_some());
         // Discard the stored routes if a manager has sent routes, or if the endpoint table shows that this node serves
-        // none. The file can be outdated, because an earlier release may have run since it was saved. Version 0 means
-        // that the endpoint table was lost, which proves nothing about the routes.
+        // none. The routes file can be outdated, because an older release that does not update the file may have run in
+        // the meantime. Version 0 means that the endpoint table was lost, which proves nothing about the routes.
         if self.routes_from_manager || (endpoints.version > 0 && !endpoints.serves_routes) {
             self.stored_routes = None;
         }
@@ -174,8 +174,8 @@ impl IngressSupervisor {
     async fn serve(&mut self, mut sent: IngressSnapshot) -> anyhow::Result<()> {
         let started = Instant::now();
         let process = Arc::new(self.start_process(&sent).await?);
-        let reporting = watch::Sender::new(sent.autoscaled_services());
-        let load = load::poll_load(process.clone(), reporting.subscribe(), self.shared.clone());
+        let autoscaled = watch::Sender::new(sent.autoscaled_services());
+        let load = load::poll_load(process.clone(), autoscaled.subscribe(), self.shared.clone());
         let _helper_tasks =
             [tokio::spawn(load), tokio::spawn(kill_retired_after_grace(process.clone()))]
                 .map(AbortOnDropHandle::new);
@@ -211,13 +211,13 @@ impl IngressSupervisor {
                                 is_synced = self.routes_from_manager;
                                 for change in changes {
                                     let replies = process.apply_and_broadcast(IngressRequest::Change(change)).await;
-                                    is_synced &= !replies.iter().any(|reply| matches!(reply, IngressReply::Ahead));
+                                    is_synced &= !replies.iter().any(|reply| matches!(reply, IngressReply::StaleVersion));
                                 }
                                 if latest.has_no_routes() {
                                     self.drain(&process).await;
                                     return Ok(());
                                 }
-                                reporting.send_replace(latest.autoscaled_services());
+                                autoscaled.send_replace(latest.autoscaled_services());
                                 sent = latest;
                             }
                         }
@@ -273,11 +273,12 @@ impl IngressSupervisor {
             root: self.node.data.ingress_dir(),
             cgroup_parent: self.options.cgroup_parent.clone(),
             memory_bytes: (description::capacity().memory_bytes / 8).max(MIN_MEMORY_BYTES),
-            listens: self.ports.listening_ports(),
+            has_listener: self.ports.listening_ports(),
         };
-        let (argument, [http, https]) = (serde_json::to_string(&settings)?, self.ports.to_stdio()?);
+        let (settings_json, [http, https]) =
+            (serde_json::to_string(&settings)?, self.ports.to_stdio()?);
         let configure = move |command: &mut Command| {
-            command.arg(argument).stdin(http).stdout(https).env_remove("PATH");
+            command.arg(settings_json).stdin(http).stdout(https).env_remove("PATH");
         };
         let process = IngressCompanion::start_with(
             &self.options.run_dir,

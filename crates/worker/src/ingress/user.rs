@@ -4,11 +4,11 @@ use anyhow::Context as _;
 use nix::unistd::{self, Gid, Group, Uid};
 use serde::{Deserialize, Serialize};
 
-/// The system user that the package creates.
+/// The system user that the distribution package creates.
 const USER_NAME: &str = "cluster-ingress";
 /// User and group ids to use if the `USER_NAME` account does not exist. No other account should have them: Debian
 /// reserves them, systemd leaves them unused, and they are below the ids of distroless images (65532), of `nobody` and
-/// of all subordinate id ranges. The package requests the first id.
+/// of all subordinate id ranges. The distribution package requests the first of these ids for its user.
 const FALLBACK_IDS: std::ops::RangeInclusive<u32> = 65_521..=65_529;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 
-/// The first line of a connection, which distinguishes it from volume connections.
+/// The first line of a connection, which distinguishes it from the connections that replicate volumes.
 pub const PREAMBLE: &str = "{\"last_lines\":1}\n";
 /// Maximum size of the records that are stored for one task.
 const MAX_TASK_BYTES: usize = 64 << 10;
@@ -34,8 +34,14 @@ const ACK: u8 = 1;
 enum LastLinesMessage {
     /// All of the sender's tasks that may have last lines. The keeper drops the lines of the sender's other tasks.
     Tasks(Vec<String>),
-    /// Followed by `bytes` bytes of log records. If `fresh` is set, they replace the task's stored records.
-    Records { task: String, fresh: bool, bytes: usize },
+    /// Followed by `bytes` bytes of log records. If `replace` is set, they replace the task's stored records; otherwise
+    /// they are appended.
+    Records {
+        task: String,
+        #[serde(rename = "fresh")]
+        replace: bool,
+        bytes: usize,
+    },
     /// Marks the end of a round.
     Done,
 }

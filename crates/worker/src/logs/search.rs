@@ -22,7 +22,8 @@ use crate::node::{Node, container_id};
 
 /// Maximum number of concurrent search steps on a worker.
 pub const MAX_CONCURRENT_STEPS: usize = 4;
-/// Time budget for searching the backlog, and then for each poll of a followed task.
+/// Time budget for searching the backlog (the lines written before the request), and then for each poll of a followed
+/// task.
 const TIME_BUDGET: Duration = Duration::from_secs(30);
 /// Number of file chunks read in one step, one megabyte in total.
 const CHUNKS_PER_STEP: usize = 16;
@@ -99,7 +100,7 @@ struct TaskScan {
 struct MergeCursor {
     scan: TaskScan,
     lines: VecDeque<SelectedLine>,
-    /// Whether the scan has more backlog (lines written before the request) to read.
+    /// Whether the scan has more backlog to read.
     has_more: bool,
 }
 
@@ -142,12 +143,12 @@ impl LogSearch<'_> {
         query: &Arc<SearchQuery>,
     ) -> Result<(), SearchError> {
         let mut merge = MergeState { follow: request.follow, ..MergeState::default() };
-        let merged = self.send_backlog(runtime, &request.task_ids, query, &mut merge).await;
+        let backlog_result = self.send_backlog(runtime, &request.task_ids, query, &mut merge).await;
         // Send the buffered lines even if the search has timed out.
         for cursor in merge.cursors.into_values() {
             self.send(&cursor.scan.task.to_string(), cursor.lines, 0).await?;
         }
-        merged?;
+        backlog_result?;
         let mut followed = merge.followed_scans;
         while !followed.is_empty() {
             tokio::time::sleep(FOLLOW_INTERVAL).await;
@@ -192,9 +193,9 @@ impl LogSearch<'_> {
 
     async fn drain_merge(&mut self, merge: &mut MergeState) -> Result<(), SearchError> {
         while let Some((_, mut cursor)) = merge.cursors.pop_first() {
-            let until = merge.cursors.keys().next().map_or(u64::MAX, |(time, _)| *time);
+            let next_cursor_time = merge.cursors.keys().next().map_or(u64::MAX, |(time, _)| *time);
             let ready_count =
-                cursor.lines.iter().take_while(|l| l.line.unix_nanos <= until).count();
+                cursor.lines.iter().take_while(|l| l.line.unix_nanos <= next_cursor_time).count();
             self.send(&cursor.scan.task.to_string(), cursor.lines.drain(..ready_count), 0).await?;
             self.refill(cursor, merge).await?;
         }
@@ -286,6 +287,7 @@ impl LogSearch<'_> {
         result.map_err(|error| SearchError::Failed(error.to_string()))
     }
 
+    /// Sends the lines. `kept_until_unix_nanos` is the time of the newest replicated last line, or 0 for a local task.
     async fn send(
         &self,
         task_id: &str,
@@ -310,6 +312,7 @@ impl LogSearch<'_> {
 }
 
 impl TaskScan {
+    /// Extends the scan to the current end of the log. If the log is not open yet, opens it at `since_unix_nanos`.
     fn catch_up(&mut self, files: Option<LogFiles>, since_unix_nanos: u64) -> io::Result<()> {
         match (&mut self.reader, files) {
             (Some(reader), _) => reader.refresh_length().map(drop),

@@ -62,7 +62,7 @@ pub struct LineSelector {
     /// Whether a line was omitted since the last selected line; `None` before the first match.
     omitted_since_selected: Option<bool>,
     selected: LineQueue,
-    /// The number of final matches to return. While this is set, selected lines are held back.
+    /// The number of final matches to return. While this is set, selected lines are buffered and not returned.
     tail_limit: Option<usize>,
     /// Whether the tail exceeded its size limit and lost lines.
     pub is_truncated: bool,
@@ -107,7 +107,8 @@ impl LineSelector {
         self.end_backlog();
     }
 
-    /// Marks the end of the backlog: releases the tail, and selects every later match.
+    /// Marks the end of the lines that existed before the request. The buffered tail becomes available, and every later
+    /// match is selected.
     pub fn end_backlog(&mut self) {
         self.tail_limit = None;
     }
@@ -158,7 +159,7 @@ impl LineSelector {
         line.after_gap = self.omitted_since_selected.replace(false) == Some(true) && has_context;
         self.selected.push(line);
         let Some(tail) = self.tail_limit else { return };
-        if self.selected.matches > tail {
+        if self.selected.match_count > tail {
             self.selected.drop_first_match(self.query.lines_before);
         }
         while self.selected.bytes > MAX_TAIL_BYTES {
@@ -172,20 +173,20 @@ impl LineSelector {
 struct LineQueue {
     lines: VecDeque<SelectedLine>,
     bytes: usize,
-    matches: usize,
+    match_count: usize,
 }
 
 impl LineQueue {
     fn push(&mut self, entry: SelectedLine) {
         self.bytes += size_of::<SelectedLine>() + entry.line.text.len();
-        self.matches += usize::from(entry.is_match);
+        self.match_count += usize::from(entry.is_match);
         self.lines.push_back(entry);
     }
 
     fn pop(&mut self) -> Option<SelectedLine> {
         let entry = self.lines.pop_front()?;
         self.bytes -= size_of::<SelectedLine>() + entry.line.text.len();
-        self.matches -= usize::from(entry.is_match);
+        self.match_count -= usize::from(entry.is_match);
         Some(entry)
     }
 
@@ -193,7 +194,7 @@ impl LineQueue {
     fn drop_first_match(&mut self, lines_before: usize) {
         if let Some(first) = self.lines.iter_mut().find(|entry| entry.is_match) {
             first.is_match = false;
-            self.matches -= 1;
+            self.match_count -= 1;
         }
         let next = self.lines.iter().position(|entry| entry.is_match).unwrap_or(0);
         for _ in lines_before..next {

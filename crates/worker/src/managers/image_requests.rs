@@ -31,7 +31,7 @@ const MAX_QUEUED_CHUNKS: usize = 8;
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
 const MAX_CONFIG_BYTES: usize = 32 << 10;
 
-/// The message includes all causes, because it is sent to the manager as one string.
+/// The error of a request. Its message includes all causes, because it is sent to the manager as one string.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
     #[error("{}", error_chain(.0))]
@@ -76,7 +76,7 @@ impl ImageRequests {
         channel: Channel,
         scope: Scope,
     ) -> Self {
-        let (replies, finished) = mpsc::channel(MAX_QUEUED_REPLIES);
+        let (replies, finished_replies) = mpsc::channel(MAX_QUEUED_REPLIES);
         Self {
             node,
             volumes,
@@ -84,7 +84,7 @@ impl ImageRequests {
             scope,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
             replies,
-            finished_replies: finished,
+            finished_replies,
         }
     }
 
@@ -114,6 +114,7 @@ async fn handle(
 ) -> Result<pb::ImageReply, RequestError> {
     if let Some(Ask::Measure(query)) = request.ask {
         let volumes = volumes.clone();
+        // A *part* is the instance of a volume on this node.
         let measured = cluster_daemon::run_blocking(move || measure(&volumes, query.parts)).await;
         let parts = measured?;
         return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
@@ -183,24 +184,24 @@ async fn handle(
         }
         Some(Ask::Load(archive_id)) => {
             let request = pb::FetchArchiveRequest { archive_id };
-            let parts = DispatcherClient::new(channel).fetch_archive(request).await;
-            let mut parts = parts?.into_inner();
+            let chunks = DispatcherClient::new(channel).fetch_archive(request).await;
+            let mut chunks = chunks?.into_inner();
             let (sender, archive) = ArchiveReader::new();
-            let feeding = async move {
+            let download = async move {
                 loop {
-                    let part = match parts.message().await {
+                    let chunk = match chunks.message().await {
                         Ok(Some(pb::ArchivePart { last: true, .. })) => return,
                         Ok(Some(part)) => Ok(part.chunk),
                         Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
                         Err(status) => Err(io::Error::other(status.message().to_owned())),
                     };
-                    let failed = part.is_err();
-                    if sender.send(part).await.is_err() || failed {
+                    let failed = chunk.is_err();
+                    if sender.send(chunk).await.is_err() || failed {
                         return;
                     }
                 }
             };
-            let (loaded, ()) = tokio::join!(store.import_from(archive), feeding);
+            let (loaded, ()) = tokio::join!(store.import_from(archive), download);
             let names = loaded?.into_iter().flat_map(|image| image.names);
             reply.names = names.map(|name| name.to_string()).collect();
         }

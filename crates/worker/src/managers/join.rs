@@ -123,8 +123,8 @@ pub fn load_identity(dir: &Path, given: Option<&JoinToken>) -> Result<Option<Ide
 /// Joins through any of the addresses; returns the new identity and the managers' addresses.
 ///
 /// *On failure*: unresponsive addresses are retried until `timeout` expires. A refusal is returned immediately, because
-/// a retry would not change it. `key` must be the same for every attempt, also after a restart: managers use it to
-/// recognise a retry if they recorded the name but their response was lost.
+/// a retry would not change it. `key` must be the same for every attempt, also after a restart: if the managers
+/// registered the node's name but their response was lost, they recognise the retry by its key.
 pub async fn join(
     addresses: &[String],
     token: &JoinToken,
@@ -136,22 +136,26 @@ pub async fn join(
     let mut backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(3));
     let deadline = Instant::now() + timeout;
     loop {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in addresses {
             match try_join(address, token, name, key, net).await {
                 Err(JoinError::Connect { source, .. }) if is_transient(&source) => {
-                    last = cluster_daemon::error_chain(&source);
+                    last_error = cluster_daemon::error_chain(&source);
                 }
                 Err(JoinError::Refused { status, .. }) if is_retryable(&status) => {
-                    last = format!("{address}: {}", status.message());
+                    last_error = format!("{address}: {}", status.message());
                 }
                 other => return other,
             }
-            tracing::warn!(address, error = last, "cannot join yet; retrying");
+            tracing::warn!(address, error = last_error, "cannot join yet; retrying");
         }
         let delay = backoff.next_delay();
         if Instant::now() + delay >= deadline {
-            return Err(JoinError::Unreachable { addresses: addresses.join(", "), timeout, last });
+            return Err(JoinError::Unreachable {
+                addresses: addresses.join(", "),
+                timeout,
+                last: last_error,
+            });
         }
         tokio::time::sleep(delay).await;
     }

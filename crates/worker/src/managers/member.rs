@@ -1,4 +1,4 @@
-//! The member file, which persists a worker's name, its boot counter and the last known manager addresses.
+//! The member file, which persists a worker's name, its number of starts and the last known manager addresses.
 //!
 //! This file is read before any other in the data directory and is written at every start, so its version serves as the
 //! version of the whole directory. A release that writes any file in a format that older releases would misread must
@@ -14,7 +14,8 @@ use crate::node::atomic_file;
 use crate::node::data_dir::DataDir;
 
 const FIRST_VERSION: u32 = 1;
-/// The version of a data directory that has ever contained a btrfs image, which older workers would treat as ext4.
+/// The version of a data directory that has ever contained a volume with a btrfs disk image, which older workers would
+/// treat as ext4.
 const VERSION: u32 = 2;
 /// Serializes writes, because each write reads the current version and writes it back.
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
@@ -53,7 +54,8 @@ pub struct MemberRecord {
 struct MemberFile {
     version: u32,
     name: String,
-    boot: u64,
+    #[serde(rename = "boot")]
+    start_count: u64,
     managers: Vec<String>,
 }
 
@@ -68,22 +70,22 @@ impl MemberRecord {
             return Err(MemberFileError::UnknownVersion { path, found });
         }
         let stored: MemberFile = serde_json::from_slice(&bytes).map_err(damaged)?;
-        let MemberFile { name, boot, managers, .. } = stored;
+        let MemberFile { name, start_count: boot, managers, .. } = stored;
         Ok(Some(Self { name, start_count: boot, managers }))
     }
 
     pub fn store(&self, dir: &DataDir) -> Result<(), MemberFileError> {
         let _guard = lock(&WRITE_LOCK);
-        let found = atomic_file::read(&dir.member_file())?
+        let stored_version = atomic_file::read(&dir.member_file())?
             .and_then(|bytes| atomic_file::parse_version(&bytes).ok());
-        self.store_with_version(dir, found.unwrap_or(FIRST_VERSION))
+        self.store_with_version(dir, stored_version.unwrap_or(FIRST_VERSION))
     }
 
     fn store_with_version(&self, dir: &DataDir, version: u32) -> Result<(), MemberFileError> {
         let stored = MemberFile {
             version,
             name: self.name.clone(),
-            boot: self.start_count,
+            start_count: self.start_count,
             managers: self.managers.clone(),
         };
         let bytes = serde_json::to_vec_pretty(&stored).map_err(MemberFileError::Encode)?;

@@ -5,8 +5,8 @@
 //! require a shorter validity.
 //!
 //! A certificate is unusable if it expired while the host was off or suspended, or if the signing manager's clock was
-//! ahead. Its key still identifies the node, so a manager readmits the node (`Recover`), which keeps its id and its
-//! containers. A new certificate that is not currently valid is rejected.
+//! ahead. Its key still identifies the node, so a manager readmits the node (`Recover`), and the node keeps its id and
+//! its containers. A new certificate that is not currently valid is rejected.
 //!
 //! A certificate must be valid by both the managers' clock and the local clock, which may lag by more than the
 //! certificate's lifetime. The managers' time, as received in a session, is therefore checked too. Before any session
@@ -95,7 +95,8 @@ pub async fn run(
     let mut failures = 0u32;
     // The CAs that were last confirmed to the managers during a CA rotation.
     let mut confirmed_cas: Option<Vec<CaDigest>> = None;
-    // The signer's time, taken from the newest certificate. The time received in a session may be stale and wrong.
+    // The clock of the manager that signed the newest certificate, derived from its issue time. The managers' time that
+    // a session delivered may be stale and wrong.
     let mut signer_clock: Option<ManagerClock> = None;
     let mut just_renewed = false;
     loop {
@@ -106,24 +107,26 @@ pub async fn run(
             local: now,
             manager: signer_clock.max(state.manager_clock).map_or(now, ManagerClock::now),
         };
-        let next = if state.refused_not_after == Some(leaf.not_after) {
+        let action = if state.refused_not_after == Some(leaf.not_after) {
             RenewalAction::Recover
         } else {
             next_action(&leaf, clocks, jitter, is_compliant)
         };
-        if just_renewed && !matches!(next, RenewalAction::Wait(_)) {
+        if just_renewed && !matches!(action, RenewalAction::Wait(_)) {
             // The new certificate already needs replacing. Back off, because the next one may be no better.
             just_renewed = false;
             tokio::time::sleep(backoff.next_delay()).await;
             continue;
         }
-        let trusted = identity.ca_digests();
+        let trusted_cas = identity.ca_digests();
         let must_confirm =
             is_compliant && state.requirements.is_some_and(|required| required.needs_confirmation);
-        let result = match next {
-            RenewalAction::Wait(_) if must_confirm && confirmed_cas.as_ref() != Some(&trusted) => {
+        let result = match action {
+            RenewalAction::Wait(_)
+                if must_confirm && confirmed_cas.as_ref() != Some(&trusted_cas) =>
+            {
                 let sent = rpc::confirm_trust(&tls, &managers).await;
-                sent.map(|()| confirmed_cas = Some(trusted))
+                sent.map(|()| confirmed_cas = Some(trusted_cas))
             }
             RenewalAction::Wait(seconds) => {
                 backoff.reset();
@@ -145,7 +148,7 @@ pub async fn run(
         match result {
             Ok(()) => {
                 failures = 0;
-                if !matches!(next, RenewalAction::Wait(_)) {
+                if !matches!(action, RenewalAction::Wait(_)) {
                     just_renewed = true;
                     signer_clock = Some(ManagerClock::new(tls.leaf().issued_at()));
                 }

@@ -9,8 +9,8 @@
 //! managers are unreachable; the supervisors do that for tasks that request it (see [`crate::contact`]).
 //!
 //! *On failure*: a failed manager closes the connection or stops responding to pings. Either ends the session within
-//! two seconds, or later if sessions keep ending that way, because the managers may only be slow. Only removal from the
-//! cluster ends the loop.
+//! two seconds. Detection takes longer after repeated timeouts, because the managers may only be slow. Only removal
+//! from the cluster ends the reconnect loop.
 //!
 //! *Slow managers*: reconnecting workers make a slow manager slower, so timeouts that prove too short are doubled until
 //! a session lasts 30 s. Managers limit reconnections for the same reason: a manager listens only after it has loaded
@@ -21,8 +21,8 @@
 //! are withheld while there is no leader.
 //!
 //! By default a ping is sent after 1.1 s without traffic and times out after 0.6 s, so that another manager is reached
-//! within the lease. Doubling has a cost: a second failure within 30 s is detected after 2.3 s instead of 1.7 s, and
-//! after up to 11 s if sessions keep timing out.
+//! before the node's heartbeat lease expires. Doubling has a cost: a second failure within 30 s is detected after 2.3 s
+//! instead of 1.7 s, and after up to 11 s if sessions keep timing out.
 
 mod assignments;
 mod end_reason;
@@ -62,7 +62,7 @@ use crate::task::{SupervisorContext, TaskSupervisors};
 use crate::{exec, logs};
 
 use cluster_volume::storage::image_files;
-use end_reason::{SessionEnd, from_status, log_session_end};
+use end_reason::{SessionEnd, end_from_status, log_session_end};
 use message_loop::{OutgoingQueue, RequestHandlers};
 
 /// Maximum number of queued outgoing messages. A full queue means that the manager is not reading.
@@ -76,9 +76,9 @@ const MAX_OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The ping interval and timeout together bound the time to detect a failed manager. No ping is sent while heartbeats
 /// are acknowledged once a second.
 ///
-/// A one-second `PING_TIMEOUT` would be too long. The workers of a manager that lost power would reach another manager
-/// 2.1 s after its last message, but their leases may expire after 2.0 s, because the last heartbeat may not have
-/// reached the leader.
+/// A one-second `PING_TIMEOUT` would be too long. If a manager lost power, its workers would reach another manager 2.1
+/// s after the last message. Their heartbeat leases may already expire after 2.0 s, because the last heartbeat may not
+/// have reached the leader.
 const PING_INTERVAL: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
 /// How long to wait for containers to stop after the node was removed.
@@ -197,6 +197,7 @@ impl WorkerAgent {
             // The digest lets the manager skip assignments that this node already has.
             held: self.assignments.digest(),
             knows_image_requests,
+            // The worker's feature version.
             understands: ClusterVersion::CURRENT.into(),
             knows_exec: true,
             metrics_port: self.metrics_endpoint.configured_port.map(u32::from),
@@ -213,11 +214,11 @@ impl WorkerAgent {
         }
         let mut client =
             DispatcherClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let opened = client.session(ReceiverStream::new(receiver));
+        let open_request = client.session(ReceiverStream::new(receiver));
         let open_timeout = timeouts.scale(OPEN_TIMEOUT).min(MAX_OPEN_TIMEOUT);
-        let inbound = match tokio::time::timeout(open_timeout, opened).await {
+        let inbound = match tokio::time::timeout(open_timeout, open_request).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return from_status(status),
+            Ok(Err(status)) => return end_from_status(status),
             Err(_) => return SessionEnd::OpenTimeout,
         };
         tracing::info!(address, attempts = *failures, "session open");

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::node::LoadBalancers;
 
-/// Clock skew from which a warning is logged, in seconds.
+/// Minimum clock skew for which a warning is logged, in seconds.
 const SKEW_WARNING_S: u64 = 60;
 
 /// The managers' requirements for this node's certificate.
@@ -28,19 +28,19 @@ pub struct CertificateRequirements {
 /// The managers' wall clock, as reported by one manager. Values are ordered by the time at which they were received.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ManagerClock {
-    received: BootInstant,
-    seconds: u64,
+    received_at: BootInstant,
+    unix_seconds: u64,
 }
 
 impl ManagerClock {
     /// Creates a clock from a Unix time that was just received.
-    pub fn new(seconds: u64) -> Self {
-        Self { received: BootInstant::now(), seconds }
+    pub fn new(unix_seconds: u64) -> Self {
+        Self { received_at: BootInstant::now(), unix_seconds }
     }
 
     /// Returns the managers' current Unix time, extrapolated from the received value.
     pub fn now(self) -> u64 {
-        self.seconds.saturating_add(self.received.elapsed_ms() / 1000)
+        self.unix_seconds.saturating_add(self.received_at.elapsed_ms() / 1000)
     }
 }
 
@@ -49,7 +49,7 @@ impl ManagerClock {
 pub struct TrustState {
     pub requirements: Option<CertificateRequirements>,
     pub manager_clock: Option<ManagerClock>,
-    /// The expiry time of this node's certificate that a manager refused as expired or not yet valid.
+    /// If a manager refused this node's certificate as expired or not yet valid, the certificate's expiry time.
     pub refused_not_after: Option<u64>,
 }
 
@@ -72,8 +72,8 @@ impl TrustTracker {
     }
 
     /// Records a manager's Unix time in milliseconds. Managers of earlier releases send 0, which is ignored.
-    pub fn record_manager_time(&self, date_ms: u64) {
-        let (manager_time, local_time) = (date_ms / 1000, now_unix());
+    pub fn record_manager_time(&self, manager_now_ms: u64) {
+        let (manager_time, local_time) = (manager_now_ms / 1000, now_unix());
         if manager_time == 0 {
             return;
         }

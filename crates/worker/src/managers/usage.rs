@@ -39,9 +39,9 @@ impl UsageReporter {
         }
     }
 
-    pub fn watch(&mut self, watch: pb::WatchUsage) {
-        let duration = Duration::from_millis(watch.for_ms.into()).min(MAX_WATCH_DURATION);
-        if watch.by_task {
+    pub fn start_watch(&mut self, request: pb::WatchUsage) {
+        let duration = Duration::from_millis(request.for_ms.into()).min(MAX_WATCH_DURATION);
+        if request.by_task {
             self.report_tasks_until = Instant::now() + duration;
         }
         self.collector.sample_faster_for(duration);

@@ -1,8 +1,8 @@
 //! Remembers the names of services that were removed from stacks, so that the resolver does not forward them upstream.
 //!
 //! After `stack rm shop`, tasks of other stacks keep querying `db.shop`, and a third party may own that domain. Each
-//! worker compares the successive network tables that it receives and stores the result with the latest table. This
-//! needs no new state format and works with older managers, but a worker knows only the services that it has seen.
+//! worker compares the successive network tables that it receives, and stores the removed names with the latest table.
+//! This needs no new state format and works with older managers, but a worker knows only the services that it has seen.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ pub struct RemovedServices {
     pub names: Vec<String>,
 }
 
-/// Adds to `newer` the removed names of `older`, and the names of the services that have left a network since `older`.
-/// Returns whether `newer` changed.
+/// Updates `newer.removed` with the names in `older.removed` and the names of services that have left a network since
+/// `older`. Returns whether `newer` changed.
 pub fn remember_removed(newer: &mut Arc<NetworkTable>, older: &NetworkTable) -> bool {
     let mut removed = older.removed.clone();
     for entry in &newer.removed {

@@ -46,11 +46,11 @@ impl NetworkDriver for BridgeNetwork {
 
     async fn recover(
         &self,
-        live: &HashSet<String>,
+        live_ids: &HashSet<String>,
         _assignments: &HashMap<String, NetworkAssignment>,
     ) -> Result<HashMap<String, NetworkAttachment>, NetworkError> {
         let recovered =
-            self.0.recover(live).await.map_err(|error| NetworkError(error_chain(&error)))?;
+            self.0.recover(live_ids).await.map_err(|error| NetworkError(error_chain(&error)))?;
         Ok(recovered
             .into_iter()
             .map(|(id, attachment)| (id, from_bridge_attachment(attachment)))

@@ -66,7 +66,7 @@ impl DataDir {
     }
 
     /// Path of the private key for a pending join, which is kept until the join succeeds.
-    pub fn join_key(&self) -> PathBuf {
+    pub fn join_key_file(&self) -> PathBuf {
         self.root.join("joining.pem")
     }
 
@@ -74,7 +74,7 @@ impl DataDir {
         self.root.join("wireguard.json")
     }
 
-    pub fn assignments(&self) -> PathBuf {
+    pub fn assignments_file(&self) -> PathBuf {
         self.root.join("assignments")
     }
 
@@ -82,7 +82,7 @@ impl DataDir {
         self.root.join("contact")
     }
 
-    pub fn endpoints(&self) -> PathBuf {
+    pub fn endpoints_file(&self) -> PathBuf {
         self.root.join("endpoints")
     }
 
@@ -98,11 +98,11 @@ impl DataDir {
         self.root.join("ingress")
     }
 
-    pub fn images(&self) -> PathBuf {
+    pub fn images_dir(&self) -> PathBuf {
         self.root.join("images")
     }
 
-    pub fn containers(&self) -> PathBuf {
+    pub fn containers_dir(&self) -> PathBuf {
         self.root.join("containers")
     }
 
@@ -115,16 +115,16 @@ impl DataDir {
     }
 
     /// Directory with a task's secrets and configs, until its container exits.
-    pub fn task_files(&self, task: TaskId) -> PathBuf {
-        self.all_task_files().join(task.to_string())
+    pub fn task_files_dir(&self, task: TaskId) -> PathBuf {
+        self.task_files_root().join(task.to_string())
     }
 
-    pub fn all_task_files(&self) -> PathBuf {
+    pub fn task_files_root(&self) -> PathBuf {
         self.run_dir.join("files")
     }
 
     /// Directory with a task's Docker socket, until its container exits.
-    pub fn docker_sockets(&self, task: TaskId) -> PathBuf {
+    pub fn docker_socket_dir(&self, task: TaskId) -> PathBuf {
         self.run_dir.join("docker").join(task.to_string())
     }
 

@@ -62,9 +62,9 @@ pub async fn watch_devices(
         if let Some(devices) = scanned.clone().filter(|_| scanned == previous) {
             let labels: BTreeMap<_, _> = devices.into_iter().chain(static_labels.clone()).collect();
             advertised_labels.send_if_modified(|current| {
-                let is_new = *current != labels;
+                let changed = *current != labels;
                 *current = labels;
-                is_new
+                changed
             });
         }
         previous = scanned;
@@ -80,7 +80,7 @@ pub fn privileged_label() -> (String, String) {
 pub fn describe_node(
     address: IpAddr,
     mesh_port: u16,
-    boot: u64,
+    boot_count: u64,
     labels: BTreeMap<String, String>,
     runtime: &str,
     notices: Vec<String>,
@@ -92,7 +92,7 @@ pub fn describe_node(
         mesh_port,
         os: platform.os,
         arch: platform.architecture,
-        boot,
+        boot: boot_count,
         capacity: capacity(),
         labels,
         agent_version: cluster_daemon::build_info().version.to_owned(),

@@ -54,8 +54,8 @@ pub fn is_full(dir: &Path) -> bool {
 pub async fn watch(dir: &Path, health: &NodeHealth) {
     let mut tick = tokio::time::interval(POLL_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Whether space was low at the previous poll.
-    let mut little = false;
+    // Whether the most recent poll found little free space.
+    let mut low_space = false;
     loop {
         tick.tick().await;
         let path = dir.to_owned();
@@ -63,10 +63,10 @@ pub async fn watch(dir: &Path, health: &NodeHealth) {
         else {
             continue;
         };
-        let is_low = space.is_low(little);
-        if is_low != little {
-            little = is_low;
-            tracing::warn!(free = space.free, little, "low disk space state changed");
+        let is_low_now = space.is_low(low_space);
+        if is_low_now != low_space {
+            low_space = is_low_now;
+            tracing::warn!(free = space.free, low_space, "low disk space state changed");
         }
         let detail = || {
             if space.has_free_inodes {
@@ -76,7 +76,7 @@ pub async fn watch(dir: &Path, health: &NodeHealth) {
             }
         };
         health.set_disk_error(
-            little.then(|| format!("the disk with {} is full: {}", dir.display(), detail())),
+            low_space.then(|| format!("the disk with {} is full: {}", dir.display(), detail())),
         );
     }
 }

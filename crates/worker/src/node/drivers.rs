@@ -118,8 +118,8 @@ pub trait NetworkDriver: Send + Sync {
     ) -> std::io::Result<Vec<UnreachablePort>> {
         Ok(Vec::new())
     }
-    /// Restores the attachments of the `live` containers after a restart, and removes all others. Must be called once,
-    /// before any `attach`. `assignments` are the assignments received before this process started.
+    /// Restores the attachments of the `live` containers after a restart, and removes all other attachments. Must be
+    /// called once, before any `attach`. `assignments` were received before this process started.
     async fn recover(
         &self,
         live: &HashSet<String>,
@@ -152,7 +152,7 @@ pub trait NetworkDriver: Send + Sync {
     async fn route_snapshot(&self) -> RouteSnapshot {
         RouteSnapshot::default()
     }
-    /// Returns the MTU towards other nodes. With 0, managers assign no cluster addresses to this node's containers.
+    /// Returns the MTU towards other nodes. If it is 0, managers assign no cluster addresses to this node's containers.
     fn mtu(&self) -> u32 {
         0
     }
@@ -191,10 +191,10 @@ pub trait LoadBalancers: Send + Sync {
     ) -> Result<(), HostPortError>;
     /// Closes the task's host ports. No new connections are accepted once this returns; open connections continue.
     async fn close_host_ports(&self, task: &str);
-    /// Resolves when this node has no open connection to the task, which may never happen.
+    /// Resolves when this node's last connection to the task has closed. That may never happen.
     async fn wait_drained(&self, task: &str);
-    /// Resolves when no ingress has an in-flight request to the task, which was removed from the endpoints. This may
-    /// never happen.
+    /// Resolves when the last in-flight ingress request to the task has ended, after the task was removed from the
+    /// endpoints. That may never happen.
     async fn wait_requests_drained(&self, _task: &str) {}
     /// Closes all connections to nodes that were removed from the cluster. Nodes from earlier calls stay removed.
     async fn remove_nodes(&self, _nodes: &HashSet<String>) {}

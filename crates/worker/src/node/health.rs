@@ -23,6 +23,7 @@ pub struct NodeHealth {
 #[derive(Debug, Default)]
 struct RuntimeCalls {
     next_id: u64,
+    /// The start time and operation of each call in progress, by call id.
     running: BTreeMap<u64, (Instant, String)>,
 }
 
@@ -69,15 +70,15 @@ impl NodeHealth {
     /// Returns a human-readable reason if the node is unhealthy.
     pub fn unhealthy_reason(&self) -> Option<String> {
         let save_error = lock(&self.save_error).clone();
-        let disk = || lock(&self.disk_error).clone();
-        save_error.or_else(disk).or_else(|| self.hung_call_reason())
+        let disk_error = || lock(&self.disk_error).clone();
+        save_error.or_else(disk_error).or_else(|| self.hung_call_reason())
     }
 
     fn hung_call_reason(&self) -> Option<String> {
         let calls = lock(&self.calls);
         // Ids increase monotonically, so the first entry is the oldest call.
-        let (since, operation) = calls.running.values().next()?;
-        let age = since.elapsed();
+        let (started_at, operation) = calls.running.values().next()?;
+        let age = started_at.elapsed();
         (age > HUNG_CALL_THRESHOLD).then(|| {
             format!("the container runtime does not answer: {operation} takes {} s", age.as_secs())
         })
@@ -106,10 +107,12 @@ mod tests {
         let hung_call =
             health.track_call("create of x", tokio::time::sleep(Duration::from_secs(30)));
         tokio::pin!(hung_call);
-        let short = tokio::time::timeout(Duration::from_secs(9), hung_call.as_mut()).await;
-        assert!(short.is_err() && health.unhealthy_reason().is_none());
-        let long = tokio::time::timeout(Duration::from_secs(3), hung_call.as_mut()).await;
-        assert!(long.is_err());
+        let before_threshold =
+            tokio::time::timeout(Duration::from_secs(9), hung_call.as_mut()).await;
+        assert!(before_threshold.is_err() && health.unhealthy_reason().is_none());
+        let after_threshold =
+            tokio::time::timeout(Duration::from_secs(3), hung_call.as_mut()).await;
+        assert!(after_threshold.is_err());
         assert!(health.unhealthy_reason().unwrap().contains("create of x takes 12 s"));
         hung_call.await;
         assert_eq!(health.unhealthy_reason(), None);

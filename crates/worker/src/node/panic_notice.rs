@@ -10,7 +10,8 @@ use tokio::sync::watch;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the notices with an up-to-date panic notice. It comes first, because managers keep only the first few.
+/// Returns `notices` with an up-to-date panic notice. That notice comes first, because managers keep only the first few
+/// notices of a node.
 pub fn refresh_panic_notice(mut notices: Vec<String>) -> Vec<String> {
     NoticeKind::Panic.remove(&mut notices);
     notices.splice(
@@ -20,7 +21,7 @@ pub fn refresh_panic_notice(mut notices: Vec<String>) -> Vec<String> {
     notices
 }
 
-/// Polls the panic record, which other processes write too. Never returns.
+/// Polls the panic log, which the node's other processes write too, and updates `notices`. Never returns.
 pub async fn watch(notices: watch::Sender<Vec<String>>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -1,8 +1,8 @@
-//! The network driver that connects tasks with a cluster address to this node's router, and all other tasks to the
-//! bridge.
+//! The network driver that connects each task either to this node's router, if the task has a cluster address, or to
+//! the bridge. The router is the network namespace that forwards the packets of this node's tasks.
 //!
 //! *Flow*: managers send the network table ([`RoutedNetwork::apply_networks`]), and supervisors attach the local tasks.
-//! Whenever either changes, both are combined into the desired state of the router and of the DNS resolver.
+//! Whenever the table or the tasks change, the desired state of the router and of the DNS resolver is recomputed.
 //!
 //! *Guarantees*: [`NetworkDriver::apply_networks`] returns once new connections are routed according to the table. The
 //! tasks of a previous worker process are not touched until [`NetworkDriver::recover`] has listed the live tasks.
@@ -32,7 +32,8 @@ use super::{
 use crate::networks::NetworkTable;
 use desired_state::{dns_records, router_state};
 
-/// How long to wait for a task's address block, which managers send in a different message than the task.
+/// How long to wait for the address block (a range allocated to this node) that contains a task's address. Managers
+/// send blocks and tasks in different messages.
 const ADDRESS_BLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for an address that an older local task still uses while it is stopping.
 const ADDRESS_RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ const DETACH_DELAY: Duration = Duration::from_secs(1);
 /// This node's network parameters, as seen by other nodes.
 #[derive(Clone, Debug)]
 pub struct LocalNodeConfig {
-    pub node: String,
+    pub node_id: String,
     pub underlay_address: IpAddr,
     pub mtu: u32,
     /// If `None`, no task of an encrypted network is placed on this node.
@@ -88,13 +89,13 @@ impl RoutedNetwork {
         dns: Arc<dyn ContainerDns>,
         netns_dir: PathBuf,
     ) -> Self {
-        let containers = ContainerDialer::new(bridge.0.config().subnet, router.sockets());
+        let dialer = ContainerDialer::new(bridge.0.config().subnet, router.sockets());
         Self(Arc::new(RoutedNetworkInner {
             local_node: local_node.into(),
             bridge,
             router,
             dns,
-            dialer: containers,
+            dialer,
             netns_dir,
             table: watch::Sender::default(),
             tasks: Mutex::default(),
@@ -168,9 +169,9 @@ impl RoutedNetworkInner {
     /// Waits until the task's addresses are in this node's blocks and no older local task uses them, then registers the
     /// task.
     async fn reserve_addresses(&self, id: &str, task: &LocalTask) -> Result<(), NetworkError> {
-        let node = self.local_node().node;
+        let node_id = self.local_node().node_id;
         let owns_addresses = |table: &Arc<NetworkTable>| {
-            let entry = table.nodes.get(&node);
+            let entry = table.nodes.get(&node_id);
             let blocks = entry.iter().flat_map(|entry| &entry.blocks);
             let blocks: Vec<Subnet> = blocks.filter_map(|block| block.parse().ok()).collect();
             let is_in_blocks = |address| blocks.iter().any(|block| block.contains(address));
@@ -191,11 +192,11 @@ impl RoutedNetworkInner {
                 {
                     let mut tasks = self.tasks.lock().await;
                     let tasks = tasks.get_or_insert_default();
-                    let conflicts = |(other, other_task): (&String, &LocalTask)| {
-                        other != id
+                    let conflicts = |(other_id, other_task): (&String, &LocalTask)| {
+                        other_id != id
                             && other_task
                                 .addresses()
-                                .any(|ip| task.addresses().any(|ours| ours == ip))
+                                .any(|ip| task.addresses().any(|own_ip| own_ip == ip))
                     };
                     if !tasks.iter().any(conflicts) {
                         tasks.insert(id.to_owned(), task.clone());

@@ -86,16 +86,16 @@ impl NetworkDriver for SimulatedNetwork {
     ) -> Result<NetworkAttachment, NetworkError> {
         let mut attached = lock(&self.attached);
         let number = u32::try_from(attached.len()).unwrap_or(0) + 2;
-        let next = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 88, 0, 0)) + number);
+        let next_ip = Ipv4Addr::from(u32::from(Ipv4Addr::new(10, 88, 0, 0)) + number);
         let assigned_ip = self
             .fixed_ip
             .or(assignment.and_then(|assignment| Some(assignment.addresses.first()?.1)));
-        let fresh = || NetworkAttachment {
+        let new_attachment = || NetworkAttachment {
             netns: None,
-            ip: Some(assigned_ip.unwrap_or(next)),
+            ip: Some(assigned_ip.unwrap_or(next_ip)),
             discovery: None,
         };
-        Ok(attached.entry(id.to_owned()).or_insert_with(fresh).clone())
+        Ok(attached.entry(id.to_owned()).or_insert_with(new_attachment).clone())
     }
 
     async fn detach(&self, id: &str) -> Result<(), NetworkError> {
@@ -153,7 +153,7 @@ impl SimulatedBalancers {
         lock(&self.host_ports).clone()
     }
 
-    /// Simulates an open connection to the task, or that all its connections have closed.
+    /// Sets whether the task has open connections, which block `wait_drained`.
     pub fn set_busy(&self, task: &str, busy: bool) {
         self.busy_tasks.send_modify(|tasks| {
             if busy {

@@ -1,8 +1,8 @@
 //! This node's WireGuard private key for encrypted networks. Managers and other workers receive only the public key.
 //!
-//! The key is generated once, and again if the clock is set back. Peers accept a handshake only if its timestamp, by
-//! the sender's clock, is later than that of the previous handshake with the same key, so they would reject the old key
-//! until the clock has caught up.
+//! The key is generated once, and again if the clock is set back. Peers accept a handshake only if the sender's
+//! timestamp is later than in the previous handshake with the same key. After a backward step they would therefore
+//! reject the old key until the clock has caught up.
 
 use std::fs::{self, File};
 use std::io;
@@ -42,8 +42,8 @@ struct KeyFile {
     private_key: String,
 }
 
-/// Loads the stored key, or generates a new key if it is missing or damaged. That is safe, because the new public key
-/// is announced in this node's next hello.
+/// Loads the stored key, or generates a new key if the stored key is missing or damaged or the clock was set back.
+/// Replacing the key is safe, because the new public key is announced when the next session opens.
 pub fn load_or_generate(dir: &DataDir) -> Result<PrivateKey, KeyFileError> {
     let path = dir.wireguard_key_file();
     if let Some(bytes) = atomic_file::read(&path)? {
@@ -118,9 +118,9 @@ mod tests {
         assert_eq!(mode & 0o777, 0o600);
         for damaged in ["", "{", r#"{"version":1,"private_key":"00"}"#] {
             std::fs::write(dir.wireguard_key_file(), damaged).unwrap();
-            let new = load_or_generate(&dir).unwrap();
-            assert_ne!(new, key);
-            assert_eq!(load_or_generate(&dir).unwrap(), new);
+            let new_key = load_or_generate(&dir).unwrap();
+            assert_ne!(new_key, key);
+            assert_eq!(load_or_generate(&dir).unwrap(), new_key);
         }
         // A last use two hours in the future means that the clock has been set back since.
         let key = load_or_generate(&dir).unwrap();
@@ -129,9 +129,9 @@ mod tests {
         let later = SystemTime::now() + Duration::from_secs(7200);
         let file = File::options().write(true).open(dir.wireguard_key_file()).unwrap();
         file.set_modified(later).unwrap();
-        let new = load_or_generate(&dir).unwrap();
-        assert_ne!(new, key);
-        assert_eq!(load_or_generate(&dir).unwrap(), new);
+        let new_key = load_or_generate(&dir).unwrap();
+        assert_ne!(new_key, key);
+        assert_eq!(load_or_generate(&dir).unwrap(), new_key);
         std::fs::write(dir.wireguard_key_file(), r#"{"version":2}"#).unwrap();
         let error = load_or_generate(&dir).unwrap_err().to_string();
         assert!(error.contains("wireguard.json has version 2"), "{error}");

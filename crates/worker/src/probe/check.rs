@@ -1,7 +1,7 @@
 //! Runs a single check: a command in the container, an HTTP GET, or a TCP connection to one of its ports.
 //!
-//! *Guarantees*: a check ends after `timeout` at the latest, and any remaining child processes of a command are killed
-//! then.
+//! *Guarantees*: a check ends after `timeout` at the latest. When a command check ends, its remaining child processes
+//! are killed.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -130,21 +130,21 @@ pub async fn run(
 }
 
 /// Rewrites a shell-form command to use the image's SHELL, as Docker does (`getShell` in moby). Specs store such a
-/// command as `/bin/sh -c`, which also applies to images without a SHELL.
+/// command as `/bin/sh -c SCRIPT`, which is used unchanged if the image has no SHELL.
 async fn with_image_shell(node: &Node, id: &ContainerId, command: &[String]) -> Vec<String> {
-    let Some(line) = shell_script(command) else { return command.to_vec() };
+    let Some(script) = shell_script(command) else { return command.to_vec() };
     let container = node.drivers.runtime.inspect(id).await.ok().flatten();
     let label = container.as_ref().and_then(|container| container.labels.get(SHELL_LABEL));
     let shell = label.and_then(|label| serde_json::from_str::<Vec<String>>(label).ok());
     match shell {
-        Some(shell) => shell.into_iter().chain([line.to_owned()]).collect(),
+        Some(shell) => shell.into_iter().chain([script.to_owned()]).collect(),
         None => command.to_vec(),
     }
 }
 
 fn shell_script(command: &[String]) -> Option<&str> {
     match command {
-        [shell, flag, line] if shell == "/bin/sh" && flag == "-c" => Some(line),
+        [shell, flag, script] if shell == "/bin/sh" && flag == "-c" => Some(script),
         _ => None,
     }
 }
@@ -208,8 +208,8 @@ async fn wait_for_command(secrets: &SecretStore, session: ExecSession) -> Result
 async fn capture_output(mut reader: impl AsyncRead + Unpin, output: &mut Vec<u8>) {
     let mut chunk = [0; 1024];
     while let Ok(length @ 1..) = reader.read(&mut chunk).await {
-        let capacity = MAX_OUTPUT_BYTES.saturating_sub(output.len());
-        output.extend_from_slice(&chunk[..length.min(capacity)]);
+        let remaining = MAX_OUTPUT_BYTES.saturating_sub(output.len());
+        output.extend_from_slice(&chunk[..length.min(remaining)]);
     }
 }
 
@@ -270,7 +270,7 @@ mod tests {
 
     #[tokio::test]
     async fn http_check_passes_on_2xx_and_3xx() {
-        for (response, error) in [
+        for (response, expected_error) in [
             ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok", None),
             ("HTTP/1.0 204 No Content\r\n\r\n", None),
             ("HTTP/1.1 302 Found\r\nLocation: /login\r\nContent-Length: 0\r\n\r\n", None),
@@ -282,7 +282,7 @@ mod tests {
             let address = spawn_server(response).await;
             let stream = TcpStream::connect(address).await.unwrap();
             let got = http_get(stream, address, "/health?full=1").await;
-            match error {
+            match expected_error {
                 None => assert_eq!(got, Ok(()), "{response:?}"),
                 Some(text) => assert!(
                     matches!(&got, Err(CheckError::Container(reason)) if reason.contains(text)),
@@ -294,13 +294,13 @@ mod tests {
 
     #[test]
     fn shell_form_commands_are_detected() {
-        let line = |words: &[&str]| {
+        let script_of = |words: &[&str]| {
             let words: Vec<String> = words.iter().map(|word| (*word).to_owned()).collect();
             shell_script(&words).map(str::to_owned)
         };
-        assert_eq!(line(&["/bin/sh", "-c", "test -e /up"]).as_deref(), Some("test -e /up"));
-        assert_eq!(line(&["/bin/sh", "-c", "exit $1", "sh", "1"]), None);
-        assert_eq!(line(&["/bin/bash", "-c", "true"]), None);
+        assert_eq!(script_of(&["/bin/sh", "-c", "test -e /up"]).as_deref(), Some("test -e /up"));
+        assert_eq!(script_of(&["/bin/sh", "-c", "exit $1", "sh", "1"]), None);
+        assert_eq!(script_of(&["/bin/bash", "-c", "true"]), None);
     }
 
     #[test]

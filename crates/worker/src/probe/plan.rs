@@ -7,8 +7,8 @@ use cluster_model::spec::{HealthCheckOverrides, HealthSpec, Probe, ProbeAction};
 
 /// The container label that stores the image's probe, because the image may be gone when the worker restarts.
 pub const HEALTHCHECK_LABEL: &str = "cluster.healthcheck";
-/// Marks containers for which the image's HEALTHCHECK also applies if the spec has a startup or readiness probe. The
-/// label is absent if 0.2.0 or a worker with `--legacy-defaults` started the container.
+/// If a container has this label, the image's HEALTHCHECK applies even when the spec has a startup or readiness probe.
+/// The label is absent if 0.2.0 or a worker with `--legacy-defaults` started the container.
 pub const COMBINE_PROBES_LABEL: &str = "cluster.healthcheck.beside";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -119,18 +119,18 @@ mod tests {
         assert!(ProbePlan::new(&ignored, &labels).is_empty());
         // As in Kubernetes, readiness and startup probes are independent of liveness. As in Docker, `--health-cmd`
         // replaces the image's check.
-        let port = Some(Probe::new(ProbeAction::Tcp { port: 80 }));
-        let readiness = HealthSpec { readiness: port.clone(), ..HealthSpec::default() };
-        let startup = HealthSpec { startup: port.clone(), ..HealthSpec::default() };
-        let liveness = HealthSpec { liveness: port.clone(), ..HealthSpec::default() };
+        let tcp_probe = Some(Probe::new(ProbeAction::Tcp { port: 80 }));
+        let readiness = HealthSpec { readiness: tcp_probe.clone(), ..HealthSpec::default() };
+        let startup = HealthSpec { startup: tcp_probe.clone(), ..HealthSpec::default() };
+        let liveness = HealthSpec { liveness: tcp_probe.clone(), ..HealthSpec::default() };
         let plans = [&readiness, &startup, &liveness].map(|health| ProbePlan::new(health, &labels));
         let [with_readiness, with_startup, with_liveness] = &plans;
         assert_eq!(
             (&with_readiness.liveness, &with_readiness.readiness),
-            (&Some(probe.clone()), &port)
+            (&Some(probe.clone()), &tcp_probe)
         );
-        assert_eq!((&with_startup.liveness, &with_startup.startup), (&Some(probe), &port));
-        assert_eq!(with_liveness.liveness, port);
+        assert_eq!((&with_startup.liveness, &with_startup.startup), (&Some(probe), &tcp_probe));
+        assert_eq!(with_liveness.liveness, tcp_probe);
         // An upgrade must not add a liveness probe to a running container, because the probe could stop it.
         labels.remove(COMBINE_PROBES_LABEL);
         assert_eq!(ProbePlan::new(&readiness, &labels).liveness, None);
@@ -138,11 +138,11 @@ mod tests {
 
     #[test]
     fn image_without_healthcheck_has_no_probes() {
-        let none = Healthcheck { test: vec!["NONE".into()], ..Healthcheck::default() };
-        assert!(ProbePlan::new(&HealthSpec::default(), &labels(Some(&none))).is_empty());
+        let disabled = Healthcheck { test: vec!["NONE".into()], ..Healthcheck::default() };
+        assert!(ProbePlan::new(&HealthSpec::default(), &labels(Some(&disabled))).is_empty());
         assert!(ProbePlan::new(&HealthSpec::default(), &labels(None)).is_empty());
-        let none = ProbePlan::new(&HealthSpec::default(), &BTreeMap::new());
-        assert!(none.is_empty() && none.into_readiness_only().is_empty());
+        let unlabelled = ProbePlan::new(&HealthSpec::default(), &BTreeMap::new());
+        assert!(unlabelled.is_empty() && unlabelled.into_readiness_only().is_empty());
     }
     /// The defaults are taken from Docker's HEALTHCHECK reference.
     #[test]

@@ -75,7 +75,7 @@ impl ProbeStateMachine {
     }
 
     /// Creates the state machine for a container that was running before this worker process started. It skips the
-    /// startup phase.
+    /// startup phase. All `now_ms` values count from the container's start.
     pub fn for_adopted_container(plan: ProbePlan, now_ms: u64, ready: bool) -> Self {
         let status = if ready {
             ProbeStatus::Ready
@@ -108,7 +108,7 @@ impl ProbeStateMachine {
         self.status.clone()
     }
 
-    /// Returns the reason why the task is still starting, once more than the first few checks have failed.
+    /// Returns the reason why the task is still starting. The first few failed checks produce no reason.
     pub fn starting_reason(&self) -> Option<String> {
         self.starting_reason.clone().filter(|_| self.status == ProbeStatus::Starting)
     }

@@ -45,7 +45,7 @@ pub struct ProbeTracker {
 
 impl ProbeTracker {
     /// Creates a tracker for a probe whose checks begin at `now_ms`. The grace period lasts at least one interval:
-    /// checks before then only detect a fast start, so their failures must not count.
+    /// checks within the first interval only detect a fast start, so their failures must not count.
     pub fn new(probe: &Probe, now_ms: u64) -> Self {
         let interval_ms = probe.interval_ms.max(1);
         let start_interval_ms = probe.start_interval_ms.clamp(1, interval_ms);

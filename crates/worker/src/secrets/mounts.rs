@@ -52,7 +52,7 @@ pub fn write(
         return Ok(files);
     }
     ensure_ramfs(data);
-    let dir = data.task_files(assignment.task);
+    let dir = data.task_files_dir(assignment.task);
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(&dir).map_err(io_context("creating", &dir))?;
     for (index, file_ref) in file_refs.iter().enumerate() {
@@ -72,8 +72,8 @@ pub fn write(
     Ok(files)
 }
 
-/// Mounts a tmpfs, writes the files that belong in it, and returns its path. Returns `None` if no file belongs in it.
-/// Blocking.
+/// Mounts the tmpfs `mount` on the host, writes the secrets and configs whose targets are inside it, and returns its
+/// host path. Returns `None` if there are no such files. Blocking.
 pub fn prepare_tmpfs(
     secrets: &SecretStore,
     data: &DataDir,
@@ -90,7 +90,7 @@ pub fn prepare_tmpfs(
         return Ok(None);
     }
     let index = container.mounts.iter().position(|other| other == mount).unwrap_or(0);
-    // The colon prevents a collision with a volume name, which cannot contain one.
+    // Volume names cannot contain a colon, so this name cannot collide with a volume's directory.
     let dir = data.volumes().task_mounts_dir(assignment.task).join(format!(":{index}"));
     fs::create_dir_all(&dir).map_err(io_context("creating", &dir))?;
     let MountKind::Tmpfs { size_bytes } = mount.kind else { return Ok(None) };
@@ -131,7 +131,7 @@ pub fn prepare_tmpfs(
 
 /// Removes the files of a task whose container has exited. Blocking.
 pub fn remove_files(data: &DataDir, task: TaskId) {
-    let dir = data.task_files(task);
+    let dir = data.task_files_dir(task);
     match fs::remove_dir_all(&dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!(%error, folder = %dir.display(), "failed to remove the task's secrets");
@@ -178,7 +178,7 @@ fn write_file(
 /// Mounts a ramfs on the directory for task files: unlike a tmpfs, a ramfs is never swapped to disk. If ramfs is
 /// unavailable, the directory is left unchanged.
 fn ensure_ramfs(data: &DataDir) {
-    let dir = data.all_task_files();
+    let dir = data.task_files_root();
     // No `noexec`: configs may be scripts, so only a file's mode decides whether it is executable.
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     if let Ok(fs_stats) = statfs(&dir)

@@ -60,10 +60,10 @@ pub fn write(
                 mode: file_ref.mode,
                 owner: (file_ref.uid, file_ref.gid),
             };
-        let files: Vec<SeedFile> = files.iter().map(to_seed_file).collect();
+        let seeds: Vec<SeedFile> = files.iter().map(to_seed_file).collect();
         let write_error = |source| VolumeFileError::Write { name: name.to_owned(), source };
-        for path in seed_files::seed(&dir, &files).map_err(write_error)? {
-            let path = path.display();
+        for modified_path in seed_files::seed(&dir, &seeds).map_err(write_error)? {
+            let path = modified_path.display();
             tracing::info!(volume = name, %path, "not updating a file that the container has modified");
         }
     }

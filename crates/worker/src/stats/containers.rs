@@ -100,8 +100,8 @@ pub struct ContainerSample {
 impl ContainerSample {
     pub fn new(task_info: TaskInfo, mut counters: ContainerCounters) -> Self {
         let options = &task_info.assignment.spec.container.options;
-        // A container that shares the network of the host or of another task sees that owner's counters. They are
-        // dropped, because sums would count the traffic twice.
+        // A container that shares the network namespace of the host or of another task sees the counters of that
+        // namespace. They are dropped, because sums would count the traffic twice.
         if options.uses_host_network() || options.network_owner().is_some() {
             counters.network = None;
         }

@@ -53,6 +53,7 @@ const NUMERIC_FILES: [(&str, &[Option<&Metric>]); 6] = [
     ("proc/sys/net/netfilter/nf_conntrack_max", &[Some(m::CONNTRACK_MAX)]),
 ];
 
+/// Pressure stall information: the file in `/proc/pressure`, the row in that file, and the row's metric.
 const PRESSURE: [(&str, &str, &Metric); 5] = [
     ("cpu", "some", m::CPU_WAITING),
     ("io", "some", m::IO_WAITING),
@@ -63,39 +64,42 @@ const PRESSURE: [(&str, &str, &Metric); 5] = [
 
 /// A row of `/proc/diskstats`.
 struct BlockDevice<'a> {
+    /// The major and minor device number.
     number: (u32, u32),
     name: &'a str,
     columns: Vec<f64>,
 }
 
 pub fn write(text: &mut Exposition, root: &Path) {
-    let file = |name: &str| read_or_empty(&root.join(name));
-    write_stat(text, &file("proc/stat"));
-    for (name, value, is_bytes) in parse_meminfo(&file("proc/meminfo")) {
+    let read_file = |name: &str| read_or_empty(&root.join(name));
+    write_stat(text, &read_file("proc/stat"));
+    for (name, value, is_bytes) in parse_meminfo(&read_file("proc/meminfo")) {
         let pattern = if is_bytes { m::MEMORY_BYTES } else { m::MEMORY };
         text.add_with_dynamic_name(pattern, &name.replace('(', "_").replace(')', ""), value);
     }
-    for (name, values) in keyed_rows(&file("proc/vmstat")) {
-        let is_exported = ["oom_kill", "pgpg", "pswp"].iter().any(|start| name.starts_with(start))
-            || (name.starts_with("pg") && name.contains("fault"));
+    for (name, values) in keyed_rows(&read_file("proc/vmstat")) {
+        let is_exported =
+            ["oom_kill", "pgpg", "pswp"].iter().any(|prefix| name.starts_with(prefix))
+                || (name.starts_with("pg") && name.contains("fault"));
         if is_exported && let Some(value) = parse_numbers(values).next() {
             text.add_with_dynamic_name(m::VMSTAT, name, value);
         }
     }
-    for device in block_devices(&file("proc/diskstats")).filter(|device| is_disk(root, device.name))
+    for device in
+        block_devices(&read_file("proc/diskstats")).filter(|device| is_disk(root, device.name))
     {
         for ((metric, divisor), value) in DISK_COLUMNS.into_iter().zip(&device.columns) {
             text.add(metric, &[device.name], value / divisor);
         }
     }
     for (name, metrics) in NUMERIC_FILES {
-        for (metric, value) in metrics.iter().zip(parse_numbers(&file(name))) {
+        for (metric, value) in metrics.iter().zip(parse_numbers(&read_file(name))) {
             metric.iter().for_each(|metric| text.add(metric, &[], value));
         }
     }
-    for (resource, scope, metric) in PRESSURE {
-        let file = file(&format!("proc/pressure/{resource}"));
-        let row = keyed_rows(&file).find(|(name, _)| *name == scope);
+    for (resource, row_name, metric) in PRESSURE {
+        let contents = read_file(&format!("proc/pressure/{resource}"));
+        let row = keyed_rows(&contents).find(|(name, _)| *name == row_name);
         if let Some(micros) =
             row.and_then(|(_, row)| parse_numbers(row.split_once("total=")?.1).next())
         {

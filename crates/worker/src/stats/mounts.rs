@@ -33,7 +33,7 @@ cluster_daemon::metrics! {
 }
 
 const STATVFS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of mounts in one scrape. At most twice as many calls may be pending.
+/// Maximum number of mounts in one scrape. At most twice as many `statvfs` calls may be pending.
 const MAX_MOUNTS: usize = 512;
 const STACK_BYTES: usize = 64 << 10;
 /// File system types that hold no user files or never change.
@@ -112,11 +112,11 @@ impl MountStats {
         let call =
             Arc::new(StatvfsCall { deadline, result: Mutex::default(), returned: Condvar::new() });
         let work = {
-            let (query, registry, call, path) =
+            let (statvfs_fn, pending_calls, call, path) =
                 (self.statvfs_fn, self.pending.clone(), call.clone(), path.to_owned());
             move || {
-                let result = query(&path);
-                lock(&registry).remove(&path);
+                let result = statvfs_fn(&path);
+                lock(&pending_calls).remove(&path);
                 *lock(&call.result) = Some(result);
                 call.returned.notify_all();
             }
@@ -157,7 +157,7 @@ fn statvfs(path: &Path) -> Option<FsUsage> {
 fn parse_mounts<'a>(table: &'a str, data: &DataDir) -> BTreeMap<String, MountEntry<'a>> {
     let task_dirs = [
         data.run_dir().to_owned(),
-        data.containers(),
+        data.containers_dir(),
         data.tasks_dir(),
         data.volumes().mounts_dir(),
     ];

@@ -27,11 +27,11 @@ impl OomKills {
     pub fn record(&mut self, readings: impl IntoIterator<Item = OomReading>, now_ms: u64) {
         let mut previous = std::mem::take(&mut self.0);
         for OomReading { task, started_ms, kills } in readings {
-            let known = previous.remove(&task);
+            let old_history = previous.remove(&task);
             // The times of the kills in a container's first reading are unknown. They are dated at the container's
             // start, so that old kills do not look recent after a worker restart.
-            let at_ms = if known.is_some() { now_ms } else { started_ms };
-            let mut history = known.unwrap_or_default();
+            let at_ms = if old_history.is_some() { now_ms } else { started_ms };
+            let mut history = old_history.unwrap_or_default();
             if kills > history.total {
                 *history.by_minute.entry(at_ms / MINUTE_MS).or_default() += kills - history.total;
                 history.total = kills;

@@ -67,13 +67,13 @@ pub struct StatsSample {
 }
 
 impl StatsSample {
-    pub fn usage_since(&self, last: &StatsSample, kills: &OomKills) -> ResourceUsage {
-        let seconds = (self.at - last.at).as_secs_f64();
-        let (now, before) = (&self.host, &last.host);
+    pub fn usage_since(&self, previous: &StatsSample, kills: &OomKills) -> ResourceUsage {
+        let seconds = (self.at - previous.at).as_secs_f64();
+        let (now, before) = (&self.host, &previous.host);
         let data_fs = self.data_dir_usage.unwrap_or_default();
-        let busy = (now.cpu_busy_seconds - before.cpu_busy_seconds) / seconds;
+        let busy_cores = (now.cpu_busy_seconds - before.cpu_busy_seconds) / seconds;
         let node = NodeUsage {
-            cpu_cores: busy.clamp(0.0, now.cpus.into()),
+            cpu_cores: busy_cores.clamp(0.0, now.cpus.into()),
             cpus: now.cpus,
             memory_bytes: now.memory_total_bytes.saturating_sub(now.memory_available_bytes),
             memory_total_bytes: now.memory_total_bytes,
@@ -82,44 +82,50 @@ impl StatsSample {
             load1: now.load1,
             io: now.io_since(before).per_second(seconds),
         };
-        let tasks =
-            self.containers.iter().filter_map(|now| self.task_usage(now, last, seconds, kills));
+        let tasks = self
+            .containers
+            .iter()
+            .filter_map(|container| self.task_usage(container, previous, seconds, kills));
         ResourceUsage { at_ms: self.at_ms, node, tasks: tasks.collect() }
     }
 
     fn task_usage(
         &self,
-        now: &ContainerSample,
-        last: &StatsSample,
+        container: &ContainerSample,
+        previous: &StatsSample,
         seconds: f64,
         kills: &OomKills,
     ) -> Option<TaskUsage> {
-        let found = last.containers.binary_search_by_key(&now.task(), ContainerSample::task);
-        let (cpu_before, io_before, seconds) = match found.map(|at| &last.containers[at].counters) {
-            Ok(before) => (before.cpu.total_nanos, self.container_io(before), seconds),
-            Err(_) => {
-                // The container is not in the previous sample, so its rates are averaged since its start, when the
-                // counters were 0. An older container is skipped, because a long-term average is not its current usage.
-                let age = to_f64(self.at_ms.saturating_sub(now.counters.started_unix_ms)) / 1000.0;
-                (age < 2.0 * SAMPLE_INTERVAL.as_secs_f64()).then_some((
-                    0,
-                    IoBytes::default(),
-                    age.max(1.0),
-                ))?
-            }
-        };
-        let limits = now.limits();
+        let found =
+            previous.containers.binary_search_by_key(&container.task(), ContainerSample::task);
+        let (cpu_before, io_before, seconds) =
+            match found.map(|index| &previous.containers[index].counters) {
+                Ok(before) => (before.cpu.total_nanos, self.container_io(before), seconds),
+                Err(_) => {
+                    // The container is not in the previous sample, so its rates are averaged since its start, when the
+                    // counters were 0. A container older than two sample intervals is skipped, because a long-term average
+                    // is not its current usage.
+                    let age = to_f64(self.at_ms.saturating_sub(container.counters.started_unix_ms))
+                        / 1000.0;
+                    (age < 2.0 * SAMPLE_INTERVAL.as_secs_f64()).then_some((
+                        0,
+                        IoBytes::default(),
+                        age.max(1.0),
+                    ))?
+                }
+            };
+        let limits = container.limits();
         Some(TaskUsage {
-            task: now.task(),
-            service: now.task_info.assignment.service,
-            cpu_cores: to_f64(now.counters.cpu.total_nanos.saturating_sub(cpu_before))
+            task: container.task(),
+            service: container.task_info.assignment.service,
+            cpu_cores: to_f64(container.counters.cpu.total_nanos.saturating_sub(cpu_before))
                 / 1e9
                 / seconds,
             cpu_limit_cores: limits.cpu_nanos.map(|nanos| to_f64(nanos) / 1e9),
-            memory_bytes: now.counters.memory.working_set,
+            memory_bytes: container.counters.memory.working_set,
             memory_limit_bytes: limits.memory_bytes,
-            oom_kills_last_hour: kills.count_in_last_hour(now.task()),
-            io: self.container_io(&now.counters).minus(io_before).per_second(seconds),
+            oom_kills_last_hour: kills.count_in_last_hour(container.task()),
+            io: self.container_io(&container.counters).minus(io_before).per_second(seconds),
         })
     }
 

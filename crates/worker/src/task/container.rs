@@ -25,12 +25,13 @@ use crate::secrets::{self, SecretStore};
 use crate::task::{dns_config, options};
 use crate::volumes;
 
-/// Holds the service's name. The worker reads this container label and the following ones back after a restart.
+/// The container label with the service's name. After a restart, the worker reads this label and the labels below from
+/// its containers.
 pub const SERVICE_LABEL: &str = "cluster.service-name";
 pub const SLOT_LABEL: &str = "cluster.slot";
 pub const STOP_SIGNAL_LABEL: &str = "cluster.stop-signal";
-pub const GRACE_LABEL: &str = "cluster.stop-grace-ms";
-pub const EXPOSED_LABEL: &str = "cluster.exposed-ports";
+pub const STOP_GRACE_LABEL: &str = "cluster.stop-grace-ms";
+pub const EXPOSED_PORTS_LABEL: &str = "cluster.exposed-ports";
 /// Records the image's stop signal if it is not a recognized signal.
 pub const UNKNOWN_SIGNAL_LABEL: &str = "cluster.unknown-stop-signal";
 /// The smallest CPU limit that the kernel can enforce.
@@ -103,7 +104,7 @@ pub fn build(
     spec.options = options::runtime_options(&desired.options)?;
     // Writable secrets and configs are copied into volumes only after the container is created.
     spec.options.filled_later = desired.options.files.iter().any(|file| file.writable);
-    spec.options.attended = desired.labels.contains_key(ATTACHED_LABEL);
+    spec.options.waits_for_attach = desired.labels.contains_key(ATTACHED_LABEL);
     spec.options.open_stdin = desired.labels.contains_key(OPEN_STDIN_LABEL);
     spec.options.lease = volumes.leases.for_task(&assignment.volumes);
     spec.read_only_root = desired.read_only;
@@ -115,29 +116,29 @@ pub fn build(
     }
     spec.mounts = write_etc_files(node, assignment, &hostname, network)?;
     for mount in &desired.mounts {
-        let built = user_mount(node, volumes, secrets, assignment, mount)?;
-        if let (Mount::Bind { source, .. }, MountKind::Bind { .. }) = (&built, &mount.kind)
+        let runtime_mount = user_mount(node, volumes, secrets, assignment, mount)?;
+        if let (Mount::Bind { source, .. }, MountKind::Bind { .. }) = (&runtime_mount, &mount.kind)
             && !node.allowed_binds.is_empty()
         {
             // Containers can write to the allowed directories, and could replace the source with a symlink that points
             // outside them. The runtime must therefore check the source when it mounts it.
             spec.options.checked_binds.push(source.clone());
         }
-        spec.mounts.push(built);
+        spec.mounts.push(runtime_mount);
     }
     spec.mounts.extend(options::tmpfs_mounts(&desired.options));
     let user = spec.user.as_deref().or(spec.image.user.as_deref());
     options::apply_default_tmpfs_modes(&mut spec.mounts, user, node.legacy_defaults);
     // Secrets are mounted last, because their targets may be inside the user's mounts.
-    let files = secrets::mounts::write(secrets, &node.data, assignment)?;
-    spec.mounts.extend(files.mounts);
+    let secret_files = secrets::mounts::write(secrets, &node.data, assignment)?;
+    spec.mounts.extend(secret_files.mounts);
     if let Some(socket) = &desired.options.docker_socket {
-        // The managers enforce `read_only`. The mount is writable because some entrypoints change the socket's owner or
-        // mode, and exit if they cannot.
+        // The managers enforce the socket's `read_only` setting on its API requests. The mount itself is writable,
+        // because some entrypoints change the socket's owner or mode, and exit if they cannot.
         let source = docker_socket::socket_path(node, assignment.task);
         spec.mounts.push(Mount::Bind { source, target: (&socket.target).into(), ro: false });
     }
-    spec.options.secret_env = files.variables;
+    spec.options.secret_env = secret_files.variables;
     spec.hostname = Some(hostname);
     Ok(spec)
 }
@@ -200,16 +201,17 @@ fn add_labels(
             ),
         ),
         (plan::COMBINE_PROBES_LABEL, "true".to_owned()),
-        (EXPOSED_LABEL, exposed_tcp_ports(&image.config.exposed_ports)),
-        (GRACE_LABEL, assignment.spec.container.stop_grace_period_ms.to_string()),
+        (EXPOSED_PORTS_LABEL, exposed_tcp_ports(&image.config.exposed_ports)),
+        (STOP_GRACE_LABEL, assignment.spec.container.stop_grace_period_ms.to_string()),
     ];
     spec.labels.extend(labels.map(|(key, value)| (key.to_owned(), value)));
     let shell = Some(&image.config.shell).filter(|shell| !shell.is_empty());
     let shell = shell.and_then(|shell| serde_json::to_string(shell).ok());
     spec.labels.extend(shell.map(|shell| (SHELL_LABEL.to_owned(), shell)));
     let image_signal = image.config.stop_signal.clone();
-    let unknown = image_signal.filter(|_| spec.stop_signal.or(spec.image.stop_signal).is_none());
-    spec.labels.extend(unknown.map(|signal| (UNKNOWN_SIGNAL_LABEL.to_owned(), signal)));
+    let unknown_signal =
+        image_signal.filter(|_| spec.stop_signal.or(spec.image.stop_signal).is_none());
+    spec.labels.extend(unknown_signal.map(|signal| (UNKNOWN_SIGNAL_LABEL.to_owned(), signal)));
     let attachment = attachment.and_then(|attachment| serde_json::to_string(&attachment).ok());
     spec.labels.extend(attachment.map(|attachment| (attachments::LABEL.to_owned(), attachment)));
 }

@@ -79,11 +79,11 @@ pub fn resolv_conf(
 /// Builds `resolv.conf` for a task in a cluster network as release 0.2.0 did. With `ndots:0`, service names are tried
 /// before the host's search domains.
 fn legacy_resolv_conf(hostname: &str, host_conf: &str, options: &ContainerOptions) -> String {
-    let line = directive_values(host_conf, "search")
+    let domains = directive_values(host_conf, "search")
         .last()
         .or_else(|| directive_values(host_conf, "domain").last());
     let search: Vec<String> =
-        line.unwrap_or_default().split_whitespace().map(str::to_owned).collect();
+        domains.unwrap_or_default().split_whitespace().map(str::to_owned).collect();
     let mut dns_options = vec!["ndots:0".to_owned()];
     dns_options.extend_from_slice(&options.dns_options);
     cluster_network::dns::resolv_conf(hostname, &search, &dns_options)
@@ -104,11 +104,11 @@ fn directive_values<'a>(text: &'a str, keyword: &'a str) -> impl Iterator<Item =
 fn merge_resolv_conf(host_conf: &str, options: &ContainerOptions) -> String {
     let configured: Vec<&str> = options.dns.iter().map(String::as_str).collect();
     // Containers have only IPv4, and their loopback interface is separate from the host's.
-    let reachable = |server: &&str| {
+    let is_reachable = |server: &&str| {
         server.parse::<IpAddr>().is_ok_and(|address| address.is_ipv4() && !address.is_loopback())
     };
     let mut servers = if configured.is_empty() {
-        name_servers(host_conf).filter(reachable).collect()
+        name_servers(host_conf).filter(is_reachable).collect()
     } else {
         configured
     };

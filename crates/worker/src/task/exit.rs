@@ -30,8 +30,8 @@ pub fn is_consistent_with_power_off(exit: &ContainerExit) -> bool {
 
 fn is_disk_full(error: &(dyn Error + 'static)) -> bool {
     // The image store shares one error among all waiters of a pull.
-    let shared = error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
-    shared
+    let shared_io_error = error.downcast_ref::<Arc<io::Error>>().map(AsRef::as_ref);
+    shared_io_error
         .or(error.downcast_ref::<io::Error>())
         .is_some_and(|cause| cause.kind() == io::ErrorKind::StorageFull)
         || error.downcast_ref().is_some_and(cluster_runtime::RuntimeError::is_disk_full)
@@ -56,7 +56,7 @@ impl TaskExit {
         Self { mentions_full_disk: true, ..Self::rejected(format!("{DISK_FULL_MESSAGE}: {error}")) }
     }
 
-    /// Returns whether the task failed or was rejected before it ran.
+    /// Returns whether the task failed, or was rejected and so never ran.
     pub fn is_failure(&self) -> bool {
         matches!(self.state, ObservedState::Failed | ObservedState::Rejected)
     }
@@ -84,9 +84,9 @@ impl TaskExit {
         Self::new(state, Some(error.to_owned()))
     }
 
-    /// Returns the exit of a task that the worker terminated on its own, with the container's exit code if there is
-    /// one. `is_fenced` means that the cause was the node, for example lost contact with the managers. Such a task is
-    /// `Lost`, like a task on a lost node, and uses up no restart attempt.
+    /// Returns the exit of a task that the worker terminated without a request from the managers, with the container's
+    /// exit code if there is one. `is_fenced` means that the cause was the node, for example lost contact with the
+    /// managers. Such a task is `Lost`, like a task on a lost node, and uses up no restart attempt.
     pub fn terminated_locally(
         reason: String,
         is_fenced: bool,
@@ -191,9 +191,10 @@ mod tests {
         };
         let full = || io::Error::from_raw_os_error(libc::ENOSPC);
         let source = Arc::new(full());
-        let pull = cluster_image::ImageError::Io { action: "write", path: "/layer".into(), source };
+        let pull_error =
+            cluster_image::ImageError::Io { action: "write", path: "/layer".into(), source };
         assert_eq!(message(&full()), format!("{DISK_FULL_MESSAGE}: x"));
-        assert_eq!(message(&pull), format!("{DISK_FULL_MESSAGE}: x"));
+        assert_eq!(message(&pull_error), format!("{DISK_FULL_MESSAGE}: x"));
         assert_eq!(message(&io::Error::from_raw_os_error(libc::EIO)), "x");
     }
 

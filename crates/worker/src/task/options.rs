@@ -80,8 +80,8 @@ pub fn tmpfs_mounts(spec: &ContainerOptions) -> impl Iterator<Item = Mount> {
 /// With `legacy_defaults`, every tmpfs gets that mode, as in 0.2.0. A `mode=` among the mount's options still takes
 /// precedence.
 pub fn apply_default_tmpfs_modes(mounts: &mut [Mount], user: Option<&str>, legacy_defaults: bool) {
-    let name = user.and_then(|user| user.split(':').next()).unwrap_or_default();
-    let is_root = matches!(name, "" | "0" | "root");
+    let user_name = user.and_then(|user| user.split(':').next()).unwrap_or_default();
+    let is_root = matches!(user_name, "" | "0" | "root");
     for mount in mounts {
         let Mount::Tmpfs { mode, options, .. } = mount else { continue };
         let has_owner =

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use cluster_model::task::{ClosedPorts, StatusConditions};
 use cluster_network::UnreachablePort;
 
-use super::container::EXPOSED_LABEL;
+use super::container::EXPOSED_PORTS_LABEL;
 use super::status::StatusMessage;
 
 const HTTP_PORT: u16 = 80;
@@ -15,7 +15,7 @@ const LISTED_PORTS_MAX: usize = 16;
 /// Returns the TCP ports that the image exposes. They are stored in a container label, so that they survive a worker
 /// restart.
 pub fn exposed_ports(labels: &BTreeMap<String, String>) -> Vec<u16> {
-    let exposed = labels.get(EXPOSED_LABEL).map_or("", String::as_str);
+    let exposed = labels.get(EXPOSED_PORTS_LABEL).map_or("", String::as_str);
     exposed.split(',').filter_map(|port| port.parse().ok()).collect()
 }
 
@@ -30,19 +30,19 @@ pub fn default_port(labels: &BTreeMap<String, String>) -> u16 {
 /// Builds a status message for the first closed port. If several ports are closed, the message also lists the closed
 /// `targets`, so that an unused published port does not hide the port of a route.
 ///
-/// `targets` are the container ports that receive traffic, where 0 stands for `default_port`. The ports of routes come
-/// last, so the list is reversed before it is truncated.
+/// `targets` are the container ports that receive traffic, where 0 stands for `default_port`. The ports of ingress
+/// routes come last in `targets`; the list is reversed so that truncation keeps them.
 pub fn describe_closed_ports(
     closed: &[UnreachablePort],
     targets: &[u16],
     default_port: u16,
 ) -> Option<StatusMessage> {
     let first = closed.first()?;
-    let is_closed = |port| closed.len() > 1 && closed.iter().any(|entry| entry.port() == port);
+    let should_list = |port| closed.len() > 1 && closed.iter().any(|entry| entry.port() == port);
     let listed = targets
         .iter()
         .rev()
-        .filter(|&&target| is_closed(if target == 0 { default_port } else { target }));
+        .filter(|&&target| should_list(if target == 0 { default_port } else { target }));
     let listed: Vec<u16> = listed.copied().take(LISTED_PORTS_MAX).collect();
     let format_target = |&target: &u16| {
         if target == 0 { format!("{default_port} (default)") } else { target.to_string() }
@@ -55,12 +55,12 @@ pub fn describe_closed_ports(
             listed.iter().map(format_target).collect::<Vec<_>>().join(", ")
         )
     };
-    let (UnreachablePort::NotListening { open_ports: others, .. }
-    | UnreachablePort::LoopbackOnly { open_ports: others, .. }) = first;
+    let (UnreachablePort::NotListening { open_ports: listening_ports, .. }
+    | UnreachablePort::LoopbackOnly { open_ports: listening_ports, .. }) = first;
     let closed_ports = Some(Arc::new(ClosedPorts {
         first: first.port(),
         is_loopback_only: matches!(first, UnreachablePort::LoopbackOnly { .. }),
-        open: others.clone(),
+        open: listening_ports.clone(),
         default_target: listed.contains(&0).then_some(default_port),
         targets: listed.into_iter().filter(|target| *target != 0).collect(),
     }));

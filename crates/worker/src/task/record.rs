@@ -20,28 +20,33 @@ const FORMAT_VERSION: u32 = 1;
 pub struct TaskRecord {
     /// Whether a container was created for the task.
     pub created: bool,
-    /// The host's boot ID when the container was created. A container that is missing under another boot ID was lost in
-    /// a reboot.
+    /// The host's boot ID when the container was created. If the container is missing and the boot ID has changed, the
+    /// container was lost in a reboot.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub boot: Option<String>,
+    #[serde(rename = "boot")]
+    pub boot_id: Option<String>,
     /// Whether the task is ready for connections according to its probes. `None` before the task is up, and for tasks
     /// without probes.
     #[serde(default)]
     pub ready: Option<bool>,
-    /// The task has passed its rollout gate, so a restarted worker does not enforce it again.
+    /// The task has passed its rollout gate (the rollout's conditions for readiness), so a restarted worker does not
+    /// enforce the gate again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub passed_gate: bool,
     /// The reason why the worker is terminating the task locally, regardless of its desired state.
     #[serde(default)]
-    pub doom: Option<String>,
+    #[serde(rename = "doom")]
+    pub termination_reason: Option<String>,
     /// The typed cause for which this worker stops or rejects the task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<FailureReason>,
     /// The task is being terminated because this node is cut off from the managers, which is not a failure of the task.
     #[serde(default)]
-    pub cut_off: bool,
+    #[serde(rename = "cut_off")]
+    pub is_fenced: bool,
     /// The task's final status report, once it has been determined.
-    pub ended: Option<StatusReport>,
+    #[serde(rename = "ended")]
+    pub final_report: Option<StatusReport>,
 }
 
 /// The on-disk format of a record.
@@ -63,12 +68,12 @@ impl TaskRecord {
     /// Returns whether the host has rebooted since the container was created.
     pub fn host_has_rebooted(&self) -> bool {
         let current = cluster_runtime::boot_id().ok();
-        self.boot.is_some() && current.is_some() && self.boot != current
+        self.boot_id.is_some() && current.is_some() && self.boot_id != current
     }
 
     /// Loads the record from a task's directory. Returns the default record if the file is missing, corrupt or of a
     /// newer version. A newer version occurs only if the task's directory was copied here, because an older worker
-    /// refuses the whole data directory of a newer one (see [`crate::managers::member`]).
+    /// refuses to start on a newer worker's data directory (see [`crate::managers::member`]).
     pub fn load(dir: &Path) -> Self {
         let path = dir.join(FILE_NAME);
         match atomic_file::read(&path) {
@@ -97,9 +102,10 @@ impl TaskRecord {
     /// Fills in the typed failure reason and conditions by parsing the message texts, because release 0.3.0 stored only
     /// the texts.
     fn with_derived_conditions(mut self) -> Self {
-        self.failure = self.failure.or(messages::conditions(None, self.doom.as_deref()).failure);
+        self.failure =
+            self.failure.or(messages::conditions(None, self.termination_reason.as_deref()).failure);
         if let Some(report) =
-            self.ended.as_mut().filter(|report| report.conditions == StatusConditions::NONE)
+            self.final_report.as_mut().filter(|report| report.conditions == StatusConditions::NONE)
         {
             report.conditions =
                 messages::conditions(report.message.as_deref(), report.error.as_deref());

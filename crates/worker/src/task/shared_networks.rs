@@ -69,11 +69,9 @@ mod tests {
     fn lookup_prefers_same_slot_while_it_is_registered() {
         let networks = SharedNetworks::default();
         for (task, slot) in [(7, 1), (8, 2)] {
-            let attached = NetworkAttachment { netns: None, ip: None, discovery: None };
-            networks.register(
-                TaskId(task),
-                NetworkOwner { service: "vpn".into(), slot, attachment: attached },
-            );
+            let attachment = NetworkAttachment { netns: None, ip: None, discovery: None };
+            networks
+                .register(TaskId(task), NetworkOwner { service: "vpn".into(), slot, attachment });
         }
         let owner_for = |slot| networks.find_by_service("vpn", slot).map(|(task, _)| task);
         assert_eq!((owner_for(2), owner_for(9)), (Some(TaskId(8)), Some(TaskId(7))));

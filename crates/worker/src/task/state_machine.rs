@@ -61,12 +61,12 @@ pub struct TaskFacts {
     pub container: ContainerPhase,
     /// The task's final state was persisted and reported.
     pub finalized: bool,
-    /// No load balancer sends new connections to the task, or there is no point in waiting for that.
+    /// No load balancer sends new connections to the task, or the supervisor has stopped waiting for its removal.
     pub removed_from_balancers: bool,
     /// The supervisor is no longer waiting for open connections to close.
     pub drained: bool,
     /// The worker is terminating the task immediately, regardless of the desired state: for example, the task is
-    /// unhealthy, or the node has been cut off for too long.
+    /// unhealthy, or the node has had no contact with the managers for too long.
     pub terminating_locally: bool,
     pub stop_phase: StopPhase,
 }

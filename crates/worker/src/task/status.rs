@@ -1,7 +1,7 @@
 //! The message of a task's status, together with the typed conditions that it describes.
 //!
-//! Managers and clients of 0.3.0 recognize a reason by the label at the beginning of the message, so the labels must stay
-//! while a rolling upgrade from that release is supported.
+//! Managers and clients of 0.3.0 recognize a reason by the message's prefix, such as `unhealthy:`, so these prefixes
+//! must not change while a rolling upgrade from that release is supported.
 
 use std::sync::Arc;
 
@@ -45,8 +45,8 @@ impl StatusMessage {
         )
     }
 
-    /// Creates the message for a rollout's new task that exited before it passed its readiness conditions (the *gate*),
-    /// or during the monitor time that follows.
+    /// Creates the message for a rollout's new task that exited before it met the rollout's readiness conditions (the
+    /// *gate*), or during the monitoring period that follows.
     pub fn failed_gate() -> Self {
         Self::new(
             StatusReason::FailedGate,

@@ -104,7 +104,8 @@ pub struct TaskSupervisor {
     listener_wait: Option<ListenerWait>,
     /// The rollout's conditions for readiness, which the supervisor is enforcing.
     gate: Option<PendingGate>,
-    /// The end of the monitor time, during which a crash counts against the task's rollout.
+    /// The end of the rollout's monitoring period, during which a crash of this task counts as a failure of the
+    /// rollout.
     monitored_until: Option<Instant>,
     /// The reason why the running task is not ready or is unhealthy.
     readiness_message: Option<StatusMessage>,
@@ -116,7 +117,7 @@ pub struct TaskSupervisor {
 impl TaskSupervisor {
     pub fn new(
         node: Arc<Node>,
-        shared: Arc<SupervisorContext>,
+        context: Arc<SupervisorContext>,
         task: TaskId,
         desired: watch::Receiver<DesiredTask>,
         recovered: RecoveredTask,
@@ -129,7 +130,7 @@ impl TaskSupervisor {
         };
         let mut supervisor = Self {
             node,
-            context: shared,
+            context,
             task,
             container_id: id,
             desired,
@@ -138,10 +139,10 @@ impl TaskSupervisor {
                 has_image: false,
                 attached: recovered.network_attachment.is_some(),
                 container: ContainerPhase::Absent,
-                finalized: record.ended.is_some(),
+                finalized: record.final_report.is_some(),
                 removed_from_balancers: false,
                 drained: false,
-                terminating_locally: record.doom.is_some(),
+                terminating_locally: record.termination_reason.is_some(),
                 stop_phase: StopPhase::NotSignaled,
             },
             image: None,
@@ -225,7 +226,7 @@ impl TaskSupervisor {
     /// Handles the recovered state: reports a task that has already terminated, adopts a running container, or accepts
     /// a new task.
     async fn initialize(&mut self) {
-        if let Some(final_report) = self.record.ended.clone() {
+        if let Some(final_report) = self.record.final_report.clone() {
             self.reported_state = final_report.state;
             self.context.outbox.put(final_report, ReportUrgency::Immediate);
             return;
@@ -264,8 +265,8 @@ impl TaskSupervisor {
                     tracing::warn!(%error, "failed to open a host port");
                 }
                 if self.network_attachment.is_some() && self.network_assignment().is_some() {
-                    // For an adopted container, the network driver has only the kernel's state. Attach again to restore
-                    // the rest.
+                    // For an adopted container, the network driver has only the state that it read from the kernel.
+                    // Attach again to restore the rest of the network assignment.
                     match self
                         .node
                         .drivers
@@ -282,7 +283,7 @@ impl TaskSupervisor {
                         }
                     }
                 }
-                self.monitor_adopted(self.started_unix_ms).await;
+                self.resume_monitoring(self.started_unix_ms).await;
             }
             ContainerPhase::Absent if self.record.created => {
                 let vanished = TaskExit::vanished(self.record.host_has_rebooted());
@@ -310,7 +311,7 @@ impl TaskSupervisor {
 
     /// Waits for the next event and handles it. Returns false if the worker is shutting down.
     async fn wait_for_event(&mut self) -> bool {
-        let (node, shared) = (self.node.clone(), self.context.clone());
+        let (node, context) = (self.node.clone(), self.context.clone());
         let (id, deadline) = (self.container_id.clone(), self.stop_deadline);
         let is_live =
             matches!(self.facts.container, ContainerPhase::Created | ContainerPhase::Running);
@@ -329,13 +330,13 @@ impl TaskSupervisor {
                 _ => std::future::pending::<(ProbeStatus, Option<String>)>().await,
             }
         };
-        let warnings_at =
+        let warning_check_at =
             self.warnings.as_ref().filter(|_| is_live).map(|warnings| warnings.next_check);
-        let listener_at = self.listener_wait.filter(|_| is_live).map(|wait| wait.next_check);
-        let gate_at = self.gate.as_ref().filter(|_| is_active).map(|gate| gate.next_check);
+        let listener_check_at = self.listener_wait.filter(|_| is_live).map(|wait| wait.next_check);
+        let gate_check_at = self.gate.as_ref().filter(|_| is_active).map(|gate| gate.next_check);
         let owner_exited = async {
             match owner {
-                Some(owner) => shared.shared_networks.wait_unregistered(owner).await,
+                Some(owner) => context.shared_networks.wait_unregistered(owner).await,
                 None => std::future::pending().await,
             }
         };
@@ -349,15 +350,15 @@ impl TaskSupervisor {
                 self.handle_probe_status(probe_status, reason).await;
                 true
             }
-            () = sleep_until(gate_at) => {
+            () = sleep_until(gate_check_at) => {
                 self.check_gate().await;
                 true
             }
-            () = sleep_until(listener_at) => {
+            () = sleep_until(listener_check_at) => {
                 self.poll_listener().await;
                 true
             }
-            () = sleep_until(warnings_at) => {
+            () = sleep_until(warning_check_at) => {
                 self.check_warnings().await;
                 true
             }
@@ -365,11 +366,12 @@ impl TaskSupervisor {
                 let owner = self.assignment.as_ref().and_then(|task| task.spec.container.options.network_owner());
                 let owner = owner.unwrap_or("another service");
                 // A planned stop of the worker must not use up one of the task's restart attempts.
-                self.record.cut_off |= shared.volumes.leases.is_worker_stopping();
+                self.record.is_fenced |= context.volumes.leases.is_worker_stopping();
                 self.terminate_locally(format!("the container of {owner} has ended, whose network it used"), None).await;
                 true
             }
-            // The main loop enforces fencing before its next step.
+            // Fencing stops the task if the node has lost contact with the cluster. The main loop enforces it before
+            // its next step.
             () = fencing_due, if is_active => true,
             () = sleep_until(deadline) => {
                 self.facts.stop_phase = StopPhase::GraceExpired;
@@ -382,10 +384,10 @@ impl TaskSupervisor {
     /// Waits for an event that may allow the task to start. No new work starts until a manager has confirmed that the
     /// task is still desired. Returns false if the worker is shutting down.
     async fn wait_for_manager(&mut self) -> bool {
-        let shared = self.context.clone();
-        let mut session = shared.session.subscribe();
-        let acknowledged = shared.manager_contact.acknowledged.notified();
-        let renewed = shared.volumes.leases.changed.notified();
+        let context = self.context.clone();
+        let mut session = context.session.subscribe();
+        let acknowledged = context.manager_contact.acknowledged.notified();
+        let renewed = context.volumes.leases.changed.notified();
         tokio::pin!(acknowledged, renewed);
         acknowledged.as_mut().enable();
         renewed.as_mut().enable();
@@ -415,13 +417,15 @@ impl TaskSupervisor {
             return;
         }
         self.reported_state = state;
-        // The sequence number lets the later of two messages for the same state win.
+        // `readiness` is a sequence number, which lets the later of two messages for the same state win.
         let readiness = match message {
             Some(_) => self.next_status_sequence(),
             None => 0,
         };
-        let report =
-            StatusReport { readiness, ..StatusReport::new(self.task, state, unix_time_ms()) };
+        let report = StatusReport {
+            readiness_seq: readiness,
+            ..StatusReport::new(self.task, state, unix_time_ms())
+        };
         self.context.outbox.put(StatusMessage::add_to_report(message, report), urgency);
     }
 }

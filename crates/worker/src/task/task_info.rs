@@ -1,4 +1,4 @@
-//! Task metadata that supervisors publish for metric labels and values, and that the runtime does not have.
+//! Task metadata that metrics need and the container runtime does not have. Each supervisor publishes that of its task.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

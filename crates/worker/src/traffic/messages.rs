@@ -31,11 +31,13 @@ pub struct TrafficSettings {
     pub resolv_conf: PathBuf,
     /// The socket on which the worker accepts volume data from other workers.
     #[serde(default)]
-    pub worker: Option<PathBuf>,
-    /// Whether the worker expects each such stream to begin with the sender's node ID. Workers of earlier releases do
-    /// not.
+    #[serde(rename = "worker")]
+    pub volume_data_socket: Option<PathBuf>,
+    /// Whether each stream to the volume data socket must begin with the sender's node ID. Workers of earlier releases
+    /// do not expect the ID.
     #[serde(default)]
-    pub names_senders: bool,
+    #[serde(rename = "names_senders")]
+    pub sends_peer_id: bool,
     #[serde(default)]
     pub ingress: Option<IngressSocket>,
 }
@@ -44,10 +46,12 @@ pub struct TrafficSettings {
 #[serde(rename_all = "snake_case")]
 pub enum TrafficRequest {
     /// Applies a new set of endpoints.
-    Follow(Arc<Endpoints>),
+    #[serde(rename = "follow")]
+    SetEndpoints(Arc<Endpoints>),
     /// Replaces the DNS records that the resolver serves.
     #[serde(rename = "know")]
     SetNames(Arc<DnsDirectory>),
+    /// Registers the address of a task that runs on this node.
     SetLocal {
         task: String,
         ip: Ipv4Addr,
@@ -63,28 +67,33 @@ pub enum TrafficRequest {
         tasks: HashSet<String>,
     },
     /// Requests the number of connections that the task closed without a response.
-    Unanswered {
+    #[serde(rename = "unanswered")]
+    CountUnanswered {
         task: String,
     },
     OpenHost {
         task: String,
         ports: Vec<HostPort>,
         /// Whether to keep retrying a port that cannot be opened, instead of failing.
-        insist: bool,
+        #[serde(rename = "insist")]
+        keep_retrying: bool,
     },
     CloseHost {
         task: String,
     },
     /// Waits until the task has no open connections.
-    Drained {
+    #[serde(rename = "drained")]
+    WaitDrained {
         task: String,
     },
     /// Waits until the task has no in-flight ingress requests.
-    RequestsDrained {
+    #[serde(rename = "requests_drained")]
+    WaitRequestsDrained {
         task: String,
     },
     /// Sets the nodes that were removed from the cluster.
-    Remove {
+    #[serde(rename = "remove")]
+    SetRemovedNodes {
         nodes: HashSet<String>,
     },
     /// Requests the process's metrics, in Prometheus' text format.
@@ -134,7 +143,7 @@ impl CompanionKind for TrafficKind {
 
     fn record(desired: &mut DesiredTrafficState, request: &TrafficRequest) {
         match request {
-            TrafficRequest::Follow(endpoints) => desired.endpoints = Some(endpoints.clone()),
+            TrafficRequest::SetEndpoints(endpoints) => desired.endpoints = Some(endpoints.clone()),
             TrafficRequest::SetNames(names) => desired.names = Some(names.clone()),
             TrafficRequest::SetLocal { task, ip, default_port } => {
                 desired.local.insert(task.clone(), *ip);
@@ -152,23 +161,23 @@ impl CompanionKind for TrafficKind {
                 desired.host.insert(task.clone(), ports.clone());
             }
             TrafficRequest::CloseHost { task } => drop(desired.host.remove(task)),
-            TrafficRequest::Remove { nodes } => desired.removed.clone_from(nodes),
-            TrafficRequest::Unanswered { .. }
-            | TrafficRequest::Drained { .. }
-            | TrafficRequest::RequestsDrained { .. }
+            TrafficRequest::SetRemovedNodes { nodes } => desired.removed.clone_from(nodes),
+            TrafficRequest::CountUnanswered { .. }
+            | TrafficRequest::WaitDrained { .. }
+            | TrafficRequest::WaitRequestsDrained { .. }
             | TrafficRequest::Metrics => {}
         }
     }
 
     fn replay(desired: DesiredTrafficState) -> Vec<TrafficRequest> {
-        let mut requests = vec![TrafficRequest::Remove { nodes: desired.removed }];
+        let mut requests = vec![TrafficRequest::SetRemovedNodes { nodes: desired.removed }];
         requests.extend(desired.local.into_iter().map(|(task, ip)| {
             let default_port = desired.default_ports.get(&task).copied();
             TrafficRequest::SetLocal { task, ip, default_port }
         }));
         requests.extend(desired.names.map(TrafficRequest::SetNames));
-        requests.extend(desired.endpoints.map(TrafficRequest::Follow));
-        let open = |(task, ports)| TrafficRequest::OpenHost { task, ports, insist: true };
+        requests.extend(desired.endpoints.map(TrafficRequest::SetEndpoints));
+        let open = |(task, ports)| TrafficRequest::OpenHost { task, ports, keep_retrying: true };
         requests.extend(desired.host.into_iter().map(open));
         requests
     }
@@ -180,7 +189,8 @@ mod tests {
 
     use super::*;
 
-    /// A worker also sends these messages to retired processes, which belong to other releases.
+    /// A worker also sends these messages to replaced traffic processes that are still draining, which may belong to
+    /// other releases.
     #[test]
     fn requests_and_replies_keep_their_wire_format() {
         let requests = concat!(
@@ -197,7 +207,7 @@ mod tests {
         );
         let names = to_string(&TrafficRequest::SetNames(Arc::default())).unwrap();
         assert!(names.starts_with(r#"{"know":{"#), "{names}");
-        let endpoints = to_string(&TrafficRequest::Follow(Arc::default())).unwrap();
+        let endpoints = to_string(&TrafficRequest::SetEndpoints(Arc::default())).unwrap();
         assert!(endpoints.starts_with(r#"{"follow":{"#), "{endpoints}");
         let replies = r#"["done",{"version":7},{"count":2},{"metrics":""}]"#;
         assert_eq!(to_string(&from_str::<Vec<TrafficReply>>(replies).unwrap()).unwrap(), replies);

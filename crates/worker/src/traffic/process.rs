@@ -104,8 +104,8 @@ impl CompanionService<TrafficKind> for TrafficService {
         let mut config = MeshConfig::new(node_id, settings.mesh);
         let metrics = config.metrics.clone();
         config.publish_addr = settings.publish;
-        config.volume_data_socket.clone_from(&settings.worker);
-        config.sends_peer_id = settings.names_senders;
+        config.volume_data_socket.clone_from(&settings.volume_data_socket);
+        config.sends_peer_id = settings.sends_peer_id;
         config.ingress.clone_from(&settings.ingress);
         let scope = Scope::root("traffic");
         let resolver_scope = scope.child("resolver");
@@ -135,9 +135,9 @@ impl CompanionService<TrafficKind> for TrafficService {
             Mesh::start_with_sockets(config, Arc::new(IdentityTls::new(&tls)), inherited_listeners)
                 .await;
         let mesh = mesh.context("field `--mesh-port`: another process may be using it")?;
-        let (reloaded, dir) = (tls.clone(), settings.identity.clone());
+        let (reloaded_tls, dir) = (tls.clone(), settings.identity.clone());
         scope.spawn_restarting("identity", backoff(), move || {
-            watch_identity(reloaded.clone(), dir.clone())
+            watch_identity(reloaded_tls.clone(), dir.clone())
         });
         let removed_nodes = Mutex::default();
         Ok(Self { tls, mesh, metrics, resolver, resolver_scope, _scope: scope, removed_nodes })
@@ -150,7 +150,7 @@ impl CompanionService<TrafficKind> for TrafficService {
     ) -> TrafficReply {
         let mesh = &self.mesh;
         match request {
-            TrafficRequest::Follow(endpoints) => {
+            TrafficRequest::SetEndpoints(endpoints) => {
                 return TrafficReply::Version(mesh.apply(endpoints).await);
             }
             TrafficRequest::SetNames(names) => {
@@ -166,10 +166,10 @@ impl CompanionService<TrafficKind> for TrafficService {
             }
             TrafficRequest::RemoveLocal { task } => mesh.unregister_container(&task),
             TrafficRequest::KeepLocal { tasks } => mesh.retain_containers(&tasks),
-            TrafficRequest::Unanswered { task } => {
+            TrafficRequest::CountUnanswered { task } => {
                 return TrafficReply::Count(mesh.unanswered_connections(&task));
             }
-            TrafficRequest::OpenHost { task, ports, insist } => {
+            TrafficRequest::OpenHost { task, ports, keep_retrying } => {
                 if let Err(error) = mesh.open_host_ports(&task, &ports, insist).await {
                     // Remove the ports from the desired state, or a successor process would try to open them.
                     TrafficKind::record(&mut lock(desired), &TrafficRequest::CloseHost { task });
@@ -177,9 +177,9 @@ impl CompanionService<TrafficKind> for TrafficService {
                 }
             }
             TrafficRequest::CloseHost { task } => mesh.close_host_ports(&task).await,
-            TrafficRequest::Drained { task } => mesh.wait_drained(&task).await,
-            TrafficRequest::RequestsDrained { task } => mesh.wait_requests_drained(&task).await,
-            TrafficRequest::Remove { nodes } => self.set_removed_nodes(nodes),
+            TrafficRequest::WaitDrained { task } => mesh.wait_drained(&task).await,
+            TrafficRequest::WaitRequestsDrained { task } => mesh.wait_requests_drained(&task).await,
+            TrafficRequest::SetRemovedNodes { nodes } => self.set_removed_nodes(nodes),
             TrafficRequest::Metrics => return TrafficReply::Metrics(self.metrics.render()),
         }
         TrafficReply::Done
@@ -214,17 +214,17 @@ impl TrafficService {
 /// Reloads the TLS identity whenever the worker updates its file.
 async fn watch_identity(tls: TlsIdentity, dir: PathBuf) {
     let modified_at = || {
-        let file = fs::metadata(Identity::path(&dir));
-        file.and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
+        let metadata = fs::metadata(Identity::path(&dir));
+        metadata.and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
     };
-    let mut last = modified_at();
+    let mut last_modified = modified_at();
     loop {
         tokio::time::sleep(IDENTITY_POLL_INTERVAL).await;
         let modified = modified_at();
-        if modified == last {
+        if modified == last_modified {
             continue;
         }
-        last = modified;
+        last_modified = modified;
         let failure = match Identity::load_ignoring_expiry(&dir) {
             Ok(identity) => tls.replace(identity).err().map(|error| error_chain(&error)),
             Err(error) => Some(error_chain(&error)),

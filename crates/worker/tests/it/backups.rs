@@ -1,7 +1,8 @@
 //! Tests backups and restores with real restic, real file systems, and dumps in real containers.
 //!
 //! A *copy* is a volume's data on one node, and its *epoch* distinguishes it from other copies of the same data. A
-//! *second copy* is a replica. A *ticket* is the ID of one backup or restore operation.
+//! *second copy* is a replica. A *ticket* is the ID of one backup or restore operation. The *target* is the storage
+//! that holds the restic repository, and a *dump* is a backup of a command's output.
 
 mod isolation;
 mod locks;
@@ -27,8 +28,8 @@ use crate::real_host::{count_processes, script_task, with_real_host};
 use crate::simulated_host::id;
 
 const PLAIN_DIR: StorageFormat = StorageFormat { size_bytes: 0, btrfs: false };
-/// Backups that overflow their target are smaller than restic's pack size of 16 MiB, because restic 0.14 can deadlock
-/// if an upload fails while it queues the last pack.
+/// Size of the backups that overflow their target. It is below restic's pack size of 16 MiB, because restic 0.14 can
+/// deadlock if an upload fails while it queues the last pack.
 const ONE_PACK_MIB: u64 = 15;
 const EXT4: StorageFormat = StorageFormat { size_bytes: 16 << 20, btrfs: false };
 const BTRFS: StorageFormat = StorageFormat { size_bytes: 128 << 20, btrfs: true };
@@ -63,9 +64,10 @@ impl BackupFixture {
     /// Mounts a volume copy as for a task, and returns its data directory.
     fn mount_copy(&self, epoch: u64, format: StorageFormat) -> PathBuf {
         let mount_ref = self.volumes.mount_refs.acquire(self.copy_path(epoch), 0);
-        let data = image_files::open(&self.volumes.node.file_systems, &mount_ref, format).unwrap();
-        image_files::ensure_data_dir(&data).unwrap();
-        data
+        let data_dir =
+            image_files::open(&self.volumes.node.file_systems, &mount_ref, format).unwrap();
+        image_files::ensure_data_dir(&data_dir).unwrap();
+        data_dir
     }
 
     fn destroy_copy(&self, epoch: u64) {
@@ -91,6 +93,8 @@ impl BackupFixture {
         }
     }
 
+    /// Returns a request to restore the newest backup. For a dump, `commands` holds the restore command and the command
+    /// that first backs up the current data.
     fn restore_work(
         &self,
         ticket: u64,
@@ -128,6 +132,7 @@ impl BackupFixture {
         }
     }
 
+    /// Returns the method and the size in bytes of each backup.
     async fn list_backups(&self) -> Vec<(String, u64)> {
         let listed = backup::list(&self.volumes.node, &self.repository()).await.unwrap().0;
         listed.into_iter().map(|backup| (backup.method, backup.bytes)).collect()
@@ -146,13 +151,13 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn snapshot_restores_once_into_every_kind_of_copy() {
+fn snapshot_restores_once_into_every_storage_format() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.mount_copy(1, BTRFS);
-        fs::write(data.join("file"), "rows").unwrap();
-        chown(&data, Some(70), Some(70)).unwrap();
+        let data_dir = backups.mount_copy(1, BTRFS);
+        fs::write(data_dir.join("file"), "rows").unwrap();
+        chown(&data_dir, Some(70), Some(70)).unwrap();
         let result = backups.run_backup(backups.backup_request(1, stored_copy(1, BTRFS))).await;
         let backup = result.backup.expect(&result.error);
         assert_eq!((&*backup.method, backup.bytes), ("snapshot", 4));
@@ -182,10 +187,10 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
                 .run_work(backups.restore_work(epoch, stored_copy(epoch, format), ["", ""]))
                 .await;
             assert_eq!(restored.error, "");
-            let data = backups.mount_copy(epoch, format);
-            assert_eq!(fs::read_dir(&data).unwrap().count(), 1, "{format:?}");
-            assert_eq!(fs::read(data.join("file")).unwrap(), b"rows");
-            assert_eq!(data.metadata().unwrap().uid(), 70);
+            let data_dir = backups.mount_copy(epoch, format);
+            assert_eq!(fs::read_dir(&data_dir).unwrap().count(), 1, "{format:?}");
+            assert_eq!(fs::read(data_dir.join("file")).unwrap(), b"rows");
+            assert_eq!(data_dir.metadata().unwrap().uid(), 70);
         }
         backups
             .volumes
@@ -193,6 +198,7 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
             .snapshot(SubvolumeKind::PreUpdate, 1)
             .expect("the restored copy is a subvolume");
 
+        // A restarted worker does not repeat a finished restore.
         drop(backups);
         let backups = BackupFixture::start(&node);
         fs::write(backups.copy_path(2).join("file"), "newer rows").unwrap();
@@ -211,18 +217,18 @@ fn snapshot_restores_once_into_every_kind_of_copy() {
 }
 
 #[test]
-fn missing_data_evicts_no_backup_and_checks_clean_up() {
+fn missing_data_evicts_no_backup_and_checks_remove_scratch() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let leftover = node.data.volumes().backups_dir().join("scratch/9");
         fs::create_dir_all(&leftover).unwrap();
         let backups = BackupFixture::start(&node);
         fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
-        let stopped = pb::BackUpPart {
+        let stopped_request = pb::BackUpPart {
             stopped: true,
             ..backups.backup_request(1, stored_copy(1, PLAIN_DIR))
         };
-        assert_eq!(backups.run_backup(stopped).await.backup.unwrap().method, "stopped");
+        assert_eq!(backups.run_backup(stopped_request).await.backup.unwrap().method, "stopped");
         fs::write(backups.mount_copy(2, EXT4).join("file"), "more rows").unwrap();
         assert_eq!(
             backups.run_backup(backups.backup_request(2, stored_copy(2, EXT4))).await.error,
@@ -265,10 +271,10 @@ fn recovered_cluster_reads_original_backups_with_separate_retention() {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
         fs::write(backups.mount_copy(1, PLAIN_DIR).join("file"), "rows").unwrap();
-        let recovered = pb::Repository { host: "db-1@7".into(), ..backups.repository() };
+        let recovered_repo = pb::Repository { host: "db-1@7".into(), ..backups.repository() };
         let recovered_request = |ticket, work: Work| pb::BackUpPart {
             work: work.into(),
-            repository: Some(recovered.clone()),
+            repository: Some(recovered_repo.clone()),
             ..backups.backup_request(ticket, stored_copy(1, PLAIN_DIR))
         };
         assert_eq!(
@@ -282,9 +288,9 @@ fn recovered_cluster_reads_original_backups_with_separate_retention() {
             backups.run_backup(backups.backup_request(4, stored_copy(1, PLAIN_DIR))).await.error,
             ""
         );
-        let (listed, foreign) =
+        let (listed, foreign_ids) =
             backup::list(&backups.volumes.node, &backups.repository()).await.unwrap();
-        assert_eq!((listed.len(), foreign), (2, vec![recovered_id]));
+        assert_eq!((listed.len(), foreign_ids), (2, vec![recovered_id]));
         host.stop_worker(scope).await;
         host
     });
@@ -295,7 +301,7 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.mount_copy(1, PLAIN_DIR);
+        let data_dir = backups.mount_copy(1, PLAIN_DIR);
         // The target is a file system with space for two backups of 9 MiB.
         let disk = backups.mount_copy(2, StorageFormat { size_bytes: 48 << 20, btrfs: false });
         let space = nix::sys::statvfs::statvfs(&disk).unwrap();
@@ -303,10 +309,10 @@ fn retention_frees_a_full_target_and_keeps_the_newest_backup() {
         fs::write(disk.join("ballast"), vec![1; surplus as usize]).unwrap();
         let target = PathBuf::from(backups.repository().address);
         std::os::unix::fs::symlink(&disk, &target).unwrap();
-        let back_up = async |ticket: u64, mebibytes: u64, last: u32| {
+        let back_up = async |ticket: u64, mebibytes: u64, keep_last: u32| {
             let mut random = fs::File::open("/dev/urandom").unwrap().take(mebibytes << 20);
-            io::copy(&mut random, &mut fs::File::create(data.join("file")).unwrap()).unwrap();
-            let keep = Some(pb::KeepBackups { last, ..Default::default() });
+            io::copy(&mut random, &mut fs::File::create(data_dir.join("file")).unwrap()).unwrap();
+            let keep = Some(pb::KeepBackups { last: keep_last, ..Default::default() });
             let request = pb::BackUpPart {
                 keep,
                 ..backups.backup_request(ticket, stored_copy(1, PLAIN_DIR))
@@ -352,8 +358,8 @@ fn corruption_suspends_retention_until_repository_is_repaired() {
         let remedy = "then run `clusterctl volume backup db/1`";
         let error = run(2, Work::Verify).await.error;
         assert!(error.contains(remedy), "{error}");
-        let untrusted = run(3, Work::Backup).await;
-        assert!(untrusted.backup.is_none() && untrusted.error.contains(remedy), "{untrusted:?}");
+        let unverified = run(3, Work::Backup).await;
+        assert!(unverified.backup.is_none() && unverified.error.contains(remedy), "{unverified:?}");
         assert_eq!(
             backups.list_backups().await.len(),
             2,
@@ -408,11 +414,11 @@ fn backup_and_verify_report_data_larger_than_volume() {
     with_real_host(async |mut host| {
         let (scope, node) = host.start_with_node().await;
         let backups = BackupFixture::start(&node);
-        let data = backups.mount_copy(1, BTRFS);
-        fs::write(data.join("file"), vec![7; 45 << 20]).unwrap();
+        let data_dir = backups.mount_copy(1, BTRFS);
+        fs::write(data_dir.join("file"), vec![7; 45 << 20]).unwrap();
         for clone in ["second", "third"] {
             let mut cp = std::process::Command::new("cp");
-            cp.args(["--reflink=always", "file", clone]).current_dir(&data);
+            cp.args(["--reflink=always", "file", clone]).current_dir(&data_dir);
             assert!(cp.status().unwrap().success());
         }
         let result = backups.run_backup(backups.backup_request(1, stored_copy(1, BTRFS))).await;
@@ -505,19 +511,20 @@ fn dump_restore_saves_current_data_and_never_repeats() {
             backups.list_backups().await,
             [("dump".to_owned(), 588_895), ("set-aside".to_owned(), 8)]
         );
-        let refused =
+        let failed =
             backups.run_work(backups.restore_work(3, None, ["echo no >&2; exit 2", ""])).await;
         assert!(
-            refused.error.starts_with("the restore command ended with code 2: no"),
-            "{refused:?}"
+            failed.error.starts_with("the restore command ended with code 2: no"),
+            "{failed:?}"
         );
 
-        let slow = backups.restore_work(4, None, ["cat >> /tmp/rows; sleep 7702; true", ""]);
-        backups.volumes.set_desired(slow.clone());
+        let slow_restore =
+            backups.restore_work(4, None, ["cat >> /tmp/rows; sleep 7702; true", ""]);
+        backups.volumes.set_desired(slow_restore.clone());
         wait_until(|| count_processes("sleep 7702") == 1).await;
         drop(backups);
         wait_until(|| count_processes("sleep 7702") == 0).await;
-        let retried = BackupFixture::start(&node).run_work(slow).await;
+        let retried = BackupFixture::start(&node).run_work(slow_restore).await;
         assert!(retried.error.starts_with("it was cut off"), "{retried:?}");
         assert_eq!(host.shell(1, "wc -l < /tmp/rows").await.trim(), "200000");
         host.stop_worker(scope).await;

@@ -20,8 +20,8 @@ async fn run_worker(data_dir: &Path, args: &[&str]) -> (i32, String) {
     command.args(["--bridge", "a-name-that-is-far-too-long"]);
     let output: Output =
         tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output.status.code().unwrap(), text)
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    (output.status.code().unwrap(), stderr)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -32,7 +32,7 @@ async fn errors_name_the_field_and_the_fix() {
     let address = manager.address();
     let valid_token = manager.token(Role::Worker);
     let non_tls_server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let wrong_port = non_tls_server.local_addr().unwrap().to_string();
+    let non_tls_address = non_tls_server.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         while let Ok((mut stream, _)) = non_tls_server.accept() {
             // The client may have disconnected already.
@@ -50,7 +50,7 @@ async fn errors_name_the_field_and_the_fix() {
             1,
             "another cluster",
         ),
-        (&["--join", &wrong_port, "--token", &valid_token], 1, "does not speak TLS"),
+        (&["--join", &non_tls_address, "--token", &valid_token], 1, "does not speak TLS"),
         (&["--join", &address, "--token", &valid_token, "--name", "a b"], 1, "field `--name`"),
         (
             &["--join", "127.0.0.1:9", "--token", &valid_token, "--join-timeout", "1"],
@@ -58,11 +58,14 @@ async fn errors_name_the_field_and_the_fix() {
             "no manager could be reached at 127.0.0.1:9",
         ),
     ];
-    for (args, code, text) in cases {
+    for (args, expected_code, expected_text) in cases {
         let (exit_code, stderr) = run_worker(dir.path(), args).await;
-        assert_eq!(exit_code, code, "{args:?}: {stderr}");
-        let last = stderr.lines().last().unwrap_or_default();
-        assert!(last.starts_with("error: ") && last.contains(text), "{args:?}: {stderr}");
+        assert_eq!(exit_code, expected_code, "{args:?}: {stderr}");
+        let last_line = stderr.lines().last().unwrap_or_default();
+        assert!(
+            last_line.starts_with("error: ") && last_line.contains(expected_text),
+            "{args:?}: {stderr}"
+        );
         assert!(!stderr.contains(&valid_token), "the token was printed");
     }
     assert!(!dir.path().join("identity.json").exists(), "the worker must not have joined");

@@ -1,4 +1,5 @@
-//! Tests probes, host ports, draining and fencing on real containers.
+//! Tests probes, host ports, draining and fencing on real containers. A task is *fenced* when its worker stops it after
+//! the `stop-after` timeout has passed without manager contact.
 
 use std::time::{Duration, Instant};
 
@@ -47,9 +48,9 @@ fn hung_probe_is_killed_and_fails_the_task() {
     with_real_host(async |mut host| {
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
-        let hang = "sleep 7601 & setsid sleep 7602 & (setsid sleep 7603 &); \
+        let probe_script = "sleep 7601 & setsid sleep 7602 & (setsid sleep 7603 &); \
                     test ! -e /tmp/hang && exit 0; echo stuck; sleep 7604; true";
-        let liveness = types::Probe { timeout_ms: Some(400), ..probe(exec_check(hang)) };
+        let liveness = types::Probe { timeout_ms: Some(400), ..probe(exec_check(probe_script)) };
         let task = script_task(1, "", |spec| spec.health = Some(health(Some(liveness), None)));
         session.assign(10, true, vec![task]).await;
         session.await_state(&id(1), "running").await;
@@ -72,15 +73,15 @@ fn http_readiness_follows_the_probe_result() {
     with_real_host(async |mut host| {
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
-        let text = "mkdir /tmp/www; httpd -f -p 8080 -h /tmp/www &";
+        let script = "mkdir /tmp/www; httpd -f -p 8080 -h /tmp/www &";
         let probes = health(None, Some(probe(http_check(8080, "/ok"))));
-        let mut task = script_task(1, text, |spec| spec.health = Some(probes));
+        let mut task = script_task(1, script, |spec| spec.health = Some(probes));
         task.target_ports = vec![8080];
         session.assign(10, true, vec![task]).await;
         session.await_state(&id(1), "starting").await;
-        let first = id(1);
-        let early = session.await_state_unacked(&first, "running");
-        assert!(tokio::time::timeout(Duration::from_millis(700), early).await.is_err());
+        let task_id = id(1);
+        let premature_report = session.await_state_unacked(&task_id, "running");
+        assert!(tokio::time::timeout(Duration::from_millis(700), premature_report).await.is_err());
 
         host.shell(1, "echo ok > /tmp/www/ok").await;
         let up = wait_for_readiness(&mut session, 1, true).await;
@@ -90,6 +91,7 @@ fn http_readiness_follows_the_probe_result() {
         host.shell(1, "echo ok > /tmp/www/ok").await;
         let up_again = wait_for_readiness(&mut session, 1, true).await;
         assert!(up_again.message.is_empty());
+        // `readiness` is a counter that increases with each change of `ready` or `message`.
         assert!(up.readiness < down.readiness && down.readiness < up_again.readiness);
 
         // A restarted worker resumes with the same readiness and higher sequence numbers.
@@ -113,16 +115,16 @@ fn slow_start_is_not_treated_as_failure() {
     with_real_host(async |mut host| {
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
-        let text = "mkdir /tmp/www; sleep 2; httpd -f -p 8080 -h /tmp/www &";
+        let script = "mkdir /tmp/www; sleep 2; httpd -f -p 8080 -h /tmp/www &";
         let strict_probe = |start_period_ms| types::Probe {
             retries: Some(1),
             start_period_ms,
             ..probe(tcp_check(8080))
         };
-        let with_start_period = script_task(1, text, |spec| {
+        let with_start_period = script_task(1, script, |spec| {
             spec.health = Some(health(Some(strict_probe(30_000)), None));
         });
-        let with_startup_probe = script_task(2, text, |spec| {
+        let with_startup_probe = script_task(2, script, |spec| {
             let startup = types::Probe { retries: Some(100), ..probe(tcp_check(8080)) };
             spec.health = Some(types::Health {
                 startup: Some(startup),
@@ -130,7 +132,7 @@ fn slow_start_is_not_treated_as_failure() {
             });
         });
         let without_grace =
-            script_task(3, text, |spec| spec.health = Some(health(Some(strict_probe(0)), None)));
+            script_task(3, script, |spec| spec.health = Some(health(Some(strict_probe(0)), None)));
         let started = Instant::now();
         session.assign(10, true, vec![with_start_period, with_startup_probe, without_grace]).await;
         let report = session.await_state(&id(3), "failed").await;
@@ -210,7 +212,7 @@ fn host_port_follows_task_and_rejects_conflicts() {
     with_real_host(async |mut host| {
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
-        let other = TcpListener::bind("0.0.0.0:9001").await.unwrap();
+        let port_holder = TcpListener::bind("0.0.0.0:9001").await.unwrap();
         session
             .assign(10, true, vec![echo_task(1, 9000, |_| {}), echo_task(2, 9001, |_| {})])
             .await;
@@ -218,7 +220,7 @@ fn host_port_follows_task_and_rejects_conflicts() {
         let report = session.await_state(&id(2), "rejected").await;
         assert!(report.error.contains("host port 9001") && report.error.contains("in use"));
         assert!(report.error.contains("publish another port"), "{report:?}");
-        drop(other);
+        drop(port_holder);
         drop(connect_when_ready(9000).await);
 
         // The port is open again after a worker restart.
@@ -281,15 +283,16 @@ fn task_is_fenced_when_heartbeats_go_unacknowledged() {
     with_real_host(async |mut host| {
         let scope = host.start_worker().await;
         let (mut session, _) = host.manager.accept_session().await;
-        let fenced_task = |number, text: &str| {
-            let mut task = script_task(number, text, |spec| {
+        let fenced_task = |number, script: &str| {
+            let mut task = script_task(number, script, |spec| {
                 spec.container.as_mut().unwrap().stop_grace_period_ms = Some(1000);
             });
             task.stop_after_ms = 2000;
             task
         };
-        let other = script_task(3, "", |_| {});
-        let tasks = || vec![fenced_task(1, ""), fenced_task(2, "trap '' TERM;"), other.clone()];
+        let unfenced_task = script_task(3, "", |_| {});
+        let tasks =
+            || vec![fenced_task(1, ""), fenced_task(2, "trap '' TERM;"), unfenced_task.clone()];
         session.assign(10, true, tasks()).await;
         for task in 1..=3 {
             session.await_state(&id(task), "running").await;
@@ -306,22 +309,22 @@ fn task_is_fenced_when_heartbeats_go_unacknowledged() {
             }
             cut_off_at.elapsed()
         };
-        let stopped = wait_for_exit(1).await;
-        let killed = wait_for_exit(2).await;
+        let stopped_after = wait_for_exit(1).await;
+        let killed_after = wait_for_exit(2).await;
         // The timeout counts from when the last acknowledged heartbeat was sent.
         let max_earliness = Duration::from_millis(600);
         // Allowance for delays on a busy host.
         let max_lateness = Duration::from_millis(1500);
         let stop_after = Duration::from_secs(2);
         assert!(
-            stopped + max_earliness > stop_after && stopped < stop_after + max_lateness,
-            "{stopped:?}"
+            stopped_after + max_earliness > stop_after && stopped_after < stop_after + max_lateness,
+            "{stopped_after:?}"
         );
         let grace = Duration::from_secs(1);
         assert!(
-            killed + max_earliness > stop_after + grace
-                && killed < stop_after + grace + max_lateness,
-            "{killed:?}"
+            killed_after + max_earliness > stop_after + grace
+                && killed_after < stop_after + grace + max_lateness,
+            "{killed_after:?}"
         );
         assert!(is_running(&host, 3).await, "tasks without stop-after keep running");
         for task in [1, 2] {
@@ -409,9 +412,9 @@ fn options_reach_the_container() {
         }
         let dns_config = host.shell(1, "cat /etc/resolv.conf; grep db /etc/hosts").await;
         assert_eq!(dns_config, "nameserver 10.9.9.9\nsearch corp\noptions ndots:2\n10.1.1.1\tdb\n");
-        let limit = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
-        assert_eq!(host.shell(1, limit).await, "50\n");
-        assert_eq!(host.shell(2, limit).await, "4096\n", "the default PID limit applies");
+        let read_limit = "cat /sys/fs/cgroup/pids/pids.max /sys/fs/cgroup/pids.max 2>/dev/null";
+        assert_eq!(host.shell(1, read_limit).await, "50\n");
+        assert_eq!(host.shell(2, read_limit).await, "4096\n", "the default PID limit applies");
         let no_capabilities =
             host.shell(1, "grep -c 'CapBnd:.0000000000000000' /proc/self/status").await;
         assert_eq!(no_capabilities, "1\n");

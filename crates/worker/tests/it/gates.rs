@@ -41,10 +41,10 @@ async fn wait_for_message(session: &mut MockSession, text: &str) -> pb::TaskRepo
 #[tokio::test(flavor = "multi_thread")]
 async fn gate_timeout_fails_the_task_with_its_cause() {
     let timeout_ms = Some(300);
-    let health = pb::RolloutGate { requires_health: true, timeout_ms, ..Default::default() };
+    let health_gate = pb::RolloutGate { requires_health: true, timeout_ms, ..Default::default() };
     for (task, cause) in [
         (task_with_closed_port(timeout_ms), "nothing listens on it"),
-        (keep_unhealthy_task(health), "unhealthy: /check: exit code 7"),
+        (keep_unhealthy_task(health_gate), "unhealthy: /check: exit code 7"),
     ] {
         let (mut manager, mut host) = setup().await;
         host.runtime.set_exec_behaviour("/check", ScriptedExec::Exit(7, String::new()));
@@ -62,7 +62,7 @@ async fn gate_timeout_fails_the_task_with_its_cause() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn monitor_time_starts_when_late_check_passes() {
+async fn monitor_period_starts_when_health_check_first_passes() {
     for (monitor_ms, reason) in [(HOUR_MS, Reason::FailedGate), (0, Reason::FailedWhileReady)] {
         let (mut manager, mut host) = setup().await;
         host.runtime.set_exec_behaviour("/check", ScriptedExec::Exit(7, String::new()));

@@ -45,20 +45,20 @@ pub async fn wait_for_readiness(session: &mut MockSession, ready: bool) -> pb::T
 #[tokio::test(flavor = "multi_thread")]
 async fn readiness_failure_stops_traffic_and_liveness_failure_stops_task() {
     let (mut manager, mut host) = setup().await;
-    let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let number = port.local_addr().unwrap().port();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let tcp_port = listener.local_addr().unwrap().port();
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
     let probed = edited_task(1, |spec| {
         spec.health = Some(types::Health {
             liveness: Some(exec_probe()),
-            readiness: Some(probe(tcp_check(number.into()))),
+            readiness: Some(probe(tcp_check(tcp_port.into()))),
             ..Default::default()
         });
     });
     session.assign(10, true, vec![probed]).await;
     wait_for_readiness(&mut session, true).await;
-    drop(port);
+    drop(listener);
     let down = wait_for_readiness(&mut session, false).await;
     assert!(down.message.starts_with("not ready: connecting to 127.0.0.1"), "{down:?}");
     let state = host.runtime.inspect(&container(1)).await.unwrap().unwrap().state;
@@ -83,7 +83,8 @@ async fn closed_published_port_is_reported_until_fixed() {
     let closed_port_task =
         pb::Assignment { target_ports: vec![CLOSED_PORT.into()], ..task(1, "running") };
     session.assign(10, true, vec![closed_port_task]).await;
-    // The task may start listening soon. When the wait times out, the task becomes ready with a warning.
+    // The worker first waits for the task to start listening. When that wait times out, the task becomes ready with a
+    // warning.
     let waiting = wait_for_readiness(&mut session, false).await;
     assert!(waiting.message.ends_with("yet"), "{waiting:?}");
     let ready = wait_for_readiness(&mut session, true).await;
@@ -133,6 +134,7 @@ async fn drain_ends_when_connections_close_or_container_exits() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
+    // `withdrawn` is the endpoints version that removes the task from the load balancers.
     let draining_task = |number, desired: &str, withdrawn| {
         let mut task = edited_task(number, |spec| spec.drain_timeout_ms = 60_000);
         (task.desired_state, task.withdrawn) = (desired.into(), withdrawn);
@@ -148,9 +150,9 @@ async fn drain_ends_when_connections_close_or_container_exits() {
     }
     session.assign(11, false, tasks("shutdown", 11)).await;
     session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 11 })).await;
-    let first = id(1);
-    let early = session.await_state_unacked(&first, "shutdown");
-    assert!(tokio::time::timeout(Duration::from_millis(800), early).await.is_err());
+    let task_id = id(1);
+    let premature_report = session.await_state_unacked(&task_id, "shutdown");
+    assert!(tokio::time::timeout(Duration::from_millis(800), premature_report).await.is_err());
     host.balancers.set_busy(&id(1), false);
     let report = session.await_state(&id(1), "shutdown").await;
     assert_eq!(report.exit_code, Some(143));
@@ -189,7 +191,7 @@ async fn host_port_belongs_to_one_task_at_a_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stop_after_task_does_not_start_while_cut_off() {
+async fn stop_after_task_does_not_start_without_heartbeat_acks() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
@@ -203,9 +205,9 @@ async fn stop_after_task_does_not_start_while_cut_off() {
     manager.set_heartbeat_acks(false);
     tokio::time::sleep(Duration::from_millis(600)).await;
     session.assign(11, false, vec![fenced_task("running")]).await;
-    let first = id(1);
-    let early = session.await_state_unacked(&first, "running");
-    assert!(tokio::time::timeout(Duration::from_millis(400), early).await.is_err());
+    let task_id = id(1);
+    let premature_report = session.await_state_unacked(&task_id, "running");
+    assert!(tokio::time::timeout(Duration::from_millis(400), premature_report).await.is_err());
     let state = host.runtime.inspect(&container(1)).await.unwrap().unwrap().state;
     assert_eq!(state, ContainerState::Created, "the container stays prepared");
     manager.set_heartbeat_acks(true);
@@ -221,20 +223,20 @@ async fn stop_after_task_waits_for_first_heartbeat_ack() {
     let (mut session, _) = manager.accept_session().await;
     let mut fenced_task = task(1, "running");
     fenced_task.stop_after_ms = 60_000;
-    let mut other = task(2, "running");
-    other.revision = 2;
-    session.assign(10, true, vec![fenced_task, other]).await;
+    let mut unfenced_task = task(2, "running");
+    unfenced_task.revision = 2;
+    session.assign(10, true, vec![fenced_task, unfenced_task]).await;
     session.await_state(&id(2), "running").await;
-    let first = id(1);
-    let early = session.await_state_unacked(&first, "running");
-    assert!(tokio::time::timeout(Duration::from_millis(400), early).await.is_err());
+    let task_id = id(1);
+    let premature_report = session.await_state_unacked(&task_id, "running");
+    assert!(tokio::time::timeout(Duration::from_millis(400), premature_report).await.is_err());
     manager.set_heartbeat_acks(true);
     session.await_state(&id(1), "running").await;
     host.stop_worker(scope).await;
 }
 
 /// Simulates a full disk. Within the same session, the worker reports the error and reports new tasks as lost. The
-/// running container is left untouched, and the worker resumes once the file is writable again.
+/// running container is left untouched, and the worker resumes once the assignments file is writable again.
 #[tokio::test(flavor = "multi_thread")]
 async fn unwritable_assignments_block_task_starts_and_stops() {
     let (mut manager, mut host) = setup().await;
@@ -243,15 +245,17 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
 
-    let file = host.dir.path().join("assignments");
-    std::fs::remove_file(&file).unwrap();
-    std::fs::create_dir_all(file.join("in-the-way")).unwrap();
+    let assignments_file = host.dir.path().join("assignments");
+    std::fs::remove_file(&assignments_file).unwrap();
+    std::fs::create_dir_all(assignments_file.join("in-the-way")).unwrap();
     session.assign(11, false, vec![task(2, "running")]).await;
     let lost = session.await_state(&id(2), "lost").await;
     assert!(lost.error.contains("its assignments cannot be written down: "), "{lost:?}");
     let heartbeat_error = |expected: &'static str| {
         move |message| match message {
-            FromWorker::Heartbeat(beat) if beat.trouble.contains(expected) => Some(beat.trouble),
+            FromWorker::Heartbeat(heartbeat) if heartbeat.trouble.contains(expected) => {
+                Some(heartbeat.trouble)
+            }
             _ => None,
         }
     };
@@ -263,14 +267,15 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     session.expect_message(heartbeat_error("its assignments")).await;
     host.await_containers(&[&id(1)]).await;
 
-    std::fs::remove_dir_all(&file).unwrap();
+    std::fs::remove_dir_all(&assignments_file).unwrap();
     session.await_state(&id(1), "shutdown").await;
     session
         .expect_message(|message| {
-            matches!(message, FromWorker::Heartbeat(beat) if beat.trouble.is_empty()).then_some(())
+            matches!(message, FromWorker::Heartbeat(heartbeat) if heartbeat.trouble.is_empty())
+                .then_some(())
         })
         .await;
-    assert!(file.is_file(), "the assignments were applied before they were persisted");
+    assert!(assignments_file.is_file(), "the assignments were applied before they were persisted");
     host.stop_worker(scope).await;
 }
 
@@ -285,9 +290,9 @@ async fn running_task_is_not_reported_lost_on_disk_error() {
     session.await_state(&id(1), "running").await;
     host.stop_worker(scope).await;
     drop(session);
-    let file = host.dir.path().join("assignments");
-    std::fs::remove_file(&file).unwrap();
-    for path in [file.clone(), file.with_extension("damaged")] {
+    let assignments_file = host.dir.path().join("assignments");
+    std::fs::remove_file(&assignments_file).unwrap();
+    for path in [assignments_file.clone(), assignments_file.with_extension("damaged")] {
         std::fs::create_dir_all(path.join("in-the-way")).unwrap();
     }
 
@@ -295,7 +300,7 @@ async fn running_task_is_not_reported_lost_on_disk_error() {
     let (mut session, _) = manager.accept_session().await;
     session.assign(11, true, vec![task(1, "running"), task(2, "running")]).await;
     session.await_state(&id(2), "lost").await;
-    std::fs::remove_dir_all(&file).unwrap();
+    std::fs::remove_dir_all(&assignments_file).unwrap();
     session.await_state(&id(1), "running").await;
     host.await_containers(&[&id(1)]).await;
     host.stop_worker(scope).await;

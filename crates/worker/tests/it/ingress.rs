@@ -29,10 +29,11 @@ use crate::simulated_host::id;
 
 const HTTP_ADDRESS: &str = "127.0.0.1:80";
 
+/// Starts the worker with one route. Returns its session and the PID of the ingress process.
 async fn start_with_route(fixture: &mut IngressFixture) -> (MockSession, i32) {
     let mut session = fixture.start_worker().await;
     fixture.send_endpoints(&mut session, fixture.routed_endpoints()).await;
-    // On a slow host, the worker acknowledges the version without waiting for the process.
+    // On a slow host, the worker acknowledges the endpoints without waiting for the ingress process to start.
     wait_until("the ingress process runs", async || fixture.ingress_pid().await.is_some()).await;
     (session, fixture.ingress_pid().await.unwrap())
 }
@@ -64,7 +65,7 @@ async fn has_requests_in_flight(fixture: &IngressFixture, count: u32) -> bool {
 #[test]
 fn requests_are_counted_by_route_and_status_class() {
     with_ingress_fixture(async |fixture| {
-        let _serving = start_with_route(fixture).await;
+        let _session = start_with_route(fixture).await;
         assert_hello(http_request(HTTP_ADDRESS, "GET /").await);
         let is_counted = |line: &str| {
             line.starts_with(r#"cluster_route_requests_total{service="web",route=""#)
@@ -137,17 +138,17 @@ fn ingress_runs_unprivileged_and_isolated_from_host() {
 #[test]
 fn ports_and_keys_are_held_only_while_routes_exist() {
     with_ingress_fixture(async |fixture| {
-        let nginx = TcpListener::bind("0.0.0.0:443").await.unwrap();
+        let port_holder = TcpListener::bind("0.0.0.0:443").await.unwrap();
         let (mut session, _) = start_with_route(fixture).await;
         let error = wait_for_ingress_error(&mut session, |error| !error.is_empty()).await;
         assert!(error.contains("another program has port 443"), "{error}");
         assert_hello(http_request(HTTP_ADDRESS, "GET /").await);
-        drop(nginx);
+        drop(port_holder);
         wait_for_ingress_error(&mut session, str::is_empty).await;
         TcpStream::connect("127.0.0.1:443").await.unwrap();
-        let file = fixture.dir.path().join("ingress.json");
-        wait_until("the routes are persisted", async || file.exists()).await;
-        assert_eq!(fs::metadata(&file).unwrap().mode() & 0o777, 0o600);
+        let routes_file = fixture.dir.path().join("ingress.json");
+        wait_until("the routes are persisted", async || routes_file.exists()).await;
+        assert_eq!(fs::metadata(&routes_file).unwrap().mode() & 0o777, 0o600);
 
         // Replace the route with a published port, and then switch back.
         let pid = fixture.ingress_pid().await.unwrap();
@@ -162,7 +163,7 @@ fn ports_and_keys_are_held_only_while_routes_exist() {
         assert!(TcpStream::connect("127.0.0.1:443").await.is_err());
         assert_hello(last_request.await.unwrap());
         wait_until("the process and its keys are gone", async || {
-            !is_running(pid) && !file.exists()
+            !is_running(pid) && !routes_file.exists()
         })
         .await;
         fixture.send_endpoints(&mut session, fixture.routed_endpoints()).await;
@@ -174,15 +175,17 @@ fn ports_and_keys_are_held_only_while_routes_exist() {
                 cluster_wire::ApiError::new(cluster_wire::Code::Removed, "gone").into(),
             )
             .await;
-        wait_until("the removed node stops serving", async || !is_running(pid) && !file.exists())
-            .await;
+        wait_until("the removed node stops serving", async || {
+            !is_running(pid) && !routes_file.exists()
+        })
+        .await;
     });
 }
 
 #[test]
 fn requests_succeed_during_worker_restart_and_upgrade() {
     with_ingress_fixture(async |fixture| {
-        let (_session, first) = start_with_route(fixture).await;
+        let (_session, first_pid) = start_with_route(fixture).await;
         let state_files = ["ingress.json", "endpoints"].map(|name| fixture.dir.path().join(name));
         wait_until("the routes are persisted", async || {
             state_files.iter().all(|file| file.exists())
@@ -196,21 +199,21 @@ fn requests_succeed_during_worker_restart_and_upgrade() {
         };
         let clients = [(); 4].map(|()| tokio::spawn(client(stop.clone())));
         fixture.kill_worker();
-        let (_session, second) = start_with_route(fixture).await;
-        assert_eq!(first, second);
+        let (_session, second_pid) = start_with_route(fixture).await;
+        assert_eq!(first_pid, second_pid);
 
         // The upgraded worker receives no endpoints from the manager.
         fixture.reinstall_binary().await;
         fixture.kill_worker();
         let _session = fixture.start_worker().await;
-        wait_until("the old process exits", async || !is_running(first)).await;
+        wait_until("the old process exits", async || !is_running(first_pid)).await;
         stop.cancel();
         futures::future::try_join_all(clients).await.unwrap();
 
-        // The worker holds the listening sockets in the meantime, so no client is refused.
-        let killed = fixture.ingress_pid().await.unwrap();
-        kill(Pid::from_raw(killed), Signal::SIGKILL).unwrap();
-        wait_until("the killed process exits", async || !is_running(killed)).await;
+        // The worker holds the listening sockets while it restarts a killed ingress process, so no client is refused.
+        let killed_pid = fixture.ingress_pid().await.unwrap();
+        kill(Pid::from_raw(killed_pid), Signal::SIGKILL).unwrap();
+        wait_until("the killed process exits", async || !is_running(killed_pid)).await;
         assert_hello(http_request(HTTP_ADDRESS, "GET /").await);
     });
 }
@@ -282,8 +285,8 @@ fn webhooks_load_reports_and_access_log_reach_manager() {
         service.reports_load = true;
         let mut session = fixture.start_worker().await;
         fixture.send_endpoints(&mut session, endpoints).await;
-        let hook = format!("POST /.well-known/cluster/{key}?tag=1.4&wait=2");
-        let reply = http_request(HTTP_ADDRESS, &hook).await.unwrap();
+        let webhook_request = format!("POST /.well-known/cluster/{key}?tag=1.4&wait=2");
+        let reply = http_request(HTTP_ADDRESS, &webhook_request).await.unwrap();
         assert!(reply.starts_with("HTTP/1.1 202"), "{reply}");
         assert!(reply.contains(&format!(r#"["s1","{key}","1.4",2000]"#)), "{reply}");
 
@@ -309,7 +312,7 @@ fn webhooks_load_reports_and_access_log_reach_manager() {
         session.expect_message(has_load(None)).await;
 
         fixture.kill_worker();
-        let reply = http_request(HTTP_ADDRESS, &hook).await.unwrap();
+        let reply = http_request(HTTP_ADDRESS, &webhook_request).await.unwrap();
         assert!(reply.starts_with("HTTP/1.1 503") && reply.contains("is not running"), "{reply}");
     });
 }
@@ -341,20 +344,21 @@ fn route_defaults_to_image_port_and_requests_delay_stop() {
         host.mesh
             .apply(Endpoints { routed, serves_routes: true, ..Default::default() }.into())
             .await;
-        let mut request = TaskStream::connect(&host.tasks_socket(), &id(1), 0).await.unwrap();
+        let mut ingress_stream =
+            TaskStream::connect(&host.tasks_socket(), &id(1), 0).await.unwrap();
 
         let withdrawn = pb::Assignment { desired_state: "shutdown".into(), withdrawn: 1, ..task };
         session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 1 })).await;
         session.assign(11, true, vec![withdrawn]).await;
-        let early =
+        let premature_report =
             timeout(Duration::from_millis(1200), session.await_state(&id(1), "shutdown")).await;
         assert!(
-            early.is_err(),
+            premature_report.is_err(),
             "an ingress request outlasts the default drain timeout of half a second"
         );
-        request.write_u8(7).await.unwrap();
-        assert_eq!(request.read_u8().await.unwrap(), 7);
-        drop(request);
+        ingress_stream.write_u8(7).await.unwrap();
+        assert_eq!(ingress_stream.read_u8().await.unwrap(), 7);
+        drop(ingress_stream);
         let stopped =
             timeout(Duration::from_secs(6), session.await_state(&id(1), "shutdown")).await;
         assert!(stopped.is_ok(), "the task stops once the request has finished");

@@ -56,9 +56,9 @@ impl IngressFixture {
         let tls = Arc::new(IdentityTls::new(&TlsIdentity::new(identity).unwrap()));
         let config = MeshConfig::new(OTHER_NODE, "127.0.0.1:0".parse().unwrap());
         let peer_mesh = Mesh::start(config, tls).await.unwrap();
-        let task = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let task_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         peer_mesh.register_container("t1", Ipv4Addr::LOCALHOST);
-        peer_mesh.set_default_port("t1", task.local_addr().unwrap().port());
+        peer_mesh.set_default_port("t1", task_listener.local_addr().unwrap().port());
         let (task_id, node_id) = ("t1".to_owned(), OTHER_NODE.to_owned());
         let backends = vec![Backend {
             task_id,
@@ -71,7 +71,7 @@ impl IngressFixture {
             .apply(Arc::new(Endpoints { version: u64::MAX, routed, ..Default::default() }))
             .await;
         tokio::spawn(async move {
-            while let Ok((stream, _)) = task.accept().await {
+            while let Ok((stream, _)) = task_listener.accept().await {
                 tokio::spawn(serve_backend(stream));
             }
         });

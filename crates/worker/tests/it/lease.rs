@@ -1,6 +1,6 @@
-//! Tests tasks whose volume has a lease, which stops them before the volume's replica on another node (its *second
-//! copy*) takes over. The tests simulate elapsed time by backdating the lease file, from which a restarted worker
-//! resumes.
+//! Tests tasks whose volume has a lease. The lease expires when the worker is cut off, which stops the task before the
+//! volume's replica on another node (its *second copy*) takes over. The tests simulate elapsed time by backdating the
+//! lease file, from which a restarted worker resumes.
 
 use std::path::PathBuf;
 
@@ -94,12 +94,12 @@ async fn task_starts_only_after_lease_is_armed() {
     manager.set_heartbeat_acks(false);
     let (scope, mut session) = start_worker(&mut manager, &mut host).await;
     // Tasks without a lease show that the worker has processed the assignments.
-    let other = |number| pb::Assignment { revision: 2, slot: 2, ..task(number, "running") };
-    session.assign(10, true, vec![database_task(), other(2)]).await;
+    let unleased_task = |number| pb::Assignment { revision: 2, slot: 2, ..task(number, "running") };
+    session.assign(10, true, vec![database_task(), unleased_task(2)]).await;
     session.await_state(&id(2), "running").await;
     host.await_containers(&[&id(2)]).await;
     session.send(replication_work(true)).await;
-    session.assign(11, false, vec![other(3)]).await;
+    session.assign(11, false, vec![unleased_task(3)]).await;
     session.await_state(&id(3), "running").await;
     host.await_containers(&[&id(2), &id(3)]).await;
     manager.set_heartbeat_acks(true);

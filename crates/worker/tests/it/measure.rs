@@ -76,7 +76,7 @@ fn usage_metrics_are_accurate_within_5_percent() {
         let before = stats.render().await;
 
         let listener = TcpListener::bind("10.88.0.1:0").await.unwrap();
-        let line = format!(
+        let script = format!(
             "dd if=/dev/zero of=/dev/shm/held bs=1M count=60; nc 10.88.0.1 {} < /dev/shm/held; \
              until [ $(cut -d' ' -f14 /proc/$$/stat) -ge 150 ]; do i=0; while [ $i -lt 50000 ]; do i=$((i+1)); done; done; \
              cut -d' ' -f14-17 /proc/$$/stat",
@@ -86,7 +86,7 @@ fn usage_metrics_are_accurate_within_5_percent() {
             let mut stream = listener.accept().await.unwrap().0.take(60 << 20);
             tokio::io::copy(&mut stream, &mut tokio::io::sink()).await.unwrap();
         };
-        let mut work = Box::pin(async { tokio::join!(host.shell(1, &line), receive).0 });
+        let mut work = Box::pin(async { tokio::join!(host.shell(1, &script), receive).0 });
         let ticks = loop {
             tokio::select! {
                 ticks = &mut work => break ticks,
@@ -102,24 +102,24 @@ fn usage_metrics_are_accurate_within_5_percent() {
 
         let cpu_seconds =
             ticks.split_whitespace().map(|ticks| ticks.parse::<f64>().unwrap() / 100.0).sum();
-        let sum = |rate: fn(&ResourceUsage) -> f64| -> f64 {
+        let integrate = |rate: fn(&ResourceUsage) -> f64| -> f64 {
             let step = |pair: &[ResourceUsage]| {
                 rate(&pair[1]) * (pair[1].at_ms - pair[0].at_ms) as f64 / 1e3
             };
             samples.windows(2).map(step).sum()
         };
-        assert_near("CPU", sum(|usage| usage.tasks[0].cpu_cores), cpu_seconds);
-        assert_near("sent", sum(|usage| usage.tasks[0].io.transmit as f64), 60.0 * MIB);
-        assert!(sum(|usage| usage.tasks[0].io.receive as f64) < 3.0 * MIB);
-        assert!(sum(|usage| usage.node.cpu_cores) > 0.9 * cpu_seconds);
+        assert_near("CPU", integrate(|usage| usage.tasks[0].cpu_cores), cpu_seconds);
+        assert_near("sent", integrate(|usage| usage.tasks[0].io.transmit as f64), 60.0 * MIB);
+        assert!(integrate(|usage| usage.tasks[0].io.receive as f64) < 3.0 * MIB);
+        assert!(integrate(|usage| usage.node.cpu_cores) > 0.9 * cpu_seconds);
         let ResourceUsage { node, tasks, .. } = samples.last().unwrap();
         assert_eq!(
             (tasks[0].cpu_limit_cores, tasks[0].memory_limit_bytes),
             (Some(0.5), Some(200 << 20))
         );
-        let increase = tasks[0].memory_bytes - samples[0].tasks[0].memory_bytes;
-        assert_near("memory", increase as f64, 60.0 * MIB);
-        assert!(node.memory_bytes > increase && node.memory_bytes < node.memory_total_bytes);
+        let memory_increase = tasks[0].memory_bytes - samples[0].tasks[0].memory_bytes;
+        assert_near("memory", memory_increase as f64, 60.0 * MIB);
+        assert!(node.memory_bytes > memory_increase && node.memory_bytes < node.memory_total_bytes);
         assert!(node.disk_free_bytes > 0 && node.disk_free_bytes < node.disk_total_bytes);
 
         let after = stats.render().await;
@@ -162,13 +162,13 @@ fn series_have_dashboard_labels_and_follow_task_lifetime() {
         session.await_state(&id(2), "running").await;
 
         let text = stats.render().await;
-        let (task, docker) = (id(1), "container_label_com_docker");
-        let healthy = format!(
+        let (task, label_prefix) = (id(1), "container_label_com_docker");
+        let health_series = format!(
             "container_health_state{{id=\"/docker/{task}\",name=\"web.1\",image=\"web:1\",container=\"web\",\
-             pod=\"web.1\",namespace=\"shop\",{docker}_stack_namespace=\"shop\",{docker}_swarm_service_name=\"web\",\
-             {docker}_swarm_task_name=\"web.1.{task}\",{docker}_swarm_node_id=\"00000000000w1\"}}"
+             pod=\"web.1\",namespace=\"shop\",{label_prefix}_stack_namespace=\"shop\",{label_prefix}_swarm_service_name=\"web\",\
+             {label_prefix}_swarm_task_name=\"web.1.{task}\",{label_prefix}_swarm_node_id=\"00000000000w1\"}}"
         );
-        assert_eq!(parse_series(&text).get(healthy.as_str()), Some(&1.0), "{text}");
+        assert_eq!(parse_series(&text).get(health_series.as_str()), Some(&1.0), "{text}");
         assert_eq!(task_metric(&text, "health_state", 2), Some(-1.0));
         assert_eq!(task_metric(&text, "threads", 2), Some(1.0));
         assert_eq!(task_metric(&text, "spec_memory_limit_bytes", 2), Some(0.0));
@@ -192,7 +192,7 @@ fn series_have_dashboard_labels_and_follow_task_lifetime() {
         session.assign(12, true, vec![probed_task, stopped]).await;
         session.await_state(&id(2), "shutdown").await;
         let later = stats.render().await;
-        assert_eq!(parse_series(&later).get(healthy.as_str()), Some(&0.0), "{later}");
+        assert_eq!(parse_series(&later).get(health_series.as_str()), Some(&0.0), "{later}");
         let cpu = |text| task_metric(text, "cpu_usage_seconds_total", 1).unwrap();
         assert!(cpu(&later) > cpu(&text));
         assert!(!later.contains(&format!("/docker/{}", id(2))), "{later}");
@@ -206,9 +206,10 @@ fn hung_mount_is_reported_without_blocking_other_metrics() {
     with_real_host(async |mut host| {
         let (scope, stats) = host.start_with_stats().await;
         // Mount a FUSE file system whose server never responds.
-        let server = std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
+        let fuse_device =
+            std::fs::File::options().read(true).write(true).open("/dev/fuse").unwrap();
         let dir = tempfile::tempdir().unwrap();
-        let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", server.as_raw_fd());
+        let options = format!("fd={},rootmode=40000,user_id=0,group_id=0", fuse_device.as_raw_fd());
         mount(Some("silent"), dir.path(), Some("fuse"), MsFlags::empty(), Some(&*options)).unwrap();
         let labels = format!(
             "{{device=\"silent\",fstype=\"fuse\",mountpoint=\"{}\"}}",
@@ -224,7 +225,7 @@ fn hung_mount_is_reported_without_blocking_other_metrics() {
         scope.spawn("measure", OnError::Log, stats.clone().run());
         assert!(stats.subscribe().wait_for(|usage| usage.node.disk_total_bytes > 0).await.is_ok());
 
-        drop(server);
+        drop(fuse_device);
         umount2(dir.path(), MntFlags::MNT_DETACH).unwrap();
         host.stop_worker(scope).await;
         host

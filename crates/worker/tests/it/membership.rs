@@ -12,10 +12,10 @@ use cluster_worker::managers::join;
 use crate::mock_manager::{HANG_TIMEOUT, MockManager};
 use crate::simulated_host::{SimulatedHost, id, task};
 
-/// Waits for a certificate whose expiry time differs from `before`.
-async fn wait_for_renewal(tls: &TlsIdentity, before: u64) {
+/// Waits for a certificate whose expiry time differs from `old_expiry`.
+async fn wait_for_renewal(tls: &TlsIdentity, old_expiry: u64) {
     let renewed = async {
-        while tls.leaf().not_after == before {
+        while tls.leaf().not_after == old_expiry {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -25,7 +25,7 @@ async fn wait_for_renewal(tls: &TlsIdentity, before: u64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn valid_token_joins_and_invalid_tokens_are_rejected() {
     let manager = MockManager::start().await;
-    let other = MockManager::start().await;
+    let other_cluster = MockManager::start().await;
     let addresses = [manager.address()];
     let token = join::parse_token(&manager.token(Role::Worker)).unwrap();
     let key = KeyAndCsr::generate().unwrap();
@@ -42,20 +42,22 @@ async fn valid_token_joins_and_invalid_tokens_are_rejected() {
     assert_eq!(stored.node_id, identity.node_id);
 
     // A token of another cluster is rejected both when joining and with a data directory that belongs to this cluster.
-    let foreign = join::parse_token(&other.token(Role::Worker)).unwrap();
-    let error = join::join(&addresses, &foreign, "w", &key, HANG_TIMEOUT, &NetTransport::default())
-        .await
-        .unwrap_err();
+    let foreign_token = join::parse_token(&other_cluster.token(Role::Worker)).unwrap();
+    let error =
+        join::join(&addresses, &foreign_token, "w", &key, HANG_TIMEOUT, &NetTransport::default())
+            .await
+            .unwrap_err();
     assert!(!error.is_unreachable());
     let text = format!("{:#}", anyhow::Error::new(error));
     assert!(text.contains("another cluster"), "{text}");
-    let error = join::load_identity(dir.path(), Some(&foreign)).unwrap_err();
+    let error = join::load_identity(dir.path(), Some(&foreign_token)).unwrap_err();
     assert!(matches!(error, join::JoinError::OtherCluster { .. }), "{error}");
     // A rotated token has the right CA but the wrong secret.
-    let rotated = cluster_identity::JoinToken { secret: foreign.secret, ..token };
-    let error = join::join(&addresses, &rotated, "w", &key, HANG_TIMEOUT, &NetTransport::default())
-        .await
-        .unwrap_err();
+    let rotated_token = cluster_identity::JoinToken { secret: foreign_token.secret, ..token };
+    let error =
+        join::join(&addresses, &rotated_token, "w", &key, HANG_TIMEOUT, &NetTransport::default())
+            .await
+            .unwrap_err();
     assert!(error.to_string().contains("rotated"), "{error}");
     let error = join::parse_token(&manager.token(Role::Manager)).unwrap_err();
     assert!(error.to_string().contains("--role worker"), "{error}");
@@ -82,10 +84,10 @@ async fn certificate_is_renewed_without_a_restart() {
     let mut manager = MockManager::start().await;
     let minute = Duration::from_secs(60);
     let mut host = SimulatedHost::with_certificate(&manager, minute * 9, minute * 10);
-    let before = host.tls.leaf().not_after;
+    let old_expiry = host.tls.leaf().not_after;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
-    wait_for_renewal(&host.tls, before).await;
+    wait_for_renewal(&host.tls, old_expiry).await;
     let stored = Identity::load(host.dir.path()).unwrap();
     assert_eq!(stored.not_after().unwrap(), host.tls.leaf().not_after);
     // The existing session keeps working.
@@ -101,15 +103,15 @@ async fn certificate_renewal_follows_the_managers_clock() {
     let mut manager = MockManager::start().await;
     let hour = Duration::from_secs(3600);
     let mut host = SimulatedHost::with_certificate(&manager, Duration::ZERO, hour * 2);
-    let before = host.tls.leaf().not_after;
+    let old_expiry = host.tls.leaf().not_after;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
-    assert_eq!(host.tls.leaf().not_after, before);
+    assert_eq!(host.tls.leaf().not_after, old_expiry);
     let now_ms = (now_unix() + 7_100) * 1000;
     session.send(ToWorker::Welcome(pb::Welcome { now_ms, ..Default::default() })).await;
-    wait_for_renewal(&host.tls, before).await;
+    wait_for_renewal(&host.tls, old_expiry).await;
     host.stop_worker(scope).await;
 }
 
@@ -137,7 +139,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     let (mut session, _) = manager.accept_session().await;
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
-    let before = host.tls.identity().ca_digests();
+    let old_ca_digests = host.tls.identity().ca_digests();
     let trust = manager.rotate_ca();
     session.send(ToWorker::Trust(trust.clone())).await;
     let confirmed = async {
@@ -153,7 +155,7 @@ async fn ca_rotation_is_confirmed_while_tasks_keep_running() {
     assert_eq!(manager.confirmed_cas(), [digests]);
     let stored = Identity::load(host.dir.path()).unwrap();
     assert!(
-        stored.has_trusted_ca(host.dir.path(), &before[0]),
+        stored.has_trusted_ca(host.dir.path(), &old_ca_digests[0]),
         "tokens of the old CA are still recognized"
     );
     // A removed node is denied from then on.

@@ -171,7 +171,7 @@ struct MockState {
     acks_heartbeats: AtomicBool,
     log_lines: Mutex<Vec<pb::LogLine>>,
     logs_published: tokio::sync::Notify,
-    /// The node name and CSR of each join request. A request succeeds only when it is retried.
+    /// The node name and CSR of each join request. The first attempt always fails, so that the worker has to retry.
     joins: Mutex<Vec<(String, Vec<u8>)>>,
     identity_recoveries: AtomicUsize,
     confirmed_cas: Mutex<Vec<Vec<String>>>,
@@ -189,7 +189,8 @@ impl MockManager {
     pub async fn start() -> Self {
         let ca = ClusterCa::create(CLUSTER_ID, now_unix()).unwrap();
         let tls =
-            TlsIdentity::new(issue(&ca, Role::Manager, "00000000000m1", DEFAULT_VALIDITY)).unwrap();
+            TlsIdentity::new(issue_now(&ca, Role::Manager, "00000000000m1", DEFAULT_VALIDITY))
+                .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (sender, sessions) = mpsc::channel(8);
         let shared = Arc::new(MockState {
@@ -229,8 +230,8 @@ impl MockManager {
 
     /// Issues a worker identity that was signed `age` ago.
     pub fn issue_identity(&self, node_id: &str, age: Duration, validity: Duration) -> Identity {
-        let at = now_unix() - age.as_secs();
-        issue_at(&self.shared.ca, Role::Worker, node_id, at, validity)
+        let issued_at = now_unix() - age.as_secs();
+        issue_at(&self.shared.ca, Role::Worker, node_id, issued_at, validity)
     }
 
     /// Returns how often a node with an expired certificate was readmitted.
@@ -246,10 +247,11 @@ impl MockManager {
     /// Starts a CA rotation, and returns the trust message for workers, in which both CAs are trusted.
     pub fn rotate_ca(&self) -> pb::Trust {
         let next = ClusterCa::create(CLUSTER_ID, now_unix()).unwrap();
-        let old = &self.shared.ca;
-        let cas = format!("{}{}", next.cert_pem(), old.cert_pem());
-        let cross = old.cross_sign(&next, now_unix()).unwrap();
-        *self.shared.next_ca.lock().unwrap() = Some((next, format!("{cross}{}", old.cert_pem())));
+        let old_ca = &self.shared.ca;
+        let cas = format!("{}{}", next.cert_pem(), old_ca.cert_pem());
+        let cross_cert = old_ca.cross_sign(&next, now_unix()).unwrap();
+        *self.shared.next_ca.lock().unwrap() =
+            Some((next, format!("{cross_cert}{}", old_ca.cert_pem())));
         pb::Trust { cas, cert_validity_s: 90 * 86_400, confirm: true, ..Default::default() }
     }
 
@@ -282,7 +284,7 @@ impl MockManager {
 
     /// Waits until workers have published at least `count` log lines, and returns them.
     pub async fn await_log_lines(&self, count: usize) -> Vec<pb::LogLine> {
-        let enough = async {
+        let wait_for_lines = async {
             loop {
                 let published = self.shared.logs_published.notified();
                 if self.shared.log_lines.lock().unwrap().len() >= count {
@@ -291,7 +293,9 @@ impl MockManager {
                 published.await;
             }
         };
-        tokio::time::timeout(HANG_TIMEOUT, enough).await.expect("timed out waiting for log lines")
+        tokio::time::timeout(HANG_TIMEOUT, wait_for_lines)
+            .await
+            .expect("timed out waiting for log lines")
     }
 }
 
@@ -301,14 +305,20 @@ impl Drop for MockManager {
     }
 }
 
-fn issue(ca: &ClusterCa, role: Role, node_id: &str, validity: Duration) -> Identity {
+fn issue_now(ca: &ClusterCa, role: Role, node_id: &str, validity: Duration) -> Identity {
     issue_at(ca, role, node_id, now_unix(), validity)
 }
 
-fn issue_at(ca: &ClusterCa, role: Role, node_id: &str, at: u64, validity: Duration) -> Identity {
+fn issue_at(
+    ca: &ClusterCa,
+    role: Role,
+    node_id: &str,
+    issued_at: u64,
+    validity: Duration,
+) -> Identity {
     let key = KeyAndCsr::generate().unwrap();
     let subject = Subject { role, node_id: node_id.into(), cluster_id: CLUSTER_ID.into() };
-    let chain = ca.sign(key.csr_pem.as_bytes(), &subject, at, validity).unwrap();
+    let chain = ca.sign(key.csr_pem.as_bytes(), &subject, issued_at, validity).unwrap();
     Identity::new(chain, key.key_pem, ca.cert_pem().to_owned()).unwrap()
 }
 
@@ -371,10 +381,10 @@ impl pb::dispatcher_server::Dispatcher for MockService {
         let shared = self.0.clone();
         tokio::spawn(async move {
             while let Some(Ok(message)) = inbound.next().await {
-                if let Some(FromWorker::Heartbeat(beat)) = &message.item
+                if let Some(FromWorker::Heartbeat(heartbeat)) = &message.item
                     && shared.acks_heartbeats.load(Ordering::SeqCst)
                 {
-                    let ack = pb::Heard { sequence: beat.sequence };
+                    let ack = pb::Heard { sequence: heartbeat.sequence };
                     let _ = replies
                         .send(Ok(pb::ManagerMessage { item: Some(ToWorker::Heard(ack)) }))
                         .await;
@@ -466,8 +476,8 @@ impl ca::ca_server::Ca for MockService {
         &self,
         request: Request<ca::RecoverRequest>,
     ) -> Result<Response<ca::RenewResponse>, Status> {
-        let presented = request.extensions().get::<PeerInfo>().and_then(|info| info.peer.clone());
-        assert!(presented.is_none(), "the worker presented an expired certificate");
+        let client_cert = request.extensions().get::<PeerInfo>().and_then(|info| info.peer.clone());
+        assert!(client_cert.is_none(), "the worker presented an expired certificate");
         let request = request.into_inner();
         let message = [b"cluster recover", &request.csr_der[..]].concat();
         let ca_pem = self.0.ca.cert_pem();
@@ -489,14 +499,14 @@ impl ca::ca_server::Ca for MockService {
 
 impl MockService {
     fn sign(&self, csr: &[u8], subject: &Subject) -> Result<ca::RenewResponse, Status> {
-        let failed = |error: cluster_identity::CaError| Status::internal(error.to_string());
-        let old = &self.0.ca;
+        let to_status = |error: cluster_identity::CaError| Status::internal(error.to_string());
+        let old_ca = &self.0.ca;
         if let Some((next, cross_chain)) = &*self.0.next_ca.lock().unwrap() {
-            let chain = next.sign(csr, subject, now_unix(), DEFAULT_VALIDITY).map_err(failed)?;
-            let ca = format!("{}{}", next.cert_pem(), old.cert_pem());
+            let chain = next.sign(csr, subject, now_unix(), DEFAULT_VALIDITY).map_err(to_status)?;
+            let ca = format!("{}{}", next.cert_pem(), old_ca.cert_pem());
             return Ok(ca::RenewResponse { chain: format!("{chain}{cross_chain}"), ca });
         }
-        let chain = old.sign(csr, subject, now_unix(), DEFAULT_VALIDITY).map_err(failed)?;
-        Ok(ca::RenewResponse { chain, ca: old.cert_pem().to_owned() })
+        let chain = old_ca.sign(csr, subject, now_unix(), DEFAULT_VALIDITY).map_err(to_status)?;
+        Ok(ca::RenewResponse { chain, ca: old_ca.cert_pem().to_owned() })
     }
 }

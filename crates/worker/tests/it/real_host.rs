@@ -91,7 +91,7 @@ pub fn with_real_host_timeout<F>(
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let host = RealHost::new().await;
-            // Keep the bench, to clean up its containers even if the test fails.
+            // Keep the runtime's test environment, to clean up its containers even if the test fails.
             let bench = host.bench.clone();
             let outcome = futures::FutureExt::catch_unwind(std::panic::AssertUnwindSafe(
                 tokio::time::timeout(timeout * test_slowdown(), test(host)),
@@ -115,7 +115,7 @@ impl RealHost {
         let dir = tempfile::tempdir().unwrap();
         let bench = Arc::new(EmbeddedBench::new_unopened(SHIM_BINARY, OciBackend::default()));
         let runtime = bench.reopen();
-        let image = Arc::new(BusyboxImages {
+        let images = Arc::new(BusyboxImages {
             layers: bench.image().layers,
             healthcheck: Mutex::default(),
             exposed_ports: Mutex::default(),
@@ -129,12 +129,12 @@ impl RealHost {
         let mesh = Mesh::start(config, Arc::new(IdentityTls::new(&tls))).await.unwrap();
         let drivers = NodeDrivers {
             runtime: runtime.clone(),
-            images: image.clone(),
+            images: images.clone(),
             network: Arc::new(BridgeNetwork(bridge)),
             balancers: Arc::new(InProcessMesh(mesh.clone())),
             file_systems: Arc::new(cluster_worker::volumes::image_files(DataDir::new(dir.path()))),
         };
-        Self { manager, runtime, images: image, mesh, bench, dir, drivers, tls, boot_count: 0 }
+        Self { manager, runtime, images, mesh, bench, dir, drivers, tls, boot_count: 0 }
     }
 
     /// Returns the socket through which the test connects to tasks, as ingress does.
@@ -194,9 +194,9 @@ impl RealHost {
     }
 
     /// Runs a shell command in a task's container, and returns its output.
-    pub async fn shell(&self, task: u64, line: &str) -> String {
+    pub async fn shell(&self, task: u64, script: &str) -> String {
         use tokio::io::AsyncReadExt;
-        let exec = ExecSpec::new(["sh", "-c", line]);
+        let exec = ExecSpec::new(["sh", "-c", script]);
         let mut session = self.runtime.exec(&container(task), exec).await.unwrap();
         let mut out = String::new();
         session.stdout.read_to_string(&mut out).await.unwrap();
@@ -208,15 +208,15 @@ impl RealHost {
 /// Returns a task that runs a shell script. It exits on SIGTERM unless the script overrides the trap.
 pub fn script_task(
     number: u64,
-    text: &str,
+    script: &str,
     edit: impl FnOnce(&mut types::TaskSpec),
 ) -> pb::Assignment {
     let mut task = simulated_host::task(number, "running");
     task.revision = u32::try_from(number).unwrap();
     let spec = task.spec.as_mut().unwrap();
     let container = spec.container.as_mut().unwrap();
-    let text = format!("trap 'exit 0' TERM; {text}\nwhile :; do sleep 0.05; done");
-    container.entrypoint = ["sh", "-c", &text].map(str::to_owned).into();
+    let script = format!("trap 'exit 0' TERM; {script}\nwhile :; do sleep 0.05; done");
+    container.entrypoint = ["sh", "-c", &script].map(str::to_owned).into();
     container.stop_grace_period_ms = Some(3000);
     edit(spec);
     task
@@ -234,8 +234,8 @@ pub fn probe(check: types::probe::Check) -> types::Probe {
     }
 }
 
-pub fn exec_check(line: &str) -> types::probe::Check {
-    let command = ["sh", "-c", line].map(str::to_owned).into();
+pub fn exec_check(script: &str) -> types::probe::Check {
+    let command = ["sh", "-c", script].map(str::to_owned).into();
     types::probe::Check::Exec(types::probe::Exec { command })
 }
 
@@ -251,6 +251,6 @@ pub fn tcp_check(port: u32) -> types::probe::Check {
 pub fn count_processes(prefix: &str) -> usize {
     let prefix = prefix.replace(' ', "\0").into_bytes();
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
-    let lines = entries.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
-    lines.filter(|line| line.starts_with(&prefix)).count()
+    let cmdlines = entries.filter_map(|entry| std::fs::read(entry.path().join("cmdline")).ok());
+    cmdlines.filter(|cmdline| cmdline.starts_with(&prefix)).count()
 }

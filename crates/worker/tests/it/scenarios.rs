@@ -21,7 +21,7 @@ async fn setup() -> (MockManager, SimulatedHost) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn task_runs_withdraws_stops_and_is_removed() {
+async fn task_runs_leaves_balancers_stops_and_is_removed() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, hello) = manager.accept_session().await;
@@ -44,12 +44,12 @@ async fn task_runs_withdraws_stops_and_is_removed() {
     stop.withdrawn = 11;
     session.assign(11, false, vec![stop]).await;
     // The stop signal waits for other workers' load balancers, so no shutdown may be reported yet.
-    let first = id(1);
-    let early = tokio::time::timeout(
+    let task_id = id(1);
+    let premature_report = tokio::time::timeout(
         Duration::from_millis(300),
-        session.await_state_unacked(&first, "shutdown"),
+        session.await_state_unacked(&task_id, "shutdown"),
     );
-    assert!(early.await.is_err(), "the task stopped before it was withdrawn");
+    assert!(premature_report.await.is_err(), "the task stopped before it was withdrawn");
     session.send(ToWorker::Withdrawn(pb::Withdrawn { version: 11 })).await;
     let report = session.await_state(&id(1), "shutdown").await;
     assert_eq!(report.exit_code, Some(143));
@@ -158,7 +158,7 @@ async fn unacknowledged_reports_are_resent_in_next_session() {
     session.await_state(&id(1), "failed").await;
     drop(session);
 
-    // Managers that were recovered from an earlier state do not have these reports.
+    // Managers that were recovered from a backup have a much higher term, and lack even the acknowledged reports.
     let (mut session, _) = manager.accept_session().await;
     session.term += 1_000_000;
     session.assign(3, true, vec![task(1, "running"), task(2, "running")]).await;
@@ -206,7 +206,8 @@ async fn restarted_worker_adopts_containers_and_reports_missed_exits() {
     for number in 1..=3 {
         session.await_state(&id(number), "running").await;
     }
-    let started = host.runtime.inspect(&container(1)).await.unwrap().unwrap().started_unix_ms;
+    let started_before =
+        host.runtime.inspect(&container(1)).await.unwrap().unwrap().started_unix_ms;
     host.stop_worker(scope).await;
     drop(session);
     host.runtime.simulate_exit(&container(2), Some(7), None);
@@ -222,12 +223,13 @@ async fn restarted_worker_adopts_containers_and_reports_missed_exits() {
     assert_eq!(hello.description.unwrap().boot, 3);
     let missed = session.await_state_unacked(&id(2), "failed").await;
     assert_eq!(missed.exit_code, Some(7));
-    // The managers have dropped task 3 in the meantime. Its container is removed only once their full set arrives.
+    // The managers have dropped task 3 in the meantime. Its container is removed only once the full set of assignments
+    // arrives.
     assert_eq!(host.containers().await.len(), 3);
     session.assign(12, true, vec![task(1, "running"), task(2, "running")]).await;
     host.await_containers(&[&id(1), &id(2)]).await;
     let started_after = host.runtime.inspect(&container(1)).await.unwrap().unwrap().started_unix_ms;
-    assert_eq!(started, started_after, "the container was not restarted");
+    assert_eq!(started_before, started_after, "the container was not restarted");
     host.stop_worker(scope).await;
 }
 
@@ -236,6 +238,7 @@ async fn matching_assignment_digest_avoids_a_full_set() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, hello) = manager.accept_session().await;
+    // `held` is the digest of the assignments that the worker already has.
     assert_eq!(hello.held, assignment_digest(&[]));
     session.assign(10, true, vec![task(1, "running")]).await;
     session.await_state(&id(1), "running").await;
@@ -256,8 +259,8 @@ async fn matching_assignment_digest_avoids_a_full_set() {
 
 /// Returns the assignment digest for these tasks with the desired state `running`.
 fn assignment_digest(numbers: &[u64]) -> Vec<u8> {
-    let held = |number| AssignmentState::from_pb(&task(number, "running")).unwrap();
-    assignment_state::digest(numbers.iter().map(|number| (TaskId(*number), held(*number))))
+    let state_of = |number| AssignmentState::from_pb(&task(number, "running")).unwrap();
+    assignment_state::digest(numbers.iter().map(|number| (TaskId(*number), state_of(*number))))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -280,9 +283,9 @@ async fn unknown_containers_are_removed_after_first_full_set() {
     assert_eq!(host.containers().await, [id(1)]);
     session.assign(11, true, vec![]).await;
     host.await_containers(&[]).await;
-    let files = Path::new(host.dir.path()).join("tasks").join(id(1));
+    let task_dir = Path::new(host.dir.path()).join("tasks").join(id(1));
     let removed = async {
-        while files.exists() {
+        while task_dir.exists() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -382,7 +385,7 @@ async fn logs_are_sent_to_the_requesting_manager() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn new_notices_reach_the_managers() {
+async fn new_node_notices_are_sent_in_a_new_session() {
     let (mut manager, mut host) = setup().await;
     let (scope, node) = host.start_with_node(&[manager.address()]).await;
     let (_session, hello) = manager.accept_session().await;

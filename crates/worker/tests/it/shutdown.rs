@@ -19,11 +19,11 @@ const WAIT_SCRIPT: &str = "touch /out/$NAME.up; while :; do sleep 0.05; done";
 
 /// Links the worker and the shim into one directory, as the packages install them.
 fn install_binaries(dir: &Path) {
-    let built = [
+    let binaries = [
         (env!("CARGO_BIN_EXE_cluster-worker"), "cluster-worker"),
         (env!("CARGO_BIN_EXE_cluster-worker-shim"), "cluster-shim"),
     ];
-    for (binary, name) in built {
+    for (binary, name) in binaries {
         fs::hard_link(binary, dir.join(name)).unwrap();
     }
 }
@@ -59,17 +59,17 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
         OciBackend::default(),
     );
     // Use the build directory, because hard links cannot cross file systems.
-    let built = Path::new(env!("CARGO_BIN_EXE_cluster-worker")).parent().unwrap();
-    let dir = tempfile::tempdir_in(built).unwrap();
+    let build_dir = Path::new(env!("CARGO_BIN_EXE_cluster-worker")).parent().unwrap();
+    let dir = tempfile::tempdir_in(build_dir).unwrap();
     install_binaries(dir.path());
     // Use the same directory layout as the worker.
-    let data = bench.config().state_dir.parent().unwrap().to_owned();
-    let run = data.join("r");
-    let config = EmbeddedConfig { run_dir: run.join("shim"), ..bench.config().clone() };
+    let data_dir = bench.config().state_dir.parent().unwrap().to_owned();
+    let run_dir = data_dir.join("r");
+    let config = EmbeddedConfig { run_dir: run_dir.join("shim"), ..bench.config().clone() };
     let runtime = EmbeddedRuntime::open(config.clone()).unwrap();
 
     let log_command = |signal: &str| format!("echo {signal} >> /out/$NAME");
-    let graceful = format!(
+    let graceful_script = format!(
         "trap '{}' TERM; trap '{}; sleep 1; {}; exit 0' INT",
         log_command("TERM"),
         log_command("INT"),
@@ -80,7 +80,7 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
         container_spec(
             &bench,
             "database",
-            &graceful,
+            &graceful_script,
             &[("cluster.stop-signal", "SIGINT"), ("cluster.stop-grace-ms", "60000")],
         ),
         container_spec(&bench, "stubborn", &ignores_term, &[("cluster.stop-grace-ms", "300")]),
@@ -105,26 +105,26 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
     let systemd = UnixDatagram::bind(&socket).unwrap();
     let mut command = Command::new(dir.path().join("cluster-worker"));
     command.arg("stop-containers").env("NOTIFY_SOCKET", &socket);
-    command.env("CLUSTER_WORKER_DATA_DIR", &data).env("CLUSTER_WORKER_RUN_DIR", &run);
+    command.env("CLUSTER_WORKER_DATA_DIR", &data_dir).env("CLUSTER_WORKER_RUN_DIR", &run_dir);
     command.env("CLUSTER_WORKER_CGROUP_PARENT", &config.cgroup_parent);
-    // The daemon's settings come from the same environment files.
+    // In production, the command also inherits the daemon's settings, because both read the same environment files.
     command.env("CLUSTER_WORKER_LABEL", "a=b").env("CLUSTER_WORKER_MESH_PORT", "7201");
-    let stop = |mut command: Command| async move {
+    let run_command = |mut command: Command| async move {
         let output = tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap();
         let Output { status, stderr, .. } = output;
         (status.code(), String::from_utf8_lossy(&stderr).into_owned())
     };
 
-    let lock = DataDirLock::acquire(&data).unwrap();
+    let lock = DataDirLock::acquire(&data_dir).unwrap();
     let mut while_locked = Command::new(command.get_program());
     while_locked.args(command.get_args());
     while_locked.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let (code, stderr) = stop(while_locked).await;
+    let (code, stderr) = run_command(while_locked).await;
     assert!(code == Some(1) && stderr.contains("systemctl stop cluster-containers"), "{stderr}");
     assert!(stderr.contains("SIGUSR1"), "{stderr}");
     drop(lock);
 
-    let (code, stderr) = stop(command).await;
+    let (code, stderr) = run_command(command).await;
     assert_eq!(code, Some(0), "{stderr}");
     let logged = |name: &str| fs::read_to_string(bench.scratch_dir().join(name)).unwrap();
     assert_eq!(logged("database"), "INT\nclean\n", "{stderr}");
@@ -134,7 +134,7 @@ async fn each_container_gets_its_stop_signal_and_grace_period() {
     assert_eq!(String::from_utf8_lossy(&bytes[..count]), "EXTEND_TIMEOUT_USEC=30000000\n");
 
     // A worker that starts later can read the exit statuses, and can see that the shutdown caused them.
-    assert!(data.join("tasks/database/halted").exists());
+    assert!(data_dir.join("tasks/database/halted").exists());
     let runtime = EmbeddedRuntime::open(config).unwrap();
     runtime.recover().await.unwrap();
     assert_eq!(exit_status(&runtime, "database").await.code, Some(0));

@@ -33,22 +33,22 @@ pub struct SimulatedHost {
 pub async fn start_worker(
     dir: &Path,
     tls: &TlsIdentity,
-    boot: u64,
+    boot_count: u64,
     managers: &[String],
     drivers: NodeDrivers,
 ) -> Scope {
-    start_with_node(dir, tls, boot, managers, drivers).await.0
+    start_with_node(dir, tls, boot_count, managers, drivers).await.0
 }
 
 /// Starts a worker, and also returns its node state.
 pub async fn start_with_node(
     dir: &Path,
     tls: &TlsIdentity,
-    boot: u64,
+    boot_count: u64,
     managers: &[String],
     drivers: NodeDrivers,
 ) -> (Scope, Arc<Node>) {
-    let (scope, worker) = start_with_handle(dir, tls, boot, managers, drivers).await;
+    let (scope, worker) = start_with_handle(dir, tls, boot_count, managers, drivers).await;
     (scope, worker.node)
 }
 
@@ -56,7 +56,7 @@ pub async fn start_with_node(
 pub async fn start_with_handle(
     dir: &Path,
     tls: &TlsIdentity,
-    boot: u64,
+    boot_count: u64,
     managers: &[String],
     drivers: NodeDrivers,
 ) -> (Scope, worker::WorkerHandle) {
@@ -68,12 +68,12 @@ pub async fn start_with_handle(
         export_host_metrics: true,
         data: DataDir::new(dir),
         tls: tls.clone(),
-        member: MemberRecord { name: "w".into(), start_count: boot, managers: Vec::new() },
+        member: MemberRecord { name: "w".into(), start_count: boot_count, managers: Vec::new() },
         join_addresses: managers.to_vec(),
         description: description::describe_node(
             address,
             7101,
-            boot,
+            boot_count,
             Default::default(),
             runtime,
             Vec::new(),

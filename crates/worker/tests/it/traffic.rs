@@ -59,8 +59,8 @@ async fn stop_traffic_stops_only_its_own_workers_processes() {
         assert!(timeout(HANG_TIMEOUT, stopped.wait()).await.unwrap().unwrap().success());
     }
     assert!(other.try_wait().unwrap().is_none());
-    let (code, _, note) = run_command("stop-traffic", own_dir.path());
-    assert!(code == 0 && note.contains("no traffic process"), "{code}: {note}");
+    let (code, _, stderr) = run_command("stop-traffic", own_dir.path());
+    assert!(code == 0 && stderr.contains("no traffic process"), "{code}: {stderr}");
 }
 
 /// Sends one request in the format that workers of every release use, and returns the reply.
@@ -98,11 +98,12 @@ async fn metrics_count_a_connection_through_a_host_port() {
     assert!(code == 1 && error.contains("traffic.sock"), "{code}: {error}");
 
     let (_process, mut stream) = start_configured_process(dir.path()).await;
+    // An unknown request is rejected.
     assert!(request(&mut stream, json!("dance")).await["refused"].is_string());
 
     // The task listens on another loopback address, so the same port number is free to be published.
-    let task = TcpListener::bind("127.0.0.2:0").await.unwrap();
-    let port = task.local_addr().unwrap().port();
+    let task_listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let port = task_listener.local_addr().unwrap().port();
     let ports = json!([{"published": port, "target": port, "protocol": "tcp", "source": "node"}]);
     for content in [
         json!({"set_local": {"task": "t", "ip": "127.0.0.2"}}),
@@ -111,7 +112,7 @@ async fn metrics_count_a_connection_through_a_host_port() {
         assert_eq!(request(&mut stream, content).await, "done");
     }
     let mut client = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-    let (mut server, _) = timeout(HANG_TIMEOUT, task.accept()).await.unwrap().unwrap();
+    let (mut server, _) = timeout(HANG_TIMEOUT, task_listener.accept()).await.unwrap().unwrap();
     server.write_all(b"hello").await.unwrap();
     timeout(HANG_TIMEOUT, client.read_exact(&mut [0; 5])).await.unwrap().unwrap();
     let has_metric =

@@ -108,7 +108,7 @@ impl WriteHistory {
                     }
                     None if part.home != before.home => "moves-of-data",
                     None if part.is_btrfs() != before.is_btrfs() => "conversions",
-                    None if part.restored != before.restored => "rollbacks-of-data",
+                    None if part.last_restore != before.last_restore => "rollbacks-of-data",
                     None if before.takeover().is_some() && part.takeover().is_none() => {
                         "takeovers-called-off"
                     }

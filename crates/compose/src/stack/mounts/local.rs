@@ -22,7 +22,7 @@ const CREDENTIAL_DIRS: [&str; 7] =
 const VOLUME_NOTICE: &str =
     "the cluster keeps the data in volumes; `clusterctl volume ls` shows them";
 
-/// A bind mount of a local path, with the container and stack state that it is added to.
+/// A bind mount of a local path, together with the container and the stack's objects to which it will be added.
 pub struct LocalMount<'a, 'o> {
     pub service: &'a str,
     pub item: &'a YamlField<'a>,
@@ -42,7 +42,7 @@ enum MountPurpose {
     ConfigDir(Vec<LocalFile>),
     /// A file that the application writes, such as Traefik's certificate store.
     DataFile(LocalFile),
-    /// A directory in a volume, and the files that it is seeded with.
+    /// A directory that is stored in a volume, and the files that seed the volume.
     DataDir(DataDir, Vec<LocalFile>),
     /// A file that does not exist. Docker would create a directory of that name, and the application would fail to
     /// start.
@@ -53,29 +53,29 @@ enum MountPurpose {
 impl LocalMount<'_, '_> {
     /// Adds the mount to the container. `siblings` contains all mounts of the service.
     pub fn add(mut self, siblings: &[YamlField<'_>]) -> Result<(), ComposeError> {
-        let mut hidden = hidden_subpaths(&self.mount.target, siblings);
+        let mut hidden_paths = hidden_subpaths(&self.mount.target, siblings);
         // Subdirectories of the source may have become separate volumes. They are mounted too, so that a service such
         // as a backup job sees all data below the directory.
-        let mut nested = self.objects.data_dirs_under(&self.mount.source);
-        nested.retain(|(path, _)| !hidden.contains(path));
-        hidden.extend(nested.iter().map(|(path, _)| path.clone()));
+        let mut nested_volumes = self.objects.data_dirs_under(&self.mount.source);
+        nested_volumes.retain(|(path, _)| !hidden_paths.contains(path));
+        hidden_paths.extend(nested_volumes.iter().map(|(path, _)| path.clone()));
         // A mount of the whole project directory is meant for source code, so it does not get the nested volumes.
         let is_project = self.mount.source.trim_matches(['.', '/']).is_empty();
         let mounts_before = self.container.mounts.len();
-        self.add_path(&hidden)?;
+        self.add_path(&hidden_paths)?;
         if is_project || self.container.mounts.len() == mounts_before {
             return Ok(());
         }
-        for (path, volume) in nested {
+        for (path, volume) in nested_volumes {
             let target = format!("{}/{path}", self.mount.target);
             self.push_volume(volume, pb::Mount { target, no_copy: true, ..self.mount.clone() });
         }
         Ok(())
     }
 
-    fn add_path(&mut self, hidden: &[String]) -> Result<(), ComposeError> {
+    fn add_path(&mut self, hidden_paths: &[String]) -> Result<(), ComposeError> {
         let path = &self.mount.source.trim_end_matches('/').to_owned();
-        match self.classify(path, hidden)? {
+        match self.classify(path, hidden_paths)? {
             MountPurpose::Credentials => {
                 return Err(self.item.error(format!(
                     "{path} holds your personal credentials; put what the service needs into a folder beside this file"
@@ -95,7 +95,7 @@ impl LocalMount<'_, '_> {
                 self.objects.record_missing(self.item.error(format!("there is no file {path}")))
             }
             MountPurpose::EmptyDir => {
-                if hidden.is_empty() {
+                if hidden_paths.is_empty() {
                     self.notice(format!("{path} is empty, so an empty tmpfs is mounted"));
                 }
                 self.push_tmpfs();
@@ -104,16 +104,20 @@ impl LocalMount<'_, '_> {
         Ok(())
     }
 
-    fn classify(&mut self, path: &str, hidden: &[String]) -> Result<MountPurpose, ComposeError> {
+    fn classify(
+        &mut self,
+        path: &str,
+        hidden_paths: &[String],
+    ) -> Result<MountPurpose, ComposeError> {
         if CREDENTIAL_DIRS.iter().any(|dir| Path::new(path).starts_with(dir))
             && matches!(self.objects.read_local(path, self.item), Ok(LocalEntry::Dir(_)) | Err(_))
         {
             return Ok(MountPurpose::Credentials);
         }
-        let data = self.objects.data_dir(path);
-        let entry = match self.objects.read_local_except(path, hidden, self.item) {
+        let data_dir = self.objects.data_dir(path);
+        let entry = match self.objects.read_local_except(path, hidden_paths, self.item) {
             Ok(entry) => entry,
-            Err(_) if data.as_ref().is_some_and(|data| data.volume_exists) => {
+            Err(_) if data_dir.as_ref().is_some_and(|data_dir| data_dir.volume_exists) => {
                 self.notice("too large to upload; the stack keeps the data in its existing volume");
                 LocalEntry::Empty
             }
@@ -122,7 +126,7 @@ impl LocalMount<'_, '_> {
             }
             Err(error) => return Err(error),
         };
-        Ok(match (entry, data) {
+        Ok(match (entry, data_dir) {
             // A single mounted file is never part of a data directory, even if it is located in one.
             (LocalEntry::File(file), _) => {
                 let is_empty_writable = file.content.is_empty() && self.may_be_written();
@@ -132,10 +136,10 @@ impl LocalMount<'_, '_> {
                     MountPurpose::ConfigFile(file)
                 }
             }
-            (LocalEntry::Dir(files), Some(data)) => MountPurpose::DataDir(data, files),
+            (LocalEntry::Dir(files), Some(data_dir)) => MountPurpose::DataDir(data_dir, files),
             (LocalEntry::Dir(files), None) => MountPurpose::ConfigDir(files),
             (LocalEntry::Empty, _) if looks_like_file(path) => MountPurpose::MissingFile,
-            (LocalEntry::Empty, Some(data)) => MountPurpose::DataDir(data, Vec::new()),
+            (LocalEntry::Empty, Some(data_dir)) => MountPurpose::DataDir(data_dir, Vec::new()),
             (LocalEntry::Empty, None) => MountPurpose::EmptyDir,
         })
     }
@@ -190,9 +194,9 @@ impl LocalMount<'_, '_> {
         };
         // A file that only its owner may read becomes a secret, which cluster users cannot read back.
         //
-        // The file is mounted as a writable copy, unless the mount is read-only and the file is either mounted alone or
-        // is a secret outside a volume. The other files of a read-only directory are protected by the directory's own
-        // mount.
+        // The file is mounted read-only only if its mount is read-only and either the file is mounted alone, or it is a
+        // secret outside a volume. Every other file is a writable copy. In a read-only directory, the directory's own
+        // mount protects these copies.
         let is_secret = is_owner_only(file.mode) && FileKind::Secret.is_valid_size(&file.content);
         let writable = !(mount.read_only && (file.path.is_empty() || is_secret && !is_in_volume));
         let mode = if writable { Some(file.mode) } else { file.read_only_mode() };
@@ -211,8 +215,8 @@ impl LocalMount<'_, '_> {
     }
 
     fn kind_of_writable_private_file(&mut self, path: &str) -> FileKind {
-        // Keep a deployed config as it is. Turning it into a secret would restart the service, although neither the
-        // local file nor the Compose file has changed.
+        // If the file is already deployed as a config, it stays a config. Turning it into a secret would restart the
+        // service, although neither the local file nor the Compose file has changed.
         if self.objects.is_deployed_as_private_config(path) {
             self.notice(
                 "private files stay in the configs of an earlier deploy, which users of the cluster can read; after \

@@ -19,7 +19,7 @@ impl StackObjects<'_> {
             _ => Some(self.require_declaration("networks", key, referrer)?),
         };
         let Some(declared) = declared else {
-            self.networks.insert(key.to_owned());
+            self.network_keys.insert(key.to_owned());
             return Ok(self.scoped_name(key));
         };
         let (name, is_external) = self.resolve_name(key, &declared)?;
@@ -28,7 +28,7 @@ impl StackObjects<'_> {
             true if name == "host" || name == "none" => {}
             true => self.add_external(ExternalKind::Network, &name, &declared),
             false => {
-                self.networks.insert(key.to_owned());
+                self.network_keys.insert(key.to_owned());
             }
         }
         Ok(name)

@@ -79,8 +79,9 @@ impl StackObjects<'_> {
         }
         spec.protection = protection.for_new_volume();
         let is_bind = spec.options.get("o").is_some_and(|options| options.contains("bind"));
-        let device = spec.options.get("device").filter(|path| is_bind && !path.starts_with('/'));
-        if let Some(path) = device {
+        let relative_bind_path =
+            spec.options.get("device").filter(|path| is_bind && !path.starts_with('/'));
+        if let Some(path) = relative_bind_path {
             return Err(declared.error(format!(
                 "`{path}` is a folder beside this file, which nodes do not have; mount it at the service, as ./data:/data"
             )));

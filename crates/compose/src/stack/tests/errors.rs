@@ -26,21 +26,23 @@ fn invalid_keys_are_reported_with_their_line() {
             "{error}"
         );
     }
-    let key =
+    let with_secret =
         "services:\n  web: {image: a, secrets: [key]}\nsecrets: {key: {environment: EMPTY}}\n";
-    assert!(error_of(key).contains("EMPTY is not set"));
-    assert!(error_of(&key.replace("environment: EMPTY", "content: ''")).contains("is empty"));
+    assert!(error_of(with_secret).contains("EMPTY is not set"));
+    assert!(
+        error_of(&with_secret.replace("environment: EMPTY", "content: ''")).contains("is empty")
+    );
     assert!(error_of("servces: {}\n").contains("`services`"));
     assert!(error_of("web:\n  image: nginx\n").contains("below a line `services:`"));
 }
 
 #[test]
 fn reference_to_disabled_service_suggests_its_profile() {
-    let db = "services:\n  db: {image: b, profiles: [data, all]}\n  web: {image: a, ";
+    let file_start = "services:\n  db: {image: b, profiles: [data, all]}\n  web: {image: a, ";
     for key in
         ["depends_on: [db]", "links: [db]", "volumes_from: [db]", "network_mode: 'service:db'"]
     {
-        let error = error_of(&format!("{db}{key}}}\n"));
+        let error = error_of(&format!("{file_start}{key}}}\n"));
         assert!(
             error.contains("`db` is left out") && error.contains("--profile data or"),
             "{error}"
@@ -50,13 +52,13 @@ fn reference_to_disabled_service_suggests_its_profile() {
 
 #[test]
 fn misspelled_nested_key_gets_a_suggestion() {
-    let web = "services:\n  db: {image: b}\n  web:\n    image: a\n";
+    let file_start = "services:\n  db: {image: b}\n  web:\n    image: a\n";
     for (keys, suggestion) in [
         ("    depends_on: {db: {conditoin: service_healthy}}\n", "condition"),
         ("    env_file: [{path: x, requird: false}]\n", "required"),
         ("    volumes: [{type: volume, target: /x, volume: {nocpy: true}}]\n", "nocopy"),
     ] {
-        let error = error_of(&format!("{web}{keys}"));
+        let error = error_of(&format!("{file_start}{keys}"));
         assert!(error.contains(&format!("did you mean `{suggestion}`")), "{error}");
     }
 }
@@ -109,25 +111,25 @@ fn sandbox_runtimes_are_rejected() {
 
 #[test]
 fn common_mistakes_are_reported_with_their_location() {
-    let web = "services:\n  web:\n    image: a\n";
+    let file_start = "services:\n  web:\n    image: a\n";
     for (text, location, expected) in [
         (
-            format!("{web}  environment:\n    A: b\n"),
+            format!("{file_start}  environment:\n    A: b\n"),
             ":4: services.environment",
             "indent `environment`",
         ),
         (
-            format!("{web}    environment:\n      -A=b\n"),
+            format!("{file_start}    environment:\n      -A=b\n"),
             ":4: services.web.environment",
             "a blank behind",
         ),
         (
-            format!("{web}    ports: ['80:80:80:80']\n"),
+            format!("{file_start}    ports: ['80:80:80:80']\n"),
             ":4: services.web.ports[0]",
             "`80:80` is no address",
         ),
         (
-            format!("{web}    depends_on: [db]\n"),
+            format!("{file_start}    depends_on: [db]\n"),
             ":4: services.web.depends_on",
             "no service `db`; the file has web",
         ),

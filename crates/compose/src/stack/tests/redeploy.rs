@@ -20,7 +20,8 @@ fn options_mut(service: &mut pb::Service) -> &mut pb::ContainerOptions {
     task.container.get_or_insert_default().options.get_or_insert_default()
 }
 
-/// Returns the services as 0.2.0 stored them: without routes, sockets and `COMPOSE_RULES_LABEL`.
+/// Returns the services as release 0.2.0 stored them: without routes, Docker sockets and `COMPOSE_RULES_LABEL`. The
+/// tests call these legacy services.
 fn deployed_by_0_2(text: &str) -> Vec<pb::Service> {
     let mut services = as_deployed(&stack(text).unwrap());
     for service in &mut services {
@@ -31,7 +32,7 @@ fn deployed_by_0_2(text: &str) -> Vec<pb::Service> {
     services
 }
 
-const ADMIN: &str = "services:
+const WITH_ROUTE_LABEL: &str = "services:
   admin:
     image: web:1
     labels: ['traefik.http.routers.admin.rule=Host(`a.test`) && PathPrefix(`/admin/`)']
@@ -40,34 +41,41 @@ const ADMIN: &str = "services:
 #[test]
 fn unchanged_labels_add_no_route_to_legacy_service() {
     let dir = Path::new("/nonexistent");
-    let first = stack(ADMIN).unwrap();
+    let first = stack(WITH_ROUTE_LABEL).unwrap();
     assert_eq!(routes_of(&first).len(), 1);
-    assert_eq!(routes_of(&redeploy(dir, ADMIN, &as_deployed(&first))), routes_of(&first));
+    assert_eq!(
+        routes_of(&redeploy(dir, WITH_ROUTE_LABEL, &as_deployed(&first))),
+        routes_of(&first)
+    );
 
-    let old = deployed_by_0_2(ADMIN);
-    let again = redeploy(dir, &ADMIN.replace("web:1", "web:2"), &old);
+    let old = deployed_by_0_2(WITH_ROUTE_LABEL);
+    let again = redeploy(dir, &WITH_ROUTE_LABEL.replace("web:1", "web:2"), &old);
     assert!(routes_of(&again).is_empty());
     assert!(notices_of(&again).contains("`x-own-traefik: replace`"), "{}", notices_of(&again));
-    for text in [format!("x-own-traefik: replace\n{ADMIN}"), ADMIN.replace("a.test", "b.test")] {
+    for text in [
+        format!("x-own-traefik: replace\n{WITH_ROUTE_LABEL}"),
+        WITH_ROUTE_LABEL.replace("a.test", "b.test"),
+    ] {
         assert_eq!(routes_of(&redeploy(dir, &text, &old)).len(), 1, "{text}");
     }
 }
 
+/// The legacy service `admin` gets no route for `a.test/admin/`, so a new route for `a.test` would take its requests.
 #[test]
-fn new_route_must_not_serve_withheld_urls() {
-    let with_site = |host: &str| {
+fn new_route_must_not_cover_legacy_service_urls() {
+    let routes_with_site = |host: &str| {
         let site = format!(
             "  site: {{image: web:1, labels: ['traefik.http.routers.site.rule=Host(`{host}`)']}}\n"
         );
-        let text = format!("{ADMIN}{site}");
-        routes_of(&redeploy(Path::new("/nonexistent"), &text, &deployed_by_0_2(ADMIN)))
+        let text = format!("{WITH_ROUTE_LABEL}{site}");
+        routes_of(&redeploy(Path::new("/nonexistent"), &text, &deployed_by_0_2(WITH_ROUTE_LABEL)))
     };
-    assert_eq!(with_site("b.test"), ["site b.test"]);
-    assert!(with_site("a.test").is_empty());
+    assert_eq!(routes_with_site("b.test"), ["site b.test"]);
+    assert!(routes_with_site("a.test").is_empty());
 }
 
 #[test]
-fn legacy_service_gets_socket_only_with_explicit_scope() {
+fn legacy_service_gets_socket_only_with_api_label() {
     let text = "services:
   watch:
     image: web:1
@@ -86,8 +94,8 @@ fn legacy_service_gets_socket_only_with_explicit_scope() {
     }
 }
 
-const PLAIN: &str = "services:\n  admin:\n    image: web:1\n";
-const SOCKET: &str = "    volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']\n";
+const WITHOUT_LABELS: &str = "services:\n  admin:\n    image: web:1\n";
+const SOCKET_MOUNT: &str = "    volumes: ['/var/run/docker.sock:/var/run/docker.sock:ro']\n";
 
 /// Returns the services after a deploy of `text` over `services`.
 fn after_deploy(text: &str, services: &[pb::Service]) -> Vec<pb::Service> {
@@ -95,20 +103,23 @@ fn after_deploy(text: &str, services: &[pb::Service]) -> Vec<pb::Service> {
 }
 
 #[test]
-fn edit_adds_socket_or_route_to_current_service() {
-    for earlier in [Vec::new(), deployed_by_0_2(PLAIN)] {
-        let deployed = after_deploy(PLAIN, &earlier);
-        let mut edited = after_deploy(&format!("{ADMIN}{SOCKET}"), &deployed);
+fn edit_adds_socket_or_route_to_non_legacy_service() {
+    for earlier in [Vec::new(), deployed_by_0_2(WITHOUT_LABELS)] {
+        let deployed = after_deploy(WITHOUT_LABELS, &earlier);
+        let mut edited = after_deploy(&format!("{WITH_ROUTE_LABEL}{SOCKET_MOUNT}"), &deployed);
         assert!(edited[0].routing.is_some());
         assert!(options_mut(&mut edited[0]).docker_socket.is_some());
     }
-    let kept = after_deploy(&format!("x-own-traefik: keep\n{ADMIN}"), &[]);
-    assert!(kept[0].routing.is_none() && after_deploy(ADMIN, &kept)[0].routing.is_some());
+    let traefik_kept = after_deploy(&format!("x-own-traefik: keep\n{WITH_ROUTE_LABEL}"), &[]);
+    assert!(
+        traefik_kept[0].routing.is_none()
+            && after_deploy(WITH_ROUTE_LABEL, &traefik_kept)[0].routing.is_some()
+    );
 }
 
 #[test]
 fn legacy_service_updates_add_no_socket_or_route() {
-    for text in [ADMIN.to_owned(), format!("{PLAIN}{SOCKET}")] {
+    for text in [WITH_ROUTE_LABEL.to_owned(), format!("{WITHOUT_LABELS}{SOCKET_MOUNT}")] {
         let mut services = deployed_by_0_2(&text);
         for image in ["web:2", "web:3"] {
             services = after_deploy(&text.replace("web:1", image), &services);
@@ -138,9 +149,9 @@ fn private_file_becomes_secret_unless_deployed_as_config() {
     assert_eq!(as_deployed(&redeploy(dir, text, &services)), services);
 
     for service in &mut services {
-        let key = &mut options_mut(service).files[1];
-        assert!(key.writable && key.mode == Some(0o600), "{key:?}");
-        key.set_kind(pb::FileKind::Config);
+        let key_file = &mut options_mut(service).files[1];
+        assert!(key_file.writable && key_file.mode == Some(0o600), "{key_file:?}");
+        key_file.set_kind(pb::FileKind::Config);
     }
     let again = redeploy(dir, text, &services);
     assert_eq!((kinds(&again), as_deployed(&again)), (vec![FileKind::Config; 2], services));

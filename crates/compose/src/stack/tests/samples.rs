@@ -42,7 +42,7 @@ pub fn samples_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../shared/compose/files")
 }
 
-/// Returns a sample's stack, and its tree without the services that are not deployed.
+/// Returns a sample's stack, and its YAML tree without the services that are not deployed.
 fn load_sample(dir: &Path, name: &str) -> Result<(Stack, YamlNode), String> {
     load_edited_sample(dir, name, |text| text)
 }
@@ -54,23 +54,23 @@ pub fn load_edited_sample(
     edit: impl Fn(String) -> String,
 ) -> Result<(Stack, YamlNode), String> {
     let project_dir = dir.join(name);
-    let text = |path: &Path| {
+    let read_text = |path: &Path| {
         let file = fs::File::open(path).map_err(|error| error.to_string())?;
         cluster_input::text::read(file, 1 << 24).map_err(|error| error.to_string())
     };
     let no_variables = |_: &str| None;
-    let env = text(&project_dir.join(".env")).unwrap_or_default();
-    let env = read_env_file(&env, &no_variables)
+    let env_text = read_text(&project_dir.join(".env")).unwrap_or_default();
+    let env_file = read_env_file(&env_text, &no_variables)
         .map_err(|(line, error)| format!(".env:{line}: {error}"))?;
-    let env: BTreeMap<String, Option<String>> = env.pairs.into_iter().collect();
+    let env: BTreeMap<String, Option<String>> = env_file.pairs.into_iter().collect();
     let variables = |name: &str| match name {
         "HOME" => Some("/nonexistent".to_owned()),
         name => env.get(name).cloned().flatten(),
     };
-    let read_file = |path: &str| text(&project_dir.join(path));
+    let read_file = |path: &str| read_text(&project_dir.join(path));
     let source = ComposeSource {
         name: "compose.yaml".into(),
-        text: edit(text(&dir.join(format!("{name}.yaml")))?),
+        text: edit(read_text(&dir.join(format!("{name}.yaml")))?),
     };
     let load_context = LoadContext { lookup_variable: &variables, read_file: &read_file };
     let loaded = load(&[source], &load_context).map_err(|error| error.to_string())?;
@@ -88,14 +88,15 @@ pub fn load_edited_sample(
     Ok((stack, root))
 }
 
-/// Sorts the names of a section. Omits `default`, the network that Compose adds for services without one.
+/// Sorts the keys of a top-level section. Omits `default`, the network that Compose adds for services without a
+/// network.
 fn sorted_names<'a>(keys: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     let names: BTreeSet<&str> = keys.filter(|key| *key != "default").collect();
     names.into_iter().collect()
 }
 
-/// Returns a JSON value as a string. Undoes the doubling of `$`, with which Compose makes its output loadable again.
-fn text(value: &Value) -> String {
+/// Returns a JSON value as a string. Replaces `$$` with `$`, because Compose escapes `$` in its output.
+fn json_string(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.replace("$$", "$"),
@@ -103,17 +104,18 @@ fn text(value: &Value) -> String {
     }
 }
 
-fn texts(value: &Value) -> Vec<String> {
+fn json_strings(value: &Value) -> Vec<String> {
     match value {
-        Value::Array(items) => items.iter().map(text).collect(),
+        Value::Array(items) => items.iter().map(json_string).collect(),
         Value::Null => Vec::new(),
-        other => vec![text(other)],
+        other => vec![json_string(other)],
     }
 }
 
-/// Compares a service with Compose's `config`. Returns each differing key with the actual and the expected value.
-fn compare(member: &StackService, config: &Value) -> Vec<(&'static str, String, String)> {
-    let task = member.spec.task.clone().unwrap_or_default();
+/// Compares a service with its entry in the output of `docker compose config`. Returns each differing key with the
+/// actual and the expected value.
+fn compare(service: &StackService, config: &Value) -> Vec<(&'static str, String, String)> {
+    let task = service.spec.task.clone().unwrap_or_default();
     let container = task.container.clone().unwrap_or_default();
     let options = container.options.clone().unwrap_or_default();
     let mut differences = Vec::new();
@@ -123,70 +125,79 @@ fn compare(member: &StackService, config: &Value) -> Vec<(&'static str, String, 
         }
     };
     if !config["image"].is_null() {
-        diff("image", container.image.clone(), text(&config["image"]));
+        diff("image", container.image.clone(), json_string(&config["image"]));
     }
-    diff("command", format!("{:?}", container.args), format!("{:?}", texts(&config["command"])));
+    diff(
+        "command",
+        format!("{:?}", container.args),
+        format!("{:?}", json_strings(&config["command"])),
+    );
     diff(
         "entrypoint",
         format!("{:?}", container.entrypoint),
-        format!("{:?}", texts(&config["entrypoint"])),
+        format!("{:?}", json_strings(&config["entrypoint"])),
     );
-    diff("user", container.user.clone().unwrap_or_default(), text(&config["user"]));
+    diff("user", container.user.clone().unwrap_or_default(), json_string(&config["user"]));
     diff(
         "working_dir",
         container.workdir.clone().unwrap_or_default(),
-        text(&config["working_dir"]),
+        json_string(&config["working_dir"]),
     );
-    diff("hostname", container.hostname.clone().unwrap_or_default(), text(&config["hostname"]));
-    let secrets = options.files.iter().filter(|file| !file.variable.is_empty());
-    let secrets: Vec<&str> = secrets.map(|file| file.variable.as_str()).collect();
+    diff(
+        "hostname",
+        container.hostname.clone().unwrap_or_default(),
+        json_string(&config["hostname"]),
+    );
+    let secret_vars = options.files.iter().filter(|file| !file.variable.is_empty());
+    let secret_vars: Vec<&str> = secret_vars.map(|file| file.variable.as_str()).collect();
     let env: BTreeSet<String> = container.env.iter().cloned().collect();
     let want = config["environment"].as_object().into_iter().flatten();
-    let want = want.filter(|(key, value)| !value.is_null() && !secrets.contains(&key.as_str()));
+    let want = want.filter(|(key, value)| !value.is_null() && !secret_vars.contains(&key.as_str()));
     let want: BTreeSet<String> =
-        want.map(|(key, value)| format!("{key}={}", text(value))).collect();
-    let extra = |left: &BTreeSet<String>, right: &BTreeSet<String>| {
+        want.map(|(key, value)| format!("{key}={}", json_string(value))).collect();
+    let difference = |left: &BTreeSet<String>, right: &BTreeSet<String>| {
         format!("{:?}", left.difference(right).collect::<Vec<_>>())
     };
-    diff("environment", extra(&env, &want), extra(&want, &env));
+    diff("environment", difference(&env, &want), difference(&want, &env));
     let port = |port: &pb::PortSpec| {
         let protocol = if port.protocol() == pb::port_spec::Protocol::Udp { "udp" } else { "tcp" };
         let published =
             if port.published == 0 { String::new() } else { port.published.to_string() };
         format!("{published}:{}/{protocol}", port.target)
     };
-    let got: BTreeSet<String> = member.spec.ports.iter().map(port).collect();
+    let got: BTreeSet<String> = service.spec.ports.iter().map(port).collect();
     let want = config["ports"].as_array().into_iter().flatten();
-    let want = want.filter(|port| !text(&port["host_ip"]).starts_with("127."));
+    let want = want.filter(|port| !json_string(&port["host_ip"]).starts_with("127."));
     let want = want.map(|port| {
-        let (published, target) = (text(&port["published"]), text(&port["target"]));
-        format!("{published}:{target}/{}", text(&port["protocol"]))
+        let (published, target) = (json_string(&port["published"]), json_string(&port["target"]));
+        format!("{published}:{target}/{}", json_string(&port["protocol"]))
     });
     diff("ports", format!("{got:?}"), format!("{:?}", want.collect::<BTreeSet<_>>()));
-    let mounted: Vec<&str> = container.mounts.iter().map(|mount| mount.target.as_str()).collect();
-    let files: Vec<&str> = options.files.iter().map(|file| file.target.as_str()).collect();
+    let mount_targets: Vec<&str> =
+        container.mounts.iter().map(|mount| mount.target.as_str()).collect();
+    let file_targets: Vec<&str> = options.files.iter().map(|file| file.target.as_str()).collect();
     let missing = config["volumes"].as_array().into_iter().flatten().filter_map(|volume| {
-        let target = text(&volume["target"]).trim_end_matches('/').to_owned();
-        let is_mounted = mounted.contains(&target.as_str())
-            || files.iter().any(|file| file.starts_with(&target))
+        let target = json_string(&volume["target"]).trim_end_matches('/').to_owned();
+        let is_mounted = mount_targets.contains(&target.as_str())
+            || file_targets.iter().any(|file| file.starts_with(&target))
             || options.docker_socket.as_ref().is_some_and(|socket| socket.target == target);
         (!is_mounted).then_some(target)
     });
     diff("volumes", String::new(), missing.collect::<Vec<_>>().join(", "));
-    let attached = options
+    let network_count = options
         .networks
         .iter()
         .filter(|net| net.network != "host" && net.network != "none")
         .count();
     let want = config["networks"].as_object().map_or(0, serde_json::Map::len);
-    diff("networks", attached.to_string(), want.to_string());
+    diff("networks", network_count.to_string(), want.to_string());
     if let Some(test) = config["healthcheck"]["test"].as_array() {
         let health = task.health.clone().unwrap_or_default();
         let got = match health.liveness.and_then(|probe| probe.check) {
             Some(Check::Exec(exec)) => exec.command,
             _ => Vec::new(),
         };
-        let want: Vec<String> = test.iter().map(text).collect();
+        let want: Vec<String> = test.iter().map(json_string).collect();
         let want = match want.split_first() {
             Some((first, rest)) if first == "CMD-SHELL" => {
                 vec!["/bin/sh".to_owned(), "-c".to_owned(), rest.join(" ")]
@@ -198,13 +209,13 @@ fn compare(member: &StackService, config: &Value) -> Vec<(&'static str, String, 
     }
     let limits = &config["deploy"]["resources"]["limits"];
     let got = task.limits.unwrap_or_default().memory_bytes;
-    let want = text(&limits["memory"]);
+    let want = json_string(&limits["memory"]);
     if !want.is_empty() {
         diff("memory", got.to_string(), want);
     }
-    let replicas = text(&config["deploy"]["replicas"]);
-    if !replicas.is_empty() && !member.is_job() {
-        diff("replicas", member.spec.replicas.to_string(), replicas);
+    let replicas = json_string(&config["deploy"]["replicas"]);
+    if !replicas.is_empty() && !service.is_job() {
+        diff("replicas", service.spec.replicas.to_string(), replicas);
     }
     differences
 }
@@ -225,9 +236,9 @@ fn samples_match_docker_compose_output() {
     let mut failures = Vec::new();
     for name in names {
         let stack = load_sample(&dir, &name);
-        let rejected =
+        let expected_error =
             REJECTED_SAMPLES.iter().find(|(entry, _)| *entry == name).map(|(_, error)| *error);
-        let (stack, tree) = match (stack, rejected) {
+        let (stack, tree) = match (stack, expected_error) {
             (Ok(stack), None) => stack,
             (Err(error), Some(needle)) if error.contains(needle) => continue,
             (Ok(_), Some(_)) => {
@@ -252,25 +263,26 @@ fn samples_match_docker_compose_output() {
                 failures.push(format!("{name}: prints {kind} {got:?}, not {want:?}"));
             }
         }
-        for member in &stack.services {
-            let Some(config) = services.get(&member.key) else {
-                failures.push(format!("{name}: {} is unexpected", member.key));
+        for service in &stack.services {
+            let Some(config) = services.get(&service.key) else {
+                failures.push(format!("{name}: {} is unexpected", service.key));
                 continue;
             };
-            // The samples do not include the scripts that they mount.
-            let volumes = format!("services.{}.volumes[", member.key);
+            // The samples do not include the scripts that they mount, so a mount may be missing if the conversion
+            // reported it.
+            let volumes_path = format!("services.{}.volumes[", service.key);
             let is_reported = stack
                 .missing_prerequisites
                 .iter()
-                .any(|missing| missing.message.starts_with(&volumes))
-                || stack.notices.iter().any(|notice| notice.location.contains(&volumes));
-            for (setting, got, want) in compare(member, config) {
+                .any(|missing| missing.message.starts_with(&volumes_path))
+                || stack.notices.iter().any(|notice| notice.location.contains(&volumes_path));
+            for (setting, got, want) in compare(service, config) {
                 let is_known = KNOWN_DIFFERENCES
                     .iter()
                     .any(|entry| (entry.0, entry.1) == (name.as_str(), setting))
                     || (setting == "volumes" && is_reported);
                 if !is_known {
-                    failures.push(format!("{name}: {}.{setting}: {got}, not {want}", member.key));
+                    failures.push(format!("{name}: {}.{setting}: {got}, not {want}", service.key));
                 }
             }
         }

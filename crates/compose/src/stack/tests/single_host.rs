@@ -7,10 +7,10 @@ use crate::stack::Stack;
 
 /// Returns a service's mounts, each as `SOURCE/SUBPATH TARGET`.
 fn mounts(stack: &Stack, key: &str) -> Vec<String> {
-    let member = stack.services.iter().find(|member| member.key == key).unwrap();
+    let service = stack.services.iter().find(|service| service.key == key).unwrap();
     let describe =
         |mount: pb::Mount| format!("{}/{} {}", mount.source, mount.subpath, mount.target);
-    container(member.spec.clone()).mounts.into_iter().map(describe).collect()
+    container(service.spec.clone()).mounts.into_iter().map(describe).collect()
 }
 
 #[test]
@@ -43,10 +43,10 @@ fn parent_dir_mount_includes_nested_volumes() {
   other: {image: b, volumes: ['./data:/in:ro', './more:/in/db']}
   pages: {image: b, volumes: ['./:/srv:ro']}
 ";
-    for files in [0, 2] {
+    for uploaded_count in [0, 2] {
         let stack = stack_in(dir.path(), text, &[]).unwrap();
         assert_eq!(mounts(&stack, "backup"), ["/ /backup", "shop_.data.db/ /backup/db"]);
-        assert_eq!(stack.files.len(), files);
+        assert_eq!(stack.files.len(), uploaded_count);
         for other in ["other", "pages"] {
             assert!(mounts(&stack, other).iter().all(|mount| !mount.contains("data.db")));
         }
@@ -59,15 +59,15 @@ fn parent_dir_mount_includes_nested_volumes() {
 #[test]
 fn dir_keeps_its_existing_volume() {
     let dir = tempfile::tempdir().unwrap();
-    let films = "services:\n  web: {image: a, volumes: ['./data/films:/films']}\n";
+    let films_only = "services:\n  web: {image: a, volumes: ['./data/films:/films']}\n";
     let extended = format!(
-        "{films}  app: {{image: a, volumes: ['./data:/data', 'data:/other']}}\nvolumes: {{data: }}\n"
+        "{films_only}  app: {{image: a, volumes: ['./data:/data', 'data:/other']}}\nvolumes: {{data: }}\n"
     );
     let read = |text: &str, volumes: &[&str]| {
         let volumes = volumes.iter().map(|name| (*name).to_owned()).collect();
         stack_with_volumes(dir.path(), text, &[], &volumes).unwrap()
     };
-    assert_eq!(mounts(&read(films, &[]), "web"), ["shop_.data.films/ /films"]);
+    assert_eq!(mounts(&read(films_only, &[]), "web"), ["shop_.data.films/ /films"]);
     // Another service now mounts the parent directory, and local files appear in it.
     fs::create_dir_all(dir.path().join("data/films")).unwrap();
     for file in ["data/films/one", "data/two"] {
@@ -147,10 +147,12 @@ fn mounted_files_are_writable_unless_read_only() {
     let container = container(stack.services[0].spec.clone());
     // The empty file becomes a data file in a volume. nginx only reads its configuration, so that directory needs no
     // volume.
-    let [store, settings] = container.mounts.as_slice() else { panic!("{:?}", container.mounts) };
-    assert_eq!((store.subpath.as_str(), store.file_mode), ("acme.json", 0o666));
+    let [data_file, conf_dir] = container.mounts.as_slice() else {
+        panic!("{:?}", container.mounts)
+    };
+    assert_eq!((data_file.subpath.as_str(), data_file.file_mode), ("acme.json", 0o666));
     assert_eq!(
-        (settings.kind(), settings.target.as_str()),
+        (conf_dir.kind(), conf_dir.target.as_str()),
         (pb::mount::Kind::Tmpfs, "/etc/nginx/conf.d")
     );
     let files = container.options.unwrap().files;
@@ -174,7 +176,7 @@ volumes: {uploads: , cache: , logs: }
         let mounts = container(stack.services[index].spec.clone()).mounts.into_iter();
         mounts.map(|mount| mount.volume.unwrap().per).collect::<Vec<_>>()
     };
-    // The volume is also shared for a service with one replica, which may be scaled up later.
+    // The volume is shared even with a service that has one replica, because that service may be scaled up later.
     assert_eq!(
         (scopes_of(0), scopes_of(1)),
         (vec!["all".into(), "".into()], vec!["all".into(), "".into()])
@@ -196,7 +198,7 @@ volumes: {logs: }
 ",
     )
     .unwrap();
-    let mounts = stack.services.iter().flat_map(|member| container(member.spec.clone()).mounts);
+    let mounts = stack.services.iter().flat_map(|service| container(service.spec.clone()).mounts);
     assert!(mounts.map(|mount| mount.volume.unwrap().per).all(|per| per.is_empty()));
 }
 
@@ -269,13 +271,13 @@ fn large_build_context_is_not_uploaded() {
     let read = |service: &str| {
         stack_in(dir.path(), &format!("services:\n  web: {{image: a, {service}}}\n"), &[])
     };
-    for built in ["build: ., volumes: ['.:/app']", "build: ./src, volumes: ['./src/:/app']"] {
-        let stack = read(built).unwrap();
+    for keys in ["build: ., volumes: ['.:/app']", "build: ./src, volumes: ['./src/:/app']"] {
+        let stack = read(keys).unwrap();
         assert!(mounts(&stack, "web").is_empty() && stack.files.is_empty());
         assert!(stack.notices.iter().any(|notice| notice.message.contains("is built from it")));
     }
-    for other in ["volumes: ['.:/app']", "build: ./api, volumes: ['./src:/app']"] {
-        assert!(read(other).unwrap_err().to_string().contains("sent along"), "{other}");
+    for keys in ["volumes: ['.:/app']", "build: ./api, volumes: ['./src:/app']"] {
+        assert!(read(keys).unwrap_err().to_string().contains("sent along"), "{keys}");
     }
 }
 
@@ -285,19 +287,22 @@ fn gpu_requests_become_cdi_devices() {
         let stack = stack(&format!("services:\n  web: {{image: a, {keys}}}\n")).unwrap();
         container(stack.services[0].spec.clone()).options.unwrap().devices
     };
-    let reserved = |request: &str| {
+    let reserved_devices = |request: &str| {
         devices(&format!("deploy: {{resources: {{reservations: {{devices: [{request}]}}}}}}"))
     };
     let all = ["nvidia.com/gpu=all"];
     assert_eq!(devices("gpus: all"), all);
-    assert_eq!(reserved("{driver: nvidia, count: all, capabilities: [gpu]}"), all);
-    assert_eq!(reserved("{capabilities: [gpu]}"), all);
+    assert_eq!(reserved_devices("{driver: nvidia, count: all, capabilities: [gpu]}"), all);
+    assert_eq!(reserved_devices("{capabilities: [gpu]}"), all);
     assert_eq!(
-        reserved("{count: 2, capabilities: [gpu]}"),
+        reserved_devices("{count: 2, capabilities: [gpu]}"),
         ["nvidia.com/gpu=0", "nvidia.com/gpu=1"]
     );
-    assert_eq!(reserved("{device_ids: ['3'], capabilities: [gpu]}"), ["nvidia.com/gpu=3"]);
-    assert_eq!(reserved("{driver: cdi, device_ids: ['vendor.com/tpu=0']}"), ["vendor.com/tpu=0"]);
+    assert_eq!(reserved_devices("{device_ids: ['3'], capabilities: [gpu]}"), ["nvidia.com/gpu=3"]);
+    assert_eq!(
+        reserved_devices("{driver: cdi, device_ids: ['vendor.com/tpu=0']}"),
+        ["vendor.com/tpu=0"]
+    );
     assert_eq!(devices("runtime: nvidia"), all);
     let selected =
         "runtime: nvidia, environment: {NVIDIA_VISIBLE_DEVICES: '0,2'}, devices: [/dev/fuse]";
@@ -335,15 +340,16 @@ fn bind_sources_are_created_as_in_docker() {
       - {type: bind, source: /srv/other, target: /other, bind: {create_host_path: false}}
 ";
     let spec = stack(text).unwrap().services.remove(0).spec;
-    let created: Vec<bool> = container(spec).mounts.iter().map(|mount| mount.make_source).collect();
-    assert_eq!(created, [true, false, false, false]);
+    let creates_source: Vec<bool> =
+        container(spec).mounts.iter().map(|mount| mount.make_source).collect();
+    assert_eq!(creates_source, [true, false, false, false]);
 }
 
 #[test]
 fn privileged_service_gets_a_placement_constraint() {
     let text = "services: {web: {image: a, privileged: true}, db: {image: a}}\n";
     let services = stack(text).unwrap().services.into_iter();
-    let constraints = services.map(|member| member.spec.task.unwrap().constraints.len());
+    let constraints = services.map(|service| service.spec.task.unwrap().constraints.len());
     assert_eq!(constraints.collect::<Vec<_>>(), [1, 0]);
 }
 

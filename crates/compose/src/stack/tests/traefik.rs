@@ -8,6 +8,7 @@ use cluster_values::route::format_route;
 
 use super::*;
 
+/// An htpasswd password hash. The labels and expected routes in these tests abbreviate it as `HASH`.
 const HASH: &str = "$apr1$H6uskkkW$IgXLP6ewTrSuBkTrqE8wj/";
 
 /// Returns a service definition with one label for each line of `labels`. `R.`, `S.` and `M.` abbreviate routers,
@@ -28,12 +29,13 @@ fn labelled_service(key: &str, labels: &str) -> String {
     )
 }
 
+/// Returns the stack's routes, sorted, each as `SERVICE ROUTE`.
 pub fn routes_of(stack: &Stack) -> Vec<String> {
-    let member_routes = |member: &StackService| -> Vec<String> {
-        let line = |route| format!("{} {}", member.key, format_route(route).replace(HASH, "HASH"));
-        member.routing.routes.iter().map(line).collect()
+    let service_routes = |service: &StackService| -> Vec<String> {
+        let line = |route| format!("{} {}", service.key, format_route(route).replace(HASH, "HASH"));
+        service.routing.routes.iter().map(line).collect()
     };
-    let mut routes: Vec<String> = stack.services.iter().flat_map(member_routes).collect();
+    let mut routes: Vec<String> = stack.services.iter().flat_map(service_routes).collect();
     routes.sort();
     routes
 }
@@ -184,7 +186,8 @@ fn routes_never_expose_protected_urls() {
         ("PathPrefix(`/admin/`)", "R.b.service=noop@internal", &[]),
         ("Path(`/admin`)", AUTH_LABELS, &[]),
         ("Method(`POST`)", AUTH_LABELS, &[]),
-        // The first router would handle these routers' requests in the same way, or they receive none of its requests.
+        // Router `a` gets its route here: router `b` either handles requests in the same way or receives none of `a`'s
+        // requests.
         ("Path(`/socket`)", "", &["web a.test"]),
         ("Path(`/admin`)", "R.b.middlewares=sso@file\nR.b.priority=1", &["web a.test"]),
         ("Path(`/admin`)", "R.b.middlewares=sso@file\nR.b.entrypoints=vpn", &["web a.test"]),
@@ -211,9 +214,9 @@ fn routes_never_expose_protected_urls() {
             "{labels}"
         );
     }
-    let similar = "R.a.rule=Host(`a.test`) && PathPrefix(`/x/`)\nR.a.entrypoints=web
+    let same_path_labels = "R.a.rule=Host(`a.test`) && PathPrefix(`/x/`)\nR.a.entrypoints=web
                 R.b.rule=Host(`a.test`) && PathPrefix(`/x`)\nR.b.tls=true\nR.b.middlewares=z\nM.z.compress=true";
-    assert_eq!(routes_of(&web_stack(similar)), ["web a.test/x,compress"]);
+    assert_eq!(routes_of(&web_stack(same_path_labels)), ["web a.test/x,compress"]);
 }
 
 #[test]
@@ -225,8 +228,8 @@ fn x_routes_override_traefik_labels() {
         format!("services:\n{}{extensions}", labelled_service("web", "R.a.rule=Host(`a.test`)"));
     let stack = stack(&text).unwrap();
     assert_eq!(routes_of(&stack), ["web b.test,auth=ada:HASH"]);
-    let member = &stack.services[0];
-    assert_eq!((member.spec.replicas, member.routing.scaling.unwrap().max_replicas), (2, 10));
+    let service = &stack.services[0];
+    assert_eq!((service.spec.replicas, service.routing.scaling.unwrap().max_replicas), (2, 10));
     for (keys, expected) in [
         ("x-routes: ['a.test:80']", "compose.yaml:4: services.web.x-routes[0]: is served on"),
         ("x-routes: [a.test, a.test/]", "services.web.x-routes: `a.test` is there twice"),

@@ -76,8 +76,8 @@ fn redeploy_keeps_unquoted_value_verbatim() {
 ";
     let stack = redeploy(Path::new("/nonexistent"), text, &services);
     let env = |key: &str| {
-        let member = stack.services.iter().find(|member| member.key == key).unwrap();
-        container(member.spec.clone()).env
+        let service = stack.services.iter().find(|service| service.key == key).unwrap();
+        container(service.spec.clone()).env
     };
     assert_eq!(env("db"), ["PASSWORD=0123", "VERSION=1.1"]);
     assert_eq!(env("new"), ["PASSWORD=83"]);

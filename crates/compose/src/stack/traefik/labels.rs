@@ -40,7 +40,7 @@ pub type LabelGroups = BTreeMap<String, Vec<TraefikLabel>>;
 
 /// A service of the stack with its Traefik labels.
 pub struct LabelledService<'a> {
-    pub member: &'a StackService,
+    pub stack_service: &'a StackService,
     pub field: YamlField<'a>,
     /// The value of `traefik.enable`.
     pub is_enabled: Option<bool>,
@@ -49,32 +49,32 @@ pub struct LabelledService<'a> {
     pub routers: LabelGroups,
     pub traefik_services: LabelGroups,
     pub middlewares: LabelGroups,
-    /// A label that makes Traefik reject all labels of the service. It prevents the service's routes, because it may be
-    /// a misspelt authentication label.
+    /// A label that makes Traefik reject all labels of the service. The service then gets no routes, because the label
+    /// may be a misspelt authentication label.
     pub invalid_label: Option<TraefikLabel>,
     /// A label of a TCP or UDP router.
     pub tcp_udp_router: Option<TraefikLabel>,
 }
 
 impl<'a> LabelledService<'a> {
-    pub fn read(member: &'a StackService, field: YamlField<'a>) -> Self {
-        let mut labels = collect_labels(member, &field);
+    pub fn read(stack_service: &'a StackService, field: YamlField<'a>) -> Self {
+        let mut labels = collect_labels(stack_service, &field);
         let enable_labels = labels.iter().filter(|label| label.key == "enable");
         let is_enabled = enable_labels.map(TraefikLabel::is_true).min();
         // A partly migrated file has both kinds of label. The Traefik 1 labels are then ignored.
         let is_v1 = !labels.iter().any(|label| label.key.starts_with("http.routers."));
         if is_v1 {
-            labels.extend(v1::convert_labels(&member.key, &labels));
+            labels.extend(v1::convert_labels(&stack_service.key, &labels));
         }
-        let [routers, services, middlewares] = [(); 3].map(|()| LabelGroups::new());
+        let [routers, traefik_services, middlewares] = [(); 3].map(|()| LabelGroups::new());
         let (invalid_label, tcp_udp_router) = (None, None);
         let mut service = Self {
-            member,
+            stack_service,
             field,
             is_enabled,
             is_v1,
             routers,
-            traefik_services: services,
+            traefik_services,
             middlewares,
             invalid_label,
             tcp_udp_router,
@@ -109,11 +109,11 @@ impl<'a> LabelledService<'a> {
 
 /// Collects the Traefik labels of the container and of `deploy`. The values come from the spec, which includes
 /// `label_file`, and the line numbers come from the file.
-fn collect_labels(member: &StackService, field: &YamlField<'_>) -> Vec<TraefikLabel> {
-    let container = member.spec.task.iter().flat_map(|task| &task.container);
+fn collect_labels(stack_service: &StackService, field: &YamlField<'_>) -> Vec<TraefikLabel> {
+    let container = stack_service.spec.task.iter().flat_map(|task| &task.container);
     let container_labels = container.map(|container| (&container.labels, field.get("labels")));
     let deploy_labels =
-        (&member.spec.labels, field.get("deploy").and_then(|deploy| deploy.get("labels")));
+        (&stack_service.spec.labels, field.get("deploy").and_then(|deploy| deploy.get("labels")));
     let mut labels = Vec::new();
     for (pairs, section) in container_labels.chain([deploy_labels]) {
         for (name, value) in pairs {
@@ -134,7 +134,7 @@ fn collect_labels(member: &StackService, field: &YamlField<'_>) -> Vec<TraefikLa
 }
 
 /// Returns the keys and values of a router's or middleware's labels, without their locations.
-pub fn pairs(labels: &[TraefikLabel]) -> BTreeMap<&str, &str> {
+pub fn key_values(labels: &[TraefikLabel]) -> BTreeMap<&str, &str> {
     labels.iter().map(|label| (label.key.as_str(), label.value.as_str())).collect()
 }
 

@@ -8,7 +8,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::parse_digits;
 use cluster_values::route::ip_range;
 
-use super::labels::{LabelledService, TraefikLabel, pairs, strip_provider_suffix};
+use super::labels::{LabelledService, TraefikLabel, key_values, strip_provider_suffix};
 use crate::stack::StackNotice;
 
 /// Maximum number of middlewares of one router, including chain members. The limit stops chains that form a cycle.
@@ -36,7 +36,7 @@ pub struct MiddlewareChain {
     /// The route's options, without host, path and port.
     pub route: pb::Route,
     pub redirects_to_https: bool,
-    /// The label with the prefixes of `stripprefix`. They can be evaluated only after the route's path is known.
+    /// The label with the prefixes of `stripprefix`, which can be evaluated only after the route's path is known.
     pub strip_prefixes: Option<TraefikLabel>,
     middleware_count: usize,
 }
@@ -72,11 +72,14 @@ impl MiddlewareChain {
         for label in ordered {
             self.apply_label(label, &mut response_headers).map_err(|error| label.notice(error))?;
         }
-        let find_empty = |kind: &str, is_empty: bool| {
+        let label_if_empty = |kind: &str, is_empty: bool| {
             labels.iter().find(|label| is_empty && label.key.starts_with(kind))
         };
-        let (auth, allow) = (self.route.auth.is_empty(), self.route.allow.is_empty());
-        if let Some(label) = find_empty("basicauth", auth).or(find_empty("ip", allow)) {
+        let (has_no_users, has_no_ranges) =
+            (self.route.auth.is_empty(), self.route.allow.is_empty());
+        if let Some(label) =
+            label_if_empty("basicauth", has_no_users).or(label_if_empty("ip", has_no_ranges))
+        {
             return Err(label.notice("the middleware allows no client"));
         }
         // A response passes through the middlewares in reverse order, so the first middleware takes precedence.
@@ -88,7 +91,7 @@ impl MiddlewareChain {
     fn apply_label(
         &mut self,
         label: &TraefikLabel,
-        response: &mut BTreeMap<String, String>,
+        response_headers: &mut BTreeMap<String, String>,
     ) -> Result<(), String> {
         let route = &mut self.route;
         let (kind, option) = label.key.split_once('.').unwrap_or((&label.key, ""));
@@ -118,7 +121,7 @@ impl MiddlewareChain {
                 let limits = route.max_body_bytes.into_iter().chain((bytes > 0).then_some(bytes));
                 route.max_body_bytes = limits.min();
             }
-            ("headers", _) => return self.apply_header_option(option, label, response),
+            ("headers", _) => return self.apply_header_option(option, label, response_headers),
             // These options affect neither access control nor routing.
             ("redirectscheme", "permanent" | "port")
             | ("basicauth", "realm" | "removeheader")
@@ -135,7 +138,7 @@ impl MiddlewareChain {
         &mut self,
         option: &str,
         label: &TraefikLabel,
-        response: &mut BTreeMap<String, String>,
+        response_headers: &mut BTreeMap<String, String>,
     ) -> Result<(), String> {
         if let Some((_, name, fixed)) = RESPONSE_HEADERS.iter().find(|entry| entry.0 == option) {
             let value =
@@ -143,7 +146,8 @@ impl MiddlewareChain {
                     label.value.as_str(),
                     |fixed_value| if label.is_true() { fixed_value } else { "" },
                 );
-            response.extend((!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned())));
+            response_headers
+                .extend((!value.is_empty()).then(|| ((*name).to_owned(), value.to_owned())));
             return Ok(());
         }
         match option.split_once('.').unwrap_or((option, "")) {
@@ -151,7 +155,7 @@ impl MiddlewareChain {
                 self.route.request_headers.insert(name.to_owned(), label.value.clone());
             }
             ("customresponseheaders", name) => {
-                response.insert(name.to_owned(), label.value.clone());
+                response_headers.insert(name.to_owned(), label.value.clone());
             }
             ("sslredirect" | "ssltemporaryredirect", _) => {
                 self.redirects_to_https |= label.is_true()
@@ -175,17 +179,19 @@ fn find_definition<'a>(
     referrer: &TraefikLabel,
     services: &'a [LabelledService<'_>],
 ) -> Result<&'a [TraefikLabel], StackNotice> {
-    let local = strip_provider_suffix(name);
-    let mut found = services
-        .iter()
-        .filter_map(|service| Some((service.middlewares.get(&local)?, &service.invalid_label)));
-    let Some((labels, invalid)) = found.next() else {
+    let local_name = strip_provider_suffix(name);
+    let mut definitions = services.iter().filter_map(|service| {
+        Some((service.middlewares.get(&local_name)?, &service.invalid_label))
+    });
+    let Some((labels, invalid_label)) = definitions.next() else {
         let name = excerpt(name);
         return Err(
             referrer.notice(format!("middleware `{name}` is not in this file, and may be a guard"))
         );
     };
-    if invalid.is_some() || found.any(|(other, _)| pairs(other) != pairs(labels)) {
+    if invalid_label.is_some()
+        || definitions.any(|(other, _)| key_values(other) != key_values(labels))
+    {
         return Err(
             referrer.notice(format!("middleware `{}` has no clear definition", excerpt(name)))
         );

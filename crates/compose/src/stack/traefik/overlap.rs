@@ -1,4 +1,5 @@
-//! Resolves overlaps between routers, and decides which candidates become routes.
+//! Resolves overlaps between Traefik routers, and decides which candidates become routes. A candidate is one host and
+//! path of a router.
 //!
 //! Traefik sends a request to the matching router with the highest priority. Routes instead prefer the most specific
 //! host and then the longest path. A candidate is rejected if its route would receive requests that Traefik sent to
@@ -67,8 +68,8 @@ pub fn select_routes(
     routes
 }
 
-/// Rejects overlapping candidates until nothing changes. The requests of a rejected candidate may fall to other
-/// candidates, which must then be rejected too.
+/// Rejects overlapping candidates until nothing changes. The requests of a rejected candidate may then reach other
+/// candidates, which must be rejected too.
 fn reject_overlaps(candidates: &mut [RouteCandidate]) {
     let mut is_stable = false;
     while !std::mem::replace(&mut is_stable, true) {
@@ -129,7 +130,7 @@ fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
                 && peer.priority >= candidate.priority
                 && peer.matcher.intersect(&candidate.matcher).is_some()
         };
-        let is_secure = same_host
+        let uses_https = same_host
             .any(|peer| peer.scheme != RouterScheme::Http || peer.redirects_to_https)
             || all
                 .iter()
@@ -138,7 +139,7 @@ fn unify_schemes(all: Vec<RouteCandidate>) -> Vec<RouteCandidate> {
             Ok(_) if candidate.scheme == RouterScheme::Https && lacks_hostname => {
                 candidate.route = Err(candidate.rule.notice("HTTPS needs the name of a host"));
             }
-            Ok(route) if !is_secure && !lacks_hostname => route.set_tls(pb::route::Tls::Off),
+            Ok(route) if !uses_https && !lacks_hostname => route.set_tls(pb::route::Tls::Off),
             _ => {}
         }
         candidate
@@ -168,7 +169,8 @@ fn overlap_reason(candidates: &[RouteCandidate], index: usize) -> Option<String>
             rival.target_service == candidate.target_service && rival.access_controls.iter().all(|name| candidate.access_controls.contains(name));
         let overlap_message = || format!("it would also serve requests that belong to the router at {location}");
         let Ok(rival_route) = &rival.route else {
-            // A catch-all route to a different service exposes nothing of the rival's service.
+            // A candidate with a broader host may take the requests of a rival that has no route, if the two target
+            // different services: nothing of the rival's service is exposed.
             let is_unrelated = !covers_host(&rival.matcher.host, &candidate.matcher.host)
                 && rival.target_service.is_some_and(|target| Some(target) != candidate.target_service);
             return (!is_equivalent && !is_unrelated).then(overlap_message);

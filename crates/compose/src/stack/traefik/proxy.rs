@@ -17,8 +17,8 @@ const STATIC_CONFIG_PATHS: [&str; 6] =
 
 #[derive(Default)]
 pub struct TraefikConfig {
-    /// The reason, if any, why this Traefik is kept instead of being replaced by routes. It may do more than the labels
-    /// specify, such as requiring a password.
+    /// The reason, if any, why this Traefik is kept instead of being replaced by routes. Such a Traefik may do more
+    /// than the labels specify, such as requiring a password.
     pub keep_reason: Option<&'static str>,
     /// Descriptions of the settings that routes do not support.
     pub unsupported_settings: Vec<String>,
@@ -42,7 +42,7 @@ pub struct EntryPoint {
     pub has_tls: bool,
     /// Whether the entry point redirects all clients to another entry point.
     pub redirects: bool,
-    /// Whether this is a default entry point. If any exist, routers that name no entry point use only the defaults.
+    /// Whether this is a default entry point. If defaults exist, a router that names no entry point uses only these.
     pub is_default: bool,
     /// Like [`TraefikConfig::restriction`], but only for the routers on this entry point.
     pub restriction: Option<&'static str>,
@@ -67,51 +67,51 @@ fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
 
 impl TraefikConfig {
     pub fn read(spec: &pb::ServiceSpec) -> Self {
-        let mut proxy = Self::default();
-        let Some(container) = container(spec) else { return proxy };
-        let mut defaults = "http".to_owned();
+        let mut config = Self::default();
+        let Some(container) = container(spec) else { return config };
+        let mut default_entry_points = "http".to_owned();
         let settings = parse_settings(container);
-        proxy.unsupported_settings = unsupported::describe_settings(&settings, spec);
+        config.unsupported_settings = unsupported::describe_settings(&settings, spec);
         for (key, value) in settings {
             let parts: Vec<&str> = key.split('.').collect();
             match parts[..] {
                 ["providers", "docker" | "swarm", ref rest @ ..] | ["docker", ref rest @ ..] => {
-                    proxy.is_v1 = Some(parts[0] == "docker");
-                    proxy.set_provider(rest, &value);
+                    config.is_v1 = Some(parts[0] == "docker");
+                    config.set_provider(rest, &value);
                 }
                 ["entrypoints", name, ref rest @ ..] => {
-                    proxy.set_entry_point(name, rest, &value, spec)
+                    config.set_entry_point(name, rest, &value, spec)
                 }
-                ["entrypoints"] => proxy.set_v1_entry_point(&value, spec),
-                ["defaultentrypoints"] => defaults = value.to_ascii_lowercase(),
-                ["constraints"] => proxy.set_provider(&parts, &value),
+                ["entrypoints"] => config.set_v1_entry_point(&value, spec),
+                ["defaultentrypoints"] => default_entry_points = value.to_ascii_lowercase(),
+                ["constraints"] => config.set_provider(&parts, &value),
                 ["providers", "providersthrottleduration"] => {}
                 ["providers" | "file" | "configfile" | "c" | "consul" | "etcd", ..] => {
-                    proxy.keep_reason = Some("has settings outside the labels");
+                    config.keep_reason = Some("has settings outside the labels");
                 }
                 _ => {}
             }
         }
-        for (name, entry) in &mut proxy.entry_points {
-            let is_named = defaults.split([',', ';']).any(|item| item.trim() == name);
-            entry.is_default |= proxy.is_v1 == Some(true) && is_named;
+        for (name, entry) in &mut config.entry_points {
+            let is_named = default_entry_points.split([',', ';']).any(|item| item.trim() == name);
+            entry.is_default |= config.is_v1 == Some(true) && is_named;
         }
         let restriction =
-            proxy.entry_points.values().find_map(|entry| entry.restriction).or(proxy.restriction);
-        proxy.keep_reason = proxy.keep_reason.or(restriction);
+            config.entry_points.values().find_map(|entry| entry.restriction).or(config.restriction);
+        config.keep_reason = config.keep_reason.or(restriction);
         let files = container.options.iter().flat_map(|options| &options.files);
-        let mut targets =
+        let mut mount_targets =
             container.mounts.iter().map(|item| &item.target).chain(files.map(|item| &item.target));
         let is_static_config = |target: &String| {
             let path = format!("/{}", target.trim_matches('/'));
             STATIC_CONFIG_PATHS.iter().any(|suffix| path.ends_with(suffix))
         };
-        if targets.any(is_static_config) || proxy.is_v1.is_none() {
-            proxy.keep_reason = Some("has settings outside the labels");
+        if mount_targets.any(is_static_config) || config.is_v1.is_none() {
+            config.keep_reason = Some("has settings outside the labels");
         } else if !spec.ports.iter().any(is_web_port) && !uses_host_network(spec) {
-            proxy.keep_reason = Some("is not open to all on port 80 or 443");
+            config.keep_reason = Some("is not open to all on port 80 or 443");
         }
-        proxy
+        config
     }
 
     /// Returns whether this Traefik would read the service's labels.
@@ -158,8 +158,8 @@ impl TraefikConfig {
             ["http", "tls", ..] => entry.has_tls |= !value.eq_ignore_ascii_case("false"),
             ["asdefault"] if !value.eq_ignore_ascii_case("false") => {
                 entry.is_default = true;
-                // A default entry point with an unconventional name may be private, and so would be all routers that
-                // name no entry point.
+                // A default entry point with an unconventional name may be private. All routers that name no entry
+                // point would then be private too.
                 if !["web", "websecure", "http", "https"].contains(&name) {
                     self.keep_reason = Some("has a default entry point of its own");
                 }
@@ -194,7 +194,7 @@ pub fn is_public(address: &str, spec: &pb::ServiceSpec) -> bool {
         spec.ports.iter().filter(|port_spec| port_spec.target.to_string() == port).peekable();
     let is_at_web_port = match published.peek() {
         Some(_) if spec.ports.iter().any(is_web_port) => published.any(is_web_port),
-        // If a web port is published, an unpublished entry point serves only internal clients.
+        // If the service publishes port 80 or 443, an entry point on an unpublished port serves only internal clients.
         None if spec.ports.iter().any(is_web_port) => false,
         _ => ["80", "443"].contains(&port),
     };

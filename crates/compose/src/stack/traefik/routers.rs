@@ -4,7 +4,7 @@ use cluster_input::quote::excerpt;
 use cluster_pb::types::v1 as pb;
 use cluster_values::{parse_digits, route};
 
-use super::labels::{LabelledService, TraefikLabel, pairs, strip_provider_suffix};
+use super::labels::{LabelledService, TraefikLabel, key_values, strip_provider_suffix};
 use super::middlewares::MiddlewareChain;
 use super::proxy::{EntryPoint, TraefikConfig, is_traefik};
 use super::rule::{self, RuleAlternative};
@@ -75,9 +75,9 @@ pub fn collect_candidates(
 
 /// Returns whether Traefik would read the service's labels and `x-routes` does not override them.
 fn labels_apply(service: &LabelledService<'_>, proxy: Option<&TraefikConfig>) -> bool {
-    let is_served =
-        proxy.is_none_or(|config| config.reads_labels_of(service.member, service.is_enabled));
-    is_served && service.is_enabled != Some(false) && service.field.get(ROUTES_KEY).is_none()
+    let is_read = proxy
+        .is_none_or(|config| config.reads_labels_of(service.stack_service, service.is_enabled));
+    is_read && service.is_enabled != Some(false) && service.field.get(ROUTES_KEY).is_none()
 }
 
 /// The combined settings of a router's entry points.
@@ -122,12 +122,12 @@ impl TraefikRouter<'_> {
         };
         let EntrySettings {
             scheme,
-            middlewares: mut protections,
+            middlewares: mut access_controls,
             redirects,
             restriction: entry_restriction,
         } = self.entry_settings(rule)?;
         let referrer = self.get("middlewares").unwrap_or(rule);
-        protections.extend(
+        access_controls.extend(
             self.get("middlewares")
                 .into_iter()
                 .flat_map(TraefikLabel::comma_separated)
@@ -135,24 +135,24 @@ impl TraefikRouter<'_> {
         );
         let mut chain = MiddlewareChain::default();
         let chain_result =
-            protections.iter().try_for_each(|name| chain.add(name, referrer, self.services));
+            access_controls.iter().try_for_each(|name| chain.add(name, referrer, self.services));
         let restriction =
             entry_restriction.map(|reason| rule.notice(format!("the file's own Traefik {reason}")));
         let unsupported = self.find_unsupported(rule).or(restriction);
-        protections.extend(unsupported.iter().map(|notice| notice.location.clone()));
+        access_controls.extend(unsupported.iter().map(|notice| notice.location.clone()));
         let target = self.resolve_target(rule, &mut chain.route);
-        let (alternatives, parsed) = match rule::parse(&rule.value) {
+        let (alternatives, parse_result) = match rule::parse(&rule.value) {
             Ok(alternatives) => (alternatives, Ok(())),
             Err(reason) => {
                 (vec![RuleAlternative::match_all()], Err(rule.notice(format!("the rule {reason}"))))
             }
         };
-        let usable =
-            parsed.and(chain_result).and(unsupported.map_or(Ok(()), Err)).and(target.clone());
+        let checked_target =
+            parse_result.and(chain_result).and(unsupported.map_or(Ok(()), Err)).and(target.clone());
         let priority = self.get("priority").and_then(|label| label.value.parse().ok());
         let rule_len = i64::try_from(rule.value.len()).unwrap_or(i64::MAX);
-        let candidate = |matcher: RuleAlternative| RouteCandidate {
-            route: usable
+        let to_candidate = |matcher: RuleAlternative| RouteCandidate {
+            route: checked_target
                 .clone()
                 .and_then(|target| self.build_route(&matcher, &chain, rule, target)),
             matcher,
@@ -161,9 +161,12 @@ impl TraefikRouter<'_> {
             scheme,
             redirects_to_https: redirects || chain.redirects_to_https,
             target_service: target.clone().ok(),
-            access_controls: protections.iter().map(|name| strip_provider_suffix(name)).collect(),
+            access_controls: access_controls
+                .iter()
+                .map(|name| strip_provider_suffix(name))
+                .collect(),
         };
-        Ok(alternatives.into_iter().map(candidate).collect())
+        Ok(alternatives.into_iter().map(to_candidate).collect())
     }
 
     fn entry_settings(&self, rule: &TraefikLabel) -> Result<EntrySettings, StackNotice> {
@@ -173,9 +176,9 @@ impl TraefikRouter<'_> {
         let has_tls = self.labels.iter().any(requests_tls);
         let configured =
             self.proxy.map(|proxy| &proxy.entry_points).filter(|configured| !configured.is_empty());
-        let named =
+        let entry_label =
             self.get("entrypoints").filter(|label| label.comma_separated().next().is_some());
-        let entry = |name: &str| {
+        let find_entry = |name: &str| {
             let name = name.to_ascii_lowercase();
             let is_secure = HTTPS_ENTRY_POINTS.contains(&name.as_str());
             let is_public = is_secure || HTTP_ENTRY_POINTS.contains(&name.as_str());
@@ -185,22 +188,23 @@ impl TraefikRouter<'_> {
             };
             Some(EntryPoint { has_tls: base.has_tls || is_secure, ..base })
         };
-        let mut entries: Vec<EntryPoint> = match named {
-            Some(label) => label.comma_separated().filter_map(entry).collect(),
+        let mut entries: Vec<EntryPoint> = match entry_label {
+            Some(label) => label.comma_separated().filter_map(find_entry).collect(),
             None => {
                 configured.into_iter().flat_map(|configured| configured.values().cloned()).collect()
             }
         };
         let has_defaults = entries.iter().any(|entry| entry.is_default);
-        let is_open = |entry: &EntryPoint| entry.is_public && (entry.is_default || !has_defaults);
-        if named.is_none() && configured.is_some() && !entries.iter().any(is_open) {
+        let is_public_default =
+            |entry: &EntryPoint| entry.is_public && (entry.is_default || !has_defaults);
+        if entry_label.is_none() && configured.is_some() && !entries.iter().any(is_public_default) {
             return Err(rule.notice("the default entry points may be private ports"));
         }
         entries.retain(|entry| entry.is_public);
         let redirects = !entries.is_empty() && entries.iter().all(|entry| entry.redirects);
         let restriction =
             entries.iter().find_map(|entry| entry.restriction).or_else(|| self.proxy?.restriction);
-        let scheme = match named {
+        let scheme = match entry_label {
             Some(label) if entries.is_empty() => {
                 let name = excerpt(&label.value);
                 return Err(label.notice(format!("entry point `{name}` may be a private port")));
@@ -231,14 +235,18 @@ impl TraefikRouter<'_> {
         if self.proxy.is_some_and(|proxy| proxy.is_v1 == Some(!service.is_v1)) {
             return Some(rule.notice("the file's own Traefik reads the labels of another release"));
         }
-        // Traefik drops all conflicting definitions, and the other definition may be the one that restricts access.
+        // Traefik drops all routers of one name whose definitions conflict, and another service's definition may be the
+        // one that restricts access.
         let differs = |other: &&LabelledService<'_>| {
             let labels = other.routers.get(self.name).filter(|_| labels_apply(other, self.proxy));
-            labels.is_some_and(|labels| pairs(labels) != pairs(self.labels))
+            labels.is_some_and(|labels| key_values(labels) != key_values(self.labels))
         };
         if let Some(other) = self.services.iter().find(differs) {
             return Some(
-                rule.notice(format!("`{}` has another router of this name", other.member.key)),
+                rule.notice(format!(
+                    "`{}` has another router of this name",
+                    other.stack_service.key
+                )),
             );
         }
         let is_known = |label: &&TraefikLabel| match label.key.as_str() {
@@ -264,10 +272,10 @@ impl TraefikRouter<'_> {
             Some(label) => {
                 let name = strip_provider_suffix(&label.value);
                 let services = self.services.iter().enumerate();
-                let found: Vec<_> = services
+                let owners: Vec<_> = services
                     .filter_map(|(index, owner)| Some((index, owner.traefik_services.get(&name)?)))
                     .collect();
-                let [(index, labels)] = found[..] else {
+                let [(index, labels)] = owners[..] else {
                     let name = excerpt(&label.value);
                     return Err(label.notice(format!("`{name}` is not one service of this file")));
                 };
@@ -286,12 +294,14 @@ impl TraefikRouter<'_> {
         let Some(service) = self
             .services
             .get(index)
-            .filter(|found_service| !is_traefik(&found_service.member.spec))
+            .filter(|found_service| !is_traefik(&found_service.stack_service.spec))
         else {
             return Err(rule.notice("the router leads to Traefik itself"));
         };
         if !labels_apply(service, self.proxy) {
-            return Err(rule.notice(format!("the labels of `{}` are ignored", service.member.key)));
+            return Err(
+                rule.notice(format!("the labels of `{}` are ignored", service.stack_service.key))
+            );
         }
         route.port = lowest_port(service).unwrap_or(0);
         labels.iter().try_for_each(|label| {
@@ -337,7 +347,7 @@ impl TraefikRouter<'_> {
         match self
             .services
             .get(target)
-            .and_then(|service| routes::validation_error(&service.member.spec, &routing))
+            .and_then(|service| routes::validation_error(&service.stack_service.spec, &routing))
         {
             Some((field, problem)) => Err(rule.notice(format!("{field}: {problem}"))),
             None => Ok(route),
@@ -371,7 +381,7 @@ fn lowest_port(service: &LabelledService<'_>) -> Option<u32> {
         service.field.get("expose").and_then(|field| field.string_items().ok()).unwrap_or_default();
     let exposed =
         exposed.iter().filter_map(|port| parse_digits::<u16>(port.trim_end_matches("/tcp")));
-    let published = service.member.spec.ports.iter();
+    let published = service.stack_service.spec.ports.iter();
     let published = published.filter(|port| port.protocol() != pb::port_spec::Protocol::Udp);
     published.map(|port| port.target).chain(exposed.map(u32::from)).min()
 }

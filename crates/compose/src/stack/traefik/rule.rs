@@ -23,7 +23,7 @@ impl RuleAlternative {
         Self { host: ANY_HOST.to_owned(), path_prefix: "/".to_owned(), unsupported_matcher: None }
     }
 
-    /// Returns the alternative for the requests that match both, or `None` if no request can.
+    /// Returns the alternative for the requests that match both `self` and `other`, or `None` if no request can.
     pub fn intersect(&self, other: &Self) -> Option<Self> {
         let narrower = |left: &String, right: &String, covers: fn(&str, &str) -> bool| {
             let found =
@@ -176,36 +176,38 @@ fn check_alternative_count(alternatives: usize) -> Result<(), String> {
 }
 
 fn convert_matcher(name: &str, argument: &str) -> RuleAlternative {
-    let any = RuleAlternative::match_all();
+    let match_all = RuleAlternative::match_all();
     let unsupported = Some(excerpt(name));
     // Traefik 2 allows patterns in braces.
     let literal = argument.split(['{', '\\']).next().filter(|literal| literal.starts_with('/'));
     let prefix = literal.unwrap_or("/").to_owned();
     match name.to_ascii_lowercase().as_str() {
-        "host" | "hostheader" => RuleAlternative { host: normalize_host(argument), ..any },
-        "hostregexp" if is_catch_all(argument) => any,
-        "pathprefix" if prefix == argument => RuleAlternative { path_prefix: prefix, ..any },
+        "host" | "hostheader" => RuleAlternative { host: normalize_host(argument), ..match_all },
+        "hostregexp" if is_catch_all(argument) => match_all,
+        "pathprefix" if prefix == argument => RuleAlternative { path_prefix: prefix, ..match_all },
         "pathprefix" => RuleAlternative {
             path_prefix: prefix,
             unsupported_matcher: Some("PathPrefix with a pattern".into()),
-            ..any
+            ..match_all
         },
-        "path" if prefix == argument => {
-            RuleAlternative { path_prefix: prefix, unsupported_matcher: Some("Path".into()), ..any }
-        }
+        "path" if prefix == argument => RuleAlternative {
+            path_prefix: prefix,
+            unsupported_matcher: Some("Path".into()),
+            ..match_all
+        },
         "path" => RuleAlternative {
             path_prefix: prefix,
             unsupported_matcher: Some("Path with a pattern".into()),
-            ..any
+            ..match_all
         },
-        _ => RuleAlternative { unsupported_matcher: unsupported, ..any },
+        _ => RuleAlternative { unsupported_matcher: unsupported, ..match_all },
     }
 }
 
 /// Returns whether a pattern matches every host: `.+` in Traefik 3, or `{host:.+}` in earlier versions.
 fn is_catch_all(pattern: &str) -> bool {
-    let named = || pattern.strip_prefix('{')?.strip_suffix('}')?.split_once(':');
-    let pattern = named().map_or(pattern, |(_, pattern)| pattern);
+    let named_group = || pattern.strip_prefix('{')?.strip_suffix('}')?.split_once(':');
+    let pattern = named_group().map_or(pattern, |(_, pattern)| pattern);
     [".+", ".*"].contains(&pattern.trim_start_matches('^').trim_end_matches('$'))
 }
 

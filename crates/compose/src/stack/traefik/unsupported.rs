@@ -12,16 +12,16 @@ use crate::stack::routes::is_web_port;
 /// Describes each unsupported setting, with its replacement if there is one. Values are omitted, because they may be
 /// secret.
 pub fn describe_settings(settings: &[(String, String)], spec: &pb::ServiceSpec) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut descriptions = Vec::new();
     for (key, value) in settings {
         let parts: Vec<&str> = key.split('.').collect();
         if !is_harmless(&parts, value, spec) {
-            let advice =
+            let hint =
                 replacement_hint(&parts).map(|text| format!(" ({text})")).unwrap_or_default();
-            found.push(format!("`--{key}`{advice}"));
+            descriptions.push(format!("`--{key}`{hint}"));
         }
     }
-    let publishes = |number| {
+    let publishes_port = |number| {
         if uses_host_network(spec) {
             settings.iter().filter_map(|(key, value)| entry_address(key, value)).any(|address| {
                 is_public(address, spec)
@@ -31,10 +31,11 @@ pub fn describe_settings(settings: &[(String, String)], spec: &pb::ServiceSpec) 
             spec.ports.iter().any(|port| is_web_port(port) && port.published == number)
         }
     };
-    if publishes(443) && !publishes(80) {
-        found.push("port 443 without port 80 (routes need port 80 for certificates)".to_owned());
+    if publishes_port(443) && !publishes_port(80) {
+        descriptions
+            .push("port 443 without port 80 (routes need port 80 for certificates)".to_owned());
     }
-    found
+    descriptions
 }
 
 /// Returns the entry point address that a setting defines, if any.

@@ -15,7 +15,7 @@ pub fn convert_labels(service: &str, labels: &[TraefikLabel]) -> Vec<TraefikLabe
         let Some((segment, key)) = segment_and_key(&label.key) else { continue };
         segments.entry(segment).or_default().insert(key, label);
     }
-    // If there are named segments, the labels without a segment are only their defaults.
+    // If there are named segments, the labels without a segment only provide defaults for the named segments.
     let defaults = if segments.len() > 1 { segments.remove("") } else { None }.unwrap_or_default();
     let mut converted = Vec::new();
     for (segment, overrides) in segments {
@@ -33,25 +33,25 @@ fn segment_and_key(key: &str) -> Option<(&str, &str)> {
     if let ["http" | "tcp" | "udp", "routers" | "services" | "middlewares", ..] = words[..] {
         return None;
     }
-    let segment_words = words.iter().position(|word| PROPERTIES.contains(word))?;
+    let property_index = words.iter().position(|word| PROPERTIES.contains(word))?;
     let (segment, key) =
-        key.split_at(words[..segment_words].iter().map(|word| word.len() + 1).sum());
+        key.split_at(words[..property_index].iter().map(|word| word.len() + 1).sum());
     Some((segment.trim_end_matches('.'), key))
 }
 
 fn convert_segment(name: &str, properties: &BTreeMap<&str, &TraefikLabel>) -> Vec<TraefikLabel> {
-    let new_label = |from: &TraefikLabel, key: String, value: String| TraefikLabel {
+    let new_label = |source: &TraefikLabel, key: String, value: String| TraefikLabel {
         key,
         value,
-        location: from.location.clone(),
+        location: source.location.clone(),
     };
     let Some(rule) = properties.get("frontend.rule") else {
         // Without a rule, Traefik 1 generates a host name, which routes cannot reproduce. Create a router without a
         // rule, so that the user gets a notice.
-        let router = |from: &&TraefikLabel| {
-            new_label(from, format!("http.routers.{name}.service"), name.into())
+        let router_label = |source: &&TraefikLabel| {
+            new_label(source, format!("http.routers.{name}.service"), name.into())
         };
-        return properties.values().take(1).map(router).collect();
+        return properties.values().take(1).map(router_label).collect();
     };
     let (mut converted, mut middlewares) = (Vec::new(), Vec::new());
     for (key, label) in properties {

@@ -76,7 +76,7 @@ pub async fn run(args: &AlertCreateArgs, invocation: &mut Invocation) -> Result<
     };
     let mut client = invocation.client()?;
     let request = CreateAlertTargetRequest { target: Some(target) };
-    client.create_alert_target(request).await.map_err(with_hint)?;
+    client.create_alert_target(request).await.map_err(with_create_hint)?;
     // Warn of filters that match no service, because a misspelt filter would silently suppress all alerts. The target
     // has already been created, so a failure to list the services does not fail the command.
     if !args.only.is_empty()
@@ -133,7 +133,7 @@ fn expected_format(url: &str) -> Option<&'static str> {
     }
 }
 
-fn with_hint(error: Error) -> Error {
+fn with_create_hint(error: Error) -> Error {
     match error.code {
         Some(Code::NotFound) => error.hint("`clusterctl secret ls` lists the secrets"),
         Some(Code::NameTaken) => {

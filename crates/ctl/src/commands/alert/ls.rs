@@ -28,24 +28,24 @@ pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), 
     if args.output_args.output == OutputFormat::Json {
         return printer.json(&to_json(&view, response));
     }
-    let mut targets = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).wrap_last_column();
+    let mut target_table = Table::new(["NAME", "KIND", "TO", "ONLY", "STATUS"]).wrap_last_column();
     for target in &view.targets {
         let (kind, destination) = match target.kind.as_str() {
             "mail" => ("mail", target.recipients.join(", ")),
             "webhook" if target.format != "json" => (target.format.as_str(), target.url.clone()),
             kind => (kind, target.url.clone()),
         };
-        let when = target.only_when_down.then_some("when down");
-        let only: Vec<&str> = target.only.iter().map(String::as_str).chain(when).collect();
-        targets.row([
+        let when_down = target.only_when_down.then_some("when down");
+        let filters: Vec<&str> = target.only.iter().map(String::as_str).chain(when_down).collect();
+        target_table.row([
             target.name.clone(),
             kind.to_owned(),
             destination,
-            only.join(", "),
+            filters.join(", "),
             format_status(target, now_ms),
         ]);
     }
-    printer.table(&targets)?;
+    printer.table(&target_table)?;
     if view.targets.iter().any(|target| target.waiting > 0 && target.failing_since_ms.is_none()) {
         printer.message("beyond 20 messages an hour, the rest wait for a summary every 10 minutes");
     }
@@ -56,14 +56,14 @@ pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), 
         printer.message("no trouble is open");
         return Ok(());
     }
-    let mut troubles = Table::new(["TROUBLE", "SINCE", "WHAT"]).wrap_last_column();
+    let mut trouble_table = Table::new(["TROUBLE", "SINCE", "WHAT"]).wrap_last_column();
     for trouble in &view.troubles {
         let since =
             trouble.since_ms.map(|since_ms| format_time_ago(since_ms, now_ms)).unwrap_or_default();
-        troubles.row([trouble.kind.replace('_', " "), since, one_line(&trouble.text)]);
+        trouble_table.row([trouble.kind.replace('_', " "), since, one_line(&trouble.text)]);
     }
     printer.write_stdout(b"\n")?;
-    printer.table(&troubles)
+    printer.table(&trouble_table)
 }
 
 /// Builds the JSON output. The view types in `cluster_client` are a stable API and cannot gain fields, so newer fields

@@ -1,5 +1,6 @@
 //! `cluster info`: shows the cluster's settings, managers and warnings. A *spare* is a non-voting manager that can
-//! replace a dead one. In a *storm*, so many nodes become unreachable at once that their tasks are not replaced.
+//! replace a dead voter. In a *storm*, so many nodes become unreachable at once that their tasks are not replaced. The
+//! *lease* is the time after which an unreachable worker is declared down.
 
 use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
@@ -85,8 +86,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         ("term, index", format!("{}, {}", view.term, view.index)),
         ("state hash", format_state_hash(&view)),
     ];
-    let data = volume_setting_rows(&view.data, invocation.clock.now_ms());
-    let text = format_pairs(&[&rows[..], &data, &ingress_rows(&view.ingress)].concat());
+    let volume_rows = volume_setting_rows(&view.data, invocation.clock.now_ms());
+    let text = format_pairs(&[&rows[..], &volume_rows, &ingress_rows(&view.ingress)].concat());
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
     for manager in view.managers {
         let responder_mark = if manager.answering { " (answering)" } else { "" };
@@ -109,7 +110,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     Ok(())
 }
 
-/// Adds the volume settings to `view`, with warnings about data that is less protected than the settings require.
+/// Adds the volume settings to `view`, and warnings about volumes that have less protection than their settings
+/// require.
 async fn add_volume_settings(
     view: &mut ClusterView,
     stale: bool,

@@ -70,24 +70,24 @@ fn parse_host(text: &str) -> Result<String, String> {
 }
 
 pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let [first_host, others @ ..] = args.ssh.as_slice() else {
+    let [first_host, other_managers @ ..] = args.ssh.as_slice() else {
         return Err(Error::usage("--ssh names no machine"));
     };
-    let mut completed = Vec::new();
+    let mut completed_steps = Vec::new();
     let mut admin_context = bootstrap(args, first_host, invocation).await?;
-    completed.push(format!("{first_host} is the first manager"));
-    for (role, hosts) in [("manager", others), ("worker", args.workers.as_slice())] {
+    completed_steps.push(format!("{first_host} is the first manager"));
+    for (role, hosts) in [("manager", other_managers), ("worker", args.workers.as_slice())] {
         for host in hosts {
-            let joined = join(args, &admin_context, role, host, invocation).await;
-            joined.map_err(|error| with_completed_steps(error, &completed))?;
-            completed.push(format!("{host} is a {role}"));
+            let join_result = join(args, &admin_context, role, host, invocation).await;
+            join_result.map_err(|error| with_completed_steps(error, &completed_steps))?;
+            completed_steps.push(format!("{host} is a {role}"));
         }
         if role == "manager" {
             // The first manager's context lists only that manager. Save all addresses, so that the context still works
             // if that manager is lost.
             let addresses = manager_addresses(&admin_context, invocation)
                 .await
-                .map_err(|error| with_completed_steps(error, &completed))?;
+                .map_err(|error| with_completed_steps(error, &completed_steps))?;
             admin_context.managers = addresses;
             Store::of_user()?.save(&admin_context, false)?;
         }
@@ -102,8 +102,8 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
 }
 
 /// Adds the completed steps to `error`, and a hint on how to resume.
-fn with_completed_steps(mut error: Error, completed: &[String]) -> Error {
-    error.causes.push(format!("so far: {}", completed.join(", ")));
+fn with_completed_steps(mut error: Error, completed_steps: &[String]) -> Error {
+    error.causes.push(format!("so far: {}", completed_steps.join(", ")));
     error.hint("fix this, then run the same command again: it resumes from here")
 }
 
@@ -118,17 +118,17 @@ async fn bootstrap(
     if let Some(advertise) = &args.advertise {
         argv.extend(["--advertise", advertise]);
     }
-    let ignored = args.ignore_preflight.join(",");
-    if !ignored.is_empty() {
-        argv.extend(["--ignore-preflight", &ignored]);
+    let ignored_checks = args.ignore_preflight.join(",");
+    if !ignored_checks.is_empty() {
+        argv.extend(["--ignore-preflight", &ignored_checks]);
     }
     run_remote(args, first_host, &argv, None).await?;
     invocation.printer.message(&format!("{first_host}: fetching the context"));
-    let text = run_remote(args, first_host, &["cat", ADMIN_CONTEXT_PATH], None).await?;
+    let context_json = run_remote(args, first_host, &["cat", ADMIN_CONTEXT_PATH], None).await?;
     let dir = create_temp_dir()?;
     let path = dir.path().join("admin.json");
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path);
-    file.and_then(|mut file| file.write_all(text.as_bytes()))
+    file.and_then(|mut file| file.write_all(context_json.as_bytes()))
         .map_err(|error| Error::refused("storing the context").cause(error.to_string()))?;
     let context = cluster_client::contexts::load(&path)?;
     let store = Store::of_user()?;
@@ -162,9 +162,9 @@ async fn join(
     let managers = manager_addresses(admin_context, invocation).await?;
     let program = format!("cluster-{role}");
     let mut argv = vec![program.as_str(), "join", "--token", "-"];
-    let ignored = args.ignore_preflight.join(",");
-    if !ignored.is_empty() {
-        argv.extend(["--ignore-preflight", &ignored]);
+    let ignored_checks = args.ignore_preflight.join(",");
+    if !ignored_checks.is_empty() {
+        argv.extend(["--ignore-preflight", &ignored_checks]);
     }
     argv.extend(managers.iter().map(String::as_str));
     run_remote(args, host, &argv, Some(token.as_str())).await.map(drop)
@@ -224,11 +224,11 @@ async fn run_ssh(
             .cause(error.to_string())
             .hint("install the package openssh-client")
     };
-    let quoted = shlex::try_join(argv.iter().copied())
+    let command_line = shlex::try_join(argv.iter().copied())
         .map_err(|error| Error::usage("a word cannot be quoted").cause(error.to_string()))?;
     // The sbin directories are not in every user's `PATH`.
     let script = format!(
-        "PATH=$PATH:/usr/sbin:/sbin; if [ \"$(id -u)\" = 0 ]; then {quoted}; else sudo -n {quoted}; fi"
+        "PATH=$PATH:/usr/sbin:/sbin; if [ \"$(id -u)\" = 0 ]; then {command_line}; else sudo -n {command_line}; fi"
     );
     // Run the script with `sh`, because the remote user's login shell may have another syntax.
     let script = shlex::try_join(["sh", "-c", &script])

@@ -8,7 +8,7 @@ use cluster_input::duration;
 const WARNING_PERIOD_S: u64 = 14 * 86_400;
 
 /// Returns a warning if the certificate of the selected context expires soon. Contexts in the context store are renewed
-/// automatically before that point.
+/// automatically before the warning is due.
 pub fn warning(selection: &Selection) -> Option<String> {
     let path = selection.path().ok()?;
     let leaf = LeafCertificate::from_pem(&Context::load(&path).ok()?.chain_pem).ok()?;

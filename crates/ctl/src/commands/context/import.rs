@@ -39,9 +39,9 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
         None => prepend_managers(&mut context, &args.manager),
     }
     let store = Store::of_user()?;
-    let replaced = detect_user_change(&store, &context);
+    let user_change = detect_user_change(&store, &context);
     store.save(&context, args.force)?;
-    if let Some((old_user, new_user)) = replaced {
+    if let Some((old_user, new_user)) = user_change {
         invocation.printer.message(&format!(
             "notice: `{}` was the context of {old_user}, and is that of {new_user} now; next time, --name keeps both",
             context.name
@@ -53,11 +53,11 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
 
 /// Returns the old and the new user if `context` would replace a stored context of another user.
 fn detect_user_change(store: &Store, context: &Context) -> Option<(String, String)> {
-    let user = |context: &Context| {
+    let user_of = |context: &Context| {
         let user = LeafCertificate::from_pem(&context.chain_pem).ok()?.user;
         Some(user.unwrap_or_else(|| ADMIN_FILE.to_owned()))
     };
-    let (old_user, new_user) = (user(&store.load(&context.name).ok()?)?, user(context)?);
+    let (old_user, new_user) = (user_of(&store.load(&context.name).ok()?)?, user_of(context)?);
     (old_user != new_user).then_some((old_user, new_user))
 }
 
@@ -66,9 +66,9 @@ fn prepend_managers(context: &mut Context, managers: &[String]) {
     if managers.is_empty() {
         return;
     }
-    let mut all = managers.to_vec();
-    all.extend(context.contacts().into_iter().filter(|address| !managers.contains(address)));
-    context.managers = all;
+    let mut addresses = managers.to_vec();
+    addresses.extend(context.contacts().into_iter().filter(|address| !managers.contains(address)));
+    context.managers = addresses;
     // Clear the addresses that were learned from the cluster, which would otherwise be tried before the given managers.
     context.learned.clear();
 }

@@ -7,7 +7,7 @@ use cluster_pb::control::v1::{ExecEnded, ExecResponse};
 use crate::testing::fake::{FakeManager, ManagerScript};
 use crate::testing::{CliOutput, ca, clusterctl, context};
 
-/// Runs `cp` from a fake container whose copier sends `responses`.
+/// Runs `cp` from a fake container whose copier, the process that packs files there, sends `responses`.
 fn run_cp(responses: Vec<FromTask>, to: &Path) -> CliOutput {
     let ca = ca("c1");
     let responses = responses.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
@@ -29,14 +29,14 @@ fn interrupted_copy_reports_progress_and_keeps_old_file() {
     fs::write(&dest, "the good one").unwrap();
     let mut archive = Vec::new();
     cluster_copy::pack(&source, Path::new("here"), false, &mut archive).unwrap();
-    let partial = || FromTask::Stdout(archive[..20_480].to_vec());
+    let partial_archive = || FromTask::Stdout(archive[..20_480].to_vec());
 
-    let output = run_cp(vec![partial()], &dest);
+    let output = run_cp(vec![partial_archive()], &dest);
     let expected = "error: the copy broke off after 20KiB: the connection to the program broke; it is \
                     killed\nhint: a file that had not arrived whole is as it was before\n";
     assert_eq!((output.code, output.err.as_str()), (3, expected));
     // The copier is killed in the container and prints no error.
-    let output = run_cp(vec![partial(), exited(137)], &dest);
+    let output = run_cp(vec![partial_archive(), exited(137)], &dest);
     assert_eq!(output.code, 1);
     assert!(output.err.starts_with("error: the copy broke off after 20KiB: "), "{}", output.err);
     assert_eq!(fs::read(&dest).unwrap(), b"the good one");
@@ -50,7 +50,8 @@ fn interrupted_copy_reports_progress_and_keeps_old_file() {
     assert!(link.is_symlink());
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 3);
 
-    // A user who redirects standard output to a file does not want that file replaced.
+    // Links to open file descriptors are refused as destinations, because the file behind such a link must not be
+    // replaced.
     let output = run_cp(Vec::new(), Path::new("/dev/stdin"));
     assert_eq!(output.code, 1, "{}", output.err);
 

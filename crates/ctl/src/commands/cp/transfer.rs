@@ -61,8 +61,8 @@ impl LocalEndpoint {
         let input: BoxedReader =
             Box::new(pipe::Receiver::from_owned_fd(reader.into()).map_err(pipe_error)?);
         let pack = move || cluster_copy::pack(&path, &name, follow, writer);
-        let thread = Some(std::thread::spawn(pack));
-        Ok(Self { input: Some(input), output: Box::new(tokio::io::sink()), archive_thread: thread })
+        let archive_thread = Some(std::thread::spawn(pack));
+        Ok(Self { input: Some(input), output: Box::new(tokio::io::sink()), archive_thread })
     }
 }
 
@@ -80,17 +80,18 @@ pub struct PathInfo {
 }
 
 impl RemoteContainer {
-    pub fn new(client: Client, target: &str) -> Self {
-        Self { client, task_ref: target.to_owned() }
+    pub fn new(client: Client, task_ref: &str) -> Self {
+        Self { client, task_ref: task_ref.to_owned() }
     }
 
     pub async fn stat(&mut self, path: &str) -> Result<PathInfo, Error> {
         let (output, mut reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
         let local = LocalEndpoint { input: None, output: Box::new(output), archive_thread: None };
+        // The copier prints the path's kind on stdout, and a symlink's target on stderr, which `copy` returns.
         let link_target = self.copy(Action::Look(path.to_owned()), local).await?;
         let mut kind = String::new();
-        let read = reader.read_to_string(&mut kind).await;
-        let kind = match (read, kind.as_str()) {
+        let read_result = reader.read_to_string(&mut kind).await;
+        let kind = match (read_result, kind.as_str()) {
             (Ok(_), "folder") => PathKind::Directory,
             (Ok(_), "file") => PathKind::File,
             (Ok(_), "nothing") => PathKind::Missing,
@@ -105,8 +106,8 @@ impl RemoteContainer {
 
     /// Runs `action` in the container, connected to `local`. Returns the warnings of a successful copy.
     pub async fn copy(&mut self, action: Action, local: LocalEndpoint) -> Result<String, Error> {
-        let LocalEndpoint { input, output, archive_thread: thread } = local;
-        let uses_local_files = thread.is_some();
+        let LocalEndpoint { input, output, archive_thread } = local;
+        let uses_local_files = archive_thread.is_some();
         let copy = Some(CopyFiles { action: Some(action) });
         let start = ExecStart {
             target: self.task_ref.clone(),
@@ -115,12 +116,12 @@ impl RemoteContainer {
             ..ExecStart::default()
         };
         let (requests, responses) = self.client.exec(start).await?;
-        let (errors, mut stderr_reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
+        let (error_output, mut stderr_reader) = tokio::io::duplex(MESSAGE_BUFFER_BYTES);
         let transferred = Arc::<AtomicU64>::default();
         let streams = ExecStreams {
             input,
             output,
-            error_output: Box::new(errors),
+            error_output: Box::new(error_output),
             has_terminal: false,
             raw_mode: false,
             aborts_on_signal: true,
@@ -131,13 +132,13 @@ impl RemoteContainer {
             streams.attach(requests, responses),
             stderr_reader.read_to_string(&mut stderr)
         );
-        let local_result = match thread.map(JoinHandle::join) {
+        let local_result = match archive_thread.map(JoinHandle::join) {
             Some(Ok(Err(error))) => Err(Error::caused(&error)),
             Some(Err(_)) => Err(Error::refused("copying was interrupted")),
             Some(Ok(Ok(skipped @ 1..))) => Ok(cluster_copy::skipped_files_notice(skipped)),
             Some(Ok(Ok(0))) | None => Ok(String::new()),
         };
-        let interrupted = |cause: Error| {
+        let interrupted_error = |cause: Error| {
             let size = format_bytes(transferred.load(Ordering::Relaxed));
             let message = format!("the copy broke off after {size}: {}", cause.message);
             let error = Error { message, ..cause };
@@ -150,7 +151,7 @@ impl RemoteContainer {
                 return Err(local_result.err().unwrap_or(error));
             }
             Err(error) if matches!(error.exit, Exit::Unreachable | Exit::Interrupted(_)) => {
-                return Err(interrupted(error));
+                return Err(interrupted_error(error));
             }
             Err(error) => return Err(error),
         };
@@ -161,9 +162,9 @@ impl RemoteContainer {
             _ if !stderr.trim().is_empty() => Err(Error::refused(stderr.trim().to_owned())),
             Some(code) => {
                 let message = format!("who copies in the container ended with code {code}");
-                Err(interrupted(Error::refused(message)))
+                Err(interrupted_error(Error::refused(message)))
             }
-            None => Err(interrupted(Error::refused("nobody knows why"))),
+            None => Err(interrupted_error(Error::refused("nobody knows why"))),
         }
     }
 }

@@ -23,6 +23,7 @@ pub struct Clients {
     selection: Selection,
     timeout: Duration,
     permits: Semaphore,
+    /// The clients that are not in use, each with the time at which it was opened.
     idle: Mutex<Vec<(Instant, Client)>>,
 }
 
@@ -95,8 +96,8 @@ fn failure(error: Error) -> ApiError {
 }
 
 /// Wraps a response stream together with its client, which is never returned to the pool. A few unread streams, as with
-/// `docker logs | less`, fill the flow-control window of their connection, and would block all other requests that
-/// shared it.
+/// `docker logs | less`, fill the flow-control window of their connection, and would block all other requests on that
+/// connection.
 fn streamed<T: Send + 'static>(client: Client, responses: Streaming<T>) -> RpcStream<T> {
     let to_failure = move |status: tonic::Status| {
         let _keep_alive = &client;

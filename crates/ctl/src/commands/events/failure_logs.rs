@@ -12,15 +12,15 @@ const MAX_FAILURES: usize = 10;
 /// Timeout for fetching all logs, so that a slow worker does not delay the events.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the last `count` log lines of each failed task, keyed by event cursor. Unavailable logs are omitted.
+/// Returns the last `line_count` log lines of each failed task, keyed by event cursor. Unavailable logs are omitted.
 pub async fn fetch(
     client: &mut Client,
     events: &[ClusterEvent],
-    count: u64,
+    line_count: u64,
 ) -> BTreeMap<String, Vec<String>> {
     let mut logs = BTreeMap::new();
     let is_task_exit = |event: &&ClusterEvent| {
-        count > 0
+        line_count > 0
             && event.kind == "task"
             && matches!(event.action.as_str(), "failed" | "ended" | "out-of-memory")
     };
@@ -28,7 +28,7 @@ pub async fn fetch(
         for event in events.iter().rev().filter(is_task_exit).take(MAX_FAILURES) {
             let request = LogsRequest {
                 task: event.task_id.clone(),
-                tail: Some(count),
+                tail: Some(line_count),
                 ..Default::default()
             };
             let Ok(mut stream) = client.logs(request).await else { continue };

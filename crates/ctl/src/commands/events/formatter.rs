@@ -33,6 +33,7 @@ impl EventFormatter {
             lines.push(day.clone());
             self.last_day_heading = day;
         }
+        // `follows` is the cursor of the event that caused this event.
         let is_effect = !event.follows.is_empty() && event.follows == self.cause_cursor;
         if !is_effect {
             self.cause_cursor.clone_from(&event.cursor);

@@ -50,13 +50,13 @@ pub struct ExecStreams {
 }
 
 impl ExecStreams {
-    pub fn from_stdio(interactive: bool, terminal: bool) -> Self {
+    pub fn from_stdio(interactive: bool, has_terminal: bool) -> Self {
         Self {
             input: interactive.then(|| Box::new(tokio::io::stdin()) as BoxedReader),
             output: Box::new(tokio::io::stdout()),
             error_output: Box::new(tokio::io::stderr()),
-            has_terminal: terminal,
-            raw_mode: interactive && terminal,
+            has_terminal,
+            raw_mode: interactive && has_terminal,
             aborts_on_signal: false,
             transferred_bytes: Arc::default(),
         }
@@ -72,24 +72,24 @@ impl ExecStreams {
         let Self {
             input,
             output,
-            error_output: errors,
-            has_terminal: terminal,
+            error_output,
+            has_terminal,
             raw_mode,
-            aborts_on_signal: local_signals,
-            transferred_bytes: transferred,
+            aborts_on_signal,
+            transferred_bytes,
         } = self;
-        let signals = forward_signals(&requests, local_signals)?;
-        let resizes = forward_resizes(terminal, &requests)?;
+        let signals = forward_signals(&requests, aborts_on_signal)?;
+        let resizes = forward_resizes(has_terminal, &requests)?;
         tokio::select! {
-            ended = receive_output(responses, &credit, output, errors, raw_mode, &transferred) => ended,
-            signal = signals => Err(if local_signals {
+            ended = receive_output(responses, &credit, output, error_output, raw_mode, &transferred_bytes) => ended,
+            signal = signals => Err(if aborts_on_signal {
                 Error::interrupted(signal)
             } else {
                 Error::refused(format!(
                     "the program did not stop after {MAX_STOP_SIGNALS} signals (last: {signal}); it is killed"
                 ))
             }),
-            never = send_input(input, &credit, &requests, &transferred) => match never {},
+            never = send_input(input, &credit, &requests, &transferred_bytes) => match never {},
             never = resizes => match never {},
         }
     }
@@ -99,9 +99,9 @@ async fn receive_output(
     mut responses: Streaming<ExecResponse>,
     credit: &Semaphore,
     mut output: BoxedWriter,
-    mut errors: BoxedWriter,
+    mut error_output: BoxedWriter,
     raw_mode: bool,
-    transferred: &AtomicU64,
+    transferred_bytes: &AtomicU64,
 ) -> Result<ExecEnded, Error> {
     let mut _raw_guard = None;
     loop {
@@ -109,13 +109,13 @@ async fn receive_output(
         let message = message.ok_or_else(|| stream_error(None))?;
         match message.item {
             Some(FromTask::Stdout(bytes)) => {
-                transferred.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                transferred_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 if write_and_flush(&mut output, &bytes).await.is_err() {
                     return Err(Error::reader_left());
                 }
             }
             // A user who closed stderr may still want stdout.
-            Some(FromTask::Stderr(bytes)) => drop(write_and_flush(&mut errors, &bytes).await),
+            Some(FromTask::Stderr(bytes)) => drop(write_and_flush(&mut error_output, &bytes).await),
             Some(FromTask::Credit(bytes)) => {
                 let bytes = usize::try_from(bytes).unwrap_or(MAX_CHUNK_BYTES);
                 credit.add_permits(bytes.min(Semaphore::MAX_PERMITS - credit.available_permits()));
@@ -155,7 +155,7 @@ async fn send_input(
     input: Option<BoxedReader>,
     credit: &Semaphore,
     requests: &mpsc::Sender<ExecRequest>,
-    transferred: &AtomicU64,
+    transferred_bytes: &AtomicU64,
 ) -> std::convert::Infallible {
     let mut chunk = vec![0; MAX_CHUNK_BYTES];
     if let Some(mut input) = input {
@@ -164,13 +164,13 @@ async fn send_input(
             permit.forget();
             let length = 1 + credit.available_permits().min(MAX_CHUNK_BYTES - 1);
             // A read error is treated as the end of input.
-            let read = input.read(&mut chunk[..length]).await.unwrap_or_default();
-            if read == 0 {
+            let read_len = input.read(&mut chunk[..length]).await.unwrap_or_default();
+            if read_len == 0 {
                 break;
             }
-            credit.forget_permits(read - 1);
-            transferred.fetch_add(read as u64, Ordering::Relaxed);
-            let item = Some(ToTask::Input(chunk[..read].to_vec()));
+            credit.forget_permits(read_len - 1);
+            transferred_bytes.fetch_add(read_len as u64, Ordering::Relaxed);
+            let item = Some(ToTask::Input(chunk[..read_len].to_vec()));
             if requests.send(ExecRequest { item }).await.is_err() {
                 break;
             }
@@ -183,13 +183,13 @@ async fn send_input(
 
 /// Sends the size of the local terminal whenever it changes.
 fn forward_resizes(
-    terminal: bool,
+    has_terminal: bool,
     requests: &mpsc::Sender<ExecRequest>,
 ) -> Result<impl Future<Output = std::convert::Infallible> + use<>, Error> {
-    let mut changed = signal(SignalKind::window_change()).map_err(signal_setup_error)?;
+    let mut resize_signal = signal(SignalKind::window_change()).map_err(signal_setup_error)?;
     let requests = requests.clone();
     Ok(async move {
-        while terminal && changed.recv().await.is_some() {
+        while has_terminal && resize_signal.recv().await.is_some() {
             // If the stream is closed, there is no terminal to resize.
             let _ = requests.send(ExecRequest { item: Some(ToTask::Resize(size())) }).await;
         }
@@ -213,13 +213,13 @@ fn forward_signals(
     Ok(async move {
         let mut stop_count = 0;
         loop {
-            let waits = listeners.iter_mut().map(|(number, signal)| {
+            let next_signals = listeners.iter_mut().map(|(number, signal)| {
                 Box::pin(async move {
                     signal.recv().await;
                     *number
                 })
             });
-            let (number, ..) = futures::future::select_all(waits).await;
+            let (number, ..) = futures::future::select_all(next_signals).await;
             let stop_signals = [SignalKind::interrupt(), SignalKind::terminate()];
             stop_count += u32::from(stop_signals.iter().any(|kind| kind.as_raw_value() == number));
             if aborts_on_signal || stop_count >= MAX_STOP_SIGNALS {

@@ -19,7 +19,7 @@ fn run(script: ManagerScript, args: &[&str]) -> (CliOutput, Vec<ExecStart>) {
     (output, manager.received())
 }
 
-fn exits(exit_code: Option<u32>, reason: &str) -> Vec<ExecResponse> {
+fn exit_responses(exit_code: Option<u32>, reason: &str) -> Vec<ExecResponse> {
     let exit = ExecEnded { exit_code, reason: reason.into() };
     vec![ExecResponse { item: Some(FromTask::Ended(exit)) }]
 }
@@ -30,8 +30,10 @@ fn arguments_after_target_go_to_the_program() {
         let options = ["exec", "-e", "A=1", "-e", "B=", "-u", "web:www", "-w", "/srv", "web.2"];
         let command = ["ls", "-e", "--help", "--", "x"];
         let args = [&options[..], separator, &command[..]].concat();
-        let (output, execs) =
-            run(ManagerScript { program: exits(Some(7), ""), ..Default::default() }, &args);
+        let (output, exec_requests) = run(
+            ManagerScript { program: exit_responses(Some(7), ""), ..Default::default() },
+            &args,
+        );
         assert_eq!((output.code, output.err.as_str()), (7, ""));
         let text = str::to_owned;
         let expected = ExecStart {
@@ -43,14 +45,16 @@ fn arguments_after_target_go_to_the_program() {
             input: false,
             ..Default::default()
         };
-        assert_eq!(execs, [expected]);
+        assert_eq!(exec_requests, [expected]);
     }
 }
 
 #[test]
 fn start_failure_reports_reason_and_shell_exit_code() {
-    let script =
-        |code, reason| ManagerScript { program: exits(code, reason), ..Default::default() };
+    let script = |code, reason| ManagerScript {
+        program: exit_responses(code, reason),
+        ..Default::default()
+    };
     let (output, _) = run(script(Some(127), "`ls` is not in the image"), &["exec", "web", "ls"]);
     assert_eq!((output.code, output.err.as_str()), (127, "error: `ls` is not in the image\n"));
     let (output, _) = run(script(None, "the container is stuck"), &["exec", "web", "ls"]);
@@ -59,8 +63,8 @@ fn start_failure_reports_reason_and_shell_exit_code() {
     let (output, _) = run(ManagerScript { fail, ..Default::default() }, &["exec", "web", "ls"]);
     assert_eq!(output.code, 1);
     assert!(output.err.contains("upgrade that worker"), "{}", output.err);
-    let (output, execs) = run(ManagerScript::default(), &["exec", "-e", "=1", "web", "ls"]);
-    assert_eq!((output.code, execs.len()), (2, 0));
+    let (output, exec_requests) = run(ManagerScript::default(), &["exec", "-e", "=1", "web", "ls"]);
+    assert_eq!((output.code, exec_requests.len()), (2, 0));
 }
 
 /// Managers close a revoked user's connections, and the connection error does not contain the reason.
@@ -68,8 +72,9 @@ fn start_failure_reports_reason_and_shell_exit_code() {
 fn revoked_user_sees_reason_for_broken_exec() {
     let revoked = || ApiError::new(Code::Revoked, "user `anna` was revoked");
     // The stream ends after this output, without an exit status.
-    let started = vec![ExecResponse { item: Some(FromTask::Stdout(b"one\n".to_vec())) }];
-    let truncated_script = || ManagerScript { program: started.clone(), ..Default::default() };
+    let partial_output = vec![ExecResponse { item: Some(FromTask::Stdout(b"one\n".to_vec())) }];
+    let truncated_script =
+        || ManagerScript { program: partial_output.clone(), ..Default::default() };
     let script =
         truncated_script().with_failure::<GetClusterRequest, GetClusterResponse>(revoked());
     let (output, _) = run(script, &["exec", "web", "ls"]);
@@ -89,11 +94,11 @@ fn revoked_user_sees_reason_for_broken_exec() {
 #[test]
 fn toolbox_receives_the_command_instead_of_the_task() {
     let args = ["exec", "--toolbox", "busybox", "web", "--", "ls", "/proc/1/root"];
-    let (output, execs) =
-        run(ManagerScript { program: exits(Some(0), ""), ..Default::default() }, &args);
-    assert_eq!((output.code, execs.len()), (0, 1), "{}", output.err);
-    assert!(execs[0].args.is_empty(), "an older worker must not run it in the task");
-    let toolbox = execs[0].toolbox.clone().expect("a toolbox");
+    let (output, exec_requests) =
+        run(ManagerScript { program: exit_responses(Some(0), ""), ..Default::default() }, &args);
+    assert_eq!((output.code, exec_requests.len()), (0, 1), "{}", output.err);
+    assert!(exec_requests[0].args.is_empty(), "an older worker must not run it in the task");
+    let toolbox = exec_requests[0].toolbox.clone().expect("a toolbox");
     assert_eq!(
         (toolbox.image.as_str(), toolbox.args.join(" ")),
         ("busybox", "ls /proc/1/root".into())
@@ -105,7 +110,7 @@ fn flow_controlled_input_is_echoed_intact() {
     let ca = ca("c1");
     let manager = FakeManager::start(
         &ca,
-        ManagerScript { program: exits(Some(0), ""), ..Default::default() },
+        ManagerScript { program: exit_responses(Some(0), ""), ..Default::default() },
     );
     let context = context(&ca, "test", vec![manager.address.to_string()]);
     let sent: Vec<u8> = (0..200_000u32).map(|byte| (byte % 251) as u8).collect();

@@ -56,15 +56,15 @@ pub async fn load_on_workers(
     node: Option<&str>,
     mut on_loaded: impl FnMut(&str),
 ) -> Result<Vec<NodeImages>, Error> {
-    let (sender, stream) = mpsc::channel(MAX_QUEUED_CHUNKS);
+    let (sender, request_stream) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let node = node.unwrap_or_default().to_owned();
     // Use a dedicated thread, because reading from a pipe may block.
-    let reader = std::thread::spawn(move || send_chunks(archive, node, &sender));
-    let responses = client.load_images(stream).await;
-    let mut responses = match (responses, reader.is_finished()) {
+    let reader_thread = std::thread::spawn(move || send_chunks(archive, node, &sender));
+    let responses = client.load_images(request_stream).await;
+    let mut responses = match (responses, reader_thread.is_finished()) {
         (Ok(responses), _) => responses,
         // If reading the archive failed, that is the cause of the manager's error.
-        (Err(error), true) => return Err(join_reader(reader).err().unwrap_or(error)),
+        (Err(error), true) => return Err(join_reader(reader_thread).err().unwrap_or(error)),
         (Err(error), false) => return Err(error),
     };
     let mut nodes = Vec::new();
@@ -77,7 +77,7 @@ pub async fn load_on_workers(
         }
         nodes.push(node);
     }
-    join_reader(reader)?;
+    join_reader(reader_thread)?;
     if nodes.is_empty() {
         return Err(Error::refused("no worker is ready").hint("`clusterctl node ls` shows them"));
     }
@@ -99,8 +99,9 @@ fn send_chunks(
     let mut node = Some(node);
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
-        let read = archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
-        read.map_err(|error| Error::refused("reading the archive").cause(error.to_string()))?;
+        let read_result = archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        read_result
+            .map_err(|error| Error::refused("reading the archive").cause(error.to_string()))?;
         let request = LoadImagesRequest { node: node.take().unwrap_or_default(), chunk };
         // If the receiver is gone, the request has ended, and its error gives the reason.
         if request.chunk.is_empty() || sender.blocking_send(request).is_err() {
@@ -109,6 +110,6 @@ fn send_chunks(
     }
 }
 
-fn join_reader(reader: std::thread::JoinHandle<Result<(), Error>>) -> Result<(), Error> {
-    reader.join().unwrap_or_else(|_| Err(Error::refused("reading the archive")))
+fn join_reader(reader_thread: std::thread::JoinHandle<Result<(), Error>>) -> Result<(), Error> {
+    reader_thread.join().unwrap_or_else(|_| Err(Error::refused("reading the archive")))
 }

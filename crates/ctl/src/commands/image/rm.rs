@@ -38,7 +38,7 @@ pub struct ImagePruneArgs {
 }
 
 pub async fn run(args: &ImageRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let removed = for_each(invocation, &args.images, async |invocation, image| {
+    let result = for_each(invocation, &args.images, async |invocation, image| {
         let request =
             RemoveImagesRequest { image: image.clone(), ..base_request(args.node.as_ref()) };
         let nodes = invocation.client()?.remove_images(request).await?.nodes;
@@ -47,7 +47,7 @@ pub async fn run(args: &ImageRmArgs, invocation: &mut Invocation) -> Result<(), 
     })
     .await;
     report_skipped_workers(invocation, args.node.as_deref()).await;
-    removed
+    result
 }
 
 pub async fn prune(args: &ImagePruneArgs, invocation: &mut Invocation) -> Result<(), Error> {

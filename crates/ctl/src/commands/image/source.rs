@@ -48,9 +48,9 @@ fn save_image(image: &str, tools: &[&str]) -> Result<ArchiveReader, Error> {
                                               machine"
     ));
     for tool in tools {
-        let mut inspect = Command::new(tool);
-        inspect.args(["image", "inspect", "--", image]).stdin(Stdio::null());
-        match inspect.output() {
+        let mut command = Command::new(tool);
+        command.args(["image", "inspect", "--", image]).stdin(Stdio::null());
+        match command.output() {
             Ok(output) if output.status.success() => return SaveProcess::start(tool, image),
             Ok(output) => {
                 failure = failure.cause(format!("{tool}: {}", last_error_line(&output.stderr)))
@@ -156,7 +156,8 @@ impl ImageBuilder {
     }
 }
 
-/// Returns the last line of `stderr`, which contains the error; earlier lines may be an empty result.
+/// Returns the last line of `stderr`, which contains the error message. Earlier lines may be other output, such as
+/// `[]`.
 fn last_error_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
     text.trim().lines().next_back().unwrap_or("it failed without a message").to_owned()
@@ -171,10 +172,10 @@ struct SaveProcess {
 
 impl SaveProcess {
     fn start(tool: &str, image: &str) -> Result<ArchiveReader, Error> {
-        let mut save = Command::new(tool);
-        save.args(["save", "--", image]).stdin(Stdio::null());
+        let mut command = Command::new(tool);
+        command.args(["save", "--", image]).stdin(Stdio::null());
         let child =
-            save.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|error| {
+            command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|error| {
                 Error::refused(format!("running {tool} save")).cause(error.to_string())
             })?;
         Ok(Box::new(Self { tool: tool.to_owned(), child }))
@@ -183,9 +184,9 @@ impl SaveProcess {
 
 impl Read for SaveProcess {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let read = self.child.stdout.as_mut().map_or(Ok(0), |stdout| stdout.read(buffer))?;
-        if read > 0 || buffer.is_empty() {
-            return Ok(read);
+        let byte_count = self.child.stdout.as_mut().map_or(Ok(0), |stdout| stdout.read(buffer))?;
+        if byte_count > 0 || buffer.is_empty() {
+            return Ok(byte_count);
         }
         let mut stderr = Vec::new();
         if let Some(mut pipe) = self.child.stderr.take() {

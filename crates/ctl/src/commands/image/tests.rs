@@ -119,12 +119,12 @@ fn load_sends_whole_archive_and_prints_names() {
 fn failed_removal_is_reported_with_node_and_reason() {
     let absent = "there is no image docker.io/library/web:1 on this node";
     let in_use = "a container on this node uses docker.io/library/web:1";
-    let rm = |nodes: &[(&str, &str)], images: &[&str]| {
+    let run_rm = |nodes: &[(&str, &str)], images: &[&str]| {
         let results = nodes.iter().map(|(name, error)| node_images(name, error)).collect();
         let script = ManagerScript { images: results, ..Default::default() };
         run(script, &[&["image", "rm"], images].concat()).0
     };
-    let output = rm(&[("w1", ""), ("w2", in_use), ("w3", absent)], &["web:1"]);
+    let output = run_rm(&[("w1", ""), ("w2", in_use), ("w3", absent)], &["web:1"]);
     assert_eq!((output.code, output.out.as_str()), (1, ""), "{}", output.err);
     assert!(output.err.contains("w2 did not remove web:1"), "{}", output.err);
     assert!(
@@ -133,13 +133,13 @@ fn failed_removal_is_reported_with_node_and_reason() {
         output.err
     );
     // Each image is tried, and each failure is reported.
-    let output = rm(&[("w1", in_use), ("w2", in_use)], &["web:1", "web:2"]);
+    let output = run_rm(&[("w1", in_use), ("w2", in_use)], &["web:1", "web:2"]);
     assert_eq!((output.code, output.err.matches("2 nodes did not remove web:").count()), (1, 2));
 
-    let output = rm(&[("w1", ""), ("w2", absent)], &["web:1"]);
+    let output = run_rm(&[("w1", ""), ("w2", absent)], &["web:1"]);
     assert_eq!((output.code, output.out.as_str()), (0, "web:1\n"), "{}", output.err);
-    for without_image in [&[("w1", absent), ("w2", absent)][..], &[]] {
-        let output = rm(without_image, &["web:1"]);
+    for nodes in [&[("w1", absent), ("w2", absent)][..], &[]] {
+        let output = run_rm(nodes, &["web:1"]);
         assert!(
             output.code == 1 && output.err.contains("no node that is ready has"),
             "{}",

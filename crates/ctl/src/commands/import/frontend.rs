@@ -42,14 +42,14 @@ impl ProgressReporter for CliFrontend<'_> {
 #[async_trait(?Send)]
 impl MigrationFrontend for CliFrontend<'_> {
     async fn connect_docker(&self) -> Result<DockerClient, Error> {
-        Ok(DockerClient::open(self.args.host()?, self.invocation.global.timeout).await?)
+        Ok(DockerClient::open(self.args.docker_endpoint()?, self.invocation.global.timeout).await?)
     }
 
     fn connect_cluster(&self) -> Result<Client, Error> {
         self.invocation.client()
     }
 
-    async fn review(&self, docker: &DockerClient) -> Result<Option<Application>, Error> {
+    async fn write_and_review(&self, docker: &DockerClient) -> Result<Option<Application>, Error> {
         Ok(Box::pin(report::review_applications(docker, self.args)).await?.into_iter().next())
     }
 
@@ -75,12 +75,12 @@ impl MigrationFrontend for CliFrontend<'_> {
 
     async fn exec(&self, client: &mut Client, start: ExecStart) -> Result<String, Error> {
         let (requests, responses) = client.exec(start).await?;
-        let ((output, mut stdout_reader), (errors, mut stderr_reader)) =
+        let ((stdout_writer, mut stdout_reader), (stderr_writer, mut stderr_reader)) =
             (tokio::io::duplex(OUTPUT_BUFFER_BYTES), tokio::io::duplex(OUTPUT_BUFFER_BYTES));
         let streams = ExecStreams {
             input: None,
-            output: Box::new(output),
-            error_output: Box::new(errors),
+            output: Box::new(stdout_writer),
+            error_output: Box::new(stderr_writer),
             has_terminal: false,
             raw_mode: false,
             aborts_on_signal: true,

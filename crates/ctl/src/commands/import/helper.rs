@@ -17,7 +17,8 @@ use cluster_input::quote::one_line;
 use crate::output::Printer;
 use crate::text::format_bytes;
 
-/// Maximum lifetime of a waiting helper container, so that its secrets do not stay in memory if the import is killed.
+/// Maximum lifetime of a waiting helper container, so that the secrets mounted in it do not stay in memory if the
+/// import is killed.
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 /// Runs the helper command and returns its exit code, or returns `None` if the process was not started as a helper.
@@ -60,10 +61,10 @@ fn copy_back(
     let age_ms = age_ms.map_err(|error| Error::caused(&error))?;
     let since_ms = age_ms.map(|age_ms| unix_ms(SystemTime::now()).saturating_sub(age_ms));
     let excluded = excluded.iter().map(|file| to.join(file)).collect();
-    let written = mirror(from, to, ChangeProtection::new(since_ms, excluded))?;
-    let (size, files, removed) = (format_bytes(written.bytes), written.files, written.removed);
+    let summary = mirror(from, to, ChangeProtection::new(since_ms, excluded))?;
+    let (size, files, removed) = (format_bytes(summary.bytes), summary.files, summary.removed);
     printer.print_line(&format!("{size} written in {files} files, {removed} removed"))?;
-    for dir in written.backup_dirs.iter().take(MAX_PRINTED_PATHS) {
+    for dir in summary.backup_dirs.iter().take(MAX_PRINTED_PATHS) {
         let relative = dir.strip_prefix(to).unwrap_or(dir);
         printer.print_line(&one_line(&relative.display().to_string()))?;
     }

@@ -19,10 +19,11 @@ use crate::invocation::Invocation;
 use crate::output::OutputFormat;
 
 pub async fn run(args: &ImportDockerArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let reader = DockerReader::open(args.host()?, invocation.global.timeout).await?;
+    let reader = DockerReader::open(args.docker_endpoint()?, invocation.global.timeout).await?;
     let docker = read_docker_state(&reader).await?;
-    let all = cluster_import::group_applications(&docker, &args.dir);
-    let view = ReportView::new(&review_selected(&docker, &all, args)?, &all, &docker, args);
+    let all_apps = cluster_import::group_applications(&docker, &args.dir);
+    let view =
+        ReportView::new(&write_selected_apps(&docker, &all_apps, args)?, &all_apps, &docker, args);
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view),
         OutputFormat::Table => invocation.printer.write_stdout(view.to_text(args).as_bytes()),
@@ -36,7 +37,7 @@ pub async fn review_applications(
     args: &ImportDockerArgs,
 ) -> Result<Vec<Application>, Error> {
     let docker = read_docker_state(reader).await?;
-    review_selected(&docker, &cluster_import::group_applications(&docker, &args.dir), args)
+    write_selected_apps(&docker, &cluster_import::group_applications(&docker, &args.dir), args)
 }
 
 async fn read_docker_state(reader: &DockerReader) -> Result<DockerSnapshot, Error> {
@@ -53,24 +54,28 @@ async fn read_docker_state(reader: &DockerReader) -> Result<DockerSnapshot, Erro
     }
 }
 
-fn review_selected(
+fn write_selected_apps(
     docker: &DockerSnapshot,
-    all: &[Application],
+    all_apps: &[Application],
     args: &ImportDockerArgs,
 ) -> Result<Vec<Application>, Error> {
     let is_selected = |app: &&Application| match &args.application {
         Some(name) => app.name == *name,
         None => !app.is_stopped() || files::has_migration_started(app),
     };
-    let selected: Vec<&Application> = all.iter().filter(is_selected).collect();
+    let selected: Vec<&Application> = all_apps.iter().filter(is_selected).collect();
     let is_worker = matches!(docker.swarm_status(), SwarmStatus::Worker(_));
     if selected.is_empty() && (is_worker || args.application.is_some()) {
-        return Err(not_found_error(docker, all, args));
+        return Err(not_found_error(docker, all_apps, args));
     }
-    selected.into_iter().map(|app| review_application(app.clone(), docker, all)).collect()
+    selected.into_iter().map(|app| write_and_validate(app.clone(), docker, all_apps)).collect()
 }
 
-fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDockerArgs) -> Error {
+fn not_found_error(
+    docker: &DockerSnapshot,
+    all_apps: &[Application],
+    args: &ImportDockerArgs,
+) -> Error {
     if let SwarmStatus::Worker(managers) = docker.swarm_status() {
         let message =
             format!("{} is a worker of its Swarm, and cannot list services", docker.hostname());
@@ -79,12 +84,12 @@ fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDo
     }
     let name = args.application.as_deref().unwrap_or_default();
     let error = Error::refused(format!("Docker has no application `{name}`"));
-    let names: Vec<&str> = all.iter().map(|app| app.name.as_str()).collect();
-    match all.iter().find(|app| app.members.iter().any(|member| member.name == name)) {
+    let names: Vec<&str> = all_apps.iter().map(|app| app.name.as_str()).collect();
+    match all_apps.iter().find(|app| app.members.iter().any(|member| member.name == name)) {
         Some(owner) => {
             error.hint(format!("it is a part of `{}`, which moves as a whole", owner.name))
         }
-        None if all.is_empty() => error.hint("it has no services and no containers"),
+        None if all_apps.is_empty() => error.hint("it has no services and no containers"),
         None => error.hint(format!(
             "it has {}",
             cluster_input::quote::truncate_with_ellipsis(&names.join(", "), 200)
@@ -92,13 +97,14 @@ fn not_found_error(docker: &DockerSnapshot, all: &[Application], args: &ImportDo
     }
 }
 
-fn review_application(
+fn write_and_validate(
     mut application: Application,
     docker: &DockerSnapshot,
-    all: &[Application],
+    all_apps: &[Application],
 ) -> Result<Application, Error> {
-    // A move (`--go`) with another `--dir` has removed the replicas and ports from the application's specs on Docker. A
-    // Compose file that is generated from these specs would be incomplete, so an error is recorded instead.
+    // If an earlier migration (`--go`) ran with another `--dir`, it has removed the replicas and ports from the
+    // application's specs on Docker. A Compose file that is generated from these specs would be incomplete, so an error
+    // is recorded instead.
     let move_dir = application.members.iter().find_map(|member| specs::migration_dir(&member.json));
     let other_move_dir =
         move_dir.filter(|_| !files::has_migration_started(&application)).map(str::to_owned);
@@ -124,13 +130,13 @@ fn review_application(
             // `--go` imports the directories that services write to as volumes, regardless of their size.
             project.cluster_volumes =
                 project.with_context(|context| writable_dir_volumes(&root, context));
-            let unset = std::mem::take(&mut project.loaded.unset_variables);
+            let unset_variables = std::mem::take(&mut project.loaded.unset_variables);
             let review = ComposeReview {
                 docker,
-                all_applications: all,
+                all_applications: all_apps,
                 draft: &draft,
                 origin: &origin,
-                unset_variables: &unset,
+                unset_variables: &unset_variables,
             };
             review.collect_findings(&mut application, &root, |root| {
                 read_and_validate_stack(&project, root)

@@ -55,20 +55,20 @@ pub fn run(args: &LabChaosArgs, invocation: &mut Invocation) -> Result<i32, Erro
         build_command(args, lab.name(), &find_binary(&exe, env::var_os("PATH").as_deref()));
     // `exec` replaces this process, so `cluster-chaos` receives the signals and determines the exit code.
     let error = command.exec();
-    let failed = Error::refused(format!("starting {}", command.get_program().display()));
+    let failure = Error::refused(format!("starting {}", command.get_program().display()));
     Err(match error.kind() {
-        ErrorKind::NotFound => failed.hint(
+        ErrorKind::NotFound => failure.hint(
             "it comes with the package clusterctl; from the sources: `cargo build --release -p cluster-chaos`, \
              then put it beside clusterctl",
         ),
-        _ => failed,
+        _ => failure,
     }
     .cause(error.to_string()))
 }
 
 /// Searches for `cluster-chaos` next to this executable, then in the package's directory, then in `PATH`.
-fn find_binary(exe: &Path, path: Option<&OsStr>) -> PathBuf {
-    let path_dirs = env::split_paths(path.unwrap_or_default());
+fn find_binary(exe: &Path, path_var: Option<&OsStr>) -> PathBuf {
+    let path_dirs = env::split_paths(path_var.unwrap_or_default());
     let exe_dir = exe.parent().map(Path::to_owned);
     let dirs = exe_dir.into_iter().chain([PathBuf::from("/usr/lib/clusterctl")]).chain(path_dirs);
     let mut candidates = dirs.map(|dir| dir.join(CHAOS_BINARY));
@@ -103,12 +103,12 @@ mod tests {
 
     #[test]
     fn binary_next_to_clusterctl_is_preferred() {
-        let (exe_dir, path) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (exe_dir, path_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let find =
-            || find_binary(&exe_dir.path().join("clusterctl"), Some(path.path().as_os_str()));
-        std::fs::write(path.path().join(CHAOS_BINARY), "").unwrap();
+            || find_binary(&exe_dir.path().join("clusterctl"), Some(path_dir.path().as_os_str()));
+        std::fs::write(path_dir.path().join(CHAOS_BINARY), "").unwrap();
         if !Path::new("/usr/lib/clusterctl").exists() {
-            assert_eq!(find(), path.path().join(CHAOS_BINARY));
+            assert_eq!(find(), path_dir.path().join(CHAOS_BINARY));
         }
         std::fs::write(exe_dir.path().join(CHAOS_BINARY), "").unwrap();
         assert_eq!(find(), exe_dir.path().join(CHAOS_BINARY));

@@ -1,4 +1,5 @@
-//! Maintains the current user's contexts that point to a lab (a test cluster on this host).
+//! Maintains the current user's contexts that point to a lab (a test cluster on this host). As in kubectl, a *context*
+//! holds the addresses and credentials for one cluster.
 
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};
@@ -26,9 +27,9 @@ pub fn local_manager_addresses(cluster_id: &str) -> Option<Vec<String>> {
         .map(|context| context.managers)
 }
 
-/// Copies the credentials of the newest `admin.json` in the managers' data directories into the contexts that hold
-/// older ones, as they do after a revocation or a CA rotation. A context that cannot be written is left unchanged, and
-/// fails when it is next used.
+/// Copies the credentials of the newest `admin.json` in the managers' data directories into the contexts whose
+/// credentials are older, which happens after a revocation or a CA rotation. A context that cannot be written is left
+/// unchanged, and fails when it is next used.
 pub fn renew_credentials(lab: &Lab) {
     let nodes = lab.status().unwrap_or_default();
     let paths = nodes.iter().map(|node| lab.data_path(&node.name).join(ADMIN_FILE));
@@ -63,7 +64,8 @@ fn with_newer_credentials(old: &Context, newest: &Context) -> Option<Context> {
     })
 }
 
-/// Returns the start of the certificate's validity, or `None` if it belongs to a user instead of an `admin.json`.
+/// Returns the start of the validity of the context's certificate, or `None` if the certificate was issued to a named
+/// user and not for an `admin.json`.
 fn admin_not_before(context: &Context) -> Option<u64> {
     let leaf = LeafCertificate::from_pem(&context.chain_pem).ok()?;
     leaf.user.is_none().then_some(leaf.not_before)

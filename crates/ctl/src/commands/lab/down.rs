@@ -14,19 +14,20 @@ pub struct LabDownArgs {
 
 pub fn run(args: &LabDownArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let name = args.lab.name(invocation)?;
-    let base = default_labs_dir();
+    let labs_dir = default_labs_dir();
     let lab = Lab::open(&name);
     let lab_context = lab.as_ref().ok().and_then(|lab| contexts::load(&lab.context_file()).ok());
     match lab {
         Ok(lab) => lab.down().map_err(|error| to_cli_error(&error))?,
-        // Also remove the leftovers of a killed `up` or `down`. A lab that left nothing behind is an error.
+        // The lab cannot be opened, but a killed `up` or `down` may have left parts of it behind. Remove them, or fail
+        // if there are none.
         Err(error) => {
             let leftovers =
-                Lab::leftovers_in(&base, &name).map_err(|error| to_cli_error(&error))?;
+                Lab::leftovers_in(&labs_dir, &name).map_err(|error| to_cli_error(&error))?;
             if leftovers.is_empty() {
                 return Err(to_cli_error(&error));
             }
-            Lab::remove_in(&base, &name).map_err(|error| to_cli_error(&error))?;
+            Lab::remove_in(&labs_dir, &name).map_err(|error| to_cli_error(&error))?;
         }
     }
     if let Some(lab_context) = lab_context {

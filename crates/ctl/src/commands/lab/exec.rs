@@ -32,7 +32,7 @@ pub fn run(args: &LabExecArgs, invocation: &mut Invocation) -> Result<i32, Error
         lab.command(&args.place, &args.command).map_err(|error| to_cli_error(&error))?;
     let error = command.exec();
     let program = args.command.first().map(String::as_str).unwrap_or_default();
-    let report = Error::refused(format!("running {program} on {}", args.place));
-    invocation.printer.error(&report.cause(error.to_string()));
+    let failure = Error::refused(format!("running {program} on {}", args.place));
+    invocation.printer.error(&failure.cause(error.to_string()));
     Ok(EXIT_CANNOT_RUN)
 }

@@ -28,6 +28,7 @@ struct LabRow {
     current: bool,
     managers: usize,
     workers: usize,
+    /// Number of nodes that are powered on.
     nodes_on: usize,
     /// `running`, `partly-stopped`, `stopped`, `incomplete` or `unreadable`
     state: &'static str,

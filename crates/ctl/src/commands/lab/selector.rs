@@ -155,26 +155,29 @@ mod tests {
 
     #[test]
     fn only_lab_is_the_fallback_without_context() {
-        let one = labs(&[("t3", None)]);
-        let selected = select_by_context(&one, Ok(None)).unwrap();
+        let one_lab = labs(&[("t3", None)]);
+        let selected = select_by_context(&one_lab, Ok(None)).unwrap();
         assert_eq!(selected, SelectedLab { name: "t3".into(), is_fallback: true });
         let error = selected
-            .name_unless_fallback(&one)
+            .name_unless_fallback(&one_lab)
             .expect_err("destructive commands must not use the fallback");
         assert_eq!(error.hint.as_deref(), Some("there is the lab t3: --name t3"));
-        let two = labs(&[("lab", Some("c1")), ("t3", None)]);
-        assert!(select_by_context(&two, Ok(None)).unwrap_err().hint.unwrap().contains("lab, t3"));
+        let two_labs = labs(&[("lab", Some("c1")), ("t3", None)]);
+        assert!(
+            select_by_context(&two_labs, Ok(None)).unwrap_err().hint.unwrap().contains("lab, t3")
+        );
     }
 
     #[test]
     fn foreign_or_unreadable_context_selects_no_lab() {
-        let one = labs(&[("lab", Some("c1"))]);
-        let error = select_by_context(&one, context_for("lab", "production")).unwrap_err();
+        let one_lab = labs(&[("lab", Some("c1"))]);
+        let error = select_by_context(&one_lab, context_for("lab", "production")).unwrap_err();
         assert!(error.message.contains("`lab` is of no lab"), "{error:?}");
         assert_eq!(error.hint.as_deref(), Some("there is the lab lab: --name lab"));
 
-        let two = labs(&[("lab", Some("c1")), ("t3", None)]);
-        let error = select_by_context(&two, Err(Error::refused("none is current"))).unwrap_err();
+        let two_labs = labs(&[("lab", Some("c1")), ("t3", None)]);
+        let error =
+            select_by_context(&two_labs, Err(Error::refused("none is current"))).unwrap_err();
         assert_eq!(error.causes, ["none is current"]);
         assert!(error.hint.unwrap().contains("lab, t3"));
 

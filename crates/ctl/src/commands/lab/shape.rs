@@ -63,7 +63,7 @@ fn parse_percent(text: &str) -> Result<u32, String> {
 
 pub fn run(args: &LabShapeArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let lab: Lab = args.lab.open(invocation)?;
-    let link = LinkShaping {
+    let shaping = LinkShaping {
         loss_ppm: args.loss.unwrap_or_default(),
         delay_ms: args.delay.unwrap_or_default(),
         jitter_ms: args.jitter.unwrap_or_default(),
@@ -74,7 +74,7 @@ pub fn run(args: &LabShapeArgs, invocation: &mut Invocation) -> Result<(), Error
         None => vec![LinkDirection::In, LinkDirection::Out],
     };
     for direction in directions {
-        lab.shape_traffic_one_way(&args.node, direction, args.peer.as_deref(), link)
+        lab.shape_traffic_one_way(&args.node, direction, args.peer.as_deref(), shaping)
             .map_err(|error| to_cli_error(&error))?;
     }
     invocation.printer.print_line(&args.node)

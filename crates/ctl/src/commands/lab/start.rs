@@ -42,12 +42,12 @@ pub fn run(args: &LabStartArgs, invocation: &mut Invocation) -> Result<(), Error
         return started.iter().try_for_each(|node| invocation.printer.print_line(node));
     }
     for node in &args.nodes {
-        let started = if args.new_disk {
+        let result = if args.new_disk {
             lab.wipe_and_rejoin(node)
         } else {
             lab.start(node).and_then(|()| lab.restart_exited_agent(node))
         };
-        started.map_err(|error| to_cli_error(&error))?;
+        result.map_err(|error| to_cli_error(&error))?;
     }
     context::refresh_contexts(&lab)?;
     let StartupReport { exited, .. } = lab

@@ -58,8 +58,9 @@ pub fn print(lab: &Lab, format: OutputFormat, invocation: &mut Invocation) -> Re
     for row in rows {
         let leader = if row.leader { "*" } else { "" };
         let pid = row.pid.map(|pid| pid.to_string()).unwrap_or_default();
-        let public = row.public_address.map(|address| format!(", {address}")).unwrap_or_default();
-        let address = row.address + &public;
+        let public_suffix =
+            row.public_address.map(|address| format!(", {address}")).unwrap_or_default();
+        let address = row.address + &public_suffix;
         table.row([row.name, row.role, leader.to_owned(), address, pid, row.state]);
     }
     invocation.printer.table(&table)

@@ -195,7 +195,7 @@ fn load_demo_images(lab: &Lab, invocation: &mut Invocation) {
 
 /// Returns the lab of this name if all its nodes are stopped, as after a reboot of the host.
 fn open_if_stopped(name: &str) -> Result<Option<Lab>, Error> {
-    // If the lab cannot be opened, creating the new one reports why.
+    // An error is ignored here, because the caller then tries to create the lab, which reports the cause.
     let Ok(lab) = Lab::open(name) else { return Ok(None) };
     if !lab.is_fully_created().map_err(|error| to_cli_error(&error))? {
         return Ok(None);

@@ -25,6 +25,7 @@ struct LogTargetView {
     services: Vec<String>,
     stacks: Vec<String>,
     excluded: Vec<String>,
+    /// Services that implement the target. Their own logs are never forwarded to it.
     own_services: Vec<String>,
     header_secret: Option<String>,
     has_ca: bool,
@@ -33,8 +34,10 @@ struct LogTargetView {
     nodes: u32,
     sent_lines: u64,
     lost_lines: u64,
+    /// Number of gaps in which an unknown number of lines may have been lost.
     uncounted_gaps: u64,
     failing: Vec<FailingNodeView>,
+    /// The target's response when it last rejected a line.
     last_refusal: Option<String>,
 }
 
@@ -118,12 +121,12 @@ impl LogTargetView {
     /// Returns a line for each distinct error with the nodes that report it, and a line for the target's last
     /// rejection.
     fn error_lines(&self) -> Vec<String> {
-        let mut errors: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut nodes_by_error: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for failing in &self.failing {
-            errors.entry(&failing.error).or_default().push(&failing.node);
+            nodes_by_error.entry(&failing.error).or_default().push(&failing.node);
         }
         let name = &self.name;
-        let errors = errors.into_iter().take(MAX_LISTED);
+        let errors = nodes_by_error.into_iter().take(MAX_LISTED);
         let errors = errors
             .map(|(error, nodes)| format!("{name} fails on {}: {error}", format_node_list(nodes)));
         let refusal =

@@ -35,6 +35,7 @@ pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<()
             (true, 0) => String::new(),
             (true, ms) => format_time_ago(ms, invocation.clock.now_ms()),
         };
+        // `answering` marks the manager that responded to this request.
         let responder_mark = if row.answering { " (answering)" } else { "" };
         table.row([
             row.name.clone(),

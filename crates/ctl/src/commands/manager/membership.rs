@@ -54,6 +54,7 @@ async fn change_managers(
             _ => error,
         })?;
         invocation.printer.print_line(&response.id)?;
+        // `done` describes the action that was taken.
         invocation.printer.message(&response.done);
         Ok(())
     })

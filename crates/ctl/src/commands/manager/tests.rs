@@ -97,9 +97,9 @@ fn maintenance_settings_are_updated_and_shown() {
     let (output, manager) = run(script(), &["cluster", "update", "--lease", "12s"]);
     assert_eq!(output.code, 0, "{}", output.err);
     assert_eq!(manager.received::<pb::UpdateClusterRequest>().remove(0).lease_ms, Some(12_000));
-    let older =
+    let old_release_script =
         ManagerScript { feature_version: Some(cluster_model::ClusterVersion::V0_3), ..script() };
-    let (output, manager) = run(older, &["cluster", "update", "--lease", "12s"]);
+    let (output, manager) = run(old_release_script, &["cluster", "update", "--lease", "12s"]);
     assert!(output.err.contains("E0312"), "{}", output.err);
     assert!(manager.received::<pb::UpdateClusterRequest>().is_empty());
     let (output, _manager) = run(script(), &["cluster", "update"]);

@@ -90,9 +90,9 @@ fn config_header(scraping: &GetScrapingResponse) -> String {
 
 /// Renders a complete Prometheus configuration. Prometheus resolves the other files relative to its directory.
 fn render_config(scraping: &GetScrapingResponse) -> String {
-    // Without `type`, service discovery sends the bare token.
+    // `type` is explicit, because otherwise Prometheus' service discovery sends the token without the `Bearer` prefix.
     let authorization = format!("authorization: {{type: Bearer, credentials_file: {TOKEN_FILE}}}");
-    let tls = |role| {
+    let tls_config = |role| {
         let name = role_server_name(role, &scraping.cluster_id);
         format!("tls_config: {{ca_file: {CA_FILE}, server_name: {name}}}")
     };
@@ -103,24 +103,24 @@ fn render_config(scraping: &GetScrapingResponse) -> String {
             text,
             "- job_name: cluster-{role}s\n  scrape_interval: 10s\n  scheme: https\n  {authorization}\n  {}\n  \
              http_sd_configs:",
-            tls(role)
+            tls_config(role)
         );
         for manager in &scraping.managers {
             let _ = writeln!(
                 text,
                 "  - url: https://{manager}/{path}\n    refresh_interval: 30s\n    {authorization}\n    {}",
-                tls(Role::Manager)
+                tls_config(Role::Manager)
             );
         }
     }
     text
 }
 
-fn older_workers_warning(older: &[String]) -> Option<String> {
-    let more = older.len().saturating_sub(MAX_LISTED_WORKERS);
-    let names = older[..older.len() - more].join(", ");
-    let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    (!older.is_empty()).then(|| {
+fn older_workers_warning(workers: &[String]) -> Option<String> {
+    let omitted = workers.len().saturating_sub(MAX_LISTED_WORKERS);
+    let names = workers[..workers.len() - omitted].join(", ");
+    let more = if omitted > 0 { format!(" and {omitted} more") } else { String::new() };
+    (!workers.is_empty()).then(|| {
         format!("warning: workers of an earlier release serve no metrics until they are upgraded: {names}{more}")
     })
 }

@@ -25,9 +25,9 @@ pub struct ConfigDir {
 impl ConfigDir {
     /// Opens the directory. `header` is the first line of a configuration that was written for this cluster.
     pub fn open(path: &Path, header: &str) -> Result<Self, Error> {
-        let is_managed =
+        let belongs_to_cluster =
             read_if_exists(&path.join(CONFIG_FILE))?.is_some_and(|text| text.starts_with(header));
-        let dir = Self { path: path.to_owned(), belongs_to_cluster: is_managed };
+        let dir = Self { path: path.to_owned(), belongs_to_cluster };
         dir.check_replaceable(CONFIG_FILE)?;
         dir.check_replaceable(CA_FILE)?;
         Ok(dir)

@@ -88,20 +88,24 @@ fn second_run_keeps_token_and_updates_managers() {
 #[test]
 fn new_directory_needs_the_token_or_a_rotation() {
     let cluster = FakeCluster::new("c1");
-    let [first, copied, rotated] = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let [first, copied, rotated] = [first.path(), copied.path(), rotated.path()];
-    cluster.run_config(first, &[]);
-    let output = cluster.run_config(copied, &[]);
+    let [first_dir, copied_dir, rotated_dir] = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let [first_dir, copied_dir, rotated_dir] =
+        [first_dir.path(), copied_dir.path(), rotated_dir.path()];
+    cluster.run_config(first_dir, &[]);
+    let output = cluster.run_config(copied_dir, &[]);
     assert!(output.code == 1 && output.err.contains("--rotate"), "{output:?}");
-    assert!(cluster.has_token(&read_file(first, "token")) && !copied.join("cluster.yml").exists());
-    fs::copy(first.join("token"), copied.join("token")).unwrap();
-    assert_eq!(cluster.run_config(copied, &[]).code, 0);
-    assert_eq!(read_file(copied, "cluster.yml"), read_file(first, "cluster.yml"));
+    assert!(
+        cluster.has_token(&read_file(first_dir, "token"))
+            && !copied_dir.join("cluster.yml").exists()
+    );
+    fs::copy(first_dir.join("token"), copied_dir.join("token")).unwrap();
+    assert_eq!(cluster.run_config(copied_dir, &[]).code, 0);
+    assert_eq!(read_file(copied_dir, "cluster.yml"), read_file(first_dir, "cluster.yml"));
 
-    let output = cluster.run_config(rotated, &["--rotate"]);
+    let output = cluster.run_config(rotated_dir, &["--rotate"]);
     assert!(output.code == 0 && output.err.contains("a previous token ends in"), "{output:?}");
-    assert!(cluster.has_token(&read_file(rotated, "token")));
-    let output = cluster.run_config(first, &[]);
+    assert!(cluster.has_token(&read_file(rotated_dir, "token")));
+    let output = cluster.run_config(first_dir, &[]);
     assert!(output.code == 0 && output.err.contains("was replaced and ends in"), "{output:?}");
 }
 
@@ -119,19 +123,19 @@ fn rotation_keeps_mode_and_writes_only_registered_tokens() {
     assert!(cluster.has_token(&read_file(dir, "token")));
     assert_eq!(fs::read_dir(dir).unwrap().count(), 3, "nothing is left behind");
 
-    let old = read_file(dir, "token");
+    let old_token = read_file(dir, "token");
     assert_eq!(cluster.run_config(dir, &["--rotate"]).code, 0);
-    assert!(cluster.has_token(&read_file(dir, "token")) && !cluster.has_token(&old));
+    assert!(cluster.has_token(&read_file(dir, "token")) && !cluster.has_token(&old_token));
     assert_eq!(file_mode(dir, "token"), 0o640);
 }
 
 #[test]
 fn foreign_files_are_never_replaced() {
     let cluster = FakeCluster::new("c1");
-    let other = tempfile::tempdir().unwrap();
-    FakeCluster::new("c2").run_config(other.path(), &[]);
-    assert_eq!(cluster.run_config(other.path(), &["--rotate"]).code, 1);
-    assert_eq!(read_file(other.path(), "ca.pem"), "CA of c2\n");
+    let other_dir = tempfile::tempdir().unwrap();
+    FakeCluster::new("c2").run_config(other_dir.path(), &[]);
+    assert_eq!(cluster.run_config(other_dir.path(), &["--rotate"]).code, 1);
+    assert_eq!(read_file(other_dir.path(), "ca.pem"), "CA of c2\n");
     for name in ["cluster.yml", "ca.pem", "token"] {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(name), "mine").unwrap();

@@ -35,9 +35,10 @@ pub struct MetricsTokenArgs {
 pub async fn run(args: &MetricsTokenArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     if args.rotate {
-        let before = client.get_scraping(GetScrapingRequest {}).await?;
+        let scraping = client.get_scraping(GetScrapingRequest {}).await?;
         let token = generate()?;
-        register(&mut client, &token, &before, args.grace.unwrap_or(DEFAULT_GRACE_PERIOD)).await?;
+        register(&mut client, &token, &scraping, args.grace.unwrap_or(DEFAULT_GRACE_PERIOD))
+            .await?;
         invocation.printer.print_line(&token)?;
     } else if let Some(grace) = args.grace {
         update(&mut client, Change::GraceMs(millis(grace))).await?;
@@ -69,16 +70,16 @@ pub fn generate() -> Result<String, Error> {
     new_token().map_err(|error| Error::caused(&error))
 }
 
-/// Registers `token` as the cluster's token. Fails if the token has changed since `before` was read.
+/// Registers `token` as the cluster's token. Fails if the cluster's token has changed since `scraping` was read.
 pub async fn register(
     client: &mut Client,
     token: &str,
-    before: &GetScrapingResponse,
+    scraping: &GetScrapingResponse,
     grace: Duration,
 ) -> Result<(), Error> {
     let new = NewMetricsToken {
         sha256: digest(token.as_bytes()),
-        replaces: before.token.as_ref().map(|token| token.sha256.clone()).unwrap_or_default(),
+        replaces: scraping.token.as_ref().map(|token| token.sha256.clone()).unwrap_or_default(),
         grace_ms: millis(grace),
     };
     update(client, Change::NewToken(new)).await

@@ -1,8 +1,11 @@
 //! `network check TASK NAME[:PORT]`: tests connectivity from a task, on its worker, and diagnoses a failure.
+//!
+//! The worker's report is a `NameTried`, with one `AddressTried` for each probed address. Its `reaction` is the probe's
+//! result, and its `way` is the network path, such as `direct` or `tunnel`.
 
 use cluster_client::Error;
 use cluster_client::view::TaskView;
-use cluster_pb::control::v1::exec_response::Item as FromTask;
+use cluster_pb::control::v1::exec_response::Item as ExecItem;
 use cluster_pb::control::v1::{AddressTried, ExecStart, NameTried, TryName};
 use cluster_pb::types::v1::Task;
 
@@ -91,11 +94,11 @@ async fn request_check(
         let response = responses.message().await.map_err(|status| Error::from_status(&status));
         let Some(response) = client.or_refusal(response).await? else { break };
         match response.item {
-            Some(FromTask::NameTried(result)) => report = Some(result),
-            Some(FromTask::Ended(ended)) if report.is_none() => {
+            Some(ExecItem::NameTried(result)) => report = Some(result),
+            Some(ExecItem::Ended(ended)) if report.is_none() => {
                 return Err(Error::refused(format!("`{from}` cannot try it: {}", ended.reason)));
             }
-            Some(FromTask::Ended(_)) => break,
+            Some(ExecItem::Ended(_)) => break,
             _ => {}
         }
     }
@@ -109,10 +112,11 @@ fn unresolved_name_error(from: &str, name: &str, networks: &[NetworkView]) -> Er
             |network: &&NetworkView| network.services.iter().any(|member| member == service);
         networks.iter().filter(has_service).map(|network| network.name.as_str()).collect()
     };
+    // `from` is a task such as `web.2`, or a service, whose name may also contain a dot.
     let source = from.rsplit_once('.').map_or(from, |(service, _)| service);
     let source = if networks_of(from).is_empty() { source } else { from };
     let (source_networks, networks_of_name) = (networks_of(source), networks_of(name));
-    let [first, ..] = networks_of_name[..] else {
+    let [first_network, ..] = networks_of_name[..] else {
         return Error::refused(format!("`{from}` finds nobody called `{name}`"))
             .hint("`clusterctl service ls` lists services, `clusterctl network inspect` who is in a network");
     };
@@ -125,7 +129,7 @@ fn unresolved_name_error(from: &str, name: &str, networks: &[NetworkView]) -> Er
         "`{from}` shares no network with `{name}`, which is in {networks_of_name}"
     ))
     .hint(format!(
-        "`clusterctl service update --network-add {first} {source}` brings them together"
+        "`clusterctl service update --network-add {first_network} {source}` brings them together"
     ))
 }
 

@@ -40,8 +40,8 @@ fn networks_are_listed_and_inspected() {
 
 #[test]
 fn update_adds_a_subnet() {
-    let line = ["network", "update", "--subnet-add", "10.201.0.0/24", "back"];
-    let (output, manager) = run(script_with_networks(), &line);
+    let args = ["network", "update", "--subnet-add", "10.201.0.0/24", "back"];
+    let (output, manager) = run(script_with_networks(), &args);
     assert_eq!((output.code, output.out.as_str()), (0, "back\n"), "{}", output.err);
     assert_eq!(
         manager.script.lock().unwrap().networks[1].subnets,
@@ -51,8 +51,8 @@ fn update_adds_a_subnet() {
 
 #[test]
 fn create_accepts_docker_flags() {
-    let line = ["network", "create", "--driver", "overlay", "--internal", "--label", "a=b", "back"];
-    let (output, manager) = run(ManagerScript::default(), &line);
+    let args = ["network", "create", "--driver", "overlay", "--internal", "--label", "a=b", "back"];
+    let (output, manager) = run(ManagerScript::default(), &args);
     assert_eq!(output.code, 0, "{}", output.err);
     let created = manager.received::<CreateNetworkRequest>();
     assert_eq!((created[0].name.as_str(), created[0].internal), ("back", true));
@@ -67,7 +67,8 @@ fn create_accepts_docker_flags() {
     }
 }
 
-/// Returns a script that responds to a connectivity check and lists `tasks`. Each pair is an address and its reaction.
+/// Returns a script that responds to a connectivity check and lists `tasks`. Each pair is an address and the result of
+/// probing it (its `reaction`).
 fn script_with_check(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> ManagerScript {
     let to_probes = |pairs: &[(&str, &str)]| {
         let probes = pairs.iter().map(|(address, reaction)| AddressTried {
@@ -77,7 +78,7 @@ fn script_with_check(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> Mana
         });
         probes.collect()
     };
-    let listed = tasks.iter().zip(1..).map(|((address, _), slot)| Task {
+    let task_list = tasks.iter().zip(1..).map(|((address, _), slot)| Task {
         service_name: "db".into(),
         slot,
         node_name: format!("worker-{slot}"),
@@ -90,22 +91,25 @@ fn script_with_check(addresses: &[(&str, &str)], tasks: &[(&str, &str)]) -> Mana
         Item::Ended(ExecEnded { exit_code: Some(0), reason: String::new() }),
     ];
     let program = items.into_iter().map(|item| ExecResponse { item: Some(item) }).collect();
-    let tasks = ListTasksResponse { tasks: listed.collect(), ..Default::default() };
+    let tasks = ListTasksResponse { tasks: task_list.collect(), ..Default::default() };
     ManagerScript { program, tasks, ..script_with_networks() }
 }
 
 #[test]
 fn check_diagnoses_each_connection_failure() {
     let check = |script: ManagerScript, to: &str| run(script, &["network", "check", "web", to]);
-    let service = ("10.192.0.3", "accepts");
+    let service_probe = ("10.192.0.3", "accepts");
     let with_reaction = |reaction| {
-        script_with_check(&[service], &[("10.192.0.16", "accepts"), ("10.192.0.32", reaction)])
+        script_with_check(
+            &[service_probe],
+            &[("10.192.0.16", "accepts"), ("10.192.0.32", reaction)],
+        )
     };
 
     let (output, manager) = check(with_reaction("accepts"), "db:5432");
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("db.2") && output.out.contains("worker-2"), "{}", output.out);
-    let rows = output.out.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
+    let rows = output.out.lines().map(|args| args.split_whitespace().collect::<Vec<_>>());
     let routes: Vec<_> = rows.map(|row| row[3].to_owned()).collect();
     assert_eq!(routes, ["WAY", "-", "direct", "-"], "a service address has no route");
     let request = manager.received::<ExecStart>().remove(0);

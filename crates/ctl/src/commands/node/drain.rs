@@ -70,8 +70,8 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         return show_forecast(invocation, &mut client, &args.dry_run, change).await;
     }
     if !args.force {
-        let preview = fetch_forecast(&mut client, request.clone()).await;
-        drain_warnings(&preview, &node.name)
+        let forecast = fetch_forecast(&mut client, request.clone()).await;
+        drain_warnings(&forecast, &node.name)
             .iter()
             .for_each(|line| invocation.printer.message(line));
     }
@@ -106,7 +106,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             Vec::new()
         }
     };
-    for (part, reason) in remaining_parts(&volumes, &name) {
+    for (part, reason) in used_parts_left(&volumes, &name) {
         printer.message(&format!("{part} stays on {name}: {reason}"));
     }
     let copies = parts_with_replica_on(&volumes, &name);
@@ -117,7 +117,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             copies.join(", ")
         ));
     }
-    let unused = unused_parts(&volumes, &name);
+    let unused = unused_parts_left(&volumes, &name);
     if !unused.is_empty() {
         let parts = unused.join(", ");
         printer.message(&format!(
@@ -159,10 +159,12 @@ fn drain_warnings(forecast: &ForecastResponse, node: &str) -> Vec<String> {
 }
 
 /// Returns the volume parts that services use and that remain on the node, each with the reason.
-fn remaining_parts(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
+fn used_parts_left(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
+    // A `plain` volume is a legacy volume: an ordinary directory on each node that used it.
     let used = volumes.iter().filter(|volume| !volume.services.is_empty() && !volume.plain);
     let parts = used.flat_map(|volume| {
         let local_parts = volume.parts.iter().filter(|part| is_left_on_node(part, node));
+        // `trouble` is the error of a failed transfer to another node.
         let reason = |part: &VolumePart| match part.trouble.as_str() {
             "" if part.tasks == 0 => {
                 "no task uses it now; it goes where the next one does".to_owned()
@@ -176,7 +178,7 @@ fn remaining_parts(volumes: &[Volume], node: &str) -> Vec<(String, String)> {
 }
 
 /// Returns the parts of unused volumes on the node. Users need to know about this data before they power the node off.
-fn unused_parts(volumes: &[Volume], node: &str) -> Vec<String> {
+fn unused_parts_left(volumes: &[Volume], node: &str) -> Vec<String> {
     let unused = volumes.iter().filter(|volume| volume.services.is_empty());
     let parts = unused.flat_map(|volume| {
         let local_parts = volume.parts.iter().filter(|part| is_left_on_node(part, node));
@@ -233,6 +235,7 @@ async fn wait_until_empty(
                         .filter(|line| !reported.contains(&strip_countdowns(line)))
                         .for_each(|line| printer.message(line));
                 }
+                // `drain_waits` lists the tasks that still block the drain, each with the reason.
                 if node.tasks == 0 && node.drain_waits.is_empty() {
                     return Ok(());
                 }

@@ -58,7 +58,7 @@ fn describe(view: NodeView) -> String {
     let resources = |cpu: u64, memory: u64| {
         worker_only(format!("{} cores, {}", format_cores(cpu), format_bytes(memory)))
     };
-    let generic: Vec<String> = view.generic.iter().map(format_generic_resource).collect();
+    let generic_resources: Vec<String> = view.generic.iter().map(format_generic_resource).collect();
     format_pairs(&[
         ("id", view.id),
         ("name", view.name),
@@ -74,7 +74,7 @@ fn describe(view: NodeView) -> String {
         ("tasks", worker_only(view.tasks.to_string())),
         ("capacity", resources(view.capacity.cpu_nanos, view.capacity.memory_bytes)),
         ("reserved", resources(view.reserved.cpu_nanos, view.reserved.memory_bytes)),
-        ("generic", generic.join(", ")),
+        ("generic", generic_resources.join(", ")),
         ("labels", format_labels(&view.labels)),
         ("engine labels", format_labels(&view.engine_labels)),
         ("platform", worker_only(format!("{}/{}", view.os, view.arch))),

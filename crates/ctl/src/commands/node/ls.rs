@@ -54,10 +54,11 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
     ])
     .optional_columns(&["SINCE", "ADDRESS", "ID", "AVAILABILITY"]);
     let now = invocation.clock.now_ms();
-    // A host that is both manager and worker normally gets one row. With `--format`, it keeps two, so that the output
-    // for existing scripts does not change.
+    // A host that is both manager and worker normally gets one row. With `--format`, it gets one row for each role, so
+    // that the output for existing scripts does not change.
     let rows = if args.docker.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
+        // `trouble` is the reason why a ready node accepts no new tasks.
         let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
         let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
         let state = if notes.is_empty() {
@@ -65,7 +66,7 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
         } else {
             format!("{} ({})", row.state, notes.join("; "))
         };
-        let fields = [
+        let template_fields = [
             ("Hostname", row.name.clone()),
             ("Status", capitalize(&row.state)),
             ("Availability", capitalize(&row.availability)),
@@ -91,7 +92,7 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
             tasks,
             since,
         ]);
-        fields.into_iter().for_each(|(name, value)| table.add_template_field(name, value));
+        template_fields.into_iter().for_each(|(name, value)| table.add_template_field(name, value));
     }
     printer.formatted_table(&table, args.docker.format.as_ref())
 }

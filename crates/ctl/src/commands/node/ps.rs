@@ -19,6 +19,7 @@ pub struct NodePsArgs {
 pub async fn run(args: &NodePsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut rows: Vec<TaskView> = Vec::new();
+    // An empty node filter matches the tasks of all nodes.
     let all_nodes = [String::new()];
     let nodes = if args.nodes.is_empty() { all_nodes.as_slice() } else { &args.nodes };
     for node in nodes {

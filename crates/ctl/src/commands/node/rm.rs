@@ -33,6 +33,7 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
                 one_line(&removed.certificates.join(", "))
             ));
         }
+        // Set-aside data is old volume data that was kept so that `volume restore` can bring it back.
         if !removed.set_aside.is_empty() {
             invocation.printer.message(&format!(
                 "notice: node {} had the set-aside data {}, which `clusterctl volume restore` can no longer bring \

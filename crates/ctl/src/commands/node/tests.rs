@@ -7,7 +7,7 @@ use cluster_pb::types::v1 as pb;
 use crate::testing::fake::ManagerScript;
 use crate::testing::run;
 
-fn node(availability: &str, tasks: u32, waits: &[&str]) -> pb::Node {
+fn node(availability: &str, tasks: u32, blockers: &[&str]) -> pb::Node {
     pb::Node {
         id: "n1".into(),
         name: "worker-1".into(),
@@ -16,23 +16,22 @@ fn node(availability: &str, tasks: u32, waits: &[&str]) -> pb::Node {
         availability: availability.into(),
         tasks,
         labels: [("zone".to_owned(), "a".to_owned())].into(),
-        drain_waits: waits.iter().map(|wait| (*wait).to_owned()).collect(),
+        drain_waits: blockers.iter().map(|wait| (*wait).to_owned()).collect(),
         ..Default::default()
     }
 }
 
 #[test]
 fn drain_prints_progress_until_node_is_empty() {
-    let node_states = vec![
+    let node_sequence = vec![
         node("active", 2, &[]),
         node("drain", 2, &["web.1: its successor on worker-2 is starting, at most 9 s more"]),
         node("drain", 2, &["web.1: its successor on worker-2 is starting, at most 8 s more"]),
         node("drain", 1, &["web.1: its successor on worker-2 is starting, at most 8 s more"]),
         node("drain", 0, &[]),
     ];
-    let line = ["node", "drain", "--deadline", "10m", "worker-1"];
-    let (output, manager) =
-        run(ManagerScript { node_sequence: node_states, ..Default::default() }, &line);
+    let args = ["node", "drain", "--deadline", "10m", "worker-1"];
+    let (output, manager) = run(ManagerScript { node_sequence, ..Default::default() }, &args);
     assert_eq!((output.code, output.out.as_str()), (0, "n1\n"), "{}", output.err);
     assert_eq!(
         output.err.lines().collect::<Vec<_>>(),
@@ -53,7 +52,7 @@ fn drain_prints_progress_until_node_is_empty() {
 
 #[test]
 fn drain_warns_of_blocked_and_interrupted_tasks() {
-    let node_states = vec![node("active", 2, &[]), node("drain", 0, &[])];
+    let node_sequence = vec![node("active", 2, &[]), node("drain", 0, &[])];
     let step = |action: &str, service: &str, interrupts| control::Step {
         action: action.into(),
         service_name: service.into(),
@@ -69,7 +68,7 @@ fn drain_warns_of_blocked_and_interrupted_tasks() {
         ..Default::default()
     };
     let script = || ManagerScript {
-        node_sequence: node_states.clone(),
+        node_sequence: node_sequence.clone(),
         forecast: forecast.clone(),
         ..Default::default()
     };
@@ -85,24 +84,23 @@ fn drain_warns_of_blocked_and_interrupted_tasks() {
 
 #[test]
 fn drain_fails_if_node_is_reactivated() {
-    let node_states = vec![node("active", 2, &[]), node("active", 2, &[])];
-    let (output, _manager) = run(
-        ManagerScript { node_sequence: node_states, ..Default::default() },
-        &["node", "drain", "worker-1"],
-    );
+    let node_sequence = vec![node("active", 2, &[]), node("active", 2, &[])];
+    let (output, _manager) =
+        run(ManagerScript { node_sequence, ..Default::default() }, &["node", "drain", "worker-1"]);
     assert_eq!(output.code, 1);
     assert!(output.err.contains("worker-1 is no longer drained: it is active"), "{}", output.err);
 }
 
+/// A *second copy* is the replica of a volume's data on another node.
 #[test]
 fn drain_dry_run_shows_second_copy_moves() {
-    let copy = |part: &str, to: &str| control::SecondCopyMove {
+    let replica_move = |part: &str, to: &str| control::SecondCopyMove {
         part: part.into(),
         from_node_name: "worker-1".into(),
         to_node_name: to.into(),
     };
     let script = || {
-        let second_copies = vec![copy("db/1", "worker-3"), copy("db/2", "")];
+        let second_copies = vec![replica_move("db/1", "worker-3"), replica_move("db/2", "")];
         let forecast = control::ForecastResponse { second_copies, ..Default::default() };
         ManagerScript {
             forecast,
@@ -154,6 +152,7 @@ fn draining_a_manager_is_rejected() {
     assert!(output.code == 1 && output.err.contains("m1 is a manager"), "{}", output.err);
 }
 
+/// A *storm* means that many nodes became unreachable at once, so that their tasks are not replaced.
 #[test]
 fn cluster_strategy_is_updated_and_storm_is_shown() {
     let cluster = control::GetClusterResponse {

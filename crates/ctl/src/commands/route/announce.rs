@@ -87,20 +87,20 @@ async fn wait_for_certificates(
     let deadline = Instant::now() + CERTIFICATE_TIMEOUT.min(wait_args.wait_timeout());
     let (mut routes, mut warnings) = (Vec::new(), Vec::new());
     for service in services {
-        let mut is_reported = wait_args.is_quiet();
-        let listed = loop {
-            let listed = client.all_routes(service, false).await?;
-            let waiting = listed.routes.iter().find(|status| status.awaits_certificate);
+        let mut has_announced_wait = wait_args.is_quiet();
+        let response = loop {
+            let response = client.all_routes(service, false).await?;
+            let waiting = response.routes.iter().find(|status| status.awaits_certificate);
             let route = waiting.and_then(|status| status.route.as_ref());
-            let Some(route) = route.filter(|_| Instant::now() < deadline) else { break listed };
-            if !std::mem::replace(&mut is_reported, true) {
+            let Some(route) = route.filter(|_| Instant::now() < deadline) else { break response };
+            if !std::mem::replace(&mut has_announced_wait, true) {
                 printer
                     .message(&format!("waiting for the certificate of {}", one_line(&route.host)));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
-        routes.extend(listed.routes.into_iter().map(RouteStatusView::from));
-        warnings = listed.warnings;
+        routes.extend(response.routes.into_iter().map(RouteStatusView::from));
+        warnings = response.warnings;
     }
     Ok((routes, warnings))
 }

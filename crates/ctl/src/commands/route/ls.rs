@@ -23,21 +23,21 @@ pub struct RouteLsArgs {
 
 pub async fn run(args: &RouteLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let service = args.service.as_deref().unwrap_or_default();
-    let listed = invocation.client()?.all_routes(service, args.output_args.stale).await?;
-    let rows: Vec<RouteStatusView> = listed.routes.into_iter().map(Into::into).collect();
+    let response = invocation.client()?.all_routes(service, args.output_args.stale).await?;
+    let rows: Vec<RouteStatusView> = response.routes.into_iter().map(Into::into).collect();
     let printer = &mut invocation.printer;
     if args.output_args.quiet {
         return rows.iter().try_for_each(|row| printer.print_line(&row.route.name()));
     }
     match args.output_args.output {
         OutputFormat::Json => printer.json(&rows)?,
-        OutputFormat::Table => printer.table(&table(rows, listed.now_ms))?,
+        OutputFormat::Table => printer.table(&to_table(rows, response.now_ms))?,
     }
-    print_warnings(invocation, &listed.warnings);
+    print_warnings(invocation, &response.warnings);
     Ok(())
 }
 
-fn table(rows: Vec<RouteStatusView>, now_ms: u64) -> Table {
+fn to_table(rows: Vec<RouteStatusView>, now_ms: u64) -> Table {
     let mut table =
         Table::new(["HOST", "PATH", "SERVICE", "READY", "CERTIFICATE", "EXPIRES", "PROBLEM"])
             .optional_columns(&["CERTIFICATE"])

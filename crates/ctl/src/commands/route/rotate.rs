@@ -61,6 +61,7 @@ pub async fn rotate_acme_key(
             .message("the cluster has no ACME account, so there is nothing to rotate");
     }
     let mut failures = Vec::new();
+    // `directory` is the ACME server's directory URL.
     for AcmeKeyRotation { directory, error, discarded } in accounts {
         if discarded {
             invocation.printer.message(&format!("discarded the account at {directory}: {error}"));

@@ -132,22 +132,23 @@ fn access_log_is_printed_as_plain_json() {
 #[test]
 fn uploaded_chain_never_includes_the_private_key() {
     let dir = tempfile::tempdir().unwrap();
-    let file = |name: &str, text: &str| {
+    let write_file = |name: &str, text: &str| {
         fs::write(dir.path().join(name), text).unwrap();
         dir.path().join(name).display().to_string()
     };
-    let both = file("both.pem", &format!("subject=a\r\n{KEY}{CERT}{CERT}"));
+    let key_and_chain = write_file("both.pem", &format!("subject=a\r\n{KEY}{CERT}{CERT}"));
     let upload = |cert: &str, key: &str| {
         run(ManagerScript::default(), &["route", "cert", "*.a.test", "--cert", cert, "--key", key])
     };
-    let sent = upload(&both, &both).1.received::<SetRouteCertificateRequest>().remove(0);
+    let sent =
+        upload(&key_and_chain, &key_and_chain).1.received::<SetRouteCertificateRequest>().remove(0);
     assert_eq!((sent.chain, sent.key.as_str()), (CERT.repeat(2), KEY));
-    let (cert, encrypted) =
-        (file("cert.pem", CERT), file("key.pem", &KEY.replace("EC", "ENCRYPTED")));
+    let (cert, encrypted_key) =
+        (write_file("cert.pem", CERT), write_file("key.pem", &KEY.replace("EC", "ENCRYPTED")));
     for (cert, key, expected) in [
-        (&encrypted, &cert, "--cert: "),
+        (&encrypted_key, &cert, "--cert: "),
         (&cert, &cert, "BEGIN PRIVATE KEY"),
-        (&cert, &encrypted, "needs a password"),
+        (&cert, &encrypted_key, "needs a password"),
         (&cert, &format!("{cert}.absent"), "--key: reading"),
     ] {
         let (output, _manager) = upload(cert, key);

@@ -1,4 +1,5 @@
-//! `secret|config update --dry-run`: shows the managers' forecast for the services that would be updated.
+//! `secret|config update --dry-run`: shows the forecast (the managers' simulation of the change) for the services that
+//! would be updated.
 
 use cluster_client::Error;
 use cluster_model::secrets::FileKind;

@@ -76,7 +76,7 @@ fn inspect_shows_versions_and_services() {
 
 #[test]
 fn dry_run_forecasts_only_unpinned_services() {
-    let service = |pinned| {
+    let service_with_secret = |pinned| {
         let mut spec = ServiceSpec { name: "db".into(), ..Default::default() };
         let container = spec.task.get_or_insert_default().container.get_or_insert_default();
         let file_use = FileUse {
@@ -89,8 +89,10 @@ fn dry_run_forecasts_only_unpinned_services() {
         Service { id: "s1".into(), spec: Some(spec), ..Default::default() }
     };
     for pinned in [false, true] {
-        let (output, manager) =
-            run_with_service(service(pinned), &["secret", "update", "password", "--dry-run"]);
+        let (output, manager) = run_with_service(
+            service_with_secret(pinned),
+            &["secret", "update", "password", "--dry-run"],
+        );
         assert_eq!(output.code, 0, "{}", output.err);
         assert_eq!(
             (
@@ -112,13 +114,13 @@ fn update_awaits_rollouts_and_reports_skipped_services() {
     let file = file.to_str().unwrap();
     let (output, _manager) = run(&["config", "update", "--detach", "password", file]);
     assert!(output.err.contains("service web keeps the version that it has"), "{}", output.err);
-    let update = ["config", "update", "--settle=0s", "password", file];
+    let args = ["config", "update", "--settle=0s", "password", file];
     let run_with_rollout_state = |state: &str| {
         let rollout = Rollout { state: state.into(), to: 2, ..Default::default() };
         let service = Service { rollout: Some(rollout), ..service("db") };
         let watch =
             vec![WatchServiceResponse { service: Some(service.clone()), ..Default::default() }];
-        testing::run(ManagerScript { watch, ..script_with_secret(service) }, &update).0
+        testing::run(ManagerScript { watch, ..script_with_secret(service) }, &args).0
     };
     let output = run_with_rollout_state("completed");
     assert!(output.code == 0 && output.err.ends_with("service db converged\n"), "{}", output.err);

@@ -47,8 +47,8 @@ pub fn find_problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
         Ok(decoded) => decoded,
         Err(error) => return Some((error.field, error.problem)),
     };
-    let checked = validate::service(&decoded).and_then(|()| validate::admission(None, &decoded));
-    checked.err().map(|invalid| (invalid.field, invalid.problem))
+    let result = validate::service(&decoded).and_then(|()| validate::admission(None, &decoded));
+    result.err().map(|invalid| (invalid.field, invalid.problem))
 }
 
 /// Returns whether two specs decode to the same model, even if they use different protobuf fields.
@@ -83,8 +83,8 @@ fn usage_error(verb: SpecVerb, spec: &pb::ServiceSpec, field: &str, problem: &st
 
 /// Replaces the field in a manager's error by the flag that set it.
 pub fn name_flag_in_error(verb: SpecVerb, spec: &pb::ServiceSpec, error: Error) -> Error {
-    let named = split_field_error(&error.message);
-    let Some((field, problem)) = named.filter(|_| error.exit == Exit::Refused) else {
+    let field_error = split_field_error(&error.message);
+    let Some((field, problem)) = field_error.filter(|_| error.exit == Exit::Refused) else {
         return error;
     };
     match flag_for_field(verb, field, spec) {
@@ -127,8 +127,8 @@ fn flag_for_field(verb: SpecVerb, field: &str, spec: &pb::ServiceSpec) -> Option
         ("affinities", _) => {
             let affinities = spec.task.as_ref().map(|task| task.affinities.as_slice());
             let selected = index.and_then(|index| affinities.unwrap_or_default().get(index));
-            let anti = selected.is_some_and(|affinity| affinity.weight < 0);
-            list_flag(if anti { "--anti-affinity" } else { "--affinity" })
+            let is_anti_affinity = selected.is_some_and(|affinity| affinity.weight < 0);
+            list_flag(if is_anti_affinity { "--anti-affinity" } else { "--affinity" })
         }
         ("limits", subfield) => format!("--limit-{subfield}"),
         ("reservations", subfield) => format!("--reserve-{subfield}"),
@@ -164,9 +164,9 @@ fn flag_for_field(verb: SpecVerb, field: &str, spec: &pb::ServiceSpec) -> Option
 }
 
 fn probe_flag(path: &str, spec: &pb::ServiceSpec) -> Option<String> {
-    let (probe, subfield) = path.split_once('.').unwrap_or((path, ""));
+    let (probe_name, subfield) = path.split_once('.').unwrap_or((path, ""));
     let health = spec.task.as_ref()?.health.as_ref()?;
-    let (prefix, probe) = match probe {
+    let (prefix, probe) = match probe_name {
         "startup" => ("startup", &health.startup),
         "liveness" => ("health", &health.liveness),
         "readiness" => ("readiness", &health.readiness),

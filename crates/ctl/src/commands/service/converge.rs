@@ -33,7 +33,8 @@ use crate::text::{format_rfc3339, format_until};
 pub const MANAGER_RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 const DEFAULT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// This exceeds the default progress deadline, so that the command reports the outcome of the rollout.
+/// Default time that a started task of a rollout may take to become ready. It exceeds the rollout's default progress
+/// deadline, so that the command reports the outcome of the rollout instead of a timeout.
 const ROLLOUT_START_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Clone, Debug, clap::Args)]
@@ -75,6 +76,7 @@ pub struct WaitArgs {
     #[arg(skip)]
     job_timeout: Option<Duration>,
 
+    /// Whether `--wait-timeout` does not apply to running jobs.
     #[arg(skip)]
     exempts_jobs_from_timeout: bool,
 
@@ -103,13 +105,13 @@ impl WaitArgs {
 
     /// Returns the settings for waiting on a service that other services depend on. Such a service needs no settle
     /// time, and is awaited even with `--detach`.
-    pub fn for_dependency(&self, only_started: bool) -> Self {
+    pub fn for_dependency(&self, waits_only_for_start: bool) -> Self {
         // The default timeout does not apply to a running job, because a migration may take hours.
         let job_timeout = self.wait_timeout.filter(|_| !self.exempts_jobs_from_timeout);
         Self {
             detach: false,
             settle: Duration::ZERO,
-            waits_only_for_start: only_started,
+            waits_only_for_start,
             job_timeout,
             skips_port_check: true,
             ..self.clone()
@@ -232,7 +234,7 @@ fn report_outcome(
             goal.name
         ),
     };
-    display.print(printer, &line);
+    display.print_unless_quiet(printer, &line);
 }
 
 /// Prints the next launch time. A scheduled service has no tasks of its own, so there is nothing to wait for.
@@ -247,8 +249,9 @@ async fn report_next_launch(
     }
     let line = match get_service(client, &goal.id).await?.next_launch_ms {
         0 => format!("service {} has no further launch", goal.name),
-        next => {
-            let (at, wait) = (format_rfc3339(next), format_until(next, invocation.clock.now_ms()));
+        launch_ms => {
+            let (at, wait) =
+                (format_rfc3339(launch_ms), format_until(launch_ms, invocation.clock.now_ms()));
             format!("the next launch of service {} is {wait}, at {at}", goal.name)
         }
     };
@@ -259,6 +262,7 @@ async fn report_next_launch(
 enum WatchOutcome {
     Converged,
     AwaitingPromotion,
+    /// The service's rollout remains paused, for this reason.
     StillPaused(String),
 }
 
@@ -297,15 +301,21 @@ async fn watch_with_retry(
                     Ok(WatchOutcome::Converged)
                         if !goal.skips_port_check && !wait_args.skips_port_check =>
                     {
-                        let (service, before) = (tracker.service(), &goal.port_baseline);
-                        Box::pin(verify_ports(service, before, client, printer, wait_args)).await?;
+                        let (service, port_baseline) = (tracker.service(), &goal.port_baseline);
+                        Box::pin(verify_ports(service, port_baseline, client, printer, wait_args))
+                            .await?;
                         return Ok(WatchOutcome::Converged);
                     }
                     Ok(outcome) => return Ok(outcome),
                     Err(WatchError::Fatal(error)) => {
-                        let (service, before) = (tracker.service(), &goal.port_baseline);
-                        Box::pin(ports::warn_if_unreachable(service, before, client, printer))
-                            .await;
+                        let (service, port_baseline) = (tracker.service(), &goal.port_baseline);
+                        Box::pin(ports::warn_if_unreachable(
+                            service,
+                            port_baseline,
+                            client,
+                            printer,
+                        ))
+                        .await;
                         let hint = recovery_hint(goal, &error, client).await;
                         return Err(error.hint(hint));
                     }
@@ -322,7 +332,7 @@ async fn watch_with_retry(
         if is_transient && unreachable_since.is_none() {
             let line =
                 format!("lost the connection to the manager ({error}); asking another manager");
-            display.print(printer, &line);
+            display.print_unless_quiet(printer, &line);
         }
         let since = *unreachable_since.get_or_insert_with(Instant::now);
         if !is_transient || since.elapsed() >= MANAGER_RECONNECT_TIMEOUT {
@@ -391,7 +401,8 @@ async fn follow_stream(
         };
         let response = match message {
             Ok(Some(response)) => response,
-            // The service was removed, or the manager is stopping. The next request shows which.
+            // Either the service was removed or the manager is stopping. In the first case, the retry fails with
+            // `NotFound`.
             Ok(None) => {
                 return Err(WatchError::Disconnected(Error::unreachable(
                     "the manager ended the watch",
@@ -400,7 +411,7 @@ async fn follow_stream(
             Err(status) => return Err(WatchError::Disconnected(retryable_error(&status))),
         };
         if unreachable_since.take().is_some() {
-            display.print(printer, "a manager answers again");
+            display.print_unless_quiet(printer, "a manager answers again");
         }
         let is_up_to_date = |service: &pb::Service| {
             service.version >= goal.min_version && response.index >= goal.min_index
@@ -497,13 +508,13 @@ impl ProgressDisplay {
     /// Redraws the last frame on a terminal without the failure reasons, because the error below it includes the
     /// reason.
     fn clear_failures(&mut self, printer: &mut Printer) {
-        if printer.has_drawn() {
+        if printer.has_live_display() {
             self.last_view.lines.iter_mut().for_each(|line| line.failure.clear());
             printer.draw(&render::full_display(&self.last_view, printer.max_live_lines()));
         }
     }
 
-    fn print(&self, printer: &mut Printer, line: &str) {
+    fn print_unless_quiet(&self, printer: &mut Printer, line: &str) {
         if !self.quiet {
             printer.message(line);
         }

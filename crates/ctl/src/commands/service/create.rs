@@ -170,17 +170,17 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     let routing = routing::routing_if_changed(None, &desired_routing);
     let request =
         CreateServiceRequest { spec: Some(spec.clone()), keep_tag, routing, ..Default::default() };
-    let explain = |error| check::name_flag_in_error(check::SpecVerb::Create, &spec, error);
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Create, &spec, error);
     if args.dry_run.dry_run {
         let routes = routing::changes(&spec.name, None, &desired_routing);
         let plan =
             DryRunPlan { changes: vec![Change::Create(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
-            .map_err(explain);
+            .map_err(name_flag);
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
-    let created = client.create_service(request).await.map_err(explain)?;
+    let created = client.create_service(request).await.map_err(name_flag)?;
     invocation.printer.print_line(&created.id)?;
     let goal = ConvergenceGoal::for_create(created.id, &spec, created.version)
         .with_warnings(created.warnings);
@@ -250,8 +250,8 @@ impl CreatePlacementArgs {
 /// Generates a service name from the last component of the image name, with a random suffix to avoid collisions.
 pub fn generate_name(image: &str) -> String {
     let path = image.split('@').next().unwrap_or_default();
-    let last = path.rsplit('/').next().unwrap_or_default();
-    let base: String = last
+    let last_component = path.rsplit('/').next().unwrap_or_default();
+    let base: String = last_component
         .split(':')
         .next()
         .unwrap_or_default()

@@ -95,11 +95,11 @@ impl FieldDifference {
     /// shown.
     fn rows(self) -> Vec<[String; 3]> {
         let Self { field, from, to } = self;
-        let list = |side: &Option<Value>| match side {
+        let list_items = |side: &Option<Value>| match side {
             Some(Value::Array(items)) => items.clone(),
             _ => Vec::new(),
         };
-        let (before, after) = (list(&from), list(&to));
+        let (before, after) = (list_items(&from), list_items(&to));
         if field.ends_with("options.files") {
             return file_rows(before, after);
         }
@@ -324,10 +324,10 @@ mod tests {
             mode: 0o444,
             writable: false,
         };
-        let list = |all: &[FileReference]| serde_json::to_value(all).unwrap();
+        let to_json = |all: &[FileReference]| serde_json::to_value(all).unwrap();
         let unchanged = file("shop_web", "/etc/web.conf", 1);
-        let before = list(&[unchanged.clone(), file("shop_api", "/etc/api.conf", 3)]);
-        let after = list(&[unchanged, file("shop_api", "/etc/api.conf", 0)]);
+        let before = to_json(&[unchanged.clone(), file("shop_api", "/etc/api.conf", 3)]);
+        let after = to_json(&[unchanged, file("shop_api", "/etc/api.conf", 0)]);
         assert_eq!(
             rows("container.options.files", before, after),
             [["config shop_api, in /etc/api.conf", "version 3", "new content"].map(str::to_owned)]

@@ -28,12 +28,13 @@ impl DockerApiGrant {
     }
 }
 
-/// Describes the socket for `service inspect`. Returns an empty string if there is no socket.
-pub fn describe(options: &ContainerOptions, label: Option<&String>) -> String {
+/// Describes the socket for `service inspect`. `grant_label` is the value of the label that holds the access level.
+/// Returns an empty string if there is no socket.
+pub fn describe(options: &ContainerOptions, grant_label: Option<&String>) -> String {
     let Some(DockerSocket { target, read_only }) = &options.docker_socket else {
         return String::new();
     };
-    let scope = match label.map(String::as_str) {
+    let scope = match grant_label.map(String::as_str) {
         Some("manage") if *read_only => "view (granted manage, but mounted read-only)",
         Some(scope @ ("view" | "manage")) => scope,
         _ => "discover",

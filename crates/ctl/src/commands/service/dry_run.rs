@@ -128,7 +128,7 @@ pub async fn show_forecast(
     .await
 }
 
-/// Fails if the managers would reject a field of the changes, regardless of the cluster's state.
+/// Fails if the managers would reject one of the changes because of an invalid field. Other errors are ignored.
 pub async fn validate_changes(
     client: &mut Client,
     changes: Vec<control::forecast_request::Change>,
@@ -145,6 +145,7 @@ async fn fetch_forecast(
     client: &mut Client,
     changes: Vec<control::forecast_request::Change>,
 ) -> Result<ForecastView, Error> {
+    // The request carries the first change itself, and the remaining changes in `then`.
     let to_request = |change| control::ForecastRequest { change: Some(change), then: Vec::new() };
     let mut requests = changes.into_iter().map(to_request);
     let Some(first) = requests.next() else {

@@ -1,5 +1,6 @@
-//! Hints for a task whose image could not be pulled. A worker's error names the registry that it queried. However, an
-//! image that was loaded from an archive has no registry, and is missing on workers that were offline during the load.
+//! Hints for a task whose image could not be pulled. A worker's error names the registry that it queried, which is
+//! misleading if the image was loaded from an archive: such an image is in no registry, and is missing on workers that
+//! were offline during the load.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +25,8 @@ pub fn lacks_image(task: &Task) -> bool {
 
 pub async fn image_hint(task: &Task, client: &mut Client) -> String {
     let request = client.list_images(ListImagesRequest::default());
-    let nodes = tokio::time::timeout(LIST_IMAGES_TIMEOUT, request).await;
-    let nodes = nodes.ok().and_then(Result::ok).map(|response| response.nodes).unwrap_or_default();
+    let result = tokio::time::timeout(LIST_IMAGES_TIMEOUT, request).await;
+    let nodes = result.ok().and_then(Result::ok).map(|response| response.nodes).unwrap_or_default();
     hint_from_node_images(task, &nodes)
 }
 

@@ -69,14 +69,15 @@ async fn inspect_service(
     invocation.printer.write_stdout(describe(&view, routes, invocation.clock.now_ms()).as_bytes())
 }
 
-fn describe(view: &ServiceView, routes: InspectRows, now: u64) -> String {
+fn describe(view: &ServiceView, routes: InspectRows, now_ms: u64) -> String {
     let mut text = format_pairs(
-        &[status_rows(view, now), container_rows(view), routes, policy_rows(view)].concat(),
+        &[status_rows(view, now_ms), container_rows(view), routes, policy_rows(view)].concat(),
     );
     if !view.events.is_empty() {
         text.push_str("events:\n");
-        let last = view.events.iter().rev().take(MAX_EVENTS_SHOWN);
-        let rows = last.map(|event| (format_time_ago(event.at_ms, now), event.text.clone()));
+        let recent_events = view.events.iter().rev().take(MAX_EVENTS_SHOWN);
+        let rows =
+            recent_events.map(|event| (format_time_ago(event.at_ms, now_ms), event.text.clone()));
         for (age, detail) in rows {
             text.push_str(&format!("  {age:<15} {}\n", one_line(&detail)));
         }
@@ -87,25 +88,25 @@ fn describe(view: &ServiceView, routes: InspectRows, now: u64) -> String {
 type InspectRows = Vec<(&'static str, String)>;
 
 /// Returns the rows for the service's identity and current status.
-fn status_rows(view: &ServiceView, now: u64) -> InspectRows {
+fn status_rows(view: &ServiceView, now_ms: u64) -> InspectRows {
     let outdated = match view.outdated {
         0 => String::new(),
         count => format!(", {count} still of an older revision"),
     };
-    let launch = |ms: u64| format!("{} ({})", format_rfc3339(ms), format_until(ms, now));
+    let format_launch = |ms: u64| format!("{} ({})", format_rfc3339(ms), format_until(ms, now_ms));
     vec![
         ("id", view.id.clone()),
         ("name", view.name.clone()),
         ("mode", view.mode.to_owned()),
         ("address", view.address.clone()),
-        ("replicas", format!("{}{outdated}", format_replicas(view, now))),
+        ("replicas", format!("{}{outdated}", format_replicas(view, now_ms))),
         (
             "update status",
-            view.rollout.as_ref().map(|r| format_rollout(r, now)).unwrap_or_default(),
+            view.rollout.as_ref().map(|r| format_rollout(r, now_ms)).unwrap_or_default(),
         ),
-        ("run", view.run.as_ref().map(|r| format_job_run(r, now)).unwrap_or_default()),
+        ("run", view.run.as_ref().map(|r| format_job_run(r, now_ms)).unwrap_or_default()),
         ("schedule", view.spec.schedule.as_ref().map(format_schedule).unwrap_or_default()),
-        ("next launch", view.next_launch_ms.map(launch).unwrap_or_default()),
+        ("next launch", view.next_launch_ms.map(format_launch).unwrap_or_default()),
         ("last launch", view.last_launch_ms.map(format_rfc3339).unwrap_or_default()),
         ("launched by", view.parent_id.clone()),
     ]
@@ -167,7 +168,7 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
     let policy = |policy: &UpdateView| {
         if is_long_running { format_update_policy(policy) } else { String::new() }
     };
-    let optional = |ms: Option<u64>| ms.map(duration::format_exact).unwrap_or_default();
+    let format_duration = |ms: Option<u64>| ms.map(duration::format_exact).unwrap_or_default();
     let affinities: Vec<String> = task.affinities.iter().map(format_affinity).collect();
     let per_node = match task.max_per_node {
         0 => String::new(),
@@ -179,8 +180,8 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
         ("silent node", format_disconnect_policy(&spec.disconnect)),
         ("priority", spec.priority.to_string()),
         ("max unavailable", spec.max_unavailable.clone()),
-        ("kept after finish", optional(spec.ttl_after_finished_ms)),
-        ("longest run", optional(spec.max_run_duration_ms)),
+        ("kept after finish", format_duration(spec.ttl_after_finished_ms)),
+        ("longest run", format_duration(spec.max_run_duration_ms)),
         ("constraints", task.constraints.join(", ")),
         ("spread over", task.spread_over.join(", ")),
         ("affinities", affinities.join(", ")),
@@ -196,7 +197,7 @@ fn policy_rows(view: &ServiceView) -> InspectRows {
     ]
 }
 
-fn format_rollout(rollout: &RolloutView, now: u64) -> String {
+fn format_rollout(rollout: &RolloutView, now_ms: u64) -> String {
     let RolloutView { kind, state, from, to, since_ms, total, done, failures, message, .. } =
         rollout;
     let failed = match failures {
@@ -204,16 +205,16 @@ fn format_rollout(rollout: &RolloutView, now: u64) -> String {
         count => format!(", {count} failed"),
     };
     let detail = if message.is_empty() { String::new() } else { format!(": {message}") };
-    let since = format_time_ago(*since_ms, now);
+    let since = format_time_ago(*since_ms, now_ms);
     format!(
         "{kind} from revision {from} to {to} {state} {since}, {done} of {total} moved{failed}{detail}"
     )
 }
 
-fn format_job_run(run: &RunView, now: u64) -> String {
-    let started = format_time_ago(run.started_at_ms, now);
+fn format_job_run(run: &RunView, now_ms: u64) -> String {
+    let started = format_time_ago(run.started_at_ms, now_ms);
     match run.finished_at_ms {
-        Some(end) => format!("{} {}, began {started}", run.outcome, format_time_ago(end, now)),
+        Some(end) => format!("{} {}, began {started}", run.outcome, format_time_ago(end, now_ms)),
         None => format!("began {started}"),
     }
 }

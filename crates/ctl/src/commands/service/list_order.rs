@@ -17,8 +17,8 @@ pub fn preserve_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     let (Some(task), Some(before)) = (&mut spec.task, &before.task) else { return };
     reorder(&mut task.host_ports, &before.host_ports, port);
     reorder(&mut task.constraints, &before.constraints, String::clone);
-    let target = |affinity: &pb::Affinity| (affinity.service.clone(), affinity.node.clone());
-    reorder(&mut task.affinities, &before.affinities, target);
+    let affinity_key = |affinity: &pb::Affinity| (affinity.service.clone(), affinity.node.clone());
+    reorder(&mut task.affinities, &before.affinities, affinity_key);
     let (Some(container), Some(before)) = (&mut task.container, &before.container) else { return };
     reorder(&mut container.env, &before.env, |pair| key_of(pair).to_owned());
     reorder(&mut container.mounts, &before.mounts, |mount| mount.target.clone());
@@ -28,9 +28,9 @@ pub fn preserve_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     reorder(&mut options.devices, &before.devices, String::clone);
     reorder(&mut options.groups, &before.groups, String::clone);
     // If an option occurs twice, the last occurrence wins, so duplicates must keep their order.
-    let option = |text: &String| text.split(['=', ':']).next().unwrap_or_default().to_owned();
-    reorder(&mut options.dns_options, &before.dns_options, option);
-    reorder(&mut options.security_opts, &before.security_opts, option);
+    let option_name = |text: &String| text.split(['=', ':']).next().unwrap_or_default().to_owned();
+    reorder(&mut options.dns_options, &before.dns_options, option_name);
+    reorder(&mut options.security_opts, &before.security_opts, option_name);
     reorder(&mut options.ulimits, &before.ulimits, |limit| limit.name.clone());
     reorder(&mut options.hosts, &before.hosts, |host| host.name.clone());
     reorder(&mut options.tmpfs, &before.tmpfs, |mount| mount.target.clone());
@@ -38,10 +38,10 @@ pub fn preserve_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
     reorder(&mut options.files, &before.files, file);
 }
 
-/// Preserves the order of networks and their aliases, for sources in which that order has no meaning.
+/// Preserves the order of networks and their aliases. Use it for input formats in which that order has no meaning.
 pub fn preserve_network_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSpec) {
-    let previous = networks(&mut before.clone()).map(std::mem::take).unwrap_or_default();
-    let Some(networks) = networks(spec) else { return };
+    let previous = networks_mut(&mut before.clone()).map(std::mem::take).unwrap_or_default();
+    let Some(networks) = networks_mut(spec) else { return };
     reorder(networks, &previous, |entry| entry.network.clone());
     for entry in networks {
         if let Some(before) = previous.iter().find(|before| before.network == entry.network) {
@@ -50,7 +50,7 @@ pub fn preserve_network_order(spec: &mut pb::ServiceSpec, before: &pb::ServiceSp
     }
 }
 
-fn networks(spec: &mut pb::ServiceSpec) -> Option<&mut Vec<pb::NetworkAttachment>> {
+fn networks_mut(spec: &mut pb::ServiceSpec) -> Option<&mut Vec<pb::NetworkAttachment>> {
     Some(&mut spec.task.as_mut()?.container.as_mut()?.options.as_mut()?.networks)
 }
 
@@ -85,7 +85,7 @@ mod tests {
         pb::ServiceSpec { task: Some(task), ..Default::default() }
     }
 
-    fn environment(before: &[&str], after: &[&str]) -> Vec<String> {
+    fn reordered_env(before: &[&str], after: &[&str]) -> Vec<String> {
         let container = |env| pb::ContainerSpec { env: strings(env), ..Default::default() };
         let mut after = spec(container(after));
         preserve_order(&mut after, &spec(container(before)));
@@ -94,18 +94,18 @@ mod tests {
 
     #[test]
     fn existing_variables_keep_their_order() {
-        assert_eq!(environment(&["Z=1", "A=2"], &["A=2", "Z=1"]), ["Z=1", "A=2"]);
-        assert_eq!(environment(&["B=1", "A=2"], &["N=3", "A=4", "B=1"]), ["B=1", "A=4", "N=3"]);
-        assert_eq!(environment(&[], &["B=1", "A=2"]), ["B=1", "A=2"]);
+        assert_eq!(reordered_env(&["Z=1", "A=2"], &["A=2", "Z=1"]), ["Z=1", "A=2"]);
+        assert_eq!(reordered_env(&["B=1", "A=2"], &["N=3", "A=4", "B=1"]), ["B=1", "A=4", "N=3"]);
+        assert_eq!(reordered_env(&[], &["B=1", "A=2"]), ["B=1", "A=2"]);
     }
 
     #[test]
     fn duplicate_variables_keep_their_relative_order() {
         assert_eq!(
-            environment(&["A=1", "B=0", "A=2"], &["A=1", "A=2", "B=0"]),
+            reordered_env(&["A=1", "B=0", "A=2"], &["A=1", "A=2", "B=0"]),
             ["A=1", "B=0", "A=2"]
         );
-        assert_eq!(environment(&["A=1", "A=2"], &["A=2", "A=1"]), ["A=2", "A=1"]);
+        assert_eq!(reordered_env(&["A=1", "A=2"], &["A=2", "A=1"]), ["A=2", "A=1"]);
     }
 
     /// Returns a container with two items in each list, optionally in reverse order.

@@ -1,6 +1,7 @@
 //! `service logs [-f] SERVICE|TASK`, `stack logs` and `route logs`
 //!
-//! *On failure* of the manager, the stream resumes on another manager after the last printed line of each task.
+//! *On failure:* if the connected manager fails, the stream resumes on another manager after the last printed line of
+//! each task.
 
 mod flags;
 mod sanitize;
@@ -41,7 +42,7 @@ pub struct ServiceLogsArgs {
     object: String,
 
     #[command(flatten)]
-    lines: LogArgs,
+    log_args: LogArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -49,7 +50,7 @@ pub struct StackLogsArgs {
     stack: String,
 
     #[command(flatten)]
-    lines: LogArgs,
+    log_args: LogArgs,
 }
 
 /// The flags that select lines of an access log.
@@ -83,7 +84,7 @@ pub async fn print_route_logs(
 /// Streams the raw output of a task until the task ends.
 pub async fn follow_task_logs(task: &str, invocation: &mut Invocation) -> Result<(), Error> {
     let log_args = LogArgs { follow: true, raw: true, ..LogArgs::default() };
-    run(&ServiceLogsArgs { object: task.to_owned(), lines: log_args }, invocation).await
+    run(&ServiceLogsArgs { object: task.to_owned(), log_args }, invocation).await
 }
 
 pub async fn print_stack_logs(
@@ -91,12 +92,12 @@ pub async fn print_stack_logs(
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let target = LogsRequest { stack: args.stack.clone(), ..Default::default() };
-    stream_logs(&args.lines, target, invocation).await
+    stream_logs(&args.log_args, target, invocation).await
 }
 
 pub async fn run(args: &ServiceLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let target = LogsRequest { service: args.object.clone(), ..Default::default() };
-    stream_logs(&args.lines, target, invocation).await
+    stream_logs(&args.log_args, target, invocation).await
 }
 
 async fn stream_logs(
@@ -209,7 +210,8 @@ async fn reopen_stream(
     }
 }
 
-/// Prints a stream until it ends. Notices about missing lines that the previous stream sent are not repeated.
+/// Prints a stream until it ends. `notices` holds the previous stream's notices about missing lines, which are not
+/// printed again, and is replaced by this stream's notices.
 async fn print_stream(
     args: &LogArgs,
     printer: &mut Printer,
@@ -244,7 +246,7 @@ fn print_line(args: &LogArgs, printer: &mut Printer, line: &LogLine) -> Result<(
     let is_stderr = line.stream == "stderr";
     let is_terminal =
         if is_stderr { io::stderr().is_terminal() } else { io::stdout().is_terminal() };
-    let mut bytes = prefix(args, line).into_bytes();
+    let mut bytes = line_prefix(args, line).into_bytes();
     if is_terminal && !args.raw {
         bytes.append(&mut escape_control_chars(&line.text));
     } else {
@@ -260,7 +262,7 @@ fn print_line(args: &LogArgs, printer: &mut Printer, line: &LogLine) -> Result<(
     printer.write_stdout(&bytes)
 }
 
-fn prefix(args: &LogArgs, line: &LogLine) -> String {
+fn line_prefix(args: &LogArgs, line: &LogLine) -> String {
     let mut text = String::new();
     if args.timestamps {
         text.push_str(&format_rfc3339_nanos(line.unix_nanos));
@@ -292,11 +294,11 @@ mod tests {
             unix_nanos: 1_000_000_001,
             ..Default::default()
         };
-        assert_eq!(prefix(&args, &line), "web.2.abc@w1 | ");
+        assert_eq!(line_prefix(&args, &line), "web.2.abc@w1 | ");
         args.no_task_ids = true;
         args.timestamps = true;
-        assert_eq!(prefix(&args, &line), "1970-01-01T00:00:01.000000001Z web.2@w1 | ");
+        assert_eq!(line_prefix(&args, &line), "1970-01-01T00:00:01.000000001Z web.2@w1 | ");
         args.raw = true;
-        assert_eq!(prefix(&args, &line), "1970-01-01T00:00:01.000000001Z ");
+        assert_eq!(line_prefix(&args, &line), "1970-01-01T00:00:01.000000001Z ");
     }
 }

@@ -13,7 +13,7 @@ use crate::text::format_until;
 #[derive(Debug, clap::Args)]
 pub struct ServiceLsArgs {
     #[command(flatten)]
-    docker: DockerListArgs,
+    list_args: DockerListArgs,
 
     #[command(flatten)]
     pub output_args: OutputArgs,
@@ -41,7 +41,7 @@ impl ServiceLsArgs {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut rows: Vec<ServiceView> = services.into_iter().map(ServiceView::from).collect();
-        apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
+        apply_filters(&mut rows, &self.list_args.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.output_args.quiet {
             return rows.iter().try_for_each(|row| printer.print_line(&row.id));
@@ -58,7 +58,7 @@ impl ServiceLsArgs {
                 (format_mode(&row), format_replicas(&row, now), format_endpoints(&row));
             table.row([row.id, row.name, mode, replicas, row.image, endpoints]);
         }
-        printer.formatted_table(&table, self.docker.format.as_ref())
+        printer.formatted_table(&table, self.list_args.format.as_ref())
     }
 }
 

@@ -26,7 +26,7 @@ pub const GROUP_ID: &str = "Container";
 impl<const UPDATE: bool> OptionFlags<UPDATE> {
     const VERB: SpecVerb = if UPDATE { SpecVerb::Update } else { SpecVerb::Create };
 
-    /// Applies the given flags to the container, and leaves all other options unchanged.
+    /// Applies the flags that the user passed to the container, and leaves all other options unchanged.
     pub fn apply(&self, container: &mut pb::ContainerSpec) -> Result<(), Error> {
         let options = container.options.get_or_insert_default();
         CONTAINER_OPTIONS.iter().try_for_each(|row| row.input.apply(Self::VERB, &self.0, options))
@@ -79,7 +79,8 @@ pub fn describe(options: &ContainerOptions) -> Vec<String> {
     [values, switches].concat()
 }
 
-/// Removes option messages in which nothing is set, because the managers omit them from the specs that they return.
+/// Removes the protobuf option messages in which nothing is set, because the managers omit such messages from the specs
+/// that they return.
 pub fn drop_empty_options(container: &mut pb::ContainerSpec) {
     if let Some(options) = &mut container.options {
         options.image_check.take_if(|times| *times == pb::CheckTimes::default());

@@ -39,7 +39,7 @@ pub struct TaskListArgs {
     no_trunc: bool,
 
     #[command(flatten)]
-    docker: DockerListArgs,
+    list_args: DockerListArgs,
 
     #[command(flatten)]
     pub output_args: OutputArgs,
@@ -70,7 +70,7 @@ pub async fn run(args: &ServicePsArgs, invocation: &mut Invocation) -> Result<()
 
 impl TaskListArgs {
     pub fn print(&self, mut rows: Vec<TaskView>, invocation: &mut Invocation) -> Result<(), Error> {
-        apply_filters(&mut rows, &self.docker.filter, FILTER_KEYS)?;
+        apply_filters(&mut rows, &self.list_args.filter, FILTER_KEYS)?;
         let printer = &mut invocation.printer;
         if self.output_args.quiet {
             return rows.iter().try_for_each(|row| printer.print_line(&row.id));
@@ -78,13 +78,13 @@ impl TaskListArgs {
         if self.output_args.output == OutputFormat::Json {
             return printer.json(&rows);
         }
-        let table = table(&rows, self.no_trunc, invocation.clock.now_ms());
+        let table = task_table(&rows, self.no_trunc, invocation.clock.now_ms());
         let is_truncated =
             |row: &TaskView| !self.no_trunc && format_reason(row).chars().count() > REASON_WIDTH;
-        if self.docker.format.is_none() && rows.iter().any(is_truncated) {
+        if self.list_args.format.is_none() && rows.iter().any(is_truncated) {
             printer.message("notice: reasons are shortened; --no-trunc shows all of them");
         }
-        printer.formatted_table(&table, self.docker.format.as_ref())
+        printer.formatted_table(&table, self.list_args.format.as_ref())
     }
 }
 
@@ -100,7 +100,7 @@ pub fn sort_tasks(mut tasks: Vec<Task>) -> impl Iterator<Item = TaskView> {
     tasks.into_iter().map(TaskView::from)
 }
 
-fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
+fn task_table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
     let mut table = Table::new([
         "ID",
         "NAME",
@@ -116,7 +116,8 @@ fn table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
     for row in rows {
         let is_same_slot =
             previous.is_some_and(|last| last.service_id == row.service_id && last.slot == row.slot);
-        // In a start-first update, the new task runs beside the old task.
+        // In a start-first update, the new task runs at the same time as the old task, and its field `beside` has the
+        // old task's id.
         let overlaps =
             is_same_slot && should_run(row) && previous.is_some_and(|last| last.beside == row.id);
         previous = Some(row);
@@ -198,7 +199,7 @@ fn format_reason(row: &TaskView) -> String {
         _ if row.oom => "ran out of memory".to_owned(),
         Some(code) if ended && code != 0 => format!("exited with code {code}"),
         _ if row.is(ObservedState::Running) && row.ready => match row.beside.as_str() {
-            // The message describes how an unreachable node affects the task.
+            // The task's status message describes how an unreachable node affects the task.
             "" => one_line(&row.message),
             old_task => format!("in place of {old_task}"),
         },
@@ -233,7 +234,7 @@ mod tests {
         pending.message = "no suitable node (constraints refused 3 nodes)".into();
         let rows: Vec<TaskView> =
             sort_tasks(vec![failed, pending, task(1, 3_000, "running", "running")]).collect();
-        let text = table(&rows, false, 4_000).to_string();
+        let text = task_table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("web.1") && lines[1].contains("running 1 second ago"));
         assert!(lines[2].contains(" \\_ web.1") && lines[2].ends_with("exited with code 7"));
@@ -242,22 +243,22 @@ mod tests {
 
     #[test]
     fn desired_task_is_first_in_its_slot() {
-        let withdrawn = task(1, 3_000, "shutdown", "shutdown");
+        let stopped = task(1, 3_000, "shutdown", "shutdown");
         let rows: Vec<TaskView> =
-            sort_tasks(vec![withdrawn, task(1, 1_000, "running", "running")]).collect();
-        let text = table(&rows, false, 4_000).to_string();
+            sort_tasks(vec![stopped, task(1, 1_000, "running", "running")]).collect();
+        let text = task_table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("   web.1") && lines[1].contains("running"), "{text}");
         assert!(lines[2].contains(" \\_ web.1"), "{text}");
     }
 
     #[test]
-    fn long_reasons_are_truncated_without_no_trunc() {
+    fn only_no_trunc_shows_long_reasons_in_full() {
         let mut task = task(1, 1_000, "running", "pending");
         task.error = "x".repeat(200);
         let rows = [TaskView::from(task)];
-        assert!(table(&rows, false, 0).to_string().contains('…'));
-        assert!(table(&rows, true, 0).to_string().contains(&"x".repeat(200)));
+        assert!(task_table(&rows, false, 0).to_string().contains('…'));
+        assert!(task_table(&rows, true, 0).to_string().contains(&"x".repeat(200)));
 
         let short = |error: &str| {
             short_reason(&TaskView::from(Task { error: error.into(), ..Task::default() }))
@@ -291,7 +292,7 @@ mod tests {
         let new = Task { beside: old.id.clone(), ..task(1, 2_000, "running", "starting") };
         let ended = task(1, 500, "shutdown", "failed");
         let rows: Vec<TaskView> = sort_tasks(vec![ended, old, new]).collect();
-        let text = table(&rows, false, 4_000).to_string();
+        let text = task_table(&rows, false, 4_000).to_string();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[1].contains("   web.1") && lines[1].contains("starting"), "{text}");
         assert!(lines[2].contains(" |- web.1") && lines[2].contains("running"), "{text}");

@@ -60,7 +60,7 @@ async fn restart(client: &mut Client, name: &str) -> Result<ConvergenceGoal, Err
         remove_tasks: Vec::new(),
         ..Default::default()
     };
-    let explain = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(explain)?.version;
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let version = client.update_service(request).await.map_err(name_flag)?.version;
     Ok(ConvergenceGoal::for_update(&service, version))
 }

@@ -43,11 +43,11 @@ pub async fn run(
     let service = converge::get_service(&mut client, service).await?;
     let request =
         SteerRolloutRequest { service: service.id.clone(), steer: action_name.to_owned() };
-    let index = client.steer_rollout(request).await?.version;
+    let log_index = client.steer_rollout(request).await?.version;
     invocation.printer.print_line(&service.id)?;
     if action == RolloutAction::Pause {
         return Ok(());
     }
-    let goal = ConvergenceGoal::for_rollout_action(&service, index);
+    let goal = ConvergenceGoal::for_rollout_action(&service, log_index);
     converge::wait(invocation, &mut client, &goal, wait_args).await
 }

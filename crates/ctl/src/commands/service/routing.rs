@@ -108,7 +108,7 @@ pub fn changes(
     after: &pb::Routing,
 ) -> Vec<RoutingChange> {
     let old = before.map_or(&[][..], |routing| &routing.routes);
-    let find_route = |routes: &[pb::Route], key: &pb::Route| {
+    let find_formatted = |routes: &[pb::Route], key: &pb::Route| {
         routes
             .iter()
             .find(|route| has_same_host_and_path(route, key))
@@ -116,19 +116,23 @@ pub fn changes(
             .unwrap_or_default()
     };
     let current =
-        after.routes.iter().map(|new| ("routes", find_route(old, new), format_route(new)));
-    let removed = old.iter().filter(|old| find_route(&after.routes, old).is_empty());
+        after.routes.iter().map(|new| ("routes", find_formatted(old, new), format_route(new)));
+    let removed = old.iter().filter(|old| find_formatted(&after.routes, old).is_empty());
     let scaling = |value: Option<pb::Scaling>| value.map(format_scaling).unwrap_or_default();
-    let all = current.chain(removed.map(|old| ("routes", format_route(old), String::new()))).chain(
-        [("scaling", scaling(before.and_then(|routing| routing.scaling)), scaling(after.scaling))],
-    );
-    all.filter(|(_, from, to)| from != to)
+    let candidates =
+        current.chain(removed.map(|old| ("routes", format_route(old), String::new()))).chain([(
+            "scaling",
+            scaling(before.and_then(|routing| routing.scaling)),
+            scaling(after.scaling),
+        )]);
+    candidates
+        .filter(|(_, from, to)| from != to)
         .map(|(field, from, to)| RoutingChange { service: service.to_owned(), field, from, to })
         .collect()
 }
 
-/// Returns the routing for a request, or `None` if it is unchanged, so that managers without support for routes accept
-/// the request.
+/// Returns the routing to send in a request. Returns `None` if the routing is unchanged, so that managers without
+/// support for routes accept the request.
 pub fn routing_if_changed(
     before: Option<&pb::Routing>,
     after: &pb::Routing,

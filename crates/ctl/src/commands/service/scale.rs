@@ -116,8 +116,8 @@ async fn scale(
         remove_tasks,
         ..Default::default()
     };
-    let explain = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(explain)?.version;
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let version = client.update_service(request).await.map_err(name_flag)?.version;
     Ok((ConvergenceGoal::for_update(&service, version), scale_warnings))
 }
 
@@ -141,6 +141,7 @@ fn check_autoscaling_range(
     Ok(format!("{summary}, so {replicas} holds only for now; {hint}"))
 }
 
+/// Rejects `--remove` if it names more tasks than the scale-down removes.
 fn check_removal_count(reduction: u32, named_count: usize, current: u32) -> Result<(), Error> {
     if usize::try_from(reduction).is_ok_and(|reduction| named_count <= reduction) {
         return Ok(());
@@ -157,7 +158,7 @@ fn resolve_task_id(tasks: &[pb::Task], name_or_id: &str) -> Result<String, Error
         task.is_any(&[DesiredState::Ready, DesiredState::Running]) && !is_terminal(task)
     };
     let mut by_name = tasks.iter().filter(is_current).filter(|task| task_name(task) == name_or_id);
-    // A slot may have two running tasks, and either of them identifies the slot.
+    // A slot may have two running tasks. The first match is enough, because either task identifies the slot.
     if let Some(task) = by_name.next() {
         return Ok(task.id.clone());
     }

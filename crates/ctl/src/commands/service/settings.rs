@@ -144,7 +144,7 @@ struct Resources {
 }
 
 impl<O: clap::Args> ServiceSettingsArgs<O> {
-    /// Writes the given flags into the spec.
+    /// Writes the values of the flags that the user passed into the spec.
     pub fn apply(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
         if self.general.replicas.is_some() && is_global(spec) {
             return Err(Error::usage(

@@ -96,7 +96,7 @@ fn create_fails_with_reason_when_tasks_keep_failing() {
 }
 
 #[test]
-fn failure_reason_is_printed_once_after_last_lines() {
+fn failure_reason_is_printed_once_after_task_logs() {
     use control::logs_response::Item;
     let failed = |id: &str| pb::Task {
         exit_code: Some(7),
@@ -302,7 +302,7 @@ fn token_is_printed_with_the_join_command() {
     assert_eq!(output.out, "CLUSTER-1-manager-x-y\n");
 }
 
-/// The local clock may be wrong, and so may the cluster's.
+/// Ages are computed from the cluster's clock, because the local clock may differ from it and either may be wrong.
 #[test]
 fn ages_are_relative_to_cluster_time() {
     let tasks = vec![pb::Task { observed_at_ms: 60_000, ..task("t1", 1, "running", "running") }];

@@ -141,8 +141,8 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     let is_noop =
         args.content.image.is_none() && routing.is_none() && check::is_equivalent(&before, &spec);
     if is_noop && is_paused(&service) && !args.dry_run.dry_run {
-        let line = "notice: the paused update was resumed; nothing else was changed";
-        invocation.printer.message(line);
+        let notice = "notice: the paused update was resumed; nothing else was changed";
+        invocation.printer.message(notice);
         return rollout_action::run(invocation, &args.service, RolloutAction::Resume, &args.wait)
             .await;
     }
@@ -168,24 +168,24 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
         after: Vec::new(),
         routing,
     };
-    let explain_error = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
     if args.dry_run.dry_run {
         let routes = routing::changes(&spec.name, service.routing.as_ref(), &new_routing);
         let plan =
             DryRunPlan { changes: vec![Change::Update(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
-            .map_err(explain_error);
+            .map_err(name_flag);
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
-    let updated = client.update_service(request).await.map_err(explain_error)?;
+    let updated = client.update_service(request).await.map_err(name_flag)?;
     invocation.printer.print_line(&service.id)?;
     let goal =
         ConvergenceGoal::for_update(&service, updated.version).with_warnings(updated.warnings);
     converge::wait(invocation, &mut client, &goal.with_routes(&new_routing), &args.wait).await
 }
 
-/// Parses `CONFIG=FILE`.
+/// Parses the value of `--config-data` or `--secret-data`, which is `NAME=FILE`.
 fn data(text: &str) -> Result<(String, PathBuf), String> {
     let pair = text.split_once('=').filter(|(name, file)| !name.is_empty() && !file.is_empty());
     let (name, file) = pair.ok_or("write for example app.conf=./app.conf")?;
@@ -209,6 +209,7 @@ fn read_file_data(
         let mut is_used = false;
         for file_use in &mut options.files {
             if file_use.kind == kind_id && file_use.name == *name {
+                // Version 0 selects the newest version, which this update stores.
                 (file_use.version, file_use.pinned, is_used) = (0, false, true);
             }
         }
@@ -240,7 +241,8 @@ fn apply_args(spec: &mut pb::ServiceSpec, args: &ServiceUpdateArgs) -> Result<()
     }
     let container = task.container.get_or_insert_default();
     if args.content.force {
-        // A new run of a job uses the current versions of its unpinned secrets and configs.
+        // A new run of a job uses the newest versions of its unpinned secrets and configs. Version 0 selects the
+        // newest.
         if is_job && let Some(options) = &mut container.options {
             options
                 .files

@@ -24,7 +24,7 @@ fn environment(spec: &pb::ServiceSpec) -> &[String] {
     container.map(|container| container.env.as_slice()).unwrap_or_default()
 }
 
-/// Flags of clusterctl that many other programs also have. They cause no warning.
+/// Flags of clusterctl that many other programs also have. `flag_after_image` does not warn about them.
 const COMMON_FLAGS: [&str; 1] = ["config"];
 
 /// Returns a warning if the first argument after the image is one of the command's own flags, which the clap type `A`
@@ -59,19 +59,19 @@ mod tests {
 
     #[test]
     fn only_clusterctl_flags_after_the_image_warn() {
-        let warnings = |args: &[&str]| {
+        let warning_for = |args: &[&str]| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
             flag_after_image::<create::ServiceCreateArgs>(&args)
         };
-        assert!(warnings(&["--replicas", "3"]).unwrap().contains("`--replicas`"));
-        assert!(warnings(&["--publish=80:80"]).is_some());
+        assert!(warning_for(&["--replicas", "3"]).unwrap().contains("`--replicas`"));
+        assert!(warning_for(&["--publish=80:80"]).is_some());
         for args in [&["serve", "--replicas", "3"][..], &["--config", "x"], &["--", "-x"], &[]] {
-            assert_eq!(warnings(args), None, "{args:?}");
+            assert_eq!(warning_for(args), None, "{args:?}");
         }
     }
 
     #[test]
-    fn unknown_placeholder_warns_once() {
+    fn unknown_placeholder_warns_only_when_new() {
         let spec = |env: &[&str]| {
             let env = env.iter().map(|pair| (*pair).to_owned()).collect();
             let container = pb::ContainerSpec { env, ..Default::default() };

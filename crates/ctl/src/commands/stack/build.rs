@@ -15,11 +15,11 @@ use crate::invocation::Invocation;
 /// Builds each image once and loads it onto all workers. The tag is derived from the image's content, so that a service
 /// is updated exactly when that content changes.
 pub async fn build_images(stack: &mut Stack, invocation: &mut Invocation) -> Result<(), Error> {
-    let mut built: BTreeMap<String, String> = BTreeMap::new();
+    let mut built_names: BTreeMap<String, String> = BTreeMap::new();
     for member in &mut stack.services {
         let Some(build) = &member.build else { continue };
         let container = member.spec.task.get_or_insert_default().container.get_or_insert_default();
-        if let Some(name) = built.get(&container.image) {
+        if let Some(name) = built_names.get(&container.image) {
             container.image.clone_from(name);
             continue;
         }
@@ -27,21 +27,21 @@ pub async fn build_images(stack: &mut Stack, invocation: &mut Invocation) -> Res
         invocation.printer.message(&format!("building {image} for service {}", member.spec.name));
         let name = ImageBuilder::detect()?.build(&image, build)?;
         let archive = source::open_archive(Path::new(&name))?;
-        let nodes = load_on_workers(invocation.client()?, archive, None, |_| {}).await?;
-        if let Some(failed) = nodes.iter().find(|node| !node.error.is_empty()) {
+        let node_results = load_on_workers(invocation.client()?, archive, None, |_| {}).await?;
+        if let Some(failed) = node_results.iter().find(|node| !node.error.is_empty()) {
             let message = format!("{}: loading image {name}", failed.node_name);
             return Err(Error::refused(message).cause(failed.error.clone()));
         }
-        invocation.printer.message(&format!("image {name} is on {} workers", nodes.len()));
+        invocation.printer.message(&format!("image {name} is on {} workers", node_results.len()));
         container.image.clone_from(&name);
-        built.insert(image, name);
+        built_names.insert(image, name);
     }
     // Services without a `build` section may use an image that was built for another service.
     let builds: BTreeMap<String, BuildConfig> =
         stack.services.iter().filter_map(image_and_build).collect();
     for member in stack.services.iter_mut().filter(|member| member.build.is_none()) {
         let container = member.spec.task.get_or_insert_default().container.get_or_insert_default();
-        if let Some(name) = built.get(&container.image) {
+        if let Some(name) = built_names.get(&container.image) {
             container.image.clone_from(name);
             member.build = builds.get(name).cloned();
         }

@@ -33,7 +33,7 @@ pub struct ClusterObjects {
 
 impl ClusterObjects {
     pub async fn read(client: &mut Client, stale: bool) -> Result<Self, Error> {
-        let files = async |client: &mut Client, kind| {
+        let list_files = async |client: &mut Client, kind| {
             let request = ListFilesRequest { stale, kind: file_kind_number(kind) };
             client.list_files(request).await.map(|response| response.files)
         };
@@ -44,8 +44,8 @@ impl ClusterObjects {
                 .list_volumes(ListVolumesRequest { stale, ..Default::default() })
                 .await?
                 .volumes,
-            secrets: files(client, FileKind::Secret).await?,
-            configs: files(client, FileKind::Config).await?,
+            secrets: list_files(client, FileKind::Secret).await?,
+            configs: list_files(client, FileKind::Config).await?,
             worker_hosts: WorkerHosts::from_nodes(client.all_nodes(stale).await?),
             route_index: RouteConflictIndex::default(),
         };
@@ -127,8 +127,8 @@ pub async fn changed_configs(
     Ok(changed)
 }
 
-/// Returns a notice that lists the stack's existing secrets. The managers never return their content, so only a deploy
-/// detects a change.
+/// Returns a notice that lists the stack's existing secrets. The managers never return a secret's content, so a changed
+/// secret is detected only when a deploy sends it.
 pub fn uncompared_secrets_notice(stack: &Stack, cluster: &ClusterObjects) -> Option<String> {
     let is_existing_secret = |file: &&StackFile| {
         file.kind == FileKind::Secret && cluster.secret_or_config(file.kind, &file.name).is_some()

@@ -71,7 +71,8 @@ pub fn validate_against_cluster(stack: &Stack, cluster: &ClusterObjects) -> Resu
     routes::validate_against_cluster(stack, cluster)
 }
 
-/// Returns notices about effects of the deploy that the file does not suggest, given the objects in the cluster.
+/// Returns notices about effects of the deploy that depend on the objects in the cluster and are not evident from the
+/// Compose file.
 pub fn notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     let mut notices = immutable::network_notices(stack, cluster);
     notices.extend(immutable::recreate_notices(stack, cluster));
@@ -245,8 +246,8 @@ fn reject_port_conflicts<'a>(
     Ok(())
 }
 
-/// Adds the constraint for the service's `node.role`: hosts that also run a manager, or hosts that do not. Returns a
-/// notice instead if no node that runs tasks has that role.
+/// Adds the placement constraint for the service's `node.role`, which selects either the hosts that also run a manager
+/// or the hosts that do not. Returns a notice instead if no node that runs tasks has that role.
 pub fn add_role_constraint(member: &mut StackService, cluster: &ClusterObjects) -> Option<String> {
     let is_manager = member.on_manager_nodes?;
     // Release 0.2.0 stored the role as constraints on host addresses. A job or a finished service keeps these
@@ -254,15 +255,16 @@ pub fn add_role_constraint(member: &mut StackService, cluster: &ClusterObjects) 
     let finished = cluster
         .service(&member.spec.name)
         .filter(|existing| member.is_job() || has_finished(existing));
-    let stored = finished.and_then(|service| service.spec.as_ref()?.task.as_ref());
-    let legacy = cluster.worker_hosts.address_constraints(is_manager).filter(|addresses| {
-        stored.is_some_and(|task| {
-            let is_role_constraint = |constraint: &String| constraint.starts_with("node.role");
-            addresses.iter().all(|constraint| task.constraints.contains(constraint))
-                && !task.constraints.iter().any(is_role_constraint)
-        })
-    });
-    match legacy
+    let stored_task = finished.and_then(|service| service.spec.as_ref()?.task.as_ref());
+    let legacy_constraints =
+        cluster.worker_hosts.address_constraints(is_manager).filter(|addresses| {
+            stored_task.is_some_and(|task| {
+                let is_role_constraint = |constraint: &String| constraint.starts_with("node.role");
+                addresses.iter().all(|constraint| task.constraints.contains(constraint))
+                    && !task.constraints.iter().any(is_role_constraint)
+            })
+        });
+    match legacy_constraints
         .or_else(|| Some(vec![cluster.worker_hosts.role_constraint(is_manager)?.to_owned()]))
     {
         Some(constraints) => {
@@ -321,8 +323,8 @@ pub fn desired_spec(
 /// would otherwise update every service that such a release created.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
     let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL];
-    // Either label shows that a release with these labels wrote the service. A different `expose` is then a change by
-    // the user.
+    // If `before` has either of these two labels, it was written by a release that records `expose`, so a different
+    // `expose` is a change by the user.
     if [COMPOSE_RULES_LABEL, EXPOSE_LABEL].iter().all(|key| !before.labels.contains_key(*key)) {
         keys.push(EXPOSE_LABEL);
     }
@@ -340,8 +342,8 @@ fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> p
 }
 
 /// Returns a predicate for whether a service keeps its current version of a secret or config. If the stack defines the
-/// file, only the latest version is kept. The stack does not manage external files, so a service that was rolled back
-/// to an earlier version stays on that version.
+/// secret or config, the service keeps its version only if that is the latest. The stack does not manage external
+/// secrets and configs, so a service that was rolled back to an earlier version of one stays on that version.
 pub fn keeps_file_version<'a>(
     stack: &'a Stack,
     cluster: &'a ClusterObjects,
@@ -365,10 +367,10 @@ pub fn orphaned_services<'a>(
         stack.services.iter().map(|member| &member.spec.name).chain(&stack.disabled_services);
     let defined: BTreeSet<&str> = names.map(String::as_str).collect();
     // Jobs that `clusterctl run` started in the stack lack the stack's name prefix, and finish on their own.
-    let is_member =
+    let has_stack_prefix =
         |service: &&pb::Service| name_of(service).starts_with(&format!("{}_", stack.name));
     cluster
         .stack_services(&stack.name)
-        .filter(is_member)
+        .filter(has_stack_prefix)
         .filter(move |service| !defined.contains(name_of(service)))
 }

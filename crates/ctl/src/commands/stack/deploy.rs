@@ -94,13 +94,13 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
             invocation.printer.message(&format!("notice: {notice}"));
         }
     }
-    let updates = protection::take_volume_updates(&mut stack, &cluster);
+    let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
     if !args.prune {
         reject_orphan_conflicts(&stack, &cluster)?;
     }
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
-    protection::notices(&updates).iter().for_each(|line| invocation.printer.message(line));
+    protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
     if args.dry_run.dry_run {
         uncompared_secrets_notice(&stack, &cluster)
             .iter()
@@ -109,13 +109,13 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         let changed = changed_configs(&stack, &cluster, &mut client).await?;
         let changes = forecast::all_changes(&stack, &cluster, &changed, args.prune);
         let routes = routes::changes(&stack, &cluster, args.prune);
-        let volumes = updates.iter().flat_map(|update| update.changes()).collect();
+        let volumes = volume_updates.iter().flat_map(|update| update.changes()).collect();
         let plan = dry_run::DryRunPlan { changes, routes, volumes };
         dry_run::show_plan(invocation, &mut client, &args.dry_run, plan).await?;
         return fail_if_missing(&stack.missing_prerequisites);
     }
-    // Check again: with the cluster's objects known, the stack may keep a Traefik service that the first conversion
-    // replaced by routes, and that service needs its local files.
+    // Check the local files again. The first conversion to a stack, without the cluster's objects, may have replaced a
+    // Traefik service by routes. This conversion may keep that service, which then needs its local files.
     fail_if_missing(&stack.missing_prerequisites)?;
     dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
         .await?;
@@ -144,9 +144,9 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         }
     }
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
-    let versions = store_files(&stack, &cluster, &mut client, invocation).await?;
-    protection::apply(&updates, &args.wait, &mut client, invocation).await?;
-    let mut deploy = StackDeployment::new(args, &stack, cluster, versions, client)?;
+    let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
+    protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
+    let mut deploy = StackDeployment::new(args, &stack, cluster, file_versions, client)?;
     deploy.write_all(invocation).await?;
     deploy.finish(invocation).await?;
     invocation.printer.print_line(&stack.name)
@@ -179,8 +179,8 @@ async fn create_networks(
     Ok(())
 }
 
-/// Stores the stack's secrets and configs, and returns their versions by kind and name. A service switches to a new
-/// version only with its next update.
+/// Stores the stack's secrets and configs, and returns their versions by kind number and name. A service switches to a
+/// new version only with its next update.
 async fn store_files(
     stack: &Stack,
     cluster: &ClusterObjects,

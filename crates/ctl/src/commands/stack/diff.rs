@@ -69,10 +69,10 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     for member in &mut stack.services {
         add_role_constraint(member, &cluster);
     }
-    let updates = protection::take_volume_updates(&mut stack, &cluster);
+    let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
-    protection::notices(&updates).iter().for_each(|line| invocation.printer.message(line));
+    protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
     queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut record = |kind, name: &str, action, differences| {
@@ -92,7 +92,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     for (_, name) in &changed {
         record(FileKind::Config.name(), name, "update", Vec::new());
     }
-    for update in &updates {
+    for update in &volume_updates {
         let changes = update.changes().into_iter();
         let differences =
             changes.map(|change| difference(change.field, change.from, change.to)).collect();

@@ -42,7 +42,7 @@ impl ClusterView for ClusterObjects {
         &self.volumes
     }
 
-    fn file(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
+    fn secret_or_config(&self, kind: FileKind, name: &str) -> Option<&StoredFile> {
         ClusterObjects::secret_or_config(self, kind, name)
     }
 
@@ -56,6 +56,8 @@ impl ClusterView for ClusterObjects {
             .files
             .load_project()?;
         project.set_cluster_objects(self);
+        // Ignore the volumes that an import created. The volumes for writable bind-mounted directories are added below,
+        // so that these directories count as already imported.
         for volume in &self.volumes {
             if volume.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(IMPORT_LABEL)) {
                 project.cluster_volumes.remove(&volume.name);
@@ -79,9 +81,9 @@ impl ClusterView for ClusterObjects {
 }
 
 pub async fn deploy(args: &[String], invocation: &mut Invocation) -> Result<(), Error> {
-    let mut line = DeployCommandLine::try_parse_from(args).map_err(invalid_args_error)?;
-    line.args.wait = line.args.wait.without_job_timeout();
-    Box::pin(super::deploy::run(&line.args, invocation)).await
+    let mut cli = DeployCommandLine::try_parse_from(args).map_err(invalid_args_error)?;
+    cli.args.wait = cli.args.wait.without_job_timeout();
+    Box::pin(super::deploy::run(&cli.args, invocation)).await
 }
 
 /// Removes the stack. Succeeds if none of its objects exist any more.
@@ -92,8 +94,8 @@ pub async fn remove(
 ) -> Result<(), Error> {
     queue::withdraw_all(client, stack).await?;
     let cluster = ClusterObjects::read(client, false).await?;
-    let files = cluster.secrets.iter().chain(&cluster.configs).map(|file| &file.labels);
-    let mut labels = cluster.networks.iter().map(|network| &network.labels).chain(files);
+    let file_labels = cluster.secrets.iter().chain(&cluster.configs).map(|file| &file.labels);
+    let mut labels = cluster.networks.iter().map(|network| &network.labels).chain(file_labels);
     if cluster.stack_services(stack).next().is_none()
         && !labels.any(|labels| belongs_to(stack, labels))
     {

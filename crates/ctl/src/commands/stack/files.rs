@@ -79,8 +79,9 @@ impl ComposeFileArgs {
             files => files.to_vec(),
         };
         // Relative paths start from the directory of the first file, or from the current directory for standard input.
-        let first = files.first().and_then(|file| file.parent()).unwrap_or(Path::new(""));
-        let dir = if first == Path::new("") { PathBuf::from(".") } else { first.to_owned() };
+        let first_dir = files.first().and_then(|file| file.parent()).unwrap_or(Path::new(""));
+        let dir =
+            if first_dir == Path::new("") { PathBuf::from(".") } else { first_dir.to_owned() };
         let (mut variables, unset) = self.read_env_files(&dir)?;
         let lookup = |name: &str| lookup_variable(&variables, name);
         let mut sources = Vec::new();
@@ -106,8 +107,9 @@ impl ComposeFileArgs {
                 .hint("use up to 61 letters, digits and inner `-`, `_` or `.`, such as shop"));
         }
         // The file may refer to its own project name, which is only known after the file was read once.
-        let is_used = loaded.unset_variables.iter().any(|unset| unset.name == PROJECT_NAME_VAR);
-        let loaded = if is_used {
+        let uses_project_name =
+            loaded.unset_variables.iter().any(|unset| unset.name == PROJECT_NAME_VAR);
+        let loaded = if uses_project_name {
             variables.insert(PROJECT_NAME_VAR.to_owned(), name.clone());
             let lookup = |name: &str| lookup_variable(&variables, name);
             load(&sources, &LoadContext { lookup_variable: &lookup, read_file: &read_file })
@@ -180,11 +182,11 @@ impl ComposeFileArgs {
             };
             let location = |line| SourceLocation { file: path.to_string().into(), line };
             let names = parsed.unset_variables.into_iter();
-            let dollar = UnsetVariable::ENV_FILE_HINT;
+            let escape_hint = UnsetVariable::ENV_FILE_HINT;
             unset.extend(names.map(|(line, name)| UnsetVariable {
                 name,
                 location: location(line),
-                escape_hint: dollar,
+                escape_hint,
             }));
             variables
                 .extend(parsed.pairs.into_iter().filter_map(|(key, value)| Some((key, value?))));
@@ -282,7 +284,8 @@ impl ComposeProject {
             invocation.printer.message(&format!("warning: {line}"));
         }
         let stack = self.to_stack()?;
-        // Services may use the same env file as the Compose file, so skip notices that repeat a warning above.
+        // A service's `env_file` may also be the env file of the Compose project, so skip notices that repeat a warning
+        // above.
         let is_reported = |notice: &StackNotice| {
             unset.contains(&format!("{}: {}", notice.location, notice.message))
         };
@@ -301,14 +304,14 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
     files.any(|file_use| file_use.writable && file_use.kind() == FileKind::Secret)
 }
 
-/// Returns whether some manager is known to run a release before 0.4.0. Two sources are needed. The common command set
-/// (the feature version that all managers support) also covers a manager that is down, whose release a new leader does
-/// not know. Older managers do not report the command set, only each manager's release.
+/// Returns whether some manager is known to run a release before 0.4.0. Two fields of the response are needed.
+/// `common_command_set`, the feature version that all managers support, also covers a manager that is down, whose
+/// release a new leader does not know. Older managers do not report that field, only each manager's release.
 fn has_manager_before_0_4(response: &ListManagersResponse) -> bool {
     let is_older =
         |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
-    // The range excludes 0, which means unknown: a leader reports it for a few seconds while a manager has not
-    // responded yet.
+    // The range excludes values below `V0_2`, which mean unknown. A leader reports such a value for a few seconds while
+    // a manager has not responded yet.
     (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&response.common_command_set.into())
         || response.managers.iter().any(|manager| is_older(&manager.version))
 }
@@ -329,14 +332,14 @@ pub fn warn_if_missing(missing: &[ComposeError], invocation: &mut Invocation) {
 /// Maximum number of locations that a notice lists after the first one.
 const MAX_EXTRA_LOCATIONS: usize = 12;
 
-/// Returns one line for each distinct effect, with the locations that cause it.
+/// Returns one line for each distinct notice message, with the locations that cause it.
 fn notice_lines<'a>(notices: impl Iterator<Item = &'a StackNotice>) -> Vec<String> {
-    let mut effects: Vec<(&str, Vec<&str>)> = Vec::new();
+    let mut by_message: Vec<(&str, Vec<&str>)> = Vec::new();
     for StackNotice { location, message: effect } in notices {
-        match effects.iter_mut().find(|(other, _)| other == effect) {
+        match by_message.iter_mut().find(|(other, _)| other == effect) {
             Some((_, locations)) if locations.contains(&location.as_str()) => {}
             Some((_, locations)) => locations.push(location),
-            None => effects.push((effect, vec![location])),
+            None => by_message.push((effect, vec![location])),
         }
     }
     let line = |(effect, locations): (&str, Vec<&str>)| match locations.as_slice() {
@@ -353,7 +356,7 @@ fn notice_lines<'a>(notices: impl Iterator<Item = &'a StackNotice>) -> Vec<Strin
             format!("{}: {effect}", labels.join(", "))
         }
     };
-    effects.into_iter().map(line).collect()
+    by_message.into_iter().map(line).collect()
 }
 
 pub fn usage_error(problem: ComposeError) -> Error {
@@ -373,14 +376,14 @@ fn find_compose_files() -> Result<Vec<PathBuf>, Error> {
         Some(dir)
     });
     let candidates = dirs.flat_map(|dir| DEFAULT_FILE_NAMES.map(|name| (dir.clone(), name)));
-    let (dir, first) =
+    let (dir, file_name) =
         candidates.into_iter().find(|(dir, name)| dir.join(name).is_file()).ok_or_else(|| {
             let names = DEFAULT_FILE_NAMES.join(", ");
             Error::usage(format!("neither this folder nor those around it have one of {names}"))
                 .hint("name a file with -c")
         })?;
-    let mut files = vec![dir.join(first)];
-    if let Some((stem, extension)) = first.rsplit_once('.') {
+    let mut files = vec![dir.join(file_name)];
+    if let Some((stem, extension)) = file_name.rsplit_once('.') {
         let override_file = dir.join(format!("{stem}.override.{extension}"));
         files.extend(override_file.is_file().then_some(override_file));
     }

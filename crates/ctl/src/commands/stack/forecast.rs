@@ -22,16 +22,16 @@ pub fn changes_without_removals(stack: &Stack, cluster: &ClusterObjects) -> Vec<
     plan(stack, cluster, &[], None)
 }
 
-/// Returns all changes of a deploy. Networks and files that do not exist yet are ignored. Services get new tasks for
-/// the configs in `changed`.
+/// Returns all changes of a deploy. Networks, secrets and configs that do not exist yet are ignored. Services that use
+/// a config in `changed_configs` get new tasks.
 pub fn all_changes(
     stack: &Stack,
     cluster: &ClusterObjects,
     changed_configs: &[(i32, String)],
-    prunes: bool,
+    prunes_orphans: bool,
 ) -> Vec<Change> {
     let removals =
-        orphaned_services(stack, cluster).filter(|_| prunes).map(removal_change).collect();
+        orphaned_services(stack, cluster).filter(|_| prunes_orphans).map(removal_change).collect();
     plan(stack, cluster, changed_configs, Some(removals))
 }
 
@@ -49,7 +49,7 @@ fn plan(
     removals: Option<Vec<Change>>,
 ) -> Vec<Change> {
     let changed_configs = BTreeSet::from_iter(changed_configs.iter().cloned());
-    let removes = removals.is_some();
+    let allows_removals = removals.is_some();
     let mut changes = removals.unwrap_or_default();
     // A forecast cannot simulate a route handover, so services that take over a route or port come last and are planned
     // without routes.
@@ -80,7 +80,7 @@ fn plan(
             task.force_update += 1;
         }
         let recreated = existing.filter(|existing| needs_recreate(existing, &spec));
-        let is_omitted = recreated.is_some() && !removes;
+        let is_omitted = recreated.is_some() && !allows_removals;
         let is_same = before.is_some_and(|before| check::is_equivalent(before, &spec));
         if is_omitted || is_same && routing.is_none() {
             continue;

@@ -15,8 +15,8 @@ use cluster_wire::spec::volume_spec_from_pb;
 use super::cluster_objects::{ClusterObjects, belongs_to};
 use crate::text::format_bytes;
 
-/// Rejects existing objects that would give services less isolation than the file requests, or different data or
-/// contents.
+/// Rejects existing objects that would give services less isolation than the Compose file requests, or that hold other
+/// data or contents than it defines.
 pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     for (network, existing) in existing_networks(stack, cluster) {
         let key = if network.internal && !existing.internal {
@@ -138,10 +138,10 @@ fn existing_networks<'a>(
 pub fn network_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     let differs = |(desired, existing): (&CreateNetworkRequest, &Network)| {
         // Compare only the subnets that the file lists, because automatically assigned subnets grow on their own.
-        let subnets = desired.subnets.iter().any(|subnet| !existing.subnets.contains(subnet));
+        let lacks_subnet = desired.subnets.iter().any(|subnet| !existing.subnets.contains(subnet));
         let keys = [
             (desired.internal != existing.internal, "internal"),
-            (subnets, "ipam"),
+            (lacks_subnet, "ipam"),
             (desired.ipv6 != existing.ipv6, "enable_ipv6"),
         ];
         let keys: Vec<&str> =
@@ -170,7 +170,8 @@ pub fn effective_mode(spec: &pb::ServiceSpec) -> Mode {
     }
 }
 
-/// Returns a notice with the reason for each service that is recreated, because the user may not intend that.
+/// Returns a notice with the reason for each service that is recreated, because the user may not expect the service to
+/// be removed.
 pub fn recreate_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     let notice = |member: &StackService| {
         let existing = cluster.service(&member.spec.name)?;
@@ -208,8 +209,8 @@ pub fn recreate_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> 
     stack.services.iter().filter_map(notice).collect()
 }
 
-/// Returns a volume whose data the recreated service will not find. A global service has one part per node, while other
-/// services have one part per slot.
+/// Returns a volume whose data the recreated service will not find, because a global service has one part per node,
+/// while other services have one part per slot.
 fn volume_with_stranded_data<'a>(
     existing: &pb::Service,
     member: &StackService,

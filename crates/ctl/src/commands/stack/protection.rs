@@ -1,5 +1,5 @@
-//! Updates the protection settings (copies, snapshots, backups) of existing volumes from the Compose file. Only keys
-//! that the file contains are applied, so settings that were made manually are preserved.
+//! Updates the protection settings (second copy, snapshots, backups) of existing volumes from the Compose file. Only
+//! keys that the file contains are applied, so settings that were made manually are preserved.
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::Stack;
@@ -39,14 +39,14 @@ pub fn take_volume_updates(stack: &mut Stack, cluster: &ClusterObjects) -> Vec<V
     let containers = tasks.filter_map(|task| task.container.as_mut());
     for mount in containers.flat_map(|container| &mut container.mounts) {
         let existing = cluster.volume(&mount.source).filter(|existing| !existing.plain);
-        let change = stack.volume_protection.get(&mount.source);
-        let (Some(existing), Some(change), Some(mount_spec)) =
-            (existing, change, &mut mount.volume)
+        let settings = stack.volume_protection.get(&mount.source);
+        let (Some(existing), Some(settings), Some(mount_spec)) =
+            (existing, settings, &mut mount.volume)
         else {
             continue;
         };
         let mut spec = existing.spec.clone().unwrap_or_default();
-        spec.protection = Some(change.for_existing_volume(spec.protection.as_ref()));
+        spec.protection = Some(settings.for_existing_volume(spec.protection.as_ref()));
         mount_spec.protection = None;
         // A volume that is a plain directory gets its size when it is converted to btrfs.
         if spec.size_bytes == 0 && ProtectionView::from_spec(Some(&spec)).needs_btrfs() {

@@ -44,7 +44,8 @@ pub async fn list_for_stack(
     Ok(queue)
 }
 
-/// Empties the queue of a stack and returns its entries. An entry may have been applied just before the withdrawal.
+/// Empties the queue of a stack and returns the changes that were in it. A returned change may have been applied just
+/// before the withdrawal.
 pub async fn withdraw_all(client: &mut Client, stack: &str) -> Result<Vec<QueuedChange>, Error> {
     let queue = list_for_stack(client, stack, false).await?;
     if !queue.is_empty() {

@@ -49,10 +49,10 @@ pub(super) async fn remove(
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
     // Withdraw queued changes first, so that no service is created after the services were listed.
-    let mut removed = queue::withdraw_all(client, stack).await?.len();
+    let mut removed_count = queue::withdraw_all(client, stack).await?.len();
     let cluster = ClusterObjects::read(client, false).await?;
     let services: Vec<_> = cluster.stack_services(stack).collect();
-    removed += services.len();
+    removed_count += services.len();
     Box::pin(teardown::remove_services(services, client, invocation)).await?;
     let files = [(FileKind::Secret, &cluster.secrets), (FileKind::Config, &cluster.configs)];
     for (kind, files) in files {
@@ -63,14 +63,14 @@ pub(super) async fn remove(
                 ..Default::default()
             };
             let result = ignore_not_found(client.remove_file(request).await.map(drop));
-            removed += report_removal(result, kind.name(), &file.name, invocation);
+            removed_count += report_removal(result, kind.name(), &file.name, invocation);
         }
     }
     for network in cluster.networks.iter().filter(|network| belongs_to(stack, &network.labels)) {
         let result = ignore_not_found(remove_network(network, stack, &cluster, client).await);
-        removed += report_removal(result, "network", &network.name, invocation);
+        removed_count += report_removal(result, "network", &network.name, invocation);
     }
-    if removed == 0 {
+    if removed_count == 0 {
         return Err(stack_not_found(stack));
     }
     let volumes = cluster
@@ -92,13 +92,13 @@ async fn remove_network(
     let is_foreign = |name: &String| {
         cluster.service(name).is_some_and(|service| stack_of(service) != Some(stack))
     };
-    let only_ours = !network.services.iter().any(is_foreign);
+    let only_stack_uses_it = !network.services.iter().any(is_foreign);
     let started = Instant::now();
     loop {
         let request = RemoveNetworkRequest { network: network.id.clone() };
         let result = client.remove_network(request).await.map(drop);
         let is_busy = result.as_ref().is_err_and(|error| error.code == Some(Code::NetworkInUse));
-        if !is_busy || !only_ours || started.elapsed() >= NETWORK_RELEASE_TIMEOUT {
+        if !is_busy || !only_stack_uses_it || started.elapsed() >= NETWORK_RELEASE_TIMEOUT {
             return result;
         }
         tokio::time::sleep(RETRY_DELAY).await;

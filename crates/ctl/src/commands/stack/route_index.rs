@@ -8,6 +8,7 @@ use cluster_compose::stack::WebPortUsage;
 /// conflicts without comparing all pairs.
 #[derive(Default)]
 pub struct RouteConflictIndex {
+    /// For each host name, the positions in the indexed list of the services that have a route for it.
     by_host: BTreeMap<String, Vec<usize>>,
     web_port_owners: Vec<usize>,
 }

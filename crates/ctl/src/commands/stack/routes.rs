@@ -16,8 +16,8 @@ pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
     let index =
         RouteConflictIndex::new(stack.services.iter().map(WebPortUsage::from_stack_service));
     for member in &stack.services {
-        // Each conflict is reported for the service that has the route. A route may also conflict with its own
-        // service's port.
+        // Each conflict is reported for the service that has the route, so `desired` omits the web port. A route may
+        // also conflict with its own service's web port.
         let desired =
             WebPortUsage { published_port: None, ..WebPortUsage::from_stack_service(member) };
         let others = index.candidates(desired).into_iter().map(|position| {
@@ -36,7 +36,8 @@ pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
     Ok(())
 }
 
-/// Also rejects routes and ports that conflict with services that the deploy does not manage.
+/// Runs [`validate_stack`], and also rejects routes and ports that conflict with services that the deploy does not
+/// manage.
 pub fn validate_against_cluster(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     validate_stack(stack)?;
     let is_outside = |service: &&pb::Service| {
@@ -110,6 +111,7 @@ pub fn without_conflicts(
     let is_conflicting =
         |held: &pb::Route| desired.routes.iter().any(|route| routes_conflict(held, route));
     routing.routes.retain(|held| desired.published_port.is_none() && !is_conflicting(held));
+    // Autoscaling counts routed requests, so it is disabled if only redirects, or no routes at all, remain.
     if routing.routes.iter().all(|route| !route.redirect.is_empty()) {
         routing.scaling = None;
     }
@@ -117,10 +119,14 @@ pub fn without_conflicts(
 }
 
 /// Returns the changes that a deploy applies to routes and autoscaling.
-pub fn changes(stack: &Stack, cluster: &ClusterObjects, prunes: bool) -> Vec<RoutingChange> {
+pub fn changes(
+    stack: &Stack,
+    cluster: &ClusterObjects,
+    prunes_orphans: bool,
+) -> Vec<RoutingChange> {
     let empty = pb::Routing::default();
     let pruned = orphaned_services(stack, cluster)
-        .filter(|_| prunes)
+        .filter(|_| prunes_orphans)
         .map(|service| (name_of(service), &empty));
     let deployed = stack.services.iter().map(|member| (member.spec.name.as_str(), &member.routing));
     let before = |name| cluster.service(name).and_then(|service| service.routing.as_ref());

@@ -23,7 +23,7 @@ pub fn has_finished(service: &pb::Service) -> bool {
     service.run.is_none() && service.running == 0 && service.completed > 0 && has_converged(service)
 }
 
-/// Returns whether the last update was paused after a failure. It may succeed if it is resumed.
+/// Returns whether the last update was paused after a failure. The update may succeed if it is resumed.
 pub fn is_paused_by_failure(service: &pb::Service) -> bool {
     service.rollout.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Paused))
 }
@@ -50,7 +50,8 @@ fn is_unhealthy(task: &pb::Task) -> bool {
     matches!(reason, Some(StatusReason::Unhealthy | StatusReason::NotHealthyYet))
 }
 
-/// Returns the status message of a task of the service that keeps running although it is not healthy.
+/// Returns the status message of one of the service's tasks that keeps running although it is not healthy, if there is
+/// such a task.
 pub async fn unhealthy_message(
     client: &mut Client,
     service: &str,

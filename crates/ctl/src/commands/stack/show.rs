@@ -19,10 +19,10 @@ use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table, format_pair
 #[derive(Debug, clap::Args)]
 pub struct StackLsArgs {
     #[command(flatten)]
-    docker: DockerListArgs,
+    list_args: DockerListArgs,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -68,8 +68,8 @@ const FILTER_KEYS: &[FilterKey<StackView>] = &[("name", |row, name| row.name.sta
 
 pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let services = client.all_services(args.show.stale).await?;
-    let mut queue = client.queued_changes(args.show.stale).await?;
+    let services = client.all_services(args.output_args.stale).await?;
+    let mut queue = client.queued_changes(args.output_args.stale).await?;
     queue.retain(|queued| queued.failure.is_empty() && !queued.stack.is_empty());
     // Each item is a stack's name and three flags: whether it counts as a service, as running, and as queued.
     let existing = services
@@ -85,12 +85,12 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
         stack.queued += usize::from(is_queued);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
-    apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
+    apply_filters(&mut rows, &args.list_args.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
-    if args.show.quiet {
+    if args.output_args.quiet {
         return rows.iter().try_for_each(|row| printer.print_line(&row.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
     let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
@@ -102,7 +102,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
             row.queued.to_string(),
         ]);
     }
-    printer.formatted_table(&table, args.docker.format.as_ref())
+    printer.formatted_table(&table, args.list_args.format.as_ref())
 }
 
 /// Returns whether a job has succeeded, or a service has all its desired tasks and none of them is outdated.
@@ -212,13 +212,13 @@ pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Re
     }
     queue::print_notices(&queue, invocation);
     let printer = &mut invocation.printer;
-    let service = |row: &ServiceView| {
+    let format_service = |row: &ServiceView| {
         let ports = ls::format_endpoints(row);
         format!("{} ({}/{}) {} {ports}", row.name, row.running, row.desired, row.image)
             .trim_end()
             .to_owned()
     };
-    let services: Vec<String> = view.services.iter().map(service).collect();
+    let services: Vec<String> = view.services.iter().map(format_service).collect();
     let list = |names: &[String]| names.join(", ");
     let text = format_pairs(&[
         ("name", view.name.clone()),

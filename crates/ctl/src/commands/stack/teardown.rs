@@ -1,4 +1,5 @@
-//! Removes services of a stack in the reverse order of their dependencies, so that each can flush its last writes.
+//! Removes services of a stack in the reverse order of their dependencies, so that each service can flush its last
+//! writes before its dependencies stop.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

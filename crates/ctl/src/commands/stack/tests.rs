@@ -96,12 +96,12 @@ fn deploy_suggests_the_full_name_of_a_service_in_another_stack() {
 fn invalid_stack_changes_nothing() {
     let external = format!("{WEB}    networks: [proxy]\nnetworks: {{proxy: {{external: true}}}}\n");
     let too_many_replicas = format!("{WEB}    deploy: {{replicas: 1000000}}\n");
-    let missing = format!("{WEB}    volumes: ['./nginx.conf:/etc/nginx.conf']\n");
+    let missing_file = format!("{WEB}    volumes: ['./nginx.conf:/etc/nginx.conf']\n");
     let relative_workdir = format!("{WEB}    working_dir: here\n");
     for (script, text, expected) in [
         (ManagerScript::default(), external.as_str(), "clusterctl network create proxy"),
         (ManagerScript::default(), &too_many_replicas, "services.web: replicas"),
-        (ManagerScript::default(), &missing, "there is no file ./nginx.conf"),
+        (ManagerScript::default(), &missing_file, "there is no file ./nginx.conf"),
         (ManagerScript::default(), &relative_workdir, "compose.yaml:5: services.web.working_dir"),
         (ManagerScript::default(), "services:\n  web:\n    build: .\n", "push the image"),
         (with_service(service("other", "blog", 80)), WEB, "service `other` has this port"),
@@ -119,16 +119,16 @@ fn invalid_stack_changes_nothing() {
 
 #[test]
 fn orphaned_service_is_removed_only_with_prune() {
-    let old = || with_service(service("shop_old", "shop", 81));
-    let (output, manager) = run(old(), WEB, &["deploy", "--detach"]);
+    let with_orphan = || with_service(service("shop_old", "shop", 81));
+    let (output, manager) = run(with_orphan(), WEB, &["deploy", "--detach"]);
     assert!(output.err.contains("shop_old is not in the file; --prune"), "{}", output.err);
     assert!(manager.received::<RemoveServiceRequest>().is_empty());
     for (args, action) in [(&["diff"][..], "leave"), (&["diff", "--prune"][..], "remove")] {
-        let (output, _manager) = run(old(), WEB, args);
+        let (output, _manager) = run(with_orphan(), WEB, args);
         let line = output.out.lines().find(|line| line.contains("service shop_old"));
         assert!(line.is_some_and(|line| line.starts_with(action)), "{}", output.out);
     }
-    let (output, manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
+    let (output, manager) = run(with_orphan(), WEB, &["deploy", "--detach", "--prune"]);
     assert!(
         output.code == 0 && !manager.received::<RemoveServiceRequest>().is_empty(),
         "{}",
@@ -137,7 +137,7 @@ fn orphaned_service_is_removed_only_with_prune() {
 }
 
 #[test]
-fn node_role_refers_to_the_host() {
+fn node_role_constraint_refers_to_the_worker_host() {
     let node = |role: &str, address: &str| {
         let description = pb::NodeDescription { address: address.into(), ..Default::default() };
         pb::Node { role: role.into(), description: Some(description), ..Default::default() }
@@ -153,10 +153,11 @@ fn node_role_refers_to_the_host() {
         let spec = manager.received::<CreateServiceRequest>().remove(0).spec.unwrap();
         (spec.task.unwrap().constraints, output.err)
     };
-    let manager = || node("manager", "10.0.0.1:7100");
-    let nodes_with_roles = vec![manager(), node("worker", "10.0.0.1"), node("worker", "10.0.0.2")];
+    let manager_node = || node("manager", "10.0.0.1:7100");
+    let nodes_with_roles =
+        vec![manager_node(), node("worker", "10.0.0.1"), node("worker", "10.0.0.2")];
     assert_eq!(constraints(nodes_with_roles).0, ["node.role==manager"]);
-    let (unmatched, stderr) = constraints(vec![manager(), node("worker", "10.0.0.2")]);
+    let (unmatched, stderr) = constraints(vec![manager_node(), node("worker", "10.0.0.2")]);
     assert!(unmatched.is_empty() && stderr.contains("`node.role` is left out"), "{stderr}");
 }
 
@@ -247,9 +248,9 @@ fn deploy_does_not_modify_foreign_secrets() {
 
 #[test]
 fn renamed_service_conflicts_with_old_port_unless_pruned() {
-    let old = || with_service(service("shop_old", "shop", 80));
+    let with_orphan = || with_service(service("shop_old", "shop", 80));
     for args in [&["deploy", "--detach"][..], &["deploy", "--dry-run"]] {
-        let (output, manager) = run(old(), WEB, args);
+        let (output, manager) = run(with_orphan(), WEB, args);
         assert!(
             output.code == 1 && output.err.contains("`shop_old` has this port"),
             "{}",
@@ -258,7 +259,7 @@ fn renamed_service_conflicts_with_old_port_unless_pruned() {
         assert!(output.err.contains("--prune removes it"), "{}", output.err);
         assert!(manager.received::<CreateNetworkRequest>().is_empty());
     }
-    let (output, _manager) = run(old(), WEB, &["deploy", "--detach", "--prune"]);
+    let (output, _manager) = run(with_orphan(), WEB, &["deploy", "--detach", "--prune"]);
     assert_eq!(output.code, 0, "{}", output.err);
 }
 

@@ -22,8 +22,8 @@ pub struct ViewOptions {
 }
 
 impl ViewOptions {
-    pub fn new(order: SortColumn) -> Self {
-        Self { sort_column: order, filter: String::new(), is_editing_filter: false }
+    pub fn new(sort_column: SortColumn) -> Self {
+        Self { sort_column, filter: String::new(), is_editing_filter: false }
     }
 
     /// Handles the bytes of one read from the terminal. Returns `Break` with the command's result if the user quits.
@@ -70,9 +70,10 @@ impl ViewOptions {
         if self.is_editing_filter {
             return format!("filter: {}_   Enter keeps it, Esc drops it", self.filter);
         }
-        let order = self.sort_column.to_possible_value().map(|value| value.get_name().to_owned());
+        let column_name =
+            self.sort_column.to_possible_value().map(|value| value.get_name().to_owned());
         let filter = if self.filter.is_empty() { "filter" } else { &self.filter };
-        let keys = "c cpu  m memory  n network  d disk  a name";
-        format!("by {}   {keys}  / {filter}  q quit", order.unwrap_or_default())
+        let key_help = "c cpu  m memory  n network  d disk  a name";
+        format!("by {}   {key_help}  / {filter}  q quit", column_name.unwrap_or_default())
     }
 }

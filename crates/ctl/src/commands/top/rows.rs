@@ -89,18 +89,18 @@ impl UsageRows {
     }
 
     /// Sorts in descending order. Rows without a measurement come last, and ties are ordered by name.
-    pub fn sort(&mut self, order: SortColumn) {
+    pub fn sort(&mut self, column: SortColumn) {
         self.list.sort_by_cached_key(|row| {
-            let (name, used) = row.name_and_usage();
+            let (name, usage) = row.name_and_usage();
             let sum = |a: Option<u64>, b: Option<u64>| Some(a?.saturating_add(b?));
-            let amount = match order {
+            let amount = match column {
                 // Round to the displayed precision, so that the rows of idle tasks do not jump around.
-                SortColumn::Cpu => used.cpu_cores.map(|cores| (cores * 1000.0).round() as u64),
-                SortColumn::Memory => used.memory_bytes,
+                SortColumn::Cpu => usage.cpu_cores.map(|cores| (cores * 1000.0).round() as u64),
+                SortColumn::Memory => usage.memory_bytes,
                 SortColumn::Network => {
-                    sum(used.receive_bytes_per_second, used.transmit_bytes_per_second)
+                    sum(usage.receive_bytes_per_second, usage.transmit_bytes_per_second)
                 }
-                SortColumn::Disk => sum(used.read_bytes_per_second, used.write_bytes_per_second),
+                SortColumn::Disk => sum(usage.read_bytes_per_second, usage.write_bytes_per_second),
                 SortColumn::Name => None,
             };
             // `web.2` comes before `web.10`.
@@ -152,28 +152,33 @@ impl UsageRow {
                 node.disk_free_bytes.map_or(NOT_MEASURED.to_owned(), format_bytes),
             ),
         };
-        let (name, used) = self.name_and_usage();
+        let (name, usage) = self.name_and_usage();
         let incomplete_mark = if matches!(self, UsageRow::Service { view, .. } if view.unmeasured > 0)
         {
             "+"
         } else {
             ""
         };
-        let amount = |text: Option<String>| {
+        let format_cell = |text: Option<String>| {
             text.map_or(NOT_MEASURED.to_owned(), |text| text + incomplete_mark)
         };
         let percent = |ratio: Option<f64>| ratio.map(|ratio| format!("{:.0}%", ratio * 100.0));
         vec![
             name.to_owned(),
             second_cell,
-            amount(used.cpu_cores.map(|cores| format!("{:.1}%", cores * 100.0))),
-            percent(used.cpu_ratio).unwrap_or_default(),
-            amount(used.memory_bytes.map(format_bytes)),
-            percent(used.memory_ratio).unwrap_or_default(),
-            amount(
-                used.receive_bytes_per_second.zip(used.transmit_bytes_per_second).map(format_rates),
+            format_cell(usage.cpu_cores.map(|cores| format!("{:.1}%", cores * 100.0))),
+            percent(usage.cpu_ratio).unwrap_or_default(),
+            format_cell(usage.memory_bytes.map(format_bytes)),
+            percent(usage.memory_ratio).unwrap_or_default(),
+            format_cell(
+                usage
+                    .receive_bytes_per_second
+                    .zip(usage.transmit_bytes_per_second)
+                    .map(format_rates),
             ),
-            amount(used.read_bytes_per_second.zip(used.write_bytes_per_second).map(format_rates)),
+            format_cell(
+                usage.read_bytes_per_second.zip(usage.write_bytes_per_second).map(format_rates),
+            ),
             last_cell,
         ]
     }
@@ -197,16 +202,17 @@ fn format_failures(
     FailuresView { failures, more, cause }: &FailuresView,
     oom_kills: u64,
 ) -> String {
-    let failed = match (failures, more) {
+    // `more` is set if there were further failures that the managers no longer retain.
+    let failure_text = match (failures, more) {
         (0, _) => String::new(),
         (1, false) => format!("1 failure: {cause}"),
         (_, false) => format!("{failures} failures, last: {cause}"),
         (_, true) => format!("{failures}+ failures, last: {cause}"),
     };
-    let killed = match oom_kills {
-        0 => return failed,
+    let oom_text = match oom_kills {
+        0 => return failure_text,
         1 => "1 process killed for memory".to_owned(),
         _ => format!("{oom_kills} processes killed for memory"),
     };
-    if failed.is_empty() { killed } else { format!("{failed}; {killed}") }
+    if failure_text.is_empty() { oom_text } else { format!("{failure_text}; {oom_text}") }
 }

@@ -32,8 +32,8 @@ const LEAVE_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 pub async fn run(
     client: Client,
     request: GetUsageRequest,
-    first: UsageRows,
-    order: SortColumn,
+    initial_rows: UsageRows,
+    sort_column: SortColumn,
     printer: &mut Printer,
 ) -> Result<(), Error> {
     let listen = |kind| signal(kind).map_err(|error| Error::caused(&error));
@@ -44,8 +44,8 @@ pub async fn run(
     let mut screen = AlternateScreen::enter(printer)?;
     let mut responses = Box::pin(poll_usage(client, request));
     let (mut keyboard, mut keys) = (tokio::io::stdin(), [0; 256]);
-    let (mut content, mut stale_at) = (Ok(first), Instant::now() + STALE_AFTER);
-    let mut options = ViewOptions::new(order);
+    let (mut content, mut stale_at) = (Ok(initial_rows), Instant::now() + STALE_AFTER);
+    let mut options = ViewOptions::new(sort_column);
     loop {
         screen.draw(&mut content, &options)?;
         tokio::select! {
@@ -81,6 +81,7 @@ fn poll_usage(
         sleep(REFRESH_INTERVAL).await;
         let result = client.get_usage(request.clone()).await;
         if result.is_err() {
+            // Send the next request to another manager.
             client.leave_manager();
         }
         Some((
@@ -139,8 +140,8 @@ pub fn render_lines(
     let mut lines: Vec<String> = table.lines().map(str::to_owned).collect();
     let table_height = height.saturating_sub(notices.len() + 1).max(1);
     if lines.len() > table_height {
-        let more = lines.split_off(table_height - 1).len();
-        lines.push(format!("… and {more} more lines"));
+        let hidden_count = lines.split_off(table_height - 1).len();
+        lines.push(format!("… and {hidden_count} more lines"));
     }
     lines.resize(table_height, String::new());
     lines.extend(notices.iter().map(|notice| one_line(notice)));

@@ -11,7 +11,7 @@ use crate::testing::fake::ManagerScript;
 use crate::testing::run;
 
 fn usage_response() -> pb::GetUsageResponse {
-    let web = pb::InUse {
+    let web_usage = pb::InUse {
         cpu_microcores: 1_420_000,
         memory_bytes: 612 << 20,
         receive_rate: 1_200_000,
@@ -20,7 +20,8 @@ fn usage_response() -> pb::GetUsageResponse {
         cpu_permille: Some(470),
         ..Default::default()
     };
-    let db = pb::InUse { memory_bytes: 2 << 30, memory_permille: Some(950), ..Default::default() };
+    let db_usage =
+        pb::InUse { memory_bytes: 2 << 30, memory_permille: Some(950), ..Default::default() };
     let service = |name: &str, in_use, unmeasured| pb::ServiceUsage {
         name: name.into(),
         running: 3,
@@ -30,10 +31,10 @@ fn usage_response() -> pb::GetUsageResponse {
         ..Default::default()
     };
     let last_hour = Some(pb::Failures { count: 1, more: false, cause: "out of memory".into() });
-    let db = pb::ServiceUsage { last_hour, ..service("db", Some(db), 0) };
+    let db = pb::ServiceUsage { last_hour, ..service("db", Some(db_usage), 0) };
     let task = |name: &str| pb::TaskUsage { name: name.into(), ..Default::default() };
     pb::GetUsageResponse {
-        services: vec![service("cache", None, 3), db, service("web", Some(web), 1)],
+        services: vec![service("cache", None, 3), db, service("web", Some(web_usage), 1)],
         tasks: vec![task("web.10"), task("web.2")],
         nodes: vec![pb::NodeUsage {
             name: "w1".into(),
@@ -49,7 +50,7 @@ fn top(args: &[&str]) -> crate::testing::CliOutput {
         .0
 }
 
-fn names<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
+fn first_column<'a>(lines: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     lines.map(|line| line.split(' ').next().unwrap()).collect()
 }
 
@@ -64,7 +65,7 @@ cache     3/3     -                 -                 -               -
 ";
     assert_eq!(output.out, expected);
     assert_eq!((output.code, output.err.as_str()), (0, "no numbers from w2: older release\n"));
-    assert_eq!(names(top(&["top", "web"]).out.lines()), ["TASK", "web.2", "web.10"]);
+    assert_eq!(first_column(top(&["top", "web"]).out.lines()), ["TASK", "web.2", "web.10"]);
     assert!(top(&["node", "top"]).out.contains("\nw1     down    -  "));
 }
 
@@ -92,7 +93,7 @@ fn keys_sort_filter_and_quit() {
     ] {
         assert!(options.handle_keys(keys.as_bytes()).is_continue());
         let lines = render_lines(&mut content, &options, (200, 10));
-        assert_eq!(names(lines[1..4].iter().map(String::as_str)), expected, "{keys:?}");
+        assert_eq!(first_column(lines[1..4].iter().map(String::as_str)), expected, "{keys:?}");
     }
     assert!(matches!(options.handle_keys(b"q"), ControlFlow::Break(Ok(()))));
     let ControlFlow::Break(Err(error)) = options.handle_keys(b"/a\x03") else {

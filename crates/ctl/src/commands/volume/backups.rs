@@ -101,16 +101,16 @@ pub async fn run(
         let partners = response.partners.join(", ");
         invocation.printer.message(&format!("{name} is backed up together with {partners}."));
     }
-    let check = |_: &Volume, part: &VolumePart| progress(operation, started, &name, part);
+    let check = |_: &Volume, part: &VolumePart| backup_progress(operation, started, &name, part);
     let outcome = VolumeWatcher::from(args.wait).wait_for_part(&name, invocation, check).await?;
     let mut done = outcome.is_some();
     for partner in &response.partners {
         let check = |_: &Volume, part: &VolumePart| {
             let started = partner_operation(started, response.partners.len(), part);
-            progress(operation, started, partner, part)
+            backup_progress(operation, started, partner, part)
         };
-        let watch = VolumeWatcher::from(args.wait);
-        done = done && Box::pin(watch.wait_for_part(partner, invocation, check)).await?.is_some();
+        let watcher = VolumeWatcher::from(args.wait);
+        done = done && Box::pin(watcher.wait_for_part(partner, invocation, check)).await?.is_some();
     }
     let view = BackupRunView { part: name, done, backup: outcome.flatten().filter(|_| done) };
     if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
@@ -126,8 +126,8 @@ pub async fn run(
     }
 }
 
-/// Prints the leader's warnings about the backup target, because a backup succeeds even if the network share is not
-/// mounted.
+/// Prints the leader's warnings about the backup target. A backup succeeds even if the target is a network share that
+/// is not mounted, so the user would not notice otherwise.
 async fn warn_about_local_target(invocation: &mut Invocation) -> Result<(), Error> {
     use WarningKind::{BackupTargetLocal, BackupTargetNotShared};
     // A failure of this request must not fail the backup.
@@ -143,16 +143,16 @@ async fn warn_about_local_target(invocation: &mut Invocation) -> Result<(), Erro
 }
 
 /// Returns the backup operation of another part in the same backup set. The parts of a set get consecutive tickets, but
-/// their order is unknown if the backup was already running. So the partner's last ticket is used if it differs from
-/// `own` by at most the number of `partners`.
+/// their order is unknown if the backup was already running. So the ticket of the partner's last backup attempt is used
+/// if it differs from `own.ticket` by at most `partner_count`.
 fn partner_operation(
     own: StartedOperation,
-    partners: usize,
+    partner_count: usize,
     part: &VolumePart,
 ) -> StartedOperation {
-    let last = part.backups.as_ref().and_then(|backups| backups.backed_up.as_ref());
-    let is_in_set = |ticket: &u64| ticket.abs_diff(own.ticket) <= partners as u64;
-    let ticket = last.map(|last| last.ticket).filter(is_in_set);
+    let last_outcome = part.backups.as_ref().and_then(|backups| backups.backed_up.as_ref());
+    let is_in_set = |ticket: &u64| ticket.abs_diff(own.ticket) <= partner_count as u64;
+    let ticket = last_outcome.map(|last| last.ticket).filter(is_in_set);
     StartedOperation { ticket: ticket.unwrap_or(own.ticket), ..own }
 }
 
@@ -181,18 +181,18 @@ fn impact_notice(operation: BackupOperation, volume: &Volume, part: &VolumePart)
     })
 }
 
-fn progress(
+fn backup_progress(
     operation: BackupOperation,
     started: StartedOperation,
     name: &str,
     part: &VolumePart,
 ) -> Result<OperationProgress<Option<BackupView>>, Error> {
     let backups = part.backups.clone().unwrap_or_default();
-    let (last, operation_name) = match operation {
+    let (last_outcome, operation_name) = match operation {
         BackupOperation::Backup => (&backups.backed_up, "backup"),
         BackupOperation::Verify => (&backups.checked, "trial restore"),
     };
-    match started.matching_outcome(last.as_ref(), !backups.running.is_empty()) {
+    match started.matching_outcome(last_outcome.as_ref(), !backups.running.is_empty()) {
         Some(outcome) if outcome.error.is_empty() => {
             Ok(OperationProgress::Done(backups.last.map(Into::into)))
         }
@@ -222,11 +222,11 @@ pub fn format_restore_time(size: u64) -> String {
 /// Lists the backups of a part and prints warnings about them. `volumes` must be read first, so that a backup that is
 /// created between the two requests is not reported as missing.
 pub async fn fetch_backups(
-    text: &str,
+    part_arg: &str,
     volumes: &[Volume],
     invocation: &mut Invocation,
 ) -> Result<ListBackupsResponse, Error> {
-    let (volume, part) = split_part_name(text);
+    let (volume, part) = split_part_name(part_arg);
     let timeout = invocation.global.timeout.saturating_add(LIST_EXTRA_TIMEOUT);
     let client = Client::open(&invocation.global.context_selection(), timeout)?;
     let request = ListBackupsRequest { volume, part };
@@ -254,20 +254,20 @@ fn unreliable_backup_warning(listing: &ListBackupsResponse, volumes: &[Volume]) 
     let status = select_part(volume, &name).ok()?.backups.as_ref()?;
     let newest = listing.backups.iter().rfind(|backup| backup.method != SET_ASIDE_METHOD)?;
     let (part_name, hint) = (&listing.part, older_backup_hint(&listing.part));
-    if let Some(check) = status.checked.as_ref().filter(|result| !result.error.is_empty()) {
+    if let Some(failed_check) = status.checked.as_ref().filter(|result| !result.error.is_empty()) {
         return Some(format!(
             "warning: the last check of the backups of {part_name} failed, so a restore may fail too: {}\nIf it does, {hint}.",
-            one_line(&check.error)
+            one_line(&failed_check.error)
         ));
     }
-    let failure = status.backed_up.as_ref().filter(|result| !result.error.is_empty())?;
-    let is_good =
+    let failed_backup = status.backed_up.as_ref().filter(|result| !result.error.is_empty())?;
+    let is_recorded =
         status.last.as_ref().is_some_and(|last| last.id == newest.id || last.at_ms >= newest.at_ms);
-    (!is_good).then(|| {
+    (!is_recorded).then(|| {
         format!(
             "warning: backup {} of {part_name} is not recorded as successful, so its restore may fail: {}\nIf it does, {hint}.",
             newest.id,
-            one_line(&failure.error)
+            one_line(&failed_backup.error)
         )
     })
 }
@@ -278,15 +278,16 @@ pub fn older_backup_hint(name: &str) -> String {
     )
 }
 
-/// Returns a warning if the last recorded backup is not in the repository. Without it, a backup target that is not
-/// mounted would look like a target without backups.
+/// Returns a warning if the last recorded backup is not in the repository. Without this warning, a backup target that
+/// is not mounted would look like a target without backups.
 fn missing_backup_warning(listing: &ListBackupsResponse, volumes: &[Volume]) -> Option<String> {
     let (volume, name) = split_part_name(&listing.part);
     let volume = volumes.iter().find(|candidate| candidate.name == volume)?;
     let last = select_part(volume, &name).ok()?.backups.as_ref()?.last.as_ref()?;
-    let is_later =
+    let is_as_recent =
         |backup: &Backup| backup.method != SET_ASIDE_METHOD && backup.at_ms >= last.at_ms;
-    let is_listed = listing.backups.iter().any(|backup| backup.id == last.id || is_later(backup));
+    let is_listed =
+        listing.backups.iter().any(|backup| backup.id == last.id || is_as_recent(backup));
     (!is_listed).then(|| {
         format!(
             "warning: backup {} of {} is missing at {}; unless you moved or removed it, check that all workers have that storage",

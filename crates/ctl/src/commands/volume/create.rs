@@ -84,10 +84,10 @@ pub async fn run(args: &VolumeCreateArgs, invocation: &mut Invocation) -> Result
     let request = CreateVolumeRequest { name, spec: Some(spec), from_node, from_path, live };
     invocation.client()?.create_volume(request).await?;
     if let Some(from) = &args.from {
-        let watch = VolumeWatcher::new(args.detach, false);
-        let stage = format!("{from} is being copied");
-        let check = |volume: &Volume| import::import_progress(volume, &stage, live);
-        let copied = watch.wait_for_volume(&args.name, invocation, check).await?;
+        let watcher = VolumeWatcher::new(args.detach, false);
+        let progress_text = format!("{from} is being copied");
+        let check = |volume: &Volume| import::import_progress(volume, &progress_text, live);
+        let copied = watcher.wait_for_volume(&args.name, invocation, check).await?;
         if copied.is_none() && !args.detach && !live {
             // Return an error, because a script would otherwise continue and remove the source directory.
             return Err(Error::interrupted(SignalKind::interrupt().as_raw_value()));

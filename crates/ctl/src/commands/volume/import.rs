@@ -45,13 +45,14 @@ pub async fn finish(args: &VolumeFinishArgs, invocation: &mut Invocation) -> Res
 /// copy is complete.
 pub fn import_progress(
     volume: &Volume,
-    stage: &str,
+    progress_text: &str,
     is_live: bool,
 ) -> Result<OperationProgress<()>, Error> {
     let name = &volume.name;
     let Some(part) = volume.parts.first().filter(|part| part.incoming) else {
         return Ok(OperationProgress::Done(()));
     };
+    // `trouble` is the error of a failed transfer.
     if !part.trouble.is_empty() {
         let hint = format!("`clusterctl volume rm {name}`, then try again");
         let failed = Error::refused(format!("the data did not get into volume {name}"));
@@ -60,6 +61,6 @@ pub fn import_progress(
     Ok(if is_live && part.awaits_finish {
         OperationProgress::Done(())
     } else {
-        OperationProgress::InProgress(format!("{name}: {stage}"))
+        OperationProgress::InProgress(format!("{name}: {progress_text}"))
     })
 }

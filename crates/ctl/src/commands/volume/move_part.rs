@@ -56,8 +56,8 @@ pub async fn run(args: &VolumeMoveArgs, invocation: &mut Invocation) -> Result<(
     let services = tokio::select! {
         services = wait_for_all(&full_name, &companions, &args.wait, invocation) => services?,
         _ = tokio::signal::ctrl_c() => {
-            let cancel = format!("`clusterctl volume move --cancel {full_name}` ends it");
-            invocation.printer.message(&format!("detached; the move continues: {cancel}"));
+            let cancel_hint = format!("`clusterctl volume move --cancel {full_name}` ends it");
+            invocation.printer.message(&format!("detached; the move continues: {cancel_hint}"));
             return invocation.printer.print_line(&full_name);
         }
     };
@@ -72,64 +72,69 @@ async fn wait_for_all(
     wait_args: &WaitArgs,
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
-    let mut target = String::new();
-    let mut services = wait_for_move(part_name, &mut target, wait_args, invocation).await?;
+    let mut target_node = String::new();
+    let mut services = wait_for_move(part_name, &mut target_node, wait_args, invocation).await?;
     for companion in companions {
-        services.extend(wait_for_move(companion, &mut target, wait_args, invocation).await?);
+        services.extend(wait_for_move(companion, &mut target_node, wait_args, invocation).await?);
     }
     services.sort();
     services.dedup();
     Ok(services)
 }
 
-/// Waits until the part is on `target`, and returns the services that use it. An empty `target` is set to the part's
-/// destination.
+/// Waits until the part is on `target_node`, and returns the services that use it. An empty `target_node` is set to the
+/// part's destination.
 async fn wait_for_move(
-    moved: &str,
-    target: &mut String,
+    full_name: &str,
+    target_node: &mut String,
     wait_args: &WaitArgs,
     invocation: &mut Invocation,
 ) -> Result<Vec<String>, Error> {
-    let (volume, name) = split_part_name(moved);
-    let mut reported = None;
-    let mut last_response = Instant::now();
+    let (volume, name) = split_part_name(full_name);
+    let mut printed_stage = None;
+    let mut last_response_at = Instant::now();
     loop {
         let current = match fetch_volume(&volume, false, invocation).await {
             // The move continues while the managers are briefly unreachable.
             Err(error)
                 if error.exit == Exit::Unreachable
-                    && last_response.elapsed() < UNREACHABLE_TIMEOUT =>
+                    && last_response_at.elapsed() < UNREACHABLE_TIMEOUT =>
             {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             current => current?,
         };
-        last_response = Instant::now();
+        last_response_at = Instant::now();
         let Some(part) = current.parts.iter().find(|part| part.name == name) else {
-            return Err(Error::refused(format!("the data of {moved} was given up meanwhile")));
+            return Err(Error::refused(format!("the data of {full_name} was given up meanwhile")));
         };
+        // `trouble` is the error of a failed transfer.
         if !part.trouble.is_empty() {
-            let failure = Error::refused(format!("{moved} stays on {}", part.node));
+            let failure = Error::refused(format!("{full_name} stays on {}", part.node));
             return Err(failure.cause(part.trouble.clone()));
         }
-        if target.is_empty() {
-            target.clone_from(if part.moves_to.is_empty() { &part.node } else { &part.moves_to });
+        if target_node.is_empty() {
+            target_node.clone_from(if part.moves_to.is_empty() {
+                &part.node
+            } else {
+                &part.moves_to
+            });
         }
         if part.moves_to.is_empty() {
-            return if *target == part.node {
+            return if *target_node == part.node {
                 Ok(current.services)
             } else {
                 Err(Error::refused(format!(
-                    "{moved} stays on {}: somebody cancelled the move",
+                    "{full_name} stays on {}: somebody cancelled the move",
                     part.node
                 )))
             };
         }
         let stage = describe_stage(part);
-        if reported != Some(stage) && !wait_args.is_quiet() {
-            invocation.printer.message(&format!("{moved}: {stage}"));
-            reported = Some(stage);
+        if printed_stage != Some(stage) && !wait_args.is_quiet() {
+            invocation.printer.message(&format!("{full_name}: {stage}"));
+            printed_stage = Some(stage);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -171,10 +171,10 @@ impl ProtectionImpact {
             if after.needs_btrfs() && !is_btrfs(part) && !part.converting {
                 impact.push_disruptive(describe_conversion(&full_name, part, &image_size));
             }
-            if let Some(second) = part.second.as_ref().filter(|_| after.copies == 1) {
+            if let Some(second_copy) = part.second.as_ref().filter(|_| after.copies == 1) {
                 impact.push_disruptive(format!(
                     "The second copy of {full_name} on {} is removed.",
-                    second.node
+                    second_copy.node
                 ));
             }
             let limit = usize::try_from(after.snapshots).unwrap_or(usize::MAX);
@@ -195,7 +195,7 @@ impl ProtectionImpact {
         }
         let has_backup =
             |part: &VolumePart| part.backups.iter().any(|backups| backups.last.is_some());
-        if keeps_fewer_backups(&before, &after) && volume.parts.iter().any(has_backup) {
+        if reduces_retention(&before, &after) && volume.parts.iter().any(has_backup) {
             impact.push_disruptive(format!(
                 "The next backup of {} removes the backups that --backup-keep {} does not keep (the present value is {}).",
                 volume.name, after.backup_keep, before.backup_keep
@@ -230,7 +230,7 @@ fn describe_conversion(full_name: &str, part: &VolumePart, image_size: &str) -> 
     )
 }
 
-fn keeps_fewer_backups(before: &ProtectionView, after: &ProtectionView) -> bool {
+fn reduces_retention(before: &ProtectionView, after: &ProtectionView) -> bool {
     let counts = |view: &ProtectionView| {
         let BackupRetention { last, hourly, daily, weekly, monthly, yearly } =
             view.backup_keep.parse::<BackupRetention>().unwrap_or_default().with_default_last();

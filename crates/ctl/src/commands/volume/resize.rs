@@ -23,6 +23,7 @@ pub async fn report_pending_parts(name: &str, invocation: &mut Invocation) -> Re
         let Some(volume) = volumes.into_iter().find(|volume| volume.name == name) else {
             return Ok(());
         };
+        // `lacks_room` is the reason why a part is smaller than the volume's size, or empty if it is not smaller.
         let pending: Vec<&VolumePart> =
             volume.parts.iter().filter(|part| !part.lacks_room.is_empty()).collect();
         if !pending.is_empty() && started.elapsed() < RESIZE_TIMEOUT {

@@ -101,14 +101,14 @@ struct RestoreView {
 }
 
 pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let (part_arg, aside_number) = source::parse_part_arg(args)?;
+    let (part_arg, set_aside_number) = source::parse_part_arg(args)?;
     if args.cancel {
         return cancel::run(part_arg, args.output, invocation).await;
     }
     let mut client = invocation.client()?;
     let volumes = fetch_volumes(false, false, invocation).await?;
     let (full_name, source, members) =
-        RestoreSource::find(args, part_arg, aside_number, &volumes, invocation).await?;
+        RestoreSource::find(args, part_arg, set_aside_number, &volumes, invocation).await?;
     let target = RestoreTarget::lookup(full_name, &volumes);
     let now_ms = invocation.clock.now_ms();
     let mut impact = impact::describe(args, &target, &source, now_ms)?;
@@ -164,24 +164,25 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
     // Do not wait if a dump is restored into a new volume: a task must read the dump, and the user can create its
     // service only after this command has returned.
     watcher.detach |= source.is_dump() && args.as_volume.is_some();
-    let restored = watcher.wait_for_part(&response.part, invocation, check).await?;
-    let mut view = report_outcome(args, response.part, target.part, restored, invocation);
-    let mut is_waiting = view.done;
+    let restored_part = watcher.wait_for_part(&response.part, invocation, check).await?;
+    let mut view = report_outcome(args, response.part, target.part, restored_part, invocation);
+    let mut is_attached = view.done;
     for (offset, member) in (1..).zip(&members) {
+        // The members of a set get consecutive tickets.
         let operation =
             StartedOperation { ticket: operation.ticket.wrapping_add(offset), ..operation };
         let check =
             |_: &Volume, part: &VolumePart| check_progress(operation, &member.full_name, part);
-        watcher.detach = !is_waiting;
-        let restored =
+        watcher.detach = !is_attached;
+        let restored_part =
             Box::pin(watcher.wait_for_part(&member.full_name, invocation, check)).await?;
-        is_waiting = restored.is_some();
-        let before = RestoreTarget::lookup(member.full_name.clone(), &volumes).part;
+        is_attached = restored_part.is_some();
+        let old_part = RestoreTarget::lookup(member.full_name.clone(), &volumes).part;
         view.partners.push(report_outcome(
             args,
             member.full_name.clone(),
-            before,
-            restored,
+            old_part,
+            restored_part,
             invocation,
         ));
     }
@@ -189,7 +190,7 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
         OutputFormat::Json => invocation.printer.json(&view)?,
         OutputFormat::Table => invocation.printer.print_line(&view.part)?,
     }
-    match target.volume.filter(|_| is_waiting && args.as_volume.is_none()) {
+    match target.volume.filter(|_| is_attached && args.as_volume.is_none()) {
         Some(volume) => {
             let services = backup_set::affected_services(volume, &members, &volumes);
             watch::wait_for_services(&services, &args.wait, invocation).await
@@ -198,25 +199,29 @@ pub async fn run(args: &VolumeRestoreArgs, invocation: &mut Invocation) -> Resul
     }
 }
 
-/// Reports the result for one part. `restored` is `None` if the command did not wait for the restore.
+/// Reports the result for one part. `restored_part` is `None` if the command did not wait for the restore.
 fn report_outcome(
     args: &VolumeRestoreArgs,
     part: String,
-    before: Option<&VolumePart>,
-    restored: Option<VolumePart>,
+    old_part: Option<&VolumePart>,
+    restored_part: Option<VolumePart>,
     invocation: &mut Invocation,
 ) -> RestoreView {
     let view = RestoreView { part, ..RestoreView::default() };
-    let Some(restored) = restored else { return view };
-    let before = before.map(|part| part.set_aside.as_slice()).unwrap_or_default();
-    let mut asides = restored.set_aside.into_iter();
-    let aside = asides.find(|aside| before.iter().all(|old| old.number != aside.number));
+    let Some(restored_part) = restored_part else { return view };
+    let old_set_aside = old_part.map(|part| part.set_aside.as_slice()).unwrap_or_default();
+    let mut entries = restored_part.set_aside.into_iter();
+    let aside = entries.find(|aside| old_set_aside.iter().all(|old| old.number != aside.number));
     let aside = aside.map(|aside| SetAsideView::new(&view.part, aside));
     if !args.wait.is_quiet() {
-        invocation.printer.message(&success_message(&view.part, &restored.node, aside.as_ref()));
+        invocation.printer.message(&success_message(
+            &view.part,
+            &restored_part.node,
+            aside.as_ref(),
+        ));
     }
     let set_aside = aside.map(|aside| aside.name);
-    RestoreView { done: true, node: Some(restored.node), set_aside, ..view }
+    RestoreView { done: true, node: Some(restored_part.node), set_aside, ..view }
 }
 
 fn success_message(full_name: &str, node: &str, aside: Option<&SetAsideView>) -> String {
@@ -233,6 +238,7 @@ pub fn restore_progress(
     full_name: &str,
     part: &VolumePart,
 ) -> Result<OperationProgress<VolumePart>, Error> {
+    // `part.restored` is the outcome of the part's last restore or rollback.
     match operation.matching_outcome(part.restored.as_ref(), part.restoring) {
         Some(outcome) if outcome.error.is_empty() => Ok(OperationProgress::Done(part.clone())),
         Some(outcome) => {
@@ -247,6 +253,7 @@ pub fn restore_progress(
         None if !part.restoring => {
             Err(Error::refused(format!("the restore of {full_name} was called off")))
         }
+        // The tasks of a `closed` part must stop.
         None if part.closed && part.tasks > 0 => {
             Ok(OperationProgress::InProgress(format!("{full_name}: its tasks stop")))
         }

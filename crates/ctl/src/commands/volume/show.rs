@@ -33,7 +33,7 @@ pub struct VolumeLsArgs {
     no_usage: bool,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -42,11 +42,12 @@ pub struct VolumeInspectArgs {
     names: Vec<String>,
 
     #[command(flatten)]
-    show: OutputArgs,
+    output_args: OutputArgs,
 }
 
 impl PartView {
     fn describe_state(&self) -> String {
+        // `trouble` is the error of a failed move, import or conversion.
         match (&self.moves_to, &self.trouble) {
             _ if self.restoring => "being restored".to_owned(),
             _ if self.second_copy.as_ref().is_some_and(|copy| copy.takes_over) => {
@@ -103,7 +104,7 @@ impl PartView {
     fn describe_last_backup(&self, now_ms: u64) -> String {
         let backup = &self.backup;
         let has_failed =
-            |outcome: &Option<OutcomeView>| outcome.iter().any(|ended| ended.error.is_some());
+            |outcome: &Option<OutcomeView>| outcome.iter().any(|outcome| outcome.error.is_some());
         let details = [
             Some(
                 backup
@@ -119,7 +120,7 @@ impl PartView {
             backup.overdue.then(|| "overdue".to_owned()),
             has_failed(&backup.backed_up).then(|| "last try failed".to_owned()),
             has_failed(&backup.checked).then(|| "check failed".to_owned()),
-            backup.running.as_ref().map(|work| format!("{work} runs")),
+            backup.running.as_ref().map(|operation| format!("{operation} runs")),
         ];
         details.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
@@ -131,17 +132,17 @@ impl PartView {
 }
 
 pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let volumes = fetch_volumes(args.show.stale, !args.show.quiet, invocation)
+    let volumes = fetch_volumes(args.output_args.stale, !args.output_args.quiet, invocation)
         .await?
         .into_iter()
         .map(VolumeView::from);
     let matching = volumes.filter(|volume| !args.unused || volume.services.is_empty());
     let volumes: Vec<VolumeView> = matching.collect();
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
-    if args.show.quiet {
+    if args.output_args.quiet {
         return volumes.iter().try_for_each(|volume| printer.print_line(&volume.name));
     }
-    if args.show.output == OutputFormat::Json {
+    if args.output_args.output == OutputFormat::Json {
         return printer.json(&volumes);
     }
     // The last three columns appear only if some volume has something to show in them.
@@ -152,7 +153,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
             || volume.protection.backup_every_ms.is_some()
             || volume.parts.iter().any(PartView::has_backup_activity)
     };
-    let columns =
+    let column_count =
         if volumes.iter().flat_map(|item| &item.parts).any(|item| item.replacement.is_some()) {
             header.len()
         } else if volumes.iter().any(is_protected) {
@@ -161,7 +162,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
             header.len() - 3
         };
     let visible_cells = |row: [String; 8]| -> Vec<String> {
-        let cells = header.into_iter().zip(row).take(columns);
+        let cells = header.into_iter().zip(row).take(column_count);
         cells
             .filter(|(title, _)| !args.no_usage || *title != "USED")
             .map(|(_, cell)| cell)
@@ -172,9 +173,9 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
         let services = volume.services.join(" ");
         if volume.parts.is_empty() {
             let state = if volume.options.is_empty() { "no data yet" } else { "mounted" };
-            let none = || "-".to_owned();
+            let dash = || "-".to_owned();
             let row =
-                [volume.name, none(), state.to_owned(), none(), services, none(), none(), none()];
+                [volume.name, dash(), state.to_owned(), dash(), services, dash(), dash(), dash()];
             table.push(visible_cells(row));
             continue;
         }
@@ -194,7 +195,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
 }
 
 pub async fn inspect(args: &VolumeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let volumes = fetch_volumes(args.show.stale, true, invocation).await?;
+    let volumes = fetch_volumes(args.output_args.stale, true, invocation).await?;
     let volumes: Vec<VolumeView> = volumes.into_iter().map(VolumeView::from).collect();
     for_each(invocation, &args.names, async |invocation, name| {
         let found = volumes
@@ -202,7 +203,7 @@ pub async fn inspect(args: &VolumeInspectArgs, invocation: &mut Invocation) -> R
             .find(|volume| volume.name == *name)
             .ok_or_else(|| volume_not_found(name))?;
         let now_ms = invocation.clock.now_ms();
-        args.show.print_object(&mut invocation.printer, &found.name, found, |view| {
+        args.output_args.print_object(&mut invocation.printer, &found.name, found, |view| {
             describe(view, now_ms)
         })
     })
@@ -210,7 +211,7 @@ pub async fn inspect(args: &VolumeInspectArgs, invocation: &mut Invocation) -> R
 }
 
 fn describe(volume: &VolumeView, now_ms: u64) -> String {
-    let join = |pairs: &BTreeMap<String, String>| {
+    let join_pairs = |pairs: &BTreeMap<String, String>| {
         let texts: Vec<String> =
             pairs.iter().map(|(key, value)| format!("{key}={value}")).collect();
         texts.join(", ")
@@ -236,11 +237,11 @@ fn describe(volume: &VolumeView, now_ms: u64) -> String {
         ("name", volume.name.clone()),
         ("created", created),
         ("per", per.to_owned()),
-        ("options", join(&volume.options)),
+        ("options", join_pairs(&volume.options)),
         ("size", volume.size_bytes.map(format_bytes).unwrap_or_default()),
         ("parts", parts.join("; ")),
         ("services", volume.services.join(", ")),
-        ("labels", join(&volume.labels)),
+        ("labels", join_pairs(&volume.labels)),
         ("protection", describe_protection(&volume.protection)),
     ]);
     let zone = UserTimeZone::local_or_utc();
@@ -325,7 +326,7 @@ fn describe_part_protection(
     });
     let last = last.or_else(|| volume.protection.backup_every_ms.map(|_| "none yet".to_owned()));
     rows.extend(last.map(|last| ("backup", last + overdue)));
-    rows.extend(backup.running.clone().map(|work| ("under way", work)));
+    rows.extend(backup.running.clone().map(|operation| ("under way", operation)));
     rows.extend(
         backup
             .backed_up

@@ -59,18 +59,18 @@ struct TakeoverView {
 
 pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let (name, part) = split_part_name(&args.part);
-    let volume = fetch_volume_with_usage(&name, invocation).await?;
-    let found = select_part(&volume, &part)?;
-    let full_name = format!("{name}/{}", found.name);
-    let second = usable_copy(args, &full_name, found)?;
+    let (volume_name, part_name) = split_part_name(&args.part);
+    let volume = fetch_volume_with_usage(&volume_name, invocation).await?;
+    let part = select_part(&volume, &part_name)?;
+    let full_name = format!("{volume_name}/{}", part.name);
+    let second = usable_copy(args, &full_name, part)?;
     args.confirm_args.confirm(
         &mut invocation.printer,
-        &describe_impact(args, &full_name, &volume, found, second),
+        &describe_impact(args, &full_name, &volume, part, second),
     )?;
     let request = TakeOverVolumeRequest {
-        volume: name,
-        part: found.name.clone(),
+        volume: volume_name,
+        part: part.name.clone(),
         accept_loss: args.accept_loss,
         home_is_off: args.home_is_off,
     };
@@ -147,7 +147,7 @@ fn describe_impact(
     part: &VolumePart,
     second: &SecondCopy,
 ) -> Vec<String> {
-    let (home, node) = (if part.lost { "its home" } else { &part.node }, &second.node);
+    let (home, new_home) = (if part.lost { "its home" } else { &part.node }, &second.node);
     let data_loss = match second.typed() {
         Some(CopyStatus::Current) => {
             let max_loss =
@@ -156,7 +156,7 @@ fn describe_impact(
         }
         _ => format!("It is late: {}, and lacks all that was written since.", describe_age(second)),
     };
-    let mut lines = vec![format!("The second copy on {node} becomes {full_name}. {data_loss}")];
+    let mut lines = vec![format!("The second copy on {new_home} becomes {full_name}. {data_loss}")];
     if !part.lost {
         lines.push(format!(
             "If {home} returns, those writes are set aside there for {SET_ASIDE_DAYS} days."
@@ -175,16 +175,16 @@ fn describe_impact(
 
 fn takeover_progress(
     full_name: &str,
-    node: &str,
+    new_home: &str,
     part: &VolumePart,
 ) -> Result<OperationProgress<()>, Error> {
     match &part.second {
-        _ if part.node == node => Ok(OperationProgress::Done(())),
+        _ if part.node == new_home => Ok(OperationProgress::Done(())),
         Some(second) if second.takes_over && second.node_down => Ok(OperationProgress::Blocked(
-            format!("{full_name}: {node}, which has its second copy, is down"),
+            format!("{full_name}: {new_home}, which has its second copy, is down"),
         )),
         Some(second) if second.takes_over => {
-            Ok(OperationProgress::InProgress(format!("{full_name}: {node} takes over")))
+            Ok(OperationProgress::InProgress(format!("{full_name}: {new_home} takes over")))
         }
         second => {
             let error = second.as_ref().map(|second| second.trouble.as_str());
@@ -193,7 +193,7 @@ fn takeover_progress(
                 Some(error) => error,
                 None => "the second copy cannot take over as it is now; try again",
             };
-            Err(Error::refused(format!("{node} did not take {full_name} over")).cause(cause))
+            Err(Error::refused(format!("{new_home} did not take {full_name} over")).cause(cause))
         }
     }
 }

@@ -58,12 +58,12 @@ pub struct VolumeUpdateArgs {
 pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let change = args.protection.to_change();
     let changes_storage = change.copies.is_some() || change.snapshots.is_some();
-    let current = if changes_storage {
+    let before = if changes_storage {
         fetch_volume_with_usage(&args.name, invocation).await?
     } else {
         fetch_volume(&args.name, false, invocation).await?
     };
-    let mut spec = current.spec.clone().unwrap_or_default();
+    let mut spec = before.spec.clone().unwrap_or_default();
     for key in &args.label_rm {
         if spec.labels.remove(key).is_none() {
             return Err(Error::usage(format!("--label-rm: the volume has no label `{key}`")));
@@ -75,7 +75,7 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
         (!change.is_empty()).then(|| change.for_existing_volume(spec.protection.as_ref()));
     let mut client = invocation.client()?;
     if !change.is_empty() {
-        let impact = ProtectionImpact::new(&current, &spec);
+        let impact = ProtectionImpact::new(&before, &spec);
         let confirmation = ConfirmArgs { yes: args.confirm_args.yes || !impact.needs_confirmation };
         confirmation.confirm(&mut invocation.printer, &impact.lines)?;
     }
@@ -85,7 +85,7 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
     if changes_storage && needs_btrfs {
         let watcher = VolumeWatcher::from(&args.wait);
         let mut unplaced_since = None;
-        let check = |volume: &Volume| match protection_progress(&current, volume)? {
+        let check = |volume: &Volume| match protection_progress(&before, volume)? {
             OperationProgress::Done(warnings)
                 if !warnings.is_empty()
                     && unplaced_since.get_or_insert_with(Instant::now).elapsed()
@@ -102,8 +102,8 @@ pub async fn run(args: &VolumeUpdateArgs, invocation: &mut Invocation) -> Result
             return Ok(());
         };
         warnings.iter().for_each(|line| invocation.printer.message(&format!("warning: {line}")));
-        if current.parts.iter().any(|part| !protection::is_btrfs(part) && part.tasks > 0) {
-            watch::wait_for_services(&current.services, &args.wait, invocation).await?;
+        if before.parts.iter().any(|part| !protection::is_btrfs(part) && part.tasks > 0) {
+            watch::wait_for_services(&before.services, &args.wait, invocation).await?;
         }
     }
     if args.size.is_some() {
@@ -119,8 +119,10 @@ pub fn conversion_progress(
     volume: &Volume,
 ) -> Result<OperationProgress<()>, Error> {
     let mut converting = volume.parts.iter().filter(|part| part.converting);
-    let has_priority = |part: &&VolumePart| part.closed || !part.trouble.is_empty();
-    let Some(part) = converting.clone().find(has_priority).or_else(|| converting.next()) else {
+    // `closed` means that the part's tasks must stop, and `trouble` is the error of a failed conversion.
+    let is_reported_first = |part: &&VolumePart| part.closed || !part.trouble.is_empty();
+    let Some(part) = converting.clone().find(is_reported_first).or_else(|| converting.next())
+    else {
         return Ok(OperationProgress::Done(()));
     };
     let full_name = format!("{}/{}", volume.name, part.name);
@@ -181,16 +183,16 @@ fn protection_progress(
                 .push(format!("{full_name} has no second copy: {}; {remedy}", part.lacks_second));
             continue;
         };
-        let copy = format!("{full_name}: its second copy on {}", second.node);
+        let prefix = format!("{full_name}: its second copy on {}", second.node);
         return Ok(match second.trouble.as_str() {
             _ if second.is(CopyStatus::Current) => continue,
             _ if second.node_down || part.node_down => {
-                OperationProgress::Blocked(format!("{copy} waits for a node that is down"))
+                OperationProgress::Blocked(format!("{prefix} waits for a node that is down"))
             }
-            "" => OperationProgress::InProgress(format!("{copy} is being filled")),
+            "" => OperationProgress::InProgress(format!("{prefix} is being filled")),
             error => {
                 let remedy = cluster_wire::warnings::stalled_copy_remedy(&second.node);
-                OperationProgress::Blocked(format!("{copy} gets no data: {error}; {remedy}"))
+                OperationProgress::Blocked(format!("{prefix} gets no data: {error}; {remedy}"))
             }
         });
     }

@@ -95,7 +95,9 @@ cluster_wire::state_fields! { SecondCopyView { state: CopyStatus } }
 pub struct SnapshotView {
     pub number: u64,
     pub at_ms: u64,
+    /// The last revision of the service that wrote to the part before the snapshot.
     pub of_revision: u32,
+    /// The revision that followed `of_revision`.
     pub before_revision: u32,
 }
 
@@ -132,7 +134,7 @@ pub struct BackupView {
     pub bytes: Option<u64>,
     /// `dump`, `snapshot`, `stopped` or `in-use`.
     pub method: String,
-    /// All parts in this backup's set. Only `volume backups` fills this in.
+    /// All parts that were backed up together with this backup, including its own. Only `volume backups` fills this in.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub set: Vec<String>,
 }

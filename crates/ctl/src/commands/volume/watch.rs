@@ -80,7 +80,7 @@ impl VolumeWatcher {
             return Ok(None);
         }
         tokio::select! {
-            done = self.poll_until_done(name, invocation, check) => done.map(Some),
+            result = self.poll_until_done(name, invocation, check) => result.map(Some),
             _ = tokio::signal::ctrl_c() => {
                 invocation.printer.message(&format!("detached; {}", still_running_hint(name)));
                 Ok(None)
@@ -123,6 +123,7 @@ impl VolumeWatcher {
                     return Err(error.hint(still_running_hint(name)));
                 }
                 Err(_) => {
+                    // Send the next request to another manager.
                     client.leave_manager();
                     tokio::time::sleep(POLL_INTERVAL).await;
                     continue;
@@ -131,7 +132,7 @@ impl VolumeWatcher {
             last_response_at = Instant::now();
             let volume = volumes.iter().find(|volume| volume.name == name);
             let line = match check(volume.ok_or_else(|| volume_not_found(name))?)? {
-                OperationProgress::Done(done) => return Ok(done),
+                OperationProgress::Done(value) => return Ok(value),
                 OperationProgress::Blocked(reason) if blocked_for >= self.blocked_timeout => {
                     return Err(Error::timed_out(reason).hint(still_running_hint(name)));
                 }
@@ -163,28 +164,28 @@ pub struct StartedOperation {
 }
 
 impl StartedOperation {
-    /// Returns `last` if it is the outcome of this operation, which its ticket shows. A part stores only its last
+    /// Returns `last_outcome` if it belongs to this operation, which its ticket shows. A part stores only its last
     /// outcome, so a later attempt may have overwritten it; an outcome with a later timestamp is therefore accepted
-    /// too. The managers' clocks differ, so timestamps are compared only when no operation is running (`is_busy` is
-    /// false).
+    /// too. The managers' clocks differ, so timestamps are compared only when no operation is running.
     pub fn matching_outcome(
         self,
-        last: Option<&WorkOutcome>,
-        is_busy: bool,
+        last_outcome: Option<&WorkOutcome>,
+        is_running: bool,
     ) -> Option<&WorkOutcome> {
-        last.filter(|last| last.ticket == self.ticket || !is_busy && last.at_ms > self.at_ms)
+        last_outcome
+            .filter(|last| last.ticket == self.ticket || !is_running && last.at_ms > self.at_ms)
     }
 }
 
-/// Waits until the services that had to stop run again.
+/// Waits until the services that were stopped for the operation are running again.
 pub async fn wait_for_services(
     names: &[String],
     wait_args: &WaitArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    for_each(invocation, names, async |invocation, service| {
-        let service = converge::get_service(&mut client, service).await?;
+    for_each(invocation, names, async |invocation, name| {
+        let service = converge::get_service(&mut client, name).await?;
         let goal = ConvergenceGoal::for_update(&service, service.version)
             .failing_if_paused()
             .without_port_check();

@@ -70,7 +70,7 @@ fn run_command(args: &[&str]) -> (CliOutput, FakeManager) {
 #[test]
 fn filters_and_templates_match_docker() {
     for (args, expected) in [
-        // The fake lists its service on each of two pages.
+        // The fake manager returns two pages, and lists the same service on both.
         (&["service", "ls", "--format", "{{.Name}} {{.Replicas}}"][..], "web 1/2\nweb 1/2\n"),
         (&["service", "ls", "-q", "-f", "label=tier=back"], ""),
         (
@@ -117,11 +117,11 @@ fn translated_commands_reach_the_manager() {
 
 #[test]
 fn unknown_key_or_field_lists_valid_ones() {
-    for (args, known) in [
+    for (args, valid_names) in [
         (&["service", "ls", "--filter", "colour=red"][..], "id, name, label, mode"),
         (&["service", "ls", "--format", "{{.Colour}}"], ".Image, .Mode, .Name"),
     ] {
         let (output, _manager) = run_command(args);
-        assert!(output.code == 2 && output.err.contains(known), "{args:?}: {}", output.err);
+        assert!(output.code == 2 && output.err.contains(valid_names), "{args:?}: {}", output.err);
     }
 }

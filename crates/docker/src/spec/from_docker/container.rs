@@ -58,9 +58,9 @@ impl SpecConverter<'_> {
         if sent.open_stdin {
             container.labels.insert(OPEN_STDIN_LABEL.to_owned(), "true".to_owned());
         }
-        let mut options = options(sent)?;
+        let mut options = convert_options(sent)?;
         for reference in &sent.secrets {
-            options.files.push(self.file_use(
+            options.files.push(self.convert_file_use(
                 FileKind::Secret,
                 &reference.id,
                 &reference.name,
@@ -68,7 +68,7 @@ impl SpecConverter<'_> {
             )?);
         }
         for reference in &sent.configs {
-            options.files.push(self.file_use(
+            options.files.push(self.convert_file_use(
                 FileKind::Config,
                 &reference.id,
                 &reference.name,
@@ -86,7 +86,8 @@ impl SpecConverter<'_> {
         Ok(())
     }
 
-    fn file_use(
+    /// Converts a reference to a secret or config. `file` describes where and how the container gets it.
+    fn convert_file_use(
         &self,
         kind: FileKind,
         id: &str,
@@ -114,7 +115,7 @@ impl SpecConverter<'_> {
                 format!("{name} has no File; say where the container finds it"),
             );
         };
-        let parse_id = |key: &str, text: &str| match text {
+        let parse_owner_id = |key: &str, text: &str| match text {
             "" => Ok(0),
             text => text.parse::<u32>().or_else(|_| {
                 reject(
@@ -133,15 +134,15 @@ impl SpecConverter<'_> {
             } else {
                 format!("{dir}{target}")
             },
-            uid: parse_id("UID", &file.uid)?,
-            gid: parse_id("GID", &file.gid)?,
+            uid: parse_owner_id("UID", &file.uid)?,
+            gid: parse_owner_id("GID", &file.gid)?,
             mode: Some(file.mode),
             ..Default::default()
         })
     }
 }
 
-fn options(sent: &Container) -> Result<pb::ContainerOptions, DockerError> {
+fn convert_options(sent: &Container) -> Result<pb::ContainerOptions, DockerError> {
     let capabilities = |name, list: &[String]| {
         or_field_error(name, list.iter().map(|text| capability(text)).collect())
     };
@@ -160,7 +161,7 @@ fn options(sent: &Container) -> Result<pb::ContainerOptions, DockerError> {
         dns: dns.nameservers,
         dns_search: dns.search,
         dns_options: dns.options,
-        hosts: hosts(&sent.hosts)?,
+        hosts: parse_hosts(&sent.hosts)?,
         groups: sent.groups.clone(),
         tty: sent.tty,
         oom_score_adj: sent.oom_score_adj,
@@ -169,7 +170,7 @@ fn options(sent: &Container) -> Result<pb::ContainerOptions, DockerError> {
     })
 }
 
-fn hosts(lines: &[String]) -> Result<Vec<pb::HostEntry>, DockerError> {
+fn parse_hosts(lines: &[String]) -> Result<Vec<pb::HostEntry>, DockerError> {
     let mut hosts = Vec::new();
     for line in lines {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -237,6 +238,7 @@ fn apply_healthcheck(
     };
     let command = match check.test.split_first().map(|(first, rest)| (first.as_str(), rest)) {
         None => {
+            // Without a command, the timings apply to the image's own health check.
             options.image_check = non_empty(times);
             return Ok(());
         }

@@ -52,8 +52,8 @@ impl SpecConverter<'_> {
             }
             Kind::Volume => {
                 if mount.source.is_empty() {
-                    // An anonymous volume gets a generated name. The two dots prevent collisions with other volume
-                    // names.
+                    // An anonymous volume gets a generated name. The separator `..` prevents collisions with other
+                    // volume names.
                     mount.source = format!("{}..{}", self.service_name, slug(&mount.target));
                 }
                 sent.volume_options
@@ -64,7 +64,7 @@ impl SpecConverter<'_> {
                 let tmpfs_options = sent.tmpfs_options.clone().unwrap_or_default();
                 // `pb::Mount` only has a field for the size, so other options need a `pb::TmpfsMount`.
                 if tmpfs_options.mode != 0 || !tmpfs_options.options.is_empty() {
-                    options.tmpfs.push(tmpfs(sent, &tmpfs_options));
+                    options.tmpfs.push(to_tmpfs_mount(sent, &tmpfs_options));
                     return Ok(());
                 }
                 (mount.source, mount.size_bytes) = (String::new(), tmpfs_options.size_bytes);
@@ -113,6 +113,7 @@ impl SpecConverter<'_> {
             return reject(&field, problem);
         }
         let mut volume = pb::VolumeSpec { labels: sent.labels.clone(), ..Default::default() };
+        // The protection options configure the volume's replication and backups.
         let mut protection = ProtectionChange::default();
         for (key, value) in options {
             match (key.as_str(), bytes(&value)) {
@@ -145,7 +146,7 @@ impl SpecConverter<'_> {
     }
 }
 
-fn tmpfs(mount: &Mount, tmpfs_options: &TmpfsOptions) -> pb::TmpfsMount {
+fn to_tmpfs_mount(mount: &Mount, tmpfs_options: &TmpfsOptions) -> pb::TmpfsMount {
     let basic_options = [
         non_empty(tmpfs_options.mode).map(|mode| format!("mode={mode:o}")),
         non_empty(tmpfs_options.size_bytes).map(|size| format!("size={size}")),

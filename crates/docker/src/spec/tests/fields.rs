@@ -66,14 +66,15 @@ fn all_container_fields_are_applied() {
 fn mounts_have_stack_deploy_semantics() {
     let spec = try_create(&full_spec()).unwrap().spec;
     let mounts = spec.task.unwrap().container.unwrap().mounts;
-    let [tmpfs, bind, anonymous, share, data] = mounts.as_slice() else { panic!("{mounts:?}") };
+    let [tmpfs, bind, anonymous, nas_mount, data] = mounts.as_slice() else { panic!("{mounts:?}") };
     assert_eq!((tmpfs.kind(), tmpfs.size_bytes), (pb::mount::Kind::Tmpfs, 8192));
     assert_eq!((bind.source.as_str(), bind.make_source), ("/etc/web", true));
     assert_eq!((anonymous.source.as_str(), &anonymous.volume), ("web..var-cache", &None));
-    let (share_volume, data_volume) = (share.volume.clone().unwrap(), data.volume.clone().unwrap());
-    assert_eq!((share.subpath.as_str(), share.no_copy), ("web", true));
+    let (nas_volume, data_volume) =
+        (nas_mount.volume.clone().unwrap(), data.volume.clone().unwrap());
+    assert_eq!((nas_mount.subpath.as_str(), nas_mount.no_copy), ("web", true));
     assert_eq!(
-        (share_volume.options["device"].as_str(), share_volume.labels["kind"].as_str()),
+        (nas_volume.options["device"].as_str(), nas_volume.labels["kind"].as_str()),
         ("//nas/web", "cifs")
     );
     assert_eq!(
@@ -117,11 +118,11 @@ fn all_service_and_task_fields_are_applied() {
     let times =
         [probe.interval_ms, probe.timeout_ms, probe.start_period_ms, probe.start_interval_ms];
     assert_eq!((times, probe.retries), ([2_000, 30_000, 4_000, 1_000], 5));
-    let policies = [spec.update, spec.rollback].map(|entry| {
-        let (times, ratio) = ([entry.delay_ms, entry.monitor_ms], entry.max_failure_ratio_ppm);
+    let policies = [spec.update, spec.rollback].map(|policy| {
+        let (times, ratio) = ([policy.delay_ms, policy.monitor_ms], policy.max_failure_ratio_ppm);
         format!(
             "{} {times:?} {:?} {:?} {ratio}",
-            entry.parallelism, entry.order, entry.failure_action
+            policy.parallelism, policy.order, policy.failure_action
         )
     });
     assert_eq!(
@@ -136,14 +137,14 @@ fn all_service_and_task_fields_are_applied() {
 #[test]
 fn spec_round_trips_unchanged() {
     assert_eq!(inspect(&create_service(&full_spec())), full_spec());
-    let networks = json!({ "Networks": [{ "Target": "back" }], "Mode": { "ReplicatedJob": {} } });
+    let overrides = json!({ "Networks": [{ "Target": "back" }], "Mode": { "ReplicatedJob": {} } });
     let expected = web_spec(json!({
         "Labels": {},
         "Networks": [{ "Target": "backid" }],
         "Mode": { "ReplicatedJob": { "MaxConcurrent": 1, "TotalCompletions": 1 } },
         "TaskTemplate": { "ContainerSpec": { "Isolation": "default" }, "ForceUpdate": 0, "Runtime": "container" },
     }));
-    let service = create_service(&web_spec(networks));
+    let service = create_service(&web_spec(overrides));
     assert_eq!(inspect(&service), expected);
     assert_eq!(options(&service).networks[0].network, "back");
 }
@@ -152,9 +153,9 @@ fn spec_round_trips_unchanged() {
 fn missing_or_invalid_as_sent_label_preserves_meaning() {
     let service = create_service(&full_spec());
     for label in ["", "{", r#"{"fields":{"s.Name":["00000000",5],"x":["",1]}}"#] {
-        let mut unlabeled = service.clone();
-        unlabeled.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), label.into());
-        let mut recreated = create_service(&inspect(&unlabeled));
+        let mut mislabeled = service.clone();
+        mislabeled.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), label.into());
+        let mut recreated = create_service(&inspect(&mislabeled));
         // `CreateMountpoint` is returned only through the as-sent label, so it is lost here.
         let container =
             recreated.spec.as_mut().unwrap().task.as_mut().unwrap().container.as_mut().unwrap();
@@ -298,11 +299,11 @@ fn rejection_names_docker_field_and_gives_hint() {
 }
 
 #[test]
-fn ignored_field_warns_only_once() {
+fn ignored_field_warns_on_create_but_not_again() {
     let bind =
         json!({ "Source": "/", "Target": "/host", "BindOptions": { "Propagation": "rslave" } });
     let job = json!({ "Mode": { "GlobalJob": {} }, "UpdateConfig": { "Parallelism": 2 } });
-    let on_host = json!({ "Networks": [{ "Target": "host" }], "EndpointSpec": { "Ports": [{ "TargetPort": 80 }] } });
+    let host_network = json!({ "Networks": [{ "Target": "host" }], "EndpointSpec": { "Ports": [{ "TargetPort": 80 }] } });
     for (sent, expected_text) in [
         (web_spec(json!({ "TaskTemplate": { "LogDriver": { "Name": "gelf" } } })), "`gelf`"),
         (
@@ -315,11 +316,11 @@ fn ignored_field_warns_only_once() {
         ),
         (web_with_container(json!({ "Mounts": [bind] })), "Propagation"),
         (web_spec(job), "UpdateConfig"),
-        (web_spec(on_host), "Ports"),
+        (web_spec(host_network), "Ports"),
     ] {
         let PreparedSpec { spec, warnings, .. } = try_create(&sent).unwrap();
         assert!(
-            matches!(warnings.as_slice(), [only] if only.contains(expected_text)),
+            matches!(warnings.as_slice(), [warning] if warning.contains(expected_text)),
             "{sent}: {warnings:?}"
         );
         assert!(

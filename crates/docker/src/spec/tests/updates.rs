@@ -29,12 +29,13 @@ fn extended_service() -> pb::Service {
     options.tmpfs.push(pb::TmpfsMount { target: "/half".into(), options: vec!["size=50%".into()] });
     options.log.as_mut().unwrap().keep_off = true;
     (options.files[0].version, options.files[0].pinned) = (2, true);
-    let variable =
+    let env_secret =
         pb::FileUse { target: String::new(), variable: "KEY".into(), ..options.files[0].clone() };
-    options.files.push(variable);
+    options.files.push(env_secret);
     stored_service(spec)
 }
 
+/// Returns the stored spec without the labels that record the sent spec and the previous spec.
 fn without_record_labels(service: &pb::Service) -> pb::ServiceSpec {
     let mut spec = stored_spec(service).clone();
     spec.labels.retain(|key, _| ![AS_SENT_LABEL, PREVIOUS_LABEL].contains(&key.as_str()));
@@ -66,17 +67,17 @@ fn posting_spec_back_changes_nothing() {
 }
 
 #[test]
-fn native_settings_survive_changes_to_adjacent_fields() {
+fn clusterctl_only_settings_survive_adjacent_changes() {
     let service = extended_service();
     let mut sent = inspect(&service);
     sent["UpdateConfig"]["Delay"] = 0.into();
     sent["EndpointSpec"]["Ports"].as_array_mut().unwrap().push(json!({ "TargetPort": 443 }));
     sent["TaskTemplate"]["RestartPolicy"]["MaxAttempts"] = 4.into();
-    let changed = &mut sent["TaskTemplate"]["ContainerSpec"];
-    changed["Privileges"]["Seccomp"] = Value::Null;
-    changed["Secrets"][0]["File"]["UID"] = "35".into();
-    changed["Mounts"][3]["ReadOnly"] = true.into();
-    changed["Mounts"].as_array_mut().unwrap().remove(0);
+    let sent_container = &mut sent["TaskTemplate"]["ContainerSpec"];
+    sent_container["Privileges"]["Seccomp"] = Value::Null;
+    sent_container["Secrets"][0]["File"]["UID"] = "35".into();
+    sent_container["Mounts"][3]["ReadOnly"] = true.into();
+    sent_container["Mounts"].as_array_mut().unwrap().remove(0);
 
     let mut expected = stored_spec(&service).clone();
     expected.update.as_mut().unwrap().delay_ms = 0;
@@ -122,8 +123,8 @@ fn client_revokes_only_grants_made_through_docker_api() {
     assert_eq!(grant(&posted_back).as_deref(), Some("manage"));
     let revoked = update_service(&posted_back, &web_spec(json!({})));
     assert_eq!(grant(&revoked), None);
-    let before = previous_spec(&revoked, &to_docker_spec(&revoked, &[]), None, &[]).unwrap();
-    assert_eq!(json!(before.spec.labels), json!({}));
+    let previous = previous_spec(&revoked, &to_docker_spec(&revoked, &[]), None, &[]).unwrap();
+    assert_eq!(json!(previous.spec.labels), json!({}));
 }
 
 #[test]
@@ -190,30 +191,30 @@ fn autoscaled_replicas_are_reported_but_not_stored() {
 
 #[test]
 fn previous_spec_reflects_any_kind_of_last_update() {
-    let previous_of = |service: &pb::Service, revision: &pb::Service| {
-        let revision = Some(task(revision)).filter(|_| service.previous > 0);
-        previous_spec(service, &to_docker_spec(service, &networks()), revision, &networks())
+    let previous_of = |service: &pb::Service, rollback_target: &pb::Service| {
+        let previous_task = Some(task(rollback_target)).filter(|_| service.previous > 0);
+        previous_spec(service, &to_docker_spec(service, &networks()), previous_task, &networks())
     };
     let first = create_service(&web_spec(json!({})));
     assert!(previous_of(&first, &first).is_none());
     let mut sent = web_with_container(json!({ "Image": "web:2" }));
     sent["Labels"] = json!({ "a": "b" });
     let second = update_service(&first, &sent);
-    let before = previous_of(&second, &first).unwrap();
-    assert_eq!((json!(before.spec), before.is_same_task), (inspect(&first), false));
+    let previous = previous_of(&second, &first).unwrap();
+    assert_eq!((json!(previous.spec), previous.is_same_task), (inspect(&first), false));
 
     sent["Mode"] = json!({ "Replicated": { "Replicas": 4 } });
     let mut scaled = update_service(&second, &sent);
-    let before = previous_of(&scaled, &first).unwrap();
-    assert_eq!((json!(before.spec), before.is_same_task), (inspect(&second), true));
-    let rolled_back = with_refs(|refs| finish_rollback(before.spec, &scaled, &scaled, refs));
+    let previous = previous_of(&scaled, &first).unwrap();
+    assert_eq!((json!(previous.spec), previous.is_same_task), (inspect(&second), true));
+    let rolled_back = with_refs(|refs| finish_rollback(previous.spec, &scaled, &scaled, refs));
     let rolled_back = apply_spec(&scaled, rolled_back.unwrap().unwrap().spec);
     assert_eq!(inspect(&rolled_back), inspect(&second));
     assert_eq!(json!(previous_of(&rolled_back, &first).unwrap().spec), inspect(&scaled));
 
     scaled.spec.as_mut().unwrap().replicas = 9;
-    let before = previous_of(&scaled, &first).unwrap();
-    assert_eq!(before.spec.task_template.container_spec.unwrap().image, "web:1");
+    let previous = previous_of(&scaled, &first).unwrap();
+    assert_eq!(previous.spec.task_template.container_spec.unwrap().image, "web:1");
 }
 
 #[test]

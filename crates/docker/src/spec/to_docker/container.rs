@@ -96,13 +96,13 @@ fn privileges(security_opts: &[String]) -> Privileges {
             ("seccomp", "unconfined") => converted.seccomp = mode("unconfined"),
             ("apparmor", "unconfined") => converted.app_armor = mode("disabled"),
             ("label", label) => {
-                let context = converted.selinux.get_or_insert_default();
+                let selinux = converted.selinux.get_or_insert_default();
                 match label.split_once(':').unwrap_or((label, "")) {
-                    ("disable", _) => context.disable = true,
-                    ("user", value) => context.user = value.into(),
-                    ("role", value) => context.role = value.into(),
-                    ("type", value) => context.kind = value.into(),
-                    ("level", value) => context.level = value.into(),
+                    ("disable", _) => selinux.disable = true,
+                    ("user", value) => selinux.user = value.into(),
+                    ("role", value) => selinux.role = value.into(),
+                    ("type", value) => selinux.kind = value.into(),
+                    ("level", value) => selinux.level = value.into(),
                     _ => {}
                 }
             }
@@ -112,8 +112,12 @@ fn privileges(security_opts: &[String]) -> Privileges {
     converted
 }
 
-/// Converts the liveness check. Docker supports only one health check, which must run a command.
-fn healthcheck(health: Option<&pb::Health>, times: Option<pb::CheckTimes>) -> Option<Healthcheck> {
+/// Converts the liveness check. Docker supports only one health check, which must run a command. `image_check`
+/// overrides the timings of the image's own health check.
+fn healthcheck(
+    health: Option<&pb::Health>,
+    image_check: Option<pb::CheckTimes>,
+) -> Option<Healthcheck> {
     if let Some(probe) = health.and_then(|health| health.liveness.as_ref())
         && let Some(Check::Exec(exec)) = &probe.check
     {
@@ -138,7 +142,7 @@ fn healthcheck(health: Option<&pb::Health>, times: Option<pb::CheckTimes>) -> Op
     if health.is_some_and(|health| health.ignore_image) {
         return Some(Healthcheck { test: vec!["NONE".into()], ..Default::default() });
     }
-    times.map(|times| Healthcheck {
+    image_check.map(|times| Healthcheck {
         test: Vec::new(),
         interval: times.interval_ms.map_or(0, ms_to_nanos),
         timeout: times.timeout_ms.map_or(0, ms_to_nanos),
@@ -195,17 +199,17 @@ fn mount(mount: &pb::Mount) -> Mount {
 }
 
 fn tmpfs(mount: &pb::TmpfsMount) -> Mount {
-    let (mut converted, mut read_only) = (TmpfsOptions::default(), false);
+    let (mut tmpfs_options, mut read_only) = (TmpfsOptions::default(), false);
     for option in &mount.options {
         match option.split_once('=').unwrap_or((option, "")) {
-            ("size", size) => converted.size_bytes = bytes(size).unwrap_or(0),
-            ("mode", mode) => converted.mode = u32::from_str_radix(mode, 8).unwrap_or(0),
+            ("size", size) => tmpfs_options.size_bytes = bytes(size).unwrap_or(0),
+            ("mode", mode) => tmpfs_options.mode = u32::from_str_radix(mode, 8).unwrap_or(0),
             ("ro", _) => read_only = true,
-            _ => converted.options.push(option.splitn(2, '=').map(str::to_owned).collect()),
+            _ => tmpfs_options.options.push(option.splitn(2, '=').map(str::to_owned).collect()),
         }
     }
     let (kind, target) = ("tmpfs".into(), mount.target.clone());
-    Mount { kind, target, read_only, tmpfs_options: non_empty(converted), ..Default::default() }
+    Mount { kind, target, read_only, tmpfs_options: non_empty(tmpfs_options), ..Default::default() }
 }
 
 fn socket_mount(socket: &pb::DockerSocket) -> Mount {

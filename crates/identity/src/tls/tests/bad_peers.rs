@@ -119,18 +119,18 @@ async fn start_stub_server(bytes: &'static [u8]) -> String {
 async fn non_cluster_endpoints_have_specific_errors() {
     let ca = ca("clusterone");
     let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
-    let joiner = TlsClient::pinned(ca.digest()).unwrap();
+    let joining_client = TlsClient::pinned(ca.digest()).unwrap();
     let short_timeout =
         ChannelOptions { connect_timeout: Duration::from_millis(300), ..ChannelOptions::default() };
     let defaults = ChannelOptions::default();
 
-    for client in [&client, &joiner] {
+    for client in [&client, &joining_client] {
         let http = start_stub_server(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         let error = with_timeout(connect(&http, client, &defaults)).await.unwrap_err();
         assert!(matches!(error, ConnectError::NotTls { .. }), "{error:?}");
 
-        let closes_early = start_stub_server(b"").await;
-        let error = with_timeout(connect(&closes_early, client, &defaults)).await.unwrap_err();
+        let closing_server = start_stub_server(b"").await;
+        let error = with_timeout(connect(&closing_server, client, &defaults)).await.unwrap_err();
         assert!(matches!(error, ConnectError::Closed { .. }), "{error:?}");
 
         // The kernel accepts the connection into the backlog, but the server never responds.
@@ -154,13 +154,14 @@ async fn non_cluster_endpoints_have_specific_errors() {
 async fn shutdown_refuses_new_connections_and_awaits_handshakes() {
     let ca = ca("clusterone");
     let (listener, address) = listen().await;
-    let (close, closed) = tokio::sync::oneshot::channel::<()>();
+    let (shutdown_tx, shutdown_rx) = tokio::sync::oneshot::channel::<()>();
     let shutdown = async {
-        let _ = closed.await;
+        let _ = shutdown_rx.await;
     };
     let server = TlsServer::new(&tls(member(&ca, Role::Manager, "m1")), AlpnProtocol::Grpc);
     let mut incoming = serve_tls_until(listener, server, shutdown);
-    // Once the second client has completed its handshake, the idle first client must have been accepted too.
+    // The idle client connects first. When the server has completed the handshake of the dialing client, it must
+    // therefore have accepted the idle client too.
     let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let mut idle_client = TcpStream::connect(&address).await.unwrap();
     let target = address.clone();
@@ -168,7 +169,7 @@ async fn shutdown_refuses_new_connections_and_awaits_handshakes() {
     let first = with_timeout(incoming.next()).await.unwrap().unwrap();
     assert!(first.info().peer.is_some());
     dial_task.abort();
-    close.send(()).unwrap();
+    shutdown_tx.send(()).unwrap();
     with_timeout(async {
         while TcpStream::connect(&address).await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;

@@ -41,6 +41,7 @@ async fn prefetched_bytes_reach_the_caller() {
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Worker, "w1")));
     let mut stream = client.dial(&server.address, super::HANG_TIMEOUT).await.unwrap();
+    // The server's first bytes are an HTTP/2 SETTINGS frame: a 9-byte header, then 6 bytes for each setting.
     let mut header = [0; 9];
     for byte in &mut header {
         *byte = with_timeout(stream.read_u8()).await.unwrap();
@@ -60,8 +61,8 @@ async fn manager_with_unexpected_node_id_is_rejected() {
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
     let identity = tls(member(&ca, Role::Manager, "m2"));
     let options = ChannelOptions::default();
-    let right = TlsClient::for_manager(&identity, "m1");
-    with_timeout(connect(&server.address, &right, &options)).await.unwrap();
+    let matching_client = TlsClient::for_manager(&identity, "m1");
+    with_timeout(connect(&server.address, &matching_client, &options)).await.unwrap();
     let error = dial_error(&server.address, &TlsClient::for_manager(&identity, "m3")).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     assert!(error.to_string().contains("is not the manager m3"), "{error}");
@@ -71,49 +72,49 @@ async fn manager_with_unexpected_node_id_is_rejected() {
 async fn joining_node_is_anonymous_and_learns_the_ca() {
     let ca = ca("clusterone");
     let server = start_server(&tls(member(&ca, Role::Manager, "m1"))).await;
-    let joiner = TlsClient::pinned(ca.digest()).unwrap();
-    assert_eq!(joiner.pinned_ca(), None);
+    let joining_client = TlsClient::pinned(ca.digest()).unwrap();
+    assert_eq!(joining_client.pinned_ca(), None);
     let options = ChannelOptions::default();
-    let channel = with_timeout(connect(&server.address, &joiner, &options)).await.unwrap();
+    let channel = with_timeout(connect(&server.address, &joining_client, &options)).await.unwrap();
     assert_eq!(whoami(&channel).await.unwrap(), "anonymous");
     let expected =
         PinnedCa { ca_pem: ca.cert_pem().to_owned(), cluster_id: "clusterone".to_owned() };
-    assert_eq!(joiner.pinned_ca(), Some(expected));
+    assert_eq!(joining_client.pinned_ca(), Some(expected));
 }
 
 #[tokio::test]
 async fn joining_node_accepts_only_pinned_ca_managers() {
-    let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let manager = start_server(&tls(member(&one, Role::Manager, "m1"))).await;
-    for digest in [two.digest(), CaDigest::from_der(b"nothing")] {
-        let joiner = TlsClient::pinned(digest).unwrap();
-        let error = dial_error(&manager.address, &joiner).await;
+    let (our_ca, other_ca) = (ca("clusterone"), ca("clustertwo"));
+    let manager = start_server(&tls(member(&our_ca, Role::Manager, "m1"))).await;
+    for digest in [other_ca.digest(), CaDigest::from_der(b"nothing")] {
+        let joining_client = TlsClient::pinned(digest).unwrap();
+        let error = dial_error(&manager.address, &joining_client).await;
         assert!(matches!(error, ConnectError::TokenCaMismatch { .. }), "{error:?}");
-        assert_eq!(joiner.pinned_ca(), None);
+        assert_eq!(joining_client.pinned_ca(), None);
     }
 
-    let joiner = TlsClient::pinned(one.digest()).unwrap();
-    let worker = start_server(&tls(member(&one, Role::Worker, "w1"))).await;
-    let error = dial_error(&worker.address, &joiner).await;
+    let joining_client = TlsClient::pinned(our_ca.digest()).unwrap();
+    let worker = start_server(&tls(member(&our_ca, Role::Worker, "w1"))).await;
+    let error = dial_error(&worker.address, &joining_client).await;
     assert!(matches!(error, ConnectError::WrongPeer { .. }), "{error:?}");
     let expired =
-        start_server(&tls(member_issued_in_past(&one, Role::Manager, "m2", 3 * DAY))).await;
-    let error = dial_error(&expired.address, &joiner).await;
+        start_server(&tls(member_issued_in_past(&our_ca, Role::Manager, "m2", 3 * DAY))).await;
+    let error = dial_error(&expired.address, &joining_client).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
-    assert_eq!(joiner.pinned_ca(), None);
+    assert_eq!(joining_client.pinned_ca(), None);
 }
 
 #[tokio::test]
 async fn foreign_leaf_with_pinned_root_is_rejected() {
     // The root certificate is public, so an attacker can include it in a chain.
-    let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let mut impostor = member(&two, Role::Manager, "m1");
-    impostor.chain_pem.push_str(one.cert_pem());
+    let (our_ca, other_ca) = (ca("clusterone"), ca("clustertwo"));
+    let mut impostor = member(&other_ca, Role::Manager, "m1");
+    impostor.chain_pem.push_str(our_ca.cert_pem());
     let server = start_server(&tls(impostor)).await;
-    let joiner = TlsClient::pinned(one.digest()).unwrap();
-    let error = dial_error(&server.address, &joiner).await;
+    let joining_client = TlsClient::pinned(our_ca.digest()).unwrap();
+    let error = dial_error(&server.address, &joining_client).await;
     assert!(matches!(error, ConnectError::TokenCaMismatch { .. }), "{error:?}");
-    assert_eq!(joiner.pinned_ca(), None);
+    assert_eq!(joining_client.pinned_ca(), None);
 }
 
 #[tokio::test]
@@ -139,12 +140,12 @@ async fn server_of_another_cluster_is_reported() {
 
 #[tokio::test]
 async fn foreign_client_certificate_is_rejected() {
-    let (one, two) = (ca("clusterone"), ca("clustertwo"));
-    let server = start_server(&tls(member(&one, Role::Manager, "m1"))).await;
+    let (our_ca, other_ca) = (ca("clusterone"), ca("clustertwo"));
+    let server = start_server(&tls(member(&our_ca, Role::Manager, "m1"))).await;
     // The client trusts the server's CA, so its own verification passes, but another CA issued its certificate.
-    let foreign = member(&two, Role::Admin, "root");
+    let foreign = member(&other_ca, Role::Admin, "root");
     let foreign =
-        Identity { ca_pem: one.cert_pem().into(), cluster_id: "clusterone".into(), ..foreign };
+        Identity { ca_pem: our_ca.cert_pem().into(), cluster_id: "clusterone".into(), ..foreign };
     let error = dial_error(&server.address, &TlsClient::for_any_manager(&tls(foreign))).await;
     assert!(matches!(error, ConnectError::LocalCertIssuerRejected { .. }), "{error:?}");
 }
@@ -157,12 +158,12 @@ async fn expired_or_future_server_certificate_is_reported() {
         start_server(&tls(member_issued_in_past(&ca, Role::Manager, "m1", 3 * DAY))).await;
     let error = dial_error(&expired.address, &client).await;
     assert!(matches!(error, ConnectError::PeerExpired { .. }), "{error:?}");
-    let early =
+    let not_yet_valid =
         start_server(&tls(member_issued_in_future(&ca, Role::Manager, "m1", 2 * DAY))).await;
-    let error = dial_error(&early.address, &client).await;
+    let error = dial_error(&not_yet_valid.address, &client).await;
     assert!(matches!(error, ConnectError::PeerNotYetValid { .. }), "{error:?}");
     assert!(error.to_string().contains("clock"), "{error}");
-    // Backdating covers half an hour of clock skew, but not two hours.
+    // Certificates are backdated, so a clock skew of half an hour is tolerated. A skew of two hours would not be.
     let skew = std::time::Duration::from_secs(1800);
     let server = start_server(&tls(member_issued_in_future(&ca, Role::Manager, "m1", skew))).await;
     with_timeout(connect(&server.address, &client, &ChannelOptions::default())).await.unwrap();
@@ -175,8 +176,8 @@ async fn client_detects_own_expired_or_future_certificate() {
     let expired = tls(member_issued_in_past(&ca, Role::Worker, "w1", 3 * DAY));
     let error = dial_error(&server.address, &TlsClient::for_any_manager(&expired)).await;
     assert!(matches!(error, ConnectError::LocalCertExpired { .. }), "{error:?}");
-    let early = tls(member_issued_in_future(&ca, Role::Worker, "w1", 2 * DAY));
-    let error = dial_error(&server.address, &TlsClient::for_any_manager(&early)).await;
+    let not_yet_valid = tls(member_issued_in_future(&ca, Role::Worker, "w1", 2 * DAY));
+    let error = dial_error(&server.address, &TlsClient::for_any_manager(&not_yet_valid)).await;
     assert!(matches!(error, ConnectError::LocalCertNotYetValid { .. }), "{error:?}");
 }
 
@@ -217,21 +218,21 @@ async fn replaced_identity_affects_only_new_connections() {
     let identity = tls(member(&ca, Role::Worker, "w1"));
     let client = TlsClient::for_any_manager(&identity);
     let options = ChannelOptions::default();
-    let before = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
-    let first = whoami(&before).await.unwrap();
+    let old_channel = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
+    let old_whoami = whoami(&old_channel).await.unwrap();
 
-    let later = crate::now_unix() + 600;
-    let worker = crate::testing::subject(&ca, Role::Worker, "w1");
-    identity.replace(ca.issue(&worker, later, DAY).unwrap()).unwrap();
+    let issued_at = crate::now_unix() + 600;
+    let subject = crate::testing::subject(&ca, Role::Worker, "w1");
+    identity.replace(ca.issue(&subject, issued_at, DAY).unwrap()).unwrap();
     server_identity.replace(member(&ca, Role::Manager, "m1")).unwrap();
 
-    let after = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
-    let second = whoami(&after).await.unwrap();
-    assert_eq!(second, format!("worker w1 clusterone {}", later + DAY.as_secs()));
-    assert_eq!(whoami(&before).await.unwrap(), first);
-    assert_ne!(first, second);
+    let new_channel = with_timeout(connect(&server.address, &client, &options)).await.unwrap();
+    let new_whoami = whoami(&new_channel).await.unwrap();
+    assert_eq!(new_whoami, format!("worker w1 clusterone {}", issued_at + DAY.as_secs()));
+    assert_eq!(whoami(&old_channel).await.unwrap(), old_whoami);
+    assert_ne!(old_whoami, new_whoami);
 
     let error = identity.replace(member(&ca, Role::Worker, "w2")).unwrap_err();
     assert!(matches!(error, TlsError::SubjectMismatch { .. }), "{error:?}");
-    assert_eq!(identity.leaf().not_after, later + DAY.as_secs());
+    assert_eq!(identity.leaf().not_after, issued_at + DAY.as_secs());
 }

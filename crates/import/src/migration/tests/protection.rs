@@ -1,4 +1,5 @@
-//! Tests that the copy of `--back` backs up files that the user changed, and skips the progress files.
+//! Tests that a rollback (`import docker --back`) backs up files that the user changed, and skips the migration's
+//! progress files.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,8 @@ impl TestDirs {
         Self { root, from, to }
     }
 
-    /// Returns a time that separates all earlier changes from all later ones.
+    /// Returns a timestamp that separates all earlier file changes from all later ones. It stands for the time at which
+    /// the application stopped on Docker.
     fn stop_time_ms(&self) -> u64 {
         let clock = self.root.path().join("clock");
         let now_ms = || {

@@ -13,7 +13,7 @@ use crate::request::headers;
 /// client or proxy that does not retry over HTTP/1.1 could never push.
 pub fn needs_http1<B>(request: &Request<B>) -> bool {
     let fields = request.headers();
-    let is_from_proxy = |name: &HeaderName| {
+    let is_proxy_header = |name: &HeaderName| {
         name.as_str().starts_with("x-forwarded-")
             || matches!(name.as_str(), "forwarded" | "via" | "x-real-ip")
     };
@@ -23,7 +23,7 @@ pub fn needs_http1<B>(request: &Request<B>) -> bool {
         && fields.get(header::USER_AGENT).is_some_and(|agent| agent == "git/2.39.2" || agent == "git/2.39.5")
         // A libcurl that is too old to retry the request does not support zstd either.
         && headers::has_item(fields, &header::ACCEPT_ENCODING, "zstd")
-        && !fields.keys().any(is_from_proxy)
+        && !fields.keys().any(is_proxy_header)
 }
 
 #[cfg(test)]

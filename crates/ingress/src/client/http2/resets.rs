@@ -43,8 +43,8 @@ impl FrameScanner {
             bytes = rest;
             self.prefix[self.prefix_len] = *byte;
             self.prefix_len += 1;
-            let [high, middle, low, kind, ..] = self.prefix;
-            if self.prefix_len == FRAME_HEADER_BYTES && kind != RST_STREAM {
+            let [high, middle, low, frame_type, ..] = self.prefix;
+            if self.prefix_len == FRAME_HEADER_BYTES && frame_type != RST_STREAM {
                 self.payload_remaining = u32::from_be_bytes([0, high, middle, low]) as usize;
                 self.prefix_len = 0;
             } else if self.prefix_len == RST_STREAM_BYTES {

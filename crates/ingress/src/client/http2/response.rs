@@ -89,11 +89,13 @@ impl Http2Responder {
 /// Streams the response body. Returns `None` if the body or the stream fails.
 async fn send_body(stream: &mut SendStream<Bytes>, body: &mut ResponseBody) -> Option<()> {
     loop {
-        let next = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
+        let next_frame = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(frame.transpose().ok()),
             Poll::Pending => stream.poll_reset(cx).map(|_| None),
         });
-        let Some(frame) = next.await? else { return stream.send_data(Bytes::new(), true).ok() };
+        let Some(frame) = next_frame.await? else {
+            return stream.send_data(Bytes::new(), true).ok();
+        };
         let data = match frame.into_data() {
             Ok(data) => data,
             Err(frame) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),

@@ -5,7 +5,7 @@
 //! closes. When the budget is exhausted, uploads continue with their connection's current window.
 //!
 //! Half of the budget is a reserve, so that connections with many slow uploads cannot throttle all other connections.
-//! Only connections that have already transferred data may use the reserve, each up to one full stream window.
+//! Only connections that have already transferred data may use the reserve, each up to `HTTP2_STREAM_WINDOW` bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -69,9 +69,10 @@ impl ReceiveWindows {
     pub fn grow(&mut self, connection: &mut h2::server::Connection<impl ByteStream, Bytes>) {
         let demand = self.uploads.demand.load(Relaxed).min(MAX_HTTP2_CLIENT_WINDOW.into()) as u32;
         if demand > self.connection_window {
-            let floor = if self.has_full_stream_window { HTTP2_STREAM_WINDOW } else { 0 };
-            let minimum = floor.saturating_sub(self.connection_window);
-            let granted = self.budget.take(demand - self.connection_window, minimum);
+            let guaranteed_window =
+                if self.has_full_stream_window { HTTP2_STREAM_WINDOW } else { 0 };
+            let max_from_reserve = guaranteed_window.saturating_sub(self.connection_window);
+            let granted = self.budget.take(demand - self.connection_window, max_from_reserve);
             if granted > 0 {
                 self.connection_window += granted;
                 connection.set_target_window_size(self.connection_window);

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::context::ManagerContext;
 use crate::leader::alerts::channel::{
-    AlertChannel, DeliveryConfig, DeliveryError, check_address, origin, parse_url,
+    AlertChannel, DeliveryConfig, DeliveryError, check_email_address, origin, parse_url,
 };
 use crate::leader::alerts::{Notification, planner_now, propose_change};
 use crate::lookup;
@@ -42,14 +42,14 @@ pub async fn list_alerts(
     let open_alerts =
         evaluation.await.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let open_alerts = open_alerts.into_iter().map(|alert| {
-        let (object, warning) = WarningKind::split_qualified(&alert.object);
+        let (object, warning_kind) = WarningKind::split_qualified(&alert.object);
         pb::Trouble {
             kind: alert.kind.name().to_owned(),
             object: object.to_owned(),
-            warning: warning.map(WarningKind::name).unwrap_or_default().to_owned(),
+            warning: warning_kind.map(WarningKind::name).unwrap_or_default().to_owned(),
             since_ms: alert.began_ms,
             text: alert.text,
-            more: alert.more,
+            more: alert.details_command,
             cause: alert.cause.unwrap_or_default(),
         }
     });
@@ -99,7 +99,7 @@ pub async fn test_alert_target(
 ) -> Result<pb::TestAlertTargetResponse, ApiError> {
     let (state, name) = (context.read(false).await?.state, request.name);
     let target = state.monitoring().alerts.targets.get(&name);
-    let delivery = DeliveryConfig::from_spec(
+    let config = DeliveryConfig::from_spec(
         &state,
         &target.ok_or_else(|| ApiError::not_found("alert target", &name))?.spec,
     );
@@ -108,7 +108,7 @@ pub async fn test_alert_target(
     let manager = this_manager
         .map_or_else(|| context.node_id.to_string(), |this_manager| this_manager.name.clone());
     let sending = Box::pin(async {
-        AlertChannel::open(delivery).await?.send(&notification, &BTreeSet::new()).await
+        AlertChannel::open(config).await?.send(&notification, &BTreeSet::new()).await
     });
     let timed_out = |_| {
         Err(DeliveryError::new(&format!("no answer within {} s", TEST_DELIVERY_TIMEOUT.as_secs())))
@@ -124,8 +124,8 @@ pub async fn test_alert_target(
     };
     // A failure to record the outcome is only logged: an error would make the client retry and send a second
     // notification.
-    if let Err(failure) = propose_change(context, outcome).await {
-        tracing::debug!(reason = %failure, "failed to record the result of an alert target test");
+    if let Err(error) = propose_change(context, outcome).await {
+        tracing::debug!(reason = %error, "failed to record the result of an alert target test");
     }
     Ok(pb::TestAlertTargetResponse { manager, failure: failure.unwrap_or_default() })
 }
@@ -136,7 +136,7 @@ pub async fn update_mail_settings(
 ) -> Result<pb::UpdateMailSettingsResponse, ApiError> {
     let pb::UpdateMailSettingsRequest { server, from, login, ca_pem } = request;
     if let Some(from) = from.as_ref().filter(|from| !from.is_empty()) {
-        check_address("mail_from", from)?;
+        check_email_address("mail_from", from)?;
     }
     check_ca("mail_ca", ca_pem.as_deref().unwrap_or_default())?;
     let mail = MailChange { server, from, login, ca_pem };
@@ -180,22 +180,23 @@ fn spec_from_pb(target: pb::AlertTarget) -> Result<AlertTargetSpec, ApiError> {
         return Err(ApiError::invalid_field(field, "this kind of target has none; leave it out"));
     }
     check_ca("ca", &ca_pem)?;
-    recipients.iter().try_for_each(|address| check_address("recipients", address))?;
-    let url = || parse_url(&url).map(|_| Secret::new(url.clone()));
+    recipients.iter().try_for_each(|address| check_email_address("recipients", address))?;
+    let parse_secret_url = || parse_url(&url).map(|_| Secret::new(url.clone()));
     let destination = match kind.as_str() {
         "webhook" => {
             let format = if format.is_empty() { WebhookFormat::Json } else { format.parse()? };
-            AlertDestination::Webhook { url: url()?, format, ca_pem }
+            AlertDestination::Webhook { url: parse_secret_url()?, format, ca_pem }
         }
-        "alive" => AlertDestination::Alive { url: url()?, ca_pem },
+        "alive" => AlertDestination::Alive { url: parse_secret_url()?, ca_pem },
         "mail" => AlertDestination::Mail { recipients },
         _ => return Err(ApiError::invalid_field("kind", "use webhook, mail or alive")),
     };
-    let only = only.iter().map(|filter| filter.parse()).collect::<Result<_, _>>()?;
+    // `only` holds the filters (`stack=NAME`, `service=NAME`) that select the target's alerts.
+    let filters = only.iter().map(|filter| filter.parse()).collect::<Result<_, _>>()?;
     let header_secret = Some(header_secret).filter(|name| !name.is_empty());
     Ok(AlertTargetSpec {
         destination,
-        only,
+        only: filters,
         only_when_down,
         lines: lines.unwrap_or(DEFAULT_ALERT_LINES),
         header_secret,
@@ -223,13 +224,14 @@ fn status_to_pb(alerts: &AlertState, name: &str, target: &AlertTarget) -> pb::Al
         lines: Some(*lines),
         header_secret: header_secret.clone().unwrap_or_default(),
     };
-    let waiting = u32::try_from(alerts.pending_messages(name).count()).unwrap_or(u32::MAX);
+    // `pace.held` counts the messages that the rate limit holds back for the next summary.
+    let pending = u32::try_from(alerts.pending_messages(name).count()).unwrap_or(u32::MAX);
     pb::AlertTargetStatus {
         target: Some(target_pb),
         created_at_ms: target.created_at_ms,
         delivered_at_ms: target.delivered_at_ms,
-        waiting: waiting.saturating_add(target.pace.held),
-        lost: target.lost,
+        waiting: pending.saturating_add(target.rate_limit.held),
+        lost: target.dropped_messages,
         failure: target.failure.as_ref().map(|failure| failure.reason.clone()).unwrap_or_default(),
         failing_since_ms: target.failure.as_ref().map_or(0, |failure| failure.since_ms),
     }

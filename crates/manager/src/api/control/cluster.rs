@@ -25,23 +25,24 @@ pub async fn get_cluster(
     let state = &view.state;
     let cluster = lookup::cluster(state)?;
     let leadership = context.raft.leadership().borrow().clone();
-    let listed = list_managers(context, pb::ListManagersRequest { stale: request.stale }).await?;
+    let manager_list =
+        list_managers(context, pb::ListManagersRequest { stale: request.stale }).await?;
     let state_hash =
         if request.state_hash { state_hash(context, &view).await? } else { String::new() };
-    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     Ok(pb::GetClusterResponse {
         id: cluster.id.to_string(),
         name: cluster.name.clone(),
         created_at_ms: cluster.created_at_ms,
-        managers: listed.managers,
+        managers: manager_list.managers,
         term: leadership.term,
         index: view.applied_index,
         heartbeat_period_ms: cluster.heartbeat_period_ms,
         lease_ms: cluster.lease_ms,
-        services: count(state.services().filter(|service| !service.removed).count()),
-        tasks: count(state.task_count()),
-        workers_ready: count(state.nodes().filter(|n| n.state == NodeState::Ready).count()),
-        workers: count(state.node_count()),
+        services: to_u32(state.services().filter(|service| !service.removed).count()),
+        tasks: to_u32(state.task_count()),
+        workers_ready: to_u32(state.nodes().filter(|n| n.state == NodeState::Ready).count()),
+        workers: to_u32(state.node_count()),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         strategy: spec::strategy_to_str(cluster.strategy).to_owned(),
         object_version: cluster.version,
@@ -50,11 +51,11 @@ pub async fn get_cluster(
             .map(|storm| storm.text)
             .unwrap_or_default(),
         state_hash,
-        replace_dead_managers_after_ms: cluster.upkeep.replace_dead_after_ms,
-        snapshot_every_ms: cluster.upkeep.snapshot_every_ms,
-        snapshot_keep: cluster.upkeep.snapshot_keep,
+        replace_dead_managers_after_ms: cluster.maintenance.replace_dead_after_ms,
+        snapshot_every_ms: cluster.maintenance.snapshot_every_ms,
+        snapshot_keep: cluster.maintenance.snapshot_keep,
         warnings: [
-            listed.warnings,
+            manager_list.warnings,
             routes::ingress_node_warnings(state),
             route_certificates::warnings(state, context.clock.wall_clock_ms()),
         ]
@@ -72,25 +73,26 @@ pub async fn update_cluster(
     };
     let view = context.read(false).await?;
     let cluster = lookup::cluster(&view.state)?;
-    let current = cluster.upkeep;
-    let every_ms = request.snapshot_every_ms.unwrap_or(current.snapshot_every_ms);
-    let keep = match request.snapshot_keep {
+    // `upkeep` holds the maintenance settings: replacement of dead managers, and scheduled snapshots.
+    let current = cluster.maintenance;
+    let snapshot_every_ms = request.snapshot_every_ms.unwrap_or(current.snapshot_every_ms);
+    let snapshot_keep = match request.snapshot_keep {
         Some(keep) => keep,
-        None if current.snapshot_keep == 0 && every_ms > 0 => DEFAULT_SNAPSHOT_RETENTION,
+        None if current.snapshot_keep == 0 && snapshot_every_ms > 0 => DEFAULT_SNAPSHOT_RETENTION,
         None => current.snapshot_keep,
     };
     let upkeep = MaintenanceSettings {
         replace_dead_after_ms: request
             .replace_dead_managers_after_ms
             .unwrap_or(current.replace_dead_after_ms),
-        snapshot_every_ms: every_ms,
-        snapshot_keep: keep,
+        snapshot_every_ms,
+        snapshot_keep,
     };
     // Validate first, so that an invalid setting changes nothing.
     upkeep.check().map_err(ApiError::from)?;
     let mut version = request.version;
-    // The lease is changed first: that command is rejected if the value is invalid or a manager is too old, and no
-    // other setting has then been changed.
+    // Change the workers' heartbeat lease first. That command is rejected if the value is invalid or a manager runs too
+    // old a release, and such a rejection must leave the other settings unchanged.
     if let Some(lease_ms) = request.lease_ms.filter(|lease_ms| *lease_ms != cluster.lease_ms) {
         (version, _) = context.propose(Command::SetLease { version, lease_ms }).await?;
         tracing::info!(lease_ms, "cluster updated");
@@ -135,12 +137,12 @@ pub async fn get_token(
         Role::Manager => &cluster.manager_token,
         _ => &cluster.worker_token,
     };
-    let internal =
+    let internal_error =
         |error: &dyn std::error::Error| ApiError::new(Code::Internal, error_chain(error));
     let token = JoinToken {
         role,
-        ca_digest: CaDigest::from_pem(&cluster.ca_certificate).map_err(|e| internal(&e))?,
-        secret: JoinSecret::parse(stored.expose()).map_err(|e| internal(&e))?,
+        ca_digest: CaDigest::from_pem(&cluster.ca_certificate).map_err(|e| internal_error(&e))?,
+        secret: JoinSecret::parse(stored.expose()).map_err(|e| internal_error(&e))?,
     };
     Ok(pb::GetTokenResponse { token: token.to_string() })
 }
@@ -157,15 +159,15 @@ async fn state_hash(context: &ManagerContext, view: &StateView) -> Result<String
     if let Some(hash) = cached() {
         return Ok(hash);
     }
-    let internal = |text: String| ApiError::new(Code::Internal, text);
+    let internal_error = |text: String| ApiError::new(Code::Internal, text);
     let permit = context.computations.encoding_permits.clone().acquire_owned().await;
-    let _permit = permit.map_err(|error| internal(error.to_string()))?;
+    let _permit = permit.map_err(|error| internal_error(error.to_string()))?;
     let state = view.state.clone();
     let hashing = cluster_daemon::run_blocking(move || cluster_archive::state_hash(&state));
     let hash = hashing
         .await
-        .map_err(|error| internal(error.to_string()))?
-        .map_err(|error| internal(error_chain(&error)))?;
+        .map_err(|error| internal_error(error.to_string()))?
+        .map_err(|error| internal_error(error_chain(&error)))?;
     *lock(&context.computations.state_hash_cache) = Some((view.applied_index, hash.clone()));
     Ok(hash)
 }

@@ -1,7 +1,8 @@
 //! `ServeDocker`: serves the Docker API to a task, over a connection that the task's worker forwards.
 //!
-//! The request arrives on the runtime that serves workers, but it is user work and so runs on the user runtime.
-//! `grants` determines the task's permissions, and `backend` connects the `docker` crate to the control API's handlers.
+//! The request arrives on the Tokio runtime that serves workers, but its work runs on the runtime that serves users,
+//! like any other user request. The module `grants` determines the task's permissions, and `backend` connects the
+//! `docker` crate to the control API's handlers.
 
 mod backend;
 mod grants;
@@ -30,8 +31,8 @@ const CONNECTIONS_MAX: usize = 6144;
 /// Maximum number of connections of one task. It is higher than the worker's own limit, because the manager still
 /// counts a connection for a moment after the worker has closed it.
 const TASK_CONNECTIONS_MAX: usize = 768;
-/// Number of connections reserved for tasks that have at most [`LIGHT_TASK_CONNECTIONS`], so that log collectors cannot
-/// lock out a proxy that only discovers services.
+/// Number of connections reserved for tasks that have at most [`LIGHT_TASK_CONNECTIONS`]. Tasks with many connections,
+/// such as log collectors, then cannot lock out a proxy that only discovers services.
 const RESERVED_CONNECTIONS: usize = 2048;
 const LIGHT_TASK_CONNECTIONS: usize = 8;
 const CHUNK_BYTES: usize = 32 << 10;
@@ -70,16 +71,16 @@ impl DockerSockets {
     ) -> Result<DockerResponseStream, ApiError> {
         let permit =
             self.permits.clone().try_acquire_owned().map_err(|_| busy_error(CONNECTIONS_MAX))?;
-        let first = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, requests.message()).await;
-        let first = first.ok().and_then(Result::ok).flatten().unwrap_or_default();
-        let task = first.task_id.parse().map_err(|_| {
+        let first_message = tokio::time::timeout(FIRST_MESSAGE_TIMEOUT, requests.message()).await;
+        let first_message = first_message.ok().and_then(Result::ok).flatten().unwrap_or_default();
+        let task = first_message.task_id.parse().map_err(|_| {
             ApiError::invalid_field("task_id", "the first message must name a task")
         })?;
         let grants = Arc::new(TaskGrants { raft: self.context.raft.clone(), node, task });
-        let service =
+        let service_name =
             grants.service_name().map_err(|reason| ApiError::new(Code::NotNow, reason))?;
         let connection = Arc::new(TaskConnection::new(self.get_or_create_socket(&grants)?));
-        let context = self.context.with_user(&format!("the service {service}"));
+        let context = self.context.with_user(&format!("the service {service_name}"));
         let caller =
             CallerContext { control: Arc::new(LocalControl { context, grants: Some(grants) }) };
         let (engine, (sender, responses)) = (self.engine.clone(), mpsc::channel(1));
@@ -96,7 +97,7 @@ impl DockerSockets {
             };
             tokio::select! {
                 _ = serving => {}
-                () = forward_requests(first.data, requests, writer) => {}
+                () = forward_requests(first_message.data, requests, writer) => {}
                 () = sender.closed() => {}
                 () = connection.wait_for_revocation() => {}
             }

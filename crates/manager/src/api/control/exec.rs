@@ -36,8 +36,8 @@ pub async fn run(
     caller: TlsPeer,
     mut requests: Streaming<pb::ExecRequest>,
 ) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, ApiError> {
-    let first = exec::read_start(&mut requests).await?;
-    start(context, (caller.node_id, caller.role), first, requests.boxed()).await
+    let exec_start = exec::read_start(&mut requests).await?;
+    start(context, (caller.node_id, caller.role), exec_start, requests.boxed()).await
 }
 
 /// Starts an exec and relays its streams. `caller` and `role` come from the requester's certificate.
@@ -57,8 +57,8 @@ pub(super) async fn start(
         let problem = "names no program";
         return Err(ApiError::invalid_field(format!("start.{field}"), problem));
     }
-    let read = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
-    let view = read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
+    let consistent_read = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
+    let view = consistent_read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
     let task = find_task(&view.state, &start.target)?;
     let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
     if let Some(old_worker) = node.filter(|node| !node.supports(ClusterVersion::V0_3)) {
@@ -89,17 +89,20 @@ pub(super) async fn start(
     span.in_scope(|| tracing::info!("a user runs a program in a task"));
     let (sender, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
     context.dispatch.request_scope.spawn("exec", OnError::Log, async move {
-        let ended = exec::relay(requests, channel, sender).await;
-        let exit_code = ended.as_ref().and_then(|ended| ended.exit_code);
-        let reason = ended
-            .map_or_else(|| "the client or worker disconnected".to_owned(), |ended| ended.reason);
+        let outcome = exec::relay(requests, channel, sender).await;
+        let exit_code = outcome.as_ref().and_then(|outcome| outcome.exit_code);
+        let reason = outcome.map_or_else(
+            || "the client or worker disconnected".to_owned(),
+            |outcome| outcome.reason,
+        );
         span.in_scope(|| tracing::info!(exit_code, reason, "exec finished"));
         drop(permit);
     });
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Whether the worker handles the request itself, without running a process in the task.
+/// Whether the request is a name lookup (`try_name`) or a process listing, which the worker handles itself, without
+/// running a process in the task.
 fn is_inspection(start: &pb::ExecStart) -> bool {
     start.try_name.is_some() || start.list_processes
 }
@@ -143,44 +146,46 @@ fn describe_copy(copy: &pb::CopyFiles) -> String {
 }
 
 /// Resolves a service, `SERVICE.SLOT` or a task id to a task.
-fn find_task<'a>(state: &'a State, text: &str) -> Result<&'a Task, ApiError> {
+fn find_task<'a>(state: &'a State, target: &str) -> Result<&'a Task, ApiError> {
     let parse_slot = || {
-        let (name, slot) = text.rsplit_once('.')?;
+        let (name, slot) = target.rsplit_once('.')?;
         let service = lookup::service_exact(state, name)?;
         Some((service, slot.parse::<u32>().ok()?))
     };
-    let tasks: Vec<&Task> = match lookup::service(state, text) {
+    let tasks: Vec<&Task> = match lookup::service(state, target) {
         Ok(service) => state.tasks_of_service(service.id).collect(),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         Err(_) => match parse_slot() {
             Some((service, slot)) => state.tasks_of_slot(service.id, slot).collect(),
             // Logs name tasks in the form SERVICE.SLOT.ID.
-            None => return find_task_by_id(state, text.rsplit('.').next().unwrap_or(text), text),
+            None => {
+                return find_task_by_id(state, target.rsplit('.').next().unwrap_or(target), target);
+            }
         },
     };
-    let running = tasks.iter().filter(|task| may_have_container(task));
+    let candidates = tasks.iter().filter(|task| may_have_container(task));
     // Prefer tasks that are neither stopping nor starting, then the lowest slot, then the newest task.
-    let best = running.min_by_key(|task| {
+    let best = candidates.min_by_key(|task| {
         let is_running = task.status.state == ObservedState::Running;
         (!task.should_run(), !is_running, task.slot, u64::MAX - task.created_at_ms)
     });
-    let not_running = || ApiError::new(Code::NotNow, format!("no task of `{text}` runs"));
+    let not_running = || ApiError::new(Code::NotNow, format!("no task of `{target}` runs"));
     best.copied().ok_or_else(not_running)
 }
 
-fn find_task_by_id<'a>(state: &'a State, id: &str, text: &str) -> Result<&'a Task, ApiError> {
+fn find_task_by_id<'a>(state: &'a State, id: &str, target: &str) -> Result<&'a Task, ApiError> {
     let task = lookup::task(state, id).map_err(|failure| match failure.code {
-        Code::NotFound => ApiError::not_found("service or task", text),
+        Code::NotFound => ApiError::not_found("service or task", target),
         _ => failure,
     })?;
     if may_have_container(task) {
         return Ok(task);
     }
-    Err(ApiError::new(Code::NotNow, format!("task `{text}` does not run")))
+    Err(ApiError::new(Code::NotNow, format!("task `{target}` does not run")))
 }
 
-/// Whether the task may have a running container. That includes a starting task, which may only be waiting for a check
-/// to pass.
+/// Whether the task may have a running container. That includes a starting task, whose container may already be running
+/// and only waiting for a health check to pass.
 fn may_have_container(task: &Task) -> bool {
     task.node.is_some()
         && matches!(task.status.state, ObservedState::Starting | ObservedState::Running)

@@ -1,5 +1,5 @@
-//! `Explain`: reports why a service or task is or is not placed on a node. The response has the planner's explanation
-//! and the history of each slot, and the conditions that block the whole service.
+//! `Explain`: reports why a service or task is or is not placed on a node. For each slot (replica), the response has
+//! the planner's explanation and the earlier tasks. It also has remarks on the conditions that block the whole service.
 
 use std::cmp::Reverse;
 
@@ -25,8 +25,8 @@ pub async fn run(
     let view = context.read(request.stale).await?;
     let now_ms = context.clock.now_ms();
     // Inspecting every node for each of many slots must not block other requests.
-    let explanations = &context.computations.explanations;
-    explanations.run(move || build_response(&view, &request.object, now_ms)).await?
+    let queue = &context.computations.explanations;
+    queue.run(move || build_response(&view, &request.object, now_ms)).await?
 }
 
 fn build_response(
@@ -44,8 +44,8 @@ fn build_response(
     slots.sort_by_key(|tasks| tasks.iter().any(|task| task.is_serving()));
     let mut remarks = service_remarks(state, service, now_ms);
     if slots.len() > SLOTS_MAX {
-        let more = slots.len() - SLOTS_MAX;
-        remarks.push(format!("{more} more slots are left out; those that run come last"));
+        let omitted = slots.len() - SLOTS_MAX;
+        remarks.push(format!("{omitted} more slots are left out; those that run come last"));
         slots.truncate(SLOTS_MAX);
     }
     slots.sort_by_key(|tasks| tasks.first().map(|task| task.slot));
@@ -63,30 +63,30 @@ fn build_response(
     })
 }
 
-/// Resolves `text` to a service, and also to a slot if it names a slot or a task.
+/// Resolves `reference` to a service, and also to a slot if it names a slot or a task.
 fn find_service_and_slot<'a>(
     state: &'a State,
-    text: &str,
+    reference: &str,
 ) -> Result<(&'a Service, Option<u32>), ApiError> {
-    let not_found = match lookup::service(state, text) {
+    let not_found = match lookup::service(state, reference) {
         Ok(service) => return Ok((service, None)),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         Err(failure) => failure,
     };
-    if let Some((name, slot)) = text.rsplit_once('.')
+    if let Some((name, slot)) = reference.rsplit_once('.')
         && let (Some(service), Ok(slot)) = (state.service_named(name), slot.parse::<u32>())
         && let Some(service) = state.service(service)
         && state.tasks_of_slot(service.id, slot).next().is_some()
     {
         return Ok((service, Some(slot)));
     }
-    match lookup::task(state, text) {
+    match lookup::task(state, reference) {
         Ok(task) => {
             let service = state.service(task.service).ok_or(not_found)?;
             Ok((service, Some(task.slot)))
         }
         Err(failure) if failure.code == Code::NotFound => {
-            Err(ApiError::not_found("service or task", text))
+            Err(ApiError::not_found("service or task", reference))
         }
         Err(failure) => Err(failure),
     }
@@ -110,8 +110,8 @@ fn explain_slot(
         why: obstacle.reason,
         examples: obstacle.examples,
     });
-    let id: Option<TaskId> = current.map(|task| task.id);
-    let earlier = tasks.iter().filter(|task| Some(task.id) != id);
+    let current_id: Option<TaskId> = current.map(|task| task.id);
+    let earlier = tasks.iter().filter(|task| Some(task.id) != current_id);
     pb::SlotExplanation {
         slot: current.map_or(0, |task| task.slot),
         task: current.map(|task| encoder.encode(task)),
@@ -162,6 +162,7 @@ fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String>
             None => "its schedule has no further moment".to_owned(),
         });
     }
+    // A storm is the simultaneous loss of most nodes of a zone.
     remarks.extend(storm::detect(state, now_ms).map(|storm| storm.text));
     remarks
 }

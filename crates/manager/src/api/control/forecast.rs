@@ -23,6 +23,7 @@ pub async fn run(
     context: &ManagerContext,
     request: pb::ForecastRequest,
 ) -> Result<pb::ForecastResponse, ApiError> {
+    // `then` holds further changes, which are planned together with `change`.
     let pb::ForecastRequest { change, then } = request;
     if then.len() >= CHANGES_MAX {
         let problem = format!(
@@ -33,28 +34,30 @@ pub async fn run(
     let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));
     let changes: Option<Vec<Change>> = changes.collect();
     let changes = changes.ok_or_else(|| ApiError::invalid_field("change", "is missing"))?;
-    let names: Vec<String> = changes.iter().map(service_name).collect();
+    let service_names: Vec<String> = changes.iter().map(service_name).collect();
     let mut commands = Vec::new();
     for change in changes {
         let command = build_command(context, change).await;
-        commands
-            .push(command.map_err(|failure| with_service_name(&names, commands.len(), failure))?);
+        commands.push(
+            command
+                .map_err(|failure| with_service_name(&service_names, commands.len(), failure))?,
+        );
     }
-    let changes = u32::try_from(commands.len()).unwrap_or(u32::MAX);
+    let change_count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
     let view = context.read(false).await?;
     let now_ms = context.clock.now_ms();
     let (state, index) = (view.state.clone(), view.applied_index);
     // Planning a large change is slow and must not block other requests.
-    let planned = context.computations.forecasts.run(move || {
+    let planned = context.computations.dry_runs.run(move || {
         let result =
             forecast(&state, &commands, now_ms, random_id()).map_err(|(position, rejection)| {
-                with_service_name(&names, position, rejection.into())
+                with_service_name(&service_names, position, rejection.into())
             })?;
         Ok::<_, ApiError>(forecast_to_pb(&state, &result))
     });
     let mut response = planned.await??;
     response.index = index;
-    response.changes = changes;
+    response.changes = change_count;
     Ok(response)
 }
 
@@ -93,8 +96,8 @@ fn service_name(change: &Change) -> String {
 }
 
 /// Adds the name of the rejected service to the failure, if the request has several changes.
-fn with_service_name(names: &[String], position: usize, failure: ApiError) -> ApiError {
-    match names.get(position).filter(|name| names.len() > 1 && !name.is_empty()) {
+fn with_service_name(service_names: &[String], position: usize, failure: ApiError) -> ApiError {
+    match service_names.get(position).filter(|name| service_names.len() > 1 && !name.is_empty()) {
         Some(name) => ApiError::new(failure.code, format!("service {name}: {}", failure.message)),
         None => failure,
     }
@@ -116,14 +119,15 @@ fn forecast_to_pb(state: &State, forecast: &Forecast) -> pb::ForecastResponse {
     let steps: Vec<pb::Step> =
         steps.map(|(action, effect)| step_to_pb(state, action, effect)).take(STEPS_MAX).collect();
     let pending = forecast.pending.iter().map(|effect| step_to_pb(state, "pending", effect));
+    // A second copy is the replica of a volume part (one node-local instance of a volume) on another node.
     let second_copies = forecast.second_copies.iter().map(|copy| pb::SecondCopyMove {
         part: copy.part.to_string(),
         from_node_name: node_name(state, Some(copy.from)),
         to_node_name: node_name(state, copy.to),
     });
-    let longest = total.max(forecast.pending.len()).max(forecast.second_copies.len());
+    let max_list_len = total.max(forecast.pending.len()).max(forecast.second_copies.len());
     pb::ForecastResponse {
-        truncated: forecast.truncated || longest > STEPS_MAX,
+        truncated: forecast.truncated || max_list_len > STEPS_MAX,
         second_copies: second_copies.take(STEPS_MAX).collect(),
         steps,
         pending: pending.take(STEPS_MAX).collect(),

@@ -19,10 +19,10 @@ pub async fn set_hook(
     let view = context.read(false).await?;
     let service = lookup::service(&view.state, &request.service)?;
     let name = &service.spec.name;
-    let before = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
+    let old_digest = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
     let reject = |message: String| Err(ApiError::new(Code::NotNow, message).about_service());
     let (url, digest) = match hook_base_url(service) {
-        _ if request.remove && before.is_none() => return Ok(pb::SetHookResponse::default()),
+        _ if request.remove && old_digest.is_none() => return Ok(pb::SetHookResponse::default()),
         _ if request.remove => (String::new(), None),
         None => {
             return reject(format!(
@@ -30,7 +30,7 @@ pub async fn set_hook(
                  `clusterctl service update --route-add NAME {name}`"
             ));
         }
-        Some(_) if before.is_some() && !request.rotate => {
+        Some(_) if old_digest.is_some() && !request.rotate => {
             return reject(format!(
                 "service `{name}` has a hook, and only the hash of its key is stored; --rotate \
                  replaces the key"
@@ -42,13 +42,14 @@ pub async fn set_hook(
         }
     };
     let (id, at_ms) = (service.id, context.clock.now_ms());
-    let change = IngressChange::Hook { service: id, before, digest, at_ms };
+    let change = IngressChange::Hook { service: id, before: old_digest, digest, at_ms };
     context.propose(Command::ChangeIngress(change)).await?;
     tracing::info!(service_id = %id, removed = request.remove, "hook changed");
     Ok(pb::SetHookResponse { url })
 }
 
-/// Returns the scheme and host of the service's best route. HTTPS is preferred, and wildcard hosts are skipped.
+/// Returns the scheme and host of one of the service's routes. HTTPS routes are preferred, then routes without a
+/// redirect. Wildcard hosts are skipped.
 fn hook_base_url(service: &Service) -> Option<String> {
     let without_wildcard = service.routes().iter().filter(|route| !route.host.starts_with('*'));
     let route: &Route =

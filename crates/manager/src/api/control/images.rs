@@ -23,7 +23,8 @@ use crate::lookup;
 
 /// Timeout for a worker to resolve a digest at a registry. Creating a service waits for this.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for a worker to report a loaded image. It is short, because the worker may have just gone down.
+/// Timeout for a worker to report whether it has loaded an image from an archive. It is short, because the worker may
+/// have just gone down.
 const LOADED_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of workers that are queried for a loaded image. An archive is usually loaded on all workers.
 const QUERIED_WORKERS_MAX: usize = 200;
@@ -87,9 +88,9 @@ pub async fn pin_digest_on_update(
     keep_tag: bool,
 ) -> Option<String> {
     let state = context.raft.view().state;
-    let before = &state.service(id)?.spec.task.container;
-    let is_same_image = before.image == spec.task.container.image;
-    let previous_digest = before.options.image_digest.clone().filter(|_| is_same_image);
+    let old_container = &state.service(id)?.spec.task.container;
+    let is_same_image = old_container.image == spec.task.container.image;
+    let previous_digest = old_container.options.image_digest.clone().filter(|_| is_same_image);
     // The digest that the client sent may belong to the previous image.
     spec.task.container.options.image_digest = None;
     let mut warning = None;
@@ -128,6 +129,7 @@ async fn resolve_digest(
         Logins { logins: login.or_else(|| login_for(&state, image)).into_iter().collect() };
     let operation = Some(Ask::Resolve(image.to_owned()));
     let request = ImageRequest { ask: operation, logins: Some(logins), ..ImageRequest::default() };
+    // With an empty list of nodes, the first reply of any worker is used.
     let mut responses = context.dispatch.images.query_workers(&[], &request, RESOLVE_TIMEOUT).await;
     match responses.pop().and_then(|entry| entry.reply) {
         None => DigestResolution::NoWorker,
@@ -146,7 +148,9 @@ pub async fn resolve_image(
     let mut response = pb::ResolveImageResponse::default();
     match resolve_digest(context, &image, login).await {
         DigestResolution::Digest(digest) => response.digest = digest,
-        DigestResolution::Loaded(last) => (response.digest, response.loaded) = (last.digest, true),
+        DigestResolution::Loaded(latest) => {
+            (response.digest, response.loaded) = (latest.digest, true)
+        }
         DigestResolution::NoWorker => {
             response.error = "no worker is there to look it up".to_owned()
         }
@@ -187,9 +191,9 @@ pub async fn remove_images(
     let operation = match request.image.as_str() {
         "" => {
             let keep = Some(images_to_keep(&context.read(false).await?.state));
-            let operation: fn(Prune) -> Ask =
+            let to_operation: fn(Prune) -> Ask =
                 if request.all { Ask::Prune } else { Ask::PruneUntagged };
-            operation(Prune { keep })
+            to_operation(Prune { keep })
         }
         image => {
             // Removal from a single node is allowed: other nodes keep the image, so a failover still finds it.
@@ -269,9 +273,9 @@ fn reject_if_in_use(state: &State, image: &str) -> Result<(), ApiError> {
     if let Some(service) = services().find(|service| uses(service, service.revision)) {
         return reject(service, &format!("needs the image `{image}` wherever it may start"));
     }
-    let mut waiting = state.queue().filter(|queued| queued.is_waiting());
+    let mut waiting_changes = state.queue().filter(|queued| queued.is_waiting());
     if let Some(queued) =
-        waiting.find(|entry| matches_image(&reference, &entry.change.spec().task.container))
+        waiting_changes.find(|entry| matches_image(&reference, &entry.change.spec().task.container))
     {
         let message = format!(
             "the queued change of service {} needs the image `{image}`: withdraw it with `clusterctl stack cancel`, \
@@ -331,8 +335,8 @@ impl LatestLoadedImage {
         }
         let (digest, _) = by_digest.into_iter().max_by_key(|(_, rank)| *rank)?;
         let digest = digest.to_owned();
-        let others = loaded.into_iter().filter(|(_, reply)| reply.digest != digest);
-        Some(Self { differing_nodes: others.map(|(node, _)| node).collect(), digest })
+        let differing = loaded.into_iter().filter(|(_, reply)| reply.digest != digest);
+        Some(Self { differing_nodes: differing.map(|(node, _)| node).collect(), digest })
     }
 }
 
@@ -350,12 +354,12 @@ type NodeNames = BTreeMap<NodeId, String>;
 
 async fn load_on_nodes(
     context: &ManagerContext,
-    archive: &str,
+    archive_id: &str,
     nodes: NodeNames,
     sender: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
 ) {
     let load = |(id, name): (NodeId, String)| async move {
-        let operation = Some(Ask::Load(archive.to_owned()));
+        let operation = Some(Ask::Load(archive_id.to_owned()));
         let request = ImageRequest { ask: operation, ..ImageRequest::default() };
         let responses = context.dispatch.images.query_workers(&[id], &request, LOAD_TIMEOUT).await;
         responses_by_node([(id, name)].into(), responses)
@@ -363,9 +367,9 @@ async fn load_on_nodes(
     let mut waiting = nodes.into_iter();
     let mut loading: FuturesUnordered<_> =
         waiting.by_ref().take(CONCURRENT_LOADS_MAX).map(load).collect();
-    while let Some(done) = loading.next().await {
-        for node in done {
-            if sender.send(Ok(pb::LoadImagesResponse { node: Some(node) })).await.is_err() {
+    while let Some(results) = loading.next().await {
+        for node_images in results {
+            if sender.send(Ok(pb::LoadImagesResponse { node: Some(node_images) })).await.is_err() {
                 return;
             }
         }
@@ -389,7 +393,7 @@ fn responses_by_node(nodes: NodeNames, responses: Vec<ImageAnswer>) -> Vec<pb::N
         .into_iter()
         .filter_map(|response| Some((response.node_id, response.reply?)))
         .collect();
-    let entry = |(id, node_name): (NodeId, String)| {
+    let to_node_images = |(id, node_name): (NodeId, String)| {
         let node_id = id.to_string();
         let reply = replies.remove(&node_id).unwrap_or_else(|| ImageReply {
             error: "the worker did not answer; it may be away, have restarted, or be of an older release".to_owned(),
@@ -404,7 +408,7 @@ fn responses_by_node(nodes: NodeNames, responses: Vec<ImageAnswer>) -> Vec<pb::N
             freed_bytes: reply.freed_bytes,
         }
     };
-    nodes.into_iter().map(entry).collect()
+    nodes.into_iter().map(to_node_images).collect()
 }
 
 fn upload_error(status: Status) -> ApiError {
@@ -447,7 +451,7 @@ mod tests {
         spec.task.container.options.image_digest = Some(digest("2"));
         let (spec, give_up) = (Arc::new(spec), Vec::new());
         let update = Command::from(ServiceWrite::new(
-            ServiceChange::Update { id, version: 1, spec, give_up },
+            ServiceChange::Update { id, version: 1, spec, remove_first: give_up },
             2,
         ));
         apply(&mut state, 2, &update).reply.expect("the command is accepted");

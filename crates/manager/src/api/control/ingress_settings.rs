@@ -55,8 +55,8 @@ pub async fn update_ingress_settings(
     Ok(pb::UpdateIngressSettingsResponse { warnings })
 }
 
-/// Validates the ACME CA and account binding while the user can still get an error. The leader would only detect a
-/// problem at the next certificate order.
+/// Validates the ACME CA certificate and the external account binding (EAB) now, so that the user gets an error.
+/// Otherwise the leader would detect a problem only at the next certificate order.
 fn check_acme_ca_and_binding(request: &pb::UpdateIngressSettingsRequest) -> Result<(), ApiError> {
     if let Some(ca) = request.acme_ca.as_ref().filter(|ca| !ca.is_empty()) {
         trusted_roots(ca).map_err(|error| ApiError::invalid_field("acme_ca", error))?;
@@ -76,14 +76,14 @@ fn settings_change_from_pb(
     request: pb::UpdateIngressSettingsRequest,
 ) -> Result<IngressSettingsChange, ApiError> {
     check_acme_ca_and_binding(&request)?;
-    let constraint = |text: &String| match text.parse::<Constraint>() {
+    let parse_constraint = |text: &String| match text.parse::<Constraint>() {
         Ok(constraint) => Ok(constraint.with_normalized_arch()),
         Err(error) => Err(ApiError::invalid_field("nodes", error)),
     };
     let proxies =
         request.trusted_proxies.map(|list| ip_ranges_from_pb("trusted_proxies", &list.items));
-    let nodes = request.nodes.map(|list| list.items.iter().map(constraint).collect());
-    let binding = |eab: pb::AcmeBinding| AcmeBinding {
+    let nodes = request.nodes.map(|list| list.items.iter().map(parse_constraint).collect());
+    let binding_from_pb = |eab: pb::AcmeBinding| AcmeBinding {
         key_id: eab.key_id,
         hmac_key: Secret::new(eab.hmac_key),
     };
@@ -95,6 +95,6 @@ fn settings_change_from_pb(
         acme_email: request.acme_email,
         acme_profile: request.acme_profile,
         acme_ca_pem: request.acme_ca,
-        acme_binding: request.acme_eab.map(binding),
+        acme_binding: request.acme_eab.map(binding_from_pb),
     })
 }

@@ -1,4 +1,4 @@
-//! Handlers for log targets and their delivery status.
+//! Handlers for log targets (the destinations to which workers forward logs) and their delivery status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +20,8 @@ use rustls::pki_types::pem::PemObject;
 
 use crate::context::ManagerContext;
 
-/// Timeout for another manager's reports. After it, the reports of that manager's workers are omitted.
+/// Timeout for fetching log forwarding reports from another manager. If it expires, the reports of that manager's
+/// workers are omitted.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn create_log_target(
@@ -54,8 +55,10 @@ pub async fn create_log_target(
         let host = &address.host;
         warnings.push(format!("no service is called `{host}`, so workers look it up as a host"));
     }
-    if let older @ 1.. = nodes_without_log_forwarding(&state).len() {
-        warnings.push(format!("workers of an earlier release forward nothing ({older} here)"));
+    if let old_worker_count @ 1.. = nodes_without_log_forwarding(&state).len() {
+        warnings.push(format!(
+            "workers of an earlier release forward nothing ({old_worker_count} here)"
+        ));
     }
     Ok(pb::CreateLogTargetResponse { warnings })
 }
@@ -118,12 +121,13 @@ pub async fn gather_reports<'a>(
         let request = peer.gather_log_reports(GatherLogReportsRequest {});
         Some(tokio::time::timeout(PEER_TIMEOUT, request).await.ok()?.ok()?.into_inner().nodes)
     });
-    let others = join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().flatten();
-    let all = others.chain(context.dispatch.log_targets.reports());
-    all.filter_map(|entry| {
-        Some((state.node(entry.node_id.parse().ok()?)?.name.as_str(), entry.report?))
-    })
-    .collect()
+    let peer_reports = join_all(requests.collect::<Vec<_>>()).await.into_iter().flatten().flatten();
+    let all_reports = peer_reports.chain(context.dispatch.log_targets.reports());
+    all_reports
+        .filter_map(|entry| {
+            Some((state.node(entry.node_id.parse().ok()?)?.name.as_str(), entry.report?))
+        })
+        .collect()
 }
 
 fn log_target_to_pb(

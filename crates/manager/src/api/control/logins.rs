@@ -30,9 +30,9 @@ pub async fn set_login(
         registry::check(&scope, credentials)?;
     }
     let state = context.read(false).await?.state;
-    let is_unchanged = state
-        .logins()
-        .any(|(other, login)| other == scope && Some(&login.credentials) == credentials.as_ref());
+    let is_unchanged = state.logins().any(|(stored_scope, login)| {
+        stored_scope == scope && Some(&login.credentials) == credentials.as_ref()
+    });
     if !is_unchanged {
         let removed = credentials.is_none();
         let at_ms = context.clock.now_ms();

@@ -3,7 +3,7 @@
 //! Each worker merges its tasks' lines by time, and each manager merges its workers' streams, so memory use does not
 //! grow with the number of lines.
 //!
-//! *On failure* of another manager while logs are followed, the stream ends and the client retries; see
+//! *On failure* of another manager in follow mode, the stream ends and the client retries; see
 //! [`crate::dispatch::logs`].
 
 pub(crate) mod coverage;
@@ -35,7 +35,7 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shorter timeout for a manager that is not needed, because the other managers have the sessions of all relevant
 /// workers. It still gets some time, because a worker may have just switched managers.
 const UNNEEDED_PEER_TIMEOUT: Duration = Duration::from_millis(500);
-/// Interval at which an unresponsive manager is retried while logs are followed.
+/// Interval at which an unresponsive manager is retried in follow mode.
 const PEER_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(
@@ -68,7 +68,7 @@ pub async fn run(
             notices.extend(note);
             LogSubject::Service(service)
         }
-        text => LogSubject::Task(lookup::task(state, text)?.id),
+        task_id => LogSubject::Task(lookup::task(state, task_id)?.id),
     };
     // The other managers expect ids, not names.
     match subject {
@@ -76,8 +76,8 @@ pub async fn run(
         LogSubject::Task(id) => request.task = id.to_string(),
         LogSubject::Stack(_) | LogSubject::Route => {}
     }
-    let (lines, live_lines) = LogSources::new(request.follow);
-    notices.into_iter().for_each(|text| lines.send_notice(text));
+    let (line_sender, live_lines) = LogSources::new(request.follow);
+    notices.into_iter().for_each(|text| line_sender.send_notice(text));
     let local_workers = context.dispatch.logs.local_workers(&subject).into_iter().collect();
     let coverage = WorkerCoverage::new(
         &subject.ready_nodes(state) - &local_workers,
@@ -86,18 +86,20 @@ pub async fn run(
     let scope = &context.dispatch.request_scope;
     for manager in context.peers.other_managers(state) {
         let (name, address) = (manager.name.clone(), manager.address.clone());
-        let (context, request, lines) = (context.clone(), request.clone(), lines.add_source());
+        let (context, request, line_sender) =
+            (context.clone(), request.clone(), line_sender.add_source());
         let forwarding = forward_peer_logs(
             context,
             name,
             address,
             subject.clone(),
             request,
-            lines,
+            line_sender,
             coverage.clone(),
         );
         scope.spawn("forward peer logs", OnError::Log, forwarding);
     }
+    // Merge in the last lines of tasks on offline nodes, of which other workers keep a copy.
     let (merged_sender, merged) = mpsc::channel(LINE_QUEUE_CAPACITY);
     let merging = last_lines::merge_last_lines(
         context.clone(),
@@ -113,7 +115,7 @@ pub async fn run(
         OnError::Log,
         reorder::run(merged, sender, request.follow, reorder::LINES_MAX),
     );
-    let collecting = context.dispatch.logs.clone().collect(subject, request, lines);
+    let collecting = context.dispatch.logs.clone().collect(subject, request, line_sender);
     scope.spawn("collect lines", OnError::Log, collecting);
     Ok(response_stream(scope, Box::pin(ReceiverStream::new(receiver))))
 }
@@ -143,7 +145,7 @@ fn down_ingress_notices(state: &State) -> Vec<String> {
     notices
 }
 
-/// Returns `None` if the manager does not answer.
+/// Opens a `CollectLogs` stream to another manager. Returns `None` if that manager does not respond.
 async fn open_peer_stream(
     context: &ManagerContext,
     address: &str,
@@ -159,10 +161,10 @@ async fn forward_peer_logs(
     address: String,
     subject: LogSubject,
     request: pb::LogsRequest,
-    lines: LogSender,
+    line_sender: LogSender,
     coverage: WorkerCoverage,
 ) {
-    let missing = || {
+    let missing_notice = || {
         notice(format!(
             "manager {name} did not answer: lines of workers that talk to it are missing"
         ))
@@ -184,7 +186,7 @@ async fn forward_peer_logs(
             // A client that follows the logs also needs future tasks, which may run on that manager's workers.
             if follow || !coverage.covers_all_workers().await {
                 // The client may have disconnected.
-                let _ = lines.send(missing()).await;
+                let _ = line_sender.send(missing_notice()).await;
             }
             if !follow {
                 return;
@@ -194,32 +196,32 @@ async fn forward_peer_logs(
                     sleep(PEER_RETRY_INTERVAL).await;
                 }
             };
-            // Interrupt the stream instead of resuming it: workers may have moved to that manager, and it would repeat
-            // lines that the client already has.
+            // Once the manager is reachable again, interrupt the client's stream instead of resuming it. Workers may
+            // have moved to that manager, which would then repeat lines that the client already has.
             return tokio::select! {
-                () = reconnected => interrupt(&lines, format!("manager {name} answers again")).await,
+                () = reconnected => interrupt(&line_sender, format!("manager {name} answers again")).await,
                 () = context.dispatch.logs.wait_until_finished(&subject, &request) => {}
-                () = lines.closed() => {}
+                () = line_sender.closed() => {}
             };
         }
     };
     loop {
         let message = tokio::select! {
-            () = lines.closed() => return,
+            () = line_sender.closed() => return,
             message = stream.message() => message,
         };
         match message {
             Ok(Some(response)) => {
-                if lines.send(Ok(response)).await.is_err() {
+                if line_sender.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
             Ok(None) => return,
             Err(_) if follow => {
-                return interrupt(&lines, format!("manager {name} broke off")).await;
+                return interrupt(&line_sender, format!("manager {name} broke off")).await;
             }
             Err(_) => {
-                let _ = lines.send(missing()).await;
+                let _ = line_sender.send(missing_notice()).await;
                 return;
             }
         }

@@ -66,8 +66,8 @@ pub async fn remove_network(
     Ok(pb::RemoveNetworkResponse {})
 }
 
-/// Rejects the removal of a network that a queued change needs. `apply` does not check this, because its rules for an
-/// existing command cannot change.
+/// Rejects the removal of a network that a queued service change needs. `apply` does not check this, because the
+/// behaviour of an already released command must not change.
 fn reject_if_queued(state: &State, network: &str) -> Result<(), ApiError> {
     for queued in state.queue().filter(|queued| queued.is_waiting()) {
         let attachments = &queued.change.spec().task.container.options.networks;

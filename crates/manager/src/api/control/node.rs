@@ -21,7 +21,7 @@ use crate::lookup::{self, AnyNode};
 use crate::managers::{change, member_status};
 
 /// Maximum number of tasks that are listed as blocking a drain.
-const DRAIN_WAITS_MAX: usize = 100;
+const DRAIN_BLOCKERS_MAX: usize = 100;
 
 const DRAIN_DEADLINE_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 
@@ -57,16 +57,17 @@ pub async fn get_node(
 async fn find_node(
     context: &ManagerContext,
     view: &StateView,
-    text: &str,
+    name_or_id: &str,
 ) -> Result<types::Node, ApiError> {
-    match lookup::any_node(&view.state, text)? {
+    match lookup::any_node(&view.state, name_or_id)? {
         AnyNode::Worker(node) => {
             let mut node_pb = object::node(&view.state, node);
             if node.spec.availability == NodeAvailability::Drain {
                 let now_ms = context.clock.now_ms();
+                // `drain_waits` has one message for each task that blocks the drain.
                 node_pb.drain_waits = explain::drain(&view.state, node.id, now_ms);
-                let omitted = node_pb.drain_waits.len().saturating_sub(DRAIN_WAITS_MAX);
-                node_pb.drain_waits.truncate(DRAIN_WAITS_MAX);
+                let omitted = node_pb.drain_waits.len().saturating_sub(DRAIN_BLOCKERS_MAX);
+                node_pb.drain_waits.truncate(DRAIN_BLOCKERS_MAX);
                 if omitted > 0 {
                     node_pb.drain_waits.push(format!("{omitted} more are left out"));
                 }
@@ -75,7 +76,7 @@ async fn find_node(
         }
         AnyNode::Manager(id, _) => {
             let found = managers_as_nodes(context, view, |other, _| other == id).await.pop();
-            found.ok_or_else(|| ApiError::not_found("node", text))
+            found.ok_or_else(|| ApiError::not_found("node", name_or_id))
         }
     }
 }
@@ -94,8 +95,8 @@ async fn managers_as_nodes(
         .map(|(id, manager)| member_status::is_reachable(context, **id, &manager.address));
     let (reachable, panics) =
         tokio::join!(futures::future::join_all(probes), manager_panics(context));
-    let node = |(id, manager): (&NodeId, &ManagerMember), up: bool| {
-        let status = match (leader == Some(*id), up) {
+    let node = |(id, manager): (&NodeId, &ManagerMember), is_reachable: bool| {
+        let status = match (leader == Some(*id), is_reachable) {
             (true, _) => "leader",
             (false, true) => "follower",
             (false, false) => "unreachable",
@@ -105,7 +106,7 @@ async fn managers_as_nodes(
             name: manager.name.clone(),
             created_at_ms: manager.joined_at_ms,
             availability: "active".to_owned(),
-            state: if up { "ready" } else { "down" }.to_owned(),
+            state: if is_reachable { "ready" } else { "down" }.to_owned(),
             role: "manager".to_owned(),
             manager_status: status.to_owned(),
             description: Some(types::NodeDescription {
@@ -116,20 +117,24 @@ async fn managers_as_nodes(
             ..Default::default()
         }
     };
-    managers.into_iter().zip(reachable).map(|(entry, up)| node(entry, up)).collect()
+    managers
+        .into_iter()
+        .zip(reachable)
+        .map(|(entry, is_reachable)| node(entry, is_reachable))
+        .collect()
 }
 
 /// Returns a notice for each manager that panicked recently, keyed by manager id. Only the leader has this information
 /// for all managers, and a listing must not wait long for an unreachable leader.
 async fn manager_panics(context: &ManagerContext) -> BTreeMap<String, String> {
-    let survey = tokio::time::timeout(
+    let response = tokio::time::timeout(
         member_status::PROBE_TIMEOUT,
         member_status::list_from_leader(context),
     )
     .await;
-    let managers = survey.ok().flatten().map(|survey| survey.managers).unwrap_or_default();
-    let own = (context.node_id.to_string(), context.local_health().panic);
-    let all = managers.into_iter().map(|manager| (manager.id, manager.panic)).chain([own]);
+    let managers = response.ok().flatten().map(|response| response.managers).unwrap_or_default();
+    let own_panic = (context.node_id.to_string(), context.local_health().panic);
+    let all = managers.into_iter().map(|manager| (manager.id, manager.panic)).chain([own_panic]);
     all.filter(|(_, panic)| !panic.is_empty())
         .map(|(id, panic)| (id, NoticeKind::Panic.notice(&panic)))
         .collect()
@@ -200,8 +205,9 @@ pub async fn remove_node(
         _ => failure,
     })?;
     tracing::info!(node_id = %id, "node removed");
-    let had_route_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
-    let hosts = ingress::certificates_in_use(&view.state).into_keys().filter(|_| had_route_keys);
+    // A node that served routes had the private keys of their certificates, so the response lists their hosts.
+    let had_private_keys = view.state.node(id).is_some_and(|node| view.state.serves_routes(node));
+    let hosts = ingress::certificates_in_use(&view.state).into_keys().filter(|_| had_private_keys);
     let certificates = hosts.take(LISTED_CERTIFICATES_MAX).map(str::to_owned).collect();
     let set_aside = set_aside_names_on_node(&view.state, id);
     Ok(pb::RemoveNodeResponse { id: id.to_string(), certificates, set_aside })
@@ -224,7 +230,7 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
             None => only_copies.push(format!("{volume}/{name}")),
         }
     }
-    let clause = |(verb, names): (&str, Vec<String>)| match names.len() {
+    let format_clause = |(verb, names): (&str, Vec<String>)| match names.len() {
         0 => None,
         1..=NAMES_MAX => Some(format!("{verb} {}", names.join(", "))),
         count => {
@@ -232,7 +238,7 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
         }
     };
     let clauses = [("has the only copy of", only_copies), ("is the home of", replicated)];
-    let clauses: Vec<String> = clauses.into_iter().filter_map(clause).collect();
+    let clauses: Vec<String> = clauses.into_iter().filter_map(format_clause).collect();
     let message = format!("node `{}` {}", state.node(node)?.name, clauses.join("; it "));
     (!clauses.is_empty()).then(|| ApiError::new(Code::HasData, message))
 }
@@ -242,9 +248,9 @@ fn data_loss_error(state: &State, node: NodeId) -> Option<ApiError> {
 fn set_aside_names_on_node(state: &cluster_model::State, node: NodeId) -> Vec<String> {
     const NAMES_MAX: usize = 1000;
     let mut names = Vec::new();
-    for (volume, stored) in state.volumes() {
-        for (name, part) in &stored.parts {
-            let on_node = part.asides.iter().filter(|aside| aside.node == node);
+    for (volume, volume_state) in state.volumes() {
+        for (name, part) in &volume_state.parts {
+            let on_node = part.set_aside.iter().filter(|aside| aside.node == node);
             names.extend(on_node.map(|aside| format!("{volume}/{name}~{}", aside.number)));
         }
     }

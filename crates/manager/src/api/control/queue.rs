@@ -26,7 +26,7 @@ pub async fn withdraw_queued_changes(
     context: &ManagerContext,
     request: pb::WithdrawQueuedChangesRequest,
 ) -> Result<pb::WithdrawQueuedChangesResponse, ApiError> {
-    // Only changes that are queued are proposed, so the queue's size bounds the command's size.
+    // Changes that are not in the queue are filtered out, so the queue's size bounds the command's size.
     let state = context.read(false).await?.state;
     let is_queued = |(name, _): &(String, u64)| state.queued_change(name).is_some();
     let changes: Vec<_> = request.changes.into_iter().filter(is_queued).collect();

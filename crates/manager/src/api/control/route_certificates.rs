@@ -20,17 +20,19 @@ const CLOCK_SKEW_MAX_S: u64 = 300;
 /// The certificate status of a route.
 pub struct RouteTlsStatus {
     pub certificate: Option<pb::RouteCertificate>,
-    /// Explains why the certificate is missing or soon will be, and how to fix that. Empty if there is no problem.
+    /// Explains why the host has no valid certificate or is about to lose it, and how to fix that. Empty if there is no
+    /// problem.
     pub problem: String,
     /// Whether the first certificate is being issued and no error has occurred so far.
     pub is_pending: bool,
 }
 
-pub fn tls_status(state: &State, route: &Route, date_ms: u64) -> RouteTlsStatus {
-    let acme::RouteCertificateStatus { problem, is_pending } = acme::status(state, route, date_ms);
-    let serving = state.certificates().served_certificate(&route.host).filter(|_| route.is_https());
+pub fn tls_status(state: &State, route: &Route, wall_clock_ms: u64) -> RouteTlsStatus {
+    let acme::RouteCertificateStatus { problem, is_pending } =
+        acme::status(state, route, wall_clock_ms);
+    let served = state.certificates().served_certificate(&route.host).filter(|_| route.is_https());
     RouteTlsStatus {
-        certificate: serving.map(|(_, certificate)| to_pb(certificate)),
+        certificate: served.map(|(_, certificate)| to_pb(certificate)),
         problem,
         is_pending,
     }
@@ -68,8 +70,8 @@ pub async fn set_route_certificate(
         let immediately = !request.keep_until_replaced;
         response.warnings.extend(remove_upload(context, &state, &host, immediately).await?);
     } else {
-        let upload = parse_upload(&host, &request, context.clock.wall_clock_ms() / 1000)?;
-        response.warnings = upload.warnings.iter().map(ToString::to_string).collect();
+        let chain = parse_upload(&host, &request, context.clock.wall_clock_ms() / 1000)?;
+        response.warnings = chain.warnings.iter().map(ToString::to_string).collect();
         let is_covered = |name: &str| {
             name == host
                 || name
@@ -80,8 +82,7 @@ pub async fn set_route_certificate(
         if !state.routes().any(|(route, _)| is_used(route)) {
             response.warnings.push(format!("no route with HTTPS uses {host} yet"));
         }
-        let certificate =
-            Some(route_ca::to_stored_certificate(upload, CertificateSource::Uploaded));
+        let certificate = Some(route_ca::to_stored_certificate(chain, CertificateSource::Uploaded));
         response.certificate = certificate.as_ref().map(to_pb);
         let change = CertificateChange::Upload { host: host.clone(), certificate };
         context.propose(Command::ChangeCertificates(change)).await?;
@@ -101,9 +102,10 @@ async fn remove_upload(
 ) -> Result<Option<String>, ApiError> {
     let is_retired =
         |state: &State| !state.certificates().hosts_with_retired_upload(host).is_empty();
-    let upload = state.certificates().uploaded_certificate(host).map(|(name, _)| name);
-    if upload != Some(host) && !is_retired(state) {
-        let wildcard = upload.map(|name| format!("; the upload for '{name}' keeps serving it"));
+    let uploaded_host = state.certificates().uploaded_certificate(host).map(|(name, _)| name);
+    if uploaded_host != Some(host) && !is_retired(state) {
+        let wildcard =
+            uploaded_host.map(|name| format!("; the upload for '{name}' keeps serving it"));
         return Ok(Some(format!(
             "no certificate was uploaded for {host}{}",
             wildcard.unwrap_or_default()
@@ -114,13 +116,13 @@ async fn remove_upload(
     } else {
         CertificateChange::RetireUpload {
             host: host.to_owned(),
-            date_ms: context.clock.wall_clock_ms(),
+            now_ms: context.clock.wall_clock_ms(),
         }
     };
     let fallback = CertificateChange::Upload { host: host.to_owned(), certificate: None };
-    let has_older_manager = propose_with_fallback(context, change, fallback).await?;
+    let used_fallback = propose_with_fallback(context, change, fallback).await?;
     tracing::info!(host, immediately, "uploaded certificate removed");
-    if has_older_manager {
+    if used_fallback {
         let warning =
             "the certificate was withdrawn at once, because a manager is older than 0.4.0";
         return Ok((!immediately).then(|| warning.to_owned()));
@@ -152,7 +154,7 @@ fn parse_upload(
     request: &pb::SetRouteCertificateRequest,
     now_unix: u64,
 ) -> Result<CertificateChain, ApiError> {
-    let upload =
+    let chain =
         CertificateChain::parse(host, &request.chain, &request.key, now_unix).map_err(|error| {
             ApiError::invalid_field(
                 if error.is_key_error() { "key" } else { "chain" },
@@ -160,14 +162,14 @@ fn parse_upload(
             )
         })?;
     // A certificate that is not yet valid would replace a working one.
-    if upload.not_before > now_unix + CLOCK_SKEW_MAX_S {
-        let from = cluster_identity::format_date(upload.not_before);
+    if chain.not_before > now_unix + CLOCK_SKEW_MAX_S {
+        let from = cluster_identity::format_date(chain.not_before);
         return Err(ApiError::invalid_field(
             "chain",
             format!("it is valid only from {from}; upload it then"),
         ));
     }
-    Ok(upload)
+    Ok(chain)
 }
 
 pub async fn retry_route_certificate(
@@ -176,7 +178,7 @@ pub async fn retry_route_certificate(
 ) -> Result<pb::RetryRouteCertificateResponse, ApiError> {
     let (host, new_key) = (request.host.to_ascii_lowercase(), request.new_key);
     validate::host("host", &host)?;
-    let (state, date_ms) = (context.read(false).await?.state, context.clock.wall_clock_ms());
+    let (state, wall_clock_ms) = (context.read(false).await?.state, context.clock.wall_clock_ms());
     let Some((route, _)) = state.routes_of_host(&host).next() else {
         return Err(ApiError::not_found("route", &host));
     };
@@ -185,7 +187,9 @@ pub async fn retry_route_certificate(
         state.certificates().uploaded_certificate(&host),
     ) {
         (CertificateIssuer::Internal | CertificateIssuer::Acme, _) => None,
-        (CertificateIssuer::Impossible(_), _) => Some(acme::status(&state, route, date_ms).problem),
+        (CertificateIssuer::Impossible(_), _) => {
+            Some(acme::status(&state, route, wall_clock_ms).problem)
+        }
         (CertificateIssuer::NotNeeded, Some((name, _))) if route.is_https() => Some(format!(
             "{host} has an uploaded certificate; after `clusterctl route cert --rm '{name}'` it \
              serves until the cluster has obtained one"
@@ -196,9 +200,9 @@ pub async fn retry_route_certificate(
         return Err(ApiError::invalid_field("host", &rejection));
     }
     let retry = CertificateChange::Retry { host: host.clone(), new_key };
-    let serving = state.certificates().served_certificate(&host);
+    let served = state.certificates().served_certificate(&host);
     if new_key
-        && serving.is_some_and(|(_, certificate)| {
+        && served.is_some_and(|(_, certificate)| {
             matches!(certificate.source, CertificateSource::Acme { .. })
         })
     {
@@ -209,7 +213,7 @@ pub async fn retry_route_certificate(
                 "a manager is too old for revocations, so the certificate stays valid"
             );
         }
-    } else if new_key || acme::is_due(&state, route, date_ms) {
+    } else if new_key || acme::is_due(&state, route, wall_clock_ms) {
         context.propose(Command::ChangeCertificates(retry)).await?;
     }
     Ok(pb::RetryRouteCertificateResponse {})

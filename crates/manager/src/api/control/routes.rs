@@ -75,11 +75,11 @@ fn route_status(
     let (ready, desired) = (counts.running, object::desired_task_count(state, service, counts));
     let paused = state.paused_hosts().contains_key(&route.host);
     let tls = route_certificates::tls_status(state, route, now_ms);
-    let lacks_tasks = ready == 0 && route.redirect.is_none();
+    let lacks_ready_task = ready == 0 && route.redirect.is_none();
     let problems = [
         (!has_ingress_worker).then(|| "no worker serves routes: `clusterctl node ls`".to_owned()),
         paused.then(|| format!("paused: `clusterctl route resume {}`", route.host)),
-        lacks_tasks.then(|| match service.replicas() {
+        lacks_ready_task.then(|| match service.replicas() {
             0 if !service.spec.mode.is_global() => {
                 format!("no replicas: `clusterctl service scale {name}=1`")
             }
@@ -121,8 +121,9 @@ fn misconfiguration(
 pub fn warnings(state: &State) -> Vec<ClusterWarning> {
     let route_warnings = state.routes().filter_map(|(route, service)| {
         // All routes of a loop share one object name, so that the loop raises one alert.
-        let first = redirect_loop(state, route).into_iter().flatten().map(|hop| &hop.host).min();
-        let name = || format!("{}{}", first.unwrap_or(&route.host), route.path);
+        let first_host =
+            redirect_loop(state, route).into_iter().flatten().map(|hop| &hop.host).min();
+        let name = || format!("{}{}", first_host.unwrap_or(&route.host), route.path);
         let tasks = || state.tasks_of_service(service.id);
         let warning = match misconfiguration(state, route, service) {
             Some((kind, problem)) => ClusterWarning::new(
@@ -145,12 +146,12 @@ pub fn warnings(state: &State) -> Vec<ClusterWarning> {
 
 /// Returns the routes in the redirect chain of `route`, if the chain leads back to it.
 fn redirect_loop<'a>(state: &'a State, route: &'a Route) -> Option<Vec<&'a Route>> {
-    let targets = std::iter::successors(Some(route), |from| {
+    let hops = std::iter::successors(Some(route), |from| {
         let host = from.redirect.as_deref().filter(|_| !from.strip)?;
         state.routes_of_host(host).map(|(to, _)| to).find(|to| to.path == from.path)
     });
-    let targets: Vec<_> = targets.skip(1).take(REDIRECTS_MAX).collect();
-    targets.iter().any(|to| to.host == route.host).then_some(targets)
+    let hops: Vec<_> = hops.skip(1).take(REDIRECTS_MAX).collect();
+    hops.iter().any(|to| to.host == route.host).then_some(hops)
 }
 
 /// Returns a warning about uploaded certificates that no route uses. The route list does not show them, so their
@@ -176,12 +177,12 @@ fn unused_uploads_warning(state: &State) -> Option<String> {
 /// Returns the warnings about workers that should serve routes but do not.
 pub fn ingress_node_warnings(state: &State) -> Vec<String> {
     let warnings = ingress_warnings(state);
-    let failed =
+    let failed_count =
         warnings.iter().take_while(|warning| warning.kind == WarningKind::IngressFailed).count();
     let mut texts: Vec<String> = warnings.into_iter().map(|warning| warning.text).collect();
-    if failed > LISTED_NAMES_MAX {
-        let summary = format!("{} more workers serve no routes", failed - LISTED_NAMES_MAX);
-        texts.splice(LISTED_NAMES_MAX..failed, [summary]);
+    if failed_count > LISTED_NAMES_MAX {
+        let summary = format!("{} more workers serve no routes", failed_count - LISTED_NAMES_MAX);
+        texts.splice(LISTED_NAMES_MAX..failed_count, [summary]);
     }
     texts
 }
@@ -215,9 +216,9 @@ fn ingress_warnings(state: &State) -> Vec<ClusterWarning> {
     }
     // If no ingress worker is left, every site is down, so alert targets that filter by service must be notified too.
     if let Some(first) = warnings.first_mut().filter(|_| serving_nodes(state).next().is_none()) {
-        let routed =
+        let routed_services =
             state.services().filter(|service| !service.removed && !service.routes().is_empty());
-        first.services = routed.map(|service| service.spec.name.clone()).collect();
+        first.services = routed_services.map(|service| service.spec.name.clone()).collect();
     }
     warnings
 }

@@ -26,7 +26,7 @@ pub async fn get_scraping(
         ends_at_ms: token.ends_at_ms.unwrap_or(0),
     };
     // The release of a worker that has never connected is unknown.
-    let older = state
+    let older_workers = state
         .nodes()
         .filter(|node| node.description.boot > 0 && !node.supports(ClusterVersion::V0_3));
     Ok(pb::GetScrapingResponse {
@@ -42,7 +42,7 @@ pub async fn get_scraping(
             .iter()
             .map(|group| group.targets[0].to_string())
             .collect(),
-        older_workers: older.map(|node| node.name.clone()).collect(),
+        older_workers: older_workers.map(|node| node.name.clone()).collect(),
         now_ms,
         index: view.applied_index,
     })

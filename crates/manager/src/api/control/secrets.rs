@@ -55,13 +55,14 @@ pub async fn update_file(
     let state = context.raft.view().state;
     let newest = state.file(kind, &name).map_or(0, StoredFile::newest_version);
     // A service for which this command started a rollout has the command's log index as its version.
-    let users =
+    let services =
         state.file(kind, &name).into_iter().flat_map(|file| state.services_with_file(file.id));
-    let rolling = users.filter(|service| service.version == index);
+    let rolling = services.filter(|service| service.version == index);
     let rolling = rolling.map(|service| service.spec.name.clone()).collect();
     let outdated =
         state.file(kind, &name).filter(|_| roll).map(|file| outdated_services(&state, file));
     tracing::info!(name, version = newest, "{} updated", kind.name());
+    // `left` lists the services that remain on an older version of the file.
     Ok(pb::UpdateFileResponse { version: newest, rolling, left: outdated.unwrap_or_default() })
 }
 
@@ -121,11 +122,11 @@ fn outdated_services(state: &State, file: &StoredFile) -> Vec<String> {
     let is_behind = |file_use: &FileReference| {
         file_use.file == file.id && !file_use.pinned && file_use.version != file.newest_version()
     };
-    let running = state
+    let active_services = state
         .services_with_file(file.id)
         .filter(|service| !service.removed && service.parent.is_none());
     // Jobs get the newest version on their next run.
-    let outdated = running
+    let outdated = active_services
         .filter(|service| !service.spec.mode.is_job())
         .filter(|service| service.spec.task.container.options.files.iter().any(is_behind));
     outdated.map(|service| service.spec.name.clone()).collect()
@@ -133,11 +134,11 @@ fn outdated_services(state: &State, file: &StoredFile) -> Vec<String> {
 
 /// Decodes the new file contents that accompany a service update.
 pub fn contents_from_pb(data: Vec<pb::FileData>) -> Result<Vec<NewContent>, ApiError> {
-    let content = |data: pb::FileData| {
+    let decode = |data: pb::FileData| {
         let pb::FileData { kind, name, content } = data;
         Ok(NewContent { kind: parse_kind(kind)?, name, content: FileContent::new(content) })
     };
-    data.into_iter().map(content).collect()
+    data.into_iter().map(decode).collect()
 }
 
 fn parse_kind(kind: i32) -> Result<FileKind, ApiError> {
@@ -146,10 +147,11 @@ fn parse_kind(kind: i32) -> Result<FileKind, ApiError> {
 }
 
 fn file_to_pb(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
-    let used_by = |service: &Service| {
-        let used = service.spec.task.container.options.files.iter();
+    let users_in_service = |service: &Service| {
+        let references = service.spec.task.container.options.files.iter();
         // List each version once, even if it is used both as a file and as a variable.
-        let keys = used.filter(|file_use| file_use.file == file.id).map(FileReference::content_key);
+        let keys =
+            references.filter(|file_use| file_use.file == file.id).map(FileReference::content_key);
         let keys: BTreeSet<_> = keys.collect();
         let user = |(_, version)| pb::FileUser { service: service.spec.name.clone(), version };
         keys.into_iter().map(user).collect::<Vec<_>>()
@@ -165,7 +167,7 @@ fn file_to_pb(state: &State, name: &str, file: &StoredFile) -> pb::StoredFile {
         users: state
             .services_with_file(file.id)
             .filter(|service| !service.removed)
-            .flat_map(used_by)
+            .flat_map(users_in_service)
             .collect(),
     }
 }

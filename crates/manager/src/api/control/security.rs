@@ -14,7 +14,7 @@ use cluster_wire::{ApiError, Code};
 use crate::context::ManagerContext;
 use crate::lookup;
 
-/// Maximum number of listed nodes that have not confirmed a CA rotation.
+/// Maximum length of the list of nodes that have not confirmed a CA rotation.
 const UNCONFIRMED_NODES_MAX: usize = 100;
 
 fn internal_error(error: &dyn std::error::Error) -> ApiError {
@@ -109,21 +109,24 @@ pub async fn rotate_ca(
     }
     let cluster = lookup::cluster(&view.state)?;
     let key = SecretPem::new(cluster.ca_key.expose());
-    let old = ClusterCa::from_pem(&cluster.ca_certificate, &key)
+    let old_ca = ClusterCa::from_pem(&cluster.ca_certificate, &key)
         .map_err(|error| internal_error(&error))?;
     let now = now_unix();
-    let new = ClusterCa::create(old.cluster_id(), now).map_err(|error| internal_error(&error))?;
-    let token = || JoinSecret::generate().map(|secret| Secret::new(secret.expose()));
-    let new = NewCa {
+    let new_ca =
+        ClusterCa::create(old_ca.cluster_id(), now).map_err(|error| internal_error(&error))?;
+    let generate_token = || JoinSecret::generate().map(|secret| Secret::new(secret.expose()));
+    let next_ca = NewCa {
         replaces: cluster.ca_certificate.clone(),
-        certificate: new.cert_pem().to_owned(),
-        key: Secret::new(new.key_pem().expose().to_owned()),
-        cross_certificate: old.cross_sign(&new, now).map_err(|error| internal_error(&error))?,
-        worker_token: token().map_err(|error| internal_error(&error))?,
-        manager_token: token().map_err(|error| internal_error(&error))?,
+        certificate: new_ca.cert_pem().to_owned(),
+        key: Secret::new(new_ca.key_pem().expose().to_owned()),
+        cross_certificate: old_ca
+            .cross_sign(&new_ca, now)
+            .map_err(|error| internal_error(&error))?,
+        worker_token: generate_token().map_err(|error| internal_error(&error))?,
+        manager_token: generate_token().map_err(|error| internal_error(&error))?,
         at_ms: context.clock.now_ms(),
     };
-    propose_change(context, SecurityCommand::RotateCa(Box::new(new))).await?;
+    propose_change(context, SecurityCommand::RotateCa(Box::new(next_ca))).await?;
     if request.force {
         propose_change(context, SecurityCommand::ForceCa).await?;
     }
@@ -140,8 +143,8 @@ fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
     let rotation = state.ca_rotation()?;
     let unconfirmed: Vec<NodeId> = state.ca_unconfirmed_members().collect();
     let blocker_ids: Vec<NodeId> = state.ca_rotation_blockers().collect();
-    let managers = state.cluster().map_or(0, |cluster| cluster.managers.len());
-    let nodes = managers + state.node_count();
+    let manager_count = state.cluster().map_or(0, |cluster| cluster.managers.len());
+    let node_count = manager_count + state.node_count();
     let node_to_pb = |id: &NodeId| {
         let worker = state.node(*id);
         let manager = state.cluster().and_then(|cluster| cluster.managers.get(id));
@@ -154,7 +157,7 @@ fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
             waited_for: blocker_ids.contains(id),
         }
     };
-    let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     // The nodes that block the rotation are listed first.
     let (blocking, other): (Vec<NodeId>, Vec<NodeId>) = unconfirmed
         .iter()
@@ -163,8 +166,8 @@ fn rotation_to_pb(state: &State) -> Option<pb::CaRotation> {
         phase: rotation.phase.as_str().to_owned(),
         started_at_ms: rotation.started_at_ms,
         force: rotation.force,
-        done: count(nodes.saturating_sub(unconfirmed.len())),
-        nodes: count(nodes),
+        done: to_u32(node_count.saturating_sub(unconfirmed.len())),
+        nodes: to_u32(node_count),
         missing: blocking
             .iter()
             .chain(&other)

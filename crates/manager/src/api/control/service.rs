@@ -29,7 +29,7 @@ pub async fn create_service(
     context: &ManagerContext,
     mut request: pb::CreateServiceRequest,
 ) -> Result<pb::CreateServiceResponse, ApiError> {
-    let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
+    let dependencies = dependencies_from_pb(std::mem::take(&mut request.after))?;
     let keep_tag = request.keep_tag;
     let related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
     let mut write = create_command(context, request)?;
@@ -37,8 +37,8 @@ pub async fn create_service(
     if !keep_tag {
         warnings.extend(images::pin_digest(context, Arc::make_mut(write.change.spec_mut())).await);
     }
-    if !after.is_empty() {
-        let version = related_objects::queue(context, write, related, after).await?;
+    if !dependencies.is_empty() {
+        let version = related_objects::queue(context, write, related, dependencies).await?;
         let (id, ports) = (id.to_string(), Vec::new());
         return Ok(pb::CreateServiceResponse { id, version, ports, warnings });
     }
@@ -89,8 +89,8 @@ pub async fn update_service(
     let (resolve_tag, keep_tag) = (request.look_up_tag, request.keep_tag);
     let mut related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
     related.contents = secrets::contents_from_pb(std::mem::take(&mut request.file_data))?;
-    let after = dependencies_from_pb(std::mem::take(&mut request.after))?;
-    if !after.is_empty() && !related.contents.is_empty() {
+    let dependencies = dependencies_from_pb(std::mem::take(&mut request.after))?;
+    if !dependencies.is_empty() && !related.contents.is_empty() {
         let problem = "cannot be queued; store the files first, with UpdateFile";
         return Err(ApiError::invalid_field("file_data", problem));
     }
@@ -106,8 +106,8 @@ pub async fn update_service(
         )
         .await,
     );
-    if !after.is_empty() {
-        let version = related_objects::queue(context, write, related, after).await?;
+    if !dependencies.is_empty() {
+        let version = related_objects::queue(context, write, related, dependencies).await?;
         return Ok(pb::UpdateServiceResponse { version, warnings });
     }
     let (index, reply) = related_objects::propose(context, write, related).await?;
@@ -130,8 +130,8 @@ pub fn update_command(
     let has_options = container.is_some_and(|container| container.options.is_some());
     let mut spec = decode_spec(request.spec)?;
     let view = context.raft.view();
-    let before = view.state.service(id).map(|service| service.spec.as_ref());
-    if !has_options && let Some(before) = before {
+    let old_spec = view.state.service(id).map(|service| service.spec.as_ref());
+    if !has_options && let Some(before) = old_spec {
         // A 0.1.0 client drops the fields that it does not know, so they are copied from the stored spec.
         preserve_options(&mut spec.task.container, &before.task.container);
         spec.task.min_version = spec.task.min_version.max(before.task.min_version);
@@ -139,10 +139,10 @@ pub fn update_command(
         preserve_port_fields(&mut spec.task.host_ports, &before.task.host_ports);
     }
     validate_spec(&mut spec)?;
-    roles::resolve_role_constraints(&view.state, before, &mut spec);
-    validate::admission(before, &spec)?;
-    let ports = before.map_or(&[][..], |before| &before.ports);
-    reject_mesh_ports(&view.state, ports, &spec.ports)?;
+    roles::resolve_role_constraints(&view.state, old_spec, &mut spec);
+    validate::admission(old_spec, &spec)?;
+    let old_ports = old_spec.map_or(&[][..], |before| &before.ports);
+    reject_mesh_ports(&view.state, old_ports, &spec.ports)?;
     let spec = Arc::new(spec);
     let tasks_to_remove = request.remove_tasks.iter().enumerate().map(|(index, text)| {
         let invalid = |error| ApiError::invalid_field(format!("remove_tasks[{index}]"), error);
@@ -151,7 +151,7 @@ pub fn update_command(
     let tasks_to_remove = tasks_to_remove.collect::<Result<Vec<_>, _>>()?;
     let (version, at_ms) = (request.version, command_timestamp_ms(context, &spec));
     Ok(ServiceWrite::new(
-        ServiceChange::Update { id, version, spec, give_up: tasks_to_remove },
+        ServiceChange::Update { id, version, spec, remove_first: tasks_to_remove },
         at_ms,
     ))
 }
@@ -303,16 +303,17 @@ fn service_to_pb(
     service_pb
 }
 
-/// Rejects a newly published port that workers use for the mesh, because the service would be unreachable on it.
+/// Rejects a newly published port that workers use for the mesh, their node-to-node proxy, because the service would be
+/// unreachable on that port.
 fn reject_mesh_ports(
     state: &State,
-    before: &[PortSpec],
+    old_ports: &[PortSpec],
     ports: &[PortSpec],
 ) -> Result<(), ApiError> {
     let is_taken = |port: &PortSpec| {
         let number = port.published;
         port.protocol == TransportProtocol::Tcp
-            && before.iter().all(|old| old.published != number)
+            && old_ports.iter().all(|old| old.published != number)
             && state.nodes().any(|node| node.description.mesh_port == number)
     };
     let Some(index) = ports.iter().position(is_taken) else { return Ok(()) };
@@ -321,25 +322,28 @@ fn reject_mesh_ports(
     Err(ApiError::invalid_field(format!("ports[{index}].published"), problem))
 }
 
-/// Preserves all container options, except the options of a mount that was removed or now has another volume.
-fn preserve_options(container: &mut ContainerSpec, before: &ContainerSpec) {
-    let source = |container: &ContainerSpec, target: &String| {
+/// Copies all container options from `old_container`, except the options of a mount that was removed or now has another
+/// volume.
+fn preserve_options(container: &mut ContainerSpec, old_container: &ContainerSpec) {
+    let mount_source = |container: &ContainerSpec, target: &String| {
         let found = container.mounts.iter().find(|mount| mount.target == *target);
         found.map(|mount| mount.kind.clone())
     };
-    let mut options = before.options.clone();
-    options.volume_mounts.retain(|target, _| source(container, target) == source(before, target));
+    let mut options = old_container.options.clone();
+    options
+        .volume_mounts
+        .retain(|target, _| mount_source(container, target) == mount_source(old_container, target));
     container.options = options;
 }
 
-/// Preserves the protocol and source of existing ports, because 0.1.0 clients know neither field.
-fn preserve_port_fields(ports: &mut [PortSpec], before: &[PortSpec]) {
-    let mut before = before.to_vec();
+/// Preserves the protocol and the source address mode of existing ports, because 0.1.0 clients know neither field.
+fn preserve_port_fields(ports: &mut [PortSpec], old_ports: &[PortSpec]) {
+    let mut old_ports = old_ports.to_vec();
     for port in ports {
         let is_match =
             |old: &PortSpec| (old.published, old.target) == (port.published, port.target);
-        if let Some(index) = before.iter().position(is_match) {
-            *port = before.remove(index);
+        if let Some(index) = old_ports.iter().position(is_match) {
+            *port = old_ports.remove(index);
         }
     }
 }
@@ -353,10 +357,10 @@ fn decode_and_validate(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, 
 fn decode_spec(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, ApiError> {
     let missing = || ApiError::invalid_field("spec", "is missing");
     let spec = spec.ok_or_else(missing)?;
-    let required =
+    let min_version =
         spec.task.as_ref().and_then(cluster_pb::min_version).map(|field| field.version.into());
     let mut spec = spec::service_spec_from_pb(spec)?;
-    spec.task.min_version = required.filter(|required| *required >= ClusterVersion::V0_4);
+    spec.task.min_version = min_version.filter(|min_version| *min_version >= ClusterVersion::V0_4);
     Ok(spec)
 }
 

@@ -36,11 +36,12 @@ pub async fn save_snapshot(
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     tracing::info!(index = view.applied_index, "sending a snapshot to a client");
     tokio::task::spawn_blocking(move || {
-        let mut writer = ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES), bytes: 0 };
+        let mut writer =
+            ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES), total_bytes: 0 };
         let position = (view.term, view.applied_index);
-        // A 0.2.0 client discards a file that it cannot decode, so older clients get the state in their format. A 0.3.0
-        // client sends the same request but saves any state. A state that 0.2.0 could not read anyway is therefore sent
-        // whole instead of being refused.
+        // A 0.2.0 client discards a file that it cannot decode, so clients that do not set `any_format` get the state
+        // in the oldest format that can hold it. A 0.3.0 client does not set the flag either, but saves any format. A
+        // state that 0.2.0 cannot read is therefore sent whole instead of being refused.
         let compatible_state = (!request.any_format).then(|| view.state.for_older_clients());
         let state = compatible_state.as_ref().unwrap_or(&view.state);
         let written =
@@ -58,7 +59,7 @@ pub async fn save_snapshot(
 struct ChunkWriter {
     sender: mpsc::Sender<Result<pb::SaveSnapshotResponse, Status>>,
     buffer: Vec<u8>,
-    bytes: u64,
+    total_bytes: u64,
 }
 
 impl ChunkWriter {
@@ -68,7 +69,7 @@ impl ChunkWriter {
     }
 
     fn finish(self) {
-        let sum = Part::Sum(pb::SnapshotSum { bytes: self.bytes });
+        let sum = Part::Sum(pb::SnapshotSum { bytes: self.total_bytes });
         // Sending fails only if the client has disconnected.
         let _ = self.send(sum);
     }
@@ -86,7 +87,7 @@ impl io::Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = (CHUNK_BYTES - self.buffer.len()).min(bytes.len());
         self.buffer.extend_from_slice(&bytes[..count]);
-        self.bytes += count as u64;
+        self.total_bytes += count as u64;
         if self.buffer.len() == CHUNK_BYTES {
             self.flush()?;
         }

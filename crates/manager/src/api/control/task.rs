@@ -19,7 +19,7 @@ pub async fn list_tasks(
     let state = &view.state;
     let node = match request.node.as_str() {
         "" => None,
-        text => Some(lookup::node(state, text)?.id),
+        name_or_id => Some(lookup::node(state, name_or_id)?.id),
     };
     let invalid_id = |_| ApiError::invalid_field("after", "is not a task id");
     let after = match request.after.as_str() {
@@ -29,12 +29,12 @@ pub async fn list_tasks(
     let tasks: Box<dyn Iterator<Item = &Task> + Send> = match (request.service.as_str(), node) {
         ("", None) => Box::new(state.tasks_after(after)),
         ("", Some(node)) => Box::new(state.tasks_of_node_from(node, after)),
-        (text, _) => {
-            let service = lookup::service(state, text)?.id;
-            let launched =
+        (name_or_id, _) => {
+            let service = lookup::service(state, name_or_id)?.id;
+            let launched_job_tasks =
                 state.launched_jobs(service).flat_map(|job| state.tasks_of_service(job.id));
-            let own = state.tasks_of_service(service);
-            let mut tasks: Vec<&Task> = own.chain(launched).collect();
+            let own_tasks = state.tasks_of_service(service);
+            let mut tasks: Vec<&Task> = own_tasks.chain(launched_job_tasks).collect();
             tasks.sort_unstable_by_key(|task| task.id);
             Box::new(tasks.into_iter())
         }
@@ -112,22 +112,22 @@ mod tests {
     fn jobs_are_not_expected_to_listen() {
         let mut state = State::default();
         let mut index = 0;
-        let mut write = |state: &mut State, command| {
+        let mut apply_command = |state: &mut State, command| {
             index += 1;
             apply(state, index, &command).reply.expect("the command is accepted");
         };
         let node = NodeId(1);
-        write(&mut state, Command::RegisterNode { id: node, name: "w1".into(), at_ms: 1 });
+        apply_command(&mut state, Command::RegisterNode { id: node, name: "w1".into(), at_ms: 1 });
         let description = Box::new(NodeDescription { healthy: true, ..Default::default() });
-        write(&mut state, Command::NodeReady { id: node, description, at_ms: 1 });
+        apply_command(&mut state, Command::NodeReady { id: node, description, at_ms: 1 });
         let mut job = service("job", 1);
         job.mode = ServiceMode::ReplicatedJob { completions: 1, max_concurrent: 1 };
         for (id, spec) in [(1, job), (2, service("web", 1))] {
             let create = Command::create_service(ServiceId(id), Arc::new(spec), 1);
-            write(&mut state, create);
+            apply_command(&mut state, create);
         }
         let plan = cluster_planner::plan(&state, PlanScope::All, 2, &mut IdGenerator::new(1));
-        write(&mut state, Command::Plan { at_ms: 2, changes: plan.changes });
+        apply_command(&mut state, Command::Plan { at_ms: 2, changes: plan.changes });
         let report = |task: &Task| StatusReport {
             ready: false,
             message: Some("nothing listens on port 80 yet".into()),
@@ -135,18 +135,18 @@ mod tests {
             ..StatusReport::new(task.id, ObservedState::Running, 3)
         };
         let reports = state.tasks().map(|task| (node, report(task))).collect();
-        write(&mut state, Command::RecordStatus { reports });
+        apply_command(&mut state, Command::RecordStatus { reports });
         let encoder = TaskEncoder::new(&state, 4);
         let readiness = |id| {
             let task = state.tasks_of_service(ServiceId(id)).next().expect("a task");
             let types::Task { ready, message, .. } = encoder.encode(task);
             (ready, message)
         };
-        let running = |id| {
+        let running_count = |id| {
             let service = state.service(ServiceId(id)).expect("the service exists");
             object::count_tasks(&state, service).running
         };
-        assert_eq!((running(1), running(2)), (1, 0));
+        assert_eq!((running_count(1), running_count(2)), (1, 0));
         assert_eq!(readiness(1), (true, String::new()));
         assert_eq!(readiness(2), (false, "nothing listens on port 80 yet".to_owned()));
     }

@@ -35,13 +35,13 @@ pub async fn get_usage(
     let state = consistent_view.unwrap_or_else(|| context.raft.view()).state;
     let service = match request.service.as_str() {
         "" => None,
-        text => Some(lookup::service(&state, text)?.clone()),
+        name_or_id => Some(lookup::service(&state, name_or_id)?.clone()),
     };
-    let running = || {
+    let running_tasks = || {
         let tasks = service.iter().flat_map(|service| tasks_with_launches(&state, service));
         tasks.filter_map(|task| Some((running_node(task)?, task.id.0)))
     };
-    let (task_nodes, task_ids): (BTreeSet<NodeId>, Vec<u64>) = running().unzip();
+    let (task_nodes, task_ids): (BTreeSet<NodeId>, Vec<u64>) = running_tasks().unzip();
     let is_relevant = |node: &&Node| service.is_none() || task_nodes.contains(&node.id);
     let nodes: Vec<&Node> = state.nodes().filter(is_relevant).collect();
     let usage_request = CollectUsageRequest {
@@ -53,7 +53,7 @@ pub async fn get_usage(
     let cluster_usage = gather(context, &state, &usage_request).await;
     notices.extend(cluster_usage.missing_report_notices(&nodes));
     let now_ms = context.clock.now_ms();
-    let rows = move || {
+    let build_response = move || {
         let mut response = pb::GetUsageResponse { notices, ..Default::default() };
         match &service {
             Some(service) => response.tasks = task_rows(&state, service, &cluster_usage, now_ms),
@@ -68,22 +68,22 @@ pub async fn get_usage(
         }
         response
     };
-    context.computations.usage_queries.run(rows).await
+    context.computations.usage_queries.run(build_response).await
 }
 
 fn service_rows(state: &State, cluster_usage: &ClusterUsage, now_ms: u64) -> Vec<pb::ServiceUsage> {
     let row = |service: &Service| {
-        let (counts, sum) =
+        let (counts, usage) =
             (object::count_tasks(state, service), cluster_usage.for_service(state, service));
-        let launched =
+        let running_in_jobs =
             state.launched_jobs(service.id).map(|job| object::count_tasks(state, job).running);
         pb::ServiceUsage {
             id: service.id.to_string(),
             name: service.spec.name.clone(),
-            running: counts.running + launched.sum::<u32>(),
+            running: counts.running + running_in_jobs.sum::<u32>(),
             desired: object::desired_task_count(state, service, counts),
-            in_use: sum.in_use,
-            unmeasured: sum.unmeasured_tasks,
+            in_use: usage.in_use,
+            unmeasured: usage.unmeasured_tasks,
             last_hour: Some(failures_in_last_hour(
                 service,
                 tasks_with_launches(state, service),

@@ -48,8 +48,8 @@ pub async fn list_users(
 ) -> Result<pb::ListUsersResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let cluster_created_at_ms = lookup::cluster(&view.state)?.created_at_ms;
-    let replaced_at_ms = view.state.shared_admin().map(|shared| shared.since_ms);
-    let shared = pb::User {
+    let replaced_at_ms = view.state.shared_admin().map(|shared_admin| shared_admin.since_ms);
+    let shared_admin = pb::User {
         name: SHARED_ADMIN_NAME.to_owned(),
         created_at_ms: replaced_at_ms.unwrap_or(cluster_created_at_ms),
         ..Default::default()
@@ -60,7 +60,7 @@ pub async fn list_users(
         created_by: user.created_by.clone(),
         not_after: user.not_after,
     });
-    let users = [shared].into_iter().chain(users).collect();
+    let users = [shared_admin].into_iter().chain(users).collect();
     Ok(pb::ListUsersResponse { users, index: view.applied_index })
 }
 
@@ -77,18 +77,19 @@ pub async fn revoke_user(
         );
         return Err(ApiError::invalid_field("name", problem));
     }
-    let revoke = if name == SHARED_ADMIN_NAME {
+    let change = if name == SHARED_ADMIN_NAME {
         let at_ms = context.clock.now_ms();
         UserChange::ReplaceShared { id: NodeId(random_id()), at_ms }
     } else {
         UserChange::Revoke { name: name.clone() }
     };
-    propose_change(context, revoke).await?;
+    propose_change(context, change).await?;
     tracing::info!(name, "revoked a user");
     Ok(pb::RevokeUserResponse {})
 }
 
-/// Issues a renewed certificate to a user. The user may be revoked concurrently.
+/// Issues a renewed certificate to a user. The renewal is also proposed, so it fails if the user was revoked
+/// concurrently.
 pub async fn renew_user(
     context: &ManagerContext,
     state: &State,

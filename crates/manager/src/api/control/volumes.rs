@@ -3,10 +3,10 @@
 //! Terms:
 //! - A *part* is one node-local instance of a volume. Its *home* is the node that stores it, and its *second copy* is
 //!   its replica on another node.
-//! - The *epoch* numbers the copies of a part, and is 0 until an import has finished.
+//! - The *epoch* is the generation number of a part's data. It is 0 until an import has finished.
 //! - A part's *companions* are the other parts that its tasks mount.
 //! - A *ticket* is the random id of one operation.
-//! - A *plain* volume was created by a release that had no volume objects.
+//! - A *plain* volume is a legacy volume: it was created by a release that had no volume objects.
 
 mod backup_sets;
 pub mod backups;
@@ -17,7 +17,7 @@ pub mod restores;
 
 use std::collections::BTreeMap;
 
-use cluster_model::volume::change::{DataChange, PartAt};
+use cluster_model::volume::change::{DataChange, PartAtEpoch};
 use cluster_model::volume::transfer::ImportLocation;
 use cluster_model::volume::{Part, PartName, Volume};
 use cluster_model::{Command, NodeAvailability, NodeId, Service, State};
@@ -87,14 +87,14 @@ pub async fn create_volume(
     context.raft.with_view(|view| btrfs::check_volume(&view.state, &name, &spec))?;
     let from = match from_node.as_str() {
         "" => None,
-        text => {
+        name_or_id => {
             let state = context.read(false).await?.state;
             let is_valid_path = from_path.starts_with('/') && !from_path.contains("/../");
             if !is_valid_path || spec.is_external() {
                 let problem = "write the absolute path of a folder on that node";
                 return Err(ApiError::invalid_field("from_path", problem));
             }
-            let node = find_worker(&state, text)?;
+            let node = find_worker(&state, name_or_id)?;
             if spec.protection.needs_btrfs() {
                 btrfs::check_node(&state, &name, node)?;
             }
@@ -162,11 +162,11 @@ fn locate_part<'a>(
     state: &'a State,
     volume: &str,
     part: &str,
-) -> Result<(PartAt, &'a Part), ApiError> {
+) -> Result<(PartAtEpoch, &'a Part), ApiError> {
     let part = find_part(state, volume, part)?;
-    let stored = state.volume(volume).and_then(|volume| volume.parts.get(&part));
-    let stored = stored.ok_or_else(|| ApiError::not_found("volume", volume))?;
-    Ok((PartAt { volume: volume.to_owned(), part, epoch: stored.epoch }, stored))
+    let stored_part = state.volume(volume).and_then(|volume| volume.parts.get(&part));
+    let stored_part = stored_part.ok_or_else(|| ApiError::not_found("volume", volume))?;
+    Ok((PartAtEpoch { volume: volume.to_owned(), part, epoch: stored_part.epoch }, stored_part))
 }
 
 pub async fn remove_volume(
@@ -191,19 +191,21 @@ pub async fn move_volume(
     let part = find_part(&state, &volume, &part)?;
     let to = match node.as_str() {
         "" => None,
-        text => Some(find_worker(&state, text)?),
+        name_or_id => Some(find_worker(&state, name_or_id)?),
     };
     let part_label = format!("{volume}/{}", part_name(&state, part));
     let move_error =
         |reason| ApiError::new(Code::NotNow, format!("{part_label} stays where it is: {reason}"));
     let at_ms = context.clock.now_ms();
-    let command = |volume, part| Command::MovePart { volume, part, to, ticket: random_id(), at_ms };
+    let move_command =
+        |volume, part| Command::MovePart { volume, part, to, ticket: random_id(), at_ms };
     let stored_part = state.volume(&volume).and_then(|stored| stored.parts.get(&part));
     let stored_part = stored_part.ok_or_else(|| ApiError::not_found("volume", &volume))?;
-    let others = transfers::companion_parts(&state, &PartGroups::from_state(&state), &volume, part);
+    let companion_parts =
+        transfers::companion_parts(&state, &PartGroups::from_state(&state), &volume, part);
     // A move includes the part's companions. Scripts written for 0.3.0 still move each volume of a task in turn, so
     // their later requests repeat a move that is already recorded, and must not fail.
-    let is_repeated = !others.is_empty()
+    let is_repeated = !companion_parts.is_empty()
         && !matches!(part, PartName::Node(_))
         && is_move_recorded(stored_part, to);
     let (mut commands, mut companions) = (Vec::new(), Vec::new());
@@ -211,20 +213,22 @@ pub async fn move_volume(
         if let Some(reason) = to.and_then(|to| move_blocker(&state, &volume, part, to)) {
             return Err(move_error(reason));
         }
-        commands.push(command(volume.clone(), part));
+        commands.push(move_command(volume.clone(), part));
     }
     // All moves are checked before any starts, because the task cannot run with only some of its volumes.
-    for (other, _) in others.into_iter().filter(|(_, other)| moves_along(stored_part, other, to)) {
-        let next = command(other.volume.clone(), other.part);
+    for (other, _) in
+        companion_parts.into_iter().filter(|(_, other)| moves_along(stored_part, other, to))
+    {
+        let command = move_command(other.volume.clone(), other.part);
         let reason =
             to.and_then(|to| move_blocker(&state, &other.volume, other.part, to)).or_else(|| {
-                let applied = cluster_model::apply(&mut state.clone(), u64::MAX, &next);
+                let applied = cluster_model::apply(&mut state.clone(), u64::MAX, &command);
                 applied.reply.err().map(|rejection| rejection.to_string())
             });
         if let Some(reason) = reason {
             return Err(move_error(format!("its task also needs {other}: {reason}")));
         }
-        commands.push(next);
+        commands.push(command);
         companions.push(format!("{}/{}", other.volume, part_name(&state, other.part)));
     }
     let home = node_name(&state, stored_part.home);
@@ -235,7 +239,8 @@ pub async fn move_volume(
     Ok(pb::MoveVolumeResponse { part: part_label, companions, home })
 }
 
-/// Whether the part is already on `to` or moving there. If `to` is `None`, whether it has no move to cancel.
+/// Whether the part is already on `to` or moving there. `to` is `None` in a request to cancel a move, and the result is
+/// then true if the part is not moving.
 fn is_move_recorded(part: &Part, to: Option<NodeId>) -> bool {
     match (&part.transfer, to) {
         (Some(transfer), _) => Some(transfer.to) == to,
@@ -244,8 +249,8 @@ fn is_move_recorded(part: &Part, to: Option<NodeId>) -> bool {
     }
 }
 
-/// Whether `other`, which a task mounts together with `requested`, also moves to `to`. If `to` is `None`, whether its
-/// move is also cancelled.
+/// Whether the companion `other` also has to move to `to` with the part `requested`. `to` is `None` in a request to
+/// cancel a move, and the result is then true if both parts are moving to the same node.
 fn moves_along(requested: &Part, other: &Part, to: Option<NodeId>) -> bool {
     let target = |part: &Part| part.transfer.as_ref().map(|transfer| transfer.to);
     match to {
@@ -296,7 +301,7 @@ fn move_blocker(state: &State, volume: &str, part: PartName, to: NodeId) -> Opti
     let node = state.node(to)?;
     let is_unavailable =
         state.is_node_down(to) || node.spec.availability == NodeAvailability::Drain;
-    if is_unavailable { None } else { transfers::destination_obstacle(state, volume, part, to) }
+    if is_unavailable { None } else { transfers::why_destination_unfit(state, volume, part, to) }
 }
 
 fn find_part(state: &State, name: &str, part: &str) -> Result<PartName, ApiError> {
@@ -357,10 +362,10 @@ fn services_using(state: &State, name: &str) -> Vec<String> {
 /// after a manual move, and always for an import, because the cluster has no other copy of that data.
 fn transfer_error<'a>(state: &State, part: &'a Part, now_ms: u64) -> Option<&'a str> {
     let home = state.node(part.home);
-    let is_drained = home.is_some_and(|home| home.spec.availability == NodeAvailability::Drain);
-    let error = part.trouble.as_ref()?;
+    let is_draining = home.is_some_and(|home| home.spec.availability == NodeAvailability::Drain);
+    let error = part.transfer_failure.as_ref()?;
     let is_shown =
-        part.epoch == 0 || is_drained || now_ms < error.at_ms + TRANSFER_ERROR_DISPLAY_MS;
+        part.epoch == 0 || is_draining || now_ms < error.at_ms + TRANSFER_ERROR_DISPLAY_MS;
     is_shown.then_some(error.message.as_str())
 }
 
@@ -374,7 +379,7 @@ fn volume_to_pb(
 ) -> pb::Volume {
     let measurement =
         |part: &PartName, stored: &Part| measurements.get(&(name.to_owned(), *part, stored.epoch));
-    let age = |part: &PartName, stored: &Part| {
+    let second_copy_age_ms = |part: &PartName, stored: &Part| {
         measurements.get(&(name.to_owned(), *part, stored.second.as_ref()?.epoch))?.age_ms
     };
     let part = |(part, stored): (&PartName, &Part)| pb::VolumePart {
@@ -399,7 +404,13 @@ fn volume_to_pb(
         incoming: stored.epoch == 0,
         node_down: state.is_home_down(stored),
         of_node: matches!(part, PartName::Node(_)),
-        ..protection::protection_to_pb(state, volume, stored, age(part, stored), now_ms)
+        ..protection::protection_to_pb(
+            state,
+            volume,
+            stored,
+            second_copy_age_ms(part, stored),
+            now_ms,
+        )
     };
     pb::Volume {
         name: name.to_owned(),
@@ -451,20 +462,20 @@ mod tests {
     #[test]
     fn move_error_expires_unless_draining_or_importing() {
         let (mut state, home) = (State::default(), NodeId(1));
-        let mut write = |command| {
+        let mut apply_command = |command| {
             let index = state.node(home).map_or(1, |node| node.version + 1);
             apply(&mut state, index, &command).reply.expect("the command is accepted");
             state.clone()
         };
-        write(Command::RegisterNode { id: home, name: "w1".into(), at_ms: 1 });
+        apply_command(Command::RegisterNode { id: home, name: "w1".into(), at_ms: 1 });
         let description = Box::new(NodeDescription { healthy: true, ..Default::default() });
-        let active = write(Command::NodeReady { id: home, description, at_ms: 1 });
+        let active = apply_command(Command::NodeReady { id: home, description, at_ms: 1 });
         let spec = NodeSpec { availability: NodeAvailability::Drain, ..NodeSpec::default() };
         let version = active.node(home).expect("the node exists").version;
-        let drained = write(Command::UpdateNode { id: home, version, spec, at_ms: 1 });
+        let drained = apply_command(Command::UpdateNode { id: home, version, spec, at_ms: 1 });
 
         let error_at = |at_ms| TransferFailure { to: NodeId(2), at_ms, message: "no rsync".into() };
-        let part = Part { trouble: Some(error_at(1000)), ..Part::new(home, 1) };
+        let part = Part { transfer_failure: Some(error_at(1000)), ..Part::new(home, 1) };
         let is_shown =
             |state, part: &Part, after_ms| transfer_error(state, part, 1000 + after_ms).is_some();
         assert!(
@@ -472,7 +483,7 @@ mod tests {
                 && is_shown(&drained, &part, 100 * TRANSFER_ERROR_DISPLAY_MS)
         );
         assert!(!is_shown(&active, &part, TRANSFER_ERROR_DISPLAY_MS), "the drain was cancelled");
-        let incoming = Part { epoch: 0, ..part };
-        assert!(is_shown(&active, &incoming, 100 * TRANSFER_ERROR_DISPLAY_MS));
+        let importing = Part { epoch: 0, ..part };
+        assert!(is_shown(&active, &importing, 100 * TRANSFER_ERROR_DISPLAY_MS));
     }
 }

@@ -1,4 +1,5 @@
-//! Lists the warnings for `cluster info`. `GetCluster` returns only the warnings that need no response from a worker.
+//! `ListWarnings`: lists all warnings for `cluster info`. In contrast, `GetCluster` returns only the warnings that need
+//! no response from a worker.
 
 use cluster_model::alerts::WarningKind as Kind;
 use cluster_pb::control::v1 as pb;

@@ -37,21 +37,21 @@ pub async fn run(
     request: WatchRequest,
 ) -> Result<ReceiverStream<Result<WatchResponse, Status>>, ApiError> {
     let WatchRequest { events, objects, follow, stale, revisions } = request;
-    let query = events.map(EventFilter::new).transpose()?;
-    if query.is_none() && !objects {
+    let filter = events.map(EventFilter::new).transpose()?;
+    if filter.is_none() && !objects {
         return Err(ApiError::invalid_field("events", "set it, or `objects`"));
     }
     let view = context.read(stale).await?;
-    if let Some(query) = &query {
-        validate_query(&view, query, stale)?;
+    if let Some(filter) = &filter {
+        validate_filter(&view, filter, stale)?;
     }
     let (sender, receiver) = mpsc::channel(1);
-    let cursor = query.as_ref().and_then(|query| query.after);
+    let cursor = filter.as_ref().and_then(|filter| filter.after);
     let last_state = objects.then(State::default);
     let mut watcher = ClusterWatcher {
         context: context.clone(),
         sender,
-        query,
+        filter,
         cursor,
         last_state,
         with_revisions: revisions,
@@ -68,13 +68,13 @@ pub async fn run(
     Ok(ReceiverStream::new(receiver))
 }
 
-fn validate_query(view: &StateView, query: &EventFilter, stale: bool) -> Result<(), ApiError> {
+fn validate_filter(view: &StateView, filter: &EventFilter, stale: bool) -> Result<(), ApiError> {
     if view.state.events().is_none() {
         let message = "this cluster keeps no events yet: they begin once every manager runs this release; \
                        `clusterctl manager ls` shows which do";
         return Err(ApiError::new(Code::NotUnderstood, message));
     }
-    match query.after {
+    match filter.after {
         Some(after) if after.0 > view.applied_index && !stale => {
             let problem = format!("this cluster never had the cursor {after}");
             Err(ApiError::invalid_field("events.after", problem))
@@ -86,8 +86,9 @@ fn validate_query(view: &StateView, query: &EventFilter, stale: bool) -> Result<
 struct ClusterWatcher {
     context: ManagerContext,
     sender: WatchSender,
-    query: Option<EventFilter>,
-    /// The position in the event history. `None` starts at the oldest retained event, without reporting a gap.
+    filter: Option<EventFilter>,
+    /// The position in the event history. With `None`, the stream starts at the oldest retained event, without
+    /// reporting a gap.
     cursor: Option<EventCursor>,
     /// The state that was last sent, or `None` if the client requested no objects.
     last_state: Option<State>,
@@ -97,8 +98,8 @@ struct ClusterWatcher {
 impl ClusterWatcher {
     async fn follow(&mut self, stale: bool) -> Option<()> {
         let mut feed = self.context.raft.subscribe_applied();
-        let mut checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut leader_checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
+        leader_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             self.send_updates(&self.context.raft.view(), false).await?;
             tokio::time::sleep(BATCH_DELAY).await;
@@ -106,7 +107,7 @@ impl ClusterWatcher {
                 biased;
                 () = self.sender.closed() => return None,
                 // A manager that is partitioned from the leader ends the stream with an error.
-                _ = checks.tick() => if let Err(failure) = self.context.read(stale).await {
+                _ = leader_checks.tick() => if let Err(failure) = self.context.read(stale).await {
                     return self.sender.send(Err(failure.into())).await.ok();
                 },
                 changed = feed.changed() => changed.ok()?,
@@ -131,6 +132,7 @@ impl ClusterWatcher {
             let mut response = objects.next().unwrap_or_default();
             let has_objects = response != WatchResponse::default();
             let has_more_events = self.add_events(&view.state, &mut response);
+            // `current` marks the response after which the client is up to date.
             let current = !has_more_events && objects.peek().is_none();
             if is_first || has_sent || has_objects || response.gap || !response.events.is_empty() {
                 let response = WatchResponse { index: view.applied_index, current, ..response };
@@ -145,18 +147,20 @@ impl ClusterWatcher {
 
     /// Adds the next page of events to the response. Returns true if more events follow.
     fn add_events(&mut self, state: &State, response: &mut WatchResponse) -> bool {
-        let Some((query, history)) = self.query.as_ref().zip(state.events()) else { return false };
+        let Some((filter, history)) = self.filter.as_ref().zip(state.events()) else {
+            return false;
+        };
         response.gap = self.cursor.is_some_and(|cursor| cursor < history.last_evicted());
         let from = self.cursor.unwrap_or_default();
-        let matching = history.after(from).filter(|(_, event)| query.matches(event));
+        let matching = history.after(from).filter(|(_, event)| filter.matches(event));
         let page: Vec<_> = matching.take(EVENTS_PER_RESPONSE_MAX).collect();
-        let last = page.get(EVENTS_PER_RESPONSE_MAX - 1).map(|(cursor, _)| *cursor);
-        let cursor = last.unwrap_or(history.end_cursor().max(from));
+        let full_page_end = page.get(EVENTS_PER_RESPONSE_MAX - 1).map(|(cursor, _)| *cursor);
+        let cursor = full_page_end.unwrap_or(history.end_cursor().max(from));
         response.events =
             page.into_iter().map(|(cursor, entry)| event::event(cursor, entry)).collect();
         response.cursor = cursor.to_string();
         response.kept_since_ms = history.since_ms();
         self.cursor = Some(cursor);
-        last.is_some()
+        full_page_end.is_some()
     }
 }

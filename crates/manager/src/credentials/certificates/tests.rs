@@ -33,17 +33,17 @@ impl CaFixture {
     }
 
     fn rotate(&mut self) -> ClusterCa {
-        let next = ClusterCa::create(self.ca.cluster_id(), now_unix()).unwrap();
+        let new_ca = ClusterCa::create(self.ca.cluster_id(), now_unix()).unwrap();
         self.apply(Command::Secure(SecurityCommand::RotateCa(Box::new(NewCa {
             replaces: self.ca.cert_pem().into(),
-            certificate: next.cert_pem().into(),
-            key: Secret::new(next.key_pem().expose().into()),
-            cross_certificate: self.ca.cross_sign(&next, now_unix()).unwrap(),
+            certificate: new_ca.cert_pem().into(),
+            key: Secret::new(new_ca.key_pem().expose().into()),
+            cross_certificate: self.ca.cross_sign(&new_ca, now_unix()).unwrap(),
             worker_token: Secret::new(String::new()),
             manager_token: Secret::new(String::new()),
             at_ms: 1,
         }))));
-        next
+        new_ca
     }
 
     fn subject(&self) -> Subject {
@@ -68,13 +68,13 @@ fn certificate_exceeding_the_configured_validity_is_replaced() {
     fixture.apply(Command::Secure(SecurityCommand::SetCertValidity { seconds: HOUR }));
     assert!(!fixture.is_up_to_date(&identity, now));
     // An hour before it expires, the certificate is within the new validity.
-    let end = identity.not_after().unwrap();
-    assert!(fixture.is_up_to_date(&identity, end - HOUR));
-    let short = issue(&fixture.state, &fixture.subject()).unwrap();
-    assert!(short.not_after().unwrap() <= now_unix() + HOUR);
-    assert!(fixture.is_up_to_date(&short, now));
+    let not_after = identity.not_after().unwrap();
+    assert!(fixture.is_up_to_date(&identity, not_after - HOUR));
+    let short_lived = issue(&fixture.state, &fixture.subject()).unwrap();
+    assert!(short_lived.not_after().unwrap() <= now_unix() + HOUR);
+    assert!(fixture.is_up_to_date(&short_lived, now));
     fixture.apply(Command::Secure(SecurityCommand::SetCertValidity { seconds: 24 * HOUR }));
-    assert!(fixture.is_up_to_date(&short, now), "a shorter validity is acceptable");
+    assert!(fixture.is_up_to_date(&short_lived, now), "a shorter validity is acceptable");
 }
 
 #[test]
@@ -102,13 +102,13 @@ fn certificate_signed_with_a_future_clock_is_replaced() {
 fn new_ca_signs_with_a_cross_chain_during_rotation() {
     let mut fixture = CaFixture::new();
     let before = issue(&fixture.state, &fixture.subject()).unwrap();
-    let next = fixture.rotate();
+    let new_ca = fixture.rotate();
     let now = now_unix();
     assert!(!fixture.is_up_to_date(&before, now));
     let during = issue(&fixture.state, &fixture.subject()).unwrap();
     assert!(fixture.is_up_to_date(&during, now));
-    assert!(during.is_issued_by(next.cert_pem()) && !during.is_issued_by(fixture.ca.cert_pem()));
-    assert_eq!(during.ca_digests(), [next.digest(), fixture.ca.digest()]);
+    assert!(during.is_issued_by(new_ca.cert_pem()) && !during.is_issued_by(fixture.ca.cert_pem()));
+    assert_eq!(during.ca_digests(), [new_ca.digest(), fixture.ca.digest()]);
     assert_eq!(during.chain_pem.matches("BEGIN CERTIFICATE").count(), 4, "leaf to the old root");
     fixture.apply(Command::Secure(SecurityCommand::AdvanceCa {
         started_at_ms: 1,
@@ -117,6 +117,6 @@ fn new_ca_signs_with_a_cross_chain_during_rotation() {
     }));
     assert!(!fixture.is_up_to_date(&during, now), "the identity still trusts the old CA");
     let after = issue(&fixture.state, &fixture.subject()).unwrap();
-    assert_eq!(after.ca_digests(), [next.digest()]);
+    assert_eq!(after.ca_digests(), [new_ca.digest()]);
     assert_eq!(after.chain_pem.matches("BEGIN CERTIFICATE").count(), 2);
 }

@@ -17,8 +17,8 @@ fn keys_are_generated_once_with_private_permissions() {
     );
     assert_eq!(mode & 0o777, 0o600);
     std::fs::write(dir.path().join(KEYS_FILE), br#"{"version":0}"#).unwrap();
-    let other = KeyStore::open(dir.path(), None).err().map(|error| error.to_string());
-    assert!(other.is_some_and(|text| text.contains("has version 0")));
+    let error_text = KeyStore::open(dir.path(), None).err().map(|error| error.to_string());
+    assert!(error_text.is_some_and(|text| text.contains("has version 0")));
     std::fs::write(dir.path().join(KEYS_FILE), b"{}").unwrap();
     assert!(matches!(KeyStore::open(dir.path(), None), Err(KeyStoreError::Damaged { .. })));
 }
@@ -26,14 +26,14 @@ fn keys_are_generated_once_with_private_permissions() {
 #[test]
 fn locked_keys_open_only_with_the_right_key() {
     let dir = tempfile::tempdir().unwrap();
-    let (key, wrong) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());
+    let (key, other_key) = (UnlockKey::generate().unwrap(), UnlockKey::generate().unwrap());
     let store = KeyStore::open(dir.path(), None).unwrap();
     let before = store.keyring().current();
     store.set_lock(Some(key.clone()), 0, 0).unwrap();
     assert!(
         store.is_locked_with(Some(&key))
             && !store.is_locked_with(None)
-            && !store.is_locked_with(Some(&wrong))
+            && !store.is_locked_with(Some(&other_key))
     );
     let current = store.keyring().current();
     assert_ne!(current.id(), before.id(), "the plaintext key is no longer used");
@@ -42,14 +42,14 @@ fn locked_keys_open_only_with_the_right_key() {
     assert!(!text.contains(&hex::encode(before.expose_secret())));
     assert!(matches!(KeyStore::open(dir.path(), None), Err(KeyStoreError::Locked { .. })));
     assert!(matches!(
-        KeyStore::open(dir.path(), Some(&wrong)),
+        KeyStore::open(dir.path(), Some(&other_key)),
         Err(KeyStoreError::WrongKey { .. })
     ));
     let reopened = KeyStore::open(dir.path(), Some(&key)).unwrap();
     assert_eq!(ids(&reopened), [current.id(), before.id()]);
-    reopened.set_lock(Some(wrong.clone()), 0, 0).unwrap();
+    reopened.set_lock(Some(other_key.clone()), 0, 0).unwrap();
     assert!(matches!(KeyStore::open(dir.path(), Some(&key)), Err(KeyStoreError::WrongKey { .. })));
-    let reopened = KeyStore::open(dir.path(), Some(&wrong)).unwrap();
+    let reopened = KeyStore::open(dir.path(), Some(&other_key)).unwrap();
     reopened.set_lock(None, 0, 0).unwrap();
     assert_eq!(KeyStore::open(dir.path(), None).unwrap().keyring().all().len(), 4);
 }
@@ -83,19 +83,19 @@ fn private_key_is_sealed_while_locked() {
     let day = std::time::Duration::from_secs(86_400);
     let identity = ca.issue(&subject, now_unix(), day).unwrap();
     let store = KeyStore::open(dir.path(), None).unwrap();
-    let text = || std::fs::read_to_string(Identity::path(dir.path())).unwrap();
+    let identity_file = || std::fs::read_to_string(Identity::path(dir.path())).unwrap();
     store.store_identity(&identity).unwrap();
-    assert!(text().contains("PRIVATE KEY"));
+    assert!(identity_file().contains("PRIVATE KEY"));
     let key = UnlockKey::generate().unwrap();
     store.set_lock(Some(key.clone()), 0, 0).unwrap();
     // Simulates a crash before the identity was sealed.
     assert!(store.load_identity().is_ok());
     store.store_identity(&identity).unwrap();
-    assert!(!text().contains("PRIVATE KEY"));
+    assert!(!identity_file().contains("PRIVATE KEY"));
     assert!(matches!(Identity::load(dir.path()), Err(IdentityError::Sealed { .. })));
     let store = KeyStore::open(dir.path(), Some(&key)).unwrap();
-    let read = store.load_identity().unwrap();
-    assert_eq!(read.key_pem.expose(), identity.key_pem.expose());
+    let loaded = store.load_identity().unwrap();
+    assert_eq!(loaded.key_pem.expose(), identity.key_pem.expose());
 }
 
 /// Every later release must open the files that this release writes. `UPDATE_GOLDEN=1` regenerates them.

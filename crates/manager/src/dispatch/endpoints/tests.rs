@@ -34,8 +34,8 @@ fn large_service_is_split_across_bounded_messages() {
     ];
     let gone = vec!["e".to_owned(); ENTRIES_MAX + 1];
     let messages = split_into_messages(7, true, services, gone.clone());
-    let (last, first) = messages.split_last().unwrap();
-    assert!(!last.more && first.iter().all(|message| message.more));
+    let (last, earlier) = messages.split_last().unwrap();
+    assert!(!last.more && earlier.iter().all(|message| message.more));
     assert!(messages.iter().all(|message| message.full && message.version == 7));
     assert_eq!(messages.iter().flat_map(|message| message.gone.clone()).collect::<Vec<_>>(), gone);
     let entries = |message: &pb::Endpoints| -> usize {
@@ -44,15 +44,15 @@ fn large_service_is_split_across_bounded_messages() {
         count + message.gone.len()
     };
     assert!(messages.iter().all(|message| entries(message) <= ENTRIES_MAX));
-    assert!(first.iter().all(|message| entries(message) == ENTRIES_MAX));
+    assert!(earlier.iter().all(|message| entries(message) == ENTRIES_MAX));
     let parts_of = |name: &str| -> Vec<pb::ServiceEndpoints> {
         let all = messages.iter().flat_map(|message| message.services.clone());
         all.filter(|part| part.service_id == name).collect()
     };
-    let b = parts_of("b");
-    assert_eq!(b.iter().map(|part| part.backends.len()).sum::<usize>(), large);
+    let b_parts = parts_of("b");
+    assert_eq!(b_parts.iter().map(|part| part.backends.len()).sum::<usize>(), large);
     // Only the first part replaces the service's existing backends.
-    assert!(!b[0].delta && b[1..].iter().all(|part| part.delta));
+    assert!(!b_parts[0].delta && b_parts[1..].iter().all(|part| part.delta));
     assert_eq!(parts_of("c").iter().map(|part| part.gone.len()).sum::<usize>(), large);
     assert!(parts_of("c").iter().all(|part| part.delta));
     assert_eq!((parts_of("a").len(), parts_of("d").len()), (1, 1));
@@ -181,7 +181,7 @@ impl RandomCluster {
     fn mark_ready(&mut self, id: NodeId) {
         let address = format!("10.0.{}.1", self.rng.random_range(0..3));
         let mut description = NodeDescription { address, healthy: true, ..Default::default() };
-        // One worker has no router.
+        // One worker has no router (its network namespace for forwarding), and therefore reports no MTU.
         description.worker.version = ClusterVersion::CURRENT;
         description.worker.mtu = (id != NodeId(NODES)).then_some(1500);
         let public_key = format!("{:064}", self.rng.random_range(0..3));
@@ -231,12 +231,12 @@ impl RandomCluster {
             }
             (1, Some((id, version))) => {
                 let mut spec = (*self.random_spec()).clone();
-                let owner = self.state.service(id).expect("the service exists");
-                spec.name.clone_from(&owner.spec.name);
+                let service = self.state.service(id).expect("the service exists");
+                spec.name.clone_from(&service.spec.name);
                 let spec = Arc::new(spec);
                 let give_up = Vec::new();
                 self.apply_command(Command::from(ServiceWrite::new(
-                    ServiceChange::Update { id, version, spec, give_up },
+                    ServiceChange::Update { id, version, spec, remove_first: give_up },
                     1,
                 )));
             }
@@ -279,7 +279,10 @@ impl RandomCluster {
         let routes = self.rng.random_bool(0.8).then_some(route).into_iter().collect();
         self.apply_command(Command::from(ServiceWrite {
             routing: Some(RoutingSpec { routes, scaling: None }),
-            ..ServiceWrite::new(ServiceChange::Update { id, version, spec, give_up: Vec::new() }, 1)
+            ..ServiceWrite::new(
+                ServiceChange::Update { id, version, spec, remove_first: Vec::new() },
+                1,
+            )
         }));
     }
 
@@ -323,7 +326,7 @@ impl RandomCluster {
             if self.rng.random_bool(0.9) { ObservedState::Running } else { ObservedState::Failed };
         let mut report = StatusReport::new(task.id, state, 4);
         report.ready = self.rng.random_bool(0.7);
-        report.readiness = task.status.readiness_seq + 1;
+        report.readiness_seq = task.status.readiness_seq + 1;
         self.apply_command(Command::RecordStatus { reports: vec![(node, report)] });
     }
 }
@@ -338,8 +341,8 @@ fn has_disjoint_blocks(received: &ReceivedEndpoints) -> bool {
         .all(|(index, block)| blocks[index + 1..].iter().all(|other| !block.overlaps(*other)))
 }
 
-/// After each delta, a session has the contents of a full set, regardless of when it started and of how many earlier
-/// deltas it received again.
+/// After each delta, a session has the same contents as a full set, regardless of when the session started and of how
+/// many earlier deltas were replayed to it.
 #[test]
 fn applying_deltas_yields_the_full_set() {
     let mut delta_count = 0;
@@ -389,17 +392,19 @@ fn applying_deltas_yields_the_full_set() {
     assert!(delta_count > 500, "only {delta_count} changes of endpoints");
 }
 
-/// The counts are correct regardless of the router's state when a reader is created, and of changes before the commit.
+/// The counts are correct regardless of which state the dispatcher's router loop has reported to the cache when a
+/// reader is created, and of changes before the reader commits.
 #[test]
 fn cached_counts_match_the_view() {
     let (mut reads, mut misses) = (0, 0);
     for seed in 0..40 {
         let mut cluster = RandomCluster::new(seed);
-        let mut last = State::default();
+        let mut router_state = State::default();
         // With every second seed, some changes exceed the scan limit and invalidate the whole cache.
-        let bounds = [usize::MAX, 3];
-        let counts =
-            TaskCountCache::with_scan_limit(bounds[usize::try_from(seed % 2).expect("0 or 1")]);
+        let scan_limits = [usize::MAX, 3];
+        let cache = TaskCountCache::with_scan_limit(
+            scan_limits[usize::try_from(seed % 2).expect("0 or 1")],
+        );
         let mut views: Vec<State> = Vec::new();
         for _ in 0..200 {
             cluster.apply_random_command();
@@ -409,20 +414,28 @@ fn cached_counts_match_the_view() {
                 // Older views are used too, because reads may be slow.
                 let age = cluster.rng.random_range(0..views.len().min(3));
                 let view = views[views.len() - 1 - age].clone();
-                let mut reader = counts.reader(&view);
+                let mut reader = cache.reader(&view);
                 for service in view.services() {
                     let actual = reader.get(service);
                     assert_eq!(actual, object::count_tasks(&view, service), "seed {seed}");
                     reads += 1;
                 }
                 if router_advances {
-                    counts.apply_changes(&last, &cluster.state, &cluster.state.changes(&last));
-                    last = cluster.state.clone();
+                    cache.apply_changes(
+                        &router_state,
+                        &cluster.state,
+                        &cluster.state.changes(&router_state),
+                    );
+                    router_state = cluster.state.clone();
                 }
                 misses += reader.commit();
             } else if router_advances {
-                counts.apply_changes(&last, &cluster.state, &cluster.state.changes(&last));
-                last = cluster.state.clone();
+                cache.apply_changes(
+                    &router_state,
+                    &cluster.state,
+                    &cluster.state.changes(&router_state),
+                );
+                router_state = cluster.state.clone();
             }
         }
     }

@@ -16,20 +16,20 @@ impl LogRequests {
     pub(super) async fn collect_access_log(
         self: Arc<Self>,
         request: control::LogsRequest,
-        lines: LogSources,
+        sources: LogSources,
     ) {
-        let mut opened = self.sessions.watch_opened();
-        opened.mark_unchanged();
-        self.query_ingress_nodes(&request, &lines);
+        let mut session_opened = self.sessions.watch_opened();
+        session_opened.mark_unchanged();
+        self.query_ingress_nodes(&request, &sources);
         if request.follow {
             tokio::select! {
-                _ = opened.changed() => interrupt(&lines.add_source(), "a worker has reconnected".to_owned()).await,
-                () = lines.closed() => {}
+                _ = session_opened.changed() => interrupt(&sources.add_source(), "a worker has reconnected".to_owned()).await,
+                () = sources.closed() => {}
             }
         }
     }
 
-    fn query_ingress_nodes(self: &Arc<Self>, request: &control::LogsRequest, lines: &LogSources) {
+    fn query_ingress_nodes(self: &Arc<Self>, request: &control::LogsRequest, sources: &LogSources) {
         let state = self.raft.view().state;
         let parse_position = |position: &control::LogPosition| {
             Some((position.task_id.parse().ok()?, position.unix_nanos / 1_000_000))
@@ -46,7 +46,7 @@ impl LogRequests {
             let label = LineLabel { service_name: route.clone(), slot: 0 };
             let labels = HashMap::from([(node.id.to_string(), label)]);
             let request = pb::LogRequest { route, follow, tail, since_ms, ..Default::default() };
-            self.send_request(&state, node.id, &mailbox.requests, labels, request, lines);
+            self.send_request(&state, node.id, &mailbox.requests, labels, request, sources);
         }
     }
 }

@@ -65,8 +65,9 @@ impl KeeperRing {
     /// Returns the node's keeper, or an empty message if it has none.
     pub fn keeper_for(&self, node: &Node) -> pb::Keeper {
         let ring = lock(&self.0);
-        let next = successors(&ring, node.id).take(KEEPER_CANDIDATES).map(|(_, member)| member);
-        let chosen = next.min_by_key(|member| member.zone.as_ref() == zone(node));
+        let candidates =
+            successors(&ring, node.id).take(KEEPER_CANDIDATES).map(|(_, member)| member);
+        let chosen = candidates.min_by_key(|member| member.zone.as_ref() == zone(node));
         chosen.map(|member| member.keeper.clone()).unwrap_or_default()
     }
 
@@ -112,7 +113,7 @@ mod tests {
             state_since_ms: 0,
             last_down_ms: 0,
             down_index: 0,
-            is_beside_manager: false,
+            is_manager_host: false,
         }
     }
 
@@ -124,18 +125,18 @@ mod tests {
 
     #[test]
     fn keeper_is_next_eligible_worker_preferring_other_zones() {
-        let chosen = |nodes: &[Node]| -> Vec<u64> {
+        let keeper_ids = |nodes: &[Node]| -> Vec<u64> {
             let keepers = ring(nodes);
             let id = |node| keepers.keeper_for(node).node_id.parse().map_or(0, |id: NodeId| id.0);
             nodes.iter().map(id).collect()
         };
-        assert_eq!(chosen(&[node(1, "a")]), [0]);
-        assert_eq!(chosen(&[node(1, "a"), node(2, "a"), node(3, "a")]), [2, 3, 1]);
+        assert_eq!(keeper_ids(&[node(1, "a")]), [0]);
+        assert_eq!(keeper_ids(&[node(1, "a"), node(2, "a"), node(3, "a")]), [2, 3, 1]);
         let mut nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "b")];
-        assert_eq!(chosen(&nodes), [3, 3, 1, 1]);
+        assert_eq!(keeper_ids(&nodes), [3, 3, 1, 1]);
         nodes[2].state = NodeState::Down;
         nodes[0].description.worker.version = ClusterVersion::V0_2;
-        assert_eq!(chosen(&nodes), [4, 4, 2, 2]);
+        assert_eq!(keeper_ids(&nodes), [4, 4, 2, 2]);
     }
 
     #[test]
@@ -143,13 +144,14 @@ mod tests {
         let nodes: Vec<Node> =
             (1..=5000).map(|id| node(id, if id % 40 == 1 { "b" } else { "a" })).collect();
         let keepers = ring(&nodes);
-        let all = || nodes.iter().map(|node| keepers.keeper_for(node)).collect::<Vec<_>>();
+        let all_keepers = || nodes.iter().map(|node| keepers.keeper_for(node)).collect::<Vec<_>>();
         assert_eq!(keepers.update(nodes[7].id, Some(&nodes[7])), []);
         for removed in [1, 2, 41, 5000].map(NodeId) {
-            let (before, keeper) = (all(), keepers.keeper_for(&node(removed.0, "a")).node_id);
+            let (before, keeper) =
+                (all_keepers(), keepers.keeper_for(&node(removed.0, "a")).node_id);
             let woken = keepers.update(removed, None);
             assert_eq!(woken.len(), KEEPER_CANDIDATES);
-            for ((node, before), after) in nodes.iter().zip(before).zip(all()) {
+            for ((node, before), after) in nodes.iter().zip(before).zip(all_keepers()) {
                 let is_member = lock(&keepers.0).contains_key(&node.id);
                 assert!(before == after || woken.contains(&node.id) || !is_member, "{}", node.id);
             }

@@ -1,5 +1,5 @@
-//! Requests the last log lines of tasks whose nodes are unreachable from their *keepers*: other workers that store a
-//! copy of these lines.
+//! Requests the last log lines of tasks on unreachable nodes. The lines come from *keepers*: other workers that store a
+//! copy of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ impl LogRequests {
         self: &Arc<Self>,
         tasks: &[TaskId],
         request: &control::LogsRequest,
-        lines: &LogSources,
+        sources: &LogSources,
     ) {
         let state = self.raft.view().state;
         let mut by_keeper: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
@@ -49,7 +49,7 @@ impl LogRequests {
                     &mailbox.requests,
                     labels.collect(),
                     request,
-                    lines,
+                    sources,
                 );
             }
         }

@@ -73,7 +73,7 @@ pub(super) struct LineRange {
 
 impl LineRange {
     pub fn from_request(request: &control::LogsRequest) -> Self {
-        let after = request.after.iter().filter_map(|position| {
+        let positions = request.after.iter().filter_map(|position| {
             Some((position.task_id.parse().ok()?, position.unix_nanos / 1_000_000))
         });
         let (follow, tail, since_ms) = (request.follow, request.tail, request.since_ms);
@@ -82,7 +82,7 @@ impl LineRange {
             search: request.search.clone(),
             tail,
             since_ms,
-            resume_after_ms: after.collect(),
+            resume_after_ms: positions.collect(),
         }
     }
 
@@ -94,8 +94,10 @@ impl LineRange {
     ) -> [(Vec<&'a Task>, pb::LogRequest); 2] {
         let (resumed, new): (Vec<&Task>, Vec<&Task>) =
             tasks.into_iter().partition(|task| self.resume_after_ms.contains_key(&task.id));
-        let last = resumed.iter().filter_map(|task| self.resume_after_ms.get(&task.id)).min();
-        let resume_ms = last.map_or(0, |last| last.saturating_sub(RESUME_OVERLAP_MS));
+        let oldest_position_ms =
+            resumed.iter().filter_map(|task| self.resume_after_ms.get(&task.id)).min();
+        let resume_ms = oldest_position_ms
+            .map_or(0, |oldest_position_ms| oldest_position_ms.saturating_sub(RESUME_OVERLAP_MS));
         let request = |tail, since_ms| pb::LogRequest {
             follow: self.follow,
             search: self.search.clone(),

@@ -1,4 +1,5 @@
-//! The sources of one reader's lines. Each worker or manager has its own queue, and the queues are merged by time.
+//! The sources of the log lines for one reader (client). Each worker or manager has its own queue, and the queues are
+//! merged by time.
 
 use std::time::Duration;
 

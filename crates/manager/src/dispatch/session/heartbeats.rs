@@ -41,8 +41,8 @@ impl SharedSessionState {
         self.is_current.load(Ordering::Acquire)
     }
 
-    pub fn set_has_leased_part(&self, has_lease: bool) {
-        self.has_leased_part.store(has_lease, Ordering::Release);
+    pub fn set_has_leased_part(&self, has_leased_part: bool) {
+        self.has_leased_part.store(has_leased_part, Ordering::Release);
     }
 }
 
@@ -51,7 +51,8 @@ pub(super) struct HeartbeatResponder<'a> {
     worker: WorkerInstance,
     shared: &'a SharedSessionState,
     mailbox: Arc<SessionMailbox>,
-    contact: watch::Receiver<Instant>,
+    /// Time of this manager's last contact with the leader.
+    leader_contact: watch::Receiver<Instant>,
     /// Sequence number and arrival time of the newest heartbeat that is not being processed yet.
     pending: Option<(u64, Instant)>,
     /// The heartbeat that awaits the leader's confirmation, and the future that returns whether the leader confirmed.
@@ -67,13 +68,13 @@ impl<'a> HeartbeatResponder<'a> {
         shared: &'a SharedSessionState,
         mailbox: Arc<SessionMailbox>,
     ) -> Self {
-        let contact = dispatch.leader_contact.watch();
+        let leader_contact = dispatch.leader_contact.watch();
         Self {
             dispatch,
             worker,
             shared,
             mailbox,
-            contact,
+            leader_contact,
             pending: None,
             confirming: None,
             deferred: None,
@@ -115,7 +116,7 @@ impl<'a> HeartbeatResponder<'a> {
             return std::future::pending().await;
         };
         // A heartbeat does not count while this manager is cut off from the leader.
-        let in_contact = self.contact.wait_for(|last| *last >= received_at).await.is_ok();
+        let in_contact = self.leader_contact.wait_for(|last| *last >= received_at).await.is_ok();
         self.pending = None;
         if self.shared.is_current() && !self.shared.has_leased_part.load(Ordering::Acquire) {
             return in_contact.then_some(sequence);

@@ -48,8 +48,8 @@ pub(super) struct InboundHandler<'a> {
     proposal: Option<BoxFuture<'static, ()>>,
     /// Sequence number of the last committed report.
     committed_sequence: watch::Sender<u64>,
-    /// Carries heartbeat acknowledgements. If the queue is full, the acknowledgement is dropped, and the next one
-    /// covers it.
+    /// The queue of messages to the worker. If it is full, a heartbeat acknowledgement is dropped, and the next
+    /// acknowledgement covers that heartbeat.
     out: SessionSender,
     heartbeats: HeartbeatResponder<'a>,
     /// How far the worker's clock is behind the cluster's, estimated from the report that arrived fastest.
@@ -62,7 +62,7 @@ impl<'a> InboundHandler<'a> {
         worker: WorkerInstance,
         session: u64,
         description: NodeDescription,
-        committed: watch::Sender<u64>,
+        committed_sequence: watch::Sender<u64>,
         heartbeats: HeartbeatResponder<'a>,
         out: SessionSender,
     ) -> Self {
@@ -74,7 +74,7 @@ impl<'a> InboundHandler<'a> {
             ingress_error: None,
             proposed_at: None,
             proposal: None,
-            committed_sequence: committed,
+            committed_sequence,
             out,
             heartbeats,
             clock_lag_ms: None,
@@ -133,15 +133,17 @@ impl<'a> InboundHandler<'a> {
         })
     }
 
-    /// A session may be idle for two leases: the node is down by then, but it may come back.
+    /// A session may be idle for twice the heartbeat timeout (`lease_ms`). The node counts as down after the first
+    /// timeout, but it may come back.
     fn next_idle_deadline(&self, state: &State) -> Instant {
         let lease = state.cluster().map_or(3000, |cluster| cluster.lease_ms);
         Instant::now() + Duration::from_millis(lease.saturating_mul(2))
     }
 
-    /// Proposes the node as ready, and then its ingress error, if the state differs. One proposal runs at a time
-    /// without blocking the session, and its outcome shows in the state. This is called for each message, so a node
-    /// that was declared down is ready again as soon as it sends a message.
+    /// Proposes a command if the replicated state is out of date: first to mark the node as ready with its description,
+    /// then to record its ingress error. One proposal runs at a time without blocking the session, and its outcome
+    /// shows in the state. This is called for each message, so a node that was declared down is ready again as soon as
+    /// it sends a message.
     fn sync_node_status(&mut self, state: &State) -> Result<(), ApiError> {
         let node = self.worker.current_node(state)?;
         let is_throttled = self.proposed_at.is_some_and(|at| at.elapsed() < READY_RETRY_INTERVAL);
@@ -149,15 +151,15 @@ impl<'a> InboundHandler<'a> {
             return Ok(());
         }
         let (dispatch, id) = (self.dispatch, self.worker.node);
-        let recorded = state.ingress_errors().get(&id).map_or("", String::as_str);
+        let recorded_error = state.ingress_errors().get(&id).map_or("", String::as_str);
         let command = if node.state != NodeState::Ready || node.description != self.description {
             let description = Box::new(self.description.clone());
             Command::NodeReady { id, description, at_ms: dispatch.clock.now_ms() }
         } else if let Some(error) =
-            self.ingress_error.as_ref().filter(|reported| *reported != recorded)
+            self.ingress_error.as_ref().filter(|reported| *reported != recorded_error)
         {
             let error = Some(error.clone()).filter(|error| !error.is_empty());
-            Command::ChangeIngress(IngressChange::Trouble { node: id, trouble: error })
+            Command::ChangeIngress(IngressChange::WorkerError { node: id, error })
         } else {
             return Ok(());
         };
@@ -175,7 +177,7 @@ impl<'a> InboundHandler<'a> {
     fn handle_message(
         &mut self,
         message: pb::WorkerMessage,
-        pending: usize,
+        pending_reports: usize,
     ) -> Result<Option<CommitFuture>, ApiError> {
         let (live_nodes, node) = (&self.dispatch.live_nodes, self.worker.node);
         match message.item {
@@ -191,7 +193,7 @@ impl<'a> InboundHandler<'a> {
             }
             Some(FromWorker::Report(report)) => {
                 live_nodes.record_seen(node);
-                return Ok(Some(self.commit_report(report, pending)?));
+                return Ok(Some(self.commit_report(report, pending_reports)?));
             }
             Some(FromWorker::Hello(_)) => {
                 return Err(ApiError::new(Code::InvalidField, "hello came twice"));
@@ -249,9 +251,9 @@ impl<'a> InboundHandler<'a> {
     fn commit_report(
         &mut self,
         report: pb::Report,
-        pending: usize,
+        pending_reports: usize,
     ) -> Result<CommitFuture, ApiError> {
-        if pending >= MAX_PENDING_REPORTS {
+        if pending_reports >= MAX_PENDING_REPORTS {
             return Err(ApiError::new(Code::Busy, "too many reports wait to be recorded"));
         }
         let mut reports =

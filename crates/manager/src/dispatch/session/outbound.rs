@@ -37,21 +37,22 @@ pub(super) struct OutboundHandler<'a> {
     /// The managers' addresses as last sent.
     sent_managers: Vec<String>,
     /// The version of the trusted CAs and revocations that was sent last.
-    trust_version: Option<u64>,
-    scrape_versions: Option<scraping::ScrapeVersions>,
+    sent_trust_version: Option<u64>,
+    sent_scrape_versions: Option<scraping::ScrapeVersions>,
     /// The registry logins that the worker has.
-    logins: pb::Logins,
+    sent_logins: pb::Logins,
     /// Secrets and configs that the worker has.
-    secrets: BTreeSet<secrets::FileKey>,
+    sent_files: BTreeSet<secrets::FileKey>,
     /// The worker's volume work, as last sent.
-    volume_work: Option<pb::VolumeWork>,
+    sent_volume_work: Option<pb::VolumeWork>,
     sent_log_targets: Option<Arc<pb::LogOrders>>,
     /// The keeper (another worker that stores this worker's last log lines), as last sent.
-    keeper: Option<pb::Keeper>,
+    sent_keeper: Option<pb::Keeper>,
     /// The endpoints version that was last sent in a `Withdrawn` message, which means that all workers have
     /// acknowledged it.
     withdrawn_version: u64,
-    /// Later endpoints versions that tasks on this worker wait for before they are stopped.
+    /// Endpoints versions after `withdrawn_version` that remove a task of this worker from the load balancers. Such a
+    /// task is stopped only after all workers have acknowledged its version.
     awaited_versions: BTreeSet<u64>,
     /// The worker's tasks, as last sent.
     sent_tasks: BTreeMap<TaskId, AssignmentState>,
@@ -61,7 +62,8 @@ pub(super) struct OutboundHandler<'a> {
     shared: &'a SharedSessionState,
     /// Whether the worker receives routes and the private keys of their certificates.
     serves_routes: bool,
-    /// See [`pb::Endpoints::ingress_address`].
+    /// The node's own address if it is one of several ingress nodes, otherwise empty. See
+    /// [`pb::Endpoints::ingress_address`].
     ingress_address: String,
     /// Rejections of tasks that this worker is too old for. The manager records them on the worker's behalf.
     rejections: Vec<StatusReport>,
@@ -84,13 +86,13 @@ impl<'a> OutboundHandler<'a> {
             sequence: 0,
             report_acks: ReportAcks::new(),
             sent_managers: Vec::new(),
-            trust_version: None,
-            scrape_versions: None,
-            logins: pb::Logins::default(),
-            secrets: BTreeSet::new(),
-            volume_work: None,
+            sent_trust_version: None,
+            sent_scrape_versions: None,
+            sent_logins: pb::Logins::default(),
+            sent_files: BTreeSet::new(),
+            sent_volume_work: None,
             sent_log_targets: None,
-            keeper: None,
+            sent_keeper: None,
             withdrawn_version: 0,
             awaited_versions: BTreeSet::new(),
             sent_tasks: BTreeMap::new(),

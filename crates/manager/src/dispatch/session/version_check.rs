@@ -19,14 +19,15 @@ pub(super) fn must_withhold_task(
     worker_version: ClusterVersion,
 ) -> bool {
     let observed = task.status.state;
-    let is_new = observed <= ObservedState::Assigned || observed == ObservedState::Rejected;
+    let has_not_started =
+        observed <= ObservedState::Assigned || observed == ObservedState::Rejected;
     let is_unsupported = |spec: &TaskSpec| {
         let lacks_volumes =
             worker_version < ClusterVersion::V0_2 && state.uses_volume_objects(spec);
         let lacks_btrfs = worker_version < ClusterVersion::V0_3 && state.uses_btrfs(spec);
         spec.min_worker_version() > worker_version || lacks_volumes || lacks_btrfs
     };
-    is_new && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
+    has_not_started && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
 }
 
 /// Returns the rejection that the worker would report if it could validate the task, or `None` if the task is already

@@ -13,7 +13,7 @@ use cluster_planner::data::group::PartGroups;
 
 use super::repository;
 
-/// Returns the parts whose tasks are stopped for this backup run or for its set.
+/// Returns the parts whose tasks are stopped for this backup run, or for another run of the same backup set.
 pub(super) fn quiesced_parts<'a>(
     state: &'a State,
     part: &'a Part,
@@ -33,15 +33,16 @@ pub(super) fn quiesced_parts<'a>(
 pub(super) fn add_partners(state: &State, restores: &mut [pb::RestorePart]) {
     let groups = LazyCell::new(|| PartGroups::from_state(state));
     for restore in restores {
-        let Some(Source::Backup(from)) = &mut restore.source else { continue };
+        let Some(Source::Backup(backup)) = &mut restore.source else { continue };
         let Some(copy) = restore.to.as_ref().and_then(|to| to.copy.as_ref()) else { continue };
         let Ok(part) = copy.part.parse::<PartName>() else { continue };
-        if !from.id.is_empty() || !from.command.is_empty() {
+        if !backup.id.is_empty() || !backup.command.is_empty() {
             continue;
         }
         let Some(group) = groups.group_of(&copy.volume, part) else { continue };
         for member in candidates(group, &copy.volume, part) {
-            from.partners
+            backup
+                .partners
                 .insert(member.to_string(), repository(state, &member.volume, member.part));
         }
     }

@@ -43,15 +43,15 @@ impl VolumeIndex {
         lock(&self.0).names.contains_key(&None)
     }
 
-    /// Returns at least all volumes that involve the node in `state`, which may be older or newer than the indexed
-    /// state.
+    /// Returns a superset of the volumes that involve the node in `state`. That state may be older or newer than the
+    /// indexed state.
     pub fn for_node(&self, state: &State, node: NodeId) -> NodeVolumes {
         let index = lock(&self.0);
         let listed = [None, Some(node)].into_iter().filter_map(|key| index.names.get(&key));
         let mut names: BTreeSet<String> = listed.flatten().cloned().collect();
-        let indexed = index.state.clone();
+        let indexed_state = index.state.clone();
         drop(index);
-        names.extend(state.volumes_changed_since(&indexed));
+        names.extend(state.volumes_changed_since(&indexed_state));
         NodeVolumes(names)
     }
 }

@@ -18,7 +18,7 @@ use cluster_model::{NodeId, State, StateDiff};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_planner::data::backups::serving_task;
 
-use super::{NodeVolumes, backup_sets, images_for_part, isolation, part_copy};
+use super::{NodeVolumes, backup_sets, images_for_part, isolation, part_copy_to_pb};
 
 /// A part together with its volume and the names of both.
 #[derive(Clone, Copy)]
@@ -31,21 +31,21 @@ pub(super) struct NamedPart<'a> {
 
 impl NamedPart<'_> {
     pub fn copy_at_epoch(&self, epoch: u64) -> Option<pb::PartCopy> {
-        Some(part_copy(&self.volume.part_copy(self.volume_name, self.part_name, epoch)))
+        Some(part_copy_to_pb(&self.volume.part_copy(self.volume_name, self.part_name, epoch)))
     }
 
-    pub fn stored_copy(&self, epoch: u64, form: Option<StorageKind>) -> pb::StoredCopy {
-        let size_bytes = self.volume.spec.size_limit(form);
+    pub fn stored_copy(&self, epoch: u64, storage: Option<StorageKind>) -> pb::StoredCopy {
+        let size_bytes = self.volume.spec.size_limit(storage);
         pb::StoredCopy {
             copy: self.copy_at_epoch(epoch),
             size_bytes,
-            btrfs: form == Some(StorageKind::Btrfs),
+            btrfs: storage == Some(StorageKind::Btrfs),
         }
     }
 
     /// Returns the numbers of the part's set-aside copies on a node.
     pub fn set_aside_numbers(&self, node: NodeId) -> Vec<u64> {
-        let on_node = self.record.asides.iter().filter(|aside| aside.node == node);
+        let on_node = self.record.set_aside.iter().filter(|aside| aside.node == node);
         on_node.map(|aside| aside.number).collect()
     }
 }
@@ -69,6 +69,8 @@ pub(super) fn add_protection_work(
 ) {
     for part in volumes.parts(state) {
         for secondary in part.record.replicas() {
+            // `ship` lists the parts that this node replicates as primary, and `hold` the parts that it receives as
+            // secondary.
             work.ship.extend(
                 (part.record.home == node).then(|| primary_work(state, part, secondary)).flatten(),
             );
@@ -85,7 +87,7 @@ fn primary_work(
     part: NamedPart<'_>,
     secondary: &SecondCopy,
 ) -> Option<pb::ShipPart> {
-    let to = &state.node(secondary.node)?.description;
+    let destination = &state.node(secondary.node)?.description;
     let recorded_status = pb::ShippedPart {
         ticket: secondary.ticket,
         state: match secondary.state {
@@ -95,7 +97,7 @@ fn primary_work(
         }
         .into(),
         age_ms: 0,
-        trouble: secondary.trouble.clone().unwrap_or_default(),
+        trouble: secondary.error.clone().unwrap_or_default(),
         home_failed: secondary.home_failed,
     };
     Some(pb::ShipPart {
@@ -104,8 +106,8 @@ fn primary_work(
         to: part.copy_at_epoch(secondary.epoch),
         size_bytes: part.volume.spec.size_bytes,
         node_id: secondary.node.to_string(),
-        address: to.address.clone(),
-        mesh_port: to.mesh_port.into(),
+        address: destination.address.clone(),
+        mesh_port: destination.mesh_port.into(),
         max_loss_ms: part.volume.spec.protection.max_loss_ms(),
         leased: secondary.leased,
         known: Some(recorded_status),
@@ -113,7 +115,8 @@ fn primary_work(
 }
 
 fn secondary_work(state: &State, part: NamedPart<'_>, secondary: &SecondCopy) -> pb::HoldPart {
-    // A home whose file system has failed is not down. It still reports to the managers, which wait for it to stop.
+    // A takeover is the failover to the second copy. If its cause is a failed file system, the home is not down: it
+    // still reports to the managers, which wait for it to stop.
     let home_has_stopped =
         secondary.takeover.as_ref().is_some_and(|takeover| takeover.cause != TakeoverCause::Down);
     pb::HoldPart {
@@ -121,10 +124,10 @@ fn secondary_work(state: &State, part: NamedPart<'_>, secondary: &SecondCopy) ->
         copy: part.copy_at_epoch(secondary.epoch),
         size_bytes: part.volume.spec.size_bytes,
         from_node_id: part.record.home.to_string(),
-        continues: secondary.continues.clone(),
-        set_aside: secondary.sets_aside,
+        continues: secondary.reused_epochs.clone(),
+        set_aside: secondary.set_aside_number,
         asides: part.set_aside_numbers(secondary.node),
-        removed_asides: part.record.removed_asides.clone(),
+        removed_asides: part.record.removed_set_aside.clone(),
         images: images_for_part(state, part.record, secondary.node),
         takeover: secondary.takeover.as_ref().map_or(0, |takeover| takeover.order),
         home_has_stopped,
@@ -152,12 +155,10 @@ fn backup_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::B
         }
         .into(),
         repository: Some(repository(state, name, part.part_name)),
-        from: Some(
-            part.stored_copy(
-                secondary.map_or(record.epoch, |secondary| secondary.epoch),
-                record.form,
-            ),
-        ),
+        from: Some(part.stored_copy(
+            secondary.map_or(record.epoch, |secondary| secondary.epoch),
+            record.storage,
+        )),
         keep: Some(pb::KeepBackups { last, hourly, daily, weekly, monthly, yearly }),
         command: run.task.map(|_| protection.backup_command.clone()).unwrap_or_default(),
         task_id: run.task.map(|task| task.to_string()).unwrap_or_default(),
@@ -181,19 +182,24 @@ fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::
         false => None,
     };
     let from_copy = |copies: &[_], snapshot, set_aside| {
-        let copies = copies.iter().map(part_copy).collect();
+        let copies = copies.iter().map(part_copy_to_pb).collect();
         pb::restore_part::Source::Copy(pb::FromCopy { copies, snapshot, set_aside })
     };
     let source = match &restore.origin {
         RestoreOrigin::Backup { volume: source_volume, part, id, command } => {
-            let keeps_dump = restore.is_dump() && !restore.is_needed && restore.sets_aside == 0;
+            let dumps_before_restore =
+                restore.is_dump() && !restore.has_no_other_data && restore.set_aside_number == 0;
             let backup_command = &volume.spec.protection.backup_command;
             pb::restore_part::Source::Backup(pb::FromBackup {
                 repository: Some(repository_for_restore(state, node, source_volume, *part, id)),
                 id: id.clone(),
                 command: command.clone(),
                 task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
-                backup_command: if keeps_dump { backup_command.clone() } else { String::new() },
+                backup_command: if dumps_before_restore {
+                    backup_command.clone()
+                } else {
+                    String::new()
+                },
                 partners: Default::default(),
             })
         }
@@ -202,9 +208,9 @@ fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::
     };
     Some(pb::RestorePart {
         ticket: restore.ticket,
-        to: Some(part.stored_copy(restore.epoch, restore.form)),
+        to: Some(part.stored_copy(restore.epoch, restore.storage)),
         source: Some(source),
-        set_aside: if restore.epoch == record.epoch { restore.sets_aside } else { 0 },
+        set_aside: if restore.epoch == record.epoch { restore.set_aside_number } else { 0 },
     })
 }
 
@@ -223,19 +229,19 @@ pub fn repository(state: &State, volume: &str, part: PartName) -> pb::Repository
     }
 }
 
-/// Encodes the repository for a restore. A recovery of the cluster changes the restic host name under which backups are
-/// stored. A 0.3.0 worker looks for the newest backup only under the name that it is given, so it gets the previous
-/// name.
+/// Encodes the repository for a restore. An empty `backup_id` means the newest backup. A recovery of the cluster
+/// changes the restic host name under which backups are stored. A 0.3.0 worker looks for the newest backup only under
+/// the host name that it is given, so it gets the name from before the recovery.
 fn repository_for_restore(
     state: &State,
     node: NodeId,
     volume: &str,
     part: PartName,
-    id: &str,
+    backup_id: &str,
 ) -> pb::Repository {
     let mut repository = repository(state, volume, part);
-    let is_older = state.node(node).is_some_and(|node| !node.supports(ClusterVersion::V0_4));
-    if is_older && id.is_empty() {
+    let is_old_worker = state.node(node).is_some_and(|node| !node.supports(ClusterVersion::V0_4));
+    if is_old_worker && backup_id.is_empty() {
         repository.host = backup_hosts::name_before_last_recovery(&repository.host).to_owned();
     }
     repository
@@ -257,19 +263,20 @@ pub fn nodes_to_wake(
     for state in [old, new].into_iter().filter(|_| has_restores) {
         nodes.extend(isolation::nodes_with_changed_peers(state, changes));
     }
-    let changed = changes.tasks.iter().filter_map(|change| new.task(change.task));
-    for (.., part) in changed.flat_map(|task| new.parts_of_task(task)) {
+    let changed_tasks = changes.tasks.iter().filter_map(|change| new.task(change.task));
+    for (.., part) in changed_tasks.flat_map(|task| new.parts_of_task(task)) {
         nodes.extend(part.restore.as_ref().and_then(|restore| restore.node));
         nodes.extend(part.replicas().map(|replica| replica.node));
     }
     for part in all_parts(new).take_while(|_| credentials_changed || !changes.nodes.is_empty()) {
         let Part { home, backups, restore, .. } = part.record;
-        let changed =
+        let changed_replicas =
             part.record.replicas().filter(|replica| changes.nodes.contains(&replica.node));
-        nodes.extend(changed.map(|_| *home));
-        let active_nodes = backups.run.iter().map(|run| run.node);
-        let active_nodes = active_nodes.chain(restore.as_ref().and_then(|restore| restore.node));
-        nodes.extend(active_nodes.filter(|_| credentials_changed));
+        nodes.extend(changed_replicas.map(|_| *home));
+        let repository_users = backups.run.iter().map(|run| run.node);
+        let repository_users =
+            repository_users.chain(restore.as_ref().and_then(|restore| restore.node));
+        nodes.extend(repository_users.filter(|_| credentials_changed));
     }
     nodes.into_iter()
 }

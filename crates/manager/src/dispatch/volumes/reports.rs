@@ -1,5 +1,5 @@
 //! Converts a worker's report on second copies, snapshots, backups and restores into state changes. Workers resend
-//! their reports, so only new information from the node that owns the work is recorded.
+//! their reports, so only new information is recorded, and only if it comes from the node that was assigned the work.
 //!
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
 //! replica on another node. A *takeover* is the failover to that replica. A *ticket* is the id of one operation.
@@ -60,14 +60,14 @@ fn replication_change(
         pb::shipped_part::State::Filling => CopyState::Filling,
         pb::shipped_part::State::Current => CopyState::Current,
         pb::shipped_part::State::Late => {
-            let is_known = status.age_ms > 0;
-            CopyState::Late { as_of_ms: is_known.then(|| now_ms.saturating_sub(status.age_ms)) }
+            let is_age_known = status.age_ms > 0;
+            CopyState::Late { as_of_ms: is_age_known.then(|| now_ms.saturating_sub(status.age_ms)) }
         }
     };
     let (trouble, home_failed) = (bounded_text(&status.trouble), status.home_failed);
     let has_changed = (secondary.state_after_report(state), &trouble, home_failed)
-        != (secondary.state, &secondary.trouble, secondary.home_failed);
-    has_changed.then_some(PartChange::Shipped {
+        != (secondary.state, &secondary.error, secondary.home_failed);
+    has_changed.then_some(PartChange::ReplicationReport {
         ticket: secondary.ticket,
         state,
         trouble,
@@ -97,6 +97,7 @@ fn snapshots_change(
         })
     });
     let retained: Vec<PartSnapshot> = retained.collect();
+    // `for_room` is true if snapshots were deleted to free space.
     (retained != *recorded)
         .then_some(PartChange::Snapshots { kept: retained, for_room: reported.for_room })
 }
@@ -113,7 +114,11 @@ fn takeover_change(
         ready.takeover == order && ready.copy == part.copy_at_epoch(secondary.epoch)
     };
     let ready = report.ready.iter().find(is_match)?;
-    Some(PartChange::Ready { order, is_late: ready.late, error: bounded_text(&ready.error) })
+    Some(PartChange::TakeoverResponse {
+        order,
+        is_late: ready.late,
+        error: bounded_text(&ready.error),
+    })
 }
 
 fn repository_change(
@@ -135,13 +140,19 @@ fn completion_change(
     node: NodeId,
     report: &pb::VolumeReport,
 ) -> Option<PartChange> {
-    let run = part.record.backups.run.iter().filter(|run| run.node == node).map(|run| run.ticket);
+    let backup_ticket = part
+        .record
+        .backups
+        .run
+        .iter()
+        .filter(|backup_ticket| backup_ticket.node == node)
+        .map(|backup_ticket| backup_ticket.ticket);
     let restore = part
         .record
         .restore
         .iter()
         .filter(|pending| pending.node == Some(node) && !pending.set.is_staged);
-    let mut tickets = run.chain(restore.map(|restore| restore.ticket));
+    let mut tickets = backup_ticket.chain(restore.map(|restore| restore.ticket));
     let finished =
         tickets.find_map(|ticket| report.finished.iter().find(|work| work.ticket == ticket))?;
     let backup = finished.backup.as_ref().and_then(|created| {

@@ -50,7 +50,9 @@ impl AccountManager {
         // The settings may have no external account binding because the user removed it after its use. Only a different
         // binding therefore requires a new account.
         let matches_binding = |account: &&StoredAccount| {
-            binding.is_none_or(|new| Some(&new.key_id) == account.binding_key_id.as_ref())
+            binding.is_none_or(|configured| {
+                Some(&configured.key_id) == account.binding_key_id.as_ref()
+            })
         };
         let Some(existing) = stored.as_ref().filter(matches_binding) else {
             return create(host, http, stored.map(|before| before.url)).await;
@@ -62,10 +64,15 @@ impl AccountManager {
     pub async fn discard_account(&self, host: &HostJob, url: &str) {
         let directory = host.settings().directory_url().to_owned();
         tracing::info!(directory, "the ACME server no longer accepts the account");
-        let before = Some(url.to_owned());
+        let previous_url = Some(url.to_owned());
         // The proposal is refused if another job has already discarded the account.
-        let _ =
-            host.propose(CertificateChange::SetAccount { directory, before, account: None }).await;
+        let _ = host
+            .propose(CertificateChange::SetAccount {
+                directory,
+                before: previous_url,
+                account: None,
+            })
+            .await;
     }
 
     pub async fn update_contact(&self, host: &HostJob) -> Result<AcmeJobOutcome, JobInterrupted> {
@@ -73,18 +80,24 @@ impl AccountManager {
         let email = host.settings().email.clone();
         let update = async {
             let account = load(&existing, &self.http_client(host).await?).await?;
-            let contact = contact(&email);
+            let contact = mailto_url(&email);
             Ok::<_, AcmeError>(account.update_contacts(contact.as_deref().as_slice()).await?)
         };
         match update.await {
             Ok(()) => {
-                let (directory, before) = (existing.directory.clone(), Some(existing.url.clone()));
+                let (directory, previous_url) =
+                    (existing.directory.clone(), Some(existing.url.clone()));
                 // A user may have rotated the key meanwhile.
                 let latest = stored_account(host)
                     .filter(|current| current.url == existing.url)
                     .ok_or(JobInterrupted)?;
                 let account = Some(StoredAccount { email, ..latest });
-                host.propose(CertificateChange::SetAccount { directory, before, account }).await?;
+                host.propose(CertificateChange::SetAccount {
+                    directory,
+                    before: previous_url,
+                    account,
+                })
+                .await?;
             }
             Err(failure) if failure.is_bad_nonce() => return Err(JobInterrupted),
             Err(failure) if failure.is_account_gone() => {
@@ -112,28 +125,28 @@ pub async fn load(stored: &StoredAccount, http: &AcmeHttpClient) -> Result<Accou
     Ok(builder.from_parts(stored.url.clone(), key.into(), stored.directory.clone()).await?)
 }
 
-fn contact(email: &str) -> Option<String> {
+fn mailto_url(email: &str) -> Option<String> {
     (!email.is_empty()).then(|| format!("mailto:{email}"))
 }
 
 async fn create(
     host: &HostJob,
     http: &AcmeHttpClient,
-    before: Option<String>,
+    previous_url: Option<String>,
 ) -> Result<Account, AcmeError> {
     host.ensure_current()?;
     let settings = host.settings();
     let directory = settings.directory_url().to_owned();
-    let contact = contact(&settings.email);
+    let contact = mailto_url(&settings.email);
     let contact = contact.as_deref();
-    let new = NewAccount {
+    let new_account = NewAccount {
         contact: contact.as_slice(),
         terms_of_service_agreed: true,
         only_return_existing: false,
     };
     let binding = settings.binding.as_ref().map(external_key).transpose()?;
     let builder = Account::builder_with_http(Box::new(http.clone()));
-    let created = builder.create(&new, directory.clone(), binding.as_ref()).await;
+    let created = builder.create(&new_account, directory.clone(), binding.as_ref()).await;
     let (account, credentials) = created.map_err(|error| match AcmeError::from(error) {
         failure if failure.is_temporary(http.last_response()) => failure,
         failure => {
@@ -147,8 +160,12 @@ async fn create(
         email: settings.email.clone(),
         binding_key_id: settings.binding.as_ref().map(|binding| binding.key_id.clone()),
     };
-    host.propose(CertificateChange::SetAccount { directory, before, account: Some(stored) })
-        .await?;
+    host.propose(CertificateChange::SetAccount {
+        directory,
+        before: previous_url,
+        account: Some(stored),
+    })
+    .await?;
     tracing::info!(account = account.id(), "ACME account created");
     Ok(account)
 }

@@ -49,13 +49,13 @@ pub struct ProbedAddress(IpAddr, ProbeResult);
 
 pub async fn run(host: &mut HostJob) -> Result<AcmeJobOutcome, JobInterrupted> {
     let problem = check_host(host).await?.blocking_problem();
-    let (previous, reaches_cluster) = (host.issuance.dns.as_ref(), problem.is_none());
+    let (previous, points_to_cluster) = (host.issuance.dns.as_ref(), problem.is_none());
     if previous.map(|previous| &previous.problem) != problem.as_ref() {
-        let since_ms = previous.map_or(host.date_ms(), |previous| previous.since_ms);
+        let since_ms = previous.map_or(host.wall_clock_ms(), |previous| previous.since_ms);
         let dns = problem.map(|problem| DnsProblem { problem, since_ms });
         host.commit_step(IssuanceStep::LookedUp(dns)).await?;
     }
-    Ok(AcmeJobOutcome::DnsChecked { points_to_cluster: reaches_cluster })
+    Ok(AcmeJobOutcome::DnsChecked { points_to_cluster })
 }
 
 pub async fn check_host(host: &HostJob) -> Result<DnsCheckResult, JobInterrupted> {
@@ -63,22 +63,22 @@ pub async fn check_host(host: &HostJob) -> Result<DnsCheckResult, JobInterrupted
         Ok(addresses) => addresses,
         Err(reason) => return Ok(DnsCheckResult::NoAddress(reason)),
     };
-    let workers =
+    let worker_ips =
         serving_nodes(&host.state).filter_map(|node| node.description.address.parse().ok());
-    let workers: Vec<IpAddr> = workers.collect();
+    let worker_ips: Vec<IpAddr> = worker_ips.collect();
     let classify = |address: &IpAddr| match () {
-        () if workers.contains(address) => Some(ProbeResult::OwnWorker),
+        () if worker_ips.contains(address) => Some(ProbeResult::OwnWorker),
         () if is_local(*address) => Some(ProbeResult::LocalAddress),
         () => None,
     };
-    let check = if addresses.iter().all(|address| classify(address).is_some()) {
+    let challenge = if addresses.iter().all(|address| classify(address).is_some()) {
         None
     } else {
         Some(ensure_probe_challenge(host).await?)
     };
     let probes = addresses.into_iter().map(async |address| {
-        let result = match (classify(&address), &check) {
-            (None, Some(check)) => probe((address, 80).into(), &host.name, check).await,
+        let result = match (classify(&address), &challenge) {
+            (None, Some(challenge)) => probe((address, 80).into(), &host.name, challenge).await,
             (classified, _) => classified.unwrap_or(ProbeResult::Unreachable),
         };
         ProbedAddress(address, result)
@@ -134,17 +134,17 @@ async fn ensure_probe_challenge(host: &HostJob) -> Result<AcmeChallenge, JobInte
     stored().ok_or(JobInterrupted)
 }
 
-async fn probe(address: SocketAddr, name: &str, check: &AcmeChallenge) -> ProbeResult {
+async fn probe(address: SocketAddr, name: &str, challenge: &AcmeChallenge) -> ProbeResult {
     let request = async {
         let client =
             client_builder(RootCertStore::empty())?.no_proxy().timeout(PROBE_TIMEOUT).build()?;
-        let url = format!("http://{address}/.well-known/acme-challenge/{}", check.token);
+        let url = format!("http://{address}/.well-known/acme-challenge/{}", challenge.token);
         let response = client.get(url).header(HOST, name).send().await?;
         if response.status().is_redirection() {
             return Ok(ProbeResult::Redirect);
         }
         let body = read_body(response, MAX_RESPONSE_BYTES).await?;
-        let is_ours = body.is_some_and(|body| body.trim_ascii() == check.answer.as_bytes());
+        let is_ours = body.is_some_and(|body| body.trim_ascii() == challenge.answer.as_bytes());
         anyhow::Ok(if is_ours { ProbeResult::OwnWorker } else { ProbeResult::ForeignServer })
     };
     request.await.unwrap_or_else(|error| {
@@ -157,25 +157,25 @@ async fn probe(address: SocketAddr, name: &str, check: &AcmeChallenge) -> ProbeR
 impl DnsCheckResult {
     /// Returns the problem that makes an order pointless, if there is one.
     fn blocking_problem(&self) -> Option<String> {
-        let Self::Addresses(all) = self else { return self.possible_problem() };
-        if !all.iter().any(|address| address.1 == ProbeResult::OwnWorker) {
+        let Self::Addresses(addresses) = self else { return self.possible_problem() };
+        if !addresses.iter().any(|address| address.1 == ProbeResult::OwnWorker) {
             return self.possible_problem();
         }
-        // One of several workers may be down. But CAs try IPv6 first, and fall back to IPv4 only if the address is
-        // unreachable.
-        let fails_check = |address: &&ProbedAddress| match address.1 {
+        // One of several workers may be down, so an address that is unreachable or refuses connections is tolerated. A
+        // refusal on IPv6 is not: CAs try IPv6 first, and fall back to IPv4 only if the IPv6 address is unreachable.
+        let blocks_order = |address: &&ProbedAddress| match address.1 {
             ProbeResult::OwnWorker | ProbeResult::Unreachable => false,
             ProbeResult::ConnectionRefused => address.0.is_ipv6(),
             ProbeResult::ForeignServer | ProbeResult::Redirect | ProbeResult::LocalAddress => true,
         };
-        all.iter().find(fails_check).map(ProbedAddress::problem)
+        addresses.iter().find(blocks_order).map(ProbedAddress::problem)
     }
 
     /// Returns a problem that may explain why the CA's validation failed.
     pub fn possible_problem(&self) -> Option<String> {
         match self {
             Self::NoAddress(reason) => Some((*reason).to_owned()),
-            Self::Addresses(all) => all
+            Self::Addresses(addresses) => addresses
                 .iter()
                 .find(|address| address.1 != ProbeResult::OwnWorker)
                 .map(ProbedAddress::problem),

@@ -8,8 +8,8 @@ use super::host::JobInterrupted;
 use super::http::{ResponseInfo, UnreachableError};
 
 /// Maximum length of the CA's error detail, so that the advice after it is not cut off. Let's Encrypt's text for a
-/// paused account ends with the only link that lifts the pause. It has about 450 characters, and 1000 for the longest
-/// name.
+/// paused account ends with the only link that lifts the pause. That text has about 450 characters, and 1000 for the
+/// longest host name.
 const MAX_DETAIL_CHARS: usize = 1100;
 
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl AcmeError {
         urn.strip_prefix("urn:ietf:params:acme:error:").unwrap_or(urn)
     }
 
-    /// Returns whether the CA rejected the nonce. The library has then made three attempts already.
+    /// Returns whether the CA rejected the nonce. `instant_acme` has then made three attempts already.
     pub fn is_bad_nonce(&self) -> bool {
         self.kind() == "badNonce"
     }

@@ -22,6 +22,7 @@ pub struct HostJob {
     pub context: ManagerContext,
     /// The view in which the job was planned.
     pub state: State,
+    /// The host name that the certificate is for.
     pub name: String,
     /// The host's issuance, including the steps that this job has committed.
     pub issuance: IssuanceState,
@@ -37,7 +38,7 @@ impl HostJob {
         &self.state.ingress_settings().acme
     }
 
-    pub fn date_ms(&self) -> u64 {
+    pub fn wall_clock_ms(&self) -> u64 {
         self.context.clock.wall_clock_ms()
     }
 
@@ -56,8 +57,8 @@ impl HostJob {
         let (index, reply) = self.propose(CertificateChange::Advance(vec![step])).await?;
         let state = self.context.raft.view().state;
         self.issuance = state.certificates().issuance(&self.name).cloned().unwrap_or_default();
-        let is_ours = self.issuance.version <= index;
-        (is_ours && matches!(reply, ApplyReply::Counted { taken: 1, .. }))
+        let is_not_overwritten = self.issuance.version <= index;
+        (is_not_overwritten && matches!(reply, ApplyReply::Counted { taken: 1, .. }))
             .then_some(())
             .ok_or(JobInterrupted)
     }
@@ -67,10 +68,10 @@ impl HostJob {
         let state = self.context.raft.view().state;
         let version =
             state.certificates().issuance(&self.name).map_or(0, |issuance| issuance.version);
-        let is_same = version == self.issuance.version
+        let is_current = version == self.issuance.version
             && &state.ingress_settings().acme == self.settings()
             && state.routes_of_host(&self.name).next().is_some();
-        is_same.then_some(()).ok_or(JobInterrupted)
+        is_current.then_some(()).ok_or(JobInterrupted)
     }
 
     /// Waits until all live workers serve the challenges that are stored now, or until the timeout.

@@ -63,27 +63,29 @@ impl AcmeHttpClient {
         self,
         request: Request<BodyWrapper<Bytes>>,
     ) -> Result<BytesResponse, UnreachableError> {
-        let failed = |error: reqwest::Error| UnreachableError(root_cause(&error));
+        let to_unreachable = |error: reqwest::Error| UnreachableError(root_cause(&error));
         *lock(&self.last_response) = ResponseInfo::default();
         let (mut head, request_body) = request.into_parts();
         let Ok(request_body) = request_body.collect().await;
         head.headers.remove(USER_AGENT);
         let is_post = head.method == Method::POST;
         let request = self.client.request(head.method, head.uri.to_string()).headers(head.headers);
-        let response = request.body(request_body.to_bytes()).send().await.map_err(failed)?;
+        let response =
+            request.body(request_body.to_bytes()).send().await.map_err(to_unreachable)?;
         let (status, mut headers) = (response.status(), response.headers().clone());
         let retry_after =
             headers.get(RETRY_AFTER).and_then(|value| parse_retry_after(value, SystemTime::now()));
         *lock(&self.last_response) = ResponseInfo { status, retry_after };
-        // The library requires this header on renewal information, and adds its value to the current time unchecked.
+        // `instant_acme` requires `Retry-After` on renewal information, and adds its value to the current time
+        // unchecked.
         headers.insert(RETRY_AFTER, retry_after.unwrap_or(RETRY_AFTER_DEFAULT).as_secs().into());
-        let mut body = read_body(response, MAX_RESPONSE_BYTES).await.map_err(failed)?;
+        let mut body = read_body(response, MAX_RESPONSE_BYTES).await.map_err(to_unreachable)?;
         if status.is_redirection() {
             return Err(UnreachableError(format!("it redirects ({status}); give the final URL")));
         }
         let problem = body.as_ref().and_then(|bytes| serde_json::from_slice::<Problem>(bytes).ok());
-        // The library parses no problem document for directory and nonce requests, so maintenance would look like a
-        // wrong URL.
+        // `instant_acme` parses no problem document for directory and nonce requests, so a CA that is down for
+        // maintenance would look like a wrong URL.
         if !is_post && (status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS) {
             let reason = problem
                 .map(|document| format!(": {}", problem_detail(&document)))

@@ -1,9 +1,9 @@
 //! Replaces the keys of the cluster's ACME accounts (RFC 8555, section 7.3.5). Any manager can run it.
 //!
-//! The accounts keep their URLs, bindings and authorizations, and no certificate changes. The library reveals the new
-//! key only after the CA has accepted it, so a crash in between leaves an account that the cluster cannot use. The same
-//! happens if an attacker with a stolen key changes it first. In both cases the user can discard the account, and the
-//! next order creates a new one.
+//! The accounts keep their URLs, bindings and authorizations, and no certificate changes. `instant_acme` reveals the
+//! new key only after the CA has accepted it, so a crash before the key is stored leaves an account that the cluster
+//! cannot use. The same happens if an attacker with a stolen key changes it first. In both cases the user can discard
+//! the account, and the next order creates a new one.
 
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ pub async fn rotate_account_keys(
     state: State,
     force: bool,
 ) -> Vec<AcmeKeyRotation> {
+    // A `HostJob` provides the settings and proposes changes. Its host name is not needed here.
     let (host, accounts) =
         (HostJob::new(&context, &state, String::new()), AccountManager::default());
     let mut results = Vec::new();

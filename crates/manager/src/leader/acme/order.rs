@@ -65,14 +65,17 @@ pub async fn run(
             });
         problem = format!("{problem}; {advice}");
     }
-    let (is_temporary, is_slow) =
+    let (is_temporary, timed_out) =
         (failure.is_temporary(response), matches!(failure, AcmeError::Timeout));
-    let retry_after = response.retry_after.filter(|_| is_temporary && !is_slow);
+    let retry_after = response.retry_after.filter(|_| is_temporary && !timed_out);
     let retry_after_ms = retry_after.and_then(|wait| u64::try_from(wait.as_millis()).ok());
-    let stored = failed_order(&host.state, &host.name, &problem, retry_after_ms, host.date_ms());
-    let (keeps_order, reason) =
-        (is_slow || is_temporary && stored.count < MAX_ORDER_ATTEMPTS, stored.problem.clone());
-    host.commit_step(IssuanceStep::Failed { failure: stored, keeps_order }).await?;
+    let failure_record =
+        failed_order(&host.state, &host.name, &problem, retry_after_ms, host.wall_clock_ms());
+    let (keeps_order, reason) = (
+        timed_out || is_temporary && failure_record.count < MAX_ORDER_ATTEMPTS,
+        failure_record.problem.clone(),
+    );
+    host.commit_step(IssuanceStep::Failed { failure: failure_record, keeps_order }).await?;
     tracing::warn!(host = host.name, reason, "failed to obtain a certificate");
     Ok(if failure.affects_all_hosts(response) {
         AcmeJobOutcome::CaFailed
@@ -86,7 +89,7 @@ async fn obtain_certificate(
     accounts: &AccountManager,
     http: &AcmeHttpClient,
 ) -> Result<(), AcmeError> {
-    let (mut bad_nonces, mut has_new_account) = (0, false);
+    let (mut bad_nonces, mut recreated_account) = (0, false);
     let deadline = Instant::now() + ORDER_TIMEOUT;
     loop {
         let mut account_url = None;
@@ -103,9 +106,9 @@ async fn obtain_certificate(
             (Err(failure), _) if failure.is_bad_nonce() && bad_nonces < MAX_BAD_NONCES => {
                 bad_nonces += 1;
             }
-            (Err(failure), Some(url)) if failure.is_account_gone() && !has_new_account => {
+            (Err(failure), Some(url)) if failure.is_account_gone() && !recreated_account => {
                 accounts.discard_account(host, &url).await;
-                has_new_account = true;
+                recreated_account = true;
             }
             (result, _) => return result,
         }
@@ -138,13 +141,17 @@ async fn create_order(
     let profile = host.settings().profile.clone();
     check_profile(account, &profile)?;
     let names = [Identifier::Dns(host.name.clone())];
-    let new = || match profile.as_str() {
+    let new_order = || match profile.as_str() {
         "" => NewOrder::new(&names),
         profile => NewOrder::new(&names).profile(profile),
     };
     let mut order = None;
-    if let Some(old) = renewal::certificate_id(host) {
-        match account.new_order(&new().replaces(old)).await.map_err(AcmeError::from) {
+    if let Some(old_certificate) = renewal::certificate_id(host) {
+        match account
+            .new_order(&new_order().replaces(old_certificate))
+            .await
+            .map_err(AcmeError::from)
+        {
             Ok(replacing) => order = Some(replacing),
             Err(failure) if failure.is_temporary(http.last_response()) => return Err(failure),
             // The CA does not support `replaces`, or the certificate belongs to another order or account. Omitting the
@@ -154,7 +161,7 @@ async fn create_order(
     }
     let order = match order {
         Some(order) => order,
-        None => account.new_order(&new()).await?,
+        None => account.new_order(&new_order()).await?,
     };
     if order.url().len() > MAX_URL_BYTES {
         return Err(AcmeError::OrderFailed("the CA's URL of the order is too long".to_owned()));
@@ -191,12 +198,12 @@ async fn complete_order(
 ) -> Result<(), AcmeError> {
     let key = host.issuance.order.as_ref().ok_or(JobInterrupted)?.key_pem.expose();
     let key = SecretPem::new(key);
-    let (mut is_answered, mut is_finalized, mut interval) = (false, false, INITIAL_POLL_INTERVAL);
+    let (mut has_responded, mut is_finalized, mut interval) = (false, false, INITIAL_POLL_INTERVAL);
     loop {
         match order.state().status {
-            OrderStatus::Pending if !is_answered => {
+            OrderStatus::Pending if !has_responded => {
                 respond_to_challenge(host, &mut order).await?;
-                is_answered = true;
+                has_responded = true;
             }
             OrderStatus::Ready if !is_finalized => {
                 host.ensure_current()?;
@@ -221,9 +228,9 @@ async fn complete_order(
         host.ensure_current()?;
         order.refresh().await?;
     }
-    let text = order.certificate().await?.ok_or(AcmeError::Timeout)?;
-    let at_ms = host.date_ms();
-    let chain = CertificateChain::parse(&host.name, &text, key.expose(), at_ms / 1000)?;
+    let chain_pem = order.certificate().await?.ok_or(AcmeError::Timeout)?;
+    let at_ms = host.wall_clock_ms();
+    let chain = CertificateChain::parse(&host.name, &chain_pem, key.expose(), at_ms / 1000)?;
     let until = cluster_identity::format_date(chain.not_after);
     let source = CertificateSource::Acme { directory: host.settings().directory_url().to_owned() };
     let certificate = route_ca::to_stored_certificate(chain, source).into();
@@ -243,26 +250,26 @@ async fn respond_to_challenge(host: &mut HostJob, order: &mut Order) -> Result<(
         // ZeroSSL reports such an order as pending for three months, until it expires.
         _ => return Err(fetch_order_error(order).await?),
     }
-    let Some(mut offered) = authorization.challenge(ChallengeType::Http01) else {
+    let Some(mut http_challenge) = authorization.challenge(ChallengeType::Http01) else {
         let problem = "the CA offers no check by HTTP-01 for this name; upload a certificate";
         return Err(AcmeError::OrderFailed(problem.to_owned()));
     };
-    let token = offered.token.clone();
+    let token = http_challenge.token.clone();
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
     if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) || !token.chars().all(is_allowed) {
         return Err(AcmeError::OrderFailed("the CA's token is not in base64url".to_owned()));
     }
     let challenge =
-        AcmeChallenge { token, answer: offered.key_authorization().as_str().to_owned() };
+        AcmeChallenge { token, answer: http_challenge.key_authorization().as_str().to_owned() };
     if host.context.raft.view().state.certificates().challenge(&host.name) != Some(&challenge) {
         host.commit_step(IssuanceStep::Challenged(challenge)).await?;
     }
-    if offered.status != ChallengeStatus::Pending {
+    if http_challenge.status != ChallengeStatus::Pending {
         return Ok(());
     }
     host.wait_for_workers().await;
     host.ensure_current()?;
-    match offered.set_ready().await {
+    match http_challenge.set_ready().await {
         // Some CAs validate synchronously, and respond with the challenge's error.
         Err(Error::Api(problem)) if is_validation_error(problem.r#type.as_deref()) => {
             Err(AcmeError::Validation(problem_detail(&problem)))

@@ -15,9 +15,9 @@ const RETRY_DELAY_MS: u64 = 6 * 3_600_000;
 /// Returns the identifier of the host's certificate, if the configured CA issued it and it has not expired.
 pub fn certificate_id(host: &HostJob) -> Option<CertificateIdentifier<'static>> {
     let certificate = host.issuance.certificate.as_ref()?;
-    let is_known = certificate.is_issued_by(host.settings().directory_url())
-        && certificate.not_after_ms > host.date_ms();
-    let (issuer, serial) = acme_renewal_id(&certificate.chain_pem).filter(|_| is_known)?;
+    let is_known_to_ca = certificate.is_issued_by(host.settings().directory_url())
+        && certificate.not_after_ms > host.wall_clock_ms();
+    let (issuer, serial) = acme_renewal_id(&certificate.chain_pem).filter(|_| is_known_to_ca)?;
     Some(CertificateIdentifier::new(issuer.into(), serial.into()))
 }
 
@@ -25,6 +25,7 @@ pub async fn fetch_renewal_info(
     host: &mut HostJob,
     accounts: &AccountManager,
 ) -> Result<AcmeJobOutcome, JobInterrupted> {
+    // The time at which the certificate was obtained identifies it in the outcome (`subject`).
     let obtained_ms = host.issuance.obtained_ms;
     let (Some(id), Some(stored)) = (certificate_id(host), account::stored_account(host)) else {
         return Ok(AcmeJobOutcome::RenewalQueried { subject: obtained_ms, retry_after_ms: None });
@@ -34,7 +35,7 @@ pub async fn fetch_renewal_info(
         Ok::<_, AcmeError>(account.renewal_info(&id).await?)
     };
     let retry_after_ms = match request.await {
-        Ok((info, wait)) => {
+        Ok((info, retry_after)) => {
             let window = window_to_ms(&info.suggested_window);
             if let Some((start_ms, end_ms)) = window.filter(|_| window != host.issuance.window_ms) {
                 host.commit_step(IssuanceStep::Window { start_ms, end_ms }).await?;
@@ -42,7 +43,7 @@ pub async fn fetch_renewal_info(
                     tracing::info!(host = host.name, reason, "the CA moved the renewal");
                 }
             }
-            u64::try_from(wait.as_millis()).ok()
+            u64::try_from(retry_after.as_millis()).ok()
         }
         Err(AcmeError::Request(Error::Unsupported(_))) => None,
         Err(failure) => {

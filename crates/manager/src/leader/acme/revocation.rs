@@ -23,13 +23,13 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
 
 pub async fn run(context: &ManagerContext, accounts: &AccountManager) -> anyhow::Result<()> {
-    let mut feed = context.raft.subscribe_applied();
+    let mut applied_states = context.raft.subscribe_applied();
     let mut backoff = INITIAL_BACKOFF;
     loop {
-        feed.mark_unchanged();
+        applied_states.mark_unchanged();
         if revoke_due(context, accounts).await {
             backoff = INITIAL_BACKOFF;
-            feed.changed().await?;
+            applied_states.changed().await?;
         } else {
             tokio::time::sleep(backoff).await;
             backoff = (backoff * 2).min(MAX_BACKOFF);
@@ -63,7 +63,7 @@ async fn try_revoke(
     accounts: &AccountManager,
     revocation: &PendingRevocation,
 ) -> RevocationOutcome {
-    if revocation.not_after_ms <= host.date_ms() {
+    if revocation.not_after_ms <= host.wall_clock_ms() {
         return RevocationOutcome::Expired;
     }
     // Remove control characters: part of the text comes from the CA, and it is shown on terminals.

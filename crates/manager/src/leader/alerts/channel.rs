@@ -13,7 +13,7 @@ use super::Notification;
 use super::mail::MailClient;
 use super::webhook::WebhookClient;
 
-pub use super::mail::check_address;
+pub use super::mail::check_email_address;
 pub use super::webhook::{origin, parse_url};
 
 const MAX_REASON_CHARS: usize = 250;
@@ -22,8 +22,9 @@ const MAX_REASON_CHARS: usize = 250;
 #[derive(Clone, PartialEq, Eq)]
 pub struct DeliveryConfig {
     destination: AlertDestination,
+    /// Content of the secret with a webhook's extra HTTP headers.
     headers: Option<FileContent>,
-    /// This field and `login` are used only for mail.
+    /// The SMTP settings. They and `login`, the content of the SMTP login secret, are used only for mail.
     mail: MailSettings,
     login: Option<FileContent>,
 }
@@ -33,12 +34,12 @@ impl DeliveryConfig {
         let is_mail = matches!(spec.destination, AlertDestination::Mail { .. });
         let mail =
             if is_mail { state.monitoring().alerts.mail.clone() } else { MailSettings::default() };
-        let content = |name: &str| {
+        let secret_content = |name: &str| {
             let secret = state.file(FileKind::Secret, name)?;
             secret.contents.get(&secret.newest_version()).cloned()
         };
         let (login, headers) =
-            (content(&mail.login), spec.header_secret.as_deref().and_then(content));
+            (secret_content(&mail.login), spec.header_secret.as_deref().and_then(secret_content));
         Self { destination: spec.destination.clone(), headers, mail, login }
     }
 

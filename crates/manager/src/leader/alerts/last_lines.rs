@@ -21,8 +21,8 @@ use super::render::sanitize_line;
 use crate::api::control::logs;
 use crate::context::ManagerContext;
 
-/// Timeout for fetching the lines, because a message without lines is better than a late one. It is longer than the
-/// time for which the log request waits for another manager, so that a dead manager does not use it up.
+/// Timeout for fetching the lines, because a message without lines is better than a late one. It is longer than the log
+/// request's own timeout for another manager, so that a dead manager does not consume all of it.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(2500);
 
 type LinesCell = Arc<OnceCell<Arc<[String]>>>;
@@ -32,8 +32,8 @@ type LinesCell = Arc<OnceCell<Arc<[String]>>>;
 pub struct LastLinesCache(Arc<Mutex<BTreeMap<u64, LinesCell>>>);
 
 impl LastLinesCache {
-    /// Starts fetching the lines of all new messages immediately, because a crash loop soon pushes its tasks out of the
-    /// history. Also evicts the lines of messages that have left the outbox.
+    /// Starts fetching the lines of all new messages immediately, because a crash-looping service soon pushes its tasks
+    /// out of the task history. Also evicts the lines of messages that have left the outbox.
     pub fn prefetch(&self, context: &ManagerContext, alerts: &AlertState, tasks: &mut JoinSet<()>) {
         let mut cached = lock(&self.0);
         cached.retain(|id, _| alerts.outbox.iter().any(|outgoing| outgoing.message.id == *id));
@@ -43,9 +43,9 @@ impl LastLinesCache {
                 && targets.any(|target| target.spec.lines > 0)
             {
                 cached.insert(outgoing.message.id, LinesCell::default());
-                let (lines, context, message) =
+                let (cache, context, message) =
                     (self.clone(), context.clone(), outgoing.message.clone());
-                tasks.spawn(async move { drop(lines.get_or_fetch(&context, &message).await) });
+                tasks.spawn(async move { drop(cache.get_or_fetch(&context, &message).await) });
             }
         }
     }
@@ -68,12 +68,12 @@ impl LastLinesCache {
 }
 
 async fn fetch(context: &ManagerContext, task: TaskId, lines: &mut VecDeque<String>) {
-    let is_node_local = context.raft.with_view(|view| {
+    let logs_stay_on_node = context.raft.with_view(|view| {
         let task = view.state.task(task)?;
         let spec = view.state.service(task.service)?.task_spec(task.revision)?;
         Some(spec.container.options.log.keep_off)
     });
-    if is_node_local != Some(false) {
+    if logs_stay_on_node != Some(false) {
         return;
     }
     let request = LogsRequest {

@@ -47,7 +47,7 @@ pub struct MailClient {
     recipients: Vec<Address>,
 }
 
-pub fn check_address(field: &str, text: &str) -> Result<(), ValidationError> {
+pub fn check_email_address(field: &str, text: &str) -> Result<(), ValidationError> {
     let quoted = cluster_input::quote::excerpt(text);
     let problem = format!("`{quoted}` is not an address such as ops@example.com");
     text.parse::<Address>().map(drop).map_err(|_| ValidationError { field: field.into(), problem })
@@ -113,10 +113,13 @@ impl MailClient {
         // Sort temporary refusals first: the first error is reported, and only temporary refusals keep the message
         // pending.
         errors.sort_by_key(|(_, error)| rejects_recipient(error));
-        let Some((_, first)) = errors.first() else { return Ok(()) };
-        let names: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
-        let reason =
-            format!("no mail for {}: {}", names.join(", "), to_delivery_error(first).reason);
+        let Some((_, first_error)) = errors.first() else { return Ok(()) };
+        let refused: Vec<&str> = errors.iter().map(|(address, _)| address.as_str()).collect();
+        let reason = format!(
+            "no mail for {}: {}",
+            refused.join(", "),
+            to_delivery_error(first_error).reason
+        );
         let permanent = errors.into_iter().filter(|(_, error)| rejects_recipient(error));
         let rejected = permanent.map(|(address, _)| address).collect();
         Err(DeliveryError {
@@ -127,15 +130,20 @@ impl MailClient {
 
     async fn connect(&self) -> Result<AsyncSmtpConnection, Error> {
         // Some relays reject the library's default greeting, which names 127.0.0.1.
-        let name = ClientId::Domain(self.from.domain().to_owned());
+        let helo_name = ClientId::Domain(self.from.domain().to_owned());
         let (server, implicit_tls) =
             (self.server.clone(), (!self.starttls).then(|| self.tls.clone()));
         let connect_timeout = Some(CONNECT_TIMEOUT);
-        let mut connection =
-            AsyncSmtpConnection::connect_tokio1(server, connect_timeout, &name, implicit_tls, None)
-                .await?;
+        let mut connection = AsyncSmtpConnection::connect_tokio1(
+            server,
+            connect_timeout,
+            &helo_name,
+            implicit_tls,
+            None,
+        )
+        .await?;
         if self.starttls {
-            connection.starttls(self.tls.clone(), &name).await?;
+            connection.starttls(self.tls.clone(), &helo_name).await?;
         }
         if let Some(login) = &self.login {
             connection.auth(DEFAULT_MECHANISMS, login).await?;
@@ -177,7 +185,7 @@ impl MailClient {
     fn compose(&self, notification: &Notification) -> Result<Message, lettre::error::Error> {
         let id = |id: &str| format!("<{id}@{}>", self.from.domain());
         // This header suppresses out-of-office replies (RFC 3834).
-        let automatic = HeaderValue::new(
+        let auto_submitted = HeaderValue::new(
             HeaderName::new_from_ascii_str("Auto-Submitted"),
             "auto-generated".into(),
         );
@@ -185,7 +193,7 @@ impl MailClient {
             .from(Mailbox::new(None, self.from.clone()))
             .subject(render::subject(notification))
             .message_id(Some(id(&notification.id)))
-            .raw_header(automatic)
+            .raw_header(auto_submitted)
             // The library adds this header only to multipart mail. Without it, mail clients need not decode the body.
             .header(MIME_VERSION_1_0)
             .header(ContentType::TEXT_PLAIN);

@@ -18,7 +18,7 @@ const MAX_SUBJECT_CHARS: usize = 150;
 const MAX_SLACK_CHARS: usize = 4000;
 /// Discord rejects longer messages.
 const MAX_DISCORD_CHARS: usize = 2000;
-/// Teams accepts 28 KB. This much JSON stays below that in UTF-16 too.
+/// Teams accepts 28 KB. JSON of this size stays below that limit even in UTF-16.
 const MAX_TEAMS_BYTES: usize = 14_000;
 /// ntfy turns a body that reaches its limit of 4 KiB into an attachment.
 const MAX_TEXT_BYTES: usize = 4000;
@@ -44,6 +44,7 @@ impl Notification {
         let format_id = |id: u64| TaskId(id).to_string();
         Self {
             id: format_id(message.id),
+            // `trouble` holds the id and the kind of the alert that the message belongs to.
             alert_id: message.trouble.map(|(id, _)| format_id(id)),
             cluster: state.cluster().map(|cluster| cluster.name.clone()).unwrap_or_default(),
             message: message.clone(),
@@ -60,7 +61,7 @@ impl Notification {
             at_ms,
             title: format!("this is a test of alert target {target}"),
             details: Vec::new(),
-            more: "clusterctl alert ls".to_owned(),
+            details_command: "clusterctl alert ls".to_owned(),
             task: None,
         };
         Self::new(state, &message, &[])
@@ -70,8 +71,9 @@ impl Notification {
         format!("[{}] {}", self.cluster, self.message.title)
     }
 
+    /// Returns the last line, with the command (`more`) that shows further details.
     fn footer(&self) -> Option<String> {
-        let command = &self.message.more;
+        let command = &self.message.details_command;
         (!command.is_empty()).then(|| format!("More: {command}"))
     }
 }
@@ -93,10 +95,10 @@ pub fn subject(notification: &Notification) -> String {
 }
 
 pub fn plain_text(notification: &Notification) -> String {
-    plain_excerpt(notification, &notification.message.details, &notification.log_lines)
+    plain_text_with(notification, &notification.message.details, &notification.log_lines)
 }
 
-fn plain_excerpt(notification: &Notification, details: &[String], lines: &[String]) -> String {
+fn plain_text_with(notification: &Notification, details: &[String], lines: &[String]) -> String {
     let lines = details.iter().chain(lines).cloned();
     [notification.title()]
         .into_iter()
@@ -147,7 +149,7 @@ pub fn body(notification: &Notification, format: WebhookFormat) -> String {
         })
         .to_string(),
         WebhookFormat::Teams => shorten_to_fit(notification, |body| body.len() <= MAX_TEAMS_BYTES, teams_card),
-        WebhookFormat::Text => shorten_to_fit(notification, |body| body.len() <= MAX_TEXT_BYTES, plain_excerpt),
+        WebhookFormat::Text => shorten_to_fit(notification, |body| body.len() <= MAX_TEXT_BYTES, plain_text_with),
     }
 }
 
@@ -226,21 +228,23 @@ fn teams_card(notification: &Notification, details: &[String], lines: &[String])
 fn chat_message(
     notification: &Notification,
     max_chars: usize,
-    prose: fn(&str) -> String,
-    code: fn(&str) -> String,
+    escape_prose: fn(&str) -> String,
+    escape_code: fn(&str) -> String,
 ) -> String {
-    let command = &notification.message.more;
+    let command = &notification.message.details_command;
     // Count UTF-16 units, which is the stricter way to count characters.
     let fits = |text: &str| text.encode_utf16().count() <= max_chars;
     shorten_to_fit(notification, fits, |notification, details, lines| {
-        let mut all = vec![prose(&notification.title())];
-        all.extend(details.iter().map(|detail| prose(detail)));
+        let mut paragraphs = vec![escape_prose(&notification.title())];
+        paragraphs.extend(details.iter().map(|detail| escape_prose(detail)));
         if !lines.is_empty() {
-            let lines: Vec<String> = lines.iter().map(|line| code(&break_fences(line))).collect();
-            all.push(format!("```\n{}\n```", lines.join("\n")));
+            let lines: Vec<String> =
+                lines.iter().map(|line| escape_code(&break_fences(line))).collect();
+            paragraphs.push(format!("```\n{}\n```", lines.join("\n")));
         }
-        all.extend((!command.is_empty()).then(|| format!("More: `{}`", code(command))));
-        all.join("\n")
+        paragraphs
+            .extend((!command.is_empty()).then(|| format!("More: `{}`", escape_code(command))));
+        paragraphs.join("\n")
     })
 }
 
@@ -277,7 +281,7 @@ mod tests {
             at_ms: 1_790_000_000_000,
             title: title.into(),
             details: Vec::new(),
-            more: "clusterctl explain api".into(),
+            details_command: "clusterctl explain api".into(),
             task: None,
         };
         let lines: Vec<String> = lines.iter().map(|line| sanitize_line(line.as_bytes())).collect();

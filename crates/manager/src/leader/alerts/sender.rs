@@ -1,4 +1,5 @@
-//! Delivers the messages of one alert target, in order and one at a time, and records the results.
+//! Delivers the messages of one alert target, in order and one at a time, and records the results. A *round* tries each
+//! pending message once.
 //!
 //! *On failure* the sender retries with a back-off from 1 s to 5 min, or after the target's `Retry-After`. The planner
 //! drops a message after an hour.
@@ -22,13 +23,13 @@ use crate::context::ManagerContext;
 
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
-/// Upper limit for a target's `Retry-After`. By then the message has been dropped.
+/// Upper limit for a target's `Retry-After`. After this time the message has been dropped anyway.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(3600);
 const ALIVE_PING_INTERVAL: Duration = Duration::from_secs(60);
 
 pub struct AlertSender {
     context: ManagerContext,
-    name: String,
+    target_name: String,
     config: DeliveryConfig,
     /// The channel is opened when the first message is sent.
     channel: Option<AlertChannel>,
@@ -36,23 +37,23 @@ pub struct AlertSender {
 }
 
 impl AlertSender {
-    pub fn new(context: ManagerContext, name: String, config: DeliveryConfig) -> Self {
+    pub fn new(context: ManagerContext, target_name: String, config: DeliveryConfig) -> Self {
         Self {
             context,
-            name,
+            target_name,
             config,
             channel: None,
             backoff: Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY),
         }
     }
 
-    pub async fn run(mut self, lines: LastLinesCache, mut wake: watch::Receiver<()>) {
+    pub async fn run(mut self, lines_cache: LastLinesCache, mut wake: watch::Receiver<()>) {
         if self.config.is_dead_mans_switch() {
             return self.run_alive_pings().await;
         }
         let mut rounds = DeliveryRounds::new(self.config.recipients());
         let mut round_backoff = Backoff::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
-        let mut next_round = None;
+        let mut next_round_at = None;
         loop {
             let (pending, max_lines) = self.pending_messages();
             let ids: Vec<u64> = pending.iter().map(|message| message.id).collect();
@@ -60,7 +61,7 @@ impl AlertSender {
                 && let Some(message) = pending.iter().find(|message| message.id == id)
             {
                 let lines = if max_lines > 0 {
-                    lines.get_or_fetch(&self.context, message).await
+                    lines_cache.get_or_fetch(&self.context, message).await
                 } else {
                     Arc::default()
                 };
@@ -78,7 +79,7 @@ impl AlertSender {
                 wake.changed().await
             } else {
                 let delay = || Instant::now() + round_backoff.next_delay().max(MIN_RETRY_DELAY);
-                match timeout_at(*next_round.get_or_insert_with(delay), wake.changed()).await {
+                match timeout_at(*next_round_at.get_or_insert_with(delay), wake.changed()).await {
                     // A new message joins the current round.
                     Ok(Ok(())) => continue,
                     other => other.unwrap_or(Ok(())),
@@ -87,7 +88,7 @@ impl AlertSender {
             if woken.is_err() {
                 return;
             }
-            next_round = None;
+            next_round_at = None;
             rounds.begin_next_round();
         }
     }
@@ -96,8 +97,9 @@ impl AlertSender {
     fn pending_messages(&self) -> (Vec<Arc<AlertMessage>>, usize) {
         self.context.raft.with_view(|view| {
             let alerts = &view.state.monitoring().alerts;
-            let lines = alerts.targets.get(&self.name).map_or(0, |target| target.spec.lines);
-            (alerts.pending_messages(&self.name).cloned().collect(), lines as usize)
+            let max_lines =
+                alerts.targets.get(&self.target_name).map_or(0, |target| target.spec.lines);
+            (alerts.pending_messages(&self.target_name).cloned().collect(), max_lines as usize)
         })
     }
 
@@ -136,6 +138,7 @@ impl AlertSender {
         }
     }
 
+    /// Pings a dead man's switch, which is a target that raises an alarm when the pings stop.
     async fn run_alive_pings(mut self) {
         loop {
             // This read fails on a leader that has lost its quorum. The pings then stop, so that the target raises its
@@ -146,7 +149,7 @@ impl AlertSender {
             };
             let is_failing = self.stored_failure_reason().is_some();
             let notification =
-                Notification::new_test(&view.state, &self.name, self.context.clock.now_ms());
+                Notification::new_test(&view.state, &self.target_name, self.context.clock.now_ms());
             drop(view);
             let wait = match self.send(&notification, &BTreeSet::new()).await {
                 Ok(()) => {
@@ -176,17 +179,18 @@ impl AlertSender {
 
     fn stored_failure_reason(&self) -> Option<String> {
         self.context.raft.with_view(|view| {
-            let target = view.state.monitoring().alerts.targets.get(&self.name)?;
+            let target = view.state.monitoring().alerts.targets.get(&self.target_name)?;
             Some(target.failure.as_ref()?.reason.clone())
         })
     }
 
     /// Records a delivery and retries until that succeeds, so that the message is not sent again. The sender is
     /// cancelled when its target is removed or the term ends.
-    async fn record_delivery(&mut self, message: Option<u64>) {
-        tracing::debug!(name = self.name, "an alert was delivered");
+    async fn record_delivery(&mut self, message_id: Option<u64>) {
+        tracing::debug!(name = self.target_name, "an alert was delivered");
         self.backoff.reset();
-        let delivered = AlertChange::Delivered { target: self.name.clone(), message };
+        let delivered =
+            AlertChange::Delivered { target: self.target_name.clone(), message: message_id };
         while propose_change(&self.context, delivered.clone()).await.is_err() {
             sleep(MIN_RETRY_DELAY).await;
         }
@@ -199,11 +203,11 @@ impl AlertSender {
         let is_throttled = retry_after.is_some() && matches!(scope, DeliveryErrorScope::Target);
         let is_failure = !is_throttled || self.backoff.attempts() > 0;
         if is_failure && self.stored_failure_reason().as_ref() != Some(&reason) {
-            tracing::warn!(name = self.name, reason, "failed to deliver to an alert target");
+            tracing::warn!(name = self.target_name, reason, "failed to deliver to an alert target");
             // If this proposal fails, the next attempt records the failure.
             let _ = propose_change(
                 &self.context,
-                AlertChange::Failed { target: self.name.clone(), reason },
+                AlertChange::Failed { target: self.target_name.clone(), reason },
             )
             .await;
         }

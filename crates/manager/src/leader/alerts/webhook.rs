@@ -155,18 +155,19 @@ fn safe_error_detail(body: &[u8], url: &Url, headers: &HeaderMap) -> Option<Stri
         Ok(json) => json.get("message")?.as_str()?.to_owned(),
         Err(_) => str::from_utf8(body).ok()?.trim().to_owned(),
     };
-    let is_word_char = |c: char| c.is_ascii_alphabetic() || " _.".contains(c);
-    let values = || headers.values().filter_map(|value| value.to_str().ok());
-    let repeats_token = values()
+    let is_harmless_char = |c: char| c.is_ascii_alphabetic() || " _.".contains(c);
+    let header_values = || headers.values().filter_map(|value| value.to_str().ok());
+    let repeats_token = header_values()
         .filter_map(|value| value.split_whitespace().last())
         .any(|token| text.contains(token));
-    let mut parts = values()
+    let mut secret_segments = header_values()
         .chain([url.as_str()])
         .flat_map(|secret| secret.split(|c: char| !c.is_ascii_alphanumeric()));
     let is_safe = (1..=MAX_ERROR_DETAIL_BYTES).contains(&text.len())
-        && text.chars().all(is_word_char)
+        && text.chars().all(is_harmless_char)
         && !repeats_token
-        && !parts.any(|part| part.len() >= MIN_CREDENTIAL_BYTES && text.contains(part));
+        && !secret_segments
+            .any(|segment| segment.len() >= MIN_CREDENTIAL_BYTES && text.contains(segment));
     is_safe.then_some(text)
 }
 

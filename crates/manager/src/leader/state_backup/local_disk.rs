@@ -1,5 +1,5 @@
-//! Detects a backup target on the host's own disk. An unmounted share looks exactly like a directory that was chosen on
-//! purpose, so this is only a warning, which a marker file turns off.
+//! Detects a backup target on the host's own disk. The mount point of an unmounted network share looks exactly like a
+//! local directory that was chosen on purpose, so this is only a warning, which a marker file turns off.
 
 use std::path::Path;
 

@@ -26,6 +26,7 @@ pub struct BackupSchedule {
     last_fingerprint: Option<StateFingerprint>,
     /// When the last attempt started, or when it failed.
     attempted_at_ms: u64,
+    /// Number of consecutive failed attempts.
     failures: u32,
     /// State of the rate limiter: the time at which the attempts so far would have ended if each had taken the minimum
     /// interval.
@@ -79,30 +80,33 @@ mod tests {
         fingerprint: impl Fn(u64) -> StateFingerprint,
     ) -> Vec<u64> {
         let mut schedule = BackupSchedule::default();
-        let starts = |second: &u64| {
-            let starts = schedule.start_if_due(fingerprint(*second), second * 1000);
-            if starts {
+        let starts_backup = |second: &u64| {
+            let is_due = schedule.start_if_due(fingerprint(*second), second * 1000);
+            if is_due {
                 schedule.record_result(succeeded, second * 1000);
             }
-            starts
+            is_due
         };
-        (0..seconds).filter(starts).collect()
+        (0..seconds).filter(starts_backup).collect()
     }
 
     #[test]
     fn backup_runs_hourly_and_rate_limited_after_changes() {
-        let same = StateFingerprint::default();
-        assert_eq!(start_times(7201, true, |_| same), [0, 3600, 7200]);
+        let unchanged = StateFingerprint::default();
+        assert_eq!(start_times(7201, true, |_| unchanged), [0, 3600, 7200]);
         assert_eq!(
-            start_times(200, true, |backups| StateFingerprint { backups, ..same }),
+            start_times(200, true, |backups| StateFingerprint { backups, ..unchanged }),
             [0, 1, 2, 60, 120, 180]
         );
         assert_eq!(
-            start_times(200, true, |specs| StateFingerprint { specs, ..same }),
+            start_times(200, true, |specs| StateFingerprint { specs, ..unchanged }),
             [0, 60, 120, 180]
         );
         assert_eq!(
-            start_times(200, true, |second| StateFingerprint { backups: second / 110, ..same }),
+            start_times(200, true, |second| StateFingerprint {
+                backups: second / 110,
+                ..unchanged
+            }),
             [0, 110]
         );
     }

@@ -9,7 +9,7 @@ use super::{STATE_FILE, STATE_METHOD};
 
 const RETENTION: SnapshotRetention =
     SnapshotRetention { last: 10, hourly: 24, daily: 7, weekly: 4, monthly: 0, yearly: 0 };
-/// Pruning costs more than storing, so it waits until the cluster has this many snapshots.
+/// Pruning costs more than storing, so it waits until the repository has this many snapshots of this cluster.
 const PRUNE_THRESHOLD: usize = 60;
 
 /// Stores the state and applies the retention. If the target is full, it applies the retention first and tries again.
@@ -19,13 +19,13 @@ pub async fn store(
     state: &[u8],
     snapshots: &[ResticSnapshot],
 ) -> Result<(), ResticError> {
-    let label = NewSnapshotMetadata { host, method: STATE_METHOD, is_set_aside: false };
-    match Box::pin(repository.store_bytes(label, STATE_FILE, state)).await {
+    let metadata = NewSnapshotMetadata { host, method: STATE_METHOD, is_set_aside: false };
+    match Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await {
         Ok(_) => {}
         Err(ResticError::Full { .. }) => {
             repository.forget(host, RETENTION).await?;
             repository.prune_without_repacking().await?;
-            return Box::pin(repository.store_bytes(label, STATE_FILE, state)).await.map(drop);
+            return Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await.map(drop);
         }
         Err(error) => return Err(error),
     }
@@ -51,7 +51,7 @@ mod tests {
     async fn retention_frees_a_full_target() {
         let directory = tempfile::tempdir().unwrap();
         let binary = directory.path().join("restic");
-        // This restic has space only after `forget` and `prune`.
+        // This fake restic has free space only after `forget` and `prune`.
         let script = r#"#!/bin/sh
 case $* in
 *forget*) touch "$0.forgotten" ;;
@@ -62,7 +62,8 @@ case $* in
     echo 'snapshot 00ff00ff saved' ;;
 esac
 "#;
-        // A child process writes it, because a descriptor that leaks into another test's fork would cause ETXTBSY.
+        // A child process writes the script, because a descriptor that leaks into another test's fork would cause
+        // ETXTBSY.
         let mut write = std::process::Command::new("sh");
         write.args(["-c", r#"printf %s "$1" >"$0" && chmod 700 "$0""#]).arg(&binary).arg(script);
         assert!(write.status().unwrap().success());

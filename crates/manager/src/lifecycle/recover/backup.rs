@@ -12,15 +12,15 @@ use crate::backup_passwords::for_state;
 use crate::cli::RecoverArgs;
 use crate::leader::state_backup::{STATE_FILE, STATE_METHOD};
 
-/// Maximum number of state ids that an error lists.
+/// Maximum number of state backups whose ids an error message lists.
 const MAX_LISTED_IDS: usize = 10;
 
-/// The inputs of a recovery from a backup target, other than the state itself.
+/// The inputs of a recovery from a backup target, other than the cluster state itself.
 #[derive(Default)]
 pub struct BackupInputs {
     /// The content of `--credentials`. It is read only once, because the file may be a pipe.
     pub credentials: Vec<u8>,
-    /// The newest state of each other cluster that has written to the target.
+    /// The newest state backup of each other cluster that has written to the target.
     pub other_writers: Vec<ResticSnapshot>,
 }
 
@@ -74,16 +74,21 @@ async fn read_state(
         Err(ResticError::Missing { .. }) => Vec::new(),
         listed => listed?,
     };
-    let states: Vec<ResticSnapshot> =
+    let state_backups: Vec<ResticSnapshot> =
         snapshots.into_iter().filter(|snapshot| snapshot.method == STATE_METHOD).collect();
     ensure!(
-        !states.is_empty(),
+        !state_backups.is_empty(),
         "no state is stored at {address}: --from-backup takes the target as --backup-to had it"
     );
-    let newest_ids: Vec<&str> =
-        states.iter().rev().take(MAX_LISTED_IDS).map(|snapshot| snapshot.id.as_str()).collect();
+    let newest_ids: Vec<&str> = state_backups
+        .iter()
+        .rev()
+        .take(MAX_LISTED_IDS)
+        .map(|snapshot| snapshot.id.as_str())
+        .collect();
     let newest_ids = newest_ids.join(", ");
-    let Some(chosen) = states.iter().rfind(|snapshot| id.is_none_or(|id| snapshot.matches_id(id)))
+    let Some(chosen) =
+        state_backups.iter().rfind(|snapshot| id.is_none_or(|id| snapshot.matches_id(id)))
     else {
         bail!("--state-id: {address} has no such state; the newest are {newest_ids}");
     };
@@ -94,8 +99,9 @@ async fn read_state(
             chosen.id
         )
     })?;
-    let others = states.iter().filter(|snapshot| snapshot.host != chosen.host);
-    // The list is sorted by time, so the map keeps the newest state of each host.
+    let others = state_backups.iter().filter(|snapshot| snapshot.host != chosen.host);
+    // The list is sorted by time, so the map keeps the newest state backup of each restic host, which identifies a
+    // cluster.
     let others: BTreeMap<&str, &ResticSnapshot> =
         others.map(|snapshot| (snapshot.host.as_str(), snapshot)).collect();
     Ok((bytes, others.into_values().cloned().collect()))

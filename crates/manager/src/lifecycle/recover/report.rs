@@ -16,15 +16,15 @@ use crate::cli::RecoverArgs;
 pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let RecoverySource { state, index, term, .. } = source;
     let mut text = String::new();
-    let mut line = |label: &str, value: &str| {
+    let mut add_line = |label: &str, value: &str| {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{:<10} {value}", format!("{label}:").trim_start_matches(':'));
     };
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
-    line("cluster", &format!("{cluster} (id {})", source.cluster_id));
+    add_line("cluster", &format!("{cluster} (id {})", source.cluster_id));
     match &source.kind {
         SourceKind::DataDir { survivor, .. } => {
-            line(
+            add_line(
                 "from",
                 &format!(
                     "the data of manager {} (id {}) in {}",
@@ -36,17 +36,17 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         }
         SourceKind::Snapshot { created_at_ms, version: program } => {
             let age = unix_time_ms().saturating_sub(*created_at_ms);
-            line(
+            add_line(
                 "from",
                 &format!("a snapshot that version {program} wrote {} ago", format_age(age)),
             );
         }
     }
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).count();
-    line("kept", &format!("the state as of log index {index}, term {term}"));
-    line("", &format!("state hash {}", source.state_hash));
+    add_line("kept", &format!("the state as of log index {index}, term {term}"));
+    add_line("", &format!("state hash {}", source.state_hash));
     let services = state.services().filter(|service| !service.removed).count();
-    line(
+    add_line(
         "",
         &format!(
             "{services} services, {} tasks, {} workers ({ready} ready)",
@@ -57,18 +57,18 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     match &source.kind {
         SourceKind::DataDir { commit_index: committed, snapshot_index: snapshot, .. } => {
             if *snapshot > 0 {
-                line("", &format!("its own snapshot covers it up to index {snapshot}"));
+                add_line("", &format!("its own snapshot covers it up to index {snapshot}"));
             }
             if committed < index {
                 let first = committed + 1;
-                line(
+                add_line(
                     "",
                     &format!(
                         "entries {first} to {index} were not known here to be committed; they are kept"
                     ),
                 );
             }
-            line(
+            add_line(
                 "lost",
                 &format!(
                     "whatever the other managers acknowledged after index {index} and this one never received"
@@ -76,38 +76,41 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             );
         }
         SourceKind::Snapshot { .. } => {
-            line(
+            add_line(
                 "lost",
                 &format!("every change after index {index}, when the snapshot was written:"),
             );
-            line(
+            add_line(
                 "",
                 "services and tasks since then are unknown, and their containers are stopped;",
             );
-            line("", "workers that joined since then must join again with empty folders");
+            add_line("", "workers that joined since then must join again with empty folders");
         }
     }
     if matches!(source.kind, SourceKind::DataDir { .. })
         && cli.data_dir.join("removed.json").exists()
     {
-        line(
+        add_line(
             "beware",
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
     for (position, manager) in source.dropped_managers.iter().enumerate() {
         let label = if position == 0 { "dropped" } else { "" };
-        line(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
+        add_line(
+            label,
+            &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address),
+        );
     }
     if !source.dropped_managers.is_empty() {
-        line("", "they must be off for good; each may join again with an empty data folder");
+        add_line("", "they must be off for good; each may join again with an empty data folder");
     }
     // Each run generates a new id, so a dry run must not show one.
     let id =
         if cli.yes { format!("has the new id {}", source.node_id) } else { "gets a new id".into() };
     let ManagerMember { name, address, .. } = &source.manager;
-    line("then", &format!("manager {name} at {address} {id} and is the only voter;"));
-    line(
+    add_line("then", &format!("manager {name} at {address} {id} and is the only voter;"));
+    add_line(
         "",
         &format!(
             "its log goes on after index {}, in terms above {}",
@@ -119,8 +122,8 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
 
 /// Describes where the recovered cluster reads and writes backups.
 pub fn backup_summary(source: &RecoverySource, recovered: &State) -> String {
-    let (before, after) = (source.state.data_settings(), recovered.data_settings());
-    let target = &after.backup_to;
+    let (old_settings, new_settings) = (source.state.data_settings(), recovered.data_settings());
+    let target = &new_settings.backup_to;
     if target.is_empty() {
         return String::new();
     }
@@ -131,16 +134,16 @@ pub fn backup_summary(source: &RecoverySource, recovered: &State) -> String {
         "It can restore the backups that exist now, but --backup-keep will not remove them."
             .to_owned(),
     ];
-    if before.backup_to != *target {
+    if old_settings.backup_to != *target {
         lines.push(format!(
             "It no longer uses {}; `clusterctl cluster update --backup-to` changes that.",
-            before.backup_to
+            old_settings.backup_to
         ));
     }
-    if before.backup_credentials != after.backup_credentials {
+    if old_settings.backup_credentials != new_settings.backup_credentials {
         lines.push(format!(
             "It uses --credentials, as the new secret {}.",
-            after.backup_credentials
+            new_settings.backup_credentials
         ));
     }
     for other in &source.backup_inputs.other_writers {

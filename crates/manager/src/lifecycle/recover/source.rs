@@ -33,9 +33,12 @@ pub struct RecoverySource {
     pub index: u64,
     pub term: u64,
     pub kind: SourceKind,
+    /// The old managers that are removed from the cluster.
     pub dropped_managers: Vec<SavedManager>,
+    /// Id of the new manager.
     pub node_id: NodeId,
     pub manager: ManagerMember,
+    /// Log position at which the new manager's log starts.
     pub log_start: InitialPosition,
     /// The unlock key of the old data directory, with which the new directory is locked too.
     pub unlock_key: Option<UnlockKey>,
@@ -45,13 +48,10 @@ pub struct RecoverySource {
 
 pub enum SourceKind {
     /// A surviving manager's data directory: that manager, its last known commit index, and the index of its snapshot.
-    DataDir {
-        survivor: SavedManager,
-        commit_index: u64,
-        snapshot_index: u64,
-    },
+    DataDir { survivor: SavedManager, commit_index: u64, snapshot_index: u64 },
     Snapshot {
         created_at_ms: u64,
+        /// The release that wrote the snapshot.
         version: String,
     },
 }
@@ -68,8 +68,10 @@ impl RecoverySource {
         state.fork_backups(unix_time_ms());
         self.store_credentials(&mut state)?;
         if cli.machines_are_lost {
-            let command =
-                Command::ChangeData { change: DataChange::LoseMachines, at_ms: unix_time_ms() };
+            let command = Command::ChangeData {
+                change: DataChange::DeclareWorkersLost,
+                at_ms: unix_time_ms(),
+            };
             let applied = cluster_model::apply(&mut state, self.log_start.index, &command);
             applied.reply.context("cannot mark the machines as lost (--machines-are-lost)")?;
         }
@@ -79,8 +81,10 @@ impl RecoverySource {
     /// Makes backups use `--credentials` if they differ from the credentials in the state. They are stored as a new
     /// secret, because services may use the old one.
     fn store_credentials(&self, state: &mut State) -> anyhow::Result<()> {
-        let given = self.backup_inputs.credentials.as_slice();
-        if given.is_empty() || backup_credentials(state, state.data_settings()) == Some(given) {
+        let credentials = self.backup_inputs.credentials.as_slice();
+        if credentials.is_empty()
+            || backup_credentials(state, state.data_settings()) == Some(credentials)
+        {
             return Ok(());
         }
         let at_ms = unix_time_ms();
@@ -90,7 +94,7 @@ impl RecoverySource {
             name: name.clone(),
             labels: Default::default(),
             template: false,
-            content: FileContent::new(given.to_vec()),
+            content: FileContent::new(credentials.to_vec()),
             at_ms,
         };
         let applied = cluster_model::apply(state, self.log_start.index, &command);
@@ -99,8 +103,8 @@ impl RecoverySource {
         Ok(())
     }
 
-    /// Returns the target of `--from-backup`, if it differs from the target in the state. A recovery from a copy must
-    /// neither read nor write the original's backups.
+    /// Returns the target of `--from-backup`, if it differs from the target in the state. A cluster that is recovered
+    /// from a copy of the backup target must neither read nor write the original target.
     fn new_backup_target(&self, cli: &RecoverArgs) -> anyhow::Result<Option<String>> {
         let Some(target) = &cli.from_backup else { return Ok(None) };
         let target = if target.contains(':') {
@@ -123,36 +127,36 @@ pub fn from_data_dir(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
     if identity.role != Role::Manager {
         bail!("{} belongs to a {}, not to a manager", dir.display(), identity.role);
     }
-    let raft = raft_dir(dir);
-    if !RaftNode::dir_has_log(&OsDisk, &raft)? {
+    let raft_path = raft_dir(dir);
+    if !RaftNode::dir_has_log(&OsDisk, &raft_path)? {
         bail!("{} holds no log: recover from another manager, or from a snapshot", dir.display());
     }
     let cluster_id: ClusterId =
         identity.cluster_id.parse().context("the certificate names no cluster id")?;
     let own_id: NodeId = identity.node_id.parse().context("the certificate names no node id")?;
     // Use only keys that are already stored: data that is written with newly generated keys could not be read again.
-    let ring = keys.is_persisted().then(|| keys.keyring());
-    let contents = offline::read(&raft, cluster_id, own_id, ring)
-        .with_context(|| format!("cannot read {}", raft.display()))?;
+    let keyring = keys.is_persisted().then(|| keys.keyring());
+    let contents = offline::read(&raft_path, cluster_id, own_id, keyring)
+        .with_context(|| format!("cannot read {}", raft_path.display()))?;
     let state = contents.state;
     let cluster = state.cluster().with_context(|| {
         format!("{} holds a log in which no cluster was founded", dir.display())
     })?;
     let manager = cluster.managers.get(&own_id);
-    let listed = contents.members.iter().find(|member| member.id == own_id);
+    let raft_member = contents.members.iter().find(|member| member.id == own_id);
     let survivor = SavedManager {
         id: own_id.to_string(),
         name: manager.map(|manager| manager.name.clone()).unwrap_or_default(),
         address: manager
             .map(|manager| manager.address.clone())
-            .or_else(|| listed.map(|listed| listed.address.clone()))
+            .or_else(|| raft_member.map(|raft_member| raft_member.address.clone()))
             .unwrap_or_default(),
     };
-    let mut dropped = saved_managers(&state, Some(own_id));
+    let mut dropped_managers = saved_managers(&state, Some(own_id));
     for member in contents.members.iter().filter(|member| member.id != own_id) {
-        if !dropped.iter().any(|manager| manager.id == member.id.to_string()) {
+        if !dropped_managers.iter().any(|manager| manager.id == member.id.to_string()) {
             let (id, address) = (member.id.to_string(), member.address.clone());
-            dropped.push(SavedManager { name: id.clone(), id, address });
+            dropped_managers.push(SavedManager { name: id.clone(), id, address });
         }
     }
     let name = cli.name.clone().unwrap_or_else(|| survivor.name.clone());
@@ -166,7 +170,8 @@ pub fn from_data_dir(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
         snapshot_index: contents.snapshot_index,
     };
     let position = (contents.newest_term, contents.last_term, contents.last_index);
-    let mut source = build_source(state, cluster_id, position, kind, dropped, name, address)?;
+    let mut source =
+        build_source(state, cluster_id, position, kind, dropped_managers, name, address)?;
     source.unlock_key = keys.unlock_key();
     Ok(source)
 }
@@ -192,7 +197,7 @@ pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
         );
     };
     let mut backup_inputs = BackupInputs::default();
-    let (read, from) = match (&cli.from_backup, &cli.from_snapshot) {
+    let (archive, from) = match (&cli.from_backup, &cli.from_snapshot) {
         (Some(target), _) => {
             let bytes;
             (bytes, backup_inputs) = super::backup::fetch_state_backup(cli, target)?;
@@ -205,22 +210,29 @@ pub fn from_snapshot(cli: &RecoverArgs) -> anyhow::Result<RecoverySource> {
         }
         (None, None) => bail!("--from-data, --from-snapshot or --from-backup is needed"),
     };
-    let (header, state) = read.with_context(|| format!("cannot use {from} ({option})"))?;
+    let (header, state) = archive.with_context(|| format!("cannot use {from} ({option})"))?;
     let cluster = state.cluster().context("the snapshot holds no cluster")?;
     let cluster_id = cluster.id;
-    let dropped = saved_managers(&state, None);
+    let dropped_managers = saved_managers(&state, None);
     let kind =
         SourceKind::Snapshot { created_at_ms: header.created_at_ms, version: header.program };
     let position = (header.term, header.term, header.index);
-    let source =
-        build_source(state, cluster_id, position, kind, dropped, name, address.to_string())?;
+    let source = build_source(
+        state,
+        cluster_id,
+        position,
+        kind,
+        dropped_managers,
+        name,
+        address.to_string(),
+    )?;
     Ok(RecoverySource { backup_inputs, ..source })
 }
 
 /// Returns the first log position after a recovery. The jump grows with the wall clock, because the same snapshot may
 /// be restored a second time, and workers reject assignments that are older than the first recovery's.
-fn new_log_start(index: u64, term: u64, date_ms: u64) -> InitialPosition {
-    let jump = date_ms.max(MIN_LOG_JUMP);
+fn new_log_start(index: u64, term: u64, now_ms: u64) -> InitialPosition {
+    let jump = now_ms.max(MIN_LOG_JUMP);
     InitialPosition { index: index.saturating_add(jump), term: term.saturating_add(jump) }
 }
 
@@ -240,7 +252,7 @@ fn build_source(
     cluster_id: ClusterId,
     (newest_term, term, index): (u64, u64, u64),
     kind: SourceKind,
-    dropped: Vec<SavedManager>,
+    dropped_managers: Vec<SavedManager>,
     name: String,
     address: String,
 ) -> anyhow::Result<RecoverySource> {
@@ -260,7 +272,7 @@ fn build_source(
         index,
         term,
         kind,
-        dropped_managers: dropped,
+        dropped_managers,
         node_id,
         manager,
         log_start,

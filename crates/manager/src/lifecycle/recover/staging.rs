@@ -57,20 +57,21 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
     fs::create_dir(&staging).with_context(|| format!("cannot create {}", staging.display()))?;
     let RecoverySource { cluster_id, node_id, manager, log_start, .. } = source;
     let cluster = state.cluster().context("there is no cluster in the state")?;
-    let raft = raft_dir(&staging);
-    // After a recovery from a snapshot, autolock is applied only once the manager runs and has loaded the state.
+    let raft_path = raft_dir(&staging);
+    // Autolock encrypts the keys with an unlock key. After a recovery from a snapshot, it is applied only once the
+    // manager runs and has loaded the state.
     let keys = KeyStore::open(&staging, None)?;
     keys.persist()?;
     if source.unlock_key.is_some() {
         keys.set_lock(source.unlock_key.clone(), 0, 0)?;
     }
-    let ring = Some(keys.keyring());
+    let keyring = Some(keys.keyring());
     let voter = (*node_id, manager.address.as_str());
-    offline::create(&raft, *cluster_id, voter, state, *log_start, ring.clone())
-        .with_context(|| format!("cannot write {}", raft.display()))?;
-    let written = offline::read(&raft, *cluster_id, *node_id, ring)?;
+    offline::create(&raft_path, *cluster_id, voter, state, *log_start, keyring.clone())
+        .with_context(|| format!("cannot write {}", raft_path.display()))?;
+    let written = offline::read(&raft_path, *cluster_id, *node_id, keyring)?;
     if state_hash(&written.state)? != state_hash(state)? {
-        bail!("what was written to {} does not read as the same state", raft.display());
+        bail!("what was written to {} does not read as the same state", raft_path.display());
     }
     let key = SecretPem::new(cluster.ca_key.expose());
     let ca = ClusterCa::from_pem(&cluster.ca_certificate, &key)
@@ -80,15 +81,15 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
         ca.issue(&subject, now_unix(), DEFAULT_VALIDITY)
     };
     keys.store_identity(&issue(Role::Manager, node_id.to_string())?)?;
-    // Reuse the id of the shared administrator: if copies of the old context file were revoked, any other id would be
-    // rejected too.
+    // Reuse the id of the shared administrator, the user of `admin.json`: if copies of the old context file were
+    // revoked, any other id would be rejected too.
     let shared = state.shared_admin().map(|shared| shared.id);
-    let admin = shared.unwrap_or_else(|| cluster_model::NodeId(crate::ids::random_id()));
-    let admin = issue(Role::Admin, admin.to_string())?;
-    let context = staging.join(ADMIN_CONTEXT_FILE);
+    let admin_id = shared.unwrap_or_else(|| cluster_model::NodeId(crate::ids::random_id()));
+    let admin = issue(Role::Admin, admin_id.to_string())?;
+    let context_path = staging.join(ADMIN_CONTEXT_FILE);
     cluster_identity::Context::new(&cluster.name, vec![manager.address.clone()], &admin)
-        .and_then(|file| file.save(&context))
-        .with_context(|| format!("cannot write {}", context.display()))?;
+        .and_then(|file| file.save(&context_path))
+        .with_context(|| format!("cannot write {}", context_path.display()))?;
     let pending = PendingRecovery { cluster_version: cluster.version, manager: manager.clone() };
     fs_util::write_atomic(&staging.join(PENDING_FILE), &serde_json::to_vec(&pending)?, 0o600)?;
     fs_util::sync_dir(&staging)?;
@@ -136,8 +137,8 @@ fn rename_old_file(data_dir: &Path, name: &str, timestamp: u64) -> anyhow::Resul
     if !path.exists() {
         return Ok(());
     }
-    let aside = data_dir.join(format!("{name}.before-recovery-{timestamp}"));
-    fs::rename(&path, &aside).with_context(|| format!("cannot rename {}", path.display()))
+    let new_path = data_dir.join(format!("{name}.before-recovery-{timestamp}"));
+    fs::rename(&path, &new_path).with_context(|| format!("cannot rename {}", path.display()))
 }
 
 #[cfg(test)]

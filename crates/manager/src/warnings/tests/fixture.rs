@@ -89,7 +89,7 @@ impl AlertFixture {
             });
             fixture.report_node(id, |_| ());
         }
-        fixture.create_target("ops", filters);
+        fixture.create_alert_target("ops", filters);
         fixture.create_routed_service(WEB, testing::service("web", 2), vec![Route::new(HOST)]);
         assert_eq!(fixture.run_for_seconds(30), []);
         fixture
@@ -109,7 +109,7 @@ impl AlertFixture {
         self.apply(Command::ChangeMonitoring { change, at_ms: self.now_ms() });
     }
 
-    pub fn create_target(&mut self, name: &str, filters: &[&str]) {
+    pub fn create_alert_target(&mut self, name: &str, filters: &[&str]) {
         let url = Secret::new("https://chat.test".into());
         let destination =
             AlertDestination::Webhook { url, format: WebhookFormat::Json, ca_pem: String::new() };
@@ -135,8 +135,8 @@ impl AlertFixture {
         self.apply(Command::NodeReady { id: NodeId(node), description, at_ms: self.now_ms() });
     }
 
-    pub fn set_unreachable(&mut self, node: u64, on: bool) {
-        if on {
+    pub fn set_unreachable(&mut self, node: u64, unreachable: bool) {
+        if unreachable {
             self.unreachable_nodes.insert(NodeId(node));
         } else {
             self.unreachable_nodes.remove(&NodeId(node));
@@ -207,14 +207,17 @@ impl AlertFixture {
         &mut self.inputs.managers.managers[0]
     }
 
+    /// Returns the usage report of the worker `w5`.
     pub fn usage(&mut self) -> &mut Usage {
         self.inputs.measurements.usage.entry(NodeId(5)).or_default()
     }
 
+    /// Returns the only part (node-local instance) of the volume `db`.
     pub fn part(&mut self) -> &mut pb::VolumePart {
         &mut self.inputs.volumes[0].parts[0]
     }
 
+    /// Enables daily backups of the volume `db`, and returns their status.
     pub fn backups(&mut self) -> &mut pb::PartBackups {
         let spec = self.inputs.volumes[0].spec.get_or_insert_default();
         spec.protection.get_or_insert_default().backup_every_ms = DAY_MS;
@@ -267,18 +270,18 @@ impl AlertFixture {
         let WorkerMeasurements { log_losses, log_reports, .. } = &mut self.inputs.measurements;
         log_losses.update(&self.state, log_reports, at_ms);
         let warnings = evaluate(&self.state, &self.inputs);
-        let record = self.evaluator.plan(
+        let update = self.evaluator.plan(
             &self.state,
             &warnings,
             at_ms.into(),
             at_ms,
             &mut crate::ids::random_id,
         );
-        if let Some(record) = record {
-            self.change_alerts(AlertChange::Record(Box::new(record)));
+        if let Some(update) = update {
+            self.change_alerts(AlertChange::Record(Box::new(update)));
         }
-        let waiting = self.state.monitoring().alerts.pending_messages("ops");
-        let messages: Vec<AlertMessage> = waiting.map(|pending| (**pending).clone()).collect();
+        let pending = self.state.monitoring().alerts.pending_messages("ops");
+        let messages: Vec<AlertMessage> = pending.map(|pending| (**pending).clone()).collect();
         for message in &messages {
             self.change_alerts(AlertChange::Delivered {
                 target: "ops".into(),
@@ -299,7 +302,7 @@ impl AlertFixture {
             _ => ObservedState::Shutdown,
         };
         let mut report = StatusReport::new(task.id, state, self.now_ms());
-        report.readiness = task.status.readiness_seq + 1;
+        report.readiness_seq = task.status.readiness_seq + 1;
         if let Some(fault) = self.fault.filter(|_| task.desired == DesiredState::Running) {
             fault(task, &mut report);
         }

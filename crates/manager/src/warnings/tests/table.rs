@@ -22,20 +22,21 @@ use cluster_pb::control::v1 as pb;
 use super::fixture::{AlertFixture, DAY_MS, HOST, WEB};
 use super::{disk_with_usage, failed_outcome, hang};
 
-/// Causes a problem if its argument is true, and repairs it otherwise.
+/// Causes a problem if its argument (`on`) is true, and repairs it otherwise.
 type ProblemToggle = fn(&mut AlertFixture, bool);
 
 #[test]
 fn every_kind_notifies_once_on_firing_and_on_resolution() {
     let mut failures = Vec::new();
     for kind in AlertKind::ALL {
-        for (row, (warning, toggle)) in rows(kind).into_iter().enumerate() {
+        for (row, (warning, toggle)) in cases_for_kind(kind).into_iter().enumerate() {
             let mut fixture = AlertFixture::new(&[]);
             let [began, ended] = [true, false].map(|on| {
                 toggle(&mut fixture, on);
                 next_messages(&mut fixture)
             });
             let is_expected = |message: &AlertMessage, phase| {
+                // `trouble` identifies the alert, and its second element is the alert's kind.
                 let kinds = (message.trouble.unwrap().1, W::split_qualified(&message.objects[0]).1);
                 message.phase == phase && kinds == (kind, warning)
             };
@@ -58,7 +59,8 @@ fn next_messages(fixture: &mut AlertFixture) -> Vec<AlertMessage> {
     [first.unwrap_or_default(), fixture.run_for_seconds(120)].concat()
 }
 
-fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
+/// Returns the ways to raise an alert of this kind, each with the warning that it produces, if any.
+fn cases_for_kind(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
     let toggles: &[ProblemToggle] = match kind {
         AlertKind::Storm => &[|f, on| (3..=5).for_each(|node| f.set_unreachable(node, on))],
         AlertKind::NodeDown => &[|f, on| f.set_unreachable(1, on)],
@@ -101,7 +103,7 @@ fn rows(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
         AlertKind::TargetFails => &[|f, on| {
             let target = "other".to_owned();
             if on {
-                f.create_target(&target, &[]);
+                f.create_alert_target(&target, &[]);
                 f.change_alerts(AlertChange::Failed { target, reason: "refused".into() });
             } else {
                 f.change_alerts(AlertChange::Delivered { target, message: None });
@@ -147,7 +149,7 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         },
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
-            f.apply(Command::ChangeIngress(IngressChange::Trouble { node, trouble }));
+            f.apply(Command::ChangeIngress(IngressChange::WorkerError { node, error: trouble }));
         },
         W::IngressOutdated => |f, on| set_old_version(f, on),
         W::IngressConstraintsUnmet => |f, on| {
@@ -341,13 +343,13 @@ fn issue_certificate(f: &mut AlertFixture, host: &str, directory: String) {
 }
 
 fn rotate_ca(f: &mut AlertFixture, on: bool) {
-    let ca =
+    let new_ca =
         |pem: &str| InternalCa { certificate_pem: pem.into(), key_pem: Secret::new(String::new()) };
-    let mut change = |change| f.apply(Command::ChangeCertificates(change));
+    let mut apply_change = |apply_change| f.apply(Command::ChangeCertificates(apply_change));
     if on {
-        change(CertificateChange::CreateCa(ca("old")));
-        change(CertificateChange::BeginCaRotation(ca("new")));
+        apply_change(CertificateChange::CreateCa(new_ca("old")));
+        apply_change(CertificateChange::BeginCaRotation(new_ca("new")));
     } else {
-        change(CertificateChange::FinishCaRotation { certificate_pem: "new".into() });
+        apply_change(CertificateChange::FinishCaRotation { certificate_pem: "new".into() });
     }
 }

@@ -88,7 +88,7 @@ impl FakeWorker {
             heartbeat_task: tokio::spawn(send_heartbeats(outbound.clone())),
             outbound,
             inbound,
-            sequence: 0,
+            report_sequence: 0,
             sent_reports: Vec::new(),
             view: WorkerView::default(),
         }
@@ -143,7 +143,7 @@ pub struct WorkerView {
     pub digest_matched: bool,
     /// Term and version of the last assignments message.
     pub term_and_version: (u64, u64),
-    pub sequence: u64,
+    pub assignments_sequence: u64,
     pub assignments: BTreeMap<String, pb::Assignment>,
     /// Version of the last endpoints message.
     pub endpoints_version: Option<u64>,
@@ -154,9 +154,11 @@ pub struct WorkerView {
     /// Route certificates, keyed by host.
     pub certificates: BTreeMap<String, pb::HostCertificate>,
     pub ingress_rules: pb::IngressRules,
+    /// Endpoints version that every live worker has acknowledged. Backends removed up to it get no new connections.
     pub withdrawn_version: u64,
     /// Sequence number of the last status report that the manager has recorded.
     pub acked_report_sequence: u64,
+    /// The worker that stores the last log lines of this worker, in case this one goes down.
     pub keeper: pb::Keeper,
     pub log_requests: Vec<pb::LogRequest>,
     pub image_requests: Vec<pb::ImageRequest>,
@@ -207,8 +209,8 @@ impl WorkerView {
                     backends.extend(service.backends.into_iter().map(|backend| backend.task_id));
                     backends.retain(|task| !service.gone.contains(task));
                 }
-                for gone in message.gone {
-                    self.backends.remove(&gone);
+                for service_id in message.gone {
+                    self.backends.remove(&service_id);
                 }
                 self.endpoints_version = Some(message.version);
             }
@@ -239,27 +241,29 @@ impl WorkerView {
     }
 
     fn apply_assignments(&mut self, message: pb::Assignments) {
-        assert_eq!(message.sequence, self.sequence + 1, "gap in the sequence numbers");
+        assert_eq!(message.sequence, self.assignments_sequence + 1, "gap in the sequence numbers");
         let stamp = (message.term, message.version);
         assert!(
             stamp >= self.term_and_version,
             "{stamp:?} is older than {:?}",
             self.term_and_version
         );
-        (self.sequence, self.term_and_version) = (message.sequence, stamp);
+        (self.assignments_sequence, self.term_and_version) = (message.sequence, stamp);
         for mut task in message.tasks {
             let previous = self.assignments.get(&task.task_id);
             let same_spec = |other: &pb::Assignment| {
                 (&other.service_id, other.revision) == (&task.service_id, task.revision)
             };
-            let spec = || self.assignments.values().find(|other| same_spec(other))?.spec.clone();
-            task.spec = task.spec.clone().or_else(|| previous?.spec.clone()).or_else(spec);
+            let shared_spec =
+                || self.assignments.values().find(|other| same_spec(other))?.spec.clone();
+            task.spec = task.spec.clone().or_else(|| previous?.spec.clone()).or_else(shared_spec);
             assert!(task.spec.is_some(), "no spec for {}", task.task_id);
             self.assignments.insert(task.task_id.clone(), task);
         }
         for task in message.removed {
             self.assignments.remove(&task);
         }
+        // `as_held` means that the worker's digest matched, so the assignments that it already holds are current.
         self.is_synced |= (message.full && !message.more) || message.as_held;
         self.digest_matched |= message.as_held;
     }
@@ -270,7 +274,7 @@ pub struct WorkerSession {
     outbound: mpsc::Sender<pb::WorkerMessage>,
     inbound: Streaming<pb::ManagerMessage>,
     heartbeat_task: JoinHandle<()>,
-    sequence: u64,
+    report_sequence: u64,
     sent_reports: Vec<pb::Report>,
     pub view: WorkerView,
 }
@@ -316,7 +320,8 @@ impl WorkerSession {
         request
     }
 
-    /// Reports that the transfer of volume data with this ticket (operation id) has finished.
+    /// Reports that the transfer of volume data with this ticket (operation id) has finished. `last` marks the final
+    /// transfer of a move.
     pub async fn report_copied(&self, ticket: u64, last: bool) {
         let copied = vec![pb::CopiedPart { ticket, last, error: String::new() }];
         self.send_item(ToManager::VolumeReport(pb::VolumeReport {
@@ -354,11 +359,11 @@ impl WorkerSession {
     }
 
     pub async fn send_report(&mut self, tasks: Vec<pb::TaskReport>) -> u64 {
-        self.sequence += 1;
-        let report = pb::Report { sequence: self.sequence, tasks, now_ms: None };
+        self.report_sequence += 1;
+        let report = pb::Report { sequence: self.report_sequence, tasks, now_ms: None };
         self.sent_reports.push(report.clone());
         self.send_item(ToManager::Report(report)).await;
-        self.sequence
+        self.report_sequence
     }
 
     /// Reports a task's state and waits until the manager has recorded it.
@@ -442,9 +447,9 @@ impl WorkerSession {
 
     /// Opens a stream for the requested log lines. It stays open until the sender is dropped.
     pub fn publish_logs(&self) -> mpsc::Sender<pb::PublishLogsRequest> {
-        let (lines, receiver) = mpsc::channel(8);
+        let (sender, receiver) = mpsc::channel(8);
         let mut client = DispatcherClient::new(self.channel.clone());
         tokio::spawn(async move { client.publish_logs(ReceiverStream::new(receiver)).await });
-        lines
+        sender
     }
 }

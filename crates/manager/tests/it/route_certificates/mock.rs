@@ -1,5 +1,5 @@
-//! A mock ACME server for features that Pebble lacks: renewal information (RFC 9773), profiles, rate limits and
-//! injected failures.
+//! A mock ACME server for features that Pebble (the test server of Let's Encrypt) lacks: renewal information (RFC
+//! 9773), profiles, rate limits and injected failures.
 //!
 //! Every name is already authorized, and signatures are not verified.
 
@@ -36,6 +36,7 @@ pub struct MockAcmeState {
     pub scripted_responses: Vec<(&'static str, MockResponse)>,
     /// Payloads of all new-order requests, including rejected ones.
     pub new_orders: Vec<Value>,
+    /// The `contact` field of each account request (creation, update or deactivation).
     pub contacts: Vec<Value>,
     /// The old and the new public key of each accepted key change.
     pub key_changes: Vec<(Value, Value)>,
@@ -97,11 +98,11 @@ impl MockAcmeServer {
 }
 
 fn decode_payload(jws: &[u8]) -> Value {
-    let read = || {
+    let decode = || {
         let jws: Value = serde_json::from_slice(jws).ok()?;
         serde_json::from_slice(&BASE64.decode(jws["payload"].as_str()?).ok()?).ok()
     };
-    read().unwrap_or_default()
+    decode().unwrap_or_default()
 }
 
 impl MockAcmeState {
@@ -114,10 +115,10 @@ impl MockAcmeState {
         {
             return self.scripted_responses.remove(index).1;
         }
-        let (kind, rest) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
-        let number = || rest.parse().unwrap();
+        let (endpoint, resource_id) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
+        let order_number = || resource_id.parse().unwrap();
         let ok = |body: String| (200, String::new(), body);
-        match kind {
+        match endpoint {
             "directory" => ok(json!({
                 "newNonce": format!("{base}/nonce"),
                 "newAccount": format!("{base}/account"),
@@ -136,29 +137,33 @@ impl MockAcmeState {
             "account" => {
                 self.contacts.push(payload["contact"].clone());
                 let location = format!("location: {base}/account/{}\r\n", self.contacts.len());
-                (if rest.is_empty() { 201 } else { 200 }, location, r#"{"status":"valid"}"#.into())
+                (
+                    if resource_id.is_empty() { 201 } else { 200 },
+                    location,
+                    r#"{"status":"valid"}"#.into(),
+                )
             }
             "key-change" => {
-                let part = |name: &str| -> Value {
+                let decode_field = |name: &str| -> Value {
                     let bytes = BASE64.decode(payload[name].as_str().unwrap()).unwrap();
                     serde_json::from_slice(&bytes).unwrap()
                 };
-                let old_key = part("payload")["oldKey"].clone();
-                self.key_changes.push((old_key, part("protected")["jwk"].clone()));
+                let old_key = decode_field("payload")["oldKey"].clone();
+                self.key_changes.push((old_key, decode_field("protected")["jwk"].clone()));
                 ok(String::new())
             }
             "new-order" => {
                 let number = self.new_orders.len() - 1;
                 (201, format!("location: {base}/order/{number}\r\n"), self.order_json(base, number))
             }
-            "order" => ok(self.order_json(base, number())),
+            "order" => ok(self.order_json(base, order_number())),
             "finalize" => {
-                self.sign(number(), payload["csr"].as_str().unwrap());
-                ok(self.order_json(base, number()))
+                self.sign(order_number(), payload["csr"].as_str().unwrap());
+                ok(self.order_json(base, order_number()))
             }
-            "certificate" => ok(self.chain(number()).unwrap().to_owned()),
+            "certificate" => ok(self.chain(order_number()).unwrap().to_owned()),
             "renewal-info" => {
-                self.renewal_queries.push(rest.to_owned());
+                self.renewal_queries.push(resource_id.to_owned());
                 let is_urgent = std::mem::take(&mut self.renew_next_immediately);
                 let start = if is_urgent {
                     now_unix() - 3600
@@ -199,17 +204,17 @@ impl MockAcmeState {
 
     /// Signs the CSR of an order. The serial number is 0x87 followed by the order's number, so its high bit is set and
     /// its DER encoding needs a leading zero byte.
-    fn sign(&mut self, number: usize, request: &str) {
+    fn sign(&mut self, number: usize, csr_base64: &str) {
         let ca = RouteCa::create("mock", now_unix()).unwrap();
         let key = KeyPair::from_pem(ca.key_pem().expose()).unwrap();
         let issuer = Issuer::from_ca_cert_pem(ca.cert_pem(), key).unwrap();
-        let der = BASE64.decode(request).unwrap().into();
-        let mut request = CertificateSigningRequestParams::from_der(&der).unwrap();
-        let params = &mut request.params;
+        let der = BASE64.decode(csr_base64).unwrap().into();
+        let mut csr = CertificateSigningRequestParams::from_der(&der).unwrap();
+        let params = &mut csr.params;
         params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(now_unix());
         params.not_after = params.not_before + Duration::from_secs(self.validity_s);
         params.serial_number = Some(SerialNumber::from_slice(&[0x87, number.try_into().unwrap()]));
         params.use_authority_key_identifier_extension = true;
-        self.chains.push((number, request.signed_by(&issuer).unwrap().pem() + ca.cert_pem()));
+        self.chains.push((number, csr.signed_by(&issuer).unwrap().pem() + ca.cert_pem()));
     }
 }

@@ -106,7 +106,7 @@ async fn settings_change_resets_the_backoff() {
 }
 
 #[tokio::test]
-async fn certificate_outlives_route_and_is_not_reissued_needlessly() {
+async fn certificate_outlives_route_and_is_reused() {
     let options = PebbleOptions { reuses_authorizations: true, ..PebbleOptions::default() };
     let Some((env, mut pebble)) = start(1, options).await else { return };
     let id = env.create_routes_with_dns("web", &[APP]).await;
@@ -120,11 +120,15 @@ async fn certificate_outlives_route_and_is_not_reissued_needlessly() {
     env.create_routes("again", &[APP]).await;
     assert_eq!((env.wait_for_certificate(APP).await, pebble.order_count()), (first.clone(), 1));
 
-    let requests = env.ingress.borrow().request_count;
+    let request_count = env.ingress.borrow().request_count;
     env.retry_certificate(APP, true).await.unwrap();
     let second = env.wait_for_new_certificate(&first).await;
     assert_ne!(second.key, first.key);
-    assert_eq!(env.ingress.borrow().request_count, requests, "the authorization is still valid");
+    assert_eq!(
+        env.ingress.borrow().request_count,
+        request_count,
+        "the authorization is still valid"
+    );
 
     pebble.restart().await;
     env.retry_certificate(APP, true).await.unwrap();
@@ -135,13 +139,13 @@ async fn certificate_outlives_route_and_is_not_reissued_needlessly() {
         "a new account replaces the lost one"
     );
 
-    let other = PebbleServer::start(&env, PebbleOptions::default()).await.unwrap();
+    let other_ca = PebbleServer::start(&env, PebbleOptions::default()).await.unwrap();
     env.wait_for_new_certificate(&third).await;
-    assert_eq!(other.order_count(), 1);
+    assert_eq!(other_ca.order_count(), 1);
 }
 
 #[tokio::test]
-async fn removed_upload_serves_until_an_order_succeeds() {
+async fn removed_upload_is_served_until_order_succeeds() {
     let Some((env, _pebble)) = start(1, PebbleOptions::default()).await else { return };
     let now = cluster_identity::now_unix();
     let company_cert = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
@@ -168,32 +172,33 @@ async fn removed_upload_serves_until_an_order_succeeds() {
 }
 
 #[tokio::test]
-async fn immediate_removal_withdraws_upload_without_successor() {
+async fn immediate_removal_does_not_wait_for_a_replacement() {
     let Some((env, _pebble)) = start(1, PebbleOptions::default()).await else { return };
     env.ingress.send_modify(|ingress| ingress.responds_not_found = true);
     env.create_routes_with_dns("web", &[APP]).await;
     let now = cluster_identity::now_unix();
     let company_cert = RouteCa::create("company", now).unwrap().issue(APP, now).unwrap();
-    let set = async |chain: &str, key: &str, immediately: bool| {
+    // Uploads a certificate, or removes the upload if `chain` and `key` are empty. Returns the warnings.
+    let set_certificate = async |chain: &str, key: &str, immediately: bool| {
         let (host, chain, key) = (APP.into(), chain.into(), key.into());
         let request =
             pb::SetRouteCertificateRequest { host, chain, key, keep_until_replaced: !immediately };
         env.control().set_route_certificate(request).await.unwrap().into_inner().warnings.concat()
     };
     for is_removed_first in [false, true] {
-        set(&company_cert.chain_pem, company_cert.key_pem.expose(), false).await;
+        set_certificate(&company_cert.chain_pem, company_cert.key_pem.expose(), false).await;
         env.wait_for_certificate(APP).await;
         if is_removed_first {
-            assert!(set("", "", false).await.contains("--rm --now"));
+            assert!(set_certificate("", "", false).await.contains("--rm --now"));
         }
-        assert_eq!(set("", "", true).await, "");
+        assert_eq!(set_certificate("", "", true).await, "");
         let is_gone = async || env.ingress.borrow().certificates.is_empty().then_some(());
         eventually("the withdrawal", is_gone).await;
     }
 }
 
 #[tokio::test]
-async fn compromised_certificate_is_revoked_after_its_successor_serves() {
+async fn compromised_certificate_is_revoked_once_replaced() {
     let Some((mut env, pebble)) = start(3, PebbleOptions::default()).await else { return };
     env.create_routes_with_dns("web", &[APP]).await;
     let old = env.wait_for_certificate(APP).await;
@@ -204,9 +209,9 @@ async fn compromised_certificate_is_revoked_after_its_successor_serves() {
     env.ingress.send_modify(|ingress| ingress.is_paused = false);
 
     let new = env.wait_for_new_certificate(&old).await;
-    let revoked = async || {
+    let poll_revoked = async || {
         Some(pebble.certificate_status(&old.chain)).filter(|status| status["Status"] == "Revoked")
     };
-    assert_eq!(eventually("the revocation", revoked).await["Reason"], 1, "keyCompromise");
+    assert_eq!(eventually("the revocation", poll_revoked).await["Reason"], 1, "keyCompromise");
     assert_eq!(pebble.certificate_status(&new.chain)["Status"], "Valid");
 }

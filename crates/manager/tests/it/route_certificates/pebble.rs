@@ -9,6 +9,7 @@ use tempfile::TempDir;
 use super::test_env::{RouteTestEnv, server_certificate};
 use crate::harness::eventually;
 
+/// Key ID and HMAC key for external account binding (EAB).
 pub const KEY_ID: &str = "kid-1";
 pub const HMAC_KEY: &str = "dGhpcnR5LXR3byBieXRlcyBmb3IgdGhlIHRlc3RzPz8_";
 
@@ -26,7 +27,7 @@ pub struct PebbleServer {
     options: PebbleOptions,
     address: String,
     admin_address: String,
-    dns: String,
+    dns_address: String,
     dir: TempDir,
     children: Vec<Child>,
 }
@@ -39,11 +40,12 @@ impl PebbleServer {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
-        let [root, chain, key] = server_certificate();
-        let [address, dns, management, admin] = [(); 4].map(|()| crate::harness::reserve_address());
+        let [root_pem, chain, key] = server_certificate();
+        let [address, dns_address, dns_admin_address, admin_address] =
+            [(); 4].map(|()| crate::harness::reserve_address());
         let config = serde_json::json!({ "pebble": {
             "listenAddress": address,
-            "managementListenAddress": admin,
+            "managementListenAddress": admin_address,
             "certificate": "chain",
             "privateKey": "key",
             "httpPort": env.challenge_port,
@@ -53,21 +55,21 @@ impl PebbleServer {
         for (name, text) in [("chain", chain), ("key", key), ("config", config.to_string())] {
             std::fs::write(dir.path().join(name), text).unwrap();
         }
-        let directory = format!("https://{address}/dir");
+        let directory_url = format!("https://{address}/dir");
         let mut pebble = Self {
-            directory_url: directory,
-            root_pem: root,
+            directory_url,
+            root_pem,
             options,
             address,
-            admin_address: admin,
-            dns,
+            admin_address,
+            dns_address,
             dir,
             children: Vec::new(),
         };
         let mut dns_server = Command::new("pebble-challtestsrv");
-        dns_server.args(["-dns01", &pebble.dns, "-management", &management]);
+        dns_server.args(["-dns01", &pebble.dns_address, "-management", &dns_admin_address]);
         dns_server.args(["-defaultIPv6=", "-http01=", "-https01=", "-tlsalpn01="]);
-        pebble.spawn_process(dns_server, "dns.log", &pebble.dns.clone()).await;
+        pebble.spawn_process(dns_server, "dns.log", &pebble.dns_address.clone()).await;
         pebble.start_server().await;
         env.use_acme_server(&pebble.directory_url, &pebble.root_pem).await;
         Some(pebble)
@@ -106,7 +108,7 @@ impl PebbleServer {
 
     async fn start_server(&mut self) {
         let mut server = Command::new("pebble");
-        server.args(["-config", "config", "-strict", "-dnsserver", &self.dns]);
+        server.args(["-config", "config", "-strict", "-dnsserver", &self.dns_address]);
         server.env("PEBBLE_VA_NOSLEEP", "1");
         server.env("PEBBLE_WFE_NONCEREJECT", self.options.bad_nonces_percent.to_string());
         server
@@ -114,8 +116,8 @@ impl PebbleServer {
         self.spawn_process(server, "log", &self.address.clone()).await;
     }
 
-    async fn spawn_process(&mut self, mut command: Command, log: &str, address: &str) {
-        let log = File::create(self.dir.path().join(log)).unwrap();
+    async fn spawn_process(&mut self, mut command: Command, log_name: &str, address: &str) {
+        let log = File::create(self.dir.path().join(log_name)).unwrap();
         command.current_dir(&self.dir).stdout(log.try_clone().unwrap()).stderr(log);
         self.children.push(command.spawn().unwrap());
         eventually("pebble to listen", async || TcpStream::connect(address).ok()).await;

@@ -33,6 +33,7 @@ async fn ca_can_request_early_renewal() {
     assert_eq!(replaced, [None, Some(state.renewal_queries[0].as_str())]);
 }
 
+/// The CA rejects both the query for renewal information and the `replaces` field of the renewal order.
 #[tokio::test]
 async fn renewal_works_without_renewal_info_or_replaces() {
     let Some((env, mock)) = start(6).await else { return };
@@ -44,9 +45,9 @@ async fn renewal_works_without_renewal_info_or_replaces() {
     let conflict = problem_response(409, "alreadyReplaced", "it has a replacement order", "");
     mock.state().scripted_responses.push(("/new-order", conflict));
     assert_ne!(env.wait_for_new_certificate(&first).await.key, first.key);
-    let replaces = |order: &Value| order["replaces"].is_string();
+    let has_replaces = |order: &Value| order["replaces"].is_string();
     assert_eq!(
-        mock.state().new_orders[..3].iter().map(replaces).collect::<Vec<_>>(),
+        mock.state().new_orders[..3].iter().map(has_replaces).collect::<Vec<_>>(),
         [false, true, false]
     );
 }
@@ -54,9 +55,9 @@ async fn renewal_works_without_renewal_info_or_replaces() {
 #[tokio::test]
 async fn rate_limit_retry_after_is_respected() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
-    let limit =
+    let rate_limited =
         problem_response(429, "rateLimited", "too many certificates", "retry-after: 259300\r\n");
-    mock.state().scripted_responses.push(("/new-order", limit));
+    mock.state().scripted_responses.push(("/new-order", rate_limited));
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(
         APP,
@@ -90,14 +91,14 @@ async fn order_is_resumed_after_outage_and_recreated_if_lost() {
 #[tokio::test]
 async fn invalid_order_is_not_resumed() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
-    let order = |status: &str, error: Value| {
+    let order_response = |status: &str, error: Value| {
         let order =
             json!({ "status": status, "authorizations": [], "finalize": "", "error": error });
         (200, "retry-after: 1\r\n".to_owned(), order.to_string())
     };
     mock.state().scripted_responses.extend([
-        ("/finalize", order("processing", Value::Null)),
-        ("/order", order("invalid", json!({ "detail": "Error finalizing order" }))),
+        ("/finalize", order_response("processing", Value::Null)),
+        ("/order", order_response("invalid", json!({ "detail": "Error finalizing order" }))),
     ]);
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_problem(APP, "the CA gave the order up: Error finalizing order; next try in ")
@@ -110,8 +111,8 @@ async fn invalid_order_is_not_resumed() {
 #[tokio::test]
 async fn invalid_certificate_from_ca_is_rejected() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
-    let [_, foreign, _] = server_certificate();
-    let bodies = [foreign, "x".repeat(300_000)];
+    let [_, unrelated_chain, _] = server_certificate();
+    let bodies = [unrelated_chain, "x".repeat(300_000)];
     mock.state()
         .scripted_responses
         .extend(bodies.map(|body| ("/certificate", (200, String::new(), body))));
@@ -137,9 +138,9 @@ async fn profile_and_email_are_sent_to_the_ca() {
     assert_eq!(mock.state().new_orders[0]["profile"], "shortlived");
 
     env.update_settings(|settings| settings.acme_email = Some("b@example.com".into())).await;
-    let second =
+    let new_contact =
         eventually("the new address", async || mock.state().contacts.get(1).cloned()).await;
-    assert_eq!(second, json!(["mailto:b@example.com"]));
+    assert_eq!(new_contact, json!(["mailto:b@example.com"]));
 
     let deactivated = || {
         problem_response(403, "unauthorized", "Account is not valid, has status deactivated", "")
@@ -176,18 +177,19 @@ async fn pending_order_with_failed_authorization_is_abandoned() {
     env.create_routes_with_dns("web", &[APP]).await;
     let first = env.wait_for_certificate(APP).await;
     // ZeroSSL returns an empty error.
-    let secondary = json!({ "detail": "During secondary validation: Timeout during connect" });
+    let secondary_error =
+        json!({ "detail": "During secondary validation: Timeout during connect" });
     for (error, expected) in
-        [(json!({}), "failed: no reason"), (secondary, "from several countries")]
+        [(json!({}), "failed: no reason"), (secondary_error, "from several countries")]
     {
-        let failed = json!({
+        let authorization = json!({
             "identifier": { "type": "dns", "value": APP },
             "status": "invalid",
             "challenges": [{ "type": "http-01", "url": "", "status": "invalid", "error": error }],
         });
-        let failed = ("/authorization", (200, String::new(), failed.to_string()));
+        let failed_response = ("/authorization", (200, String::new(), authorization.to_string()));
         mock.state().next_order_is_pending = true;
-        mock.state().scripted_responses.extend([failed.clone(), failed]);
+        mock.state().scripted_responses.extend([failed_response.clone(), failed_response]);
         env.retry_certificate(APP, true).await.unwrap();
         env.wait_for_problem(APP, expected).await;
     }
@@ -197,7 +199,7 @@ async fn pending_order_with_failed_authorization_is_abandoned() {
 }
 
 #[tokio::test]
-async fn failed_revocation_is_reported_and_retried_without_reason() {
+async fn revocation_is_retried_without_a_reason_code() {
     let Some((env, mock)) = start(90 * DAY_S).await else { return };
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_certificate(APP).await;

@@ -17,30 +17,30 @@ async fn clients_trusting_both_roots_work_throughout_ca_rotation() {
     let rotate = async |finish: bool| {
         env.control().rotate_route_ca(pb::RotateRouteCaRequest { finish }).await
     };
-    let roots = async || {
+    let get_roots = async || {
         let response = env.control().get_route_ca(pb::GetRouteCaRequest {}).await;
         response.unwrap().into_inner().certificate
     };
     assert_eq!(rotate(false).await.unwrap().into_inner().certificate, "", "there is no CA yet");
     env.create_routes("web", &["nas"]).await;
     let first = env.wait_for_certificate("nas").await;
-    let old_root = roots().await;
+    let old_root = get_roots().await;
     assert_eq!(expect_error(rotate(true).await).0, Code::InvalidField);
 
     let new_root = rotate(false).await.unwrap().into_inner().certificate;
-    let both = roots().await;
-    assert_eq!(trusted_roots(&both).unwrap().len(), 2);
+    let both_roots = get_roots().await;
+    assert_eq!(trusted_roots(&both_roots).unwrap().len(), 2);
     env.retry_certificate("nas", true).await.unwrap();
     let second = env.wait_for_new_certificate(&first).await;
     verify_chain(&old_root, &second.chain, "nas");
-    verify_chain(&both, &second.chain, "nas");
+    verify_chain(&both_roots, &second.chain, "nas");
 
     rotate(true).await.unwrap();
     let third = env.wait_for_new_certificate(&second).await;
     verify_chain(&new_root, &third.chain, "nas");
-    verify_chain(&both, &third.chain, "nas");
+    verify_chain(&both_roots, &third.chain, "nas");
     assert_ne!(third.key, second.key);
-    assert_eq!(roots().await, new_root);
+    assert_eq!(get_roots().await, new_root);
 }
 
 #[tokio::test]
@@ -68,8 +68,11 @@ async fn acme_key_rotation_stores_key_or_discards_account() {
     assert_eq!(env.wait_for_certificate(APP).await, first);
     env.retry_certificate(APP, true).await.unwrap();
     env.wait_for_new_certificate(&first).await;
-    let requests = mock.state().contacts.len();
-    assert_eq!(requests, 3, "an account was created and deactivated, and another one created");
+    let account_requests = mock.state().contacts.len();
+    assert_eq!(
+        account_requests, 3,
+        "an account was created and deactivated, and another one created"
+    );
 
     // A CA that no longer accepts the key also rejects the deactivation.
     for path in ["/key-change", "/account/"] {

@@ -1,5 +1,5 @@
-//! Tests of names that resolve to an address which no worker has, as behind a NAT. The test re-executes itself in a new
-//! network namespace, where it can add such addresses and bind port 80.
+//! Tests the check before an ACME order for host names that resolve to an address that belongs to no worker, as behind
+//! a NAT. The test re-executes itself in a new network namespace, where it can add such addresses and bind port 80.
 
 use std::process::Command;
 
@@ -14,9 +14,13 @@ const TEST_NAME: &str =
     "route_certificates::self_check::address_is_accepted_if_it_reaches_a_worker";
 /// Environment variable that is set in the child process, and identifies the network namespace of its parent.
 const PARENT_NETNS_VAR: &str = "CLUSTER_TEST_OUTER_NETWORK";
+/// Port 80 of this address serves the worker's challenges, as a NAT in front of the worker would.
 const NAT_IP: &str = "203.0.113.1";
+/// An unrelated web server listens on this address.
 const FOREIGN_IP: &str = "203.0.113.9";
+/// Nothing listens on this address.
 const CLOSED_IP: &str = "203.0.113.10";
+/// The address of an outdated AAAA record.
 const STALE_IP: &str = "2001:db8::1";
 
 fn succeeds(command: &mut Command) -> bool {
@@ -36,14 +40,15 @@ fn enter_network_namespace() -> bool {
         assert!(succeeds(Command::new("ip").args(["link", "set", "lo", "up"])));
         return true;
     }
-    let unshared = || {
+    let unshare_command = || {
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--net"]).env(PARENT_NETNS_VAR, &netns);
         command
     };
-    if succeeds(unshared().args(["ip", "-Version"])) {
+    if succeeds(unshare_command().args(["ip", "-Version"])) {
         let test_binary = std::env::current_exe().unwrap();
-        let output = unshared().arg(test_binary).args(["--exact", TEST_NAME]).output().unwrap();
+        let output =
+            unshare_command().arg(test_binary).args(["--exact", TEST_NAME]).output().unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         assert!(stdout.contains("ok. 1 passed"), "{stdout}");
     } else {

@@ -65,10 +65,10 @@ impl RouteTestEnv {
         self.control().update_ingress_settings(request).await.unwrap();
     }
 
-    pub async fn use_acme_server(&self, directory: &str, root: &str) {
+    pub async fn use_acme_server(&self, directory_url: &str, root_pem: &str) {
         self.update_settings(|settings| {
             (settings.acme_directory, settings.acme_ca) =
-                (Some(directory.into()), Some(root.into()))
+                (Some(directory_url.into()), Some(root_pem.into()))
         })
         .await;
     }
@@ -113,10 +113,10 @@ impl RouteTestEnv {
 
     /// Waits until the route reports a problem that contains `substring`, and returns the problem.
     pub async fn wait_for_problem(&self, host: &str, substring: &str) -> String {
-        let problem = async || {
+        let poll_problem = async || {
             Some(self.route_status(host).await.problem).filter(|text| text.contains(substring))
         };
-        eventually(substring, problem).await
+        eventually(substring, poll_problem).await
     }
 
     pub async fn wait_for_ingress(
@@ -145,7 +145,7 @@ impl RouteTestEnv {
 
 /// Copies the certificates and challenges that the session receives to the fake ingress, and acknowledges them.
 async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<FakeIngress>>) {
-    let mut acknowledged = None;
+    let mut acked_version = None;
     while session.receive_one().await {
         let view = &session.view;
         ingress.send_modify(|ingress| {
@@ -153,9 +153,9 @@ async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<Fak
             ingress.challenges = view.ingress_rules.challenges.clone().into_iter().collect();
             ingress.peak_challenges = ingress.peak_challenges.max(ingress.challenges.len());
         });
-        if acknowledged != view.endpoints_version {
-            acknowledged = view.endpoints_version;
-            session.acknowledge_endpoints(acknowledged.unwrap()).await;
+        if acked_version != view.endpoints_version {
+            acked_version = view.endpoints_version;
+            session.acknowledge_endpoints(acked_version.unwrap()).await;
         }
     }
 }

@@ -15,7 +15,8 @@ use crate::ingress::{MAX_ROUTES, RouteTls};
 const MAX_REVOCATIONS: usize = MAX_ROUTES;
 
 impl ApplyContext<'_> {
-    /// Removes an uploaded certificate. Hosts that still wait for a successor keep serving it, unless it has expired.
+    /// Removes an uploaded certificate. Unless it has expired, the hosts that used it keep serving it until their new
+    /// certificates are issued.
     pub(super) fn retire_upload(
         &mut self,
         name: &str,

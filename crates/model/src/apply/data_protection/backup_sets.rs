@@ -11,29 +11,29 @@ use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::id::NodeId;
 use crate::volume::backups::BackupRun;
-use crate::volume::change::{PartAt, RestorePoint};
+use crate::volume::change::{PartAtEpoch, RestorePoint};
 use crate::volume::restore::PartRestore;
 
 impl ApplyContext<'_> {
     pub(super) fn begin_backups(
         &mut self,
-        runs: &[(PartAt, BackupRun, Option<u64>)],
+        runs: &[(PartAtEpoch, BackupRun, Option<u64>)],
     ) -> Result<(), ApplyError> {
-        let set: Vec<PartAt> = match runs {
+        let set: Vec<PartAtEpoch> = match runs {
             [_] => Vec::new(),
             _ => runs.iter().map(|(at, ..)| at.clone()).collect(),
         };
-        let awaits_repository = runs.iter().any(|(_, run, _)| run.stops);
-        for (at, run, after) in runs {
+        let awaits_repository = runs.iter().any(|(_, run, _)| run.stops_tasks);
+        for (at, run, last_ticket) in runs {
             let run = BackupRun { set: set.clone(), awaits_repository, ..run.clone() };
-            self.begin_backup_run(at, &run, *after)?;
+            self.begin_backup_run(at, &run, *last_ticket)?;
         }
         Ok(())
     }
 
     pub(super) fn mark_repository_open(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         ticket: u64,
     ) -> Result<(), ApplyError> {
         let run = self.current_part(at)?.1.backups.run.clone();
@@ -55,7 +55,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn begin_set_restore(
         &mut self,
-        parts: &[(PartAt, RestorePoint, Option<NodeId>)],
+        parts: &[(PartAtEpoch, RestorePoint, Option<NodeId>)],
         home_is_off: bool,
         ticket: u64,
         at_ms: u64,
@@ -69,8 +69,11 @@ impl ApplyContext<'_> {
 
     /// Groups rollbacks into one set per home. All parts of a task share a home, so they roll back atomically, while a
     /// failure on one node does not block the service's tasks on other nodes.
-    pub(super) fn group_rollbacks(&mut self, parts: &[(PartAt, u64)]) -> Result<(), ApplyError> {
-        let mut sets: BTreeMap<NodeId, Vec<PartAt>> = BTreeMap::new();
+    pub(super) fn group_rollbacks(
+        &mut self,
+        parts: &[(PartAtEpoch, u64)],
+    ) -> Result<(), ApplyError> {
+        let mut sets: BTreeMap<NodeId, Vec<PartAtEpoch>> = BTreeMap::new();
         for (at, _) in parts {
             sets.entry(self.current_part(at)?.1.home).or_default().push(at.clone());
         }
@@ -80,11 +83,13 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    fn group_restores(&mut self, mut set: Vec<PartAt>) {
-        // A part without previous data (`is_needed`) is left out of the set, because there is no consistent old state
-        // to preserve. The restore of such a part is retried until it succeeds, and the part's tasks wait.
+    fn group_restores(&mut self, mut set: Vec<PartAtEpoch>) {
+        // A part without previous data (`is_needed`) is left out of the set, because it has no consistent old state to
+        // preserve. The restore of such a part is retried until it succeeds, and the part's tasks wait. A restore from
+        // a dump, which a command in the task loads, is left out too.
         set.retain(|at| {
-            self.active_restore(at).is_some_and(|restore| !restore.is_needed && !restore.is_dump())
+            self.active_restore(at)
+                .is_some_and(|restore| !restore.has_no_other_data && !restore.is_dump())
         });
         for at in &set {
             self.edit_part(&at.volume, at.part, |part| {
@@ -99,19 +104,19 @@ impl ApplyContext<'_> {
     /// only once all members are staged. If a member fails, the planner cancels the remaining restores.
     pub(super) fn finish_or_stage_restore(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         error: Option<String>,
         at_ms: u64,
     ) {
         let has_new_data = self
             .active_restore(at)
-            .is_some_and(|active| active.set.is_staged && active.epoch == at.epoch);
+            .is_some_and(|restore| restore.set.is_staged && restore.epoch == at.epoch);
         if has_new_data && let Some(reason) = &error {
             self.undo_restore(at, reason, at_ms);
             return;
         }
         let set =
-            self.active_restore(at).map(|active| active.set.parts.clone()).unwrap_or_default();
+            self.active_restore(at).map(|restore| restore.set.parts.clone()).unwrap_or_default();
         if set.is_empty() || error.is_some() {
             self.finish_restore(at, error, at_ms);
             return;
@@ -129,7 +134,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    fn active_restore(&self, at: &PartAt) -> Option<&PartRestore> {
+    fn active_restore(&self, at: &PartAtEpoch) -> Option<&PartRestore> {
         self.current_part(at).ok()?.1.restore.as_ref()
     }
 }

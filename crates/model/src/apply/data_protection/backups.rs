@@ -6,7 +6,7 @@ use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::validate::ValidationError;
 use crate::volume::backups::{BackupHistory, BackupOperation, BackupRecord, BackupRun};
-use crate::volume::change::PartAt;
+use crate::volume::change::PartAtEpoch;
 use crate::volume::restore::RestoreOrigin;
 use crate::volume::{OperationOutcome, Part};
 
@@ -14,7 +14,7 @@ impl ApplyContext<'_> {
     /// Starts a run. `last_ticket` must be the ticket of the last backup attempt, so that a stale proposal is refused.
     pub(super) fn begin_backup_run(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         run: &BackupRun,
         last_ticket: Option<u64>,
     ) -> Result<(), ApplyError> {
@@ -27,7 +27,7 @@ impl ApplyContext<'_> {
             ));
         }
         let is_up_to_date =
-            part.backups.backed_up.as_ref().map(|outcome| outcome.ticket) == last_ticket;
+            part.backups.last_attempt.as_ref().map(|outcome| outcome.ticket) == last_ticket;
         let has_copy =
             run.node == part.home || part.second.iter().any(|second| second.node == run.node);
         let can_be_read = run.work != BackupOperation::Backup || part.is_settled() && has_copy;
@@ -45,7 +45,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn finish_backup_run(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         ticket: u64,
         error: Option<String>,
         backup: Option<&BackupRecord>,
@@ -54,11 +54,16 @@ impl ApplyContext<'_> {
         let backups = &self.current_part(at)?.1.backups;
         let run = backups.run.clone().filter(|run| run.ticket == ticket);
         let run = run.ok_or_else(|| part_precondition_error(at, "has no such work under way"))?;
-        let before =
-            if run.work == BackupOperation::Backup { &backups.backed_up } else { &backups.checked };
+        let last_outcome = if run.work == BackupOperation::Backup {
+            &backups.last_attempt
+        } else {
+            &backups.last_check
+        };
         let has_failed = |outcome: &OperationOutcome| outcome.error.is_some();
         // Only the first failure in a row is recorded, so a target that is unreachable for days causes one event.
-        if let Some(error) = error.as_ref().filter(|_| !before.as_ref().is_some_and(has_failed)) {
+        if let Some(error) =
+            error.as_ref().filter(|_| !last_outcome.as_ref().is_some_and(has_failed))
+        {
             self.record_volume_note(
                 &at.volume,
                 &format!("{} of {at} failed: {error}", run.work),
@@ -74,7 +79,8 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// after the target changes.
+    /// Records the current backup target in each part that has a backup, so that the backup can still be found after
+    /// the target changes.
     pub(super) fn remember_backup_target(&mut self) {
         let target = self.state.data_settings().backup_to.clone();
         let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
@@ -87,12 +93,12 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Resets the backup records of all parts before a switch to the target `next`, which has none of their backups
-    /// yet.
-    pub(super) fn reset_backup_history(&mut self, next: &str) -> Result<(), ApplyError> {
+    /// Resets the backup records of all parts before a switch to `new_target`, which has none of their backups yet. An
+    /// empty `new_target` turns backups off.
+    pub(super) fn reset_backup_history(&mut self, new_target: &str) -> Result<(), ApplyError> {
         let scheduled =
             self.state.volumes().find(|(_, volume)| volume.spec.protection.backup_every_ms > 0);
-        if let Some((name, _)) = scheduled.filter(|_| next.is_empty()) {
+        if let Some((name, _)) = scheduled.filter(|_| new_target.is_empty()) {
             let problem = format!("volume `{name}` has regular backups; turn those off first");
             return Err(ApplyError::Invalid(ValidationError {
                 field: "backup_to".to_owned(),
@@ -106,7 +112,7 @@ impl ApplyContext<'_> {
         };
         let restoring =
             self.state.volumes().find(|(_, volume)| volume.parts.values().any(restores_backup));
-        if let Some((name, _)) = restoring.filter(|_| next.is_empty()) {
+        if let Some((name, _)) = restoring.filter(|_| new_target.is_empty()) {
             let reason =
                 format!("volume `{name}` is being restored from a backup; wait for the end");
             return Err(ApplyError::NotNow(reason));

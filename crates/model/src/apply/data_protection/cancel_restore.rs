@@ -6,13 +6,13 @@ use super::part_precondition_error;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::volume::Part;
-use crate::volume::change::PartAt;
+use crate::volume::change::PartAtEpoch;
 use crate::volume::restore::PartRestore;
 
 impl ApplyContext<'_> {
     pub(super) fn cancel_restore(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
@@ -30,9 +30,9 @@ impl ApplyContext<'_> {
 }
 
 /// Returns the reason why the restore cannot be cancelled, phrased to follow the part's name.
-fn cancel_blocker(at: &PartAt, part: &Part, restore: &PartRestore) -> Option<String> {
-    // A lost part (one whose node was removed) blocks its tasks even without a restore, so cancelling cannot start them
-    // on empty data.
+fn cancel_blocker(at: &PartAtEpoch, part: &Part, restore: &PartRestore) -> Option<String> {
+    // A lost part (one whose node was removed) blocks its tasks even without a restore, so cancelling the restore
+    // cannot start the tasks on empty data.
     if part.lost {
         return None;
     }
@@ -40,9 +40,9 @@ fn cancel_blocker(at: &PartAt, part: &Part, restore: &PartRestore) -> Option<Str
         let volume = &at.volume;
         return Some(format!("has no data yet; `clusterctl volume rm {volume}` ends its restore"));
     }
-    if restore.is_needed {
+    if restore.has_no_other_data {
         // `volume reset` would also delete the set-aside data, so it is suggested only if there is none.
-        let remedy = match part.asides.last() {
+        let remedy = match part.set_aside.last() {
             Some(aside) => format!(
                 "`clusterctl volume restore {at}~{}` restores the newest set-aside data",
                 aside.number

@@ -10,14 +10,14 @@ use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::id::{NodeId, TaskId};
 use crate::mutants::{Mutant, is};
-use crate::volume::change::PartAt;
+use crate::volume::change::PartAtEpoch;
 use crate::volume::copies::{CopyState, PendingTakeover, SecondCopy, TakeoverCause};
 use crate::volume::restore::{AsideCause, SetAsideData};
 
 impl ApplyContext<'_> {
     pub(super) fn place_secondary(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         node: NodeId,
         leased: bool,
         ticket: u64,
@@ -50,7 +50,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn place_replacement_copy(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         node: Option<NodeId>,
         ticket: u64,
         at_ms: u64,
@@ -69,15 +69,15 @@ impl ApplyContext<'_> {
         }
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let leased = part.second.as_ref().is_some_and(|second| second.leased);
-            let new = |node| SecondCopy::new(node, volume.next_epoch(), ticket, leased, at_ms);
-            part.replacement = node.map(new);
+            let new_copy = |node| SecondCopy::new(node, volume.next_epoch(), ticket, leased, at_ms);
+            part.replacement = node.map(new_copy);
         });
         Ok(())
     }
 
     pub(super) fn promote_replacement(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         node: NodeId,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
@@ -95,7 +95,11 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(super) fn drop_secondary(&mut self, at: &PartAt, at_ms: u64) -> Result<(), ApplyError> {
+    pub(super) fn drop_secondary(
+        &mut self,
+        at: &PartAtEpoch,
+        at_ms: u64,
+    ) -> Result<(), ApplyError> {
         let (volume, part) = self.current_part(at)?;
         if volume.spec.protection.second_copy || !part.is_settled() || self.state.is_home_down(part)
         {
@@ -109,7 +113,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn record_replication_status(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         ticket: u64,
         (state, error): (CopyState, Option<&str>),
         home_failed: bool,
@@ -119,33 +123,33 @@ impl ApplyContext<'_> {
         let second = part.replicas().find(|replica| replica.ticket == ticket);
         let second =
             second.ok_or_else(|| part_precondition_error(at, "has another second copy by now"))?;
-        let (before, state) = (second.state, second.state_after_report(state));
-        let node = self.node_name(second.node);
+        let (old_state, state) = (second.state, second.state_after_report(state));
+        let node_name = self.node_name(second.node);
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
             let mut replicas = part.second.iter_mut().chain(&mut part.replacement);
             let Some(second) = replicas.find(|replica| replica.ticket == ticket) else { return };
             if state != second.state {
                 (second.state, second.since_ms) = (state, at_ms);
             }
-            second.trouble = error.map(str::to_owned);
+            second.error = error.map(str::to_owned);
             second.home_failed = home_failed;
             if state == CopyState::Current {
-                // The secondary built this copy by renaming older copies (`continues`), so their epochs no longer exist
-                // on disk and are removed from the asides.
-                let (node, old_epochs) = (second.node, std::mem::take(&mut second.continues));
-                (second.sets_aside, second.confirmed) = (0, true);
+                // The secondary built this copy by renaming the older copies that `continues` lists. Their epochs no
+                // longer exist on disk, so they are removed from the asides.
+                let (node, old_epochs) = (second.node, std::mem::take(&mut second.reused_epochs));
+                (second.set_aside_number, second.confirmed) = (0, true);
                 let is_renamed = |aside: &&mut SetAsideData| {
                     aside.node == node && aside.epochs.contains(&second.epoch)
                 };
-                for aside in part.asides.iter_mut().filter(is_renamed) {
+                for aside in part.set_aside.iter_mut().filter(is_renamed) {
                     aside.epochs.retain(|epoch| !old_epochs.contains(epoch));
                 }
             }
         });
-        if before == CopyState::Current && state != before {
+        if old_state == CopyState::Current && state != old_state {
             self.record_volume_note(
                 &at.volume,
-                &format!("the copy of {at} on {node} is late"),
+                &format!("the copy of {at} on {node_name} is late"),
                 at_ms,
             );
         }
@@ -154,7 +158,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn request_takeover(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         cause: TakeoverCause,
         accepts_loss: bool,
         at_ms: u64,
@@ -175,7 +179,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn record_takeover_readiness(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         order: u64,
         is_late: bool,
         error: Option<&str>,
@@ -196,12 +200,16 @@ impl ApplyContext<'_> {
                 }
             };
             (second.state, second.since_ms, second.takeover) = (state, at_ms, None);
-            second.trouble = error.map(str::to_owned);
+            second.error = error.map(str::to_owned);
         });
         Ok(())
     }
 
-    pub(super) fn cancel_takeover(&mut self, at: &PartAt, order: u64) -> Result<(), ApplyError> {
+    pub(super) fn cancel_takeover(
+        &mut self,
+        at: &PartAtEpoch,
+        order: u64,
+    ) -> Result<(), ApplyError> {
         self.active_takeover(at, order)?;
         self.edit_part(&at.volume, at.part, |part| {
             part.second.iter_mut().for_each(|second| second.takeover = None);
@@ -211,7 +219,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn complete_takeover(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         order: u64,
         ticket: u64,
         at_ms: u64,
@@ -222,8 +230,9 @@ impl ApplyContext<'_> {
         if !takeover.ready || is_still_attached || !self.state.is_takeover_valid(part, &takeover) {
             return Err(part_precondition_error(at, "cannot be taken over now"));
         }
-        let (from, tasks) = (self.node_name(part.home), part.tasks.clone());
-        let to = part.second.as_ref().map(|second| self.node_name(second.node)).unwrap_or_default();
+        let (old_home, tasks) = (self.node_name(part.home), part.tasks.clone());
+        let new_home =
+            part.second.as_ref().map(|second| self.node_name(second.node)).unwrap_or_default();
         self.abort_restore(at, "its second copy took over", at_ms);
         let mark_lost = |id: TaskId| self.mark_task_lost(id, at_ms, "its data was taken over");
         tasks.into_iter().for_each(mark_lost);
@@ -235,18 +244,26 @@ impl ApplyContext<'_> {
                 return;
             }
             let (number, cause) = (volume.next_epoch(), AsideCause::Takeover);
-            part.asides.push(SetAsideData { number, node, epochs: vec![epoch], at_ms, cause });
+            part.set_aside.push(SetAsideData { number, node, epochs: vec![epoch], at_ms, cause });
             if takeover.cause != TakeoverCause::Failed {
                 let new = SecondCopy::new(node, epoch, ticket, second.leased, at_ms);
-                part.second = Some(SecondCopy { sets_aside: number, ..new });
+                part.second = Some(SecondCopy { set_aside_number: number, ..new });
                 part.raise_second_epoch(volume.next_epoch());
             }
         });
-        self.record_volume_note(&at.volume, &format!("{to} took over {at} from {from}"), at_ms);
+        self.record_volume_note(
+            &at.volume,
+            &format!("{new_home} took over {at} from {old_home}"),
+            at_ms,
+        );
         Ok(())
     }
 
-    fn active_takeover(&self, at: &PartAt, order: u64) -> Result<&PendingTakeover, ApplyError> {
+    fn active_takeover(
+        &self,
+        at: &PartAtEpoch,
+        order: u64,
+    ) -> Result<&PendingTakeover, ApplyError> {
         let takeover =
             self.current_part(at)?.1.takeover().filter(|takeover| takeover.order == order);
         takeover.ok_or_else(|| part_precondition_error(at, "has no such takeover under way"))

@@ -10,16 +10,16 @@ use crate::apply::ApplyContext;
 use crate::command::ApplyError;
 use crate::id::NodeId;
 use crate::volume::backups::BackupMethod;
-use crate::volume::change::{PartAt, RestorePoint};
+use crate::volume::change::{PartAtEpoch, RestorePoint};
 use crate::volume::restore::{AsideCause, PartRestore, RestoreOrigin, RestoreSet, SetAsideData};
 use crate::volume::{OperationOutcome, Part, PartName, PartScope, Volume, VolumeSpec};
 
 impl ApplyContext<'_> {
     pub(super) fn begin_restore(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         from: &RestorePoint,
-        (requested, home_is_off): (Option<NodeId>, bool),
+        (requested_node, home_is_off): (Option<NodeId>, bool),
         ticket: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
@@ -44,7 +44,7 @@ impl ApplyContext<'_> {
                 ),
             ));
         }
-        let node = source_node.or(requested).or((!is_home_down).then_some(part.home));
+        let node = source_node.or(requested_node).or((!is_home_down).then_some(part.home));
         node.map(|node| self.check_restore_node(node)).transpose()?;
         let is_on_home = !is_home_down && part.epoch > 0 && node == Some(part.home);
         if origin.is_dump() && !is_home_down && node != Some(part.home) {
@@ -60,8 +60,9 @@ impl ApplyContext<'_> {
                     copies.iter().any(|copy| copy.epoch == part.epoch)
                 }
             };
-        // Data that a task wrote to an empty part while it waited for its dump does not count as the part's data.
-        let was_needed = part.restore.iter().any(|restore| restore.is_needed);
+        // `is_needed` means that the part has no data without the restore. This stays true even if a task wrote to the
+        // empty part while it waited for its dump.
+        let was_needed = part.restore.iter().any(|restore| restore.has_no_other_data);
         for task in part.tasks.clone().into_iter().filter(|_| is_home_down) {
             self.mark_task_lost(task, at_ms, "its data was restored elsewhere");
         }
@@ -73,13 +74,13 @@ impl ApplyContext<'_> {
             let has_data = exists && (part.written || part.is_attached());
             // Only btrfs can set data aside during an in-place restore. For a part on another file system, the old data
             // is kept as a backup before the dump is loaded.
-            let sets_aside = has_data && (!in_place || part.is_btrfs());
+            let keeps_old_data = has_data && (!in_place || part.is_btrfs());
             let (epoch, form) = if in_place {
-                (part.epoch, part.form)
+                (part.epoch, part.storage)
             } else {
                 (volume.next_epoch(), volume.next_storage(part))
             };
-            let sets_aside = if sets_aside { volume.next_epoch() } else { 0 };
+            let sets_aside = if keeps_old_data { volume.next_epoch() } else { 0 };
             part.backups.end_run(Some("a restore began".to_owned()), at_ms);
             let set = RestoreSet::default();
             part.restore = Some(PartRestore {
@@ -87,9 +88,9 @@ impl ApplyContext<'_> {
                 origin,
                 node: None,
                 epoch,
-                form,
-                sets_aside,
-                is_needed,
+                storage: form,
+                set_aside_number: sets_aside,
+                has_no_other_data: is_needed,
                 set,
             });
             node.into_iter()
@@ -108,11 +109,11 @@ impl ApplyContext<'_> {
     }
 
     /// Aborts a restore without a report from its node. An in-place restore is assumed to have modified the data.
-    pub(super) fn abort_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
+    pub(super) fn abort_restore(&mut self, at: &PartAtEpoch, reason: &str, at_ms: u64) {
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
             let in_place = part.is_restored_in_place();
             let Some(restore) = part.restore.take() else { return };
-            part.restored = Some(OperationOutcome {
+            part.last_restore = Some(OperationOutcome {
                 ticket: restore.ticket,
                 at_ms,
                 error: Some(reason.to_owned()),
@@ -125,7 +126,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn attempt_restore(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         node: NodeId,
         ticket: u64,
         at_ms: u64,
@@ -138,11 +139,11 @@ impl ApplyContext<'_> {
         let is_home_down = self.state.is_home_down(part);
         // The first attempt keeps its ticket, because the requesting client waits for that ticket.
         let was_attempted = restore.ticket == 0
-            || part.restored.as_ref().is_some_and(|last| last.ticket == restore.ticket);
+            || part.last_restore.as_ref().is_some_and(|last| last.ticket == restore.ticket);
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             if let Some(restore) = part.restore.as_mut().filter(|_| was_attempted) {
                 restore.ticket = ticket;
-                // The leftovers of the last attempt were discarded by epoch, so this attempt needs a new epoch.
+                // The partial data of the last attempt is discarded under its epoch, so this attempt needs a new epoch.
                 if restore.epoch != part.epoch || part.lost {
                     restore.epoch = volume.next_epoch();
                 }
@@ -152,13 +153,13 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    pub(super) fn finish_restore(&mut self, at: &PartAt, error: Option<String>, at_ms: u64) {
+    pub(super) fn finish_restore(&mut self, at: &PartAtEpoch, error: Option<String>, at_ms: u64) {
         let Ok((_, part)) = self.current_part(at) else { return };
         let is_home_down = self.state.is_home_down(part);
-        let is_repeated = part.restored.as_ref().is_some_and(|last| last.error == error);
+        let is_repeated_error = part.last_restore.as_ref().is_some_and(|last| last.error == error);
         match &error {
             None => self.record_volume_note(&at.volume, &format!("{at} was restored"), at_ms),
-            Some(_) if is_repeated => {}
+            Some(_) if is_repeated_error => {}
             Some(error) => {
                 self.record_volume_note(
                     &at.volume,
@@ -170,12 +171,12 @@ impl ApplyContext<'_> {
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let Some(restore) = part.restore.take() else { return };
             let has_failed = error.is_some();
-            part.restored = Some(OperationOutcome { ticket: restore.ticket, at_ms, error });
+            part.last_restore = Some(OperationOutcome { ticket: restore.ticket, at_ms, error });
             if has_failed && restore.must_be_retried() {
                 part.restore = Some(PartRestore { node: None, ..restore });
             } else if restore.set.undoes.is_some() {
                 record_in_place_restore(part, &restore, at_ms);
-                part.restored = restore.set.undoes;
+                part.last_restore = restore.set.undoes;
             } else if restore.epoch == part.epoch {
                 // An interrupted dump has also modified the part.
                 if !has_failed || restore.is_dump() {
@@ -188,7 +189,7 @@ impl ApplyContext<'_> {
     }
 
     /// Undoes an in-place restore by restoring the data that it set aside. No task may start with the part meanwhile.
-    pub(super) fn undo_restore(&mut self, at: &PartAt, reason: &str, at_ms: u64) {
+    pub(super) fn undo_restore(&mut self, at: &PartAtEpoch, reason: &str, at_ms: u64) {
         self.record_volume_note(
             &at.volume,
             &format!("the restore of {at} is undone: {reason}"),
@@ -204,8 +205,8 @@ impl ApplyContext<'_> {
                 // The first attempt gets its ticket when it is assigned a node.
                 ticket: 0,
                 node: None,
-                origin: RestoreOrigin::Aside { copies, number: undone.sets_aside },
-                sets_aside: volume.next_epoch(),
+                origin: RestoreOrigin::Aside { copies, number: undone.set_aside_number },
+                set_aside_number: volume.next_epoch(),
                 set: RestoreSet { undoes: Some(outcome), ..RestoreSet::default() },
                 ..undone
             });
@@ -214,7 +215,7 @@ impl ApplyContext<'_> {
 
     pub(super) fn roll_back_part(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         number: u64,
         ticket: u64,
         at_ms: u64,
@@ -238,10 +239,10 @@ impl ApplyContext<'_> {
         let node = source_node.unwrap_or(node);
         self.check_restore_node(node)?;
         self.create_volume(name, spec, None, at_ms)?;
-        let first =
+        let first_part =
             if spec.per == Some(PartScope::All) { PartName::All } else { PartName::Slot(1) };
-        self.state.edit_volume(name, |volume| volume.parts.insert(first, Part::new(node, 0)));
-        self.edit_part_and_prune(name, first, at_ms, |volume, part| {
+        self.state.edit_volume(name, |volume| volume.parts.insert(first_part, Part::new(node, 0)));
+        self.edit_part_and_prune(name, first_part, at_ms, |volume, part| {
             let (epoch, form) = (volume.next_epoch(), volume.spec.initial_storage());
             let (sets_aside, is_needed) = (0, true);
             let set = RestoreSet::default();
@@ -250,9 +251,9 @@ impl ApplyContext<'_> {
                 origin,
                 node: None,
                 epoch,
-                form,
-                sets_aside,
-                is_needed,
+                storage: form,
+                set_aside_number: sets_aside,
+                has_no_other_data: is_needed,
                 set,
             });
             start_restore_on(volume, part, node, false, at_ms);
@@ -271,8 +272,9 @@ impl ApplyContext<'_> {
             let has_data = |name: &PartName, part: &Part| {
                 !matches!(name, PartName::Node(_)) && (part.written || part.restore.is_some())
             };
-            for (part, _) in parts.iter().filter(|(name, part)| has_data(name, part)) {
-                self.edit_part(name, *part, |part| part.lost = true);
+            for (part_name, _) in parts.iter().filter(|(name, part_name)| has_data(name, part_name))
+            {
+                self.edit_part(name, *part_name, |part| part.lost = true);
             }
         }
         let nodes: Vec<NodeId> = self.state.nodes().map(|node| node.id).collect();
@@ -281,16 +283,20 @@ impl ApplyContext<'_> {
         }
         for name in &names {
             let Some(volume) = self.state.volume(name).cloned() else { continue };
-            for (part, stored) in &volume.parts {
-                let Some(from) = newest_backup(&volume.spec, stored) else { continue };
-                let at = PartAt { volume: name.clone(), part: *part, epoch: stored.epoch };
+            for (part_name, stored_part) in &volume.parts {
+                let Some(from) = newest_backup(&volume.spec, stored_part) else { continue };
+                let at = PartAtEpoch {
+                    volume: name.clone(),
+                    part: *part_name,
+                    epoch: stored_part.epoch,
+                };
                 // The first attempt gets its ticket when it is assigned a node.
                 self.begin_restore(&at, &from, (None, true), 0, at_ms)?;
             }
             // Failures on the lost hosts are irrelevant to the restores that start now.
             self.edit_parts(name, |part| {
                 if let Some(restore) = &mut part.restore {
-                    (restore.ticket, part.restored) = (0, None);
+                    (restore.ticket, part.last_restore) = (0, None);
                 }
             });
         }
@@ -301,7 +307,7 @@ impl ApplyContext<'_> {
     fn resolve_origin(
         &self,
         name: &str,
-        part: PartName,
+        part_name: PartName,
         from: &RestorePoint,
     ) -> Result<(RestoreOrigin, Option<NodeId>), ApplyError> {
         let missing = |kind: &str, id| ApplyError::NotFound { kind: kind.to_owned(), id };
@@ -311,25 +317,28 @@ impl ApplyContext<'_> {
                     return Err(ApplyError::NotNow("backups have no place any more".to_owned()));
                 }
                 let (volume, id, command) = (name.to_owned(), id.clone(), command.clone());
-                Ok((RestoreOrigin::Backup { volume, part, id, command }, None))
+                Ok((RestoreOrigin::Backup { volume, part: part_name, id, command }, None))
             }
             RestorePoint::Snapshot(number) => {
-                let (volume, stored) = self.existing_part(name, part)?;
-                if stored.lost
-                    || !stored.snapshots.iter().any(|snapshot| snapshot.number == *number)
+                let (volume, stored_part) = self.existing_part(name, part_name)?;
+                if stored_part.lost
+                    || !stored_part.snapshots.iter().any(|snapshot| snapshot.number == *number)
                 {
-                    return Err(missing("snapshot", format!("{number} of {name}/{part}")));
+                    return Err(missing("snapshot", format!("{number} of {name}/{part_name}")));
                 }
-                let copies = vec![volume.part_copy(name, part, stored.epoch)];
-                Ok((RestoreOrigin::Snapshot { copies, number: *number }, Some(stored.home)))
+                let copies = vec![volume.part_copy(name, part_name, stored_part.epoch)];
+                Ok((RestoreOrigin::Snapshot { copies, number: *number }, Some(stored_part.home)))
             }
             RestorePoint::Aside(number) => {
-                let (volume, stored) = self.existing_part(name, part)?;
-                let aside = stored.asides.iter().find(|aside| aside.number == *number);
+                let (volume, stored_part) = self.existing_part(name, part_name)?;
+                let aside = stored_part.set_aside.iter().find(|aside| aside.number == *number);
                 let aside =
-                    aside.ok_or_else(|| missing("data", format!("{name}/{part}~{number}")))?;
-                let copies =
-                    aside.epochs.iter().rev().map(|epoch| volume.part_copy(name, part, *epoch));
+                    aside.ok_or_else(|| missing("data", format!("{name}/{part_name}~{number}")))?;
+                let copies = aside
+                    .epochs
+                    .iter()
+                    .rev()
+                    .map(|epoch| volume.part_copy(name, part_name, *epoch));
                 Ok((
                     RestoreOrigin::Aside { copies: copies.collect(), number: *number },
                     Some(aside.node),
@@ -360,7 +369,7 @@ fn start_restore_on(
     if restore.is_dump() && restore.epoch != part.epoch {
         swap_in_restored_copy(volume, part, &restore, (node, is_home_down), at_ms);
         part.written = false;
-        (restore.sets_aside, restore.is_needed) = (0, true);
+        (restore.set_aside_number, restore.has_no_other_data) = (0, true);
     }
     part.restore = Some(PartRestore { node: Some(node), ..restore });
 }
@@ -380,29 +389,29 @@ fn swap_in_restored_copy(
         at_ms,
         cause: AsideCause::Restore,
     };
-    if restore.sets_aside > 0 && !part.lost {
-        part.asides.push(aside(restore.sets_aside, part.home, vec![part.epoch]));
+    if restore.set_aside_number > 0 && !part.lost {
+        part.set_aside.push(aside(restore.set_aside_number, part.home, vec![part.epoch]));
     }
     // The second copy has the replaced data, so it must never take over. It duplicates the data that the home sets
-    // aside, and is kept only if the home is down, because it then has the newest reachable data.
+    // aside, so it is kept only if the home is down, when the second copy has the newest reachable data.
     if let Some(second) = part.second.take().filter(|second| is_home_down && second.is_consistent())
     {
-        let epochs = second.continues.iter().copied().chain([second.epoch]).collect();
-        part.asides.push(aside(volume.next_epoch(), second.node, epochs));
+        let epochs = second.reused_epochs.iter().copied().chain([second.epoch]).collect();
+        part.set_aside.push(aside(volume.next_epoch(), second.node, epochs));
     }
     part.set_home(node, restore.epoch, at_ms);
-    part.form = restore.form;
+    part.storage = restore.storage;
     part.snapshots.clear();
 }
 
 fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at_ms: u64) {
-    if restore.sets_aside > 0 {
+    if restore.set_aside_number > 0 {
         let cause = match restore.origin {
             RestoreOrigin::Snapshot { .. } => AsideCause::Rollback,
             RestoreOrigin::Backup { .. } | RestoreOrigin::Aside { .. } => AsideCause::Restore,
         };
-        let (number, node, epochs) = (restore.sets_aside, part.home, vec![part.epoch]);
-        part.asides.push(SetAsideData { number, node, epochs, at_ms, cause });
+        let (number, node, epochs) = (restore.set_aside_number, part.home, vec![part.epoch]);
+        part.set_aside.push(SetAsideData { number, node, epochs, at_ms, cause });
     }
     // The second copy still has the replaced data, so it must not take over automatically.
     part.second.iter_mut().for_each(|second| second.reset(restore.ticket, at_ms));
@@ -418,6 +427,7 @@ fn newest_backup(spec: &VolumeSpec, part: &Part) -> Option<RestorePoint> {
         None => return None,
     };
     let command = if is_dump { protection.restore_command.clone() } else { String::new() };
+    // A dump can be restored only if the volume has a restore command.
     (part.lost && is_dump != command.is_empty())
         .then_some(RestorePoint::Backup { id: String::new(), command })
 }

@@ -4,23 +4,23 @@ use super::part_precondition_error;
 use crate::ClusterVersion;
 use crate::apply::ApplyContext;
 use crate::command::ApplyError;
-use crate::volume::change::PartAt;
+use crate::volume::change::PartAtEpoch;
 use crate::volume::restore::{PartRestore, RestoreOrigin};
 
 /// Maximum number of removals of set-aside data that are recorded in a part (a node-local instance of a volume). If a
-/// worker misses a removal before it drops off the list, the worker deletes the data at the age of 7 days.
+/// removal drops off this list before the worker has seen it, the worker still deletes the data when it is 7 days old.
 const MAX_REMOVED_ASIDES: usize = 32;
 
 impl ApplyContext<'_> {
     pub(super) fn remove_aside(
         &mut self,
-        at: &PartAt,
+        at: &PartAtEpoch,
         number: u64,
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let (_, part) = self.current_part(at)?;
         let name = format!("{at}~{number}");
-        let Some(aside) = part.asides.iter().find(|aside| aside.number == number) else {
+        let Some(aside) = part.set_aside.iter().find(|aside| aside.number == number) else {
             return Err(ApplyError::NotFound { kind: "set-aside data".to_owned(), id: name });
         };
         // All volumes are searched, because `volume restore --as` restores this data into another volume.
@@ -39,10 +39,10 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NotNow(format!("upgrade the worker of {} first", node.name)));
         }
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |_, part| {
-            part.asides.retain(|aside| aside.number != number);
-            part.removed_asides.push(number);
-            if part.removed_asides.len() > MAX_REMOVED_ASIDES {
-                part.removed_asides.remove(0);
+            part.set_aside.retain(|aside| aside.number != number);
+            part.removed_set_aside.push(number);
+            if part.removed_set_aside.len() > MAX_REMOVED_ASIDES {
+                part.removed_set_aside.remove(0);
             }
         });
         self.record_volume_note(&at.volume, &format!("{name} was removed"), at_ms);
@@ -50,7 +50,7 @@ impl ApplyContext<'_> {
     }
 }
 
-fn reads_aside(restore: &PartRestore, at: &PartAt, aside: u64) -> bool {
+fn reads_aside(restore: &PartRestore, at: &PartAtEpoch, aside_number: u64) -> bool {
     let RestoreOrigin::Aside { copies, number } = &restore.origin else { return false };
-    *number == aside && copies.iter().any(|copy| copy.volume == at.volume)
+    *number == aside_number && copies.iter().any(|copy| copy.volume == at.volume)
 }

@@ -41,23 +41,24 @@ impl From<FileKind> for EventKind {
 
 fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
     use EventDetail::{Changed, Created, Removed, Rotated};
-    let network = |id| state.networks().find(|net| net.id == id).map(|net| net.spec.name.clone());
-    let manager = |id| state.cluster()?.managers.get(id).map(|member| member.name.clone());
+    let network_name =
+        |id| state.networks().find(|net| net.id == id).map(|net| net.spec.name.clone());
+    let manager_name = |id| state.cluster()?.managers.get(id).map(|member| member.name.clone());
     Some(match command {
         Command::PutManager { id, manager: new } => {
             if state.cluster()?.managers.get(id) == Some(new) {
                 return None;
             }
-            let detail = if manager(id).is_some() { Changed } else { EventDetail::Joined };
+            let detail = if manager_name(id).is_some() { Changed } else { EventDetail::Joined };
             (EventKind::Manager, new.name.clone(), detail)
         }
-        Command::RemoveManager { id } => (EventKind::Manager, manager(id)?, Removed),
+        Command::RemoveManager { id } => (EventKind::Manager, manager_name(id)?, Removed),
         Command::Recover { manager, .. } => {
             (EventKind::Manager, manager.name.clone(), EventDetail::Recovered)
         }
         Command::CreateNetwork { spec, .. } => (EventKind::Network, spec.name.clone(), Created),
-        Command::ExtendNetwork { id, .. } => (EventKind::Network, network(*id)?, Changed),
-        Command::RemoveNetwork { id } => (EventKind::Network, network(*id)?, Removed),
+        Command::ExtendNetwork { id, .. } => (EventKind::Network, network_name(*id)?, Changed),
+        Command::RemoveNetwork { id } => (EventKind::Network, network_name(*id)?, Removed),
         Command::CreateFile { kind, name, .. } => ((*kind).into(), name.clone(), Created),
         Command::RemoveFile { kind, name } => ((*kind).into(), name.clone(), Removed),
         Command::RemoveVersion { kind, name, version, .. } => {
@@ -166,27 +167,27 @@ fn summarize_data_command(command: &Command) -> Option<EventSummary> {
 
 fn summarize_monitoring(change: &MonitoringChange) -> Option<EventSummary> {
     use EventDetail::{Changed, Created, Removed, Rotated};
-    let target = |purpose: &str, name, detail| {
+    let target_event = |purpose: &str, name, detail| {
         (EventKind::Cluster, format!("{purpose} target {name}"), detail)
     };
-    let token = |detail| (EventKind::Access, "the token for metrics".to_owned(), detail);
+    let token_event = |detail| (EventKind::Access, "the token for metrics".to_owned(), detail);
     Some(match change {
         MonitoringChange::BeginEvents => return None,
         MonitoringChange::Alerts(change) => match change {
-            AlertChange::Create { name, .. } => target("alert", name, Created),
-            AlertChange::Remove { name } => target("alert", name, Removed),
+            AlertChange::Create { name, .. } => target_event("alert", name, Created),
+            AlertChange::Remove { name } => target_event("alert", name, Removed),
             AlertChange::SetMail(_) => setting_changed("the set-up of mail"),
             _ => return None,
         },
         MonitoringChange::LogTarget(change) => match change {
-            LogTargetChange::Create { name, .. } => target("log", name, Created),
-            LogTargetChange::Remove { name } => target("log", name, Removed),
+            LogTargetChange::Create { name, .. } => target_event("log", name, Created),
+            LogTargetChange::Remove { name } => target_event("log", name, Removed),
         },
         MonitoringChange::Scraping(change) => match change {
-            ScrapingChange::FirstToken { .. } => token(Created),
-            ScrapingChange::NextToken { .. } => token(Rotated),
-            ScrapingChange::ShortenGrace { .. } => token(Changed),
-            ScrapingChange::Revoke => token(Removed),
+            ScrapingChange::FirstToken { .. } => token_event(Created),
+            ScrapingChange::NextToken { .. } => token_event(Rotated),
+            ScrapingChange::ShortenGrace { .. } => token_event(Changed),
+            ScrapingChange::Revoke => token_event(Removed),
             ScrapingChange::ManagerPort { .. } => return None,
         },
     })

@@ -35,8 +35,9 @@ impl ApplyContext<'_> {
         self.record_event(Event { name: service.spec.name.clone(), ..event });
     }
 
-    /// Records an event about a queued change. The leader applies the change later without a user, so only this event
-    /// can name the user who requested it. The service may not exist yet.
+    /// Records an event about a queued change, which waits for the services that it depends on. The leader applies the
+    /// change later without a user, so only this event can name the user who requested it. The service may not exist
+    /// yet.
     pub(in crate::apply) fn record_queue_event(&mut self, spec: &ServiceSpec, text: &str) {
         let event = Event {
             service: spec.name.clone(),

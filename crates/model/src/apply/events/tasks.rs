@@ -69,7 +69,8 @@ impl ApplyContext<'_> {
             .filter(|other| other.node.is_some())
             .max_by_key(|other| (other.created_at_ms, other.version));
         let from = previous.and_then(|previous| previous.node);
-        // The node is the same if it has returned, or if the task's volume was only converted.
+        // The task stays on the same node if that node has come back, or if the task was restarted only to convert its
+        // volume's storage format.
         if from != Some(node) {
             let is_caused_by_node =
                 matches!(why, RescheduleCause::NodeDown | RescheduleCause::NodeDrained);
@@ -102,7 +103,7 @@ impl ApplyContext<'_> {
         // A query for a scheduled service includes the jobs that it launched.
         let service = service.parent.and_then(|id| self.state.service(id)).unwrap_or(service);
         let event = Event::for_service(self.at_ms, EventKind::Moved, service, detail);
-        self.record_event(Event { node, follows: cause.map(|(cursor, _)| cursor), ..event });
+        self.record_event(Event { node, caused_by: cause.map(|(cursor, _)| cursor), ..event });
     }
 }
 

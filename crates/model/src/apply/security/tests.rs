@@ -124,8 +124,8 @@ fn forced_rotation_still_waits_for_ready_nodes() {
     assert!(fixture.advance(CaPhase::Reissue).is_err());
     fixture.confirm(READY_NODE, CaPhase::Reissue);
     fixture.advance(CaPhase::Reissue).unwrap();
-    let missing: Vec<NodeId> = fixture.state.ca_unconfirmed_members().collect();
-    assert_eq!(missing, [MANAGER, READY_NODE, ABSENT_NODE]);
+    let unconfirmed: Vec<NodeId> = fixture.state.ca_unconfirmed_members().collect();
+    assert_eq!(unconfirmed, [MANAGER, READY_NODE, ABSENT_NODE]);
 }
 
 #[test]
@@ -136,9 +136,9 @@ fn rotation_ignores_removed_nodes_and_stale_confirmations() {
     assert_eq!(fixture.blockers(), [MANAGER, READY_NODE]);
     fixture.confirm(ABSENT_NODE, CaPhase::Reissue);
     assert!(!fixture.state.ca_rotation().unwrap().confirmed.contains_key(&ABSENT_NODE));
-    let other =
+    let from_other_rotation =
         SecurityCommand::ConfirmCa { node: READY_NODE, started_at_ms: 99, phase: CaPhase::Reissue };
-    fixture.apply_security(other).unwrap();
+    fixture.apply_security(from_other_rotation).unwrap();
     fixture.confirm(READY_NODE, CaPhase::Retire);
     assert_eq!(
         fixture.blockers(),
@@ -200,9 +200,9 @@ fn state_without_security_table_is_decoded() {
     };
     let decode = |mut bytes: &[u8]| crate::format::decode_state(&mut bytes).ok();
     let bytes = encode(&fixture.state);
-    let (last, older) = bytes.split_last().unwrap();
+    let (last, without_table) = bytes.split_last().unwrap();
     assert_eq!(*last, 0, "the security table is absent");
-    assert_eq!(decode(older).as_ref(), Some(&fixture.state));
+    assert_eq!(decode(without_table).as_ref(), Some(&fixture.state));
     fixture.rotate().unwrap();
     let bytes = encode(&fixture.state);
     assert_eq!(decode(&bytes), Some(fixture.state));

@@ -48,7 +48,7 @@ fn update_with_messages(fixture: &ApplyFixture, ids: std::ops::Range<u64>) -> Al
         at_ms: 1,
         title: "title".into(),
         details: Vec::new(),
-        more: String::new(),
+        details_command: String::new(),
         task: None,
     };
     let targets = || alerts(fixture).targets.keys().cloned().collect();
@@ -76,31 +76,39 @@ fn target_names_are_unique_and_count_is_limited() {
 #[test]
 fn mail_target_requires_server_and_blocks_its_removal() {
     let mut fixture = ApplyFixture::default();
-    let mail = |to: &str| AlertDestination::Mail { recipients: vec![to.into()] };
-    let set = |server: &str, from: Option<&str>, login: Option<&str>| {
+    let mail_to = |to: &str| AlertDestination::Mail { recipients: vec![to.into()] };
+    let set_mail = |server: &str, from: Option<&str>, login: Option<&str>| {
         let (server, from, login) =
             (Some(server.into()), from.map(Into::into), login.map(Into::into));
         AlertChange::SetMail(Box::new(MailChange { server, from, login, ca_pem: None }))
     };
     assert!(
-        create_target(&mut fixture, "ops", mail("a@b.test")).unwrap_err().contains("--mail-server")
+        create_target(&mut fixture, "ops", mail_to("a@b.test"))
+            .unwrap_err()
+            .contains("--mail-server")
     );
     let (server, from) = ("smtps://mail.test", Some("c@b.test"));
     assert!(
-        apply_change(&mut fixture, set(server, None, None)).unwrap_err().contains("--mail-from")
+        apply_change(&mut fixture, set_mail(server, None, None))
+            .unwrap_err()
+            .contains("--mail-from")
     );
     assert!(
-        apply_change(&mut fixture, set(server, from, Some("x"))).unwrap_err().contains("secret")
+        apply_change(&mut fixture, set_mail(server, from, Some("x")))
+            .unwrap_err()
+            .contains("secret")
     );
-    apply_change(&mut fixture, set(server, from, None)).unwrap();
-    let two_headers = create_target(&mut fixture, "ops", mail("a@b.test\r\nBcc: c@d.test"));
-    assert!(two_headers.unwrap_err().contains("is not an address"));
-    create_target(&mut fixture, "ops", mail("a@b.test")).unwrap();
+    apply_change(&mut fixture, set_mail(server, from, None)).unwrap();
+    let header_injection = create_target(&mut fixture, "ops", mail_to("a@b.test\r\nBcc: c@d.test"));
+    assert!(header_injection.unwrap_err().contains("is not an address"));
+    create_target(&mut fixture, "ops", mail_to("a@b.test")).unwrap();
     assert!(
-        apply_change(&mut fixture, set("", None, None)).unwrap_err().contains("`ops` needs it")
+        apply_change(&mut fixture, set_mail("", None, None))
+            .unwrap_err()
+            .contains("`ops` needs it")
     );
     apply_change(&mut fixture, AlertChange::Remove { name: "ops".into() }).unwrap();
-    apply_change(&mut fixture, set("", None, None)).unwrap();
+    apply_change(&mut fixture, set_mail("", None, None)).unwrap();
     assert_eq!(alerts(&fixture).mail, MailSettings::default());
 }
 
@@ -122,7 +130,7 @@ fn update_applies_once_and_message_waits_for_all_targets() {
     let flood = update_with_messages(&fixture, 1..MAX_OUTBOX_MESSAGES as u64 + 1);
     apply_change(&mut fixture, flood).unwrap();
     assert_eq!(alerts(&fixture).outbox.len(), MAX_OUTBOX_MESSAGES);
-    assert_eq!(["a", "b"].map(|name| alerts(&fixture).targets[name].lost), [0, 1]);
+    assert_eq!(["a", "b"].map(|name| alerts(&fixture).targets[name].dropped_messages), [0, 1]);
     for name in ["a", "b"] {
         apply_change(&mut fixture, AlertChange::Remove { name: name.into() }).unwrap();
     }

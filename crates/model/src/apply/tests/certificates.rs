@@ -15,9 +15,9 @@ use crate::ingress::certificates::{
 use crate::ingress::{IngressChange, IngressSettingsChange, Route, RoutingSpec};
 use crate::testing::min_reader_version;
 
-const PUBLIC: &str = "app.example.com";
-const PRIVATE: &str = "app.lab.internal";
-const DIRECTORY: &str = "https://ca.example.com/directory";
+const PUBLIC_HOST: &str = "app.example.com";
+const PRIVATE_HOST: &str = "app.lab.internal";
+const ACME_DIRECTORY: &str = "https://ca.example.com/directory";
 
 fn key() -> Secret {
     Secret::new("key".into())
@@ -41,7 +41,7 @@ fn issued(source: CertificateSource) -> IssuanceStep {
 }
 
 fn issued_by_acme() -> IssuanceStep {
-    issued(CertificateSource::Acme { directory: DIRECTORY.into() })
+    issued(CertificateSource::Acme { directory: ACME_DIRECTORY.into() })
 }
 
 fn ordered(account: &str) -> IssuanceStep {
@@ -53,7 +53,7 @@ fn challenged() -> IssuanceStep {
     IssuanceStep::Challenged(AcmeChallenge { token: "token".into(), answer: "answer".into() })
 }
 
-fn set_account(directory: &str, before: Option<&str>, url: &str) -> CertificateChange {
+fn set_account(directory: &str, expected_url: Option<&str>, url: &str) -> CertificateChange {
     let (directory, email) = (directory.to_owned(), String::new());
     let account = AcmeAccount {
         directory: directory.clone(),
@@ -64,7 +64,7 @@ fn set_account(directory: &str, before: Option<&str>, url: &str) -> CertificateC
     };
     CertificateChange::SetAccount {
         directory,
-        before: before.map(Into::into),
+        before: expected_url.map(Into::into),
         account: Some(account),
     }
 }
@@ -73,10 +73,10 @@ impl ApplyFixture {
     /// Returns a fixture with the ACME account `a` and a pending order for the public host.
     fn with_pending_order() -> Self {
         let mut fixture = Self::with_web_service();
-        fixture.set_route_hosts(&[PUBLIC, PRIVATE]);
-        fixture.set_acme_directory(DIRECTORY);
-        fixture.change_certificates(set_account(DIRECTORY, None, "a")).unwrap();
-        assert!(fixture.accepts_step(PUBLIC, ordered("a")));
+        fixture.set_route_hosts(&[PUBLIC_HOST, PRIVATE_HOST]);
+        fixture.set_acme_directory(ACME_DIRECTORY);
+        fixture.change_certificates(set_account(ACME_DIRECTORY, None, "a")).unwrap();
+        assert!(fixture.accepts_step(PUBLIC_HOST, ordered("a")));
         fixture
     }
 
@@ -88,7 +88,7 @@ impl ApplyFixture {
         self.apply(Command::from(ServiceWrite {
             routing: Some(RoutingSpec { routes, scaling: None }),
             ..ServiceWrite::new(
-                ServiceChange::Update { id: WEB, version, spec, give_up: Vec::new() },
+                ServiceChange::Update { id: WEB, version, spec, remove_first: Vec::new() },
                 6,
             )
         }))
@@ -125,20 +125,20 @@ impl ApplyFixture {
 fn only_challenges_and_certificates_notify_workers() {
     let mut fixture = ApplyFixture::with_pending_order();
     assert!(!fixture.notified_workers());
-    assert!(fixture.accepts_step(PUBLIC, challenged()) && fixture.notified_workers());
+    assert!(fixture.accepts_step(PUBLIC_HOST, challenged()) && fixture.notified_workers());
     assert!(fixture.state.certificates().challenges().eq([("token", "answer")]));
-    assert!(fixture.accepts_step(PUBLIC, issued_by_acme()) && fixture.notified_workers());
+    assert!(fixture.accepts_step(PUBLIC_HOST, issued_by_acme()) && fixture.notified_workers());
     assert_eq!(fixture.state.certificates().challenges().count(), 0);
-    assert!(!fixture.state.certificates().issuance(PUBLIC).unwrap().has_attempt());
+    assert!(!fixture.state.certificates().issuance(PUBLIC_HOST).unwrap().has_attempt());
     let window = IssuanceStep::Window { start_ms: 5, end_ms: 6 };
-    assert!(fixture.accepts_step(PUBLIC, window) && !fixture.notified_workers());
+    assert!(fixture.accepts_step(PUBLIC_HOST, window) && !fixture.notified_workers());
 }
 
 #[test]
 fn repeated_or_stale_step_changes_nothing() {
     let mut fixture = ApplyFixture::with_pending_order();
     let [first, from_old_leader] =
-        [challenged(), ordered("a")].map(|step| fixture.step_command(PUBLIC, step));
+        [challenged(), ordered("a")].map(|step| fixture.step_command(PUBLIC_HOST, step));
     fixture.change_certificates(first.clone()).unwrap();
     let before = fixture.state.certificates().clone();
     for late in [first, from_old_leader] {
@@ -154,46 +154,49 @@ fn repeated_or_stale_step_changes_nothing() {
 fn steps_are_checked_against_routes_and_settings() {
     let mut fixture = ApplyFixture::with_pending_order();
     for (host, step) in [
-        (PUBLIC, ordered("other")),
-        (PUBLIC, issued(CertificateSource::Internal)),
-        (PUBLIC, issued(CertificateSource::Uploaded)),
-        (PUBLIC, IssuanceStep::Forget),
-        (PRIVATE, ordered("a")),
+        (PUBLIC_HOST, ordered("other")),
+        (PUBLIC_HOST, issued(CertificateSource::Internal)),
+        (PUBLIC_HOST, issued(CertificateSource::Uploaded)),
+        (PUBLIC_HOST, IssuanceStep::Forget),
+        (PRIVATE_HOST, ordered("a")),
         ("unrouted.internal", issued(CertificateSource::Internal)),
     ] {
         assert!(!fixture.accepts_step(host, step.clone()), "{host}: {step:?}");
     }
     fixture.set_acme_directory("https://other.example.com/directory");
-    assert!(!fixture.accepts_step(PUBLIC, issued_by_acme()));
-    fixture.set_acme_directory(DIRECTORY);
-    fixture.set_route_hosts(&[PRIVATE]);
-    assert!(!fixture.accepts_step(PUBLIC, challenged()));
+    assert!(!fixture.accepts_step(PUBLIC_HOST, issued_by_acme()));
+    fixture.set_acme_directory(ACME_DIRECTORY);
+    fixture.set_route_hosts(&[PRIVATE_HOST]);
+    assert!(!fixture.accepts_step(PUBLIC_HOST, challenged()));
     assert!(
-        fixture.accepts_step(PUBLIC, issued_by_acme()),
+        fixture.accepts_step(PUBLIC_HOST, issued_by_acme()),
         "the certificate already counts against the CA's limits"
     );
-    assert!(fixture.accepts_step(PUBLIC, IssuanceStep::Forget));
+    assert!(fixture.accepts_step(PUBLIC_HOST, IssuanceStep::Forget));
     assert_eq!(fixture.state.certificates().issuances().count(), 0);
 }
 
 #[test]
 fn uploads_take_precedence_and_stop_orders() {
     let mut fixture = ApplyFixture::with_pending_order();
-    assert!(fixture.accepts_step(PUBLIC, issued_by_acme()));
-    for host in ["*.example.com", PUBLIC] {
+    assert!(fixture.accepts_step(PUBLIC_HOST, issued_by_acme()));
+    for host in ["*.example.com", PUBLIC_HOST] {
         let certificate = Some(certificate(CertificateSource::Uploaded));
         let upload = CertificateChange::Upload { host: host.into(), certificate };
         fixture.change_certificates(upload.clone()).unwrap();
         assert!(fixture.notified_workers());
-        let (name, serving) = fixture.state.certificates().served_certificate(PUBLIC).unwrap();
+        let (name, serving) = fixture.state.certificates().served_certificate(PUBLIC_HOST).unwrap();
         assert_eq!((name, &serving.source), (host, &CertificateSource::Uploaded));
         fixture.change_certificates(upload).unwrap();
-        assert!(!fixture.notified_workers() && !fixture.accepts_step(PUBLIC, ordered("a")));
+        assert!(!fixture.notified_workers() && !fixture.accepts_step(PUBLIC_HOST, ordered("a")));
     }
     assert!(fixture.state.certificates().served_certificate("a.b.example.com").is_none());
     assert!(
         fixture
-            .change_certificates(CertificateChange::Retry { host: PUBLIC.into(), new_key: true })
+            .change_certificates(CertificateChange::Retry {
+                host: PUBLIC_HOST.into(),
+                new_key: true
+            })
             .is_err()
     );
 }
@@ -206,13 +209,13 @@ fn first_ca_and_account_win_and_accounts_are_limited() {
         fixture.change_certificates(CertificateChange::CreateCa(ca)).unwrap();
     }
     assert_eq!(fixture.state.certificates().ca().unwrap().certificate_pem, "first");
-    assert!(fixture.change_certificates(set_account(DIRECTORY, None, "b")).is_err());
-    fixture.change_certificates(set_account(DIRECTORY, Some("a"), "b")).unwrap();
-    for other in ["1", "2", "3", "4"] {
-        assert_eq!(fixture.state.certificates().account(DIRECTORY).unwrap().url, "b");
-        fixture.change_certificates(set_account(other, None, "c")).unwrap();
+    assert!(fixture.change_certificates(set_account(ACME_DIRECTORY, None, "b")).is_err());
+    fixture.change_certificates(set_account(ACME_DIRECTORY, Some("a"), "b")).unwrap();
+    for other_directory in ["1", "2", "3", "4"] {
+        assert_eq!(fixture.state.certificates().account(ACME_DIRECTORY).unwrap().url, "b");
+        fixture.change_certificates(set_account(other_directory, None, "c")).unwrap();
     }
-    assert!(fixture.state.certificates().account(DIRECTORY).is_none());
+    assert!(fixture.state.certificates().account(ACME_DIRECTORY).is_none());
 }
 
 #[test]
@@ -226,8 +229,9 @@ fn ca_rotation_has_two_idempotent_steps() {
     let mut fixture = ApplyFixture::with_pending_order();
     assert!(fixture.change_certificates(begin("new")).is_err(), "there is no CA to rotate");
     fixture.change_certificates(CertificateChange::CreateCa(ca("old"))).unwrap();
-    assert!(fixture.accepts_step(PRIVATE, issued(CertificateSource::Internal)));
+    assert!(fixture.accepts_step(PRIVATE_HOST, issued(CertificateSource::Internal)));
 
+    // A second rotation supersedes the unfinished first rotation, which can then no longer be finished.
     fixture.change_certificates(begin("stolen")).unwrap();
     fixture.change_certificates(begin("new")).unwrap();
     assert_eq!(
@@ -244,7 +248,7 @@ fn ca_rotation_has_two_idempotent_steps() {
             (Some(&ca("new")), None, 1)
         );
         assert!(
-            store.served_certificate(PRIVATE).is_some(),
+            store.served_certificate(PRIVATE_HOST).is_some(),
             "the old certificate is served until it is replaced"
         );
         assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);

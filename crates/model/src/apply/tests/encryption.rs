@@ -8,8 +8,8 @@ use crate::network::{DEFAULT_NETWORK, NetworkSpec};
 use crate::node::NodeEncryption;
 use crate::task::DesiredState;
 
-/// Sends a hello from a node with a router. `by_kernel` is whether its kernel encrypts, or `None` if it cannot encrypt
-/// at all.
+/// Applies a hello from a worker that supports cluster networks. `by_kernel` is whether the node's kernel can encrypt
+/// traffic, or `None` if the node cannot encrypt at all.
 fn report_encryption(fixture: &mut ApplyFixture, node: u64, by_kernel: Option<bool>) {
     let id = NodeId(node);
     let mut description = fixture.state.node(id).expect("known").description.clone();
@@ -22,6 +22,7 @@ fn report_encryption(fixture: &mut ApplyFixture, node: u64, by_kernel: Option<bo
         .expect("ready");
 }
 
+/// Creates a network and returns whether it is encrypted, or `None` if that is not decided yet.
 fn create_network(
     fixture: &mut ApplyFixture,
     id: u64,
@@ -42,8 +43,8 @@ fn network_is_encrypted_if_requested_or_all_kernels_support_it() {
     report_encryption(&mut fixture, 2, Some(true));
     assert_eq!(create_network(&mut fixture, 1, "a", None), Some(true));
     assert_eq!(create_network(&mut fixture, 2, "b", Some(false)), Some(false));
-    for (id, other) in [(3, Some(false)), (4, None)] {
-        report_encryption(&mut fixture, 2, other);
+    for (id, by_kernel) in [(3, Some(false)), (4, None)] {
+        report_encryption(&mut fixture, 2, by_kernel);
         assert_eq!(create_network(&mut fixture, id, &format!("n{id}"), None), Some(false));
     }
     assert_eq!(create_network(&mut fixture, 5, "c", Some(true)), Some(true));
@@ -79,15 +80,15 @@ fn default_network_waits_for_older_workers() {
     assert_eq!(create_network(&mut fixture, 1, DEFAULT_NETWORK, None), None);
     report_encryption(&mut fixture, 1, Some(true));
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)) && fixture.assign(10, 1));
-    let addresses = |fixture: &ApplyFixture, task: u64| {
+    let address_count = |fixture: &ApplyFixture, task: u64| {
         fixture.state.addresses_of_task(fixture.task(task)).count()
     };
-    assert_eq!(addresses(&fixture, 10), 0, "one node runs an older release");
+    assert_eq!(address_count(&fixture, 10), 0, "one node runs an older release");
     // A network that a user creates now considers only the nodes that can join it.
     assert_eq!(create_network(&mut fixture, 2, "back", None), Some(true));
     report_encryption(&mut fixture, 2, Some(true));
     assert!(fixture.add_task(11, new_task(2, DesiredState::Running)) && fixture.assign(11, 1));
-    assert_eq!(addresses(&fixture, 11), 1);
+    assert_eq!(address_count(&fixture, 11), 1);
     assert_eq!(fixture.state.network_named(DEFAULT_NETWORK).unwrap().encrypted(), Some(true));
 }
 

@@ -61,8 +61,9 @@ fn cluster_with_older_managers_records_no_events() {
     assert_eq!(min_reader_version(&with_events(fixture).state), ClusterVersion::V0_3);
 }
 
+/// `for_older_clients` reduces the state to the format of release 0.2 only if nothing but events is lost.
 #[test]
-fn state_is_reduced_for_0_2_only_if_just_events_are_lost() {
+fn older_clients_lose_only_events() {
     assert_eq!(
         with_events(ApplyFixture::with_web_service()).state.for_older_clients(),
         ApplyFixture::with_web_service().state
@@ -145,7 +146,7 @@ fn lost_and_moved_tasks_are_aggregated_under_their_cause() {
     ];
     assert_eq!(event_texts(&fixture), expected);
     let all = events(&fixture.state);
-    let causes: Vec<_> = all.iter().map(|(_, event)| event.follows).collect();
+    let causes: Vec<_> = all.iter().map(|(_, event)| event.caused_by).collect();
     assert_eq!(causes, [None, Some(all[0].0), Some(all[0].0), None]);
 }
 
@@ -158,17 +159,17 @@ fn crash_loop_collapses_into_four_events_with_advancing_cursor() {
         report_exit(&mut fixture, task, task * 3000, |_| {});
         cursors.push(fixture.state.events().unwrap().end_cursor());
     }
-    assert!(cursors.is_sorted_by(|one, next| one < next));
+    assert!(cursors.is_sorted_by(|earlier, later| earlier < later));
     let since: Vec<_> =
         events(&fixture.state).iter().map(|(_, event)| event.covers_since_ms()).collect();
     assert_eq!(since, [30_000, 33_000, 36_000, 30_000]);
-    let actual = event_texts(&fixture);
-    assert_eq!(actual.len(), 4);
-    assert_eq!(actual[0], "web.1 failed on node-1: exited with code 1");
-    assert_eq!(actual[3], format!("{} (100 times in 5 min for web)", actual[0]));
+    let texts = event_texts(&fixture);
+    assert_eq!(texts.len(), 4);
+    assert_eq!(texts[0], "web.1 failed on node-1: exited with code 1");
+    assert_eq!(texts[3], format!("{} (100 times in 5 min for web)", texts[0]));
     fixture.start_task(200, 1, 1);
     report_exit(&mut fixture, 200, 3_600_000, |_| {});
-    assert_eq!(event_texts(&fixture)[4], actual[0], "the count restarts after a long gap");
+    assert_eq!(event_texts(&fixture)[4], texts[0], "the count restarts after a long gap");
 }
 
 #[test]
@@ -202,7 +203,7 @@ fn failures_are_classified_and_normal_stop_has_no_event() {
         "web.1 ended on node-1 with exit code 0",
     ];
     assert_eq!(event_texts(&fixture), expected);
-    assert_eq!(events(&fixture.state)[3].1.happened.action(), "ended");
+    assert_eq!(events(&fixture.state)[3].1.detail.action(), "ended");
 }
 
 #[test]
@@ -249,7 +250,7 @@ fn queueing_and_withdrawal_events_name_the_user() {
 
 #[test]
 fn deposed_leader_event_is_ignored() {
-    let mut history = EventHistory::since(0);
+    let mut history = EventHistory::starting_at(0);
     for (index, term) in [(1, 6), (2, 5), (3, 6)] {
         history.add(index, Event::new(index, EventKind::Manager, "m", EventDetail::Leads { term }));
     }
@@ -262,7 +263,7 @@ fn events_are_limited_by_age_count_and_size() {
         Event::new(at_ms, EventKind::Cluster, "", EventDetail::Noted { text: text.into() })
     };
     let count = |history: &EventHistory| history.after(EventCursor::default()).count();
-    let mut history = EventHistory::since(0);
+    let mut history = EventHistory::starting_at(0);
     (1..=MAX_EVENTS as u64 + 10).for_each(|index| history.add(index, note(index, "")));
     assert_eq!(
         (count(&history), history.last_evicted(), history.since_ms()),

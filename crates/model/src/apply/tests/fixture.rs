@@ -127,15 +127,17 @@ impl ApplyFixture {
         assert!(self.report_state(node, task, ObservedState::Running));
     }
 
+    /// Marks a node as down and its tasks as lost. Returns `false` if the node was already down.
     pub fn fail_node(&mut self, node: u64) -> bool {
         let node = NodeId(node);
         let version = self.state.node(node).expect("known").version;
-        let down = self.apply_step(PlanStep::NodeDown { node, version, message: "silent".into() });
+        let is_marked_down =
+            self.apply_step(PlanStep::NodeDown { node, version, message: "silent".into() });
         let tasks: Vec<TaskId> = self.state.tasks_of_node(node).map(|task| task.id).collect();
         for task in tasks {
             self.apply_step(PlanStep::Lose { task });
         }
-        down
+        is_marked_down
     }
 
     pub fn task(&self, task: u64) -> &Task {

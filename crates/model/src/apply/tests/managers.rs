@@ -45,9 +45,9 @@ fn lease_update_checks_bounds_and_version() {
 #[test]
 fn maintenance_update_checks_bounds_and_version() {
     let (mut fixture, version) = bootstrapped();
-    let settings = |after, every, keep| MaintenanceSettings {
-        replace_dead_after_ms: after,
-        snapshot_every_ms: every,
+    let settings = |replace_after_ms, snapshot_every_ms, keep| MaintenanceSettings {
+        replace_dead_after_ms: replace_after_ms,
+        snapshot_every_ms,
         snapshot_keep: keep,
     };
     let invalid = [
@@ -63,7 +63,7 @@ fn maintenance_update_checks_bounds_and_version() {
     }
     let valid = settings(10_000, 60_000, 3);
     fixture.apply(Command::UpdateUpkeep { version, upkeep: valid }).unwrap();
-    assert_eq!(fixture.state.cluster().unwrap().upkeep, valid);
+    assert_eq!(fixture.state.cluster().unwrap().maintenance, valid);
     let stale = fixture.apply(Command::UpdateUpkeep { version, upkeep: valid });
     assert!(matches!(stale, Err(ApplyError::VersionMoved { .. })));
 }

@@ -25,7 +25,7 @@ fn join_back_network(spec: &mut ServiceSpec) {
     spec.task.container.options.networks = vec![attachment];
 }
 
-fn remove(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
+fn remove_back_network(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
     fixture.apply(Command::RemoveNetwork { id: BACK_NETWORK })
 }
 
@@ -46,8 +46,8 @@ fn full_network_refuses_new_services() {
         let subnets = vec![subnet.parse().expect("a range")];
         fixture.apply(Command::ExtendNetwork { id: BACK_NETWORK, subnets })
     };
-    for taken in ["172.30.0.0/24", "10.0.0.0/24", "172.31.0.0/30"] {
-        assert!(matches!(extend(taken), Err(ApplyError::Invalid(_))), "{taken}");
+    for invalid_subnet in ["172.30.0.0/24", "10.0.0.0/24", "172.31.0.0/30"] {
+        assert!(matches!(extend(invalid_subnet), Err(ApplyError::Invalid(_))), "{invalid_subnet}");
     }
     extend("172.31.0.0/24").expect("the subnet is unused");
     fixture.update(WEB, join_back_network).expect("addresses are available");
@@ -60,9 +60,9 @@ fn full_network_refuses_new_services() {
 fn network_is_removable_after_its_last_service_leaves() {
     let mut fixture = with_back_network();
     fixture.update(WEB, join_back_network).expect("updated");
-    assert!(matches!(remove(&mut fixture), Err(ApplyError::NetworkInUse { .. })));
+    assert!(matches!(remove_back_network(&mut fixture), Err(ApplyError::NetworkInUse { .. })));
     fixture.update(WEB, |spec| spec.task.container.options.networks.clear()).expect("updated");
-    remove(&mut fixture).expect("the network is unused");
+    remove_back_network(&mut fixture).expect("the network is unused");
     let version = fixture.state.service(WEB).expect("known").version;
     let rollback = Command::RollBackService { id: WEB, version, to: None, at_ms: 9 };
     let refusal = fixture.apply(rollback).expect_err("the network was removed").to_string();

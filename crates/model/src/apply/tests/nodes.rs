@@ -22,11 +22,11 @@ pub(super) fn bootstrap_command() -> Command {
 #[test]
 fn cluster_is_bootstrapped_once_before_edits() {
     let mut fixture = ApplyFixture::default();
-    let token = Command::SetWorkerToken(Secret::new("new".into()));
-    assert_eq!(fixture.apply(token.clone()), Err(ApplyError::NotBootstrapped));
+    let set_token = Command::SetWorkerToken(Secret::new("new".into()));
+    assert_eq!(fixture.apply(set_token.clone()), Err(ApplyError::NotBootstrapped));
     assert_eq!(fixture.apply(bootstrap_command()), Ok(ApplyReply::Done));
     assert_eq!(fixture.apply(bootstrap_command()), Err(ApplyError::AlreadyBootstrapped));
-    assert_eq!(fixture.apply(token), Ok(ApplyReply::Done));
+    assert_eq!(fixture.apply(set_token), Ok(ApplyReply::Done));
     let cluster = fixture.state.cluster().expect("bootstrapped");
     assert_eq!((cluster.worker_token.expose(), cluster.version), ("new", fixture.index));
     assert!(!format!("{cluster:?}").contains("manager\""), "secrets are not printed");
@@ -115,30 +115,31 @@ fn node_update_requires_the_current_version() {
     assert!(!fixture.state.node(NodeId(1)).expect("known").accepts_tasks());
 }
 
-/// Every endpoint change is sent to every worker, so only backends and ports may cause one.
+/// Every endpoint change is sent to every worker, so only backends (serving tasks) and published ports may bump the
+/// endpoints version.
 #[test]
 fn objects_without_backends_keep_the_endpoints_version() {
     let mut fixture = ApplyFixture::with_web_service();
-    let before = fixture.state.endpoints_version();
+    let initial_version = fixture.state.endpoints_version();
     fixture.join_node(NodeId(3));
     assert!(fixture.fail_node(3));
     fixture.report_node_ready(NodeId(3), 2).expect("ready again");
     fixture.create(ServiceId(2), spec("plain", &[])).expect("created");
     let remove = Command::RemoveService { id: ServiceId(2), version: None, at_ms: 1 };
     fixture.apply(remove).expect("removed");
-    assert_eq!(fixture.state.endpoints_version(), before);
+    assert_eq!(fixture.state.endpoints_version(), initial_version);
 
     // The node of a backend goes down and returns.
     fixture.start_task(1, 1, 1);
-    let serving = fixture.state.endpoints_version();
-    assert!(serving > before);
+    let serving_version = fixture.state.endpoints_version();
+    assert!(serving_version > initial_version);
     let version = fixture.state.node(NodeId(1)).expect("known").version;
     let node_down = PlanStep::NodeDown { node: NodeId(1), version, message: "silent".into() };
     assert!(fixture.apply_step(node_down));
-    let down = fixture.state.endpoints_version();
-    assert!(down > serving);
+    let down_version = fixture.state.endpoints_version();
+    assert!(down_version > serving_version);
     fixture.report_node_ready(NodeId(1), 2).expect("ready again");
-    assert!(fixture.state.endpoints_version() > down);
+    assert!(fixture.state.endpoints_version() > down_version);
 }
 
 #[test]
@@ -157,9 +158,9 @@ fn node_index_lists_the_services_of_its_tasks() {
         (services_on(&fixture.state, 1), services_on(&fixture.state, 2)),
         (vec![WEB, other], none.clone())
     );
-    let published = |service| service == WEB;
+    let is_web = |service| service == WEB;
     let tasks: Vec<TaskId> =
-        fixture.state.tasks_of_node_filtered(NodeId(1), published).map(|task| task.id).collect();
+        fixture.state.tasks_of_node_filtered(NodeId(1), is_web).map(|task| task.id).collect();
     assert_eq!(tasks, [TaskId(11)]);
     // Terminated tasks that are marked for removal also leave the index.
     for task in [11, 12] {

@@ -14,13 +14,13 @@ fn late_and_duplicate_reports_are_ignored() {
     assert!(fixture.assign(10, 1));
     assert!(!fixture.report_state(2, 10, ObservedState::Running), "the task is on another node");
     assert!(fixture.report_state(1, 10, ObservedState::Running));
-    let since = fixture.task(10).status.started_at_ms;
+    let started_at_ms = fixture.task(10).status.started_at_ms;
     assert!(!fixture.report_state(1, 10, ObservedState::Running));
     assert!(!fixture.report_state(1, 10, ObservedState::Preparing));
     assert!(fixture.report_state(1, 10, ObservedState::Failed));
     assert!(!fixture.report_state(1, 10, ObservedState::Running));
     assert!(!fixture.report_state(1, 10, ObservedState::Lost));
-    assert_eq!(fixture.task(10).status.started_at_ms, since);
+    assert_eq!(fixture.task(10).status.started_at_ms, started_at_ms);
     assert!(!fixture.report_state(1, 99, ObservedState::Running), "unknown tasks are ignored");
 }
 
@@ -70,10 +70,10 @@ fn message_updates_within_a_state_are_monotonic() {
     assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
     assert!(fixture.assign(10, 1));
     assert!(fixture.report_state(1, 10, ObservedState::Starting));
-    let mut send_message = |number: u64, text: &str| {
+    let mut send_message = |sequence: u64, text: &str| {
         let report = StatusReport {
             message: Some(text.into()),
-            readiness: number,
+            readiness_seq: sequence,
             ..StatusReport::new(TaskId(10), ObservedState::Starting, 100)
         };
         let reports = vec![(NodeId(1), report)];

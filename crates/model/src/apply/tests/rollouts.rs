@@ -1,4 +1,5 @@
-//! Tests of starting, controlling and updating rollouts, and of slots with two overlapping tasks.
+//! Tests of starting, controlling and updating rollouts, and of slots in which an old task and its replacement overlap.
+//! These two tasks are *partners*.
 
 use super::fixture::{ApplyFixture, WEB, new_task};
 use crate::command::{
@@ -21,11 +22,11 @@ fn update_image(fixture: &mut ApplyFixture, image: &str) {
     fixture.update(WEB, |spec| spec.task.container.image = image.into()).expect("updated");
 }
 
-fn rollout_action(
+fn apply_action(
     fixture: &mut ApplyFixture,
-    rollout_action: RolloutAction,
+    action: RolloutAction,
 ) -> Result<ApplyReply, ApplyError> {
-    fixture.apply(Command::SteerRollout { id: WEB, steer: rollout_action, at_ms: 50 })
+    fixture.apply(Command::SteerRollout { id: WEB, steer: action, at_ms: 50 })
 }
 
 fn overlapping_task(slot: u32, desired: DesiredState, old: u64) -> NewTask {
@@ -56,7 +57,7 @@ fn rollout_without_tasks_completes_immediately() {
     update_image(&mut fixture, "web:2");
     assert_eq!(rollout(&fixture).state, RolloutState::Completed);
     assert_eq!(&*rollout(&fixture).message, "no task had to move");
-    assert!(rollout_action(&mut fixture, RolloutAction::Pause).is_err());
+    assert!(apply_action(&mut fixture, RolloutAction::Pause).is_err());
 }
 
 #[test]
@@ -83,29 +84,26 @@ fn placement_change_replaces_only_tasks_on_unsuitable_nodes() {
 #[test]
 fn pause_resume_and_promote_require_a_matching_state() {
     let mut fixture = ApplyFixture::with_web_service();
-    assert!(
-        rollout_action(&mut fixture, RolloutAction::Pause).is_err(),
-        "no rollout is in progress"
-    );
+    assert!(apply_action(&mut fixture, RolloutAction::Pause).is_err(), "no rollout is in progress");
     fixture.start_task(10, 1, 1);
     update_image(&mut fixture, "web:2");
-    assert!(rollout_action(&mut fixture, RolloutAction::Resume).is_err());
+    assert!(apply_action(&mut fixture, RolloutAction::Resume).is_err());
     assert!(
-        rollout_action(&mut fixture, RolloutAction::Promote).is_err(),
+        apply_action(&mut fixture, RolloutAction::Promote).is_err(),
         "the spec has no canaries"
     );
-    rollout_action(&mut fixture, RolloutAction::Pause).expect("paused");
-    assert!(rollout_action(&mut fixture, RolloutAction::Pause).is_err());
+    apply_action(&mut fixture, RolloutAction::Pause).expect("paused");
+    assert!(apply_action(&mut fixture, RolloutAction::Pause).is_err());
     assert_eq!(rollout(&fixture).state, RolloutState::PausedByUser);
-    rollout_action(&mut fixture, RolloutAction::Resume).expect("resumed");
+    apply_action(&mut fixture, RolloutAction::Resume).expect("resumed");
     let resumed = rollout(&fixture);
     assert_eq!((resumed.state, resumed.started_at_ms), (RolloutState::Running, 50));
     fixture.update(WEB, |spec| spec.update.canary = 1).expect("updated");
     assert_eq!(service(&fixture).canary_count(), 1);
-    rollout_action(&mut fixture, RolloutAction::Promote).expect("promoted");
+    apply_action(&mut fixture, RolloutAction::Promote).expect("promoted");
     assert!(rollout(&fixture).promoted);
     assert_eq!(service(&fixture).canary_count(), 0);
-    assert!(rollout_action(&mut fixture, RolloutAction::Promote).is_err());
+    assert!(apply_action(&mut fixture, RolloutAction::Promote).is_err());
 }
 
 #[test]
@@ -113,22 +111,28 @@ fn rollout_write_requires_current_or_same_plan_version() {
     let mut fixture = ApplyFixture::with_web_service();
     fixture.start_task(10, 1, 1);
     update_image(&mut fixture, "web:2");
-    let read = rollout(&fixture);
-    let set = |version, failures| PlanStep::SetRollout {
+    let read_rollout = rollout(&fixture);
+    let set_rollout = |version, failures| PlanStep::SetRollout {
         service: WEB,
         version,
-        rollout: Box::new(Rollout { failures, ..read.clone() }),
+        rollout: Box::new(Rollout { failures, ..read_rollout.clone() }),
     };
-    assert!(!fixture.apply_step(set(read.version + 1, 1)), "the version never existed");
-    assert!(!fixture.apply_step(set(WRITTEN_BY_THIS_PLAN, 1)), "this plan wrote nothing before");
-    let changes = vec![set(read.version, 1), set(WRITTEN_BY_THIS_PLAN, 2)];
+    assert!(
+        !fixture.apply_step(set_rollout(read_rollout.version + 1, 1)),
+        "the version never existed"
+    );
+    assert!(
+        !fixture.apply_step(set_rollout(WRITTEN_BY_THIS_PLAN, 1)),
+        "this plan wrote nothing before"
+    );
+    let changes = vec![set_rollout(read_rollout.version, 1), set_rollout(WRITTEN_BY_THIS_PLAN, 2)];
     let reply = fixture.apply(Command::Plan { at_ms: 6, changes });
     assert_eq!(reply, Ok(ApplyReply::Counted { taken: 2, refused: 0 }));
     assert_eq!(rollout(&fixture).failures, 2);
-    assert!(!fixture.apply_step(set(read.version, 3)), "the version is stale");
+    assert!(!fixture.apply_step(set_rollout(read_rollout.version, 3)), "the version is stale");
     // A user's action in between makes all steps of the plan stale.
-    rollout_action(&mut fixture, RolloutAction::Pause).expect("paused");
-    let changes = vec![set(read.version, 4), set(WRITTEN_BY_THIS_PLAN, 5)];
+    apply_action(&mut fixture, RolloutAction::Pause).expect("paused");
+    let changes = vec![set_rollout(read_rollout.version, 4), set_rollout(WRITTEN_BY_THIS_PLAN, 5)];
     let reply = fixture.apply(Command::Plan { at_ms: 7, changes });
     assert_eq!(reply, Ok(ApplyReply::Counted { taken: 0, refused: 2 }));
 }
@@ -157,7 +161,7 @@ fn automatic_rollback_applies_only_to_updates() {
 
 #[test]
 fn older_task_decides_whether_slot_is_outdated_unless_terminated() {
-    for ended in [false, true] {
+    for old_task_failed in [false, true] {
         let mut fixture = ApplyFixture::with_web_service();
         fixture.start_task(10, 1, 1);
         update_image(&mut fixture, "web:2");
@@ -168,13 +172,13 @@ fn older_task_decides_whether_slot_is_outdated_unless_terminated() {
             base,
             tasks
         }));
-        if ended {
+        if old_task_failed {
             fixture.report_state(1, 10, ObservedState::Failed);
         }
         let version = service(&fixture).version;
         let rollback = Command::RollBackService { id: WEB, version, to: None, at_ms: 9 };
         fixture.apply(rollback).expect("rolled back");
-        assert_eq!(rollout(&fixture).total, u32::from(ended));
+        assert_eq!(rollout(&fixture).total, u32::from(old_task_failed));
     }
 }
 

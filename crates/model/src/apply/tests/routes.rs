@@ -26,8 +26,8 @@ fn routing(routes: &[&str]) -> RoutingSpec {
 }
 
 fn write_command(
-    service: ServiceChange,
-    after: Vec<ServiceDependency>,
+    change: ServiceChange,
+    dependencies: Vec<ServiceDependency>,
     routing: RoutingSpec,
 ) -> Command {
     let (volumes, contents) = (Vec::new(), Vec::new());
@@ -35,8 +35,8 @@ fn write_command(
         volumes,
         contents,
         routing: Some(routing),
-        after: Some(after).filter(|after: &Vec<_>| !after.is_empty()),
-        ..ServiceWrite::new(service, 6)
+        after: Some(dependencies).filter(|after: &Vec<_>| !after.is_empty()),
+        ..ServiceWrite::new(change, 6)
     })
 }
 
@@ -60,7 +60,7 @@ impl ApplyFixture {
         let service = self.state.service(WEB).unwrap();
         let (version, mut spec) = (service.version, service.spec.clone());
         edit(Arc::make_mut(&mut spec));
-        let change = ServiceChange::Update { id: WEB, version, spec, give_up: Vec::new() };
+        let change = ServiceChange::Update { id: WEB, version, spec, remove_first: Vec::new() };
         self.apply(write_command(change, Vec::new(), routing))
     }
 
@@ -84,7 +84,7 @@ impl ApplyFixture {
         self.apply(Command::RemoveService { id, at_ms: 8, version: None }).unwrap();
     }
 
-    /// Returns whether the last command is propagated to workers.
+    /// Returns whether the last command bumped the endpoints version, which propagates it to workers.
     fn bumped_endpoints(&self) -> bool {
         self.state.endpoints_version() == self.index
     }
@@ -103,10 +103,10 @@ fn route_belongs_to_one_service_until_its_removal() {
         taken.unwrap_err().to_string(),
         "route `example.com` already leads to service `web`"
     );
-    let mut plain = routing(&["example.com/api"]);
-    plain.routes[0].tls = RouteTls::Off;
+    let mut without_tls = routing(&["example.com/api"]);
+    without_tls.routes[0].tls = RouteTls::Off;
     let tls_conflict = fixture
-        .apply(write_command(api_service_change(), Vec::new(), plain))
+        .apply(write_command(api_service_change(), Vec::new(), without_tls))
         .unwrap_err()
         .to_string();
     assert!(
@@ -189,18 +189,18 @@ fn routes_survive_a_round_trip() {
 #[test]
 fn queued_routes_are_applied_with_their_service() {
     let mut fixture = ApplyFixture::with_route();
-    let on_web = ServiceDependency {
+    let web_dependency = ServiceDependency {
         service: "web".into(),
         condition: DependencyCondition::Written,
         is_required: true,
         since: 0,
     };
     fixture
-        .apply(write_command(api_service_change(), vec![on_web], routing(&["example.com"])))
+        .apply(write_command(api_service_change(), vec![web_dependency], routing(&["example.com"])))
         .unwrap();
     let version = fixture.index;
     fixture.update_routes(routing(&[]), |_| {}).unwrap();
-    assert!(fixture.apply_step(PlanStep::MakeQueued { service: "api".into(), version }));
+    assert!(fixture.apply_step(PlanStep::ApplyQueued { service: "api".into(), version }));
     assert_eq!(fixture.routes(), ["example.com api"]);
     assert_eq!(fixture.state.queued_routing("api"), None);
 }
@@ -229,15 +229,15 @@ fn host_pause_survives_route_move_but_not_service_removal() {
 #[test]
 fn first_of_two_concurrent_hook_keys_wins() {
     let mut fixture = ApplyFixture::with_route();
-    let hook = |digest: &str| IngressChange::Hook {
+    let set_hook_key = |digest: &str| IngressChange::Hook {
         service: WEB,
         before: None,
         digest: Some(digest.into()),
         at_ms: 9,
     };
-    fixture.change_ingress(hook("aa")).unwrap();
+    fixture.change_ingress(set_hook_key("aa")).unwrap();
     assert!(fixture.bumped_endpoints());
-    assert!(fixture.change_ingress(hook("bb")).is_err());
+    assert!(fixture.change_ingress(set_hook_key("bb")).is_err());
     fixture.update_routes(routing(&["example.org"]), |_| {}).unwrap();
     let routed = fixture.state.service(WEB).unwrap().routed.as_ref().unwrap();
     assert_eq!(routed.hook_digest.as_deref(), Some("aa"));
@@ -246,7 +246,7 @@ fn first_of_two_concurrent_hook_keys_wins() {
 #[test]
 fn ingress_error_is_removed_with_its_node() {
     let (mut fixture, node) = (ApplyFixture::with_route(), NodeId(1));
-    let error = IngressChange::Trouble { node, trouble: Some("port 80 is taken".into()) };
+    let error = IngressChange::WorkerError { node, error: Some("port 80 is taken".into()) };
     fixture.change_ingress(error.clone()).unwrap();
     fixture.apply(Command::RemoveNode { id: node, force: true, at_ms: 9 }).unwrap();
     assert!(fixture.change_ingress(error).is_err());
@@ -283,7 +283,7 @@ fn autoscaled_replicas_survive_deploy_but_not_manual_scaling() {
 }
 
 #[test]
-fn removed_tasks_are_limited_by_the_autoscaled_decrease() {
+fn task_removals_are_limited_by_scale_down() {
     let mut fixture = ApplyFixture::with_route();
     let scaling =
         Some(AutoscalePolicy { min_replicas: 2, max_replicas: 9, requests_per_replica: 50 });
@@ -296,7 +296,7 @@ fn removed_tasks_are_limited_by_the_autoscaled_decrease() {
         Arc::make_mut(&mut spec).mode = ServiceMode::Replicated { replicas };
         let give_up = (1..=4).map(TaskId).collect();
         let update = Command::from(ServiceWrite::new(
-            ServiceChange::Update { id: WEB, version, spec, give_up },
+            ServiceChange::Update { id: WEB, version, spec, remove_first: give_up },
             10,
         ));
         let refusal = fixture.apply(update).unwrap_err().to_string();

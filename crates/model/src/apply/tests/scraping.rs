@@ -42,12 +42,12 @@ fn token_rotation_requires_the_current_token() {
     assert!(matches!(apply_change(&mut fixture, 1, next_token(2, 0)), Err(ApplyError::NotNow(_))));
     for step in [first_token(hash(1)), next_token(2, 100)] {
         apply_change(&mut fixture, 1, step.clone()).unwrap();
-        let once = fixture.state.monitoring().clone();
+        let after_first_apply = fixture.state.monitoring().clone();
         apply_change(&mut fixture, 2, step).unwrap();
-        assert_eq!(*fixture.state.monitoring(), once, "a repeat changes nothing");
+        assert_eq!(*fixture.state.monitoring(), after_first_apply, "a repeat changes nothing");
     }
-    for late in [first_token(hash(9)), next_token(9, 0)] {
-        assert!(matches!(apply_change(&mut fixture, 3, late), Err(ApplyError::NotNow(_))));
+    for stale in [first_token(hash(9)), next_token(9, 0)] {
+        assert!(matches!(apply_change(&mut fixture, 3, stale), Err(ApplyError::NotNow(_))));
     }
     let access = fixture.state.monitoring().scraping.access.as_ref().unwrap();
     assert_eq!((&access.token.sha256, &access.ca.certificate), (&hash(2), &hash(1)));

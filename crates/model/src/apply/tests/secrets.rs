@@ -10,10 +10,10 @@ use crate::spec::{ServiceMode, ServiceSpec};
 use crate::task::DesiredState;
 use crate::testing::min_reader_version;
 
-const NAME: &str = "password";
+const SECRET_NAME: &str = "password";
 
 fn create_secret(fixture: &mut ApplyFixture, text: &str) -> Result<ApplyReply, ApplyError> {
-    create_file(fixture, FileKind::Secret, NAME, text)
+    create_file(fixture, FileKind::Secret, SECRET_NAME, text)
 }
 
 fn create_file(
@@ -38,19 +38,20 @@ fn update_secret(
     roll: bool,
 ) -> Result<ApplyReply, ApplyError> {
     let content = FileContent::new(text.into());
-    let (kind, name) = (FileKind::Secret, NAME.into());
+    let (kind, name) = (FileKind::Secret, SECRET_NAME.into());
     fixture.apply(Command::UpdateFile { kind, name, content, roll, at_ms: 2 })
 }
 
 fn remove_secret(fixture: &mut ApplyFixture) -> Result<ApplyReply, ApplyError> {
-    fixture.apply(Command::RemoveFile { kind: FileKind::Secret, name: NAME.into() })
+    fixture.apply(Command::RemoveFile { kind: FileKind::Secret, name: SECRET_NAME.into() })
 }
 
+/// Returns an edit that mounts the secret pinned to `version`. With 0, the service follows the newest version.
 fn use_version(version: u32) -> impl Fn(&mut ServiceSpec) {
     move |spec| {
         spec.task.container.options.files = vec![FileReference {
             kind: FileKind::Secret,
-            name: NAME.into(),
+            name: SECRET_NAME.into(),
             version,
             file: 0,
             pinned: version > 0,
@@ -67,10 +68,10 @@ fn use_version(version: u32) -> impl Fn(&mut ServiceSpec) {
 /// Returns the content that new tasks of a service receive.
 fn content(fixture: &ApplyFixture, service: ServiceId) -> String {
     let service = fixture.state.service(service).expect("known");
-    let file_use = &service.spec.task.container.options.files[0];
-    let file = fixture.state.file(file_use.kind, &file_use.name).expect("known");
-    assert_eq!(file_use.file, file.id);
-    String::from_utf8_lossy(file.contents[&file_use.version].expose()).into_owned()
+    let reference = &service.spec.task.container.options.files[0];
+    let file = fixture.state.file(reference.kind, &reference.name).expect("known");
+    assert_eq!(reference.file, file.id);
+    String::from_utf8_lossy(file.contents[&reference.version].expose()).into_owned()
 }
 
 fn roll_back(fixture: &mut ApplyFixture, id: ServiceId) -> Result<ApplyReply, ApplyError> {
@@ -106,10 +107,10 @@ fn new_version_creates_revision_and_rollback_restores_content() {
 fn writable_secret_requires_version_0_4() {
     let mut fixture = ApplyFixture::with_web_service();
     create_secret(&mut fixture, "one").expect("created");
-    let mut keys = spec("keys", &[]);
-    use_version(0)(&mut keys);
-    keys.task.container.options.files[0].writable = true;
-    let command = Command::create_service(ServiceId(201), keys.into(), 3);
+    let mut service_spec = spec("keys", &[]);
+    use_version(0)(&mut service_spec);
+    service_spec.task.container.options.files[0].writable = true;
+    let command = Command::create_service(ServiceId(201), service_spec.into(), 3);
     assert_eq!(command.min_version(), ClusterVersion::V0_4);
     fixture.apply(command).expect("created");
     assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);
@@ -159,20 +160,24 @@ fn template_may_reference_only_its_services_inputs() {
         "slot={{.Task.Slot}} zone={{.Node.Labels.zone}} pw={{secret \"password\"}} {{env \"A\"}}";
     create_file(&mut fixture, FileKind::Config, "conf", text).expect("created");
     create_secret(&mut fixture, "one").expect("created");
-    let configure = |secret: bool, env: bool| {
+    let configure = |with_secret: bool, with_env: bool| {
         move |spec: &mut ServiceSpec| {
             use_version(0)(spec);
             let container = &mut spec.task.container;
-            let secret_use = container.options.files[0].clone();
+            let secret_reference = container.options.files[0].clone();
             container.options.files[0].kind = FileKind::Config;
             container.options.files[0].name = "conf".into();
             container.options.files[0].target = "/conf".into();
-            container.options.files.extend(secret.then_some(secret_use));
-            container.env = env.then(|| ("A".to_owned(), "1".to_owned())).into_iter().collect();
+            container.options.files.extend(with_secret.then_some(secret_reference));
+            container.env =
+                with_env.then(|| ("A".to_owned(), "1".to_owned())).into_iter().collect();
         }
     };
-    for (secret, env, missing) in [(false, true, "--secret password"), (true, false, "--env A=")] {
-        let refusal = fixture.update(WEB, configure(secret, env)).expect_err(missing).to_string();
+    for (with_secret, with_env, missing) in
+        [(false, true, "--secret password"), (true, false, "--env A=")]
+    {
+        let refusal =
+            fixture.update(WEB, configure(with_secret, with_env)).expect_err(missing).to_string();
         assert!(refusal.contains(missing), "{refusal}");
     }
     fixture.update(WEB, configure(true, true)).expect("all references exist");
@@ -196,7 +201,7 @@ fn unreferenced_versions_are_pruned() {
     for number in 1..9 {
         update_secret(&mut fixture, &number.to_string(), true).expect("updated");
     }
-    let versions = fixture.state.file(FileKind::Secret, NAME).expect("known").contents.len();
+    let versions = fixture.state.file(FileKind::Secret, SECRET_NAME).expect("known").contents.len();
     assert_eq!(versions, 1, "only the newest version is kept");
     let long = "x".repeat(FileKind::Secret.bytes_max() + 1);
     for text in ["", &long] {
@@ -209,21 +214,22 @@ fn label_change_creates_no_version() {
     let mut fixture = ApplyFixture::with_web_service();
     let label = |fixture: &mut ApplyFixture, key: &str| {
         let (kind, name, labels) =
-            (FileKind::Secret, NAME.into(), [(key.into(), "a".into())].into());
+            (FileKind::Secret, SECRET_NAME.into(), [(key.into(), "a".into())].into());
         fixture.apply(Command::LabelFile { kind, name, labels, at_ms: 2 })
     };
     assert!(matches!(label(&mut fixture, "team"), Err(ApplyError::NotFound { .. })));
     create_secret(&mut fixture, "one").unwrap();
     label(&mut fixture, "team").unwrap();
     assert!(matches!(label(&mut fixture, "a b"), Err(ApplyError::Invalid(_))));
-    let file = fixture.state.file(FileKind::Secret, NAME).unwrap();
+    let file = fixture.state.file(FileKind::Secret, SECRET_NAME).unwrap();
     assert_eq!(
         (file.labels["team"].as_str(), file.newest_version(), file.updated_at_ms),
         ("a", 1, 2)
     );
 }
 
-/// Compares the indexes with a scan of all services after each step of every short sequence of commands.
+/// Compares the state's indexes of secret versions with a scan of all services, after each step of every sequence of
+/// four commands.
 #[test]
 fn version_indexes_match_a_full_scan() {
     for sequence in 0..4_u32.pow(4) {
@@ -241,10 +247,10 @@ fn version_indexes_match_a_full_scan() {
                 }
             }
             let state = &fixture.state;
-            let file = state.file(FileKind::Secret, NAME).expect("known");
+            let file = state.file(FileKind::Secret, SECRET_NAME).expect("known");
             let revisions = state.services().flat_map(|service| service.revisions.values());
             let used = revisions.flat_map(|revision| &revision.task.container.options.files);
-            let used: Vec<u32> = used.map(|file_use| file_use.version).collect();
+            let used: Vec<u32> = used.map(|reference| reference.version).collect();
             assert!(used.iter().all(|version| file.contents.contains_key(version)));
             let unused = file
                 .contents

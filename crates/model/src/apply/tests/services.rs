@@ -51,15 +51,15 @@ fn each_protocol_has_its_own_ports() {
     let mut fixture = ApplyFixture::with_web_service();
     let udp =
         |number| PortSpec { protocol: TransportProtocol::Udp, ..PortSpec::new(number, number) };
-    let dns = |name: &str, ports: &[PortSpec]| {
+    let spec_with_ports = |name: &str, ports: &[PortSpec]| {
         let mut spec = spec(name, &[]);
         spec.ports = ports.to_vec();
         spec
     };
     let both = [udp(53), PortSpec::new(53, 53), udp(80)];
-    fixture.create(OTHER, dns("dns", &both)).expect("port 80 of udp is free");
+    fixture.create(OTHER, spec_with_ports("dns", &both)).expect("port 80 of udp is free");
     let taken = ApplyError::PortTaken { port: 53, service: "dns".into() };
-    assert_eq!(fixture.create(ServiceId(3), dns("more", &[udp(53)])), Err(taken));
+    assert_eq!(fixture.create(ServiceId(3), spec_with_ports("more", &[udp(53)])), Err(taken));
     assert_eq!(fixture.state.port_owner(80), Some(WEB));
     assert_eq!(fixture.state.port_owner(udp(80).node_port()), Some(OTHER));
 }
@@ -69,10 +69,10 @@ fn exhausted_dynamic_ports_return_an_error() {
     let mut fixture = ApplyFixture::default();
     let mut refused = None;
     for id in 1..=11 {
-        let mut wide = spec(&format!("s{id}"), &[]);
+        let mut many_ports = spec(&format!("s{id}"), &[]);
         let ports = (1..=256).map(|target| PortSpec::new(0, target));
-        wide.ports = ports.collect();
-        if let Err(refusal) = fixture.create(ServiceId(id), wide) {
+        many_ports.ports = ports.collect();
+        if let Err(refusal) = fixture.create(ServiceId(id), many_ports) {
             refused = Some((id, refusal));
         }
     }
@@ -166,13 +166,9 @@ fn replace(
     spec: ServiceSpec,
 ) -> Result<ApplyReply, ApplyError> {
     let spec = Arc::new(spec);
-    let service = ServiceChange::Replace { old: WEB, version, id: OTHER, spec };
+    let change = ServiceChange::Replace { old: WEB, version, id: OTHER, spec };
     let (volumes, contents) = (Vec::new(), Vec::new());
-    fixture.apply(Command::from(ServiceWrite {
-        volumes,
-        contents,
-        ..ServiceWrite::new(service, 9)
-    }))
+    fixture.apply(Command::from(ServiceWrite { volumes, contents, ..ServiceWrite::new(change, 9) }))
 }
 
 #[test]

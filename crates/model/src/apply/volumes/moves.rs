@@ -22,10 +22,10 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) -> Result<ApplyReply, ApplyError> {
-        let (volume, stored) = self.existing_part(name, part)?;
+        let (volume, stored_part) = self.existing_part(name, part)?;
         let not_now = |problem: &str| Err(ApplyError::NotNow(format!("{name}/{part} {problem}")));
         let Some(to) = to else {
-            if stored.transfer.as_ref().is_none_or(|transfer| transfer.source.is_some()) {
+            if stored_part.transfer.as_ref().is_none_or(|transfer| transfer.source.is_some()) {
                 return not_now("is not being moved");
             }
             self.abort_transfer(name, part, None, at_ms);
@@ -35,24 +35,24 @@ impl ApplyContext<'_> {
         if matches!(part, PartName::Node(_)) {
             return not_now("belongs to its node");
         }
-        if let Some(transfer) = &stored.transfer {
+        if let Some(transfer) = &stored_part.transfer {
             return if transfer.to == to {
                 Ok(ApplyReply::Done)
             } else {
                 not_now("is on its way to another node; end that with --cancel first")
             };
         }
-        if stored.epoch > 0 && !stored.is_settled() || stored.restore.is_some() {
+        if stored_part.epoch > 0 && !stored_part.is_settled() || stored_part.restore.is_some() {
             return not_now("is being restored or taken over, or its home is gone");
         }
         let is_outdated = self.existing_node(to)?.description.worker.version < ClusterVersion::V0_3;
-        if is_outdated && volume.next_storage(stored).is_some() {
+        if is_outdated && volume.next_storage(stored_part).is_some() {
             return not_now("needs btrfs; upgrade the worker of that node first");
         }
-        if stored.home == to {
+        if stored_part.home == to {
             return not_now("is on that node");
         }
-        self.available_node(stored.home)?;
+        self.available_node(stored_part.home)?;
         if self.available_node(to)?.spec.availability == NodeAvailability::Drain {
             let reason =
                 "is not moved to a node that is drained; end that with `clusterctl node undrain`";
@@ -71,10 +71,13 @@ impl ApplyContext<'_> {
         epoch: u64,
         (to, ticket): (NodeId, u64),
     ) -> bool {
-        let Ok((_, stored)) = self.existing_part(name, part) else { return false };
-        let is_movable = stored.epoch == epoch && stored.transfer.is_none() && stored.home != to;
+        let Ok((_, stored_part)) = self.existing_part(name, part) else { return false };
         let is_movable =
-            is_movable && !stored.lost && stored.restore.is_none() && stored.takeover().is_none();
+            stored_part.epoch == epoch && stored_part.transfer.is_none() && stored_part.home != to;
+        let is_movable = is_movable
+            && !stored_part.lost
+            && stored_part.restore.is_none()
+            && stored_part.takeover().is_none();
         if !is_movable || self.state.node(to).is_none() {
             return false;
         }
@@ -90,20 +93,20 @@ impl ApplyContext<'_> {
         ticket: u64,
         at_ms: u64,
     ) {
-        self.edit_part_and_prune(name, part, at_ms, |volume, stored| {
+        self.edit_part_and_prune(name, part, at_ms, |volume, stored_part| {
             // A second copy on the destination is reused, because it lacks only the latest writes.
-            let second = stored.second.as_ref().filter(|second| second.node == to);
+            let second = stored_part.second.as_ref().filter(|second| second.node == to);
             let epoch = second.map_or_else(|| volume.next_epoch(), |second| second.epoch);
-            stored.trouble = None;
-            stored.transfer = Some(PartTransfer {
+            stored_part.transfer_failure = None;
+            stored_part.transfer = Some(PartTransfer {
                 ticket,
                 to,
                 epoch,
                 begun_at_ms: at_ms,
                 // A part without tasks is closed immediately, so that a single copy pass suffices.
-                closed: stored.tasks.is_empty(),
+                closed: stored_part.tasks.is_empty(),
                 source: None,
-                form: volume.next_storage(stored),
+                storage: volume.next_storage(stored_part),
                 awaits_finish: false,
             });
         });
@@ -117,10 +120,14 @@ impl ApplyContext<'_> {
         reason: Option<String>,
         at_ms: u64,
     ) {
-        if self.existing_part(name, part).is_ok_and(|(_, stored)| stored.transfer.is_some()) {
-            self.edit_part_and_prune(name, part, at_ms, |_, stored| {
-                let Some(PartTransfer { to, .. }) = stored.transfer.take() else { return };
-                stored.trouble = reason.map(|message| TransferFailure { to, at_ms, message });
+        if self
+            .existing_part(name, part)
+            .is_ok_and(|(_, stored_part)| stored_part.transfer.is_some())
+        {
+            self.edit_part_and_prune(name, part, at_ms, |_, stored_part| {
+                let Some(PartTransfer { to, .. }) = stored_part.transfer.take() else { return };
+                stored_part.transfer_failure =
+                    reason.map(|message| TransferFailure { to, at_ms, message });
             });
         }
     }
@@ -146,8 +153,8 @@ impl ApplyContext<'_> {
         let found = self.state.transfers().find(|(.., part, transfer)| {
             transfer.ticket == copy_report.ticket && transfer.source_node(part) == node
         });
-        let Some((name, _, part, stored, transfer)) = found else { return };
-        let is_still_attached = transfer.source.is_none() && stored.is_attached();
+        let Some((name, _, part, stored_part, transfer)) = found else { return };
+        let is_still_attached = transfer.source.is_none() && stored_part.is_attached();
         let (name, transfer) = (name.to_owned(), transfer.clone());
         if let Some(error) = &copy_report.error {
             let text = format!("part {part} was not moved: {error}").into();
@@ -158,8 +165,8 @@ impl ApplyContext<'_> {
             // A *live* import copies a directory that is still in use. Only the user knows when its writers have
             // stopped, so the import waits for the user to finish it.
             let is_live = transfer.source.is_some() && !transfer.closed;
-            self.edit_part(&name, part, |stored| {
-                stored.transfer =
+            self.edit_part(&name, part, |stored_part| {
+                stored_part.transfer =
                     Some(PartTransfer { closed: !is_live, awaits_finish: is_live, ..transfer });
             });
             return;
@@ -169,8 +176,8 @@ impl ApplyContext<'_> {
         if node != transfer.to {
             self.record_event(Event { node: name_of(node), ..event });
         }
-        self.edit_part_and_prune(&name, part, at_ms, |volume, stored| {
-            complete_transfer(volume, stored, &transfer, at_ms)
+        self.edit_part_and_prune(&name, part, at_ms, |volume, stored_part| {
+            complete_transfer(volume, stored_part, &transfer, at_ms)
         });
     }
 }
@@ -180,7 +187,7 @@ impl ApplyContext<'_> {
 fn complete_transfer(volume: &mut Volume, part: &mut Part, transfer: &PartTransfer, at_ms: u64) {
     let (home, epoch) = (part.home, part.epoch);
     part.set_home(transfer.to, transfer.epoch, at_ms);
-    part.form = transfer.form;
+    part.storage = transfer.storage;
     let Some(second) = &mut part.second else { return };
     if second.node == transfer.to {
         *second = SecondCopy::new(home, epoch, transfer.ticket, second.leased, at_ms)

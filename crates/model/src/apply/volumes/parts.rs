@@ -19,9 +19,9 @@ impl ApplyContext<'_> {
         let Some(task) = self.state.task(id) else { return };
         let (service, owner) = (task.service, self.state.data_owner_service(task.service));
         let owner = owner.map(|service| service.spec.name.clone()).unwrap_or_default();
-        let stored = self.state.service(service);
-        let spec = stored.and_then(|service| service.task_spec(task.revision));
-        let is_job = stored.is_some_and(|service| service.spec.mode.is_job());
+        let stored_service = self.state.service(service);
+        let spec = stored_service.and_then(|service| service.task_spec(task.revision));
+        let is_job = stored_service.is_some_and(|service| service.spec.mode.is_job());
         let is_temporary_user =
             |name: &str| is_job || !spec.is_some_and(|spec| spec.writes_volume(name));
         let parts = spec.into_iter().flat_map(|spec| spec.volumes()).filter_map(|name| {
@@ -42,7 +42,7 @@ impl ApplyContext<'_> {
                 if !volume.parts.contains_key(&part) {
                     let epoch = volume.next_epoch();
                     let form = volume.spec.initial_storage();
-                    volume.parts.insert(part, Part { form, ..Part::new(node, epoch) });
+                    volume.parts.insert(part, Part { storage: form, ..Part::new(node, epoch) });
                 }
                 if let Some(part) = volume.parts.get_mut(&part) {
                     part.tasks.insert(id);
@@ -52,11 +52,11 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns whether the part was rolled back with this service, and no task of the abandoned revision still waits
-    /// for it.
+    /// Returns whether the part was rolled back together with service `id`, and no task of the abandoned revision still
+    /// waits for the part.
     fn is_rollback_complete(&self, volume: &str, part: PartName, id: ServiceId) -> bool {
-        let Ok((volume, stored)) = self.existing_part(volume, part) else { return false };
-        let service = self.state.service(id).filter(|_| stored.rolled_back == Some(id));
+        let Ok((volume, stored_part)) = self.existing_part(volume, part) else { return false };
+        let service = self.state.service(id).filter(|_| stored_part.rolled_back == Some(id));
         service.is_some_and(|service| {
             let waiting = self.state.tasks_of_service(id).filter(|task| task.node.is_none());
             let mut outdated =
@@ -65,15 +65,14 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Marks the task's parts as written if its container may have run, so that later tasks find that data. `before` is
-    /// the task's previous state.
-    pub(in crate::apply) fn mark_parts_written(&mut self, task: &Task, before: ObservedState) {
+    /// Marks the task's parts as written if its container may have run, so that later tasks find that data.
+    pub(in crate::apply) fn mark_parts_written(&mut self, task: &Task, old_state: ObservedState) {
         // Hot path: this runs for every status report of every task.
-        if !self.state.has_volumes() || !may_have_written(task, before) {
+        if !self.state.has_volumes() || !may_have_written(task, old_state) {
             return;
         }
         let mut parts: Vec<(String, PartName)> = Vec::new();
-        if before == ObservedState::Lost {
+        if old_state == ObservedState::Lost {
             // The task was detached from its parts when it was marked lost, so they are looked up through its spec.
             let spec = self.state.service(task.service);
             let spec = spec.and_then(|service| service.task_spec(task.revision));
@@ -87,7 +86,7 @@ impl ApplyContext<'_> {
         let unwritten = self.state.parts_of_task(task).filter(|(.., part)| !part.written);
         parts.extend(unwritten.map(|(name, _, part, _)| (name.to_owned(), part)));
         for (name, part) in parts {
-            self.edit_part(&name, part, |stored| stored.written = true);
+            self.edit_part(&name, part, |stored_part| stored_part.written = true);
         }
     }
 
@@ -100,20 +99,26 @@ impl ApplyContext<'_> {
         let attached: Vec<_> = self
             .state
             .parts_of_task(task)
-            .map(|(name, volume, part, stored)| (name.to_owned(), volume.id, part, stored.clone()))
+            .map(|(name, volume, part, stored_part)| {
+                (name.to_owned(), volume.id, part, stored_part.clone())
+            })
             .collect();
-        for (name, volume_id, part, stored) in attached {
-            let is_unused = !stored.written && stored.tasks.len() == 1 && stored.transfer.is_none();
-            let is_unused = is_unused && stored.restore.is_none() && stored.asides.is_empty();
+        for (name, volume_id, part, stored_part) in attached {
+            let is_unused = !stored_part.written
+                && stored_part.tasks.len() == 1
+                && stored_part.transfer.is_none();
+            let is_unused =
+                is_unused && stored_part.restore.is_none() && stored_part.set_aside.is_empty();
             let is_outcome_known =
                 !matches!(task.status.state, ObservedState::Lost | ObservedState::Failed);
             if is_unused && is_outcome_known {
-                let copy = PartCopy { volume_id, part, epoch: stored.epoch, volume: name.clone() };
-                self.state.request_discard(stored.home, copy, at_ms);
+                let copy =
+                    PartCopy { volume_id, part, epoch: stored_part.epoch, volume: name.clone() };
+                self.state.request_discard(stored_part.home, copy, at_ms);
                 self.state.edit_volume(&name, |volume| volume.parts.remove(&part));
             } else {
-                self.edit_part(&name, part, |stored| {
-                    stored.tasks.remove(&task.id);
+                self.edit_part(&name, part, |stored_part| {
+                    stored_part.tasks.remove(&task.id);
                 });
             }
         }
@@ -133,12 +138,16 @@ impl ApplyContext<'_> {
             .volumes()
             .flat_map(|(name, volume)| {
                 let parts = volume.parts.iter();
-                parts.map(move |(part, stored)| (name.to_owned(), *part, stored))
+                parts.map(move |(part, stored_part)| (name.to_owned(), *part, stored_part))
             })
-            .filter_map(|(name, part, stored)| {
+            .filter_map(|(name, part, stored_part)| {
                 let is_target =
-                    stored.transfer.as_ref().is_some_and(|transfer| transfer.to == node);
-                (stored.home == node || is_target).then_some((name, part, stored.home == node))
+                    stored_part.transfer.as_ref().is_some_and(|transfer| transfer.to == node);
+                (stored_part.home == node || is_target).then_some((
+                    name,
+                    part,
+                    stored_part.home == node,
+                ))
             })
             .collect();
         for (name, part, is_home) in affected {
@@ -149,12 +158,13 @@ impl ApplyContext<'_> {
         }
         if self.state.has_had_protection() {
             let parts = self.state.volumes().flat_map(|(name, volume)| {
-                let involved = volume.parts.iter().filter(|(_, stored)| stored.involves_node(node));
+                let involved =
+                    volume.parts.iter().filter(|(_, stored_part)| stored_part.involves_node(node));
                 involved.map(move |(part, _)| (name.to_owned(), *part))
             });
             for (name, part) in parts.collect::<Vec<_>>() {
-                self.edit_part_and_prune(&name, part, at_ms, |_, stored| {
-                    stored.drop_copies_on_node(node, at_ms)
+                self.edit_part_and_prune(&name, part, at_ms, |_, stored_part| {
+                    stored_part.drop_copies_on_node(node, at_ms)
                 });
             }
         }
@@ -166,46 +176,47 @@ impl ApplyContext<'_> {
     /// Handles the removal of a part's home. A recoverable part is kept and marked lost, so that no task starts with
     /// empty data instead.
     fn handle_lost_home(&mut self, name: &str, part: PartName, at_ms: u64) {
-        let Ok((volume, stored)) = self.existing_part(name, part) else { return };
-        let elsewhere = |node: NodeId| node != stored.home;
-        let is_recoverable = stored.lost
-            || stored.backups.last.is_some()
-            || !stored.former_backup_target.is_empty()
+        let Ok((volume, stored_part)) = self.existing_part(name, part) else { return };
+        let is_other_node = |node: NodeId| node != stored_part.home;
+        let is_recoverable = stored_part.lost
+            || stored_part.backups.last.is_some()
+            || !stored_part.former_backup_target.is_empty()
             // Scheduled backups may exist although none is recorded: the state lists neither backups at an earlier
             // target, nor backups made after the snapshot from which the state was recovered.
-            || stored.written && volume.spec.protection.backup_every_ms > 0
-            || stored.second.as_ref().is_some_and(|second| second.is_consistent())
-            || stored.asides.iter().any(|aside| elsewhere(aside.node))
-            || stored.restore.is_some();
+            || stored_part.written && volume.spec.protection.backup_every_ms > 0
+            || stored_part.second.as_ref().is_some_and(|second| second.is_consistent())
+            || stored_part.set_aside.iter().any(|aside| is_other_node(aside.node))
+            || stored_part.restore.is_some();
         if !is_recoverable {
-            let (volume, stored) = (volume.clone(), stored.clone());
-            self.discard_part(name, &volume, part, &stored, at_ms);
+            let (volume, stored_part) = (volume.clone(), stored_part.clone());
+            self.discard_part(name, &volume, part, &stored_part, at_ms);
             self.state.edit_volume(name, |volume| volume.parts.remove(&part));
             return;
         }
-        self.edit_part(name, part, |stored| {
-            stored.lost = true;
+        self.edit_part(name, part, |stored_part| {
+            stored_part.lost = true;
             // Cancel a pending takeover, because the home may have run again since it was ordered.
-            stored.second.iter_mut().for_each(|second| second.takeover = None);
+            stored_part.second.iter_mut().for_each(|second| second.takeover = None);
         });
     }
 }
 
 /// Returns whether the task's container may have run.
-fn may_have_written(task: &Task, before: ObservedState) -> bool {
+fn may_have_written(task: &Task, old_state: ObservedState) -> bool {
     let status = &task.status;
     status.started_at_ms > 0
         || status.details.exit_code.is_some()
         || match status.state {
             ObservedState::Running | ObservedState::Complete => true,
-            // Without an exit code, the container vanished with its host, possibly before its volume was ready.
+            // Without an exit code, the container vanished with its host. It may have written only if the task had at
+            // least reached `Ready`.
             ObservedState::Failed => {
-                (ObservedState::Ready..=ObservedState::Running).contains(&before)
+                (ObservedState::Ready..=ObservedState::Running).contains(&old_state)
             }
             // A running container is reported as starting until its health check succeeds.
-            ObservedState::Shutdown => before == ObservedState::Starting,
+            ObservedState::Shutdown => old_state == ObservedState::Starting,
             // The worker never reported how far the task got.
-            ObservedState::Lost => before >= ObservedState::Ready,
+            ObservedState::Lost => old_state >= ObservedState::Ready,
             _ => false,
         }
 }
@@ -218,21 +229,21 @@ impl State {
         node: NodeId,
     ) -> impl Iterator<Item = (&str, PartName, &Part)> {
         self.volumes().flat_map(move |(name, volume)| {
-            let dependent = volume.parts.iter().filter(move |(part, stored)| {
+            let dependent = volume.parts.iter().filter(move |(part, stored_part)| {
                 let is_starting = || {
-                    let mut tasks = stored.tasks.iter().filter_map(|id| self.task(*id));
+                    let mut tasks = stored_part.tasks.iter().filter_map(|id| self.task(*id));
                     tasks.any(|task| task.status.state == ObservedState::Starting)
                 };
                 let is_cache = matches!(part, PartName::Node(_));
-                let has_second = stored
+                let has_second = stored_part
                     .second
                     .iter()
                     .any(|second| second.node == node && second.is_consistent());
-                let has_aside = stored.asides.iter().any(|aside| aside.node == node);
-                stored.home == node && !is_cache && (stored.written || is_starting())
-                    || (has_second || has_aside) && self.is_home_down(stored)
+                let has_aside = stored_part.set_aside.iter().any(|aside| aside.node == node);
+                stored_part.home == node && !is_cache && (stored_part.written || is_starting())
+                    || (has_second || has_aside) && self.is_home_down(stored_part)
             });
-            dependent.map(move |(part, stored)| (name, *part, stored))
+            dependent.map(move |(part, stored_part)| (name, *part, stored_part))
         })
     }
 }

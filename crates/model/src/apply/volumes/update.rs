@@ -52,9 +52,15 @@ impl ApplyContext<'_> {
             // A part without an explicit storage type (`form`) derives it from the volume's spec. The type is pinned
             // before the spec changes, so that a directory-backed part stays a directory until it is converted.
             if needs_btrfs {
-                let before = &volume.spec;
+                let old_spec = &volume.spec;
                 let with_explicit_form = |(name, part): (&PartName, &Part)| {
-                    (*name, Part { form: Some(before.resolve_storage(part.form)), ..part.clone() })
+                    (
+                        *name,
+                        Part {
+                            storage: Some(old_spec.resolve_storage(part.storage)),
+                            ..part.clone()
+                        },
+                    )
                 };
                 volume.parts = volume.parts.iter().map(with_explicit_form).collect();
             }
@@ -81,8 +87,8 @@ impl ApplyContext<'_> {
     /// Checks that each home can create a btrfs image in addition to its existing data.
     fn check_conversion(&self, volume: &Volume, size_bytes: u64) -> Result<(), ApplyError> {
         let mut needed: BTreeMap<NodeId, u128> = BTreeMap::new();
-        let is_new = !volume.spec.protection.needs_btrfs();
-        for part in volume.parts.values().filter(|part| is_new && !part.is_btrfs()) {
+        let starts_conversion = !volume.spec.protection.needs_btrfs();
+        for part in volume.parts.values().filter(|part| starts_conversion && !part.is_btrfs()) {
             if !part.is_settled() {
                 let reason = "a part is being moved or restored, or is lost; convert it afterwards";
                 return Err(ApplyError::NotNow(reason.to_owned()));
@@ -119,18 +125,20 @@ impl ApplyContext<'_> {
         if growth == 0 {
             return None;
         }
-        let mut parts: BTreeMap<NodeId, u128> = BTreeMap::new();
-        let copies = volume.parts.values().flat_map(|part| {
+        let mut copies_per_node: BTreeMap<NodeId, u128> = BTreeMap::new();
+        let copy_nodes = volume.parts.values().flat_map(|part| {
             [part.home].into_iter().chain(part.replicas().map(|replica| replica.node))
         });
-        copies.for_each(|node| *parts.entry(node).or_default() += 1);
-        let if_too_full = |(home, count): (NodeId, u128)| {
-            let node = self.state.node(home)?;
+        copy_nodes.for_each(|node| *copies_per_node.entry(node).or_default() += 1);
+        let if_too_full = |(node_id, count): (NodeId, u128)| {
+            let node = self.state.node(node_id)?;
             let capacity = node.description.worker.volume_capacity_bytes?;
-            let required =
-                self.state.reserved_volume_bytes(home).saturating_add(growth.saturating_mul(count));
+            let required = self
+                .state
+                .reserved_volume_bytes(node_id)
+                .saturating_add(growth.saturating_mul(count));
             (required > u128::from(capacity)).then_some(node)
         };
-        parts.into_iter().find_map(if_too_full)
+        copies_per_node.into_iter().find_map(if_too_full)
     }
 }

@@ -28,7 +28,7 @@ pub struct IssuanceState {
     pub failure: Option<FailedOrder>,
 }
 
-/// The reason why the CA could not reach the workers under this hostname.
+/// The reason why the CA would not reach the workers under this hostname.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsProblem {
     pub problem: String,
@@ -98,7 +98,7 @@ pub enum IssuanceStep {
 }
 
 impl IssuanceState {
-    /// Returns whether any state of an attempt to obtain the next certificate is stored.
+    /// Returns whether an attempt to obtain the next certificate has left any data here.
     pub fn has_attempt(&self) -> bool {
         self.is_forced || self.dns.is_some() || self.order.is_some() || self.failure.is_some()
     }

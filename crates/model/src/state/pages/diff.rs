@@ -20,7 +20,7 @@ impl<E: TableEntry> PagedTable<E> {
         let (old, new) = unshared_pages(&self.root, &new.root);
         let mut old = old.into_iter().flatten().peekable();
         let mut new = new.into_iter().flatten().peekable();
-        let next = move || {
+        let next_diff = move || {
             let order = match (old.peek(), new.peek()) {
                 (None, None) => return None,
                 (Some(old), Some(new)) => old.key().cmp(&new.key()),
@@ -36,7 +36,7 @@ impl<E: TableEntry> PagedTable<E> {
                     .and_then(|(old, new)| (old != new).then_some(EntryDiff::Changed { old, new })),
             })
         };
-        std::iter::from_fn(next).flatten()
+        std::iter::from_fn(next_diff).flatten()
     }
 }
 
@@ -55,8 +55,8 @@ fn unshared_pages<'a, E: TableEntry>(
                 old.unvisited.pop();
                 new.unvisited.pop();
             }
-            // Nodes with different first keys cannot be shared, but their children can, so descend into the earlier
-            // node.
+            // Nodes with different first keys cannot be shared, but their children can, so descend into the node with
+            // the lower first key.
             (Some(old_node), Some(new_node)) => {
                 match old_node.first_key().cmp(&new_node.first_key()) {
                     Ordering::Less => old.descend(),

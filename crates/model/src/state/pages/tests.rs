@@ -46,7 +46,7 @@ fn steps() -> impl Strategy<Value = Vec<TableOp>> {
     proptest::collection::vec(step, 1..60)
 }
 
-fn items(map: &Map) -> Vec<TestEntry> {
+fn entries(map: &Map) -> Vec<TestEntry> {
     map.iter().map(|(key, value)| TestEntry(*key, *value)).collect()
 }
 
@@ -114,33 +114,33 @@ proptest! {
             }
             check_invariants(&table.root, true);
         }
-        let all = items(&map);
+        let all = entries(&map);
         prop_assert_eq!(table.len(), map.len());
         prop_assert_eq!(table.iter().cloned().collect::<Vec<_>>(), all.clone());
-        prop_assert_eq!(view.0.iter().cloned().collect::<Vec<_>>(), items(&view.1));
+        prop_assert_eq!(view.0.iter().cloned().collect::<Vec<_>>(), entries(&view.1));
         prop_assert_eq!(table.get(probe).map(|item| item.1), map.get(&probe).copied());
         let before = map.range(..probe).next_back().map(|(key, _)| *key);
         prop_assert_eq!(table.last_at_or_before(probe - 1).map(|item| item.0), before);
-        let mut finder = table.lookup_cursor();
-        prop_assert!(all.iter().all(|item| finder.get(item.0) == Some(item)));
-        prop_assert_eq!(finder.get(probe).is_some(), map.contains_key(&probe));
+        let mut cursor = table.lookup_cursor();
+        prop_assert!(all.iter().all(|item| cursor.get(item.0) == Some(item)));
+        prop_assert_eq!(cursor.get(probe).is_some(), map.contains_key(&probe));
         // Tables with the same entries are equal, regardless of the insertion order.
         prop_assert!(table == all.iter().cloned().collect());
 
         let keys: BTreeSet<u16> = view.1.keys().chain(map.keys()).copied().collect();
         let differ = |key: &u16| view.1.get(key) != map.get(key);
         let expected: Vec<u16> = keys.into_iter().filter(differ).collect();
-        let key = |difference: EntryDiff<'_, TestEntry>| match difference {
+        let diff_key = |difference: EntryDiff<'_, TestEntry>| match difference {
             EntryDiff::Added(item) | EntryDiff::Removed(item) => item.0,
             EntryDiff::Changed { old, new } => {
                 assert!(old != new && old.key() == new.key());
                 new.0
             }
         };
-        let found: Vec<u16> = view.0.diff(&table).map(key).collect();
+        let found: Vec<u16> = view.0.diff(&table).map(diff_key).collect();
         prop_assert_eq!(found, expected);
         let after: Vec<TestEntry> = table.iter_from(probe).cloned().collect();
-        prop_assert_eq!(after, items(&map.split_off(&probe)));
+        prop_assert_eq!(after, entries(&map.split_off(&probe)));
     }
 }
 

@@ -53,21 +53,24 @@ fn paths_must_be_plain_segments() {
 }
 
 #[test]
-fn logins_need_htpasswd_format_and_are_not_echoed() {
+fn auth_errors_name_htpasswd_and_hide_input() {
     for good in [
         "me:$2y$05$bS1MCqJDSPMCOq1.39pxr.PqvgpW8rOCnaUl/C.Py4fYR6afVf8DC",
         "me:$apr1$khNm9wDF$65Yjq2Yx5ZvN4nOEVBZvv.",
         "me:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=",
     ] {
-        assert_eq!(check_login(good), Ok(()), "{good}");
+        assert_eq!(check_htpasswd_entry(good), Ok(()), "{good}");
     }
     // The second value is the result of passing a hash through a shell without quotes.
     for bad in ["me:hunter2", "me:y5hunter2", "hunter2"] {
-        let problem = check_login(bad).unwrap_err().problem;
+        let problem = check_htpasswd_entry(bad).unwrap_err().problem;
         assert!(problem.contains("htpasswd -nB") && !problem.contains("hunter2"), "{problem}");
     }
     assert!(
-        check_login(&format!("me:$2y$17${}", "a".repeat(53))).unwrap_err().problem.contains("cost")
+        check_htpasswd_entry(&format!("me:$2y$17${}", "a".repeat(53)))
+            .unwrap_err()
+            .problem
+            .contains("cost")
     );
 }
 
@@ -95,7 +98,7 @@ fn route_errors_name_the_invalid_key() {
 
 #[test]
 fn routes_and_scaling_must_match_service_mode() {
-    let (web, single) = (testing::service("web", 1), vec![Route::new("example.com")]);
+    let (web, one_route) = (testing::service("web", 1), vec![Route::new("example.com")]);
     let job = ServiceSpec { mode: ServiceMode::GlobalJob, ..web.clone() };
     let global = ServiceSpec { mode: ServiceMode::Global, ..web.clone() };
     let range = |min_replicas, max_replicas| {
@@ -106,13 +109,13 @@ fn routes_and_scaling_must_match_service_mode() {
             .err()
             .map(|error| error.field)
     };
-    assert_eq!(check(&web, &single, range(1, 1)), None);
-    assert_eq!(check(&job, &single, None).unwrap(), "routes");
-    assert_eq!(check(&web, &[&single[..], &single].concat(), None).unwrap(), "routes[1]");
-    assert_eq!(check(&global, &single, range(1, 2)).unwrap(), "scaling");
+    assert_eq!(check(&web, &one_route, range(1, 1)), None);
+    assert_eq!(check(&job, &one_route, None).unwrap(), "routes");
+    assert_eq!(check(&web, &[&one_route[..], &one_route].concat(), None).unwrap(), "routes[1]");
+    assert_eq!(check(&global, &one_route, range(1, 2)).unwrap(), "scaling");
     assert_eq!(check(&web, &[], range(1, 2)).unwrap(), "scaling");
-    assert_eq!(check(&web, &single, range(0, 2)).unwrap(), "scaling.replicas");
-    assert_eq!(check(&web, &single, range(3, 2)).unwrap(), "scaling.replicas");
+    assert_eq!(check(&web, &one_route, range(0, 2)).unwrap(), "scaling.replicas");
+    assert_eq!(check(&web, &one_route, range(3, 2)).unwrap(), "scaling.replicas");
 }
 
 #[test]
@@ -124,17 +127,17 @@ fn settings_errors_name_the_invalid_field() {
             .err()
             .map(|error| error.field)
     };
-    assert_eq!(invalid_field(|update| update.acme_directory = Some("staging".into())), None);
+    assert_eq!(invalid_field(|change| change.acme_directory = Some("staging".into())), None);
     assert_eq!(
-        invalid_field(|update| update.acme_directory = Some("http://ca".into())).unwrap(),
+        invalid_field(|change| change.acme_directory = Some("http://ca".into())).unwrap(),
         "acme_directory"
     );
     assert_eq!(
-        invalid_field(|update| update.acme_email = Some("a@b.c,d@e.f".into())).unwrap(),
+        invalid_field(|change| change.acme_email = Some("a@b.c,d@e.f".into())).unwrap(),
         "acme_email"
     );
     assert_eq!(
-        invalid_field(|update| update.proxy_protocol = Some(true)).unwrap(),
+        invalid_field(|change| change.proxy_protocol = Some(true)).unwrap(),
         "proxy_protocol"
     );
 }

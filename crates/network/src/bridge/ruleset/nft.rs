@@ -21,14 +21,15 @@ pub fn parse(
             (_, Some(rule)) => (rule, false),
             _ => continue,
         };
-        let text = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
-        let family = text("family");
+        let string_field = |name: &str| body[name].as_str().unwrap_or_default().to_owned();
+        let family = string_field("family");
         if !matches!(family.as_str(), "ip" | "inet") {
             continue;
         }
-        let table = tables.entry((FirewallBackend::Nftables, family, text("table"))).or_default();
+        let table =
+            tables.entry((FirewallBackend::Nftables, family, string_field("table"))).or_default();
         if is_chain {
-            let chain = table.entry(text("name")).or_default();
+            let chain = table.entry(string_field("name")).or_default();
             chain.hook = match body["hook"].as_str() {
                 Some("input") => Some(NetfilterHook::Input),
                 Some("forward") => Some(NetfilterHook::Forward),
@@ -38,7 +39,7 @@ pub fn parse(
             chain.has_drop_policy = body["policy"] == "drop";
         } else {
             let statements = body["expr"].as_array().map_or(&[][..], Vec::as_slice);
-            table.entry(text("chain")).or_default().rules.extend(parse_rules(statements));
+            table.entry(string_field("chain")).or_default().rules.extend(parse_rules(statements));
         }
     }
     Ok(tables)
@@ -100,9 +101,9 @@ fn parse_verdict(statement: &Value) -> Option<RuleVerdict> {
 }
 
 fn parse_condition(left: &Value, right: &Value, negated: bool) -> MatchCondition {
-    let mut parsed = Vec::new();
-    match collect_values(right, &mut parsed) {
-        Some(()) => MatchCondition { field: match_field(left), values: parsed, negated },
+    let mut values = Vec::new();
+    match collect_values(right, &mut values) {
+        Some(()) => MatchCondition { field: match_field(left), values, negated },
         None => MatchCondition::unknown(),
     }
 }
@@ -138,18 +139,18 @@ fn match_field(left: &Value) -> MatchField {
 }
 
 /// Appends the values on one side of a comparison. Returns `None` if they cannot be resolved, as for a named set.
-fn collect_values(value: &Value, parsed: &mut Vec<String>) -> Option<()> {
+fn collect_values(value: &Value, values: &mut Vec<String>) -> Option<()> {
     match value {
         Value::String(name) if name.starts_with('@') => return None,
-        Value::String(text) => parsed.push(text.clone()),
-        Value::Number(number) => parsed.push(number.to_string()),
-        Value::Array(items) => items.iter().try_for_each(|value| collect_values(value, parsed))?,
+        Value::String(text) => values.push(text.clone()),
+        Value::Number(number) => values.push(number.to_string()),
+        Value::Array(items) => items.iter().try_for_each(|value| collect_values(value, values))?,
         Value::Object(object) => {
             let (kind, inner) = object.iter().next()?;
             match kind.as_str() {
-                "set" => collect_values(inner, parsed)?,
-                "range" => parsed.push(format!("{}-{}", unquoted(&inner[0]), unquoted(&inner[1]))),
-                "prefix" => parsed.push(format!("{}/{}", unquoted(&inner["addr"]), inner["len"])),
+                "set" => collect_values(inner, values)?,
+                "range" => values.push(format!("{}-{}", unquoted(&inner[0]), unquoted(&inner[1]))),
+                "prefix" => values.push(format!("{}/{}", unquoted(&inner["addr"]), inner["len"])),
                 _ => return None,
             }
         }

@@ -70,35 +70,36 @@ impl MatchCondition {
     }
 
     fn matches(&self, packet: &SimulatedPacket<'_>) -> Option<bool> {
-        let any = |test: &dyn Fn(&str) -> bool| self.values.iter().any(|value| test(value));
-        let device =
-            |device: Option<&str>| device.is_some_and(|name| any(&|v| matches_device(v, name)));
+        let any_value = |test: &dyn Fn(&str) -> bool| self.values.iter().any(|value| test(value));
+        let is_listed_device = |device: Option<&str>| {
+            device.is_some_and(|name| any_value(&|v| matches_device(v, name)))
+        };
         let is_match = match self.field {
-            MatchField::InDevice => device(packet.in_device),
-            MatchField::OutDevice => device(packet.out_device),
-            MatchField::Family => any(&|value| value == "ipv4"),
+            MatchField::InDevice => is_listed_device(packet.in_device),
+            MatchField::OutDevice => is_listed_device(packet.out_device),
+            MatchField::Family => any_value(&|value| value == "ipv4"),
             MatchField::Protocol => {
                 let (name, number) = match packet.protocol {
                     PacketProtocol::Tcp => ("tcp", "6"),
                     PacketProtocol::Udp => ("udp", "17"),
                 };
-                any(&|value| value == name || value == number || value == "all")
+                any_value(&|value| value == name || value == number || value == "all")
             }
             // A packet without a port matches no port-specific rule.
             MatchField::DestinationPort => match packet.port {
-                Some(port) => any(&|value| matches_port(value, port)),
+                Some(port) => any_value(&|value| matches_port(value, port)),
                 None => return Some(false),
             },
             MatchField::ConntrackState => {
                 let state = if packet.is_reply { "established" } else { "new" };
-                any(&|value| value.eq_ignore_ascii_case(state))
+                any_value(&|value| value.eq_ignore_ascii_case(state))
             }
             // The first packet of a connection has no status yet; the status of a reply is unknown.
             MatchField::ConntrackStatus if packet.is_reply => return None,
             MatchField::ConntrackStatus => false,
             MatchField::DestinationType => {
                 let kind = if packet.hook == NetfilterHook::Input { "local" } else { "unicast" };
-                any(&|value| value.eq_ignore_ascii_case(kind))
+                any_value(&|value| value.eq_ignore_ascii_case(kind))
             }
             MatchField::SourceAddress => {
                 return self.matches_source(packet).map(|is_match| is_match != self.negated);
@@ -113,15 +114,19 @@ impl MatchCondition {
         let subnet = packet.source?;
         let mut is_certain = true;
         for value in &self.values {
-            let (address, bits) = value.split_once('/').unwrap_or((value, "32"));
-            let (Ok(address), Ok(bits)) = (address.parse::<Ipv4Addr>(), bits.parse::<u8>()) else {
+            let (address, prefix_len) = value.split_once('/').unwrap_or((value, "32"));
+            let (Ok(address), Ok(prefix_len)) =
+                (address.parse::<Ipv4Addr>(), prefix_len.parse::<u8>())
+            else {
                 is_certain = false;
                 continue;
             };
-            let mask = |bits: u8| u32::MAX.checked_shl(32 - u32::from(bits.min(32))).unwrap_or(0);
-            let common_mask = mask(bits.min(subnet.prefix_len()));
+            let mask = |prefix_len: u8| {
+                u32::MAX.checked_shl(32 - u32::from(prefix_len.min(32))).unwrap_or(0)
+            };
+            let common_mask = mask(prefix_len.min(subnet.prefix_len()));
             if u32::from(address) & common_mask == u32::from(subnet.network()) & common_mask {
-                if bits <= subnet.prefix_len() {
+                if prefix_len <= subnet.prefix_len() {
                     return Some(true);
                 }
                 // The rule covers only part of the subnet.

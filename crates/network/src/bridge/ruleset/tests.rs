@@ -72,21 +72,21 @@ COMMIT
 
 #[test]
 fn ufw_drops_packets_without_an_allow_rule() {
-    let before = parse_ruleset(&[], Some(UFW));
-    assert_eq!(drop_locations(&before, &outbound()), ["FORWARD None None"]);
+    let ruleset = parse_ruleset(&[], Some(UFW));
+    assert_eq!(drop_locations(&ruleset, &outbound()), ["FORWARD None None"]);
     let reply = SimulatedPacket {
         in_device: Some("eth0"),
         out_device: Some("cluster0"),
         is_reply: true,
         ..outbound()
     };
-    assert_eq!(drop_locations(&before, &reply), [""; 0]);
+    assert_eq!(drop_locations(&ruleset, &reply), [""; 0]);
     let allowed = UFW.replace("COMMIT", "-A ufw-user-forward -i cluster0 -j ACCEPT\nCOMMIT");
     assert_eq!(drop_locations(&parse_ruleset(&[], Some(&allowed)), &outbound()), [""; 0]);
-    assert_eq!(drop_locations(&before, &inbound(7101)), [""; 0]);
-    assert_eq!(drop_locations(&before, &inbound(7100)), ["INPUT None None"]);
+    assert_eq!(drop_locations(&ruleset, &inbound(7101)), [""; 0]);
+    assert_eq!(drop_locations(&ruleset, &inbound(7100)), ["INPUT None None"]);
     // A port that is open to some hosts counts as open, because they may be the cluster's nodes.
-    assert_eq!(drop_locations(&before, &inbound(7201)), [""; 0]);
+    assert_eq!(drop_locations(&ruleset, &inbound(7201)), [""; 0]);
 }
 
 #[test]
@@ -102,9 +102,9 @@ fn final_reject_rule_overrides_accept_policy() {
     assert_eq!(drop_locations(&parse_ruleset(&[], Some(&own_subnet)), &outbound()), [""; 0]);
 }
 
-/// Builds a firewalld ruleset with the zones `public` and `trusted`. `zones` is the rule that selects a zone; all other
-/// packets go to `public`.
-fn firewalld(zones: &str) -> HostRuleset {
+/// Builds a firewalld ruleset with the zones `public` and `trusted`. `zone_rule` selects a zone for the packets that it
+/// matches; all other packets go to `public`.
+fn firewalld(zone_rule: &str) -> HostRuleset {
     let chain = |name: &str, base: &str| {
         format!(
             r#"{{"chain": {{"family": "inet", "table": "firewalld", "name": "{name}"{base}}}}}"#
@@ -133,7 +133,7 @@ fn firewalld(zones: &str) -> HostRuleset {
         ),
         rule("forward", r#"{"jump": {"target": "zones"}}"#),
         rule("forward", r#"{"reject": {"type": "icmpx", "expr": "admin-prohibited"}}"#),
-        rule("zones", zones),
+        rule("zones", zone_rule),
         rule("zones", r#"{"goto": {"target": "public"}}"#),
         rule("public", r#"{"reject": {"type": "icmpx", "expr": "admin-prohibited"}}"#),
         rule("trusted", r#"{"accept": null}"#),

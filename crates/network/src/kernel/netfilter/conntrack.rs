@@ -118,15 +118,15 @@ pub fn delete_untranslated_tcp(
 
 /// Returns the client and the backend address of every connection with destination NAT.
 pub fn dnat_pairs(family: IpFamily) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
-    let mut connections = BTreeSet::new();
+    let mut pairs = BTreeSet::new();
     for_each_entry(family, |entry| {
-        let (client, task) = (*entry.original.from.ip(), *entry.reply.from.ip());
-        if *entry.original.to.ip() != task {
-            connections.insert((client, task));
+        let (client, backend) = (*entry.original.from.ip(), *entry.reply.from.ip());
+        if *entry.original.to.ip() != backend {
+            pairs.insert((client, backend));
         }
         Ok(())
     })?;
-    Ok(connections)
+    Ok(pairs)
 }
 
 fn family_header(family: IpFamily) -> [u8; FAMILY_HEADER_LEN] {
@@ -188,20 +188,20 @@ fn parse_entry(family: IpFamily, attributes: &[u8]) -> Option<ConntrackEntry<'_>
 
 fn parse_tuple(family: IpFamily, tuple: &[u8]) -> Option<FlowTuple> {
     let (_, addresses) = find_attr(tuple, TUPLE_IP)?;
-    let (_, protocol) = find_attr(tuple, TUPLE_PROTOCOL)?;
-    let endpoint = |address, port| {
-        let address = family.parse_octets(find_attr(addresses, address)?.1)?;
+    let (_, protocol_attrs) = find_attr(tuple, TUPLE_PROTOCOL)?;
+    let endpoint = |address_attr, port_attr| {
+        let address = family.parse_octets(find_attr(addresses, address_attr)?.1)?;
         // Not every protocol has ports.
-        let port = find_attr(protocol, port).and_then(|(_, port)| port.try_into().ok());
+        let port = find_attr(protocol_attrs, port_attr).and_then(|(_, port)| port.try_into().ok());
         Some(SocketAddrV4::new(address, port.map_or(0, u16::from_be_bytes)))
     };
-    let (source, destination) = match family {
+    let (source_attr, destination_attr) = match family {
         IpFamily::Ipv4 => IPV4_ADDRESS_ATTRS,
         IpFamily::Ipv6(_) => IPV6_ADDRESS_ATTRS,
     };
     Some(FlowTuple {
-        from: endpoint(source, SOURCE_PORT)?,
-        to: endpoint(destination, DESTINATION_PORT)?,
+        from: endpoint(source_attr, SOURCE_PORT)?,
+        to: endpoint(destination_attr, DESTINATION_PORT)?,
     })
 }
 
@@ -211,9 +211,9 @@ mod tests {
     use super::*;
 
     fn encode_tuple(family: IpFamily, kind: u16, flow: FlowTuple) -> Vec<u8> {
-        let (source, destination) =
+        let (source_attr, destination_attr) =
             if family == IpFamily::Ipv4 { IPV4_ADDRESS_ATTRS } else { IPV6_ADDRESS_ATTRS };
-        let endpoints = [(source, flow.from), (destination, flow.to)];
+        let endpoints = [(source_attr, flow.from), (destination_attr, flow.to)];
         let octets =
             |(attr, address): (u16, SocketAddrV4)| encode_attr(attr, &family.octets(*address.ip()));
         let addresses = endpoints.map(octets).concat();

@@ -33,8 +33,8 @@ const MAX_ELEMENTS_PER_MESSAGE: usize = 500;
 /// The `netdev` table family, whose chains are attached to devices.
 pub const NFPROTO_NETDEV: u8 = 5;
 
-/// A batch of changes that is applied atomically. All changes target tables of the same name, and each change specifies
-/// its table's family by number.
+/// A batch of changes that is applied atomically. Tables of different families may have the same name: all changes use
+/// the name `table`, and each change gives the family as an `NFPROTO_*` number.
 #[derive(Debug)]
 pub struct NftTransaction {
     table: String,
@@ -58,9 +58,9 @@ impl NftTransaction {
         elements: &[(Vec<u8>, Option<Vec<u8>>)],
     ) {
         let kind = if is_add { ADD_ELEMENTS } else { DELETE_ELEMENTS };
-        for elements in elements.chunks(MAX_ELEMENTS_PER_MESSAGE) {
+        for chunk in elements.chunks(MAX_ELEMENTS_PER_MESSAGE) {
             let mut list = Vec::new();
-            for (key, value) in elements {
+            for (key, value) in chunk {
                 let mut element = encode_attr(ATTR_KEY, &encode_attr(ATTR_VALUE, key));
                 if let Some(value) = value {
                     element.extend(encode_attr(ATTR_DATA, &encode_attr(ATTR_VALUE, value)));
@@ -148,8 +148,8 @@ mod tests {
             let runtime = runtime.unwrap();
             let rules = "table ip t { set s { type ipv4_addr; }; }";
             runtime.block_on(nft::load(rules)).unwrap();
-            let change = |is_add, last_octet: &[u8]| {
-                let elements: Vec<_> = last_octet
+            let change = |is_add, last_octets: &[u8]| {
+                let elements: Vec<_> = last_octets
                     .iter()
                     .map(|last_octet| (vec![10, 0, 0, *last_octet], None))
                     .collect();

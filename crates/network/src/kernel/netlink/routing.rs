@@ -55,7 +55,7 @@ pub struct RoutingRule {
 pub struct RoutedVethPair<'a> {
     pub name: &'a str,
     pub mac: [u8; 6],
-    /// The interface alias, which shows operators the owner of the device.
+    /// The interface alias, a label from which operators can see who owns the device.
     pub alias: &'a str,
     pub peer_name: &'a str,
     pub peer_mac: [u8; 6],
@@ -76,9 +76,9 @@ pub struct SendOnlyVxlan {
     pub mtu: u32,
 }
 
-/// The VXLAN network identifier is arbitrary, because hosts distinguish tunnels by address.
+/// The VXLAN network identifier (VNI). Its value is arbitrary, because hosts distinguish tunnels by address.
 const TUNNEL_VNI: u64 = 1;
-const FAST_PATH_VNI: u32 = 1;
+const SEND_ONLY_VNI: u32 = 1;
 const TUNNEL_TTL: u8 = 64;
 /// Maximum number of carrier checks, one per millisecond. A busy host may need several.
 const MAX_CARRIER_POLLS: u32 = 2000;
@@ -99,8 +99,8 @@ impl Netlink {
         self.handle.link().add(message).execute().await.map_err(into_io)
     }
 
-    /// Waits until this end of a veth pair is running. The end that is set up first starts running slightly after its
-    /// peer, and drops packets until then.
+    /// Waits until the device `index`, one end of a veth pair, is running. The end that was brought up first starts
+    /// running slightly later than its peer, and drops packets until then.
     pub async fn wait_for_carrier(&self, index: u32) -> io::Result<()> {
         for _ in 0..MAX_CARRIER_POLLS {
             let mut messages = self.handle.link().get().match_index(index).execute();
@@ -139,21 +139,21 @@ impl Netlink {
     pub async fn add_send_only_vxlan(
         &self,
         name: &str,
-        device: SendOnlyVxlan,
+        params: SendOnlyVxlan,
         netns: BorrowedFd<'_>,
     ) -> io::Result<()> {
-        let message = LinkVxlan::new(name, FAST_PATH_VNI)
-            .port(device.port)
+        let message = LinkVxlan::new(name, SEND_ONLY_VNI)
+            .port(params.port)
             .ttl(TUNNEL_TTL)
             .learning(false)
             // Omit UDP checksums, like the device of `add_tunnel`.
             .udp_csum(false)
             .udp_zero_csum6_tx(true)
-            .mtu(device.mtu);
-        let message = match device.tunnel_source {
+            .mtu(params.mtu);
+        let message = match params.tunnel_source {
             Some(IpAddr::V4(source_ip)) => message.local(source_ip),
             Some(IpAddr::V6(source_ip)) => message.local6(source_ip),
-            None if device.is_ipv6 => message.local6(Ipv6Addr::UNSPECIFIED),
+            None if params.is_ipv6 => message.local6(Ipv6Addr::UNSPECIFIED),
             None => message,
         };
         let message = message.setns_by_fd(netns.as_raw_fd()).build();
@@ -171,7 +171,7 @@ impl Netlink {
         let mut request = self.handle.neighbours().add_bridge(index, &mac).destination(remote);
         let attributes = &mut request.message_mut().attributes;
         attributes.push(NeighbourAttribute::Port(port));
-        attributes.push(NeighbourAttribute::Vni(FAST_PATH_VNI));
+        attributes.push(NeighbourAttribute::Vni(SEND_ONLY_VNI));
         request.flags(NeighbourFlags::Own).replace().execute().await.map_err(into_io)
     }
 
@@ -286,7 +286,7 @@ impl Netlink {
 
     /// Replaces all policy routing rules with `desired`. Rules of other programs are deleted too.
     pub async fn set_rules(&self, desired: &[RoutingRule]) -> io::Result<()> {
-        let messages = self.handle.rule().get(self.family.version()).execute();
+        let messages = self.handle.rule().get(self.family.ip_version()).execute();
         let messages: Vec<RuleMessage> = messages.try_collect().await.map_err(into_io)?;
         let parsed: Vec<Option<RoutingRule>> = messages.iter().map(parse_rule).collect();
         for missing in desired.iter().filter(|rule| !parsed.contains(&Some((*rule).clone()))) {
@@ -366,16 +366,17 @@ fn route_message(
         None => route,
     };
     let attributes = &mut route.get_mut().attributes;
-    let address = |address| RouteAddress::from(family.to_kernel_ip(address));
-    attributes.extend(hop.gateway.map(|ip| RouteAttribute::Gateway(address(ip))));
-    attributes.extend(hop.source.map(|ip| RouteAttribute::PrefSource(address(ip))));
+    let to_route_address =
+        |to_route_address| RouteAddress::from(family.to_kernel_ip(to_route_address));
+    attributes.extend(hop.gateway.map(|ip| RouteAttribute::Gateway(to_route_address(ip))));
+    attributes.extend(hop.source.map(|ip| RouteAttribute::PrefSource(to_route_address(ip))));
     attributes.extend(hop.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
     route.build()
 }
 
 /// Parses a route. Returns `None` if its destination is outside the addresses that `family` represents.
 fn parse_route(family: IpFamily, message: &RouteMessage) -> Option<(Ipv4Cidr, NextHop)> {
-    let address = |address: &RouteAddress| match address {
+    let to_ipv4 = |to_ipv4: &RouteAddress| match to_ipv4 {
         RouteAddress::Inet(ip) => family.extract_ipv4((*ip).into()),
         RouteAddress::Inet6(ip) => family.extract_ipv4((*ip).into()),
         _ => None,
@@ -392,8 +393,8 @@ fn parse_route(family: IpFamily, message: &RouteMessage) -> Option<(Ipv4Cidr, Ne
             RouteAttribute::Oif(index) if message.header.kind != RouteType::Unreachable => {
                 hop.device = Some(*index);
             }
-            RouteAttribute::Gateway(ip) => hop.gateway = address(ip),
-            RouteAttribute::PrefSource(ip) => hop.source = address(ip),
+            RouteAttribute::Gateway(ip) => hop.gateway = to_ipv4(ip),
+            RouteAttribute::PrefSource(ip) => hop.source = to_ipv4(ip),
             RouteAttribute::Encap(encaps) => {
                 hop.tunnel_peer = encaps.iter().find_map(parse_tunnel_peer);
                 hop.tunnel_source = encaps.iter().find_map(parse_tunnel_source);

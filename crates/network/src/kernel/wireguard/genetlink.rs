@@ -65,18 +65,18 @@ fn open() -> io::Result<(OwnedFd, u16)> {
     send(&socket, &encode_message(GENL_ID_CTRL, NLM_F_REQUEST, [GET_FAMILY, 1, 0, 0], &name))?;
     let mut response = [0; 8192];
     let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::empty())?;
-    let family = parse_family_id(&response[..length])?;
-    Ok((socket, family))
+    let family_id = parse_family_id(&response[..length])?;
+    Ok((socket, family_id))
 }
 
 fn parse_family_id(response: &[u8]) -> io::Result<u16> {
-    let number = || {
+    let find_id = || {
         let (_, body, _) = next_message(response).filter(|(kind, ..)| *kind != NLMSG_ERROR)?;
         Some(u16::from_ne_bytes(
             find_attr(body.get(FAMILY_HEADER_LEN..)?, FAMILY_ID)?.1.try_into().ok()?,
         ))
     };
-    number().ok_or_else(|| parse_ack(response).err().unwrap_or(io::ErrorKind::InvalidData.into()))
+    find_id().ok_or_else(|| parse_ack(response).err().unwrap_or(io::ErrorKind::InvalidData.into()))
 }
 
 fn c_string(text: &str) -> Vec<u8> {
@@ -84,9 +84,9 @@ fn c_string(text: &str) -> Vec<u8> {
 }
 
 pub fn write(device: &str, update: &DeviceUpdate<'_>) -> io::Result<()> {
-    let (socket, family) = open()?;
+    let (socket, family_id) = open()?;
     let mut response = vec![0; 64 << 10];
-    for message in encode(family, device, update) {
+    for message in encode(family_id, device, update) {
         send(&socket, &message)?;
         let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::empty())?;
         parse_ack(&response[..length])?;
@@ -94,7 +94,7 @@ pub fn write(device: &str, update: &DeviceUpdate<'_>) -> io::Result<()> {
     Ok(())
 }
 
-fn encode(family: u16, device: &str, update: &DeviceUpdate<'_>) -> Vec<Vec<u8>> {
+fn encode(family_id: u16, device: &str, update: &DeviceUpdate<'_>) -> Vec<Vec<u8>> {
     let removals = update.removed_peers.iter().map(|key| encode_peer(*key, PEER_FLAG_REMOVE, &[]));
     let mut peers = removals
         .chain(update.peers.iter().flat_map(|(key, peer)| encode_peer_fragments(*key, peer)));
@@ -104,20 +104,22 @@ fn encode(family: u16, device: &str, update: &DeviceUpdate<'_>) -> Vec<Vec<u8>> 
         device_attrs.extend(encode_attr(DEVICE_PRIVATE_KEY, key.as_bytes()));
         device_attrs.extend(encode_attr(DEVICE_PORT, &port.to_ne_bytes()));
     }
-    let mut next = peers.next();
-    while next.is_some() || !device_attrs.is_empty() {
-        let mut list = Vec::new();
-        while let Some(peer) = next.take_if(|peer| list.len() + peer.len() <= MAX_PEER_LIST_BYTES) {
-            list.extend(peer);
-            next = peers.next();
+    let mut next_peer = peers.next();
+    while next_peer.is_some() || !device_attrs.is_empty() {
+        let mut peer_list = Vec::new();
+        while let Some(peer) =
+            next_peer.take_if(|peer| peer_list.len() + peer.len() <= MAX_PEER_LIST_BYTES)
+        {
+            peer_list.extend(peer);
+            next_peer = peers.next();
         }
         let mut attributes = encode_attr(DEVICE_NAME, &c_string(device));
         attributes.append(&mut device_attrs);
-        if !list.is_empty() {
-            attributes.extend(encode_attr(DEVICE_PEERS | NLA_F_NESTED, &list));
+        if !peer_list.is_empty() {
+            attributes.extend(encode_attr(DEVICE_PEERS | NLA_F_NESTED, &peer_list));
         }
         let flags = NLM_F_REQUEST | NLM_F_ACK;
-        messages.push(encode_message(family, flags, [SET_DEVICE, VERSION, 0, 0], &attributes));
+        messages.push(encode_message(family_id, flags, [SET_DEVICE, VERSION, 0, 0], &attributes));
     }
     messages
 }
@@ -139,11 +141,11 @@ fn encode_peer_fragments(key: PublicKey, update: &PeerUpdate<'_>) -> Vec<Vec<u8>
     fragments
 }
 
-fn encode_peer(key: PublicKey, flags: u32, rest: &[u8]) -> Vec<u8> {
+fn encode_peer(key: PublicKey, flags: u32, other_attrs: &[u8]) -> Vec<u8> {
     let key = encode_attr(PEER_PUBLIC_KEY, key.as_bytes());
     encode_attr(
         NLA_F_NESTED,
-        &[&key, &encode_attr(PEER_FLAGS, &flags.to_ne_bytes()), rest].concat(),
+        &[&key, &encode_attr(PEER_FLAGS, &flags.to_ne_bytes()), other_attrs].concat(),
     )
 }
 
@@ -186,11 +188,11 @@ fn parse_sockaddr(bytes: &[u8]) -> Option<SocketAddr> {
 }
 
 pub fn read(device: &str) -> io::Result<WireguardDevice> {
-    let (socket, family) = open()?;
+    let (socket, family_id) = open()?;
     let name = encode_attr(DEVICE_NAME, &c_string(device));
     send(
         &socket,
-        &encode_message(family, NLM_F_REQUEST | NLM_F_DUMP, [GET_DEVICE, VERSION, 0, 0], &name),
+        &encode_message(family_id, NLM_F_REQUEST | NLM_F_DUMP, [GET_DEVICE, VERSION, 0, 0], &name),
     )?;
     let mut config = WireguardDevice::default();
     let mut buffer = vec![0; 64 << 10];
@@ -215,20 +217,20 @@ fn merge_message(config: &mut WireguardDevice, attributes: &[u8]) {
     config.key = key.map(PrivateKey::from_bytes).or(config.key.take());
     let port = device_attr(DEVICE_PORT).and_then(|port| port.try_into().ok());
     config.port = port.map_or(config.port, u16::from_ne_bytes);
-    for peer in list_entries(device_attr(DEVICE_PEERS).unwrap_or_default()) {
-        let peer_attr = |kind| find_attr(peer, kind).map(|(_, content)| content);
+    for entry in list_entries(device_attr(DEVICE_PEERS).unwrap_or_default()) {
+        let peer_attr = |kind| find_attr(entry, kind).map(|(_, content)| content);
         let key = peer_attr(PEER_PUBLIC_KEY).and_then(|key| key.try_into().ok());
         let Some(key) = key.map(PublicKey::from_bytes) else { continue };
-        let state = config.peers.entry(key).or_default();
+        let peer = config.peers.entry(key).or_default();
         let endpoint = peer_attr(PEER_ENDPOINT).and_then(parse_sockaddr);
-        state.endpoint = endpoint.or(state.endpoint);
-        state.keep_alive |= peer_attr(PEER_KEEP_ALIVE).is_some_and(|seconds| seconds != [0, 0]);
+        peer.endpoint = endpoint.or(peer.endpoint);
+        peer.keep_alive |= peer_attr(PEER_KEEP_ALIVE).is_some_and(|seconds| seconds != [0, 0]);
         // The handshake time holds seconds and nanoseconds, which are both 0 before the first handshake.
         let handshake = peer_attr(PEER_HANDSHAKE).and_then(<[u8]>::first_chunk);
-        state.has_session |=
+        peer.has_session |=
             handshake.is_some_and(|seconds| is_session_active(u64::from_ne_bytes(*seconds)));
         let addresses = list_entries(peer_attr(PEER_ALLOWED_IPS).unwrap_or_default());
-        state.allowed_ips.extend(addresses.filter_map(parse_allowed_ip));
+        peer.allowed_ips.extend(addresses.filter_map(parse_allowed_ip));
     }
 }
 
@@ -301,11 +303,11 @@ mod tests {
         peer.allowed_ips.insert(ipv6);
         peer.keep_alive = true;
         assert_eq!(decode(&encode(1, "w", &WireguardDevice::default().diff(&config))), config);
-        // The peers exceed one message, and one peer exceeds a message on its own.
-        let block = |number: u32| (Ipv4Addr::from(0x0a00_0000 + number * 16).into(), 28);
+        // Add more peers than fit in one message, including a peer whose allowed IPs alone exceed a message.
+        let nth_cidr = |number: u32| (Ipv4Addr::from(0x0a00_0000 + number * 16).into(), 28);
         for number in 10..200 {
             let count = if number == 100 { 3000 } else { 10 };
-            let addresses = (0..count).map(|n| block(u32::from(number) * 4096 + n)).collect();
+            let addresses = (0..count).map(|n| nth_cidr(u32::from(number) * 4096 + n)).collect();
             config.peers.insert(
                 sample::key(number),
                 WireguardPeer { allowed_ips: addresses, ..WireguardPeer::default() },
@@ -320,7 +322,10 @@ mod tests {
     fn missing_wireguard_family_returns_enoent() {
         let error = encode_message(NLMSG_ERROR, 0, (-libc::ENOENT).to_ne_bytes(), &[0; 16]);
         assert_eq!(parse_family_id(&error).unwrap_err().raw_os_error(), Some(libc::ENOENT));
-        let number = encode_attr(FAMILY_ID, &28u16.to_ne_bytes());
-        assert_eq!(parse_family_id(&encode_message(GENL_ID_CTRL, 0, [0; 4], &number)).unwrap(), 28);
+        let id_attr = encode_attr(FAMILY_ID, &28u16.to_ne_bytes());
+        assert_eq!(
+            parse_family_id(&encode_message(GENL_ID_CTRL, 0, [0; 4], &id_attr)).unwrap(),
+            28
+        );
     }
 }

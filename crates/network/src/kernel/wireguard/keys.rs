@@ -10,7 +10,7 @@ use rand::rngs::OsRng;
 
 const KEY_LEN: usize = 32;
 
-/// A host's private key. Its holder can decrypt traffic to the host and impersonate it.
+/// A host's private key. Anyone who has it can decrypt traffic to the host and impersonate the host.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey([u8; KEY_LEN]);
 

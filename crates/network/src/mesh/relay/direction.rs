@@ -14,10 +14,11 @@ use super::pipe::SplicePipe;
 /// KiB). A slightly larger write would need a second packet, and each packet has the fixed cost of passing all firewall
 /// rules and routers.
 const MAX_CHUNK_BYTES: usize = 62 << 10;
-/// Between two plain sockets, a read of this size indicates a burst, and the rest of the burst is spliced.
+/// Between two plain TCP sockets (without TLS), a read of this size indicates a burst, and the rest of the burst is
+/// copied with `splice`.
 const SPLICE_THRESHOLD_BYTES: usize = 16 << 10;
 
-/// Number of bytes after which the relay yields to other tasks.
+/// Number of bytes after which the relay yields to other tokio tasks.
 const YIELD_AFTER_BYTES: u64 = 1 << 20;
 
 pub(super) struct RelayDirection {
@@ -123,11 +124,11 @@ impl RelayDirection {
         let can_splice = From::SUPPORTS_SPLICE && To::SUPPORTS_SPLICE && !self.lacks_pipe;
         let limit = if can_splice { SPLICE_THRESHOLD_BYTES } else { MAX_CHUNK_BYTES };
         while self.state == CopyState::Open && self.end < limit {
-            let mut free = ReadBuf::new(&mut buffer[self.end..limit]);
-            let Poll::Ready(result) = Pin::new(&mut *from).poll_read(context, &mut free) else {
+            let mut unfilled = ReadBuf::new(&mut buffer[self.end..limit]);
+            let Poll::Ready(result) = Pin::new(&mut *from).poll_read(context, &mut unfilled) else {
                 break;
             };
-            match result.map(|()| free.filled().len()) {
+            match result.map(|()| unfilled.filled().len()) {
                 Err(error) => {
                     self.read_error = Some(error);
                     self.state = CopyState::ReadClosed;
@@ -246,17 +247,17 @@ mod tests {
 
     #[tokio::test]
     async fn endless_burst_does_not_starve_other_sockets() {
-        let (mut peer, other) = std::os::unix::net::UnixStream::pair().unwrap();
-        std::io::Write::write_all(&mut peer, b"ping").unwrap();
-        other.set_nonblocking(true).unwrap();
+        let (mut sender, other_socket) = std::os::unix::net::UnixStream::pair().unwrap();
+        std::io::Write::write_all(&mut sender, b"ping").unwrap();
+        other_socket.set_nonblocking(true).unwrap();
         let relay = tokio::spawn(async move {
             // The runtime learns that this socket is readable only when it polls for I/O.
-            let other = tokio::net::UnixStream::from_std(other).unwrap();
+            let other_socket = tokio::net::UnixStream::from_std(other_socket).unwrap();
             let (mut from, mut to) = (join(repeat(7), sink()), join(empty(), sink()));
             let mut direction = RelayDirection::new();
             tokio::select! {
                 biased;
-                ready = other.readable() => ready.unwrap(),
+                ready = other_socket.readable() => ready.unwrap(),
                 result = poll_fn(|context| direction.poll(context, &mut from, &mut to)) => panic!("{result:?}"),
             }
             direction.transferred

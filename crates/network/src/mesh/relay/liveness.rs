@@ -1,7 +1,8 @@
 //! Detects a dead peer while data is in flight to it.
 //!
-//! TCP keepalive is inactive in that state, and `TCP_USER_TIMEOUT` also closes a connection whose reader merely pauses:
-//! the kernel (`tcp_probe_timer`) measures how long the window stays closed, not how long the peer is unresponsive.
+//! TCP keepalive is inactive while data is in flight, and `TCP_USER_TIMEOUT` also closes a connection whose reader
+//! merely pauses: the kernel (`tcp_probe_timer`) measures how long the receive window stays closed, not how long the
+//! peer is unresponsive.
 
 use std::io;
 use std::mem::offset_of;
@@ -14,7 +15,7 @@ use nix::errno::Errno;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Number of unanswered retransmissions and probes from which the peer may be considered dead.
+/// The peer may be considered dead once this many retransmissions and window probes are unanswered.
 const MAX_UNANSWERED_PACKETS: u8 = 3;
 
 pub(super) struct LivenessMonitor {
@@ -52,7 +53,8 @@ impl LivenessMonitor {
             if is_peer_dead(&info, self.timeout) {
                 return Poll::Ready(io::ErrorKind::TimedOut.into());
             }
-            // The probe back-off stays above zero while the reader is paused.
+            // Stop checking once no data is in flight. While the reader is paused, `backoff` stays above zero, so the
+            // checks continue.
             if self.bytes_sent == sent && info.unacked == 0 && info.backoff == 0 {
                 self.next_check = None;
             } else {
@@ -88,7 +90,7 @@ struct TcpInfo {
 }
 
 impl TcpInfo {
-    /// Linux appends fields to the structure from release to release, and returns as many bytes as it has. nix's
+    /// Reads `TCP_INFO` from the socket. New Linux releases append fields to the structure, so its length varies. nix's
     /// `getsockopt` cannot be used, because it panics if the kernel's structure is shorter than libc's.
     #[expect(unsafe_code, reason = "no safe wrapper accepts a shorter answer")]
     fn read(socket: &TcpStream) -> io::Result<Self> {

@@ -17,7 +17,8 @@ use tokio::net::TcpStream;
 const PIPE_CAPACITY: usize = 1 << 20;
 /// The minimum capacity of a pipe.
 const PAGE_SIZE: usize = 4096;
-/// Maximum number of pipes in this process. Each uses two file descriptors, and stays full while its reader is slow.
+/// Maximum number of pipes in this process. Each uses two file descriptors, and stays full while the destination socket
+/// is slow.
 const MAX_PIPES: usize = 64;
 
 static OPEN_PIPES: AtomicUsize = AtomicUsize::new(0);

@@ -10,7 +10,7 @@ use super::BackendTable;
 #[derive(Debug, Clone)]
 pub(super) struct LocalTask {
     pub ip: Ipv4Addr,
-    /// The port that a route's port 0 resolves to.
+    /// The port to use when an HTTP route specifies port 0.
     default_port: Option<u16>,
     pub abort: CancellationToken,
     /// Number of connections that the container closed without replying to the client's last bytes.
@@ -22,8 +22,8 @@ impl BackendTable {
         let is_unchanged = self.local_tasks.get(task_id).is_some_and(|task| task.ip == ip);
         if !is_unchanged {
             self.unregister_container(task_id);
-            let removed = self.stop.child_token();
-            let task = LocalTask { ip, default_port: None, abort: removed, unanswered: 0 };
+            let abort = self.stop.child_token();
+            let task = LocalTask { ip, default_port: None, abort, unanswered: 0 };
             self.local_tasks.insert(task_id.to_owned(), task);
         }
     }

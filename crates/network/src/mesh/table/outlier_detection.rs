@@ -17,7 +17,8 @@ pub(super) struct OutlierState {
     pub expires_at: Instant,
 }
 
-/// Time for which a failed node stays an outlier. This is a fallback for nodes that no pool monitors any more.
+/// Time for which a failed node stays an outlier. Normally the node's connection pool clears the mark earlier; this is
+/// a fallback for nodes that no longer have a pool.
 const NODE_OUTLIER_TTL: Duration = Duration::from_secs(60);
 
 impl BackendTable {
@@ -36,8 +37,8 @@ impl BackendTable {
         ids.iter().any(|s| self.outliers.get(s).is_some_and(|s| s.expires_at > now))
     }
 
-    /// Records a failure. A task is avoided with exponential back-off. A node is avoided until its pool's maintenance
-    /// task reaches it again.
+    /// Records a failure. A task is avoided with exponential back-off. A node is avoided until a ping from its
+    /// connection pool succeeds.
     pub fn mark_outlier(&mut self, id: OutlierId, now: Instant) {
         let is_node = matches!(id, OutlierId::Node(_));
         let entry =

@@ -1,7 +1,8 @@
-//! Wire format of probes. Probes resemble task packets, so anything that blocks task traffic also blocks them.
+//! Wire format of the probes that test whether another host is reachable without a tunnel. Probes resemble task
+//! packets, so anything that blocks task traffic also blocks them.
 //!
-//! The kernel decrements the TTL when they leave the router, so they arrive with a TTL of 1 and are never forwarded.
-//! The first bytes of the payload distinguish them from other packets:
+//! Unicast probes are sent with a TTL of 2, which the kernel decrements on their way out, so all probes arrive with a
+//! TTL of 1 and are never forwarded. The first bytes of the payload distinguish them from other packets:
 //!
 //! | bytes | content |
 //! | --- | --- |
@@ -80,9 +81,9 @@ impl ProbeProtocol {
 
 impl ProbeFrame {
     /// Returns the reply to this frame: the same length, with swapped endpoints and the given MAC addresses.
-    pub fn reply(&self, from: MacAddress, to: MacAddress) -> Self {
-        let from = ProbeEndpoint { mac: from, ..self.to };
-        let to = ProbeEndpoint { mac: to, ..self.from };
+    pub fn reply(&self, from_mac: MacAddress, to_mac: MacAddress) -> Self {
+        let from = ProbeEndpoint { mac: from_mac, ..self.to };
+        let to = ProbeEndpoint { mac: to_mac, ..self.from };
         ProbeFrame { from, to, kind: ProbeKind::Reply, ..self.clone() }
     }
 
@@ -125,15 +126,17 @@ impl ProbeFrame {
         bytes.resize(ETH_HEADER_LEN + usize::from(length), 0);
         let address_sum =
             ones_complement_sum(0, &bytes[ETH_HEADER_LEN + 12..ETH_HEADER_LEN + IP_HEADER_LEN]);
-        let start = ones_complement_sum(
+        let pseudo_header_sum = ones_complement_sum(
             address_sum,
             &[[0, self.protocol.number()], l4_len.to_be_bytes()].concat(),
         );
         // Zero would mean that there is no checksum.
-        let checksum = match !ones_complement_sum(start, &bytes[ETH_HEADER_LEN + IP_HEADER_LEN..]) {
-            0 => 0xffff,
-            checksum => checksum,
-        };
+        let checksum =
+            match !ones_complement_sum(pseudo_header_sum, &bytes[ETH_HEADER_LEN + IP_HEADER_LEN..])
+            {
+                0 => 0xffff,
+                checksum => checksum,
+            };
         let offset = ETH_HEADER_LEN + IP_HEADER_LEN + checksum_offset;
         bytes[offset..offset + 2].copy_from_slice(&checksum.to_be_bytes());
         bytes
@@ -143,7 +146,7 @@ impl ProbeFrame {
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (ethernet, packet) = bytes.split_at_checked(ETH_HEADER_LEN)?;
         let length = u16::from_be_bytes(read_array(packet, 2)?);
-        // Short frames are padded.
+        // Short frames are padded, so use the length from the IP header.
         let (header, l4_bytes) =
             packet.get(..usize::from(length))?.split_at_checked(IP_HEADER_LEN)?;
         let is_valid = ethernet.ends_with(&ETHERTYPE_IPV4)
@@ -152,17 +155,17 @@ impl ProbeFrame {
             && (ARRIVAL_TTL..=ARRIVAL_TTL + 1).contains(&header[8])
             // A shorter probe is rejected, because its reply would be larger than the request.
             && length >= MIN_PROBE_LEN;
-        let protocol = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
-        let protocol = protocol.into_iter().find(|protocol| protocol.number() == header[9])?;
+        let protocols = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
+        let protocol = protocols.into_iter().find(|protocol| protocol.number() == header[9])?;
         let payload = l4_bytes.get(protocol.header_len()..)?.strip_prefix(MAGIC)?;
         let (kind, payload) = payload.split_first()?;
         let kinds = [ProbeKind::Announce, ProbeKind::Request, ProbeKind::Reply];
         let kind = kinds.into_iter().find(|candidate| *candidate as u8 == *kind)?;
-        let endpoint = |mac, ip, port| {
-            let ip = Ipv4Addr::from(read_array::<4>(header, ip)?);
-            let port = u16::from_be_bytes(read_array(l4_bytes, port)?);
+        let endpoint = |mac_offset, ip_offset, port_offset| {
+            let ip = Ipv4Addr::from(read_array::<4>(header, ip_offset)?);
+            let port = u16::from_be_bytes(read_array(l4_bytes, port_offset)?);
             Some(ProbeEndpoint {
-                mac: read_array(ethernet, mac)?,
+                mac: read_array(ethernet, mac_offset)?,
                 address: SocketAddrV4::new(ip, port),
             })
         };
@@ -193,9 +196,12 @@ mod tests {
     use super::*;
 
     fn frame(protocol: ProbeProtocol, length: u16) -> ProbeFrame {
-        let endpoint = |last: u8| ProbeEndpoint {
-            mac: [0x02, 0x44, 192, 0, 2, last],
-            address: SocketAddrV4::new([10, 1, last, 7].into(), 40_000 + u16::from(last)),
+        let endpoint = |last_octet: u8| ProbeEndpoint {
+            mac: [0x02, 0x44, 192, 0, 2, last_octet],
+            address: SocketAddrV4::new(
+                [10, 1, last_octet, 7].into(),
+                40_000 + u16::from(last_octet),
+            ),
         };
         let (from, to) = (endpoint(1), endpoint(2));
         ProbeFrame {
@@ -230,11 +236,15 @@ mod tests {
         for protocol in [ProbeProtocol::Udp, ProbeProtocol::Tcp] {
             let bytes = frame(protocol, 1281).encode();
             assert_eq!(ones_complement_sum(0, &bytes[14..34]), 0xffff);
-            let pseudo = ones_complement_sum(
+            let pseudo_header_sum = ones_complement_sum(
                 0,
                 &[&bytes[26..34], &[0, bytes[23]], &1261u16.to_be_bytes()].concat(),
             );
-            assert_eq!(ones_complement_sum(pseudo, &bytes[34..]), 0xffff, "{protocol:?}");
+            assert_eq!(
+                ones_complement_sum(pseudo_header_sum, &bytes[34..]),
+                0xffff,
+                "{protocol:?}"
+            );
         }
     }
 

@@ -1,8 +1,9 @@
-//! The host's nftables rules that forward packets between the direct path's veth pair and the NIC.
+//! The host's nftables rules for the direct path, which sends task packets over the LAN without a tunnel. The rules
+//! forward packets between the router's veth pair and the host's NIC.
 //!
-//! The kernel gives outgoing packets the MAC addresses of the two hosts, so switches see only one address on each NIC.
-//! Incoming packets for local tasks never enter the host's IP stack. To inspect the rules, run `nft list table netdev
-//! cluster_router`.
+//! The kernel gives outgoing packets the MAC addresses of the sending and the receiving host, so switches see only one
+//! MAC address for each NIC. Incoming packets for local tasks never enter the host's IP stack. To inspect the rules,
+//! run `nft list table netdev cluster_router`.
 
 use std::net::Ipv4Addr;
 

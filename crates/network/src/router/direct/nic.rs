@@ -1,4 +1,5 @@
-//! Checks whether the host's NIC may carry unencapsulated task packets, and which hosts are on its LAN.
+//! Checks whether the host's NIC may be used for the direct path, which carries task packets without a tunnel, and
+//! which hosts are on the NIC's LAN.
 
 use std::net::Ipv4Addr;
 
@@ -20,8 +21,8 @@ pub enum NicError {
     NoMacAddress(String),
 }
 
-/// Returns the NIC's MAC address if the NIC may be used. `addresses` must list all its IP addresses. Probes determine
-/// later whether packets actually pass.
+/// Returns the NIC's MAC address if the NIC may be used. `addresses` must list all its IP addresses. Whether packets
+/// actually pass is tested later, with probes.
 pub fn check_nic(nic: &NetworkInterface, addresses: &[Ipv4Addr]) -> Result<MacAddress, NicError> {
     if let Some(public) = addresses.iter().find(|address| is_public(**address)) {
         return Err(NicError::PublicAddress(*public));
@@ -32,8 +33,8 @@ pub fn check_nic(nic: &NetworkInterface, addresses: &[Ipv4Addr]) -> Result<MacAd
 fn is_public(ip: Ipv4Addr) -> bool {
     let [a, b, ..] = ip.octets();
     // These are the ranges for carrier-grade NAT (100.64.0.0/10) and for benchmarking (198.18.0.0/15).
-    let is_shared = (a == 100 && b & 0xc0 == 64) || (a == 198 && b & 0xfe == 18);
-    !(ip.is_private() || ip.is_link_local() || ip.is_documentation() || is_shared)
+    let is_reserved = (a == 100 && b & 0xc0 == 64) || (a == 198 && b & 0xfe == 18);
+    !(ip.is_private() || ip.is_link_local() || ip.is_documentation() || is_reserved)
 }
 
 /// The host's routes that fall within one NIC's LAN, each with a flag that is set if the route is on-link for that NIC.
@@ -43,10 +44,10 @@ pub struct OnLinkRoutes(Vec<(Ipv4Cidr, bool)>);
 impl OnLinkRoutes {
     /// Selects the routes for `nic`. Each input route comes with its device's index if it is on-link, and otherwise
     /// with `None`.
-    pub fn new(routes: Vec<(Ipv4Cidr, Option<u32>)>, nic: u32) -> Self {
+    pub fn new(routes: Vec<(Ipv4Cidr, Option<u32>)>, nic_index: u32) -> Self {
         let on_link: Vec<Ipv4Cidr> = routes
             .iter()
-            .filter(|(_, device)| *device == Some(nic))
+            .filter(|(_, device)| *device == Some(nic_index))
             .map(|(prefix, _)| *prefix)
             .collect();
         // Unrelated routes are dropped, because a host may have very many.
@@ -54,7 +55,7 @@ impl OnLinkRoutes {
             |prefix: &Ipv4Cidr| on_link.iter().any(|on_link| prefix_contains(*on_link, prefix.0));
         let routes = routes.into_iter().filter(|(prefix, _)| is_relevant(prefix));
         let mut routes: Vec<(Ipv4Cidr, bool)> =
-            routes.map(|(prefix, device)| (prefix, device == Some(nic))).collect();
+            routes.map(|(prefix, device)| (prefix, device == Some(nic_index))).collect();
         // Sort the longest prefix first. The kernel may pick either of two equal routes, so to be safe the route that
         // is not on-link wins.
         routes.sort_by_key(|((_, prefix_len), is_on_link)| {
@@ -96,18 +97,18 @@ mod tests {
     fn nic_with_public_address_is_rejected() {
         // Some providers assign both a private and a public address to one NIC.
         let private = Ipv4Addr::new(10, 0, 0, 1);
-        let is_refused =
+        let is_rejected =
             |ip: [u8; 4]| check_nic(&nic(Some([2; 6])), &[private, ip.into()]).is_err();
         for ip in [[8, 8, 8, 8], [172, 32, 0, 1], [100, 128, 0, 1], [198, 20, 0, 1]] {
-            assert!(is_refused(ip), "{ip:?}");
+            assert!(is_rejected(ip), "{ip:?}");
         }
         for ip in [[10, 0, 0, 1], [172, 31, 0, 1], [192, 168, 1, 1], [100, 64, 0, 1]] {
-            assert!(!is_refused(ip), "{ip:?}");
+            assert!(!is_rejected(ip), "{ip:?}");
         }
     }
 
     #[test]
-    fn only_hosts_without_a_gateway_are_on_link() {
+    fn only_hosts_routed_without_gateway_are_on_link() {
         let route =
             |prefix: [u8; 4], prefix_len, device| ((Ipv4Addr::from(prefix), prefix_len), device);
         let routes = OnLinkRoutes::new(

@@ -1,5 +1,5 @@
-//! State machine that tracks which peers are directly reachable. It does no I/O: it takes the time, random numbers and
-//! received frames, and returns the frames to send.
+//! State machine that tracks which peers (other hosts on the LAN) are reachable without a tunnel. It does no I/O: it
+//! takes the time, random numbers and received frames, and returns the frames to send.
 //!
 //! *Flow.* A node broadcasts announcements while any peer is unreachable. A node that receives an announcement from an
 //! unreachable peer sends it a probe: one UDP and one TCP packet of full size, which must both be echoed within a
@@ -51,7 +51,8 @@ pub struct LanSegment {
     pub nic_mac: MacAddress,
     /// The MTU, which is the same on all hosts of the segment.
     pub mtu: u32,
-    /// This node's address blocks in unencrypted networks.
+    /// This node's address blocks in unencrypted networks. A block is a subnet from which one node assigns task
+    /// addresses.
     pub blocks: Vec<Subnet>,
     /// Each peer's address blocks in unencrypted networks, by host address. Peers without such blocks are omitted.
     pub peers: BTreeMap<Ipv4Addr, Vec<Subnet>>,
@@ -60,27 +61,29 @@ pub struct LanSegment {
 #[derive(Debug)]
 pub struct PeerProber {
     segment: LanSegment,
-    /// Maps a block's first address to the block and its host. It is an index, because there may be thousands of
-    /// blocks.
+    /// Maps a block's first address to the block and its host. This index avoids a linear search, because there may be
+    /// thousands of blocks.
     block_owners: BTreeMap<Ipv4Addr, (Subnet, Ipv4Addr)>,
     /// Entries are modified only through [`PeerProber::update_peer`], which keeps the indexes below consistent.
     peers: BTreeMap<Ipv4Addr, PeerProbeState>,
-    /// Peers ordered by the time of their next probe, and by the deadline of their pending probe. There may be
-    /// thousands.
+    /// Peers ordered by the time of their next probe. There may be thousands of peers.
     probe_schedule: BTreeSet<(Instant, Ipv4Addr)>,
+    /// Peers ordered by the deadline of their pending probe.
     deadlines: BTreeSet<(Instant, Ipv4Addr)>,
     reachable: BTreeSet<Ipv4Addr>,
     /// Rate limit: the earliest time at which the next probe or announcement may be sent.
     next_send: Instant,
-    /// Time of the next announcement, if any peer is unreachable, and the delay that follows it.
+    /// Time of the next announcement, which is sent only if a peer is unreachable.
     next_announce: Instant,
+    /// Delay between the next announcement and the one after it.
     announce_delay: Duration,
 }
 
 #[derive(Debug, Default)]
 struct PeerProbeState {
     is_reachable: bool,
-    /// Numbers of consecutive successful and failed probes. Each resets the other.
+    /// Numbers of consecutive successful and failed probes. A success resets `failures`, and a failure resets
+    /// `successes`.
     successes: u8,
     failures: u8,
     pending: Option<PendingProbe>,
@@ -172,14 +175,14 @@ impl PeerProber {
         };
         let (due, deadline) = times(peer);
         let result = change(peer);
-        for (list, before, after) in [
+        for (index, before, after) in [
             (&mut self.probe_schedule, due, times(peer).0),
             (&mut self.deadlines, deadline, times(peer).1),
         ] {
             if let Some(before) = before {
-                list.remove(&(before, ip));
+                index.remove(&(before, ip));
             }
-            list.extend(after.map(|after| (after, ip)));
+            index.extend(after.map(|after| (after, ip)));
         }
         if peer.is_reachable {
             self.reachable.insert(ip)
@@ -195,10 +198,10 @@ impl PeerProber {
             return None;
         }
         let next_announce = self.has_unreachable_peer().then_some(self.next_announce);
-        let probe = self.probe_schedule.first().map(|(due, _)| *due);
+        let next_probe = self.probe_schedule.first().map(|(due, _)| *due);
         let deadline = self.deadlines.first().map(|(deadline, _)| *deadline);
         let send_times =
-            next_announce.into_iter().chain(probe).map(|time| time.max(self.next_send));
+            next_announce.into_iter().chain(next_probe).map(|time| time.max(self.next_send));
         send_times.chain(deadline).min()
     }
 
@@ -218,9 +221,11 @@ impl PeerProber {
         }
         let frames = if self.next_announce <= now && self.has_unreachable_peer() {
             self.next_announce = now + self.announce_delay;
-            // The delay grows with the cluster, so that all announcements together stay within one node's probe rate.
-            let round_time = time_for_probes(self.segment.peers.len());
-            self.announce_delay = (self.announce_delay * 2).min(MAX_ANNOUNCE_DELAY.max(round_time));
+            // The delay grows with the number of peers, so that the announcements of all peers together stay within
+            // `MAX_PROBES_PER_SECOND`.
+            let all_peers_time = time_for_probes(self.segment.peers.len());
+            self.announce_delay =
+                (self.announce_delay * 2).min(MAX_ANNOUNCE_DELAY.max(all_peers_time));
             vec![self.announcement(rng)]
         } else {
             match self.probe_schedule.first().filter(|(due, _)| *due <= now).copied() {
@@ -256,8 +261,8 @@ impl PeerProber {
         let id = rng.random();
         let protocols = [ProbeProtocol::Udp, ProbeProtocol::Tcp];
         let length_to_send = self.update_peer(ip, |peer| {
-            let is_small = peer.mtu_verified_until.is_some_and(|until| now < until);
-            let length = if is_small { MIN_PROBE_LEN } else { full_length };
+            let is_mtu_verified = peer.mtu_verified_until.is_some_and(|until| now < until);
+            let length = if is_mtu_verified { MIN_PROBE_LEN } else { full_length };
             let (deadline, awaited) = (now + PROBE_TIMEOUT, protocols.to_vec());
             peer.pending = Some(PendingProbe { id, length, deadline, awaited });
             peer.next_probe = None;
@@ -296,8 +301,8 @@ impl PeerProber {
         let ip = self.block_owner(*frame.from.address.ip())?;
         let interval = PROBE_INTERVAL.max(2 * time_for_probes(self.peers.len()));
         let contains_target = |block: &Subnet| block.contains(*frame.to.address.ip());
-        // Compare the MAC address too: the kernel accepts task packets only for this address, but some bonded links use
-        // a different address on each NIC. A probe must fail wherever a task packet would.
+        // Compare the MAC address too, because a probe must fail wherever a task packet would. The kernel accepts task
+        // packets only for `nic_mac`, but some bonded links use a different MAC address on each NIC.
         let is_for_us =
             frame.to.mac == self.segment.nic_mac && self.segment.blocks.iter().any(contains_target);
         match frame.kind {
@@ -329,11 +334,13 @@ impl PeerProbeState {
     }
 
     fn allow_request(&mut self, now: Instant) -> bool {
-        let (since, count) = match self.request_window {
-            Some((since, count)) if now < since + Duration::from_secs(1) => (since, count),
+        let (window_start, count) = match self.request_window {
+            Some((window_start, count)) if now < window_start + Duration::from_secs(1) => {
+                (window_start, count)
+            }
             _ => (now, 0),
         };
-        self.request_window = Some((since, count.saturating_add(1)));
+        self.request_window = Some((window_start, count.saturating_add(1)));
         count < MAX_REPLIES_PER_SECOND
     }
 

@@ -1,6 +1,7 @@
 //! The packet socket and background task that send and receive frames for [`PeerProber`].
 //!
-//! The socket receives incoming frames on `direct` before any firewall rules run, and ignores outgoing frames.
+//! The socket is bound to [`DIRECT_DEVICE`], which reaches peers on the same LAN without a tunnel. It receives incoming
+//! frames before any firewall rules run, and ignores outgoing frames.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -58,8 +59,8 @@ impl ProbeRunner {
         ProbeRunner { shared, task }
     }
 
-    /// Sets the device and peers to probe. `reachable` lists the peers that the kernel already routes to directly. It
-    /// is used only if there was no device before, and never for a newly created device.
+    /// Sets the device and peers to probe. `reachable` lists the peers that the kernel already routes to directly. The
+    /// list is ignored if a device was already set, or if `device` is newly created.
     pub fn set_device(&self, device: Option<&DirectDevice>, reachable: &BTreeSet<Ipv4Addr>) {
         let now = Instant::now();
         let mut prober = self.shared.prober();
@@ -117,9 +118,9 @@ impl SharedProbeState {
     /// Returns the frames to send now, and the time of the next poll.
     fn poll_transmit(&self) -> (Vec<ProbeFrame>, Option<Instant>) {
         let mut guard = self.prober();
-        let Some((_, state)) = guard.as_mut() else { return Default::default() };
-        let frames = state.poll_transmit(Instant::now(), &mut rand::rng());
-        let wakeup = state.next_wakeup();
+        let Some((_, prober)) = guard.as_mut() else { return Default::default() };
+        let frames = prober.poll_transmit(Instant::now(), &mut rand::rng());
+        let wakeup = prober.next_wakeup();
         self.publish_reachable(guard);
         (frames, wakeup)
     }

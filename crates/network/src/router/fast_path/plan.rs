@@ -1,4 +1,5 @@
-//! Computes which traffic may use the fast path. This module does no I/O.
+//! Computes which traffic may use the fast path, which bypasses the router's IP stack (the slow path). This module does
+//! no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -51,10 +52,10 @@ impl FastPathPlan {
         }
         plan.remote_blocks.retain(|_, blocks| !blocks.is_empty());
         for (id, task) in &desired.tasks {
-            let is_shared = |(network, _): &&(String, _)| plan.remote_blocks.contains_key(network);
-            let shared = task.addresses.iter().filter(is_shared);
+            let is_planned = |(network, _): &&(String, _)| plan.remote_blocks.contains_key(network);
+            let planned = task.addresses.iter().filter(is_planned);
             let addresses: BTreeMap<Ipv4Addr, String> =
-                shared.map(|(network, address)| (*address, network.clone())).collect();
+                planned.map(|(network, address)| (*address, network.clone())).collect();
             if !addresses.is_empty() {
                 plan.local_veths.insert(veth_name(id), addresses);
             }
@@ -183,16 +184,16 @@ mod tests {
     #[test]
     fn plan_covers_only_unencrypted_multi_node_networks() {
         let mut desired = sample::desired_state();
-        let found = plan(&desired);
+        let actual = plan(&desired);
         let host = desired.nodes["n2"].underlay_ip;
         assert_eq!(
-            found.remote_blocks,
+            actual.remote_blocks,
             [("1".to_owned(), [([10, 1, 0, 16].into(), host)].into())].into()
         );
         let addresses: Vec<Ipv4Addr> =
-            found.local_addresses().map(|(address, _)| *address).collect();
+            actual.local_addresses().map(|(address, _)| *address).collect();
         assert_eq!(addresses.len(), 2, "{addresses:?}");
-        assert_eq!(found.max_packet_len, 1450);
+        assert_eq!(actual.max_packet_len, 1450);
         desired.networks.get_mut("1").unwrap().encrypted = true;
         assert!(plan(&desired).is_empty());
     }
@@ -239,8 +240,8 @@ mod tests {
 
     #[test]
     fn large_blocks_are_split() {
-        let found: Vec<Ipv4Addr> = split_block("10.0.0.0/26".parse().unwrap()).collect();
-        assert_eq!(found, [0, 16, 32, 48].map(|last| Ipv4Addr::new(10, 0, 0, last)));
+        let blocks: Vec<Ipv4Addr> = split_block("10.0.0.0/26".parse().unwrap()).collect();
+        assert_eq!(blocks, [0, 16, 32, 48].map(|last| Ipv4Addr::new(10, 0, 0, last)));
         assert_eq!(split_block("10.0.0.0/29".parse().unwrap()).count(), 0);
         assert_eq!(split_block("10.0.0.0/8".parse().unwrap()).count(), 0);
     }

@@ -29,8 +29,8 @@ const LOW_TTL: u8 = 8;
 /// large pings.
 const PULL_HEADER: &str = "ip id set ip id";
 
-/// Returns a script that loads only if the netdev egress hook exists (Linux 5.16 and nft 1.0.1). It leaves nothing
-/// behind.
+/// Returns a script that loads only if the netdev egress hook exists (Linux 5.16 and nft 1.0.1). The script leaves no
+/// rules behind.
 pub fn egress_probe() -> String {
     format!(
         "add table netdev {FAST_PATH_TABLE}
@@ -78,7 +78,7 @@ pub fn supporting_rules(
     has_direct: bool,
 ) -> String {
     let mut text = String::new();
-    let block = format!("ip daddr & {BLOCK_NETMASK}");
+    let block_expr = format!("ip daddr & {BLOCK_NETMASK}");
     for network in
         added.remote_blocks.keys().filter(|network| !installed.remote_blocks.contains_key(*network))
     {
@@ -90,15 +90,16 @@ add chain netdev {FAST_PATH_TABLE} cl_out_{network}
 "
         );
         let direct =
-            format!("fwd ip to {block} map @cl_direct_{network} device \"{DIRECT_DEVICE}\"");
-        let tunnel =
-            format!("{block} @cl_of_{network} fwd ip to {block} device \"{FAST_PATH_DEVICE}\"");
+            format!("fwd ip to {block_expr} map @cl_direct_{network} device \"{DIRECT_DEVICE}\"");
+        let tunnel = format!(
+            "{block_expr} @cl_of_{network} fwd ip to {block_expr} device \"{FAST_PATH_DEVICE}\""
+        );
         // Later fragments carry no ports, so all fragments take the slow path.
         let unfragmented = "ip frag-off & 0x3fff == 0";
-        let fits = format!("ip length <= {} ip ttl > {LOW_TTL}", added.max_packet_len);
+        let length_and_ttl = format!("ip length <= {} ip ttl > {LOW_TTL}", added.max_packet_len);
         for matcher in [
             format!("{unfragmented} tcp flags & syn == 0"),
-            format!("{unfragmented} ip protocol udp {fits}"),
+            format!("{unfragmented} ip protocol udp {length_and_ttl}"),
         ] {
             for action in [has_direct.then_some(&direct), Some(&tunnel)].into_iter().flatten() {
                 let _ = writeln!(

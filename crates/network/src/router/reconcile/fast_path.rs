@@ -15,11 +15,12 @@ use crate::router::host_table::HostTableState;
 use crate::router::router_netns::RouterNetns;
 
 impl ReconcilerState {
-    /// Adds the router's own ruleset changes since `before` to the expected generation, so that they do not look
-    /// external.
-    fn record_own_changes(&mut self, router: &RouterNetns, before: u32) {
+    /// Adds the router's own ruleset changes to the expected ruleset generation, so that they do not look external.
+    /// `changes_before` is the value of `own_change_count` before these changes.
+    fn record_own_changes(&mut self, router: &RouterNetns, changes_before: u32) {
         if let Some((generation, _)) = &mut self.loaded_ruleset {
-            let own_changes = router.own_change_count.load(Ordering::Relaxed).wrapping_sub(before);
+            let own_changes =
+                router.own_change_count.load(Ordering::Relaxed).wrapping_sub(changes_before);
             *generation = generation.wrapping_add(own_changes);
         }
     }
@@ -33,9 +34,9 @@ impl ReconcilerState {
         if !self.fast_path.forwards_to(veth) {
             return Ok(());
         }
-        let before = router.own_change_count.load(Ordering::Relaxed);
+        let changes_before = router.own_change_count.load(Ordering::Relaxed);
         let cleared = self.fast_path.clear(router).await;
-        self.record_own_changes(router, before);
+        self.record_own_changes(router, changes_before);
         cleared
     }
 }
@@ -50,10 +51,10 @@ impl RouterInner {
         if state.is_ruleset_modified(&self.router) {
             state.fast_path = FastPathState::default();
         }
-        let before = self.router.own_change_count.load(Ordering::Relaxed);
-        let closed = state.fast_path.prune(&self.router, next).await;
-        state.record_own_changes(&self.router, before);
-        closed
+        let changes_before = self.router.own_change_count.load(Ordering::Relaxed);
+        let pruned = state.fast_path.prune(&self.router, next).await;
+        state.record_own_changes(&self.router, changes_before);
+        pruned
     }
 
     pub(in crate::router) async fn open_fast_path(
@@ -67,17 +68,16 @@ impl RouterInner {
         let vxlan = SendOnlyVxlan {
             port: self.config.fast_path_port,
             remote_port: self.config.tunnel_port,
-            tunnel_source: base.local_addr,
+            tunnel_source: base.tunnel_source,
             is_ipv6: own.underlay_ip.is_ipv6(),
             mtu: own.mtu,
         };
-        let direct = base.direct.as_ref().map(|device| device.index);
-        let devices =
-            fast_path::FastPathDevices { vxlan, tunnel_index: base.tunnel, direct_index: direct };
+        let direct_index = base.direct.as_ref().map(|device| device.index);
+        let devices = fast_path::FastPathDevices { vxlan, tunnel_index: base.tunnel, direct_index };
         let plan = self.fast_path_plan(desired, base);
-        let before = self.router.own_change_count.load(Ordering::Relaxed);
+        let changes_before = self.router.own_change_count.load(Ordering::Relaxed);
         let opened = state.fast_path.open(&self.router, &self.host_netlink, devices, &plan).await;
-        state.record_own_changes(&self.router, before);
+        state.record_own_changes(&self.router, changes_before);
         opened
     }
 

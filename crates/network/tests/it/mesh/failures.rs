@@ -99,7 +99,7 @@ async fn refused_connection_is_not_retried() {
 #[tokio::test]
 async fn port_in_use_is_reported_and_opened_once_free() {
     let mut cluster = MeshCluster::new(1).await;
-    let other = TcpListener::bind((cluster.workers[0].addr, cluster.published_port)).await;
+    let occupant = TcpListener::bind((cluster.workers[0].addr, cluster.published_port)).await;
     let container = cluster.start_container(0, "a").await;
     cluster.publish(&[&container]).await;
     let mesh = cluster.workers[0].mesh.clone();
@@ -108,7 +108,7 @@ async fn port_in_use_is_reported_and_opened_once_free() {
     let reason = port.error.unwrap();
     assert!(reason.contains("in use"), "{reason}");
     assert!(reason.contains(&cluster.published_port.to_string()), "{reason}");
-    drop(other.unwrap());
+    drop(occupant.unwrap());
     wait_until("port opened", || mesh.status().ports[0].error.is_none()).await;
     assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
@@ -137,8 +137,8 @@ async fn container_reset_reaches_the_client_as_reset() {
     for worker in 0..2 {
         cluster.workers[worker].mesh.apply(snapshot.clone()).await;
         let mut stream = cluster.connect(worker).await;
-        let mut start = [0; 11];
-        with_timeout(stream.read_exact(&mut start)).await.unwrap();
+        let mut partial_response = [0; 11];
+        with_timeout(stream.read_exact(&mut partial_response)).await.unwrap();
         stream.write_all(b"request").await.unwrap();
         let error = with_timeout(stream.read_u8()).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "worker {worker}");
@@ -165,9 +165,9 @@ async fn unresponsive_worker_is_avoided_and_its_connections_reset() {
     let mut cluster = MeshCluster::new(2).await;
     let local = cluster.start_container(0, "a").await;
     let remote = cluster.start_container(1, "b").await;
-    let (frozen, watch) = watch::channel(false);
+    let (freeze_tx, freeze_rx) = watch::channel(false);
     let proxy_addr = SocketAddr::from((unique_loopback(), free_port()));
-    spawn_freezable_proxy(proxy_addr, cluster.workers[1].mesh.mesh_addr(), watch).await;
+    spawn_freezable_proxy(proxy_addr, cluster.workers[1].mesh.mesh_addr(), freeze_rx).await;
     let proxied = Backend { node_mesh_addr: proxy_addr, ..cluster.backend(&remote) };
     let snapshot = cluster.next_snapshot(vec![cluster.backend(&local), proxied]);
     for worker in &cluster.workers {
@@ -176,7 +176,7 @@ async fn unresponsive_worker_is_avoided_and_its_connections_reset() {
     assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
     let (mut frozen_stream, name) = cluster.open_connection(0).await.unwrap();
     assert_eq!(name, "b");
-    frozen.send(true).unwrap();
+    freeze_tx.send(true).unwrap();
     for _ in 0..5 {
         assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
     }
@@ -188,7 +188,7 @@ async fn unresponsive_worker_is_avoided_and_its_connections_reset() {
     assert_eq!(cluster.workers[0].mesh.counters().retries.get(), retries);
     let error = with_timeout(frozen_stream.read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
-    frozen.send(false).unwrap();
+    freeze_tx.send(false).unwrap();
     with_timeout(async {
         while cluster.fetch_backend_name(0).await.unwrap() != "b" {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -254,7 +254,7 @@ async fn peer_reaches_only_locally_published_backends() {
     let unlisted = cluster.start_container(0, "c").await;
     cluster.publish(&[&local, &remote]).await;
     let port = local.addr.port();
-    for (task, target, expected) in [
+    for (task, target, expected_status) in [
         ("a", port, 0),
         ("a", port ^ 1, 1),
         ("b", remote.addr.port(), 1),
@@ -265,7 +265,7 @@ async fn peer_reaches_only_locally_published_backends() {
         stream.write_all(&encode_request(task, target)).await.unwrap();
         stream.flush().await.unwrap();
         let status = with_timeout(stream.read_u8()).await.unwrap();
-        assert_eq!(status, expected, "{task}:{target}");
+        assert_eq!(status, expected_status, "{task}:{target}");
     }
     assert_eq!(cluster.workers[0].mesh.counters().peer_refused.get(), 4);
 }
@@ -286,10 +286,10 @@ async fn malformed_request_closes_the_connection() {
 #[tokio::test]
 async fn only_workers_of_this_cluster_are_accepted() {
     let cluster = MeshCluster::new(1).await;
-    let other = MeshCluster::new(0).await;
+    let other_cluster = MeshCluster::new(0).await;
     let connections =
         [dial(&cluster, Role::Manager, "m").await, dial(&cluster, Role::Admin, "someone").await, {
-            let tls = IdentityTls::new(&other.identity(Role::Worker, "node1"));
+            let tls = IdentityTls::new(&other_cluster.identity(Role::Worker, "node1"));
             let addr = cluster.workers[0].mesh.mesh_addr();
             tls.connect(addr, "node0", Duration::from_secs(5)).await
         }];
@@ -302,8 +302,8 @@ async fn only_workers_of_this_cluster_are_accepted() {
     }
     let addr = cluster.workers[0].mesh.mesh_addr();
     let tls = IdentityTls::new(&cluster.identity(Role::Worker, "node1"));
-    let impostor = tls.connect(addr, "node7", Duration::from_secs(5)).await;
-    assert!(impostor.is_err(), "node0 is not node7");
+    let wrong_server = tls.connect(addr, "node7", Duration::from_secs(5)).await;
+    assert!(wrong_server.is_err(), "node0 is not node7");
 }
 
 async fn dial(cluster: &MeshCluster, role: Role, node_id: &str) -> std::io::Result<BoxStream> {
@@ -312,7 +312,8 @@ async fn dial(cluster: &MeshCluster, role: Role, node_id: &str) -> std::io::Resu
     tls.connect(addr, "node0", Duration::from_secs(5)).await
 }
 
-/// Encodes a request in the documented wire format, deliberately without the production encoder.
+/// Encodes a request in the documented wire format, deliberately without the production encoder. The worker replies
+/// with a status byte, which is 0 if it accepts the request.
 fn encode_request(task: &str, target: u16) -> [u8; 80] {
     let mut bytes = [0; 80];
     bytes[..4].copy_from_slice(b"CMSH");

@@ -15,9 +15,9 @@ async fn connection_opened_during_handover_is_served() {
     let mut cluster = MeshCluster::new(1).await;
     let a = cluster.start_container(0, "a").await;
     cluster.publish(&[&a]).await;
-    let old = cluster.workers[0].mesh.clone();
-    old.set_port_sharing(true).unwrap();
-    let listeners = old.listening_sockets(None, 10).unwrap();
+    let old_mesh = cluster.workers[0].mesh.clone();
+    old_mesh.set_port_sharing(true).unwrap();
+    let listeners = old_mesh.listening_sockets(None, 10).unwrap();
     let addr = SocketAddr::from((cluster.workers[0].addr, cluster.published_port));
     let listener = listeners.iter().find(|socket| socket.local_addr().unwrap() == addr).unwrap();
     let listener = listener.try_clone().unwrap();
@@ -31,19 +31,19 @@ async fn connection_opened_during_handover_is_served() {
     SockRef::from(&listener).attach_filter(&filter).unwrap();
     let mut client = cluster.connect(0).await;
 
-    let mut config = MeshConfig::new("node0", old.mesh_addr());
+    let mut config = MeshConfig::new("node0", old_mesh.mesh_addr());
     (config.publish_addr, config.limits) = (cluster.workers[0].addr.into(), short_timeouts());
     let tls = Arc::new(IdentityTls::new(&cluster.identity(Role::Worker, "node0")));
-    let new = Mesh::start_with_sockets(config, tls, Some(listeners)).await.unwrap();
+    let new_mesh = Mesh::start_with_sockets(config, tls, Some(listeners)).await.unwrap();
     let IpAddr::V4(ip) = a.addr.ip() else { unreachable!("bound to IPv4") };
-    new.register_container("a", ip);
-    new.apply(cluster.next_snapshot(vec![cluster.backend(&a)])).await;
-    with_timeout(old.drain()).await;
-    new.set_port_sharing(false).unwrap();
+    new_mesh.register_container("a", ip);
+    new_mesh.apply(cluster.next_snapshot(vec![cluster.backend(&a)])).await;
+    with_timeout(old_mesh.drain()).await;
+    new_mesh.set_port_sharing(false).unwrap();
     SockRef::from(&listener).detach_filter().unwrap();
     drop(listener);
     let mut name = [0; 2];
     with_timeout(client.read_exact(&mut name)).await.unwrap();
     assert_eq!(&name, b"a\n");
-    assert_eq!(new.counters().connected.get(), 1);
+    assert_eq!(new_mesh.counters().connected.get(), 1);
 }

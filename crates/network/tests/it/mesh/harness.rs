@@ -89,11 +89,12 @@ impl MeshCluster {
         let mut config = MeshConfig::new(&node_id, SocketAddr::from((addr, 0)));
         config.publish_addr = IpAddr::V4(addr);
         config.limits = limits;
-        let ingress = self.socket_dir.path().join(&node_id);
-        config.ingress = Some(IngressSocket { path: ingress.clone(), uid: self.ingress_uid });
+        let ingress_socket = self.socket_dir.path().join(&node_id);
+        config.ingress =
+            Some(IngressSocket { path: ingress_socket.clone(), uid: self.ingress_uid });
         let tls = Arc::new(IdentityTls::new(&self.identity(Role::Worker, &node_id)));
         let mesh = Mesh::start(config, tls).await.unwrap();
-        self.workers.push(TestWorker { node_id, addr, mesh, ingress_socket: ingress });
+        self.workers.push(TestWorker { node_id, addr, mesh, ingress_socket });
     }
 
     pub fn identity(&self, role: Role, node_id: &str) -> TlsIdentity {
@@ -132,6 +133,7 @@ impl MeshCluster {
         }
     }
 
+    /// Returns the next version of the endpoints, with `backends` behind the published port.
     pub fn next_snapshot(&mut self, backends: Vec<Backend>) -> Arc<Endpoints> {
         self.version += 1;
         Arc::new(Endpoints {
@@ -197,8 +199,8 @@ async fn serve(listener: TcpListener, name: String, accepted: Arc<AtomicUsize>) 
     }
 }
 
-/// Returns a port below the ephemeral range, so that no other socket gets it before it is opened or after it is closed.
-/// Processes and workers may share a port, because their addresses differ.
+/// Returns a port below the ephemeral range, so that the kernel never assigns it to another socket. Test processes and
+/// workers may use the same port, because their addresses differ.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(20_000);
     NEXT.fetch_add(1, Ordering::Relaxed)

@@ -26,13 +26,13 @@ async fn host_port_forwards_to_its_task_and_drains() {
     with_timeout(stream.read_exact(&mut name)).await.unwrap();
     assert_eq!(&name, b"a\n");
     assert_eq!(mesh.open_connections("a"), 1);
-    // Snapshots do not list host ports, so applying one must not close this port.
+    // Endpoint snapshots do not list host ports, so applying one must not close this port.
     cluster.publish(&[&other]).await;
 
     mesh.close_host_ports("a").await;
     assert!(TcpStream::connect((addr, port.published)).await.is_err(), "the port still accepts");
-    let busy = tokio::time::timeout(Duration::from_millis(100), mesh.wait_drained("a")).await;
-    assert!(busy.is_err(), "drained despite an open connection");
+    let drained = tokio::time::timeout(Duration::from_millis(100), mesh.wait_drained("a")).await;
+    assert!(drained.is_err(), "drained despite an open connection");
     stream.write_all(b"x").await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = String::new();
@@ -47,12 +47,12 @@ async fn port_conflict_is_reported_and_opens_no_ports() {
     let (mesh, addr) = (cluster.workers[0].mesh.clone(), cluster.workers[0].addr);
     let occupant = TcpListener::bind((addr, 0)).await.unwrap();
     let used_port = occupant.local_addr().unwrap().port();
-    let free = free_port();
-    let ports = [free, used_port].map(|published| host_port(published, 80));
+    let unused_port = free_port();
+    let ports = [unused_port, used_port].map(|published| host_port(published, 80));
     let error = mesh.open_host_ports("a", &ports, false).await.unwrap_err();
     assert_eq!(error.port, used_port.into());
     assert!(error.to_string().contains("in use"), "{error}");
-    assert!(TcpStream::connect((addr, free)).await.is_err());
+    assert!(TcpStream::connect((addr, unused_port)).await.is_err());
     // If the task is already running, the port is opened as soon as it becomes free.
     mesh.open_host_ports("a", &ports, true).await.unwrap();
     drop(occupant);

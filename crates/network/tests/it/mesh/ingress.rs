@@ -1,4 +1,4 @@
-//! Tests of connections from ingress to tasks through the mesh.
+//! Tests of connections from the ingress process (the HTTP proxy) to tasks through the mesh.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use tokio::net::TcpListener;
 
 use super::harness::{MeshCluster, unique_loopback, wait_until, with_timeout};
 
-/// Applies a snapshot with `backends` behind routes and `published` behind a published port. Only worker 0 runs
-/// ingress.
+/// Applies a snapshot with `backends` behind HTTP routes and `published` behind a published port. Only worker 0 serves
+/// routes.
 async fn apply_routes(cluster: &mut MeshCluster, backends: Vec<Backend>, published: Vec<Backend>) {
     let routed = vec![RoutedPort { service_id: "service".to_owned(), backends }];
     let snapshot = Endpoints { routed, ..Arc::unwrap_or_clone(cluster.next_snapshot(published)) };
@@ -141,8 +141,8 @@ async fn refusing_task_and_unresponsive_node_fail_fast() {
     );
     assert!(connect_task(&cluster, "b", 80).await.is_err());
     let counters = cluster.workers[0].mesh.counters();
-    let dialled = counters.pool_misses.get();
+    let misses_before = counters.pool_misses.get();
     assert!(connect_task(&cluster, "b", 80).await.is_err());
-    assert_eq!(counters.pool_misses.get(), dialled, "the unresponsive node was redialled");
+    assert_eq!(counters.pool_misses.get(), misses_before, "the unresponsive node was redialled");
     wait_until("all refusals counted", || counters.ingress_refused.get() == 3).await;
 }

@@ -56,7 +56,7 @@ async fn two_hundred_concurrent_connections_lose_no_data() {
         connect_timeout: Duration::from_secs(60),
         handshake_timeout: Duration::from_secs(60),
         reply_timeout: Duration::from_secs(60),
-        dial_deadline: Duration::from_secs(60),
+        total_dial_timeout: Duration::from_secs(60),
         peer_timeout: Duration::from_secs(60),
         ..MeshLimits::default()
     };
@@ -100,8 +100,8 @@ async fn two_hundred_concurrent_connections_lose_no_data() {
     let counters = cluster.workers[0].mesh.counters();
     assert_eq!((counters.connected.get(), counters.connect_failures.get()), (100, 0));
     // Clients may see the close before the counters are updated.
-    let counted = || cluster.workers[0].mesh.counters().bytes_in.get();
-    wait_until("all bytes to be counted", || counted() == 100 * 100_000).await;
+    let bytes_in = || cluster.workers[0].mesh.counters().bytes_in.get();
+    wait_until("all bytes to be counted", || bytes_in() == 100 * 100_000).await;
 }
 
 #[tokio::test]
@@ -148,7 +148,7 @@ async fn removed_backend_gets_no_new_connections() {
         for worker in &cluster.workers {
             worker.mesh.apply(without_b.clone()).await;
         }
-        let at_apply = b.accepted.load(Ordering::SeqCst);
+        let count_at_apply = b.accepted.load(Ordering::SeqCst);
         let target = a.accepted.load(Ordering::SeqCst) + 50;
         wait_until("more traffic", || a.accepted.load(Ordering::SeqCst) > target).await;
         running.store(false, Ordering::SeqCst);
@@ -158,7 +158,7 @@ async fn removed_backend_gets_no_new_connections() {
         // Each of the eight clients may have had one connection in the container's accept queue when the snapshot was
         // applied, so the count may still grow by that much.
         let after = b.accepted.load(Ordering::SeqCst);
-        assert!(after - at_apply <= 8, "{at_apply} then {after}");
+        assert!(after - count_at_apply <= 8, "{count_at_apply} then {after}");
         let settled = b.accepted.load(Ordering::SeqCst);
         for _ in 0..10 {
             assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
@@ -220,12 +220,12 @@ async fn leaving_node_drains_and_refuses_connections() {
     let (staying_task, leaving_task) =
         (cluster.start_container(0, "stays").await, cluster.start_container(1, "leaves").await);
     cluster.publish(&[&staying_task, &leaving_task]).await;
-    let mut open = cluster.open_connection(0).await.unwrap();
-    while open.1 != "leaves" {
-        open = cluster.open_connection(0).await.unwrap();
+    let mut connection = cluster.open_connection(0).await.unwrap();
+    while connection.1 != "leaves" {
+        connection = cluster.open_connection(0).await.unwrap();
     }
-    let (mut stream, _) = open;
-    let leaving = tokio::spawn({
+    let (mut stream, _) = connection;
+    let drain = tokio::spawn({
         let mesh = cluster.workers[1].mesh.clone();
         async move { mesh.drain().await }
     });
@@ -240,9 +240,9 @@ async fn leaving_node_drains_and_refuses_connections() {
     let mut response = [0; 10];
     with_timeout(stream.read_exact(&mut response)).await.unwrap();
     assert_eq!(&response, b"still here");
-    assert!(!leaving.is_finished());
+    assert!(!drain.is_finished());
     drop(stream);
-    with_timeout(leaving).await.unwrap();
+    with_timeout(drain).await.unwrap();
 }
 
 /// Under constant load, the worker is dropped as soon as it has left the mesh, like an exiting process. It must have
@@ -264,8 +264,8 @@ async fn no_request_is_lost_when_a_worker_exits() {
         wait_until("requests flow", || completed.load(Ordering::Relaxed) > 40).await;
         let leaving_worker = cluster.workers.pop().unwrap();
         with_timeout(leaving_worker.mesh.drain()).await;
-        // This sleep simulates the rest of a process's shutdown; it waits for no condition. The sleep in `request_loop`
-        // keeps each request open for as long, so a request that `drain` missed is interrupted by the drop below.
+        // This sleep simulates the rest of a process's shutdown; it waits for no condition. `request_loop` keeps each
+        // request open for the same time, so a request that `drain` missed is interrupted by the drop below.
         sleep(Duration::from_millis(5)).await;
         drop(leaving_worker);
         let before = completed.load(Ordering::Relaxed);

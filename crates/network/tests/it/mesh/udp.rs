@@ -79,8 +79,8 @@ async fn request(client: &UdpSocket, length: usize) -> String {
 #[tokio::test]
 async fn udp_flow_sticks_to_one_task_until_removal() {
     let cluster = MeshCluster::new(2).await;
-    let (a, _a) = spawn_server(&cluster, 0, "a").await;
-    let (b, _b) = spawn_server(&cluster, 1, "b").await;
+    let (a, _server_a) = spawn_server(&cluster, 0, "a").await;
+    let (b, _server_b) = spawn_server(&cluster, 1, "b").await;
     publish(&cluster, 1, &[&a, &b]).await;
     for worker in 0..2 {
         let clients =

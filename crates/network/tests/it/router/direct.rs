@@ -69,8 +69,8 @@ fn peers_are_reachable_until_the_switch_drops_frames() {
         let cluster = RouterCluster::new(&dir, 2).await;
         cluster.apply().await;
         let probes = start_all_probes(&cluster).await;
-        // Probing must work despite an ingress filter that drops everything, as the real rules drop probes and unknown
-        // senders.
+        // Probing must work despite an ingress filter that drops everything, because the real rules also drop probes
+        // and packets of unknown senders.
         let drop_rules = "add table netdev t; add chain netdev t c { type filter hook ingress device direct priority 0; }; \
                     add rule netdev t c counter drop";
         in_router(&cluster, 1, &format!("nft '{drop_rules}'"));
@@ -91,7 +91,8 @@ fn peers_are_reachable_until_the_switch_drops_frames() {
     });
 }
 
-/// Adds rules that forward packets between the task at `local` and the task at `remote` over the direct device.
+/// Adds rules that forward packets between the task at `local` and the task at `remote` over the direct device. `peer`
+/// is the address of the remote task's host.
 fn forward_directly(cluster: &RouterCluster, number: u8, local: &str, remote: &str, peer: &str) {
     let links = in_router(cluster, number, "ip -o link");
     let veth = links.split([' ', '@']).find(|word| word.starts_with("task")).unwrap();
@@ -162,8 +163,8 @@ fn direct_path_recovers_after_nic_replacement() {
         cluster.apply().await;
         let probes = start_all_probes(&cluster).await;
         wait_for_reachable(&probes[0], &host_set([2])).await;
-        let old = ensure_device(&cluster, 1, &cluster.desired_state(0)).await.unwrap();
-        assert!(!old.is_new);
+        let old_device = ensure_device(&cluster, 1, &cluster.desired_state(0)).await.unwrap();
+        assert!(!old_device.is_new);
 
         sh("ip link delete port1");
         wait_for_reachable(&probes[0], &HostSet::new()).await;
@@ -172,16 +173,17 @@ fn direct_path_recovers_after_nic_replacement() {
         probes[0].set_device(None, &HostSet::new());
         wait_for_reachable(&probes[1], &HostSet::new()).await;
 
-        let spare = add_switch_host(&dir, "spare", 1);
-        let (spare, host_netns) = (spare.display(), cluster.hosts[0].netns.display());
+        let new_nic_netns = add_switch_host(&dir, "spare", 1);
+        let (new_nic_netns, host_netns) =
+            (new_nic_netns.display(), cluster.hosts[0].netns.display());
         sh(&format!(
-            "nsenter --net={spare} ip link set eth0 netns {host_netns} && \
+            "nsenter --net={new_nic_netns} ip link set eth0 netns {host_netns} && \
              nsenter --net={host_netns} sh -c 'ip addr add 192.0.2.1/24 dev eth0 && ip link set eth0 up'"
         ));
-        let new = ensure_device(&cluster, 1, &cluster.desired_state(0)).await.unwrap();
-        assert!(new.is_new);
+        let new_device = ensure_device(&cluster, 1, &cluster.desired_state(0)).await.unwrap();
+        assert!(new_device.is_new);
         // Reachability over the old device does not carry over to the new device.
-        probes[0].set_device(Some(&new), &host_set([2]));
+        probes[0].set_device(Some(&new_device), &host_set([2]));
         assert_eq!(*probes[0].watch_reachable().borrow(), HostSet::new());
         wait_for_reachable(&probes[0], &host_set([2])).await;
         wait_for_reachable(&probes[1], &host_set([1])).await;
@@ -239,14 +241,15 @@ fn direct_device_is_repaired_or_removed() {
 
         // The device is removed on an MTU mismatch, because large packets would be lost.
         let host_netns = cluster.hosts[0].netns.display();
-        let resize = |mtu| sh(&format!("nsenter --net={host_netns} ip link set eth0 mtu {mtu}"));
-        resize(1400);
+        let set_nic_mtu =
+            |mtu| sh(&format!("nsenter --net={host_netns} ip link set eth0 mtu {mtu}"));
+        set_nic_mtu(1400);
         let error = ensure_device(&cluster, 1, &desired).await.unwrap_err();
         assert!(
             matches!(error, DirectPathError::MtuTooSmall { mtu: 1400, announced: 1500, .. }),
             "{error}"
         );
-        resize(1500);
+        set_nic_mtu(1500);
         assert!(ensure_device(&cluster, 1, &desired).await.unwrap().is_new);
         desired.nodes.get_mut("n2").unwrap().mtu = 1400;
         let error = ensure_device(&cluster, 1, &desired).await.unwrap_err();

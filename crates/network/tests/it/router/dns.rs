@@ -40,8 +40,8 @@ fn spawn_resolver(netns: &Path, router: &Router, resolv_conf: PathBuf) -> DnsRes
     receiver.recv().unwrap()
 }
 
-/// Mounts a task's `resolv.conf` with these search domains for all later lookups. The mount ends with the test's
-/// namespace.
+/// Mounts a task's `resolv.conf` with these search domains for all later lookups. The mount disappears with the test's
+/// mount namespace.
 fn use_task_resolv_conf(dir: &Path, search: &[String]) {
     let file = dir.join("resolv.conf");
     let options = [format!("timeout:{}", QUERY_TIMEOUT.as_secs())];
@@ -101,7 +101,7 @@ fn task_resolves_and_reaches_remote_service() {
         use_task_resolv_conf(&dir, &[]);
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let web = cluster.add_task(1, "web", 2, &[1]).await;
-        let other_network = cluster.add_task(1, "stranger", 3, &[2]).await;
+        let outsider = cluster.add_task(1, "stranger", 3, &[2]).await;
         let db = cluster.add_task(2, "db", 4, &[1]).await;
         serve_greeting(&db, 5432, 0).await;
         cluster.services.insert([10, 1, 200, 1].into(), vec![[10, 1, 2, 4].into()]);
@@ -114,7 +114,7 @@ fn task_resolves_and_reaches_remote_service() {
                 service("db", Some([10, 1, 200, 1]), &[[10, 1, 2, 4]]),
                 service("many", None, &many),
             ],
-            askers: dns_clients(&[([10, 1, 1, 2], "1"), ([10, 2, 1, 3], "2")]),
+            clients: dns_clients(&[([10, 1, 1, 2], "1"), ([10, 2, 1, 3], "2")]),
             ..DnsDirectory::default()
         });
         for (name, address) in [("db", [10, 1, 200, 1]), ("tasks.db", [10, 1, 2, 4])] {
@@ -124,7 +124,7 @@ fn task_resolves_and_reaches_remote_service() {
         }
         assert_eq!(resolve(&web, "db-1").await, [Ipv4Addr::new(10, 1, 2, 4)]);
         assert_eq!(resolve(&web, "nobody").await, [Ipv4Addr::UNSPECIFIED; 0]);
-        assert_eq!(resolve(&other_network, "db").await, [Ipv4Addr::UNSPECIFIED; 0]);
+        assert_eq!(resolve(&outsider, "db").await, [Ipv4Addr::UNSPECIFIED; 0]);
         // The response is too large for UDP, so libc retries over TCP.
         assert_eq!(resolve(&web, "tasks.many").await.len(), 60);
     });
@@ -141,14 +141,14 @@ fn mtu_black_hole_is_detected_and_fixed_by_lower_mtu() {
             spawn_resolver(&cluster.hosts[0].netns, &cluster.hosts[0].router, "/none".into());
         resolver.set_directory(DnsDirectory {
             services: vec![service("db", None, &[[10, 1, 2, 4]])],
-            askers: dns_clients(&[([10, 1, 1, 2], "1")]),
+            clients: dns_clients(&[([10, 1, 1, 2], "1")]),
             ..DnsDirectory::default()
         });
         let check = async || check_connectivity(&web, "db", Some(5432)).await.unwrap().tasks[0].1;
         assert_eq!(check().await, ConnectOutcome::Accepted);
         // Both hosts keep sending up to 1500 bytes, and get no ICMP error for oversized packets.
         sh("ip link set port2 mtu 1400");
-        // A virtual switch forwards unsegmented packets of any size, so the sender must segment them itself.
+        // A virtual switch forwards unsegmented (GSO) packets of any size, so the sender must segment them itself.
         run_in_netns(&cluster.hosts[1].netns, || sh("ip link set eth0 gso_max_segs 1")).await;
         assert_eq!(check().await, ConnectOutcome::LargePacketsLost);
         fetch_expecting_failure(&web, [10, 1, 2, 4], 5432).await.unwrap_err();
@@ -201,20 +201,20 @@ fn resolver_is_reachable_at_docker_dns_address() {
         let host = &cluster.hosts[0];
         let resolver = spawn_resolver(&host.netns, &host.router, "/none".into());
         resolver.set_directory(DnsDirectory {
-            askers: dns_clients(&[([10, 1, 1, 2], "1"), ([10, 3, 1, 3], "3")]),
+            clients: dns_clients(&[([10, 1, 1, 2], "1"), ([10, 3, 1, 3], "3")]),
             ..DnsDirectory::default()
         });
         for task in &tasks {
             let work = || {
                 // A DNS server in the container can still bind port 53, and gets the traffic to all other loopback
                 // addresses.
-                let own_server = UdpSocket::bind("0.0.0.0:53").unwrap();
-                let _own_tcp_server = TcpListener::bind("0.0.0.0:53").unwrap();
+                let task_dns_server = UdpSocket::bind("0.0.0.0:53").unwrap();
+                let _task_tcp_server = TcpListener::bind("0.0.0.0:53").unwrap();
                 query_docker_dns_address();
                 let client = UdpSocket::bind("127.0.0.1:0").unwrap();
                 client.send_to(b"own", "127.0.0.1:53").unwrap();
-                own_server.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-                assert_eq!(own_server.recv(&mut [0; 9]).unwrap(), 3);
+                task_dns_server.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+                assert_eq!(task_dns_server.recv(&mut [0; 9]).unwrap(), 3);
 
                 // Devices that the container creates, such as a VPN's, do not route loopback addresses.
                 let sysctl = "/proc/sys/net/ipv4/conf/default/route_localnet";
@@ -250,15 +250,15 @@ fn external_names_are_forwarded_to_host_resolvers() {
         let web = cluster.add_task(1, "web", 2, &[1]).await;
         let netns = &cluster.hosts[0].netns;
         spawn_mock_upstream(netns, [192, 0, 2, 77].into()).await;
-        let file = dir.join("machine.conf");
-        std::fs::write(&file, "nameserver 127.0.0.1\nsearch corp.example\n").unwrap();
-        let resolver = spawn_resolver(netns, &cluster.hosts[0].router, file.clone());
+        let host_resolv_conf = dir.join("machine.conf");
+        std::fs::write(&host_resolv_conf, "nameserver 127.0.0.1\nsearch corp.example\n").unwrap();
+        let resolver = spawn_resolver(netns, &cluster.hosts[0].router, host_resolv_conf.clone());
         let mut clients = dns_clients(&[([10, 1, 1, 2], "1")]);
         clients.values_mut().for_each(|client| client.search = search.to_vec());
         let services = vec![service("db", Some([10, 1, 200, 1]), &[]), service("idle", None, &[])];
         resolver.set_directory(DnsDirectory {
             services,
-            askers: clients.clone(),
+            clients: clients.clone(),
             ..DnsDirectory::default()
         });
         assert_eq!(resolve(&web, "www.example.com").await, [Ipv4Addr::new(192, 0, 2, 77)]);
@@ -271,7 +271,7 @@ fn external_names_are_forwarded_to_host_resolvers() {
         assert_eq!(resolve(&web, "db").await, [Ipv4Addr::new(10, 1, 200, 1)]);
 
         // The host's `resolv.conf` changes to a server that does not exist.
-        std::fs::write(&file, "nameserver 127.0.0.9\n").unwrap();
+        std::fs::write(&host_resolv_conf, "nameserver 127.0.0.9\n").unwrap();
         assert_eq!(resolve(&web, "www.example.com").await, [Ipv4Addr::UNSPECIFIED; 0]);
         // This task specifies its own DNS server.
         let custom_dns_client = DnsClient {
@@ -279,7 +279,7 @@ fn external_names_are_forwarded_to_host_resolvers() {
             ..clients.values().next().unwrap().clone()
         };
         resolver.set_directory(DnsDirectory {
-            askers: [([10, 1, 1, 2].into(), custom_dns_client)].into(),
+            clients: [([10, 1, 1, 2].into(), custom_dns_client)].into(),
             ..DnsDirectory::default()
         });
         assert_eq!(resolve(&web, "www.example.com").await, [Ipv4Addr::new(192, 0, 2, 77)]);

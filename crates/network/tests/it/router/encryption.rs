@@ -52,8 +52,8 @@ fn encrypted_network_shows_no_plaintext_on_the_wire() {
         let b = cluster.add_task(2, "b", 3, &[1, 2]).await;
         serve_greeting(&b, 80, 100_000).await;
         let mut capture = open_capture();
-        let secret = fetch_with_retry(&a, [10, 1, 2, 3]).await;
-        assert!(secret.starts_with("10.1.1.2 asked 10.1.2.3\n") && secret.len() > 100_000);
+        let response = fetch_with_retry(&a, [10, 1, 2, 3]).await;
+        assert!(response.starts_with("10.1.1.2 asked 10.1.2.3\n") && response.len() > 100_000);
         assert!(!was_captured(&mut capture, "asked"));
         // The other network is unencrypted.
         fetch_with_retry(&a, [10, 2, 2, 3]).await;
@@ -71,9 +71,9 @@ fn plaintext_packet_for_encrypted_network_is_dropped() {
         serve_greeting(&a, 80, 0).await;
         fetch_with_retry(&b, [10, 1, 1, 2]).await;
         // Make the second host send through the VXLAN tunnel, as it does for unencrypted networks.
-        let router = dir.join("r2").display().to_string();
+        let router_netns = dir.join("r2").display().to_string();
         sh(&format!(
-            "nsenter --net={router} ip route replace table 100 10.1.1.0/24 encap ip id 1 dst 192.0.2.1 ttl 64 \
+            "nsenter --net={router_netns} ip route replace table 100 10.1.1.0/24 encap ip id 1 dst 192.0.2.1 ttl 64 \
              via 169.254.1.2 dev tunnel onlink"
         ));
         let mut capture = open_capture();
@@ -87,10 +87,11 @@ fn plaintext_packet_for_encrypted_network_is_dropped() {
             Some(packet[..length].windows(8).any(|window| window == addresses))
         });
         assert!(matches.into_iter().any(|is_match| is_match), "no plaintext packet was sent");
-        // Allowing the block proves that only the firewall rules stopped the packet.
-        let receiver = dir.join("r1").display().to_string();
+        // The connection succeeds once the sender's address block is allowed, which proves that only the firewall rules
+        // stopped the packet.
+        let receiver_netns = dir.join("r1").display().to_string();
         let allow = "nft add element ip cluster cl_blocks { 10.1.2.0/24 }";
-        sh(&format!("nsenter --net={receiver} {allow}"));
+        sh(&format!("nsenter --net={receiver_netns} {allow}"));
         fetch(&b, [10, 1, 1, 2], 80).await.unwrap();
         cluster.resync().await;
         fetch_with_retry(&b, [10, 1, 1, 2]).await;
@@ -105,12 +106,15 @@ fn deleted_wireguard_device_is_recreated() {
         let b = cluster.add_task(2, "b", 3, &[1]).await;
         serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
-        let router = dir.join("r1").display().to_string();
-        let device = || sh(&format!("nsenter --net={router} ip -o link show wireguard || true"));
+        let router_netns = dir.join("r1").display().to_string();
+        let show_device =
+            || sh(&format!("nsenter --net={router_netns} ip -o link show wireguard || true"));
         // Deleting the device stops `wireguard-go`, and vice versa.
-        let delete_device = || sh(&format!("nsenter --net={router} ip link delete wireguard"));
+        let delete_device =
+            || sh(&format!("nsenter --net={router_netns} ip link delete wireguard"));
         // An alias marks the old device, because the new device may reuse its index.
-        let mark = || sh(&format!("nsenter --net={router} ip link set wireguard alias old"));
+        let set_alias =
+            || sh(&format!("nsenter --net={router_netns} ip link set wireguard alias old"));
         delete_device();
         // There is no unencrypted fallback in the meantime.
         fetch_expecting_failure(&a, [10, 1, 2, 3], 80).await.unwrap_err();
@@ -123,10 +127,10 @@ fn deleted_wireguard_device_is_recreated() {
             let delete_and_recover = async {
                 // Delete twice, because the loop's initial resync may repair the first deletion.
                 for _ in 0..2 {
-                    mark();
+                    set_alias();
                     delete_device();
                     wait_until("device recreated", || {
-                        let listing = device();
+                        let listing = show_device();
                         !listing.is_empty() && !listing.contains("alias old")
                     })
                     .await;
@@ -190,19 +194,20 @@ fn host_behind_nat_is_reached_at_its_source_address() {
         // No host has the advertised address. The second host initiates the handshake from its real address.
         cluster.advertise(|number| [192, 0, 2, if number == 2 { 102 } else { 1 }].into());
         // Hosts with keepalived set this. It allows binding any address, including one that only the NAT gateway has.
-        let second = cluster.hosts[1].netns.clone();
-        run_in_netns(&second, || sh("echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind")).await;
+        let second_netns = cluster.hosts[1].netns.clone();
+        run_in_netns(&second_netns, || sh("echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind")).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
         serve_greeting(&b, 80, 0).await;
         fetch_with_retry(&a, [10, 1, 2, 3]).await;
-        // The second host sends nothing by itself for many seconds, so a resync must keep its learned endpoint.
+        // The second host sends nothing by itself for many seconds, so a resync must keep the endpoint that WireGuard
+        // learned for that host.
         for _ in 0..3 {
             cluster.resync().await;
             fetch(&a, [10, 1, 2, 3], 80).await.unwrap();
         }
         // The second host gets a new address and advertises it.
-        run_in_netns(&second, || {
+        run_in_netns(&second_netns, || {
             sh("ip addr del 192.0.2.2/24 dev eth0 && ip addr add 192.0.2.152/24 dev eth0");
             sh("ip route replace default via 192.0.2.254");
         })

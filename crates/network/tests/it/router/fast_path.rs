@@ -1,4 +1,5 @@
-//! Tests that established connections use the fast path, and survive changes to it.
+//! Tests that established connections use the fast path, which bypasses the router's IP stack, and survive changes to
+//! it.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -15,18 +16,18 @@ use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
 /// Returns the number of packets that left a host's router through the fast path.
 fn fast_path_packets(cluster: &RouterCluster, host: u8) -> u64 {
-    let router = cluster.dir.join(format!("r{host}"));
+    let router_netns = cluster.dir.join(format!("r{host}"));
     let output = sh(&format!(
         "nsenter --net={} cat /sys/class/net/shortcut/statistics/tx_packets || \
          nsenter --net={} ip -s link show shortcut | tail -1 | awk '{{print $2}}'",
-        router.display(),
-        router.display()
+        router_netns.display(),
+        router_netns.display()
     ));
     output.trim().lines().last().unwrap().parse().unwrap()
 }
 
-const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
-const TASK: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 3);
+const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
+const TASK_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 3);
 
 /// Creates two hosts with one task each. The second task is also the backend of a service.
 async fn two_host_cluster(dir: &Path) -> (RouterCluster, std::path::PathBuf, std::path::PathBuf) {
@@ -38,7 +39,7 @@ async fn add_tasks(
 ) -> (RouterCluster, std::path::PathBuf, std::path::PathBuf) {
     let a = cluster.add_task(1, "a", 2, &[1]).await;
     let b = cluster.add_task(2, "b", 3, &[1]).await;
-    cluster.services.insert(SERVICE, vec![TASK]);
+    cluster.services.insert(SERVICE_IP, vec![TASK_IP]);
     cluster.apply().await;
     serve_greeting(&b, 80, 0).await;
     (cluster, a, b)
@@ -48,7 +49,7 @@ async fn add_tasks(
 fn established_connections_use_fast_path_in_both_directions() {
     on_test_host(|dir| async move {
         let (cluster, a, _) = two_host_cluster(&dir).await;
-        let mut stream = open_echo_stream(&a, TASK, 80).await;
+        let mut stream = open_echo_stream(&a, TASK_IP, 80).await;
         let before = [1, 2].map(|host| fast_path_packets(&cluster, host));
         for _ in 0..50 {
             assert!(is_alive(&mut stream));
@@ -74,29 +75,30 @@ fn missing_egress_hook_falls_back_to_slow_path() {
         ));
         let (_cluster, a, _) = two_host_cluster(&dir).await;
         let mut streams =
-            [open_echo_stream(&a, TASK, 80).await, open_echo_stream(&a, SERVICE, 80).await];
+            [open_echo_stream(&a, TASK_IP, 80).await, open_echo_stream(&a, SERVICE_IP, 80).await];
         assert!(streams.iter_mut().all(is_alive));
         let output = sh(&format!("nsenter --net={path}/r1 sh -c 'nft list tables && ip -o link'"));
         assert!(output.contains("table ip cluster") && !output.contains("shortcut"), "{output}");
     });
 }
 
-/// Waits until the use of the direct path from host 1 to host 2 matches `expected`.
-async fn wait_for_direct(cluster: &RouterCluster, expected: bool) {
-    let router = cluster.dir.join("r1");
+/// Waits until host 1 uses the direct (untunnelled) path to host 2, or until it stops if `is_direct` is false.
+async fn wait_for_direct(cluster: &RouterCluster, is_direct: bool) {
+    let router_netns = cluster.dir.join("r1");
     for _ in 0..200 {
         cluster.apply().await;
         let output = sh(&format!(
             "nsenter --net={} nft list map netdev shortcuts cl_direct_1 || true",
-            router.display()
+            router_netns.display()
         ));
-        if output.contains("192.0.2.2") == expected {
-            // Apply once more, because reachability may have changed between the two steps of the last apply.
+        if output.contains("192.0.2.2") == is_direct {
+            // Apply once more, because reachability may have changed between setting the routes and opening the fast
+            // path.
             return cluster.apply().await;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("direct path state not reached within 10 s: {expected}");
+    panic!("direct path state not reached within 10 s: {is_direct}");
 }
 
 #[test]
@@ -104,7 +106,7 @@ fn direct_path_fails_over_to_tunnel_and_back() {
     on_test_host(|dir| async move {
         let (cluster, a, _) = add_tasks(RouterCluster::with_direct_path(&dir, 2).await).await;
         let mut streams =
-            [open_echo_stream(&a, TASK, 80).await, open_echo_stream(&a, SERVICE, 80).await];
+            [open_echo_stream(&a, TASK_IP, 80).await, open_echo_stream(&a, SERVICE_IP, 80).await];
         wait_for_direct(&cluster, true).await;
         let before = fast_path_packets(&cluster, 1);
         for _ in 0..50 {
@@ -128,7 +130,7 @@ fn shared_source_port_breaks_neither_connection() {
     on_test_host(|dir| async move {
         let (_cluster, a, _) = two_host_cluster(&dir).await;
         let streams = run_in_netns(&a, || {
-            [SERVICE, TASK].map(|to| {
+            [SERVICE_IP, TASK_IP].map(|to| {
                 let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
                 socket.set_reuse_address(true).unwrap();
                 socket.bind(&SocketAddr::from(([0, 0, 0, 0], 40000)).into()).unwrap();
@@ -155,7 +157,7 @@ fn server_first_protocol_works_through_a_service() {
         });
         for _ in 0..100 {
             let greeted = run_in_netns(&a, || {
-                let mut stream = TcpStream::connect((SERVICE, 25))?;
+                let mut stream = TcpStream::connect((SERVICE_IP, 25))?;
                 stream.set_read_timeout(Some(HANG_TIMEOUT))?;
                 let mut greeting = [0; 9];
                 stream.read_exact(&mut greeting).map(|()| greeting)
@@ -171,7 +173,7 @@ fn worker_restart_breaks_no_connection() {
         let (mut cluster, a, b) = two_host_cluster(&dir).await;
         serve_greeting(&a, 80, 0).await;
         let mut streams =
-            [open_echo_stream(&a, TASK, 80).await, open_echo_stream(&a, SERVICE, 80).await];
+            [open_echo_stream(&a, TASK_IP, 80).await, open_echo_stream(&a, SERVICE_IP, 80).await];
         for host in [1, 2, 1, 2] {
             let index = usize::from(host) - 1;
             let netns = cluster.hosts[index].netns.clone();
@@ -196,12 +198,12 @@ fn fast_path_closes_when_task_or_node_is_removed() {
         let (mut cluster, a, b) = two_host_cluster(&dir).await;
         let c = cluster.add_task(2, "c", 4, &[1]).await;
         serve_greeting(&c, 80, 0).await;
-        let mut stream = open_echo_stream(&a, TASK, 80).await;
+        let mut stream = open_echo_stream(&a, TASK_IP, 80).await;
         let mut other = open_echo_stream(&a, [10, 1, 2, 4], 80).await;
         cluster.hosts[1].tasks.remove("b");
         cluster.apply().await;
         assert!(is_dead(&mut stream), "the removed task is still reachable");
-        assert_refused(&a, TASK).await;
+        assert_refused(&a, TASK_IP).await;
         assert!(is_alive(&mut other), "the remaining task is unreachable");
         drop(b);
         // Remove the whole node.
@@ -224,7 +226,7 @@ fn datagrams_of_every_size_arrive() {
                 server.send_to(&bytes[..length], from).unwrap();
             }
         });
-        for to in [TASK, SERVICE] {
+        for to in [TASK_IP, SERVICE_IP] {
             let before = fast_path_packets(&cluster, 1);
             let echoed = run_in_netns(&a, move || {
                 let socket = UdpSocket::bind("0.0.0.0:0")?;
@@ -250,7 +252,7 @@ fn datagrams_of_every_size_arrive() {
                 Ok::<(), std::io::Error>(())
             });
             echoed.await.unwrap();
-            assert_eq!(fast_path_packets(&cluster, 1) > before, to == TASK);
+            assert_eq!(fast_path_packets(&cluster, 1) > before, to == TASK_IP);
         }
     });
 }

@@ -1,4 +1,5 @@
-//! A test cluster of hosts with one router each, whose tasks are bare namespaces. Host N has the address 192.0.2.N.
+//! A test cluster of hosts with one router each, whose tasks are bare namespaces. Host N counts from 1 and has the
+//! address 192.0.2.N. Its namespace is the file `mN` in the test's directory, and its router's namespace is `rN`.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -56,11 +57,13 @@ impl RouterCluster {
     pub async fn with_encryption(dir: &Path, host_count: u8) -> Self {
         // `wireguard-go` creates its sockets in a fixed directory, so the test needs its own `/run`.
         mount(None::<&str>, "/run", Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
-        let encrypter = router::detect_wireguard_backend()
+        let wireguard_backend = router::detect_wireguard_backend()
             .unwrap()
             .expect("WireGuard in the kernel, or wireguard-go");
-        let encryption =
-            |_| EncryptionConfig { backend: encrypter, key: PrivateKey::generate().unwrap() };
+        let encryption = |_| EncryptionConfig {
+            backend: wireguard_backend,
+            key: PrivateKey::generate().unwrap(),
+        };
         Self::build(dir, host_count, (0..host_count).map(encryption).collect()).await
     }
 
@@ -101,18 +104,18 @@ impl RouterCluster {
     }
 
     /// Adds a second address to each host's NIC, and advertises that address from now on.
-    pub fn add_underlay_addresses(&mut self, underlay: fn(u8) -> IpAddr) {
+    pub fn add_underlay_addresses(&mut self, underlay_ip: fn(u8) -> IpAddr) {
         for (number, host) in (1..).zip(&self.hosts) {
-            let (netns, address) = (host.netns.display(), underlay(number));
+            let (netns, address) = (host.netns.display(), underlay_ip(number));
             let options = if address.is_ipv6() { "/64 dev eth0 nodad" } else { "/24 dev eth0" };
             sh(&format!("nsenter --net={netns} ip addr add {address}{options}"));
         }
-        self.underlay_ip = underlay;
+        self.underlay_ip = underlay_ip;
     }
 
     /// Advertises these addresses without assigning them to the hosts, as if the hosts were behind NAT.
-    pub fn advertise(&mut self, underlay: fn(u8) -> IpAddr) {
-        self.underlay_ip = underlay;
+    pub fn advertise(&mut self, underlay_ip: fn(u8) -> IpAddr) {
+        self.underlay_ip = underlay_ip;
     }
 
     /// Rotates a host's private key, and applies the new public key on all hosts.
@@ -175,25 +178,22 @@ impl RouterCluster {
         netns
     }
 
-    pub fn desired_state(&self, host: usize) -> DesiredRouterState {
-        let name = |number: usize| format!("n{}", number + 1);
-        let node = |(number, host): (usize, &TestHost)| {
-            let last_octet = u8::try_from(number + 1).unwrap();
+    pub fn desired_state(&self, host_index: usize) -> DesiredRouterState {
+        let node_id = |index: usize| format!("n{}", index + 1);
+        let node = |(index, host): (usize, &TestHost)| {
+            let last_octet = u8::try_from(index + 1).unwrap();
             let block = |net| format!("10.{net}.{last_octet}.0/24").parse().unwrap();
-            let underlay = (self.underlay_ip)(last_octet);
+            let underlay_ip = (self.underlay_ip)(last_octet);
             let blocks = (1..4).map(block).collect();
-            let key = self.encryption.get(number).map(|config| config.key.public_key());
-            (
-                name(number),
-                RouterNode { underlay_ip: underlay, mtu: host.mtu, blocks, public_key: key },
-            )
+            let public_key = self.encryption.get(index).map(|config| config.key.public_key());
+            (node_id(index), RouterNode { underlay_ip, mtu: host.mtu, blocks, public_key })
         };
         DesiredRouterState {
-            node: name(host),
+            node: node_id(host_index),
             nodes: self.hosts.iter().enumerate().map(node).collect(),
             networks: self.networks.clone(),
             address_pool: Vec::new(),
-            tasks: self.hosts[host].tasks.clone(),
+            tasks: self.hosts[host_index].tasks.clone(),
             services: self
                 .services
                 .iter()
@@ -204,8 +204,8 @@ impl RouterCluster {
 
     /// Applies the current desired state to all routers, and opens their fast paths.
     pub async fn apply(&self) {
-        for (number, host) in self.hosts.iter().enumerate() {
-            let applied = host.router.apply(self.desired_state(number));
+        for (index, host) in self.hosts.iter().enumerate() {
+            let applied = host.router.apply(self.desired_state(index));
             let unconnected = with_netns(&host.netns, applied).await.unwrap();
             assert!(unconnected.is_empty(), "{unconnected:?}");
             with_netns(&host.netns, host.router.open_fast_path()).await.unwrap();
@@ -223,9 +223,9 @@ impl Drop for RouterCluster {
     /// Deletes the WireGuard devices, which stops the `wireguard-go` processes.
     fn drop(&mut self) {
         for number in 1..=self.encryption.len() {
-            let router = self.dir.join(format!("r{number}"));
+            let router_netns = self.dir.join(format!("r{number}"));
             let delete = ["ip", "link", "delete", "wireguard"];
-            let netns_arg = format!("--net={}", router.display());
+            let netns_arg = format!("--net={}", router_netns.display());
             let _ = std::process::Command::new("nsenter").arg(netns_arg).args(delete).status();
         }
     }
@@ -251,7 +251,7 @@ pub fn add_switch_host(dir: &Path, name: &str, number: u8) -> PathBuf {
     netns
 }
 
-/// Listens in a task. Each client receives a greeting with its own and the server's address, followed by `bytes` bytes.
+/// Listens in a task. Each client receives the greeting `<client IP> asked <server IP>`, followed by `bytes` bytes.
 pub async fn serve_greeting(netns: &Path, port: u16, bytes: usize) {
     serve_greeting_at(netns, (Ipv4Addr::UNSPECIFIED, port).into(), bytes).await;
 }

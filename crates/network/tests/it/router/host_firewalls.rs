@@ -15,11 +15,11 @@ use crate::netns::{on_test_host, run_in_netns};
 const MESH_PORT: u16 = 7101;
 
 /// Returns whether host 2 can reach a task on host 1, and whether it can reach the mesh port of host 1.
-async fn check_inbound(cluster: &RouterCluster, task: &Path) -> [bool; 2] {
+async fn check_inbound(cluster: &RouterCluster, host2_task: &Path) -> [bool; 2] {
     let peer_netns = cluster.hosts[1].netns.clone();
     let mesh = SocketAddr::from(([192, 0, 2, 1], MESH_PORT));
     let connect = move || TcpStream::connect_timeout(&mesh, Duration::from_secs(1)).is_ok();
-    [fetch(task, [10, 2, 1, 2], 80).await.is_ok(), run_in_netns(&peer_netns, connect).await]
+    [fetch(host2_task, [10, 2, 1, 2], 80).await.is_ok(), run_in_netns(&peer_netns, connect).await]
 }
 
 /// Starts a firewall on host 1, runs the commands that the worker suggests, and asserts that they restore connectivity.
@@ -32,7 +32,7 @@ async fn assert_suggested_commands_work(
     let b = cluster.add_task(2, "b", 3, &[1, 2]).await;
     serve_greeting(&a, 80, 0).await;
     let host_netns = cluster.hosts[0].netns.clone();
-    let _mesh =
+    let _mesh_listener =
         run_in_netns(&host_netns, || TcpListener::bind(("0.0.0.0", MESH_PORT))).await.unwrap();
     assert_eq!(check_inbound(&cluster, &b).await, [true, true]);
 

@@ -22,13 +22,13 @@ fn tasks_and_services_are_reachable_over_ipv6() {
         // One task is already running when IPv6 is enabled on its network.
         let prefix = cluster.enable_ipv6().await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        let other_network = cluster.add_task(2, "stranger", 4, &[2]).await;
-        for netns in [&a, &b, &other_network] {
+        let outsider = cluster.add_task(2, "stranger", 4, &[2]).await;
+        for netns in [&a, &b, &outsider] {
             serve(netns).await;
         }
         let ip = |ip: [u8; 4]| prefix.embed(ip.into());
-        let [first, second] = [ip([10, 1, 1, 2]), ip([10, 1, 2, 3])];
-        assert_eq!(fetch(&a, second, 80).await.unwrap(), format!("{first} asked {second}\n"));
+        let [ip_a, ip_b] = [ip([10, 1, 1, 2]), ip([10, 1, 2, 3])];
+        assert_eq!(fetch(&a, ip_b, 80).await.unwrap(), format!("{ip_a} asked {ip_b}\n"));
         // An unassigned address, another network and an external address must all fail.
         assert_refused(&a, ip([10, 1, 2, 99])).await;
         for unreachable_ip in [ip([10, 2, 2, 4]), "2001:db8::1".parse().unwrap()] {
@@ -40,7 +40,7 @@ fn tasks_and_services_are_reachable_over_ipv6() {
         cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
         cluster.apply().await;
         let response = fetch(&a, prefix.embed(service), 80).await.unwrap();
-        assert_eq!(response, format!("{first} asked {second}\n"));
+        assert_eq!(response, format!("{ip_a} asked {ip_b}\n"));
         // The IPv4 address reaches the same service.
         assert_eq!(
             fetch(&a, service, 80).await.unwrap(),
@@ -49,9 +49,9 @@ fn tasks_and_services_are_reachable_over_ipv6() {
 
         // Flushing the rules blocks the traffic, and the next resync restores it.
         sh(&format!("nsenter --net={} nft flush ruleset", dir.join("r1").display()));
-        assert!(fetch_expecting_failure(&a, second, 80).await.is_err());
+        assert!(fetch_expecting_failure(&a, ip_b, 80).await.is_err());
         cluster.resync().await;
-        fetch(&a, second, 80).await.unwrap();
+        fetch(&a, ip_b, 80).await.unwrap();
     });
 }
 

@@ -27,11 +27,12 @@ impl SegmentInjector {
         run_in_netns(netns, || {
             const ETH_P_ALL: u16 = 3;
             let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
-            let capture = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol)).unwrap();
-            capture.set_nonblocking(true).unwrap();
+            let capture_socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol)).unwrap();
+            capture_socket.set_nonblocking(true).unwrap();
             // With this protocol, sent packets include their own IP header.
-            let raw = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).unwrap();
-            SegmentInjector { capture_socket: capture, raw_socket: raw }
+            let raw_socket =
+                Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::from(255))).unwrap();
+            SegmentInjector { capture_socket, raw_socket }
         })
         .await
     }
@@ -40,14 +41,14 @@ impl SegmentInjector {
     fn inject(&mut self, stream: &mut TcpStream) {
         assert!(is_alive(stream));
         let mut packet = vec![0; 64 << 10];
-        let mut last = None;
+        let mut last_response = None;
         while let Ok(length) = self.capture_socket.read(&mut packet) {
             let is_response = packet[IPV4_HEADER_LEN..][..2] == 80u16.to_be_bytes();
             if packet[9] == 6 && is_response && packet[..length].ends_with(b"keep") {
-                last = Some(packet[..length].to_vec());
+                last_response = Some(packet[..length].to_vec());
             }
         }
-        let packet = advance_sequence(last.expect("a response was captured"));
+        let packet = advance_sequence(last_response.expect("a response was captured"));
         let client = Ipv4Addr::new(packet[16], packet[17], packet[18], packet[19]);
         let client = SocketAddr::from(SocketAddrV4::new(client, 0));
         self.raw_socket.send_to(&packet, &client.into()).unwrap();
@@ -129,7 +130,7 @@ fn out_of_window_segment_keeps_external_connection_open() {
             injector.inject(&mut host_stream);
             assert!(is_alive(&mut host_stream));
         }
-        // Without the host's rule, the connection breaks.
+        // Without the rule that the router installs on the host, the connection breaks.
         let flush = "nft flush chain ip cluster_router cl_input";
         sh(&format!("nsenter --net={} {flush}", dir.join("m1").display()));
         injector.inject(&mut stream);

@@ -27,33 +27,30 @@ fn is_same_network(one: Ipv4Addr, other: Ipv4Addr) -> bool {
 /// Maps every task address to the index of the task's host and the task's ID.
 fn task_addresses(cluster: &RouterCluster) -> BTreeMap<Ipv4Addr, (usize, String)> {
     let hosts = cluster.hosts.iter().enumerate();
-    let tasks = hosts.flat_map(|(number, host)| host.tasks.iter().map(move |t| (number, t)));
+    let tasks = hosts.flat_map(|(index, host)| host.tasks.iter().map(move |t| (index, t)));
     tasks
-        .flat_map(|(number, (id, task))| {
-            task.addresses.iter().map(move |(_, address)| (*address, (number, id.clone())))
+        .flat_map(|(index, (id, task))| {
+            task.addresses.iter().map(move |(_, address)| (*address, (index, id.clone())))
         })
         .collect()
 }
 
-async fn random_step(
-    cluster: &mut RouterCluster,
-    number: usize,
-    rng: &mut TestRng,
-) -> &'static str {
+async fn random_step(cluster: &mut RouterCluster, step: usize, rng: &mut TestRng) -> &'static str {
     let host = rng.random_range(0..cluster.hosts.len());
-    let path = |cluster: &RouterCluster, name: &str| {
+    let netns_path = |cluster: &RouterCluster, name: &str| {
         cluster.dir.join(format!("{name}{}", host + 1)).display().to_string()
     };
     match rng.random_range(0..10) {
         0..=2 => {
             let mut networks: Vec<u8> = (1..=3).filter(|_| rng.random()).collect();
+            // Network 4 is a placeholder that allows the task to end up without any network.
             networks.push(4);
             networks.truncate(rng.random_range(1..=networks.len()));
             networks.retain(|network| *network < 4);
-            let last_octet = u8::try_from(number + 2).unwrap();
+            let last_octet = u8::try_from(step + 2).unwrap();
             let host_number = u8::try_from(host + 1).unwrap();
             let netns =
-                cluster.add_task(host_number, &format!("t{number}"), last_octet, &networks).await;
+                cluster.add_task(host_number, &format!("t{step}"), last_octet, &networks).await;
             serve_greeting(&netns, 80, 0).await;
             "a task is added"
         }
@@ -65,19 +62,19 @@ async fn random_step(
         4 | 5 => {
             let network = rng.random_range(1..=3);
             let in_network = |ip: &Ipv4Addr| ip.octets()[1] == network;
-            let all: Vec<Ipv4Addr> =
+            let candidates: Vec<Ipv4Addr> =
                 task_addresses(cluster).into_keys().filter(in_network).collect();
-            let count = rng.random_range(0..=all.len());
-            let ready = all.choose_multiple(rng, count).copied().collect();
-            cluster.services.insert([10, network, 200, rng.random_range(1..4)].into(), ready);
+            let count = rng.random_range(0..=candidates.len());
+            let backends = candidates.choose_multiple(rng, count).copied().collect();
+            cluster.services.insert([10, network, 200, rng.random_range(1..4)].into(), backends);
             "a service changes"
         }
         6 => {
-            sh(&format!("nsenter --net={} nft flush ruleset", path(cluster, "r")));
+            sh(&format!("nsenter --net={} nft flush ruleset", netns_path(cluster, "r")));
             "a router is flushed"
         }
         7 => {
-            sh(&format!("nsenter --net={} nft flush ruleset", path(cluster, "m")));
+            sh(&format!("nsenter --net={} nft flush ruleset", netns_path(cluster, "m")));
             "a host is flushed"
         }
         8 => {
@@ -87,11 +84,11 @@ async fn random_step(
             "a worker restarts"
         }
         _ => {
-            let netns = path(cluster, "r");
+            let netns = netns_path(cluster, "r");
             let devices = sh(&format!("nsenter --net={netns} ip -o link"));
             let words = devices.split([' ', '@', ':']);
-            let all = words.filter(|word| word.starts_with("task") || *word == "tunnel");
-            if let Some(device) = all.choose(rng) {
+            let deletable = words.filter(|word| word.starts_with("task") || *word == "tunnel");
+            if let Some(device) = deletable.choose(rng) {
                 sh(&format!("nsenter --net={netns} ip link del {device}"));
             }
             "a device is deleted"
@@ -109,11 +106,11 @@ async fn check_connectivity(cluster: &RouterCluster, rng: &mut TestRng, last_ste
         let source_task = &cluster.hosts[*host].tasks[id];
         let shares_network =
             source_task.addresses.iter().any(|(_, address)| is_same_network(*address, to));
-        let ready = cluster.services.get(&to);
+        let backends = cluster.services.get(&to);
         let any_backend_exists =
-            ready.is_none_or(|ready| ready.iter().any(|task| tasks.contains_key(task)));
+            backends.is_none_or(|backends| backends.iter().any(|task| tasks.contains_key(task)));
         let all_backends_exist =
-            ready.is_none_or(|ready| ready.iter().all(|task| tasks.contains_key(task)));
+            backends.is_none_or(|backends| backends.iter().all(|task| tasks.contains_key(task)));
         if any_backend_exists && !all_backends_exist {
             continue;
         }
@@ -140,9 +137,9 @@ fn connectivity_matches_networks_after_random_changes() {
             _ => RouterCluster::with_direct_path(&dir, 2).await,
         };
         let mut rng = TestRng::seed_from_u64(seed);
-        for number in 0..STEPS {
-            let last_step = random_step(&mut cluster, number, &mut rng).await;
-            println!("{number}: {last_step}");
+        for step in 0..STEPS {
+            let last_step = random_step(&mut cluster, step, &mut rng).await;
+            println!("{step}: {last_step}");
             if last_step.contains("flushed") || last_step.contains("deleted") {
                 cluster.resync().await;
             }

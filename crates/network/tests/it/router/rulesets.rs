@@ -9,10 +9,11 @@ use serde_json::Value;
 use super::harness::{RouterCluster, is_alive, open_echo_stream, serve_greeting, with_netns};
 use crate::netns::{on_test_host, sh};
 
-const SERVICE: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
-const TASK: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 3);
+const SERVICE_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 200, 1);
+const TASK_IP: Ipv4Addr = Ipv4Addr::new(10, 1, 2, 3);
 
-/// Asserts that all chains, sets and maps in the namespace have the prefix, and returns the tables that have any.
+/// Asserts that all chains, sets and maps in the namespace have the prefix `cl_`, and returns the tables that contain
+/// them.
 fn assert_prefixed(netns: &Path) -> Vec<String> {
     let listing = sh(&format!("nsenter --net={} nft -j -t list ruleset", netns.display()));
     let listing: Value = serde_json::from_str(&listing).unwrap();
@@ -22,7 +23,7 @@ fn assert_prefixed(netns: &Path) -> Vec<String> {
             continue;
         };
         let [family, table, name] = ["family", "table", "name"].map(|f| named[f].as_str().unwrap());
-        // Earlier releases read the guard table by its names.
+        // The table `cluster_guard` is exempt, because earlier releases read its contents by name.
         assert!(name.starts_with("cl_") || table == "cluster_guard", "{family} {table} {name}");
         tables.push(format!("{family} {table}"));
     }
@@ -31,7 +32,7 @@ fn assert_prefixed(netns: &Path) -> Vec<String> {
     tables
 }
 
-/// A name without the prefix may be a keyword in the next release of nft.
+/// A name without the prefix `cl_` may become a keyword in a future release of nft.
 #[test]
 fn all_chains_sets_and_maps_have_the_prefix() {
     on_test_host(|dir| async move {
@@ -60,7 +61,7 @@ fn legacy_rulesets_are_replaced_without_breaking_connections() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let client = cluster.add_task(1, "a", 2, &[1]).await;
         let server = cluster.add_task(2, "b", 3, &[1]).await;
-        cluster.services.insert(SERVICE, vec![TASK]);
+        cluster.services.insert(SERVICE_IP, vec![TASK_IP]);
         cluster.apply().await;
         serve_greeting(&server, 80, 0).await;
         let (host, router) = (cluster.hosts[0].netns.clone(), dir.join("r1"));
@@ -72,15 +73,15 @@ fn legacy_rulesets_are_replaced_without_breaking_connections() {
             sh(&format!("{nft} -f {}", file.display()));
         }
         let mut streams = [
-            open_echo_stream(&client, TASK, 80).await,
-            open_echo_stream(&client, SERVICE, 80).await,
+            open_echo_stream(&client, TASK_IP, 80).await,
+            open_echo_stream(&client, SERVICE_IP, 80).await,
         ];
 
         cluster.hosts[0].router =
             with_netns(&host, Router::ensure(cluster.config(1))).await.unwrap();
         cluster.apply().await;
         assert!(streams.iter_mut().all(is_alive));
-        open_echo_stream(&client, SERVICE, 80).await;
+        open_echo_stream(&client, SERVICE_IP, 80).await;
         assert_prefixed(&host);
         assert_prefixed(&router);
     });

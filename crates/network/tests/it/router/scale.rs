@@ -23,9 +23,8 @@ fn with_large_cluster(mut desired: DesiredRouterState) -> DesiredRouterState {
     desired.networks.remove("3");
     for index in 0..NODES {
         let block = format!("{}/28", address([10, 64, 0, 0], index * 16)).parse().unwrap();
-        let underlay = address([198, 18, 0, 0], index).into();
-        let node =
-            RouterNode { underlay_ip: underlay, mtu: 1500, blocks: vec![block], public_key: None };
+        let underlay_ip = address([198, 18, 0, 0], index).into();
+        let node = RouterNode { underlay_ip, mtu: 1500, blocks: vec![block], public_key: None };
         desired.nodes.insert(format!("far{index}"), node);
     }
     for index in 0..SERVICES {
@@ -48,16 +47,16 @@ fn incremental_change_is_cheap_in_a_large_cluster() {
         let start = Instant::now();
         with_netns(netns, router.apply(desired.clone())).await.unwrap();
         let full_apply = start.elapsed();
-        let mut one_change = Duration::MAX;
+        let mut incremental = Duration::MAX;
         for round in 0..6 {
             let tasks = if round % 2 == 0 { [[10, 1, 1, 3].into()].into() } else { [].into() };
             desired.services.insert(service, tasks);
             let start = Instant::now();
             with_netns(netns, router.apply(desired.clone())).await.unwrap();
-            one_change = one_change.min(start.elapsed());
+            incremental = incremental.min(start.elapsed());
             assert_eq!(fetch(&a, service, 80).await.is_ok(), round % 2 == 0);
         }
-        println!("everything {full_apply:?}, one change {one_change:?}");
-        assert!(one_change * 5 < full_apply);
+        println!("everything {full_apply:?}, one change {incremental:?}");
+        assert!(incremental * 5 < full_apply);
     });
 }

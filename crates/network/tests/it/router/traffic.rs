@@ -21,12 +21,12 @@ fn tasks_reach_only_their_own_network() {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(1, "b", 3, &[1]).await;
-        let other_network = cluster.add_task(1, "stranger", 4, &[2]).await;
-        for netns in [&a, &b, &other_network] {
+        let outsider = cluster.add_task(1, "stranger", 4, &[2]).await;
+        for netns in [&a, &b, &outsider] {
             serve_greeting(netns, 80, 0).await;
         }
         assert_eq!(fetch(&a, [10, 1, 1, 3], 80).await.unwrap(), "10.1.1.2 asked 10.1.1.3\n");
-        for (from, to) in [(&a, [10, 2, 1, 4]), (&other_network, [10, 1, 1, 2])] {
+        for (from, to) in [(&a, [10, 2, 1, 4]), (&outsider, [10, 1, 1, 2])] {
             assert_refused(from, to).await;
         }
         // No task has this address.
@@ -46,9 +46,9 @@ fn tasks_reach_each_other_across_hosts() {
         let mut cluster = RouterCluster::new(&dir, 2).await;
         let a = cluster.add_task(1, "a", 2, &[1]).await;
         let b = cluster.add_task(2, "b", 3, &[1]).await;
-        let other_network = cluster.add_task(2, "stranger", 4, &[2]).await;
+        let outsider = cluster.add_task(2, "stranger", 4, &[2]).await;
         serve_greeting(&b, 80, 0).await;
-        serve_greeting(&other_network, 80, 0).await;
+        serve_greeting(&outsider, 80, 0).await;
         assert_eq!(fetch(&a, [10, 1, 2, 3], 80).await.unwrap(), "10.1.1.2 asked 10.1.2.3\n");
         assert_refused(&a, [10, 2, 2, 4]).await;
         assert_refused(&a, [10, 1, 2, 99]).await;
@@ -150,13 +150,13 @@ fn flushed_router_ruleset_is_restored_automatically() {
             let maintenance = tokio::spawn(async move { router.maintain().await });
             tokio::time::sleep(Duration::from_millis(500)).await;
             sh(&format!("nsenter --net={} nft flush ruleset", dir.join("r1").display()));
-            let flushed = Instant::now();
-            let tables = format!("nsenter --net={} nft list tables", dir.join("r1").display());
-            while !sh(&tables).contains("ip cluster") {
-                assert!(flushed.elapsed() < HANG_TIMEOUT, "the ruleset was not restored");
+            let flushed_at = Instant::now();
+            let list_tables = format!("nsenter --net={} nft list tables", dir.join("r1").display());
+            while !sh(&list_tables).contains("ip cluster") {
+                assert!(flushed_at.elapsed() < HANG_TIMEOUT, "the ruleset was not restored");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            println!("back after {:?}", flushed.elapsed());
+            println!("back after {:?}", flushed_at.elapsed());
             assert!(fetch(&a, [10, 1, 1, 3], 80).await.is_ok());
             maintenance.abort();
         })
@@ -196,14 +196,14 @@ fn connections_to_a_lost_host_are_aborted() {
         let service = Ipv4Addr::new(10, 1, 200, 1);
         cluster.services.insert(service, vec![[10, 1, 2, 3].into()]);
         cluster.apply().await;
-        let waiting = [
+        let streams = [
             open_echo_stream(&a, service, 80).await,
             open_echo_stream(&a, [10, 1, 2, 3], 80).await,
         ];
         sh("ip link set port2 down");
         cluster.hosts.pop();
         cluster.apply().await;
-        for mut stream in waiting {
+        for mut stream in streams {
             let error = stream.read(&mut [0]).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
         }
@@ -284,7 +284,7 @@ fn published_port_preserves_the_client_address() {
             println!("{client:?} is seen as {source}");
             let is_preserved = client.is_some_and(|client| source == client.ip().to_string());
             assert!(is_preserved || source == "169.254.1.1", "{source}");
-            // This client address is not preserved: a task may have it, and would receive the replies.
+            // The client address 10.3.1.99 is not preserved: a task may have it, and would receive the replies.
             assert!(source != "10.3.1.99");
             assert_eq!(response.lines().nth(1).map(str::len), Some(100_000));
         }
@@ -327,17 +327,17 @@ fn traffic_is_blocked_until_flushed_rules_are_restored() {
             main_routes.starts_with("unreachable default") && main_routes.lines().count() == 1,
             "{main_routes}"
         );
-        for flushed in ["r1", "m1"] {
-            let path = dir.join(flushed);
+        for netns_name in ["r1", "m1"] {
+            let path = dir.join(netns_name);
             sh(&format!("nsenter --net={} nft flush ruleset", path.display()));
-            if flushed == "r1" {
+            if netns_name == "r1" {
                 for to in [[10, 1, 1, 3], [10, 1, 2, 3]] {
                     assert!(fetch_expecting_failure(&a, to, 80).await.is_err());
                 }
             }
             cluster.resync().await;
             for to in [[10, 1, 1, 3], [10, 1, 2, 3]] {
-                assert!(fetch(&a, to, 80).await.is_ok(), "{to:?} after {flushed}");
+                assert!(fetch(&a, to, 80).await.is_ok(), "{to:?} after {netns_name}");
             }
         }
     });
@@ -441,9 +441,9 @@ fn tunnel_rejects_injected_packets() {
         packet.extend([2, 0x42, 169, 254, 1, 2, 2, 0, 0, 0, 0, 1, 8, 0]);
         packet.extend(inner);
         let mut response = [0; 16];
-        let member = dir.join("m2");
-        // The packet is dropped even if a process or a task on a member sends it.
-        for from in [add_switch_host(&dir, "stranger", 98), member.clone(), b.clone()] {
+        let member_host = dir.join("m2");
+        // The packet is dropped if an external host sends it, and even if a process or a task on a cluster member does.
+        for from in [add_switch_host(&dir, "stranger", 98), member_host.clone(), b.clone()] {
             let packet = packet.clone();
             let send = move || UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "192.0.2.1:7102");
             let sent = run_in_netns(&from, send).await;
@@ -454,7 +454,7 @@ fn tunnel_rejects_injected_packets() {
             sh(&format!("nsenter --net={} nft flush ruleset", dir.join(host).display()));
         }
         let send = move || UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "192.0.2.1:7102");
-        run_in_netns(&member, send).await.unwrap();
+        run_in_netns(&member_host, send).await.unwrap();
         assert!(receiver.recv(&mut response).is_ok());
     });
 }

@@ -18,12 +18,12 @@ pub(super) fn check_failure_ratio(
     rollout: &Rollout,
 ) -> Option<String> {
     let policy = view.service.update_policy();
-    let share = u64::from(rollout.failures) * u64::from(PPM);
-    let allowed = u64::from(rollout.total) * u64::from(policy.max_failure_ratio_ppm);
+    let failed_ppm = u64::from(rollout.failures) * u64::from(PPM);
+    let allowed_ppm = u64::from(rollout.total) * u64::from(policy.max_failure_ratio_ppm);
     let last = progress.failures().max_by_key(|failure| failure.last.status.at_ms)?;
     // The ratio is ignored if the failure action is to continue.
     let stops = policy.failure_action != FailureAction::Continue;
-    (stops && share > allowed).then(|| {
+    (stops && failed_ppm > allowed_ppm).then(|| {
         format!("{} of {} slots failed; {}", rollout.failures, rollout.total, last.describe())
     })
 }
@@ -83,10 +83,12 @@ pub(super) fn check_stalled(
     let has_stopping_task = |slot: &Slot<'_>| {
         slot.tasks().any(|task| task.desired > DesiredState::Running && task.holds_resources())
     };
-    let old = view.service.task_spec(rollout.from);
-    let old = old.filter(|_| progress.slots.iter().any(|status| has_stopping_task(&status.slot)));
-    let shutdown_ms = old
-        .map_or(0, |old| old.drain_timeout_ms.saturating_add(old.container.stop_grace_period_ms));
+    let old_spec = view.service.task_spec(rollout.from);
+    let old_spec =
+        old_spec.filter(|_| progress.slots.iter().any(|status| has_stopping_task(&status.slot)));
+    let shutdown_ms = old_spec.map_or(0, |old_spec| {
+        old_spec.drain_timeout_ms.saturating_add(old_spec.container.stop_grace_period_ms)
+    });
     let allowance_ms = policy.delay_ms.saturating_add(shutdown_ms);
     // A timestamp from another leader's clock does not show how much time has passed, so the deadline restarts with
     // each leader.
@@ -104,8 +106,8 @@ fn describe_blocker(progress: &RolloutProgress<'_>) -> String {
     let started =
         || progress.slots.iter().filter(|entry| !entry.healthy && entry.up_to_date_task.is_some());
     // For a slot that has failed, the failure is more useful than the message that it waits for the next attempt.
-    let fresh = started().filter(|status| status.failure.is_none());
-    let waiting = fresh.filter_map(|status| status.up_to_date_task).find_map(|task| {
+    let without_failure = started().filter(|status| status.failure.is_none());
+    let waiting = without_failure.filter_map(|status| status.up_to_date_task).find_map(|task| {
         let reason = task.status.details.message.as_ref()?;
         Some(format!("slot {} waits: {reason}", task.slot))
     });

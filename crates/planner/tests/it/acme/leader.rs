@@ -110,8 +110,8 @@ impl AcmeLeader {
     pub fn run_for(&mut self, duration_ms: u64) {
         let end_ms = self.now_ms + duration_ms;
         for _ in 0..100_000 {
-            let AcmePlan { cleanup, internal_ca_hosts: internal, jobs, wake_at_ms } = self.plan();
-            if cleanup.is_empty() && internal.is_empty() && jobs.is_empty() {
+            let AcmePlan { cleanup, internal_ca_hosts, jobs, wake_at_ms } = self.plan();
+            if cleanup.is_empty() && internal_ca_hosts.is_empty() && jobs.is_empty() {
                 assert!(wake_at_ms.is_none_or(|at_ms| at_ms > self.now_ms));
                 self.now_ms = wake_at_ms.unwrap_or(u64::MAX).min(end_ms);
                 if self.now_ms == end_ms {
@@ -122,7 +122,7 @@ impl AcmeLeader {
             if !cleanup.is_empty() {
                 self.change_certificates(CertificateChange::Advance(cleanup));
             }
-            internal.iter().for_each(|host| self.issue(host, CertificateSource::Internal));
+            internal_ca_hosts.iter().for_each(|host| self.issue(host, CertificateSource::Internal));
             for (host, job) in jobs {
                 self.job_tracker.start_job(&host, job, self.now_ms);
                 let outcome = self.run_job(&host, job);

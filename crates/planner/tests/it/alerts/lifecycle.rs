@@ -22,7 +22,7 @@ fn repeated_failures_add_no_messages_or_records() {
     let began = world.expect_message(OPS, Began, ServiceFails);
     assert!(began.title.starts_with("api fails: api."), "{began:?}");
     assert!(began.title.ends_with("UTC: exited with code 1") && began.task.is_some(), "{began:?}");
-    assert_eq!(began.more, "clusterctl explain api");
+    assert_eq!(began.details_command, "clusterctl explain api");
     world.run_in_steps(5 * MINUTE, 5);
     let records = world.recorded_updates;
     world.run_in_steps(40 * MINUTE, 5);
@@ -138,7 +138,7 @@ fn lost_node_with_many_services_sends_one_message() {
     world.run_in_steps(20 * MINUTE, 30);
     world.assert_no_messages();
 
-    // The node was powered off, so the task that its service waited for has exited.
+    // The node was powered off, so the task of `s28`, the service that waited for the node, has exited.
     world.join_node(1);
     let waiting_service = world.state.service_named("s28").unwrap();
     world.crash_slot(waiting_service, 1);

@@ -135,9 +135,9 @@ fn rate_limit_is_announced_and_node_alerts_bypass_it() {
     }
     world.run_seconds(10);
     let messages = world.take_messages(OPS);
-    let announces =
+    let announces_limit =
         |message: &AlertMessage| message.details.iter().any(|line| line.contains("as a summary"));
-    assert_eq!((messages.len(), messages.iter().position(announces)), (20, Some(19)));
+    assert_eq!((messages.len(), messages.iter().position(announces_limit)), (20, Some(19)));
 
     world.disconnect(NodeId(1));
     world.run_seconds(10);
@@ -161,7 +161,7 @@ fn undeliverable_message_expires_and_alerts_other_targets() {
     world.run_seconds(2 * MINUTE);
     assert!(world.expect_message(OPS, Began, TargetFails).title.ends_with("HTTP 404"));
     let alerts = &world.state.monitoring().alerts;
-    assert_eq!((alerts.targets["broken"].lost, alerts.outbox.len()), (2, 0));
+    assert_eq!((alerts.targets["broken"].dropped_messages, alerts.outbox.len()), (2, 0));
     world.change_alerts(AlertChange::Delivered { target: "broken".into(), message: None });
     world.run_seconds(1);
     world.expect_message(OPS, Ended, TargetFails);

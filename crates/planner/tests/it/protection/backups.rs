@@ -113,7 +113,7 @@ fn backup_runs_on_second_copy_and_fails_with_its_node() {
         world
             .part("data")
             .backups
-            .backed_up
+            .last_attempt
             .as_ref()
             .is_some_and(|outcome| outcome.error.is_some())
     );

@@ -51,7 +51,7 @@ fn home_and_second_copy_wait_for_nodes_with_btrfs() {
 }
 
 #[test]
-fn apply_ignores_the_capability_as_older_managers_do() {
+fn apply_ignores_missing_btrfs_like_older_managers() {
     let world = world_without_btrfs(1);
     let task: &Task = world.slot_task(DB, 1);
     let spec =
@@ -88,7 +88,7 @@ fn data_does_not_move_to_a_node_without_btrfs() {
     let (home, other) = (world.part("data").home, world.second_copy("data").node);
     report_btrfs(&mut world, other, false);
     let reason =
-        transfers::destination_obstacle(&world.state, "data", FIRST_PART, other).expect("refused");
+        transfers::why_destination_unfit(&world.state, "data", FIRST_PART, other).expect("refused");
     assert!(reason.contains("cannot use btrfs"), "{reason}");
     world.set_availability(home, NodeAvailability::Drain);
     world.run_data_planner(2);

@@ -2,7 +2,11 @@
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *ticket* is the id of
 //! one operation. An *epoch* numbers a part's authoritative copy. Replaced data is *set aside*: it is kept for a while
-//! instead of being deleted. A *second copy* is a replica on another node, and a *takeover* is a failover to it.
+//! instead of being deleted.
+//!
+//! A *second copy* is a replica on another node, and is *late* if it lags behind. A *takeover* is a failover to it, and
+//! normally waits until the home's write *lease* has expired. A *replacement* is a new replica that is synchronized and
+//! then *promoted* to second copy.
 
 use cluster_model::ClusterVersion;
 use cluster_model::event::EventDetail;
@@ -41,7 +45,9 @@ pub(super) fn lose_home(world: &mut TestWorld) -> NodeId {
 pub(super) fn report_takeover_ready(world: &mut TestWorld, volume: &str, is_late: bool) {
     let order = world.part(volume).takeover().expect("a takeover is ordered").order;
     world.disks.reset();
-    world.change_part(volume, PartChange::Ready { order, is_late, error: None }).expect("accepted");
+    world
+        .change_part(volume, PartChange::TakeoverResponse { order, is_late, error: None })
+        .expect("accepted");
 }
 
 pub(super) fn order_takeover(
@@ -100,8 +106,9 @@ fn takeover_awaits_lease_and_demotes_old_home() {
     assert_eq!(world.db_node(), Some(other));
     let (part, second) = (world.part("data"), world.second_copy("data"));
     assert!(epoch < part.epoch && part.epoch < second.epoch);
-    assert_eq!((second.node, &second.continues[..]), (home, &[epoch][..]));
-    assert_eq!(second.sets_aside, part.asides[0].number);
+    // The old home now has the second copy, which reuses the data of the previous epoch.
+    assert_eq!((second.node, &second.reused_epochs[..]), (home, &[epoch][..]));
+    assert_eq!(second.set_aside_number, part.set_aside[0].number);
 
     // The old home stays down. Another node gets the second copy, and the old home's data is still retained.
     world.run_data_planner(11 * 60);
@@ -126,7 +133,7 @@ fn takeover_waits_until_the_copy_reports_ready() {
 fn briefly_returning_home_restarts_the_takeover() {
     let mut world = world_with_copies(3, &["data"]);
     let home = lose_home(&mut world);
-    let first = world.part("data").takeover().expect("ordered").order;
+    let first_order = world.part("data").takeover().expect("ordered").order;
     report_takeover_ready(&mut world, "data", false);
     world.advance_time(LEASE_EXPIRY_MS);
     world.join(home, 1024 * MIB);
@@ -134,14 +141,14 @@ fn briefly_returning_home_restarts_the_takeover() {
     world.advance_time(NODE_DOWN_S * 1000);
     let parts = vec![world.part_ref("data")];
     world
-        .change_data(DataChange::TakeOver { parts, order: first, ticket: 1 })
+        .change_data(DataChange::TakeOver { parts, order: first_order, ticket: 1 })
         .expect_err("the home was back");
     world.run_data_planner(2);
     assert!(
         world
             .part("data")
             .takeover()
-            .is_some_and(|takeover| takeover.order > first && !takeover.ready)
+            .is_some_and(|takeover| takeover.order > first_order && !takeover.ready)
     );
 }
 
@@ -154,7 +161,7 @@ fn only_cancelled_takeovers_emit_a_cancellation_event() {
         action(&mut world, home);
         world.run_data_planner(2 * LEASE_EXPIRY_S);
         let events = cluster_planner::data::cancelled_takeover_events(&before, &world.state, 1);
-        let texts = events.into_iter().map(|event| match event.happened {
+        let texts = events.into_iter().map(|event| match event.detail {
             EventDetail::Noted { text } => format!("{}: {text}", event.name),
             other => panic!("unexpected event {other:?}"),
         });
@@ -242,17 +249,18 @@ fn drain_switches_to_second_copy_and_replaces_it() {
     world.run_data_planner(3);
     assert_eq!((world.db_node(), world.part("data").epoch), (Some(second.node), second.epoch));
     assert_eq!(world.second_copy("data").node, home, "the old home has the only other copy");
-    let new = report_replacement_current(&mut world, "data");
+    let new_node = report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
-    assert_eq!(world.second_copy("data").node, new);
-    assert!(![home, second.node].contains(&new));
+    assert_eq!(world.second_copy("data").node, new_node);
+    assert!(![home, second.node].contains(&new_node));
 }
 
 /// Reports the replacement as current, and returns its node.
 pub(super) fn report_replacement_current(world: &mut TestWorld, volume: &str) -> NodeId {
     let SecondCopy { node, ticket, .. } = world.part(volume).replacement.clone().expect("placed");
     let state = CopyState::Current;
-    let shipped = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    let shipped =
+        PartChange::ReplicationReport { ticket, state, trouble: None, home_failed: false };
     world.change_part(volume, shipped).expect("reported");
     node
 }
@@ -264,26 +272,33 @@ fn drain_blockers(world: &TestWorld, node: NodeId) -> Vec<String> {
 #[test]
 fn drained_node_keeps_copies_until_replacements_are_current() {
     let mut world = world_with_copies(3, &["data", "log"]);
-    let old = world.second_copy("data").clone();
-    world.set_availability(old.node, NodeAvailability::Drain);
-    assert_eq!(drain_blockers(&world, old.node).len(), 3, "the drain waits before the first plan");
+    let old_copy = world.second_copy("data").clone();
+    world.set_availability(old_copy.node, NodeAvailability::Drain);
+    assert_eq!(
+        drain_blockers(&world, old_copy.node).len(),
+        3,
+        "the drain waits before the first plan"
+    );
     world.run_data_planner(1);
-    let new = report_replacement_current(&mut world, "data");
+    let new_node = report_replacement_current(&mut world, "data");
     world.run_data_planner(60);
     assert_eq!(
         (world.second_copy("data"), min_reader_version(&world.state)),
-        (&old, ClusterVersion::V0_4)
+        (&old_copy, ClusterVersion::V0_4)
     );
-    assert_eq!((world.state.discards().count(), drain_blockers(&world, old.node).len()), (0, 3));
+    assert_eq!(
+        (world.state.discards().count(), drain_blockers(&world, old_copy.node).len()),
+        (0, 3)
+    );
 
     report_replacement_current(&mut world, "log");
     world.run_data_planner(1);
     for volume in ["data", "log"] {
         let second = world.second_copy(volume);
-        assert_eq!((second.node, &world.part(volume).replacement), (new, &None));
+        assert_eq!((second.node, &world.part(volume).replacement), (new_node, &None));
         assert!(second.state == CopyState::Current && second.is_lease_confirmed());
     }
-    assert_eq!(drain_blockers(&world, old.node), [""; 0]);
+    assert_eq!(drain_blockers(&world, old_copy.node), [""; 0]);
     assert!(min_reader_version(&world.state) < ClusterVersion::V0_4);
 }
 
@@ -305,12 +320,12 @@ fn replacement_can_take_over_right_after_promotion() {
     let mut world = world_with_copies(3, &["data"]);
     world.set_availability(world.second_copy("data").node, NodeAvailability::Drain);
     world.run_data_planner(1);
-    let new = report_replacement_current(&mut world, "data");
+    let new_node = report_replacement_current(&mut world, "data");
     world.run_data_planner(1);
     lose_home(&mut world);
     report_takeover_ready(&mut world, "data", false);
     world.run_data_planner(2 * LEASE_EXPIRY_S);
-    assert_eq!(world.db_node(), Some(new));
+    assert_eq!(world.db_node(), Some(new_node));
 }
 
 #[test]
@@ -326,7 +341,7 @@ fn promotion_of_replacements_is_atomic() {
 
     let ticket = world.part("log").replacement.as_ref().expect("placed").ticket;
     let state = CopyState::Late { as_of_ms: None };
-    let late = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    let late = PartChange::ReplicationReport { ticket, state, trouble: None, home_failed: false };
     world.change_part("log", late).expect("reported");
     world.change_data(planned.remove(0)).expect_err("one replacement is late");
     assert_eq!([world.second_copy("data").node, world.second_copy("log").node], [old; 2]);
@@ -389,7 +404,8 @@ fn failing_replacement_moves_to_another_node() {
     world.run_data_planner(1);
     let SecondCopy { node, ticket, .. } = world.part("data").replacement.clone().expect("placed");
     let (state, error) = (CopyState::Late { as_of_ms: None }, Some("disk full".to_owned()));
-    let shipped = PartChange::Shipped { ticket, state, trouble: error, home_failed: false };
+    let shipped =
+        PartChange::ReplicationReport { ticket, state, trouble: error, home_failed: false };
     world.change_part("data", shipped).expect("reported");
     let blockers = drain_blockers(&world, old);
     assert!(blockers[0].contains("`clusterctl node drain --force "), "{blockers:?}");
@@ -412,7 +428,7 @@ fn lose_copy_node(world: &mut TestWorld) -> NodeId {
 fn report_late_replacement(world: &mut TestWorld) -> NodeId {
     let SecondCopy { node, ticket, .. } = world.part("data").replacement.clone().expect("placed");
     let state = CopyState::Late { as_of_ms: None };
-    let late = PartChange::Shipped { ticket, state, trouble: None, home_failed: false };
+    let late = PartChange::ReplicationReport { ticket, state, trouble: None, home_failed: false };
     world.change_part("data", late).expect("reported");
     node
 }
@@ -431,9 +447,9 @@ fn returning_copy_can_take_over_while_replacement_syncs() {
 fn late_replacement_is_promoted_only_after_long_outage() {
     let mut world = world_with_copies(3, &["data"]);
     lose_copy_node(&mut world);
-    let new = report_late_replacement(&mut world);
+    let new_node = report_late_replacement(&mut world);
     world.run_data_planner(1);
-    assert_eq!(world.second_copy("data").node, new);
+    assert_eq!(world.second_copy("data").node, new_node);
 
     let mut world = world_with_copies(3, &["data"]);
     let old = world.second_copy("data").node;
@@ -474,22 +490,25 @@ fn drain_forecast_lists_moving_and_staying_copies() {
 #[test]
 fn cancelling_a_drain_discards_the_replacement() {
     let mut world = world_with_copies(3, &["data"]);
-    let old = world.second_copy("data").clone();
-    world.set_availability(old.node, NodeAvailability::Drain);
+    let old_copy = world.second_copy("data").clone();
+    world.set_availability(old_copy.node, NodeAvailability::Drain);
     world.run_data_planner(1);
     assert!(world.part("data").replacement.is_some());
-    world.set_availability(old.node, NodeAvailability::Active);
+    world.set_availability(old_copy.node, NodeAvailability::Active);
     world.run_data_planner(1);
-    assert_eq!((world.second_copy("data"), &world.part("data").replacement), (&old, &None));
+    assert_eq!((world.second_copy("data"), &world.part("data").replacement), (&old_copy, &None));
 }
 
 #[test]
 fn drain_does_not_wait_for_unplaceable_copy() {
     let mut world = world_with_copies(2, &["data"]);
-    let old = world.second_copy("data").clone();
-    world.set_availability(old.node, NodeAvailability::Drain);
+    let old_copy = world.second_copy("data").clone();
+    world.set_availability(old_copy.node, NodeAvailability::Drain);
     world.run_data_planner(1);
-    assert_eq!((world.second_copy("data"), drain_blockers(&world, old.node)), (&old, vec![]));
+    assert_eq!(
+        (world.second_copy("data"), drain_blockers(&world, old_copy.node)),
+        (&old_copy, vec![])
+    );
 }
 
 #[test]
@@ -502,7 +521,8 @@ fn failed_move_keeps_the_second_copy() {
         .apply(Command::MovePart { volume, part: FIRST_PART, to, ticket: 9, at_ms })
         .expect("started");
     world.run_data_planner(1);
-    assert!(world.part("data").trouble.is_some());
+    // `trouble` records the failure of the move.
+    assert!(world.part("data").transfer_failure.is_some());
     assert_eq!((world.second_copy("data"), world.state.discards().count()), (&second, 0));
 }
 
@@ -530,7 +550,7 @@ fn directory_is_converted_on_request_without_data_loss() {
         VolumeSpec { protection: with_second_copy(), ..VolumeSpec::default() }.with_valid_size();
     world.apply(Command::UpdateVolume { name: "data".into(), spec }).expect("updated");
     assert_eq!(
-        world.part("data").form,
+        world.part("data").storage,
         Some(StorageKind::Folder),
         "the part has no disk image yet"
     );

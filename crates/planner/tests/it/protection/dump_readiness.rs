@@ -1,4 +1,4 @@
-//! A task receives no connections until its dump has been restored.
+//! A task receives no connections until its database dump has been restored.
 
 use std::sync::Arc;
 
@@ -30,7 +30,8 @@ fn receives_connections(world: &TestWorld) -> bool {
 #[test]
 fn empty_database_gets_no_connections_until_restored() {
     let mut world = world_with_dumps();
-    world.change_data(DataChange::LoseMachines).expect("accepted");
+    // Declare all workers lost, as after a disaster recovery. This starts a restore from the newest backup.
+    world.change_data(DataChange::DeclareWorkersLost).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);

@@ -117,15 +117,15 @@ fn backups_work_with_older_workers_and_managers() {
         cluster_planner::data::plan(&world.state, now, &mut || 7).remove(0)
     };
     let min_version = |change| Command::ChangeData { change, at_ms: 0 }.min_version();
-    let newer = plan(&world);
-    let older = newer.for_older_managers().expect("a substitute");
+    let newer_change = plan(&world);
+    let older_change = newer_change.for_older_managers().expect("a substitute");
     assert_eq!(
-        (min_version(newer), min_version(older.clone())),
+        (min_version(newer_change), min_version(older_change.clone())),
         (ClusterVersion::V0_4, ClusterVersion::V0_3)
     );
     edit_node(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_3);
-    assert_eq!(plan(&world), older);
-    world.change_data(older).expect("started");
+    assert_eq!(plan(&world), older_change);
+    world.change_data(older_change).expect("started");
     assert!(
         world.part("data").is_closed() && min_reader_version(&world.state) < ClusterVersion::V0_4
     );
@@ -151,7 +151,8 @@ fn restore_of_a_set_is_atomic() {
         world.report_finished("log", error);
         world.run_data_planner(2);
         assert!(world.db_node().is_some());
-        let message = world.part("data").restored.clone().expect("ended").error;
+        // `restored` is the outcome of the last restore.
+        let message = world.part("data").last_restore.clone().expect("ended").error;
         assert_eq!(message.is_some_and(|message| message.contains("log/1")), error.is_some());
         for (epoch, old_epoch) in epochs(&world).into_iter().zip(before) {
             assert_eq!(epoch == old_epoch, error.is_some());

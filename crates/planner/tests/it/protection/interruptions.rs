@@ -60,7 +60,7 @@ fn home_loss_during_restore_needs_a_user_decision() {
     report_takeover_ready(&mut world, "data", false);
     world.run_data_planner(2);
     assert!(world.db_node().is_some_and(|node| node != home));
-    assert_eq!((&world.part("data").restore, world.part("data").asides.len()), (&None, 2));
+    assert_eq!((&world.part("data").restore, world.part("data").set_aside.len()), (&None, 2));
 
     let mut world = world_restoring_dump();
     let home = lose_home(&mut world);
@@ -134,27 +134,30 @@ fn returning_home_starts_no_task_before_restore_is_placed() {
 fn restore_of_set_aside_data_retries_on_its_node() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
-    let first = lose_home(&mut world);
+    let first_home = lose_home(&mut world);
     start_restore(&mut world, file_restore_point(), true).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
-    world.join(first, 1024 * MIB);
-    let (home, number) = (world.part("data").home, world.part("data").asides[0].number);
+    world.join(first_home, 1024 * MIB);
+    let (home, number) = (world.part("data").home, world.part("data").set_aside[0].number);
     remove_node(&mut world, home, true).expect("removed");
     start_restore(&mut world, RestorePoint::Aside(number), false).expect("started");
     world.report_finished("data", Some("no way"));
     world.run_data_planner(11);
-    assert_eq!(world.part("data").restore.as_ref().and_then(|restore| restore.node), Some(first));
+    assert_eq!(
+        world.part("data").restore.as_ref().and_then(|restore| restore.node),
+        Some(first_home)
+    );
 }
 
 #[test]
 fn copy_that_failed_to_mount_is_kept_for_retry() {
     let mut world = world_with_copies(3, &["data"]);
     let home = lose_home(&mut world);
-    let first = world.part("data").takeover().expect("ordered").order;
+    let order = world.part("data").takeover().expect("ordered").order;
     let error = Some("no space left on device".to_owned());
     world
-        .change_part("data", PartChange::Ready { order: first, is_late: false, error })
+        .change_part("data", PartChange::TakeoverResponse { order, is_late: false, error })
         .expect("accepted");
     remove_node(&mut world, home, true).expect("removed");
     world.run_data_planner(LEASE_EXPIRY_S);
@@ -165,10 +168,10 @@ fn copy_that_failed_to_mount_is_kept_for_retry() {
 #[test]
 fn removing_node_with_last_copy_requires_force() {
     let mut world = world_with_copies(3, &["data"]);
-    let other = world.second_copy("data").node;
-    world.disconnect(other);
+    let copy_node = world.second_copy("data").node;
+    world.disconnect(copy_node);
     lose_home(&mut world);
-    let refusal = remove_node(&mut world, other, false).expect_err("the home may be gone");
+    let refusal = remove_node(&mut world, copy_node, false).expect_err("the home may be gone");
     assert!(matches!(refusal, ApplyError::HasData { .. }), "{refusal}");
 }
 
@@ -214,19 +217,19 @@ fn abandoned_revision_never_mounts_rolled_back_shared_part() {
     world.settle();
     world.set_image(DB, "db:2");
     world.settle_with_timers();
-    let at = PartAt { volume: "data".into(), part: PartName::All, epoch: 1 };
+    let part_ref = PartAtEpoch { volume: "data".into(), part: PartName::All, epoch: 1 };
     let kept =
         vec![PartSnapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
     let change = PartChange::Snapshots { kept, for_room: false };
-    world.change_data(DataChange::Part { at: at.clone(), change }).expect("reported");
+    world.change_data(DataChange::Part { at: part_ref.clone(), change }).expect("reported");
     let (version, parts) =
-        (world.state.service(DB).expect("exists").version, vec![(at.clone(), 1)]);
+        (world.state.service(DB).expect("exists").version, vec![(part_ref.clone(), 1)]);
     world
         .change_data(DataChange::RollBack { id: DB, version, to: 1, parts, ticket: 9 })
         .expect("started");
     world.settle();
     let change = PartChange::Finished { ticket: 9, error: None, backup: None };
-    world.change_data(DataChange::Part { at, change }).expect("reported");
+    world.change_data(DataChange::Part { at: part_ref, change }).expect("reported");
     for _ in 0..100 {
         world.run_for(200);
         assert_eq!(world.serving_count(DB, 2), 0);

@@ -53,9 +53,9 @@ fn report_transfers(world: &mut TestWorld, results: &[(u64, Option<&str>)]) -> [
 #[test]
 fn parts_of_a_slot_are_grouped_without_a_task() {
     let world = world_with_stopped_service(2);
-    let found =
+    let companions =
         companion_parts(&world.state, &PartGroups::from_state(&world.state), "data", FIRST_PART);
-    assert_eq!(found, [(world.part_ref("log"), world.part("log"))]);
+    assert_eq!(companions, [(world.part_ref("log"), world.part("log"))]);
 }
 
 #[test]
@@ -70,6 +70,6 @@ fn one_failed_transfer_keeps_all_parts_at_home() {
     let mut world = world_with_moves();
     assert_eq!(report_transfers(&mut world, &[(1, None), (2, Some("disk full"))]), [NodeId(1); 2]);
     let error_message =
-        |volume| world.part(volume).trouble.clone().expect("the move failed").message;
+        |volume| world.part(volume).transfer_failure.clone().expect("the move failed").message;
     assert_eq!(VOLUMES.map(error_message), ["its task also needs log/1: disk full", "disk full"]);
 }

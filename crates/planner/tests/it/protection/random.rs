@@ -25,25 +25,25 @@ enum VolumeOp {
     Disconnect(Option<u64>),
     Join(u64),
     Drain(u64),
-    Remove(u64),
+    RemoveNode(u64),
     Scale(u32),
     SetSecondCopy(bool),
     ReportCopy {
         is_late: bool,
         home_failed: bool,
     },
-    Ready {
+    ReportTakeoverReady {
         is_late: bool,
         fails: bool,
     },
-    Finish {
+    ReportFinished {
         fails: bool,
     },
     TakeOver,
     Move(u64),
     Restore(u8),
-    Cancel,
-    Reset,
+    CancelRestore,
+    ResetPart,
 }
 
 fn any_op() -> impl Strategy<Value = VolumeOp> {
@@ -53,17 +53,17 @@ fn any_op() -> impl Strategy<Value = VolumeOp> {
         3 => prop::option::of(node()).prop_map(VolumeOp::Disconnect),
         3 => node().prop_map(VolumeOp::Join),
         1 => node().prop_map(VolumeOp::Drain),
-        1 => node().prop_map(VolumeOp::Remove),
+        1 => node().prop_map(VolumeOp::RemoveNode),
         1 => (0..=1u32).prop_map(VolumeOp::Scale),
         1 => any::<bool>().prop_map(VolumeOp::SetSecondCopy),
         4 => (rarely(), rarely()).prop_map(|(is_late, home_failed)| VolumeOp::ReportCopy { is_late, home_failed }),
-        4 => (rarely(), rarely()).prop_map(|(is_late, fails)| VolumeOp::Ready { is_late, fails }),
-        3 => rarely().prop_map(|fails| VolumeOp::Finish { fails }),
+        4 => (rarely(), rarely()).prop_map(|(is_late, fails)| VolumeOp::ReportTakeoverReady { is_late, fails }),
+        3 => rarely().prop_map(|fails| VolumeOp::ReportFinished { fails }),
         2 => Just(VolumeOp::TakeOver),
         1 => node().prop_map(VolumeOp::Move),
         3 => (0..4u8).prop_map(VolumeOp::Restore),
-        1 => Just(VolumeOp::Cancel),
-        1 => Just(VolumeOp::Reset),
+        1 => Just(VolumeOp::CancelRestore),
+        1 => Just(VolumeOp::ResetPart),
     ]
 }
 
@@ -104,7 +104,7 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             world.scale(DB, replicas);
             return None;
         }
-        VolumeOp::Remove(node) => Command::RemoveNode { id: NodeId(node), force: true, at_ms },
+        VolumeOp::RemoveNode(node) => Command::RemoveNode { id: NodeId(node), force: true, at_ms },
         VolumeOp::SetSecondCopy(second_copy) => {
             let mut spec = world.state.volume(volume)?.spec.clone();
             spec.protection.second_copy = second_copy;
@@ -114,21 +114,24 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             let ticket = part.second.as_ref().filter(|_| !world.state.is_home_down(&part))?.ticket;
             let state =
                 if is_late { CopyState::Late { as_of_ms: None } } else { CopyState::Current };
-            to_command(PartChange::Shipped { ticket, state, trouble: None, home_failed })
+            to_command(PartChange::ReplicationReport { ticket, state, trouble: None, home_failed })
         }
-        VolumeOp::Ready { is_late, fails } => to_command(PartChange::Ready {
-            order: part.takeover()?.order,
-            is_late,
-            error: error_if(fails),
-        }),
-        VolumeOp::Finish { fails } => {
-            // Finish only a restore that a worker would have been assigned.
+        VolumeOp::ReportTakeoverReady { is_late, fails } => {
+            to_command(PartChange::TakeoverResponse {
+                order: part.takeover()?.order,
+                is_late,
+                error: error_if(fails),
+            })
+        }
+        VolumeOp::ReportFinished { fails } => {
+            // Finish a restore only if a worker could be running it: a dump is restored while a task has the part
+            // attached, and other restores run while no task has.
             let restore = part
                 .restore
                 .iter()
                 .filter(|job| job.node.is_some() && job.is_dump() == part.is_attached());
-            let run = part.backups.run.iter().map(|run| run.ticket);
-            let ticket = restore.map(|job| job.ticket).chain(run).next()?;
+            let backup_ticket = part.backups.run.iter().map(|backup_ticket| backup_ticket.ticket);
+            let ticket = restore.map(|job| job.ticket).chain(backup_ticket).next()?;
             to_command(PartChange::Finished {
                 ticket,
                 error: error_if(fails),
@@ -162,15 +165,15 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
                 0 => file_restore_point(),
                 1 => dump_restore_point(),
                 2 => RestorePoint::Snapshot(1),
-                _ => RestorePoint::Aside(part.asides.last()?.number),
+                _ => RestorePoint::Aside(part.set_aside.last()?.number),
             };
             to_command(PartChange::Restore { from, node: None, home_is_off: true, ticket })
         }
-        VolumeOp::Cancel => {
+        VolumeOp::CancelRestore => {
             let restores = vec![(world.part_ref(volume), part.restore.as_ref()?.ticket)];
             Command::ChangeData { change: DataChange::CancelRestores { restores }, at_ms }
         }
-        VolumeOp::Reset => Command::ResetPart { volume: name, part: FIRST_PART, at_ms },
+        VolumeOp::ResetPart => Command::ResetPart { volume: name, part: FIRST_PART, at_ms },
     };
     world.apply(command).ok().map(drop)
 }
@@ -190,10 +193,12 @@ fn check_invariants(before: &State, after: &TestWorld, volume: &str, op: &Volume
     };
     assert!(old.epoch <= part.epoch, "{old:#?} {part:#?}");
     assert!(old.epoch == part.epoch || old.tasks.is_disjoint(&part.tasks), "{old:#?} {part:#?}");
-    let keeps_asides =
-        old.asides.iter().all(|aside| part.asides.iter().any(|new| new.number == aside.number));
+    let keeps_asides = old
+        .set_aside
+        .iter()
+        .all(|aside| part.set_aside.iter().any(|new| new.number == aside.number));
     assert!(
-        keeps_asides || matches!(op, VolumeOp::Remove(_) | VolumeOp::Reset),
+        keeps_asides || matches!(op, VolumeOp::RemoveNode(_) | VolumeOp::ResetPart),
         "{old:#?} {part:#?}"
     );
 }
@@ -211,9 +216,9 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
     world.create(DB.0, database_spec(1, volumes));
     world.run_data_planner(2);
     volumes.iter().for_each(|volume| world.report_copy_state(volume, CopyState::Current));
-    for (is_first, op) in ops {
+    for (on_first_volume, op) in ops {
         let before = world.state.clone();
-        step(&mut world, volumes[if *is_first { 0 } else { volumes.len() - 1 }], op);
+        step(&mut world, volumes[if *on_first_volume { 0 } else { volumes.len() - 1 }], op);
         world.run_data_planner(1);
         volumes.iter().for_each(|volume| check_invariants(&before, &world, volume, op));
     }
@@ -225,8 +230,12 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
     for round in 0..12 {
         for volume in volumes {
             step(&mut world, volume, &VolumeOp::ReportCopy { is_late: false, home_failed: false });
-            step(&mut world, volume, &VolumeOp::Ready { is_late: false, fails: false });
-            step(&mut world, volume, &VolumeOp::Finish { fails: false });
+            step(
+                &mut world,
+                volume,
+                &VolumeOp::ReportTakeoverReady { is_late: false, fails: false },
+            );
+            step(&mut world, volume, &VolumeOp::ReportFinished { fails: false });
             if find_part(&world, volume)
                 .is_some_and(|part| (part.home != new_node || part.is_closed()) && round > 1)
             {
@@ -239,7 +248,7 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
                 };
                 world.change_part(volume, restore).ok();
                 world.run_data_planner(1);
-                step(&mut world, volume, &VolumeOp::Finish { fails: false });
+                step(&mut world, volume, &VolumeOp::ReportFinished { fails: false });
             }
         }
         world.advance_time(31_000);
@@ -255,8 +264,8 @@ proptest! {
     #[test]
     fn data_survives_and_service_recovers_from_any_sequence(
         ops in prop::collection::vec((any::<bool>(), any_op()), 1..40),
-        volumes in 1..=VOLUMES.len(),
+        volume_count in 1..=VOLUMES.len(),
     ) {
-        run_ops(&ops, &VOLUMES[..volumes]);
+        run_ops(&ops, &VOLUMES[..volume_count]);
     }
 }

@@ -36,8 +36,8 @@ fn cancelled_restore_discards_its_copy_and_keeps_old_data() {
 
     cancel(&mut world, &["data"]).expect("cancelled");
     assert!(world.state.discards().any(|(node, copy)| node == home && copy.epoch > epoch));
-    let late = PartChange::Finished { ticket: 5, error: None, backup: None };
-    world.change_part("data", late).expect_err("the restore was cancelled");
+    let late_report = PartChange::Finished { ticket: 5, error: None, backup: None };
+    world.change_part("data", late_report).expect_err("the restore was cancelled");
     world.run_data_planner(1);
     assert_eq!((world.db_node(), world.part("data").epoch), (Some(home), epoch));
 }
@@ -49,7 +49,7 @@ fn restore_into_empty_part_is_replaceable_but_not_cancellable() {
     let home = lose_home(&mut world);
     start_restore(&mut world, dump_restore_point(), true).expect("started");
     world.run_data_planner(2);
-    let number = world.part("data").asides[0].number;
+    let number = world.part("data").set_aside[0].number;
     let refusal = cancel(&mut world, &["data"]).expect_err("the part would be empty").to_string();
     assert!(refusal.contains(&format!("volume restore data/1~{number}")), "{refusal}");
     world.join(home, 1024 * MIB);

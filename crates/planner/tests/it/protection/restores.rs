@@ -41,12 +41,12 @@ fn restore_stops_the_task_and_can_be_undone() {
     world.disks.reset();
     world.report_finished("data", None);
     world.run_data_planner(1);
-    let aside = world.part("data").asides[0].clone();
+    let aside = world.part("data").set_aside[0].clone();
     assert!(world.db_node().is_some() && aside.epochs == [epoch]);
     start_restore(&mut world, RestorePoint::Aside(aside.number), false).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
-    assert_eq!(world.part("data").asides.len(), 2);
+    assert_eq!(world.part("data").set_aside.len(), 2);
 }
 
 #[test]
@@ -61,7 +61,7 @@ fn restore_is_not_blocked_by_failed_move() {
         .apply(Command::MovePart { volume, part: FIRST_PART, to, ticket: 9, at_ms })
         .expect("started");
     world.run_data_planner(1);
-    assert!(world.part("data").trouble.is_some() && world.db_node().is_some());
+    assert!(world.part("data").transfer_failure.is_some() && world.db_node().is_some());
     start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
@@ -83,7 +83,7 @@ fn restore_on_another_node_requires_home_is_off() {
     world.report_finished("data", None);
     world.run_data_planner(1);
     assert!(world.db_node().is_some_and(|node| node != home));
-    assert_eq!(world.part("data").asides[0].node, home);
+    assert_eq!(world.part("data").set_aside[0].node, home);
 }
 
 #[test]
@@ -94,7 +94,8 @@ fn recovery_starts_no_task_before_its_data_is_restored() {
     let cache =
         world.create(2, ServiceSpec { name: "cache".into(), ..database_spec(1, &["cache"]) });
     world.run_data_planner(1);
-    world.change_data(DataChange::LoseMachines).expect("accepted");
+    // Declare all workers lost, as after a disaster recovery. This starts restores from the newest backups.
+    world.change_data(DataChange::DeclareWorkersLost).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
@@ -116,10 +117,11 @@ fn recovery_clears_earlier_restore_failure() {
     start_restore(&mut world, file_restore_point(), false).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", Some("no room"));
-    assert!(world.part("data").restored.is_some());
-    world.change_data(DataChange::LoseMachines).expect("accepted");
+    // `restored` is the outcome of the last restore.
+    assert!(world.part("data").last_restore.is_some());
+    world.change_data(DataChange::DeclareWorkersLost).expect("accepted");
     let part = world.part("data");
-    assert!(part.restore.is_some() && part.restored.is_none(), "{part:?}");
+    assert!(part.restore.is_some() && part.last_restore.is_none(), "{part:?}");
 }
 
 #[test]
@@ -128,7 +130,7 @@ fn empty_part_awaiting_dump_is_not_backed_up() {
     let mut world =
         world_with_backup(ProtectionSpec { backup_command, restore_command, ..Default::default() });
     world.report_finished("data", Some("no way"));
-    world.change_data(DataChange::LoseMachines).expect("accepted");
+    world.change_data(DataChange::DeclareWorkersLost).expect("accepted");
     world.containers.clear();
     world.disks.reset();
     world.join(NodeId(7), 1024 * MIB);
@@ -158,6 +160,7 @@ fn world_after_update(snapshot_count: u32) -> TestWorld {
     world
 }
 
+/// Reports one snapshot for each pair: the revision that wrote the data, and the revision that was about to start.
 fn report_snapshots(world: &mut TestWorld, slot: u32, revisions: &[(u32, u32)]) {
     let part = PartName::Slot(slot);
     let epoch = world.state.volume("data").expect("exists").parts[&part].epoch;
@@ -172,7 +175,7 @@ fn report_snapshots(world: &mut TestWorld, slot: u32, revisions: &[(u32, u32)]) 
     world.change_data(DataChange::for_part("data", part, epoch, change)).expect("reported");
 }
 
-fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAt, u64)>, String> {
+fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAtEpoch, u64)>, String> {
     let selected =
         select_rollback_snapshots(&world.state, world.state.service(DB).expect("exists"), 1)?;
     Ok(selected.into_iter().map(|(at, snapshot)| (at, snapshot.number)).collect())
@@ -192,12 +195,12 @@ fn abandoned_revision_never_mounts_rolled_back_data() {
         let change = PartChange::Finished { ticket, error: None, backup: None };
         world.change_data(DataChange::Part { at, change }).expect("reported");
     }
-    let started_abandoned = |world: &TestWorld| {
+    let abandoned_starts = |world: &TestWorld| {
         world.tasks(DB).iter().filter(|task| task.revision == 2 && task.has_started()).count()
     };
-    let before = started_abandoned(&world);
+    let before = abandoned_starts(&world);
     world.settle_with_timers();
-    assert_eq!((world.serving_count(DB, 1), started_abandoned(&world)), (3, before));
+    assert_eq!((world.serving_count(DB, 1), abandoned_starts(&world)), (3, before));
 }
 
 #[test]

@@ -18,10 +18,10 @@ use crate::world::CRASH_IMAGE;
 /// again.
 fn world_with_paused_update(log_snapshots: u32) -> TestWorld {
     let mut world = TestWorld::with_nodes(3);
-    for (volume, kept) in [("data", 3), ("log", log_snapshots)] {
+    for (volume, snapshot_limit) in [("data", 3), ("log", log_snapshots)] {
         world.create_protected_volume(
             volume,
-            ProtectionSpec { snapshots: Some(kept), ..Default::default() },
+            ProtectionSpec { snapshots: Some(snapshot_limit), ..Default::default() },
         );
     }
     world.create(DB.0, database_spec(2, &["data", "log"]));
@@ -45,7 +45,7 @@ fn report_snapshots(world: &mut TestWorld, volume: &str) {
     world.change_part(volume, PartChange::Snapshots { kept, for_room: false }).expect("reported");
 }
 
-fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAt, u64)>, String> {
+fn rollback_snapshots(world: &TestWorld) -> Result<Vec<(PartAtEpoch, u64)>, String> {
     let selected =
         select_rollback_snapshots(&world.state, world.state.service(DB).expect("exists"), 1)?;
     Ok(selected.into_iter().map(|(at, snapshot)| (at, snapshot.number)).collect())
@@ -66,7 +66,7 @@ fn resumed_update_rolls_back_to_first_snapshot() {
     let mut world = world_with_paused_update(3);
     report_snapshots(&mut world, "log");
     let mut select_from = |numbers: &[u64]| {
-        // Snapshots before an update attempt have odd numbers. The snapshot before the return to revision 1 has the
+        // The snapshots before update attempts have odd numbers. The snapshot before each return to revision 1 has the
         // next even number.
         let snapshot = |number: &u64| {
             let (of_revision, before_revision) = if number % 2 == 1 { (1, 2) } else { (2, 1) };
@@ -177,16 +177,18 @@ fn world_after_failed_set_rollback(is_data_first: bool) -> TestWorld {
 fn rollback_is_undone_if_another_volume_fails() {
     for is_data_first in [true, false] {
         let mut world = world_after_failed_set_rollback(is_data_first);
-        let replaced = world.part("data").asides[0].number;
+        let aside_number = world.part("data").set_aside[0].number;
         let undo = world.part("data").restore.clone().expect("the rollback is undone");
-        assert!(matches!(undo.origin, RestoreOrigin::Aside { number, .. } if number == replaced));
+        assert!(
+            matches!(undo.origin, RestoreOrigin::Aside { number, .. } if number == aside_number)
+        );
         assert_eq!(
             (undo.node, min_reader_version(&world.state)),
             (Some(world.part("data").home), ClusterVersion::V0_4)
         );
 
         world.report_finished("data", None);
-        let outcome = world.part("data").restored.clone().expect("ended");
+        let outcome = world.part("data").last_restore.clone().expect("ended");
         assert_eq!(outcome.ticket, 10, "the command waits for this ticket");
         assert!(
             outcome
@@ -223,7 +225,7 @@ fn set_aside_data_of_a_rollback_is_restored_as_a_set() {
     }
     world.run_data_planner(5);
     assert_eq!(world.serving_count(DB, 1), 2);
-    let [data, log] = ["data", "log"].map(|volume| world.part(volume).asides[0].clone());
+    let [data, log] = ["data", "log"].map(|volume| world.part(volume).set_aside[0].clone());
     assert_eq!(data.at_ms, log.at_ms, "clients recognize the set by this time");
 
     let parts = vec![

@@ -12,7 +12,7 @@ use super::*;
 use crate::node_resources::edit_node;
 
 #[test]
-fn aside_removal_requires_no_restore_and_recent_worker() {
+fn removal_is_refused_during_restore_or_on_old_worker() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let (home, epoch) = (world.part("data").home, world.part("data").epoch);
@@ -20,7 +20,7 @@ fn aside_removal_requires_no_restore_and_recent_worker() {
     world.run_data_planner(1);
     world.disks.reset();
     world.report_finished("data", None);
-    let number = world.part("data").asides[0].number;
+    let number = world.part("data").set_aside[0].number;
     let remove =
         |world: &mut TestWorld| world.change_part("data", PartChange::RemoveAside { number });
 
@@ -36,7 +36,7 @@ fn aside_removal_requires_no_restore_and_recent_worker() {
 
     remove(&mut world).expect("removed");
     let part = world.part("data");
-    assert!(part.asides.is_empty() && part.removed_asides == [number]);
+    assert!(part.set_aside.is_empty() && part.removed_set_aside == [number]);
     assert!(world.state.discards().any(|(_, copy)| copy.epoch == epoch));
     world.check_discards();
     assert!(matches!(remove(&mut world), Err(ApplyError::NotFound { .. })));

@@ -10,8 +10,8 @@ impl TestWorld {
     /// Returns the next state that the agent would report for `task`, if any.
     fn next_observed_state(&self, task: &Task) -> Option<ObservedState> {
         let is_job = self.state.service(task.service)?.spec.mode.is_job();
-        let image = self.state.service(task.service)?.task_spec(task.revision)?;
-        let image = if self.images_fixed { "good" } else { image.container.image.as_str() };
+        let task_spec = self.state.service(task.service)?.task_spec(task.revision)?;
+        let image = if self.images_fixed { "good" } else { task_spec.container.image.as_str() };
         let state = task.status.state;
         if task.desired > DesiredState::Running {
             let has_exited = state.is_terminal() && state != ObservedState::Lost;
@@ -47,8 +47,8 @@ impl TestWorld {
         }
         let Some(node) = self.state.node(id) else { return false };
         if node.state != NodeState::Ready {
-            let memory = node.description.capacity.memory_bytes;
-            self.report_ready(id, memory);
+            let memory_bytes = node.description.capacity.memory_bytes;
+            self.report_ready(id, memory_bytes);
             return true;
         }
         // The agent stops containers whose tasks no longer exist.
@@ -68,7 +68,7 @@ impl TestWorld {
                 let mut report =
                     status_report(task.id, self.next_observed_state(task)?, self.now_ms);
                 report.ready &= self.images_fixed || !self.runs_image(task, UNREADY_IMAGE);
-                report.readiness = task.status.readiness_seq + 1;
+                report.readiness_seq = task.status.readiness_seq + 1;
                 Some((id, report))
             })
             .collect();

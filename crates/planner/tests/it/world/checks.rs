@@ -43,25 +43,25 @@ impl TestWorld {
 
     /// Asserts that no slot has two running containers on any nodes, unless the disconnect policy is `Replace`.
     pub(super) fn check_one_container_per_slot(&self) {
-        let mut slots: BTreeMap<(ServiceId, u32), TaskId> = BTreeMap::new();
+        let mut task_by_slot: BTreeMap<(ServiceId, u32), TaskId> = BTreeMap::new();
         for id in self.containers.keys() {
             let Some(task) = self.state.task(*id) else { continue };
             let Some(service) = self.state.service(task.service) else { continue };
             if service.spec.disconnect == DisconnectPolicy::Replace {
                 continue;
             }
-            let other = slots.insert((task.service, task.slot), *id);
+            let other = task_by_slot.insert((task.service, task.slot), *id);
             assert_eq!(other, None, "two containers in one slot: {:#?}", self.tasks(task.service));
         }
     }
 }
 
 /// Checks the invariants that must hold after every command.
-pub(super) fn check_step(before: &State, after: &State) {
-    let mut slots = BTreeSet::new();
+pub(super) fn check_transition(before: &State, after: &State) {
+    let mut changed_slots = BTreeSet::new();
     for change in after.changes(before).tasks {
         let Some(new) = after.task(change.task) else { continue };
-        slots.insert((new.service, new.slot));
+        changed_slots.insert((new.service, new.slot));
         if let Some(old) = before.task(change.task) {
             assert!(new.desired >= old.desired, "desired went back: {old:?} {new:?}");
             let (from, to) = (old.status.state, new.status.state);
@@ -69,15 +69,16 @@ pub(super) fn check_step(before: &State, after: &State) {
             assert!(old.node.is_none() || old.node == new.node, "moved: {old:?} {new:?}");
         }
     }
-    for (service, slot) in slots {
+    for (service, slot) in changed_slots {
         let tasks: Vec<&Task> = after.tasks_of_slot(service, slot).collect();
         let slot_tasks: Vec<&&Task> = tasks.iter().filter(|task| task.fills_slot()).collect();
         let is_surge_pair = matches!(slot_tasks[..], [one, other] if one.may_overlap(other));
         assert!(slot_tasks.len() <= 1 || is_surge_pair, "filled twice: {tasks:#?}");
-        for one in tasks.iter().filter(|t| t.desired == DesiredState::Running && t.fills_slot()) {
-            let conflicts = |other: &&&Task| other.id != one.id && !one.may_overlap(other);
-            let other = tasks.iter().filter(conflicts).find(|task| task.holds_resources());
-            assert!(other.is_none(), "may run twice: {tasks:#?}");
+        for running in tasks.iter().filter(|t| t.desired == DesiredState::Running && t.fills_slot())
+        {
+            let conflicts = |other: &&&Task| other.id != running.id && !running.may_overlap(other);
+            let conflicting = tasks.iter().filter(conflicts).find(|task| task.holds_resources());
+            assert!(conflicting.is_none(), "may run twice: {tasks:#?}");
         }
     }
     crate::node_resources::assert_no_overbooking(before, after);

@@ -1,4 +1,4 @@
-//! Samples of route certificates: uploads, and each issuance step that the leader records.
+//! Samples of the TLS certificates of ingress routes: uploads, and each issuance step that the leader records.
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use cluster_model::{ApplyReply, State};
 
 use super::AT_MS;
 
+/// The log index at which the first of these commands is applied.
 const FIRST_INDEX: u64 = 800;
 /// The ACME directory URL and the two hosts must match the samples in `routes`.
 const ACME_DIRECTORY: &str = "https://ca.example.com/directory";
@@ -52,7 +53,7 @@ fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
         key_pem: key(),
     });
     let (problem, at_ms) = ("refused".to_owned(), AT_MS);
-    let dns = DnsProblem { problem: problem.clone(), since_ms: at_ms };
+    let dns_problem = DnsProblem { problem: problem.clone(), since_ms: at_ms };
     let failure =
         FailedOrder { problem, count: 2, at_ms, retry_at_ms: at_ms + 1, settings: u64::MAX };
     vec![
@@ -62,7 +63,7 @@ fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
         ("issuance-window", IssuanceStep::Window { start_ms: at_ms + 6000, end_ms: at_ms + 7000 }),
         ("issuance-ordered-again", order),
         ("issuance-failed", IssuanceStep::Failed { failure, keeps_order: true }),
-        ("issuance-looked-up", IssuanceStep::LookedUp(Some(dns))),
+        ("issuance-looked-up", IssuanceStep::LookedUp(Some(dns_problem))),
         ("issuance-challenged", IssuanceStep::Challenged(challenge("token"))),
     ]
 }
@@ -103,28 +104,28 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     all.into_iter().map(|(name, change)| (name, Command::ChangeCertificates(change))).collect()
 }
 
-/// Returns commands that replace the internal CA and certificates. [`state`] does not apply them, because it pins a
-/// state format that predates these commands.
+/// Returns commands that replace the internal CA and certificates. [`state`] does not apply them, because its result
+/// pins a state format that predates these commands.
 pub fn rotation_commands() -> Vec<(&'static str, Command)> {
-    let next = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
-    let certificate_pem = next.certificate_pem.clone();
+    let next_ca = InternalCa { certificate_pem: "next root".into(), key_pem: key() };
+    let certificate_pem = next_ca.certificate_pem.clone();
     let certificate =
         Arc::new(TlsCertificate { ca_generation: 1, ..certificate(CertificateSource::Internal) });
     let step = IssuanceStep::Issued { certificate, at_ms: AT_MS };
     let issued = IssuanceUpdate { host: PRIVATE_HOST.into(), version: 0, step };
-    let record = |outcome| CertificateChange::RecordRevocation { id: 7, outcome };
+    let record_revocation = |outcome| CertificateChange::RecordRevocation { id: 7, outcome };
     let all = [
-        ("route-ca-begin-rotation", CertificateChange::BeginCaRotation(next)),
+        ("route-ca-begin-rotation", CertificateChange::BeginCaRotation(next_ca)),
         ("route-ca-finish-rotation", CertificateChange::FinishCaRotation { certificate_pem }),
         ("issuance-after-rotation", CertificateChange::Advance(vec![issued])),
         (
             "certificate-retire-upload",
-            CertificateChange::RetireUpload { host: PUBLIC_HOST.into(), date_ms: AT_MS },
+            CertificateChange::RetireUpload { host: PUBLIC_HOST.into(), now_ms: AT_MS },
         ),
         ("certificate-replace-key", CertificateChange::ReplaceKey { host: PUBLIC_HOST.into() }),
-        ("revocation-done", record(RevocationOutcome::Revoked)),
-        ("revocation-expired", record(RevocationOutcome::Expired)),
-        ("revocation-postponed", record(RevocationOutcome::Postponed("why".into()))),
+        ("revocation-done", record_revocation(RevocationOutcome::Revoked)),
+        ("revocation-expired", record_revocation(RevocationOutcome::Expired)),
+        ("revocation-postponed", record_revocation(RevocationOutcome::Postponed("why".into()))),
         (
             "certificate-withdraw-upload",
             CertificateChange::WithdrawUpload { host: PUBLIC_HOST.into() },

@@ -9,7 +9,7 @@ use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
 use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord, BackupRun};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange, RestorePoint};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange, RestorePoint};
 use cluster_model::volume::copies::{CopyState, TakeoverCause};
 use cluster_model::volume::protection::ProtectionSpec;
 use cluster_model::volume::restore::PartSnapshot;
@@ -19,6 +19,7 @@ use cluster_model::{NodeDescription, NodeId, PlanStep, State};
 
 use super::{AT_MS, SERVICE, TASK};
 
+/// The log index at which the first command of [`command_sequence`] is applied.
 const FIRST_INDEX: u64 = 900;
 const HOME: NodeId = NodeId(901);
 const SECONDARY_NODE: NodeId = NodeId(902);
@@ -44,8 +45,9 @@ fn change_data(change: DataChange) -> Command {
     Command::ChangeData { change, at_ms: AT_MS }
 }
 
-fn part_at(epoch: u64) -> PartAt {
-    PartAt { volume: "kept".into(), part: FIRST_PART, epoch }
+/// Identifies the sample part at one epoch. A takeover increments the epoch.
+fn part_at(epoch: u64) -> PartAtEpoch {
+    PartAtEpoch { volume: "kept".into(), part: FIRST_PART, epoch }
 }
 
 fn change_part(epoch: u64, change: PartChange) -> Command {
@@ -59,7 +61,7 @@ fn backup_run(work: BackupOperation) -> BackupRun {
         node: HOME,
         begun_at_ms: AT_MS,
         task: Some(TASK),
-        stops: true,
+        stops_tasks: true,
         set: Vec::new(),
         awaits_repository: false,
     }
@@ -126,7 +128,10 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
         ),
         (
             "data-shipped",
-            change_part(1, PartChange::Shipped { ticket: 2, state, trouble, home_failed: false }),
+            change_part(
+                1,
+                PartChange::ReplicationReport { ticket: 2, state, trouble, home_failed: false },
+            ),
         ),
         (
             "data-snapshots",
@@ -162,10 +167,10 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
 
 /// Continues [`command_sequence`]: the home fails, and its second copy takes over.
 fn takeover_sequence() -> Vec<(&'static str, Command)> {
-    let down =
+    let node_down =
         PlanStep::NodeDown { node: HOME, version: FIRST_INDEX + 1, message: Arc::from("silent") };
     vec![
-        ("", Command::Plan { at_ms: AT_MS, changes: vec![down] }),
+        ("", Command::Plan { at_ms: AT_MS, changes: vec![node_down] }),
         (
             "data-order-takeover",
             change_data(DataChange::OrderTakeover {
@@ -176,7 +181,10 @@ fn takeover_sequence() -> Vec<(&'static str, Command)> {
         ),
         (
             "data-ready",
-            change_part(1, PartChange::Ready { order: TAKEOVER_INDEX, is_late: true, error: None }),
+            change_part(
+                1,
+                PartChange::TakeoverResponse { order: TAKEOVER_INDEX, is_late: true, error: None },
+            ),
         ),
         (
             "data-take-over",
@@ -205,12 +213,12 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(part_at(1), 8)]);
     let (from, node) = (RestorePoint::Aside(3), Some(HOME));
     let runs = vec![(part_at(1), backup_run(BackupOperation::Backup), Some(2))];
-    let set = vec![(
+    let restores = vec![(
         part_at(1),
         RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() },
         node,
     )];
-    let others = [
+    let unapplied = [
         ("update-protected-volume", Command::UpdateVolume { name: "kept".into(), spec: *spec() }),
         ("data-separate-passwords", change_data(DataChange::SeparatePasswords)),
         ("data-convert", change_part(1, PartChange::Convert { ticket: 7 })),
@@ -227,10 +235,15 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "data-late",
             change_part(
                 1,
-                PartChange::Shipped { ticket: 2, state, trouble: None, home_failed: true },
+                PartChange::ReplicationReport {
+                    ticket: 2,
+                    state,
+                    trouble: None,
+                    home_failed: true,
+                },
             ),
         ),
-        ("data-call-off", change_part(1, PartChange::CallOffTakeover { order: TAKEOVER_INDEX })),
+        ("data-call-off", change_part(1, PartChange::CancelTakeover { order: TAKEOVER_INDEX })),
         ("data-remember-target", change_data(DataChange::RememberBackupTarget)),
         ("data-drop-aside", change_part(1, PartChange::DropAside { number: 3 })),
         ("data-remove-aside", change_part(1, PartChange::RemoveAside { number: 3 })),
@@ -264,18 +277,19 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             "data-cancel-restores",
             change_data(DataChange::CancelRestores { restores: vec![(part_at(1), 6)] }),
         ),
-        ("data-lose-machines", change_data(DataChange::LoseMachines)),
+        ("data-lose-machines", change_data(DataChange::DeclareWorkersLost)),
         ("data-begin-backups", change_data(DataChange::BeginBackups { runs })),
         ("data-repository-opened", change_part(1, PartChange::RepositoryOpened { ticket: 3 })),
         (
             "data-restore-set",
-            change_data(DataChange::RestoreSet { parts: set, home_is_off: true, ticket: 6 }),
+            change_data(DataChange::RestoreSet { parts: restores, home_is_off: true, ticket: 6 }),
         ),
     ];
-    command_sequence().into_iter().filter(|(name, _)| !name.is_empty()).chain(others).collect()
+    command_sequence().into_iter().filter(|(name, _)| !name.is_empty()).chain(unapplied).collect()
 }
 
-/// Extends the previous sample state (snapshot format 7) with a part that was taken over and is being restored.
+/// Extends the state of the certificate samples (snapshot format 7) with a part that was taken over and is being
+/// restored.
 pub fn state() -> State {
     let mut state = super::certificates::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(command_sequence()) {

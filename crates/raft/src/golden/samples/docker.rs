@@ -16,7 +16,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         Arc::make_mut(spec).task.container.options.docker_socket = Some(socket);
     }
     let labels = [("team".to_owned(), "shop".to_owned())].into();
-    let label =
+    let label_file =
         Command::LabelFile { kind: FileKind::Secret, name: "key".into(), labels, at_ms: AT_MS };
-    vec![("create-service-docker-socket", create), ("label-file", label)]
+    vec![("create-service-docker-socket", create), ("label-file", label_file)]
 }

@@ -18,13 +18,14 @@ use cluster_model::{NodeAvailability, NodeId, State, TaskId};
 
 use super::AT_MS;
 
+/// The log index at which the first command of [`command_sequence`] is applied.
 const FIRST_INDEX: u64 = 1000;
 
 /// Returns one event of each variant, to pin all their stored names.
 fn events() -> Vec<Event> {
     let reason = || Arc::from("why");
     let (kind, state) = (RolloutKind::Update, RolloutState::Paused);
-    let all = [
+    let details = [
         EventDetail::Created,
         EventDetail::Changed,
         EventDetail::Removed,
@@ -64,7 +65,7 @@ fn events() -> Vec<Event> {
         EventDetail::Copied,
     ];
     let kinds = EventKind::ALL.into_iter().cycle();
-    let each = kinds.zip(all).map(|(kind, detail)| Event::new(AT_MS, kind, "a", detail));
+    let one_of_each = kinds.zip(details).map(|(kind, detail)| Event::new(AT_MS, kind, "a", detail));
     let repeated = (0..5).map(|number| Event {
         service: "web".into(),
         stack: "shop".into(),
@@ -73,7 +74,7 @@ fn events() -> Vec<Event> {
         user: "anna".into(),
         ..Event::new(AT_MS + number, EventKind::Access, "web.1", EventDetail::Exec)
     });
-    each.chain(repeated).collect()
+    one_of_each.chain(repeated).collect()
 }
 
 fn monitoring_command(change: MonitoringChange) -> Command {
@@ -93,12 +94,12 @@ fn record_alert(version: u64) -> AlertChange {
         object: "web".into(),
         began_ms: AT_MS,
         text: "web fails".into(),
-        more: "clusterctl explain web".into(),
+        details_command: "clusterctl explain web".into(),
         cause: Some("other".into()),
         revision: 2,
         failures: 3,
-        told: targets.clone().into(),
-        told_ms: AT_MS,
+        notified_targets: targets.clone().into(),
+        notified_at_ms: AT_MS,
         reminders: 1,
     };
     let message = AlertMessage {
@@ -109,7 +110,7 @@ fn record_alert(version: u64) -> AlertChange {
         at_ms: AT_MS,
         title: "web fails".into(),
         details: vec!["again".into()],
-        more: "clusterctl explain web".into(),
+        details_command: "clusterctl explain web".into(),
         task: Some(TaskId(7)),
     };
     let rate_limit = RateLimitState {
@@ -122,9 +123,9 @@ fn record_alert(version: u64) -> AlertChange {
         version,
         ended: vec!["gone".into()],
         troubles: vec![alert],
-        paces: [("hook".to_owned(), rate_limit)].into(),
+        rate_limits: [("hook".to_owned(), rate_limit)].into(),
         messages: vec![OutboxEntry { message: Arc::new(message), targets: targets.into() }],
-        given_up: vec![9],
+        abandoned_ids: vec![9],
     }))
 }
 
@@ -189,12 +190,12 @@ fn log_target_changes() -> [(&'static str, LogTargetChange); 3] {
 
 fn scraping_changes() -> [(&'static str, ScrapingChange); 3] {
     let ca = MetricsCa { certificate: "certificate".into(), key: secret("key") };
-    let (first, next) = ("a".repeat(64), "b".repeat(64));
+    let (first_hash, next_hash) = ("a".repeat(64), "b".repeat(64));
     [
-        ("scraping-first-token", ScrapingChange::FirstToken { sha256: first.clone(), ca }),
+        ("scraping-first-token", ScrapingChange::FirstToken { sha256: first_hash.clone(), ca }),
         (
             "scraping-next-token",
-            ScrapingChange::NextToken { sha256: next, replaces: first, grace_ms: 9000 },
+            ScrapingChange::NextToken { sha256: next_hash, replaces: first_hash, grace_ms: 9000 },
         ),
         ("scraping-shorten-grace", ScrapingChange::ShortenGrace { grace_ms: 1000 }),
     ]
@@ -206,19 +207,20 @@ fn command_sequence() -> Vec<(&'static str, Command)> {
     let mut all = Vec::new();
     all.extend(
         alert_changes()
-            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Alerts(inner)))),
+            .map(|(name, change)| (name, monitoring_command(MonitoringChange::Alerts(change)))),
     );
     all.extend(
         log_target_changes()
-            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::LogTarget(inner)))),
+            .map(|(name, change)| (name, monitoring_command(MonitoringChange::LogTarget(change)))),
     );
     all.extend(
         scraping_changes()
-            .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Scraping(inner)))),
+            .map(|(name, change)| (name, monitoring_command(MonitoringChange::Scraping(change)))),
     );
     all.extend([
         ("begin-events", monitoring_command(MonitoringChange::BeginEvents)),
         ("record-events", Command::RecordEvents { events: events(), at_ms: AT_MS }),
+        // `super::envelope` adds a user to the sample with this name.
         ("by", *command),
     ]);
     all
@@ -251,15 +253,16 @@ fn create_webhook(format: WebhookFormat, header_secret: Option<String>) -> Comma
 }
 
 pub fn commands() -> Vec<(&'static str, Command)> {
-    let others = [
+    let unapplied = [
         ("scraping-revoke", ScrapingChange::Revoke),
         ("scraping-manager-port", ScrapingChange::ManagerPort { manager: NodeId(1), port: 9 }),
     ];
     command_sequence()
         .into_iter()
         .chain(
-            others
-                .map(|(name, inner)| (name, monitoring_command(MonitoringChange::Scraping(inner)))),
+            unapplied.map(|(name, change)| {
+                (name, monitoring_command(MonitoringChange::Scraping(change)))
+            }),
         )
         .chain([("create-service-keep-off", create_with_local_logs())])
         .chain([
@@ -272,7 +275,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         .collect()
 }
 
-/// Extends the previous sample state (snapshot format 8) with events, alert and log targets, an alert and scrape
+/// Extends the state of the `data` samples (snapshot format 8) with events, alert and log targets, an alert and scrape
 /// tokens.
 pub fn state() -> State {
     let mut state = super::data::state();

@@ -10,8 +10,8 @@ use cluster_model::{NodeId, ServiceId};
 use super::{AT_MS, NODE, SERVICE, TASK};
 
 /// Returns the sample name of a plan step. A new variant also needs a sample in `plan_steps`.
-pub(super) fn plan_step_name(change: &PlanStep) -> &'static str {
-    match change {
+pub(super) fn plan_step_name(step: &PlanStep) -> &'static str {
+    match step {
         PlanStep::CreateTasks { .. } => "create-tasks",
         PlanStep::Assign { .. } => "assign",
         PlanStep::SetDesired { .. } => "set-desired",
@@ -26,10 +26,10 @@ pub(super) fn plan_step_name(change: &PlanStep) -> &'static str {
         PlanStep::SkipLaunch { .. } => "skip-launch",
         PlanStep::RemoveJob { .. } => "remove-job",
         PlanStep::BindVolumes { .. } => "bind-volumes",
-        PlanStep::SetBackLaunches { .. } => "set-back-launches",
+        PlanStep::RewindSchedule { .. } => "set-back-launches",
         PlanStep::MovePart { .. } => "move-part",
-        PlanStep::MakeQueued { .. } => "make-queued",
-        PlanStep::GiveUpQueued { .. } => "give-up-queued",
+        PlanStep::ApplyQueued { .. } => "make-queued",
+        PlanStep::FailQueued { .. } => "give-up-queued",
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn plan_steps() -> Vec<PlanStep> {
         TaskReason::NewRun,
         TaskReason::Withdrawn,
     ];
-    let desired = [
+    let desired_states = [
         DesiredState::Ready,
         DesiredState::Running,
         DesiredState::Complete,
@@ -68,7 +68,7 @@ pub(super) fn plan_steps() -> Vec<PlanStep> {
         DesiredState::Remove,
     ];
     let tasks = (1..).zip(reasons).map(|(slot, reason)| NewTask {
-        desired: desired[slot as usize % desired.len()],
+        desired: desired_states[slot as usize % desired_states.len()],
         target: Some(NODE),
         beside: Some(TASK),
         ..new_task(slot, reason)
@@ -112,10 +112,10 @@ pub(super) fn plan_steps() -> Vec<PlanStep> {
             finished_at_ms: AT_MS + 1,
         },
         PlanStep::BindVolumes { task: TASK },
-        PlanStep::SetBackLaunches {
+        PlanStep::RewindSchedule {
             parent: ServiceId(101),
             last_launch_ms: AT_MS + 7_200_000,
-            date_ms: AT_MS,
+            now_ms: AT_MS,
         },
     ]
 }
@@ -148,7 +148,7 @@ pub(super) fn report(state: ObservedState, exit_code: Option<i32>) -> StatusRepo
         exit_code,
         oom: exit_code == Some(137),
         ready: state == ObservedState::Running,
-        readiness: 7,
+        readiness_seq: 7,
         conditions: cluster_model::task::StatusReason::Pulling.into(),
     }
 }
@@ -170,10 +170,10 @@ pub(super) fn reports() -> Vec<(NodeId, StatusReport)> {
         ObservedState::Rejected,
         ObservedState::Lost,
     ];
-    let code = |state| match state {
+    let exit_code_for = |state| match state {
         ObservedState::Failed => Some(137),
         ObservedState::Rejected => Some(-1),
         _ => None,
     };
-    states.map(|state| (NODE, report(state, code(state)))).into()
+    states.map(|state| (NODE, report(state, exit_code_for(state)))).into()
 }

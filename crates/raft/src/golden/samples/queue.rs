@@ -10,6 +10,7 @@ use cluster_model::{ServiceId, ServiceSpec, State, testing};
 
 use super::AT_MS;
 
+/// The log index at which the first of these commands is applied.
 const FIRST_INDEX: u64 = 500;
 
 fn spec_on_manager_hosts(name: &str) -> Arc<ServiceSpec> {
@@ -23,7 +24,7 @@ fn spec_on_manager_hosts(name: &str) -> Arc<ServiceSpec> {
 }
 
 fn queued_create(id: u64, name: &str) -> Command {
-    let all = [
+    let conditions = [
         DependencyCondition::Written,
         DependencyCondition::Started,
         DependencyCondition::Healthy,
@@ -36,7 +37,7 @@ fn queued_create(id: u64, name: &str) -> Command {
         since: 0,
     };
     Command::from(ServiceWrite {
-        after: Some(all.map(dependency_on_first).into()),
+        after: Some(conditions.map(dependency_on_first).into()),
         ..ServiceWrite::new(
             ServiceChange::Create { id: ServiceId(id), spec: spec_on_manager_hosts(name) },
             AT_MS,
@@ -48,9 +49,9 @@ fn queued_create(id: u64, name: &str) -> Command {
 pub fn commands() -> Vec<(&'static str, Command)> {
     let plan = |change| Command::Plan { at_ms: AT_MS, changes: vec![change] };
     let (id, spec) = (ServiceId(600), spec_on_manager_hosts("first"));
-    let make = PlanStep::MakeQueued { service: "made".into(), version: FIRST_INDEX + 1 };
+    let apply_queued = PlanStep::ApplyQueued { service: "made".into(), version: FIRST_INDEX + 1 };
     let (service, why) = ("given-up".into(), "first failed".into());
-    let give_up = PlanStep::GiveUpQueued { service, version: FIRST_INDEX + 2, why };
+    let give_up = PlanStep::FailQueued { service, version: FIRST_INDEX + 2, why };
     let changes = vec![("withdrawn".into(), FIRST_INDEX + 3)];
     vec![
         ("create-service-role", Command::create_service(id, spec, AT_MS)),
@@ -58,13 +59,13 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("queue-change-2", queued_create(602, "given-up")),
         ("queue-change-3", queued_create(603, "withdrawn")),
         ("queue-change-4", queued_create(604, "waiting")),
-        ("plan-make-queued", plan(make)),
+        ("plan-make-queued", plan(apply_queued)),
         ("plan-give-up-queued", plan(give_up)),
         ("withdraw-changes", Command::WithdrawChanges { changes }),
     ]
 }
 
-/// Extends the previous sample state (snapshot format 5) with one waiting and one abandoned queued change.
+/// Extends the state of the user samples (snapshot format 5) with one waiting and one abandoned queued change.
 pub fn state() -> State {
     let mut state = super::users::state();
     for (index, (name, command)) in (FIRST_INDEX..).zip(commands()) {

@@ -81,10 +81,11 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         Some(AutoscalePolicy { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
     let (condition, service) = (DependencyCondition::Healthy, "site".into());
     let after = vec![ServiceDependency { service, condition, is_required: true, since: 0 }];
-    let later = RoutingSpec { routes: vec![Route::new("later.example.com")], scaling: None };
+    let later_routing =
+        RoutingSpec { routes: vec![Route::new("later.example.com")], scaling: None };
     let (host, message) = ("app.example.com".into(), Some("Back at noon".into()));
     let (service, digest, at_ms) = (SITE_SERVICE, Some("00ff".into()), AT_MS);
-    let change = Command::ChangeIngress;
+    let ingress_command = Command::ChangeIngress;
     vec![
         (
             "write-routed-service",
@@ -95,27 +96,37 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 RoutingSpec { routes, scaling },
             ),
         ),
-        ("queue-routed-service", create_routed_service(ServiceId(701), "later", after, later)),
-        ("ingress-settings", change(IngressChange::Settings(Box::new(settings())))),
-        ("ingress-pause", change(IngressChange::Pause { host, message })),
-        ("ingress-hook", change(IngressChange::Hook { service, before: None, digest, at_ms })),
+        (
+            "queue-routed-service",
+            create_routed_service(ServiceId(701), "later", after, later_routing),
+        ),
+        ("ingress-settings", ingress_command(IngressChange::Settings(Box::new(settings())))),
+        ("ingress-pause", ingress_command(IngressChange::Pause { host, message })),
+        (
+            "ingress-hook",
+            ingress_command(IngressChange::Hook { service, before: None, digest, at_ms }),
+        ),
         (
             "ingress-trouble",
-            change(IngressChange::Trouble { node: NODE, trouble: Some("port 80".into()) }),
+            ingress_command(IngressChange::WorkerError {
+                node: NODE,
+                error: Some("port 80".into()),
+            }),
         ),
         (
             "ingress-scale",
-            change(IngressChange::Scale { service, from: 2, to: 3, requests: 120, at_ms }),
+            ingress_command(IngressChange::Scale { service, from: 2, to: 3, requests: 120, at_ms }),
         ),
     ]
 }
 
-/// Extends the previous sample state (snapshot format 6) with a row in each of the route tables that format 7 added.
+/// Extends the state of the queue samples (snapshot format 6) with a row in each of the route tables that format 7
+/// added.
 pub fn state() -> State {
     let mut state = super::queue::state();
-    let owners = PORTS.into_iter().filter_map(|port| state.port_owner(port));
+    let port_owners = PORTS.into_iter().filter_map(|port| state.port_owner(port));
     let remove = |id| ("free a port", Command::RemoveService { id, at_ms: AT_MS, version: None });
-    let removals: Vec<_> = owners.map(remove).collect();
+    let removals: Vec<_> = port_owners.map(remove).collect();
     for (index, (name, command)) in (FIRST_INDEX..).zip(removals.into_iter().chain(commands())) {
         let outcome = cluster_model::apply(&mut state, index, &command);
         outcome.reply.unwrap_or_else(|refusal| panic!("{name}: {refusal}"));

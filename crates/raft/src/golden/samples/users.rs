@@ -6,12 +6,12 @@ use cluster_model::{NodeId, State};
 
 use super::AT_MS;
 
-const ID: NodeId = NodeId(500);
+const USER_ID: NodeId = NodeId(500);
 
 pub fn commands() -> Vec<(&'static str, Command)> {
     let name = || String::from("anna");
     let user = User {
-        id: ID,
+        id: USER_ID,
         created_at_ms: AT_MS,
         created_by: SHARED_ADMIN_NAME.into(),
         not_after: 1_700_000_100,
@@ -19,15 +19,15 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     };
     let changes = [
         ("create-user", UserChange::Create { name: name(), user }),
-        ("renew-user", UserChange::Renew { name: name(), id: ID, not_after: 1_700_000_200 }),
+        ("renew-user", UserChange::Renew { name: name(), id: USER_ID, not_after: 1_700_000_200 }),
         ("replace-shared", UserChange::ReplaceShared { id: NodeId(501), at_ms: AT_MS }),
         ("revoke-user", UserChange::Revoke { name: name() }),
     ];
     changes.map(|(name, change)| (name, Command::ChangeUsers(change))).into()
 }
 
-/// Extends the previous sample state (snapshot format 4) with a user, and replaces the certificate that administrators
-/// share.
+/// Extends the state of the volume samples (snapshot format 4) with a user, and replaces the certificate that
+/// administrators share.
 pub fn state() -> State {
     let mut state = super::volumes::state();
     for (index, (name, command)) in (400..).zip(commands()).take(3) {

@@ -19,7 +19,7 @@ use super::{AT_MS, NODE, SERVICE, TASK, networked_state, new_task, string_map};
 
 const TARGET_NODE: NodeId = NodeId(13);
 
-fn service() -> Arc<ServiceSpec> {
+fn db_spec() -> Arc<ServiceSpec> {
     let kind = MountKind::Volume { name: "data".into() };
     let container = ContainerSpec {
         image: "db:1".into(),
@@ -43,11 +43,11 @@ fn service() -> Arc<ServiceSpec> {
     Arc::new(ServiceSpec { name: "db".into(), task, ..ServiceSpec::default() })
 }
 
-fn create(id: ServiceId) -> Command {
+fn create_db_service(id: ServiceId) -> Command {
     let spec = VolumeSpec { labels: string_map(&[("team", "one")]), ..VolumeSpec::default() };
     let volumes = vec![NewVolume { name: "data".into(), spec }];
-    let service = ServiceChange::Create { id, spec: service() };
-    Command::from(ServiceWrite { volumes, ..ServiceWrite::new(service, AT_MS) })
+    let change = ServiceChange::Create { id, spec: db_spec() };
+    Command::from(ServiceWrite { volumes, ..ServiceWrite::new(change, AT_MS) })
 }
 
 fn move_part() -> Command {
@@ -64,8 +64,12 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ..VolumeSpec::default()
     };
     let source = ImportLocation { node: NODE, path: "/srv/data".into() };
-    let update =
-        ServiceChange::Update { id: SERVICE, version: 2, spec: service(), give_up: vec![TASK] };
+    let update = ServiceChange::Update {
+        id: SERVICE,
+        version: 2,
+        spec: db_spec(),
+        remove_first: vec![TASK],
+    };
     let copied = vec![
         TransferReport { ticket: 77, last: true, error: None },
         TransferReport { ticket: 78, last: false, error: Some("the disk is full".into()) },
@@ -93,7 +97,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 at_ms: AT_MS,
             },
         ),
-        ("create-service-volumes", create(SERVICE)),
+        ("create-service-volumes", create_db_service(SERVICE)),
         (
             "update-service-volumes",
             Command::from(ServiceWrite {
@@ -112,7 +116,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                     old: SERVICE,
                     version: 2,
                     id: ServiceId(111),
-                    spec: service(),
+                    spec: db_spec(),
                 },
                 AT_MS,
             )),
@@ -135,7 +139,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     ]
 }
 
-/// Extends the previous sample state (snapshot format 3) with a volume whose data is being moved.
+/// Extends [`networked_state`] (snapshot format 3) with a volume whose data is being moved.
 pub fn state() -> State {
     let mut state = networked_state();
     let mut description = state.node(NODE).unwrap().description.clone();
@@ -151,7 +155,7 @@ pub fn state() -> State {
     let script = [
         Command::NodeReady { id: NODE, description, at_ms: AT_MS },
         Command::RegisterNode { id: TARGET_NODE, name: "worker-3".into(), at_ms: AT_MS },
-        create(service),
+        create_db_service(service),
         Command::Plan { at_ms: AT_MS, changes },
         Command::RecordStatus { reports: vec![(NODE, report)] },
         move_part(),

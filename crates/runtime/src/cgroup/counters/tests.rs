@@ -92,7 +92,7 @@ fn reads_cgroup_v1_counters() {
 }
 
 #[test]
-fn missing_controllers_are_tolerated_unlike_missing_cgroup() {
+fn only_missing_cgroup_fails_the_read() {
     let cpu = CpuCounters { total_nanos: 7000, ..CpuCounters::default() };
     assert_eq!(
         read_counters(&[], &[("cpu.stat", "usage_usec 7\n")]),
@@ -117,7 +117,7 @@ fn a_real_cgroup_counts_io_memory_and_cpu() {
     let disk = run_shell(&format!("losetup --find --show {}", image.display()));
     // `losetup --detach` below takes effect only when this file is closed. The loop device therefore stays usable
     // during the test, and is released even if the test fails.
-    let _attached = fs::File::open(&disk).unwrap();
+    let _open_device = fs::File::open(&disk).unwrap();
     let major_minor =
         run_shell(&format!("losetup --detach {disk}; cat /sys/block/{}/dev", &disk[5..]));
 

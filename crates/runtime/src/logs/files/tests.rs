@@ -21,7 +21,7 @@ impl TestLogDir {
     }
 
     /// Appends one record for each timestamp. Every hundredth record has the maximum length.
-    fn write(&self, rotation_index: u32, times: Range<u64>) {
+    fn append_records(&self, rotation_index: u32, times: Range<u64>) {
         let mut bytes = Vec::new();
         for time in times {
             let text = vec![b'x'; if time % 100 == 99 { MAX_TEXT_BYTES } else { 59 }];
@@ -50,13 +50,13 @@ fn read_timestamps(reader: &mut LogFileReader) -> Vec<u64> {
 fn no_file_is_missed_during_rotation() {
     for renames in 0..=3 {
         let log = TestLogDir::new();
-        log.write(0, 1..2);
+        log.append_records(0, 1..2);
         let mut follower = log.open();
         assert_eq!(read_timestamps(&mut follower), [1]);
-        log.write(0, 2..3);
+        log.append_records(0, 2..3);
         fs::rename(log.path(0), log.path(2)).unwrap();
-        log.write(1, 3..4);
-        log.write(0, 4..5);
+        log.append_records(1, 3..4);
+        log.append_records(0, 4..5);
         (0..3).rev().take(renames).for_each(|rotation_index| log.rotate_file(rotation_index));
         assert!(follower.refresh_length().unwrap());
         assert_eq!(read_timestamps(&mut follower), [2, 3, 4], "{renames}");
@@ -67,9 +67,9 @@ fn no_file_is_missed_during_rotation() {
 #[test]
 fn seek_time_stops_shortly_before_timestamp() {
     let log = TestLogDir::new();
-    log.write(2, 1..1000);
-    log.write(1, 1000..2000);
-    log.write(0, 2000..3000);
+    log.append_records(2, 1..1000);
+    log.append_records(1, 1000..2000);
+    log.append_records(0, 2000..3000);
     for time in [0, 1, 2, 99, 100, 500, 999, 1000, 1001, 1999, 2000, 2001, 2999, 3000] {
         let mut reader = log.open();
         reader.seek_time(time).unwrap();
@@ -83,41 +83,43 @@ fn seek_time_stops_shortly_before_timestamp() {
 #[test]
 fn position_survives_rename_but_not_inode_reuse() {
     let log = TestLogDir::new();
-    log.write(0, 1..3);
+    log.append_records(0, 1..3);
     let mut reader = log.open();
     read_timestamps(&mut reader);
     let position = reader.position().unwrap();
-    log.write(0, 3..4);
+    log.append_records(0, 3..4);
     log.rotate_file(0);
-    log.write(0, 4..5);
+    log.append_records(0, 4..5);
     let mut reader = log.open();
     assert!(reader.seek(position).unwrap());
     assert_eq!(read_timestamps(&mut reader), [3, 4]);
     // Simulate a different file that reuses the inode.
     fs::write(log.path(1), "").unwrap();
-    log.write(1, 7..10);
+    log.append_records(1, 7..10);
     assert!(!log.open().seek(position).unwrap());
 }
 
 #[test]
 fn seek_to_last_bytes_stops_at_record_boundary() {
     let log = TestLogDir::new();
-    log.write(1, 1..4);
-    log.write(0, 4..6);
-    for (bytes, first) in [(0, 6), (99, 6), (100, 5), (200, 4), (299, 4), (300, 3), (900, 1)] {
+    log.append_records(1, 1..4);
+    log.append_records(0, 4..6);
+    for (bytes, first_timestamp) in
+        [(0, 6), (99, 6), (100, 5), (200, 4), (299, 4), (300, 3), (900, 1)]
+    {
         let mut reader = log.open();
-        assert_eq!(reader.seek_to_last_bytes(bytes).unwrap(), (first - 1) * 100);
-        assert_eq!(read_timestamps(&mut reader), (first..6).collect::<Vec<_>>());
+        assert_eq!(reader.seek_to_last_bytes(bytes).unwrap(), (first_timestamp - 1) * 100);
+        assert_eq!(read_timestamps(&mut reader), (first_timestamp..6).collect::<Vec<_>>());
     }
 }
 
 #[test]
 fn reader_skips_damage_and_awaits_incomplete_record() {
     let log = TestLogDir::new();
-    log.write(1, 1..2);
+    log.append_records(1, 1..2);
     log.append(1, &vec![0; 3 * CHUNK_BYTES]);
     log.append(1, b"\n");
-    log.write(1, 2..3);
+    log.append_records(1, 2..3);
     log.append(1, b"1970-01");
     log.append(0, b"1970-01-01T00:00:00.000000003Z stdout F be");
     let mut reader = log.open();

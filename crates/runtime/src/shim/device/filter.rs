@@ -16,8 +16,8 @@ const BLOCK: i32 = 1;
 const CHARACTER: i32 = 2;
 const ACCESS_BITS: [(char, i32); 3] = [('m', 1), ('r', 2), ('w', 4)];
 
-/// Registers for the return value, the context pointer, the fields of the context, and the requested access bits that
-/// the current rule denies.
+/// BPF registers. They hold, in this order: the return value, the pointer to the `bpf_cgroup_dev_ctx`, four values read
+/// from that context, and the requested access bits that the current rule denies.
 const REG_RESULT: u8 = 0;
 const REG_CONTEXT: u8 = 1;
 const REG_TYPE: u8 = 2;

@@ -18,22 +18,23 @@ pub fn build(template: &OciTemplate<'_>) -> Vec<Value> {
     let requested = template.mounts;
     let mut mounts = default_mounts(template);
     mounts.extend(template.devices.mounts.iter().cloned());
-    let target = |mount: &Value| mount["destination"].as_str().map(Path::new).map(Path::to_owned);
+    let target_of =
+        |mount: &Value| mount["destination"].as_str().map(Path::new).map(Path::to_owned);
     mounts.retain(|existing| {
-        requested.iter().all(|mount| Some(mount.target()) != target(existing).as_deref())
+        requested.iter().all(|mount| Some(mount.target()) != target_of(existing).as_deref())
     });
     // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
     let nodev = !template.enforces_device_rules && !template.spec.options.privileged;
     mounts.extend(requested.iter().map(|mount| to_oci_mount(mount, nodev)));
     // The sort is stable, so the later of two mounts with the same target remains the visible one.
-    mounts.sort_by_key(|mount| target(mount).map(|path| path.components().count()));
+    mounts.sort_by_key(|mount| target_of(mount).map(|path| path.components().count()));
     mounts
 }
 
 fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
     let options = &template.spec.options;
     let access = if options.privileged { "rw" } else { "ro" };
-    let shm = format!("size={}", options.shm_size_bytes.unwrap_or(DEFAULT_SHM_BYTES));
+    let shm_size = format!("size={}", options.shm_size_bytes.unwrap_or(DEFAULT_SHM_BYTES));
     let dev_options = ["nosuid", "strictatime", "mode=755", "size=65536k"];
     let devpts_options = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
     let restricted = ["nosuid", "noexec", "nodev"];
@@ -45,15 +46,20 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
         mount_entry("sysfs", "/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
         mount_entry("cgroup", "/sys/fs/cgroup", "cgroup", &cgroup_options),
         mount_entry("mqueue", "/dev/mqueue", "mqueue", &restricted),
-        mount_entry("shm", "/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm]),
+        mount_entry(
+            "shm",
+            "/dev/shm",
+            "tmpfs",
+            &["nosuid", "noexec", "nodev", "mode=1777", &shm_size],
+        ),
     ];
     if !options.privileged && !options.system_paths_unconfined {
         mounts.extend(thermal_throttle_masks(template.root));
     }
-    if options.beside.is_some() {
-        // `beside` means that this container joins another container's PID namespace. Omit the cgroup mount: on cgroup
-        // v1, libcontainer would look for its own cgroups in the host's `/proc` under the PID that it has inside that
-        // namespace, and so would read the wrong process.
+    if options.join_namespaces_of.is_some() {
+        // `beside` is set if this container joins another container's PID namespace. Omit the cgroup mount: on cgroup
+        // v1, libcontainer looks up its own cgroups in the host's `/proc`. It would use its PID from the joined
+        // namespace, and so would read the cgroups of the wrong process.
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
     mounts
@@ -68,8 +74,8 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
 fn thermal_throttle_masks(root: &Path) -> impl Iterator<Item = Value> {
     let empty = root.with_file_name(EMPTY_DIR);
     let cpus = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
-    let counters = cpus.map(|entry| entry.path().join("thermal_throttle"));
-    counters.filter(|path| path.exists()).map(move |path| {
+    let counter_dirs = cpus.map(|entry| entry.path().join("thermal_throttle"));
+    counter_dirs.filter(|path| path.exists()).map(move |path| {
         let options = ["bind", "ro", "nosuid", "nodev", "noexec"];
         json!({"source": empty, "destination": path, "type": "bind", "options": options})
     })

@@ -68,14 +68,14 @@ fn binds_are_nodev_when_device_rules_are_not_enforced() {
 
 #[test]
 fn only_root_holds_capabilities() {
-    let root = oci_config(&spec(), 0);
+    let root_config = oci_config(&spec(), 0);
     assert_eq!(
-        root["process"]["capabilities"]["effective"],
-        root["process"]["capabilities"]["bounding"]
+        root_config["process"]["capabilities"]["effective"],
+        root_config["process"]["capabilities"]["bounding"]
     );
-    let user = oci_config(&spec(), 7);
-    assert_eq!(user["process"]["capabilities"]["effective"], json!([]));
-    assert_ne!(user["process"]["capabilities"]["bounding"], json!([]));
+    let non_root_config = oci_config(&spec(), 7);
+    assert_eq!(non_root_config["process"]["capabilities"]["effective"], json!([]));
+    assert_ne!(non_root_config["process"]["capabilities"]["bounding"], json!([]));
 }
 
 #[test]

@@ -80,17 +80,17 @@ impl SyscallTable {
         };
         // Each range is identified by its exclusive upper bound.
         let mut ranges: Vec<(u32, SyscallAction)> = Vec::new();
-        let mut add = |end: u32, action: SyscallAction| match ranges.last_mut() {
+        let mut add_range = |end: u32, action: SyscallAction| match ranges.last_mut() {
             Some((last_end, last_action)) if *last_action == action => *last_end = end,
             _ => ranges.push((end, action)),
         };
-        let mut next = 0;
+        let mut next_number = 0;
         for (number, action) in &self.actions {
-            if *number > next {
-                add(*number, default_action(next));
+            if *number > next_number {
+                add_range(*number, default_action(next_number));
             }
-            next = number + 1;
-            add(next, *action);
+            next_number = number + 1;
+            add_range(next_number, *action);
         }
         let mut program = vec![load(NUMBER_OFFSET)];
         for (end, action) in ranges {

@@ -13,7 +13,7 @@ const DENY: u32 = SECCOMP_RET_ERRNO | EPERM.unsigned_abs();
 const NOT_IMPLEMENTED: u32 = SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
 
 /// Runs the program for one system call as the kernel would, and returns the seccomp action.
-fn interpret(program: &[sock_filter], audit: u32, number: u32, argument: u32) -> u32 {
+fn interpret(program: &[sock_filter], audit_arch: u32, syscall_number: u32, first_arg: u32) -> u32 {
     let (mut pc, mut accumulator) = (0usize, 0u32);
     loop {
         let instruction = program[pc];
@@ -24,9 +24,9 @@ fn interpret(program: &[sock_filter], audit: u32, number: u32, argument: u32) ->
         match code & 0x07 {
             libc::BPF_LD => {
                 accumulator = match instruction.k {
-                    0 => number,
-                    4 => audit,
-                    16 => argument,
+                    0 => syscall_number,
+                    4 => audit_arch,
+                    16 => first_arg,
                     other => panic!("a load from {other}"),
                 }
             }
@@ -87,7 +87,7 @@ fn filter_uses_the_syscall_numbers_of_each_abi() {
     );
 }
 
-/// The numbers come from the kernel's headers, so this test detects a wrong name in the `syscalls` crate.
+/// The expected numbers come from the kernel's headers, so this test detects a wrong name in the `syscalls` crate.
 #[test]
 fn arm_programs_may_call_stat_and_set_up_thread_local_storage() {
     let SeccompFilter(program) = build_filter_for("aarch64", &default_capabilities()).unwrap();
@@ -202,9 +202,9 @@ fn profile_matches_docker_except_for_listed_differences() {
     let arguments =
         (0..64).chain([0x1000_0000, 0x0200_0000, 0x2_0000, 0x2_0008, 0x4_0000, u32::MAX]);
     let arguments: Vec<u32> = arguments.collect();
-    let all = capabilities::ALL.to_vec();
+    let all_caps = capabilities::ALL.to_vec();
     for (target_arch, docker_arch) in [("x86_64", "amd64"), ("aarch64", "arm64")] {
-        for caps in [Vec::new(), default_capabilities(), all.clone()] {
+        for caps in [Vec::new(), default_capabilities(), all_caps.clone()] {
             let SeccompFilter(program) = build_filter_for(target_arch, &caps).unwrap();
             for abi in architectures(target_arch).unwrap() {
                 for (name, number) in &abi.numbers {

@@ -69,7 +69,8 @@ impl ClientConnection {
         self.state = ClientState::WaitingForExit;
     }
 
-    /// Makes this connection the owner of a started exec process.
+    /// Makes this connection the owner of a started exec process. `has_reaper` means that `pid` is a reaper process,
+    /// which runs the command as its child and reaps the command's orphans.
     pub fn set_running_exec(
         &mut self,
         pid: u32,
@@ -89,15 +90,15 @@ impl ClientConnection {
 
     /// Handles the exit of the exec process. Dropping its cgroup, if it has one, kills the remaining descendants.
     pub fn on_exec_exit(&mut self) {
-        if let ClientState::RunningExec { exec_cgroup: cgroup, .. } = &mut self.state {
-            *cgroup = None;
+        if let ClientState::RunningExec { exec_cgroup, .. } = &mut self.state {
+            *exec_cgroup = None;
         }
     }
 
     /// Reads available data without blocking.
     pub fn read(&mut self) -> ReadOutcome {
         let mut chunk = [0; 4096];
-        let received = {
+        let received_bytes = {
             let mut cmsg_buffer = cmsg_space!([std::os::fd::RawFd; MAX_FDS]);
             let mut iov = [IoSliceMut::new(&mut chunk)];
             let flags = MsgFlags::MSG_CMSG_CLOEXEC | MsgFlags::MSG_DONTWAIT;
@@ -114,10 +115,10 @@ impl ClientConnection {
                 Err(_) => return ReadOutcome::Closed,
             }
         };
-        if received == 0 {
+        if received_bytes == 0 {
             return ReadOutcome::Closed;
         }
-        self.buffer.extend_from_slice(&chunk[..received]);
+        self.buffer.extend_from_slice(&chunk[..received_bytes]);
         if self.buffer.len() > MAX_LINE_BYTES || self.fds.len() > MAX_FDS {
             return ReadOutcome::Closed;
         }

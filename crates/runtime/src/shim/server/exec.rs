@@ -23,21 +23,24 @@ pub enum ExecKind {
 }
 
 impl ExecKind {
-    /// Returns whether the exec needs its own cgroup. `whole` requests that its descendants are killed with it.
+    /// Returns whether the exec needs its own cgroup. A program needs one if its descendants must be killed when it
+    /// exits.
     fn needs_cgroup(&self) -> bool {
         match self {
-            Self::Program(request, _) => request.whole,
+            Self::Program(request, _) => request.kill_descendants,
             Self::Copy(_) => true,
         }
     }
 
-    /// Returns whether this exec starts the command that an attached container (option `attended`) is waiting to run.
+    /// Returns whether this exec starts the container's own command, which an attached container runs only when a
+    /// client sends an exec without arguments.
     fn starts_attached_command(&self) -> bool {
         matches!(self, Self::Program(request, _) if request.args.is_empty())
     }
 
+    /// Returns whether the program should run below a reaper process, which reaps its orphans.
     fn needs_reaper(&self) -> bool {
-        matches!(self, Self::Program(request, _) if request.kept)
+        matches!(self, Self::Program(request, _) if request.reap_descendants)
     }
 }
 
@@ -48,7 +51,7 @@ impl ShimServer {
             return ShimReply::WrongState(self.init.state);
         }
         if kind.starts_attached_command() {
-            if !self.container.spec.options.attended {
+            if !self.container.spec.options.waits_for_attach {
                 return ShimReply::Failed("there is no command".to_owned());
             }
             if !matches!(self.attached_command, AttachedCommand::NotStarted) {

@@ -1,4 +1,6 @@
-//! Enforces the container's lease and freeze deadline, each with a [`GuardProcess`] as watchdog.
+//! Starts and stops the container's *guards*, which are watchdog processes ([`GuardProcess`]). The lease guard kills
+//! the container when its lease (a time-limited permission to run) expires. The freeze guard thaws the container's
+//! frozen cgroup at a deadline.
 
 use std::io::{self, Write};
 use std::os::fd::AsFd;
@@ -24,7 +26,7 @@ impl ShimServer {
         self.container.hierarchies.cgroup(&self.container.cgroup_path)
     }
 
-    /// Starts the lease guard. Called before the first request is served.
+    /// Thaws an adopted container and starts the lease guard. Called before the first request is served.
     pub(super) fn start_guards(&mut self) {
         if !self.init.is_child {
             // The previous shim may have been killed together with its freeze guard, leaving the container frozen.
@@ -37,11 +39,11 @@ impl ShimServer {
     /// without a guard.
     fn start_lease_guard(&mut self) {
         let Some(lease) = &self.container.spec.options.lease else { return };
-        let init = self.init.pidfd.as_fd();
-        match GuardProcess::spawn_for_lease(lease, init, &self.cgroup()) {
+        let init_pidfd = self.init.pidfd.as_fd();
+        match GuardProcess::spawn_for_lease(lease, init_pidfd, &self.cgroup()) {
             Ok(guard) => self.guards.lease_guard = Some(guard),
             Err(error) => {
-                let _ = sys::pidfd_send_signal(init, 9);
+                let _ = sys::pidfd_send_signal(init_pidfd, 9);
                 self.cgroup().thaw_after_kill();
                 let _ = writeln!(
                     io::stderr(),
@@ -76,12 +78,12 @@ impl ShimServer {
         }
         let (cgroup, deadline) = (self.cgroup(), Instant::now() + max_duration);
         // Start the guard first, so that the container is never frozen without a guard.
-        let frozen = GuardProcess::spawn_for_freeze(deadline, self.init.pidfd.as_fd(), &cgroup)
+        let result = GuardProcess::spawn_for_freeze(deadline, self.init.pidfd.as_fd(), &cgroup)
             .and_then(|guard| {
                 self.guards.freeze_guard = Some((guard, deadline));
                 cgroup.freeze(deadline)
             });
-        match frozen {
+        match result {
             Ok(()) => ShimReply::Done,
             Err(error) => {
                 self.thaw();

@@ -11,6 +11,7 @@ use crate::preflight::{DaemonRole, Severity};
 use super::network::{format_chains, format_fixes};
 use super::{CheckVerdict, ok, problem_verdict};
 
+/// The capabilities that a worker needs, each with its bit in the capability mask.
 const CAPABILITIES: &[(&str, u32)] = &[
     ("CAP_CHOWN", 0),
     ("CAP_DAC_OVERRIDE", 1),
@@ -24,7 +25,7 @@ const CAPABILITIES: &[(&str, u32)] = &[
 ];
 const CAP_NET_BIND_SERVICE: u32 = 10;
 const CAP_SYS_RESOURCE: u32 = 24;
-/// Minimum free disk space. With less, a daemon would soon stop.
+/// Minimum free disk space. With less, the daemon would soon stop because the disk is full.
 const MIN_FREE_BYTES: u64 = 512 << 20;
 const MANAGER_WARN_FREE_BYTES: u64 = 2 << 30;
 const WORKER_WARN_FREE_BYTES: u64 = 5 << 30;
@@ -104,10 +105,10 @@ pub(super) fn node_name(facts: &HostFacts) -> Option<CheckVerdict> {
 pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
     let dir = &facts.data_dir;
     let path = dir.path.display();
-    let existing = dir.nearest_existing.display();
+    let existing_dir = dir.nearest_existing.display();
     if dir.read_only {
         let fix = format!(
-            "mount it writable (`mount -o remount,rw $(findmnt -no TARGET -T {existing})`; see `dmesg` for \
+            "mount it writable (`mount -o remount,rw $(findmnt -no TARGET -T {existing_dir})`; see `dmesg` for \
              why it is not), or keep the state elsewhere with --data-dir"
         );
         return problem_verdict(
@@ -118,7 +119,7 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
     }
     if let Err(error) = &dir.write_probe {
         let fix =
-            format!("give root the right to write in {existing}, or choose another --data-dir");
+            format!("give root the right to write in {existing_dir}, or choose another --data-dir");
         return problem_verdict(Severity::Fail, format!("{path} cannot be written: {error}"), fix);
     }
     let free = dir.free_bytes;
@@ -126,10 +127,10 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
         DaemonRole::Manager => (MANAGER_WARN_FREE_BYTES, "log and snapshots grow"),
         DaemonRole::Worker => (WORKER_WARN_FREE_BYTES, "images and volumes grow"),
     };
-    let fix = format!("free or add room at {existing}: {reason}");
-    let seen = format!("{path}: {} free", format_bytes(free));
+    let fix = format!("free or add room at {existing_dir}: {reason}");
+    let observed = format!("{path}: {} free", format_bytes(free));
     match free {
-        ..MIN_FREE_BYTES => problem_verdict(Severity::Fail, seen, fix),
+        ..MIN_FREE_BYTES => problem_verdict(Severity::Fail, observed, fix),
         _ if facts.role == DaemonRole::Worker && dir.no_exec => problem_verdict(
             Severity::Degraded,
             format!(
@@ -137,11 +138,11 @@ pub(super) fn data_dir(facts: &HostFacts) -> Option<CheckVerdict> {
                  volume"
             ),
             format!(
-                "`mount -o remount,exec $(findmnt -no TARGET -T {existing})`, also in /etc/fstab"
+                "`mount -o remount,exec $(findmnt -no TARGET -T {existing_dir})`, also in /etc/fstab"
             ),
         ),
-        _ if free < warn_below => problem_verdict(Severity::Warn, seen, fix),
-        _ => ok(seen),
+        _ if free < warn_below => problem_verdict(Severity::Warn, observed, fix),
+        _ => ok(observed),
     }
 }
 
@@ -179,15 +180,17 @@ pub(super) fn port(facts: &HostFacts) -> Option<CheckVerdict> {
 
 pub(super) fn port_not_firewalled(facts: &HostFacts) -> Option<CheckVerdict> {
     let port = facts.port.number;
-    // The firewall cannot be inspected without nft. On workers, the `nft` check reports that it is missing.
-    let all = facts.firewall_blockers.as_ref().ok()?.iter();
-    let is_tcp = |purpose| matches!(purpose, FirewallTraffic::Inbound(ports) if ports.protocol == PacketProtocol::Tcp);
-    let closed: Vec<&FirewallBlocker> = all.filter(|block| is_tcp(block.traffic)).collect();
-    if closed.is_empty() {
+    // The firewall cannot be inspected without nft. On workers, the `nft` check reports a missing nft.
+    let blockers = facts.firewall_blockers.as_ref().ok()?.iter();
+    let is_inbound_tcp = |traffic| matches!(traffic, FirewallTraffic::Inbound(ports) if ports.protocol == PacketProtocol::Tcp);
+    let tcp_blockers: Vec<&FirewallBlocker> =
+        blockers.filter(|blocker| is_inbound_tcp(blocker.traffic)).collect();
+    if tcp_blockers.is_empty() {
         return ok(format!("no packet filter here closes {port}"));
     }
-    let seen = format!("{port} is closed to other machines, in: {}", format_chains(&closed));
-    problem_verdict(Severity::Degraded, seen, format_fixes(&closed))
+    let observed =
+        format!("{port} is closed to other machines, in: {}", format_chains(&tcp_blockers));
+    problem_verdict(Severity::Degraded, observed, format_fixes(&tcp_blockers))
 }
 
 pub(super) fn selinux(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -198,13 +201,15 @@ pub(super) fn selinux(facts: &HostFacts) -> Option<CheckVerdict> {
     let binary = facts.role.binary_name();
     match selinux.binary_type.as_deref() {
         // systemd may start only binaries of type `bin_t` or `*_exec_t` as a service without a dedicated policy.
-        Some(kind) if kind != "bin_t" && !kind.ends_with("_exec_t") => problem_verdict(
-            Severity::Fail,
-            format!(
-                "enforcing, and /usr/bin/{binary} has the type {kind}: systemd may not start it"
-            ),
-            "`restorecon -v /usr/bin/cluster-*` (files that were moved keep the type of their old place)",
-        ),
+        Some(file_type) if file_type != "bin_t" && !file_type.ends_with("_exec_t") => {
+            problem_verdict(
+                Severity::Fail,
+                format!(
+                    "enforcing, and /usr/bin/{binary} has the type {file_type}: systemd may not start it"
+                ),
+                "`restorecon -v /usr/bin/cluster-*` (files that were moved keep the type of their old place)",
+            )
+        }
         _ if facts.role == DaemonRole::Manager => ok("enforcing"),
         _ => ok("enforcing; it does not confine containers, which have no types of their own"),
     }
@@ -217,19 +222,19 @@ pub(super) fn file_limits(facts: &HostFacts) -> Option<CheckVerdict> {
     if let Some(limit) = limits.hard_limit.filter(|limit| !may_raise && *limit < MIN_OPEN_FILES) {
         let fix = "start the container or VM that this machine is with CAP_SYS_RESOURCE, or with a higher limit \
                    (`--ulimit nofile=524288:524288`)";
-        let seen = format!("{limit} for a process, and no service can have more");
-        return problem_verdict(Severity::Warn, seen, fix);
+        let observed = format!("{limit} for a process, and no service can have more");
+        return problem_verdict(Severity::Warn, observed, fix);
     }
     let display =
         |value: Option<u64>| value.map_or("unknown".to_owned(), |value| value.to_string());
-    let seen =
+    let observed =
         format!("{} for a process, {} in all", display(limits.nr_open), display(limits.file_max));
     if is_low(limits.nr_open) || is_low(limits.file_max) {
         let fix = "`sysctl -w fs.nr_open=1048576 fs.file-max=9223372036854775807`, and the same in \
                    /etc/sysctl.d/60-cluster.conf";
-        return problem_verdict(Severity::Warn, seen, fix);
+        return problem_verdict(Severity::Warn, observed, fix);
     }
-    ok(seen)
+    ok(observed)
 }
 
 pub(super) fn managers(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -248,32 +253,33 @@ pub(super) fn managers(facts: &HostFacts) -> Option<CheckVerdict> {
     if unreachable.is_empty() {
         return ok(format!("{total} of {total} reached"));
     }
-    let seen = format!("{} of {total} not reached: {}", unreachable.len(), unreachable.join("; "));
+    let observed =
+        format!("{} of {total} not reached: {}", unreachable.len(), unreachable.join("; "));
     let fix = "check the address (`clusterctl manager ls` shows it), that the manager runs, and that no \
                firewall on the way drops TCP to its port";
     problem_verdict(
         if unreachable.len() == total { Severity::Fail } else { Severity::Warn },
-        seen,
+        observed,
         fix,
     )
 }
 
-/// Checks the round-trip time to the nearest manager. The minimum is used, because a retransmission or a busy host
-/// inflates a measurement.
+/// Checks the round-trip time to the nearest manager. The smallest time is used, because a retransmission or a busy
+/// host can inflate any single measurement.
 pub(super) fn manager_latency(facts: &HostFacts) -> Option<CheckVerdict> {
     let reachable = facts.managers.iter();
     let reachable =
         reachable.filter_map(|manager| Some((manager.rtt.as_ref().ok()?, &manager.address)));
     let (rtt, address) = reachable.min()?;
-    let seen = format!("{:.1} ms to {address} and back", rtt.as_secs_f64() * 1000.0);
+    let observed = format!("{:.1} ms to {address} and back", rtt.as_secs_f64() * 1000.0);
     if *rtt <= MAX_MANAGER_RTT {
-        return ok(seen);
+        return ok(observed);
     }
     let fix = format!(
         "keep managers within {} ms of each other, as in one region; workers may be farther away",
         MAX_MANAGER_RTT.as_millis()
     );
-    problem_verdict(Severity::Warn, seen, fix)
+    problem_verdict(Severity::Warn, observed, fix)
 }
 
 pub(super) fn clock_skew(facts: &HostFacts) -> Option<CheckVerdict> {
@@ -292,7 +298,7 @@ pub(super) fn clock_skew(facts: &HostFacts) -> Option<CheckVerdict> {
             ClockReading::Skew { ms, margin_ms } => {
                 let min_skew = ms.unsigned_abs().saturating_sub(*margin_ms);
                 let direction = if *ms > 0 { "behind" } else { "ahead of" };
-                let seen = match min_skew {
+                let observed = match min_skew {
                     0 => format!("no difference seen to {}", clock.address),
                     _ => format!(
                         "{} {direction} {}",
@@ -300,17 +306,17 @@ pub(super) fn clock_skew(facts: &HostFacts) -> Option<CheckVerdict> {
                         clock.address
                     ),
                 };
-                if worst.as_ref().is_none_or(|(before, _)| min_skew > *before) {
-                    worst = Some((min_skew, seen));
+                if worst.as_ref().is_none_or(|(worst_skew, _)| min_skew > *worst_skew) {
+                    worst = Some((min_skew, observed));
                 }
             }
         }
     }
     match (worst, read_error) {
-        (Some((min_skew, seen)), _) => match min_skew {
-            MAX_SKEW_MS.. => problem_verdict(Severity::Fail, seen, fix),
-            WARN_SKEW_MS.. => problem_verdict(Severity::Warn, seen, fix),
-            _ => ok(seen),
+        (Some((min_skew, observed)), _) => match min_skew {
+            MAX_SKEW_MS.. => problem_verdict(Severity::Fail, observed, fix),
+            WARN_SKEW_MS.. => problem_verdict(Severity::Warn, observed, fix),
+            _ => ok(observed),
         },
         // An unusable manager is reported by the `managers` check and by the join itself.
         (None, Some(problem)) => ok(format!("not compared: {problem}")),
@@ -351,7 +357,7 @@ mod tests {
     use crate::preflight::facts::{ManagerClock, ManagerProbe, PortOwner};
 
     #[test]
-    fn old_kernel_fails_workers_and_warns_managers() {
+    fn old_kernel_fails_on_workers_and_warns_on_managers() {
         let level = |role, text: &str| check_with(role, "kernel", |f| f.kernel = text.into()).level;
         assert_eq!(level(DaemonRole::Worker, "5.12.0"), Severity::Ok);
         assert_eq!(level(DaemonRole::Worker, "5.10.0-28-amd64"), Severity::Fail);
@@ -372,24 +378,24 @@ mod tests {
         };
         assert_eq!(check(true).level, Severity::Ok);
         assert_eq!(check(false).level, Severity::Warn);
-        assert!(check(false).seen.starts_with("20000 for a process"));
+        assert!(check(false).observed.starts_with("20000 for a process"));
     }
 
     #[test]
     fn missing_capabilities_are_reported_for_each_role() {
-        let without_admin = |f: &mut HostFacts| f.capabilities = !(1 << 21);
-        let finding = check_with(DaemonRole::Worker, "capabilities", without_admin);
+        let drop_sys_admin = |f: &mut HostFacts| f.capabilities = !(1 << 21);
+        let finding = check_with(DaemonRole::Worker, "capabilities", drop_sys_admin);
         assert_eq!(finding.level, Severity::Fail);
-        assert_eq!(finding.seen, "missing: CAP_SYS_ADMIN");
+        assert_eq!(finding.observed, "missing: CAP_SYS_ADMIN");
         assert_eq!(
-            check_with(DaemonRole::Manager, "capabilities", without_admin).level,
+            check_with(DaemonRole::Manager, "capabilities", drop_sys_admin).level,
             Severity::Ok
         );
         let low_port = check_with(DaemonRole::Manager, "capabilities", |f| {
             f.capabilities = 0;
             f.port.number = 443;
         });
-        assert_eq!(low_port.seen, "missing: CAP_NET_BIND_SERVICE");
+        assert_eq!(low_port.observed, "missing: CAP_NET_BIND_SERVICE");
     }
 
     #[test]
@@ -397,7 +403,7 @@ mod tests {
         let check =
             |name: &str| check_with(DaemonRole::Worker, "hostname", |f| f.node_name = name.into());
         assert_eq!(check("a b\x1b").level, Severity::Fail);
-        assert!(!check("a b\x1b").seen.contains('\x1b'));
+        assert!(!check("a b\x1b").observed.contains('\x1b'));
         assert_eq!(check("localhost").level, Severity::Warn);
         assert!(check("").fix.contains("hostnamectl"));
     }
@@ -407,19 +413,19 @@ mod tests {
         let check = |modify: fn(&mut crate::preflight::facts::DataDirFacts)| {
             check_with(DaemonRole::Worker, "state-folder", |f| modify(&mut f.data_dir))
         };
-        let read_only = check(|s| s.read_only = true);
+        let read_only = check(|dir| dir.read_only = true);
         assert_eq!(read_only.level, Severity::Fail);
-        assert!(read_only.seen.contains("read-only") && read_only.fix.contains("remount,rw"));
-        assert_eq!(check(|s| s.write_probe = Err("no".into())).level, Severity::Fail);
-        let no_exec = check(|s| s.no_exec = true);
+        assert!(read_only.observed.contains("read-only") && read_only.fix.contains("remount,rw"));
+        assert_eq!(check(|dir| dir.write_probe = Err("no".into())).level, Severity::Fail);
+        let no_exec = check(|dir| dir.no_exec = true);
         assert_eq!(no_exec.level, Severity::Degraded);
-        assert!(no_exec.seen.contains("noexec"), "{}", no_exec.seen);
-        assert_eq!(check(|s| s.free_bytes = 100 << 20).level, Severity::Fail);
-        assert_eq!(check(|s| s.free_bytes = 3 << 30).level, Severity::Warn);
+        assert!(no_exec.observed.contains("noexec"), "{}", no_exec.observed);
+        assert_eq!(check(|dir| dir.free_bytes = 100 << 20).level, Severity::Fail);
+        assert_eq!(check(|dir| dir.free_bytes = 3 << 30).level, Severity::Warn);
         let manager =
             check_with(DaemonRole::Manager, "state-folder", |f| f.data_dir.free_bytes = 3 << 30);
         assert_eq!(manager.level, Severity::Ok);
-        assert!(manager.seen.contains("3.0 GiB"), "{}", manager.seen);
+        assert!(manager.observed.contains("3.0 GiB"), "{}", manager.observed);
     }
 
     #[test]
@@ -432,7 +438,7 @@ mod tests {
         assert_eq!(check(held_by("cluster-traffic")).level, Severity::Ok);
         let other = check(held_by("nginx"));
         assert_eq!(other.level, Severity::Fail);
-        assert!(other.seen.contains("`nginx` (pid 7)") && other.fix.contains("--mesh-port"));
+        assert!(other.observed.contains("`nginx` (pid 7)") && other.fix.contains("--mesh-port"));
         assert_eq!(check(held_by("cluster-manager")).level, Severity::Fail);
         assert!(check(PortState::InUse(None)).fix.contains("ss -ltnp"));
         assert_eq!(check(PortState::BindFailed("no such address".into())).level, Severity::Fail);
@@ -449,7 +455,7 @@ mod tests {
             }]);
         });
         assert_eq!(finding.level, Severity::Degraded);
-        assert!(finding.seen.contains("filter_INPUT") && finding.fix.contains("7100/tcp"));
+        assert!(finding.observed.contains("filter_INPUT") && finding.fix.contains("7100/tcp"));
     }
 
     #[test]
@@ -478,14 +484,14 @@ mod tests {
     fn managers_check_fails_only_if_all_are_unreachable() {
         let down =
             |address: &str| ManagerProbe { address: address.into(), rtt: Err("gone".into()) };
-        let some =
+        let one_down =
             check_with(DaemonRole::Worker, "managers", |f| f.managers.push(down("10.0.0.2:7100")));
-        assert_eq!(some.level, Severity::Warn);
-        assert!(some.seen.contains("10.0.0.2:7100: gone"));
-        let all = check_with(DaemonRole::Worker, "managers", |f| {
+        assert_eq!(one_down.level, Severity::Warn);
+        assert!(one_down.observed.contains("10.0.0.2:7100: gone"));
+        let all_down = check_with(DaemonRole::Worker, "managers", |f| {
             f.managers = vec![down("10.0.0.2:7100")]
         });
-        assert_eq!(all.level, Severity::Fail);
+        assert_eq!(all_down.level, Severity::Fail);
     }
 
     #[test]
@@ -500,7 +506,10 @@ mod tests {
         };
         assert_eq!(check(&[50, 90]).level, Severity::Ok);
         let far = check(&[90, 62]);
-        assert_eq!((far.level, far.seen.as_str()), (Severity::Warn, "62.0 ms to m62:1 and back"));
+        assert_eq!(
+            (far.level, far.observed.as_str()),
+            (Severity::Warn, "62.0 ms to m62:1 and back")
+        );
         assert!(far.fix.contains("50 ms"), "{}", far.fix);
     }
 
@@ -512,8 +521,8 @@ mod tests {
         };
         let skew = |ms| ClockReading::Skew { ms, margin_ms: 1000 };
         let hour = check(skew(3_600_000));
-        assert_eq!((hour.level, hour.seen.as_str()), (Severity::Fail, "1h behind m:1"));
-        assert_eq!(check(skew(-3_600_000)).seen, "1h ahead of m:1");
+        assert_eq!((hour.level, hour.observed.as_str()), (Severity::Fail, "1h behind m:1"));
+        assert_eq!(check(skew(-3_600_000)).observed, "1h ahead of m:1");
         assert_eq!(check(skew(-20_000)).level, Severity::Warn);
         assert_eq!(check(skew(900)).level, Severity::Ok);
         assert_eq!(

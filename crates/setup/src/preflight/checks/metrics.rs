@@ -1,4 +1,5 @@
-//! Checks the default metrics port. A port conflict is not an error, because the cluster may never be scraped.
+//! Checks the default metrics port. A port conflict is not an error, because the port is needed only if Prometheus
+//! scrapes the cluster.
 
 use super::{CheckVerdict, ok};
 use crate::preflight::facts::{HostFacts, PortProbe, PortState};
@@ -39,7 +40,7 @@ mod tests {
                 facts.metrics_port.state = PortState::InUse(Some(owner));
             });
             assert!(
-                finding.level == Severity::Ok && finding.seen.contains(expected),
+                finding.level == Severity::Ok && finding.observed.contains(expected),
                 "{finding:?}"
             );
         }

@@ -11,8 +11,8 @@ use crate::preflight::facts::{HostFacts, PortState};
 
 use super::{CheckVerdict, ok, problem_verdict};
 
-/// The oldest supported nft version, which ships with Ubuntu 22.04. The verdict depends on the probes, not on the
-/// version.
+/// The oldest supported nft version, which ships with Ubuntu 22.04. It appears only in the suggested fix, because the
+/// verdict depends on the probes and not on the version.
 const MIN_NFT_VERSION: &str = "1.0.2";
 /// The range from which managers allocate published ports.
 const PUBLISHED_PORT_RANGE: (u16, u16) = (30_000, 32_767);
@@ -58,7 +58,7 @@ pub(super) fn nft(facts: &HostFacts) -> Option<CheckVerdict> {
         return ok(format!("nft {version}; our rules were not tried"));
     }
     if let Some(Err(error)) = &worker.router_probe {
-        let seen = format!(
+        let observed = format!(
             "no router can be built with nft {version}, so tasks here would have no cluster networks and no \
              names: {error}"
         );
@@ -66,7 +66,7 @@ pub(super) fn nft(facts: &HostFacts) -> Option<CheckVerdict> {
             "the kernel must have VXLAN and these parts of nftables (`modprobe -a vxlan nft_nat nft_numgen \
              nft_socket nft_reject_ipv4`), and nft must be {MIN_NFT_VERSION} or later"
         );
-        return problem_verdict(Severity::Degraded, seen, fix);
+        return problem_verdict(Severity::Degraded, observed, fix);
     }
     ok(format!("nft {version} loaded our rules in a scratch namespace"))
 }
@@ -97,10 +97,10 @@ pub(super) fn reverse_path(facts: &HostFacts) -> Option<CheckVerdict> {
     if filter.uplink_count < 2 {
         return ok(format!("strict on {devices}; harmless with one way out"));
     }
-    let seen = format!("strict on {devices}, and {} devices lead out", filter.uplink_count);
+    let observed = format!("strict on {devices}, and {} devices lead out", filter.uplink_count);
     problem_verdict(
         Severity::Warn,
-        seen,
+        observed,
         "`sysctl -w net.ipv4.conf.all.rp_filter=2`, and the same in /etc/sysctl.d/60-cluster.conf \
          (2, loose, wins over 1, strict, of a device)",
     )
@@ -108,56 +108,58 @@ pub(super) fn reverse_path(facts: &HostFacts) -> Option<CheckVerdict> {
 
 pub(super) fn forward_policy(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
-    let blocks = match blockers_for(facts, &[FirewallTraffic::Outbound, FirewallTraffic::Reply]) {
-        Ok(blocks) => blocks,
+    let blockers = match blockers_for(facts, &[FirewallTraffic::Outbound, FirewallTraffic::Reply]) {
+        Ok(blockers) => blockers,
         // The `nft` check reports that nft is missing.
         Err(error) => return ok(format!("not looked at: {error}")),
     };
-    if blocks.is_empty() {
+    if blockers.is_empty() {
         return ok("containers' packets pass all filters");
     }
-    let chains = format_chains(&blocks);
-    if blocks.iter().all(|block| block.is_auto_fixable) && !is_daemon_running(facts) {
+    let chains = format_chains(&blockers);
+    if blockers.iter().all(|blocker| blocker.is_auto_fixable) && !is_daemon_running(facts) {
         return ok(format!("dropped by default in {chains}; the worker lets its containers pass"));
     }
-    let mut seen = format!("what containers send elsewhere is dropped in: {chains}");
+    let mut observed = format!("what containers send elsewhere is dropped in: {chains}");
     if worker.bridge_is_filtered {
-        seen.push_str(" (and bridge-nf-call-iptables = 1: also between containers here)");
+        observed.push_str(" (and bridge-nf-call-iptables = 1: also between containers here)");
     }
-    problem_verdict(Severity::Degraded, seen, format_fixes(&blocks))
+    problem_verdict(Severity::Degraded, observed, format_fixes(&blockers))
 }
 
 pub(super) fn host_ports(facts: &HostFacts) -> Option<CheckVerdict> {
     facts.worker.as_ref()?;
     // The `forward-policy` check reports a firewall that cannot be inspected.
-    let blocks = blockers_for(facts, &[FirewallTraffic::ToHost]).ok()?;
-    if blocks.is_empty() || (blocks.iter().all(|o| o.is_auto_fixable) && !is_daemon_running(facts))
+    let blockers = blockers_for(facts, &[FirewallTraffic::ToHost]).ok()?;
+    if blockers.is_empty()
+        || (blockers.iter().all(|blocker| blocker.is_auto_fixable) && !is_daemon_running(facts))
     {
         return ok("open to containers here");
     }
-    let seen = format!("closed to containers on this machine, in: {}", format_chains(&blocks));
-    problem_verdict(Severity::Degraded, seen, format_fixes(&blocks))
+    let observed =
+        format!("closed to containers on this machine, in: {}", format_chains(&blockers));
+    problem_verdict(Severity::Degraded, observed, format_fixes(&blockers))
 }
 
 pub(super) fn tunnel_ports(facts: &HostFacts) -> Option<CheckVerdict> {
     facts.worker.as_ref()?;
     // The `forward-policy` check reports a firewall that cannot be inspected.
-    let all = facts.firewall_blockers.as_ref().ok()?.iter();
-    let (seen, closed): (Vec<String>, Vec<&FirewallBlocker>) = all
-        .filter_map(|block| match block.traffic {
+    let blockers = facts.firewall_blockers.as_ref().ok()?.iter();
+    let (observed, udp_blockers): (Vec<String>, Vec<&FirewallBlocker>) = blockers
+        .filter_map(|blocker| match blocker.traffic {
             FirewallTraffic::Inbound(ports) if ports.protocol == PacketProtocol::Udp => {
-                Some((format!("{ports} in {}", block.chain), block))
+                Some((format!("{ports} in {}", blocker.chain), blocker))
             }
             _ => None,
         })
         .unzip();
-    if closed.is_empty() {
+    if udp_blockers.is_empty() {
         return ok("no packet filter here closes UDP ports 7102 and 7103");
     }
     problem_verdict(
         Severity::Degraded,
-        format!("closed to other workers: {}", seen.join("; ")),
-        format_fixes(&closed),
+        format!("closed to other workers: {}", observed.join("; ")),
+        format_fixes(&udp_blockers),
     )
 }
 
@@ -171,18 +173,18 @@ fn blockers_for<'a>(
     facts: &'a HostFacts,
     traffic_kinds: &[FirewallTraffic],
 ) -> Result<Vec<&'a FirewallBlocker>, &'a String> {
-    let all = facts.firewall_blockers.as_ref()?.iter();
-    Ok(all.filter(|block| traffic_kinds.contains(&block.traffic)).collect())
+    let blockers = facts.firewall_blockers.as_ref()?.iter();
+    Ok(blockers.filter(|blocker| traffic_kinds.contains(&blocker.traffic)).collect())
 }
 
-pub(super) fn format_chains(blocks: &[&FirewallBlocker]) -> String {
-    let mut chains: Vec<&str> = blocks.iter().map(|block| block.chain.as_str()).collect();
+pub(super) fn format_chains(blockers: &[&FirewallBlocker]) -> String {
+    let mut chains: Vec<&str> = blockers.iter().map(|blocker| blocker.chain.as_str()).collect();
     chains.dedup();
     chains.join("; ")
 }
 
-pub(super) fn format_fixes(blocks: &[&FirewallBlocker]) -> String {
-    let fixes: Vec<&str> = blocks.iter().map(|block| block.remedy.as_str()).collect();
+pub(super) fn format_fixes(blockers: &[&FirewallBlocker]) -> String {
+    let fixes: Vec<&str> = blockers.iter().map(|blocker| blocker.remedy.as_str()).collect();
     fixes.join("; ")
 }
 
@@ -223,46 +225,53 @@ pub(super) fn subnet(facts: &HostFacts) -> Option<CheckVerdict> {
         );
     }
     if !overlap.shadowed_devices.is_empty() {
-        let seen =
+        let observed =
             format!("{subnet} hides part of a network at {}", overlap.shadowed_devices.join(", "));
-        return problem_verdict(Severity::Warn, seen, fix);
+        return problem_verdict(Severity::Warn, observed, fix);
     }
     ok(format!("{subnet} is free"))
 }
 
 pub(super) fn port_range(facts: &HostFacts) -> Option<CheckVerdict> {
     let worker = facts.worker.as_ref()?;
-    let (first, last) = worker.ephemeral_ports?;
+    let (first_ephemeral, last_ephemeral) = worker.ephemeral_ports?;
     let (low, high) = PUBLISHED_PORT_RANGE;
     let mesh_port = facts.port.number;
-    let reserved = |port: u16| is_listed(port, &worker.reserved_ports);
-    let overlaps = first <= high && last >= low && !(reserved(low) && reserved(high));
-    let mesh_in_range = (first..=last).contains(&mesh_port) && !reserved(mesh_port);
-    let seen = format!("outgoing connections use {first}-{last}");
+    let is_reserved = |port: u16| is_listed(port, &worker.reserved_ports);
+    let overlaps = first_ephemeral <= high
+        && last_ephemeral >= low
+        && !(is_reserved(low) && is_reserved(high));
+    let mesh_in_range =
+        (first_ephemeral..=last_ephemeral).contains(&mesh_port) && !is_reserved(mesh_port);
+    let observed = format!("outgoing connections use {first_ephemeral}-{last_ephemeral}");
     if !overlaps && !mesh_in_range {
-        return ok(seen);
+        return ok(observed);
     }
     let fix = format!(
         "`sysctl -w net.ipv4.ip_local_reserved_ports={mesh_port},{low}-{high}`, and the same in \
          /etc/sysctl.d/60-cluster.conf"
     );
-    problem_verdict(Severity::Warn, format!("{seen}; services are published at {low}-{high}"), fix)
+    problem_verdict(
+        Severity::Warn,
+        format!("{observed}; services are published at {low}-{high}"),
+        fix,
+    )
 }
 
 pub(super) fn name_servers(facts: &HostFacts) -> Option<CheckVerdict> {
     let servers = &facts.worker.as_ref()?.name_servers;
-    let reachable: Vec<String> =
+    let ipv4_servers: Vec<String> =
         servers.iter().filter(|server| server.is_ipv4()).map(IpAddr::to_string).collect();
-    if !reachable.is_empty() {
-        return ok(reachable.join(", "));
+    if !ipv4_servers.is_empty() {
+        return ok(ipv4_servers.join(", "));
     }
-    let seen = match servers.first() {
+    let observed = match servers.first() {
         Some(server) => format!("only IPv6 ones, such as {server}: containers have IPv4 alone"),
         None => "none but this machine's own loopback, which is not the containers'".to_owned(),
     };
     problem_verdict(
         Severity::Degraded,
-        seen,
+        observed,
         "give the machine a name server with an IPv4 address of the network, in /etc/resolv.conf or, with \
          systemd-resolved, as `DNS=` in /etc/systemd/resolved.conf; or give services one with --dns",
     )
@@ -296,7 +305,7 @@ mod tests {
         let no_namespace =
             check_worker_with("devices", |w| w.bridge_probe = Err("not permitted".into()));
         assert_eq!(no_namespace.level, Severity::Fail);
-        assert!(no_namespace.seen.contains("not permitted"));
+        assert!(no_namespace.observed.contains("not permitted"));
     }
 
     #[test]
@@ -316,7 +325,10 @@ mod tests {
         let finding =
             check_worker_with("nft", |w| w.router_probe = Some(Err("unexpected tunnel".into())));
         assert_eq!(finding.level, Severity::Degraded);
-        assert!(finding.seen.contains("no router") && finding.seen.ends_with("unexpected tunnel"));
+        assert!(
+            finding.observed.contains("no router")
+                && finding.observed.ends_with("unexpected tunnel")
+        );
         assert_eq!(check_worker_with("nft", |w| w.router_probe = None).level, Severity::Ok);
     }
 
@@ -338,21 +350,16 @@ mod tests {
         assert_eq!((strict(1), strict(2)), (Severity::Ok, Severity::Warn));
     }
 
-    fn firewall_block(traffic: FirewallTraffic, worker_can_open: bool) -> FirewallBlocker {
+    fn blocker_for(traffic: FirewallTraffic, is_auto_fixable: bool) -> FirewallBlocker {
         let chain = "ip filter FORWARD".to_owned();
-        FirewallBlocker {
-            traffic,
-            chain,
-            remedy: "`open it`".into(),
-            is_auto_fixable: worker_can_open,
-        }
+        FirewallBlocker { traffic, chain, remedy: "`open it`".into(), is_auto_fixable }
     }
 
     #[test]
     fn firewall_block_is_degraded_unless_worker_opens_it() {
-        let check = |name: &str, traffic, worker_can_open, state| {
+        let check = |name: &str, traffic, is_auto_fixable, state| {
             check_with(DaemonRole::Worker, name, |facts| {
-                facts.firewall_blockers = Ok(vec![firewall_block(traffic, worker_can_open)]);
+                facts.firewall_blockers = Ok(vec![blocker_for(traffic, is_auto_fixable)]);
                 facts.port.state = state;
             })
         };
@@ -361,7 +368,7 @@ mod tests {
         {
             let closed = check(name, traffic, false, PortState::Free);
             assert_eq!((closed.level, closed.fix.as_str()), (Severity::Degraded, "`open it`"));
-            assert!(closed.seen.contains("ip filter FORWARD"));
+            assert!(closed.observed.contains("ip filter FORWARD"));
             assert_eq!(check(name, traffic, true, PortState::Free).level, Severity::Ok);
             // The worker is already running, so it has failed to open the firewall.
             let worker = PortOwner { pid: 7, command: "cluster-worker".into() };
@@ -379,12 +386,15 @@ mod tests {
         let check = |ports| {
             check_with(DaemonRole::Worker, "tunnel-ports", |facts| {
                 facts.firewall_blockers =
-                    Ok(vec![firewall_block(FirewallTraffic::Inbound(ports), false)]);
+                    Ok(vec![blocker_for(FirewallTraffic::Inbound(ports), false)]);
             })
         };
         let closed = check(PortRange::udp(7102, 7103));
         assert_eq!((closed.level, closed.fix.as_str()), (Severity::Degraded, "`open it`"));
-        assert!(closed.seen.ends_with("UDP ports 7102-7103 in ip filter FORWARD"), "{closed:?}");
+        assert!(
+            closed.observed.ends_with("UDP ports 7102-7103 in ip filter FORWARD"),
+            "{closed:?}"
+        );
         // The `open-port` check reports blocked TCP ports.
         assert_eq!(check(PortRange::tcp(7101)).level, Severity::Ok);
     }
@@ -396,7 +406,7 @@ mod tests {
             check_worker_with("name-servers", |w| w.name_servers = servers)
         };
         assert_eq!(check(&["2001:db8::53", "192.0.2.53"]).level, Severity::Ok);
-        assert!(check(&["2001:db8::53"]).seen.contains("IPv6"));
+        assert!(check(&["2001:db8::53"]).observed.contains("IPv6"));
         assert_eq!(check(&[]).level, Severity::Degraded);
     }
 

@@ -22,8 +22,8 @@ pub(super) fn loop_devices(facts: &HostFacts) -> Option<CheckVerdict> {
     match &facts.worker.as_ref()?.ext4_probe {
         ImageProbe::Works => ok("an image was mounted"),
         ImageProbe::NotInstalled => {
-            let seen = format!("mkfs.ext4 is not installed: {impact}");
-            problem_verdict(Severity::Warn, seen, "`apt install e2fsprogs`")
+            let observed = format!("mkfs.ext4 is not installed: {impact}");
+            problem_verdict(Severity::Warn, observed, "`apt install e2fsprogs`")
         }
         ImageProbe::TimedOut => timeout_verdict(),
         ImageProbe::Fails(error) => problem_verdict(
@@ -36,7 +36,7 @@ pub(super) fn loop_devices(facts: &HostFacts) -> Option<CheckVerdict> {
 
 pub(super) fn btrfs(facts: &HostFacts) -> Option<CheckVerdict> {
     let impact = "no snapshots or second copies on this node";
-    let (seen, fix) = match &facts.worker.as_ref()?.btrfs_probe {
+    let (observed, fix) = match &facts.worker.as_ref()?.btrfs_probe {
         ImageProbe::Works => return ok("an image was mounted"),
         ImageProbe::NotInstalled => {
             (format!("not installed: {impact}"), "install btrfs-progs and restart the worker")
@@ -59,7 +59,7 @@ pub(super) fn btrfs(facts: &HostFacts) -> Option<CheckVerdict> {
     } else {
         fix
     };
-    problem_verdict(Severity::Warn, seen, fix)
+    problem_verdict(Severity::Warn, observed, fix)
 }
 
 fn timeout_verdict() -> Option<CheckVerdict> {
@@ -71,7 +71,7 @@ pub(super) fn restic(facts: &HostFacts) -> Option<CheckVerdict> {
     let (major, minor) = cluster_restic::MIN_VERSION;
     let download =
         format!("{major}.{minor} or later from https://github.com/restic/restic/releases");
-    let (seen, fix) = match &facts.restic {
+    let (observed, fix) = match &facts.restic {
         ResticStatus::Usable(None) => return ok("installed"),
         ResticStatus::Usable(Some(version)) => return ok(format!("version {version}")),
         ResticStatus::NotInstalled => (
@@ -79,12 +79,13 @@ pub(super) fn restic(facts: &HostFacts) -> Option<CheckVerdict> {
             format!("install the package restic (on Red Hat from EPEL), or {download}"),
         ),
         ResticStatus::TooOld(version) => {
-            let seen = format!("version {version} is too old to open the backups of newer ones");
-            return problem_verdict(Severity::Warn, seen, format!("install {download}"));
+            let observed =
+                format!("version {version} is too old to open the backups of newer ones");
+            return problem_verdict(Severity::Warn, observed, format!("install {download}"));
         }
         ResticStatus::Fails(error) => (error.clone(), format!("install {download}")),
     };
-    problem_verdict(Severity::Warn, format!("{seen}: no backups from here"), fix)
+    problem_verdict(Severity::Warn, format!("{observed}: no backups from here"), fix)
 }
 
 #[cfg(test)]
@@ -97,10 +98,10 @@ mod tests {
     fn missing_package_and_kernel_support_have_different_fixes() {
         let missing = check_worker_with("btrfs", |w| w.btrfs_probe = ImageProbe::NotInstalled);
         assert!(missing.level == Severity::Warn && missing.fix.contains("install btrfs-progs"));
-        let unknown = ImageProbe::Fails("unknown filesystem type 'btrfs'".into());
-        let unsupported = check_worker_with("btrfs", |w| w.btrfs_probe = unknown.clone());
+        let unknown_fs_type = ImageProbe::Fails("unknown filesystem type 'btrfs'".into());
+        let unsupported = check_worker_with("btrfs", |w| w.btrfs_probe = unknown_fs_type.clone());
         assert!(
-            unsupported.seen.contains("unknown filesystem")
+            unsupported.observed.contains("unknown filesystem")
                 && unsupported.fix.contains("modprobe btrfs")
         );
         let no_device =
@@ -110,25 +111,30 @@ mod tests {
 
     #[test]
     fn timeout_is_not_blamed_on_the_kernel() {
-        let check = check_worker_with("btrfs", |w| w.btrfs_probe = ImageProbe::TimedOut);
-        assert!(check.seen.contains("timed out") && !check.fix.contains("modprobe"), "{check:?}");
+        let finding = check_worker_with("btrfs", |w| w.btrfs_probe = ImageProbe::TimedOut);
+        assert!(
+            finding.observed.contains("timed out") && !finding.fix.contains("modprobe"),
+            "{finding:?}"
+        );
     }
 
     #[test]
     fn red_hat_fix_does_not_suggest_installing_btrfs() {
-        let check = check_with(DaemonRole::Worker, "btrfs", |facts| {
+        let finding = check_with(DaemonRole::Worker, "btrfs", |facts| {
             facts.kernel = "5.14.0-503.11.1.el9_5.x86_64".into();
             facts.worker.as_mut().unwrap().btrfs_probe = ImageProbe::NotInstalled;
         });
-        assert!(check.fix.starts_with("Red Hat's kernels have no btrfs"), "{check:?}");
+        assert!(finding.fix.starts_with("Red Hat's kernels have no btrfs"), "{finding:?}");
     }
 
     #[test]
     fn old_restic_is_reported_with_minimum_version() {
-        let check = check_with(DaemonRole::Worker, "restic", |facts| {
+        let finding = check_with(DaemonRole::Worker, "restic", |facts| {
             facts.restic = ResticStatus::TooOld("0.12.1".into())
         });
-        assert_eq!(check.level, Severity::Warn);
-        assert!(check.seen.contains("0.12.1 is too old") && check.fix.contains("0.14 or later"));
+        assert_eq!(finding.level, Severity::Warn);
+        assert!(
+            finding.observed.contains("0.12.1 is too old") && finding.fix.contains("0.14 or later")
+        );
     }
 }

@@ -39,10 +39,10 @@ fn cgroup_v1(controllers: &[(&'static str, Result<(), String>)]) -> Option<Check
             CGROUP_V2_FIX,
         );
     }
-    let seen = format!("version 1, and no groups can be made: {}", broken.join("; "));
+    let observed = format!("version 1, and no groups can be made: {}", broken.join("; "));
     problem_verdict(
         Severity::Fail,
-        seen,
+        observed,
         format!("{CGROUP_V2_FIX}; in a container, mount its cgroups writable"),
     )
 }
@@ -65,14 +65,14 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
     };
     let unavailable = missing_from(&unified.available_controllers);
     if !unavailable.is_empty() {
-        let seen = format!("{dir} does not have: {}", unavailable.join(", "));
+        let observed = format!("{dir} does not have: {}", unavailable.join(", "));
         if !unified.v1_mounts.is_empty() {
             // A controller can be attached to only one hierarchy at a time.
             let fix = format!(
                 "`umount {}`, and find what mounts cgroups of version 1 there at boot",
                 format_v1_mounts(unified)
             );
-            return problem_verdict(Severity::Fail, seen, fix);
+            return problem_verdict(Severity::Fail, observed, fix);
         }
         // Raspberry Pi kernels disable the memory controller by default.
         let memory_hint = if unavailable.contains(&"memory") {
@@ -85,19 +85,19 @@ fn cgroup_v2(unified: &UnifiedCgroup) -> Option<CheckVerdict> {
             "{delegation_fix}; if the machine's root lacks them too (`cat /sys/fs/cgroup/cgroup.controllers`), \
              remove cgroup_disable=… from the kernel's command line{memory_hint}"
         );
-        return problem_verdict(Severity::Fail, seen, fix);
+        return problem_verdict(Severity::Fail, observed, fix);
     }
     let disabled = missing_from(&unified.enabled_controllers);
     if !disabled.is_empty() && !unified.can_enable_controllers {
-        let seen = format!("{dir} does not hand down: {}", disabled.join(", "));
-        return problem_verdict(Severity::Fail, seen, delegation_fix);
+        let observed = format!("{dir} does not hand down: {}", disabled.join(", "));
+        return problem_verdict(Severity::Fail, observed, delegation_fix);
     }
     let status = if disabled.is_empty() { "handed down" } else { "can be handed down" };
-    let mut seen = format!("version 2; {} {status}", REQUIRED_CONTROLLERS.join(", "));
+    let mut observed = format!("version 2; {} {status}", REQUIRED_CONTROLLERS.join(", "));
     if !unified.v1_mounts.is_empty() {
-        seen.push_str(&format!("; version 1 at {} is not used", format_v1_mounts(unified)));
+        observed.push_str(&format!("; version 1 at {} is not used", format_v1_mounts(unified)));
     }
-    ok(seen)
+    ok(observed)
 }
 
 fn format_v1_mounts(unified: &UnifiedCgroup) -> String {
@@ -219,14 +219,14 @@ mod tests {
             u.available_controllers.remove("memory");
         });
         assert_eq!(no_memory.level, Severity::Fail);
-        assert!(no_memory.seen.ends_with("does not have: memory"));
+        assert!(no_memory.observed.ends_with("does not have: memory"));
         assert!(no_memory.fix.contains("cgroup_enable=memory"));
         let disabled = check_unified_with(|u| {
             u.enabled_controllers.clear();
             u.can_enable_controllers = false;
         });
         assert_eq!(disabled.level, Severity::Fail);
-        assert!(disabled.seen.contains("cpu, memory, pids"));
+        assert!(disabled.observed.contains("cpu, memory, pids"));
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(check(Ok(())).level, Severity::Warn);
         let broken = check(Err("not mounted".into()));
         assert_eq!(broken.level, Severity::Fail);
-        assert!(broken.seen.contains("memory: not mounted"));
+        assert!(broken.observed.contains("memory: not mounted"));
         assert_eq!(
             check_worker_with("cgroup", |w| w.cgroup = CgroupLayout::None).level,
             Severity::Fail
@@ -279,7 +279,7 @@ mod tests {
     fn extra_v1_mount_fails_only_if_it_holds_a_controller() {
         let unused = check_unified_with(|u| u.v1_mounts = vec!["/sys/fs/cgroup/systemd".into()]);
         assert_eq!(unused.level, Severity::Ok);
-        assert!(unused.seen.contains("/sys/fs/cgroup/systemd is not used"));
+        assert!(unused.observed.contains("/sys/fs/cgroup/systemd is not used"));
         let holds_memory = check_unified_with(|u| {
             u.v1_mounts = vec!["/cgroup/memory".into()];
             u.available_controllers.remove("memory");

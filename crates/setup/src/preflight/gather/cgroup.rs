@@ -21,26 +21,30 @@ pub(super) fn probe(parent: &Path) -> CgroupLayout {
 }
 
 fn detect_layout(mountinfo: &str, root: &Path, parent: &Path) -> CgroupLayout {
-    let (mut v1, mut v2) = (Vec::new(), None);
+    let (mut v1_hierarchies, mut v2_mount_point) = (Vec::new(), None);
     for line in mountinfo.lines() {
-        let Some((mount, source)) = line.split_once(" - ") else { continue };
-        let Some(mount_point) = mount.split(' ').nth(4) else { continue };
-        let mut source = source.split(' ');
-        match source.next() {
-            Some("cgroup2") => v2 = v2.or_else(|| Some(PathBuf::from(mount_point))),
-            Some("cgroup") => {
-                v1.push((source.nth(1).unwrap_or_default(), PathBuf::from(mount_point)))
+        let Some((mount_fields, fs_fields)) = line.split_once(" - ") else { continue };
+        let Some(mount_point) = mount_fields.split(' ').nth(4) else { continue };
+        let mut fs_fields = fs_fields.split(' ');
+        match fs_fields.next() {
+            Some("cgroup2") => {
+                v2_mount_point = v2_mount_point.or_else(|| Some(PathBuf::from(mount_point)))
             }
+            Some("cgroup") => v1_hierarchies
+                .push((fs_fields.nth(1).unwrap_or_default(), PathBuf::from(mount_point))),
             _ => {}
         }
     }
-    let mounted_v1 =
-        |name: &str| v1.iter().find(|(options, _)| options.split(',').any(|option| option == name));
+    let find_v1_mount = |name: &str| {
+        v1_hierarchies.iter().find(|(options, _)| options.split(',').any(|option| option == name))
+    };
     // Decide which version owns the controllers. If v2 is mounted at `root`, v2 owns them, even if legacy software also
     // mounts v1 hierarchies. If v2 is mounted elsewhere (a hybrid host), v1 owns them.
-    if v2.as_deref() != Some(root) && V1_CONTROLLERS.iter().any(|name| mounted_v1(name).is_some()) {
+    if v2_mount_point.as_deref() != Some(root)
+        && V1_CONTROLLERS.iter().any(|name| find_v1_mount(name).is_some())
+    {
         let probe_controller = |name: &&'static str| {
-            let result = match mounted_v1(name) {
+            let result = match find_v1_mount(name) {
                 Some((_, mount_point)) => try_create_child(&nearest_existing(mount_point, parent)),
                 None => Err("not mounted".to_owned()),
             };
@@ -48,9 +52,10 @@ fn detect_layout(mountinfo: &str, root: &Path, parent: &Path) -> CgroupLayout {
         };
         return CgroupLayout::V1(V1_CONTROLLERS.iter().map(probe_controller).collect());
     }
-    match v2 {
+    match v2_mount_point {
         Some(mount_point) => {
-            let v1_mounts = v1.into_iter().map(|(_, mount_point)| mount_point).collect();
+            let v1_mounts =
+                v1_hierarchies.into_iter().map(|(_, mount_point)| mount_point).collect();
             CgroupLayout::V2(UnifiedCgroup {
                 v1_mounts,
                 ..probe_unified(nearest_existing(&mount_point, parent))
@@ -103,7 +108,8 @@ mod tests {
         let mount_point = dir.path().display();
         let v2 = format!("30 1 0:26 / {mount_point} rw - cgroup2 none rw\n");
         let v1 = format!("31 1 0:27 / {mount_point} rw - cgroup none rw,memory\n");
-        let named = format!("32 1 0:28 / {mount_point}/systemd rw - cgroup none rw,name=systemd\n");
+        let systemd_v1 =
+            format!("32 1 0:28 / {mount_point}/systemd rw - cgroup none rw,name=systemd\n");
         let detect = |mounts: &str, root: &Path| detect_layout(mounts, root, Path::new("/cluster"));
         let elsewhere = Path::new("/elsewhere");
         assert_eq!(detect("", elsewhere), CgroupLayout::None);
@@ -112,7 +118,7 @@ mod tests {
         assert!(controllers.contains(&("memory", Ok(()))));
         assert!(controllers.contains(&("pids", Err("not mounted".to_owned()))));
         // systemd's own hierarchy has no controllers.
-        let layout = detect(&format!("{named}{v2}"), elsewhere);
+        let layout = detect(&format!("{systemd_v1}{v2}"), elsewhere);
         let CgroupLayout::V2(unified) = layout else { panic!("{layout:?}") };
         assert_eq!(unified.v1_mounts, [dir.path().join("systemd")]);
         let layout = detect(&format!("{v1}{v2}"), dir.path());

@@ -30,20 +30,26 @@ pub(super) async fn probe_image(dir: &Path, fs_type: &str) -> ImageProbe {
     };
     // Use the same mkfs options as real volumes, because some kernels mount btrfs with its default sector size but not
     // with the sector size of volumes.
-    let options: &[&str] = if fs_type == "btrfs" { &MKFS_BTRFS_OPTIONS } else { &["-q"] };
-    match run(scratch.path(), &format!("mkfs.{fs_type}"), &[options, &["image"]].concat()).await {
+    let mkfs_options: &[&str] = if fs_type == "btrfs" { &MKFS_BTRFS_OPTIONS } else { &["-q"] };
+    match run_probe_step(
+        scratch.path(),
+        &format!("mkfs.{fs_type}"),
+        &[mkfs_options, &["image"]].concat(),
+    )
+    .await
+    {
         ImageProbe::Works => {}
         other => return other,
     }
     // The mount disappears with its namespace, and the loop device is detached with the mount.
-    let mount = ["--mount", "mount", "-t", fs_type, "-o", "loop", "image", "mounted"];
-    match run(scratch.path(), "unshare", &mount).await {
+    let unshare_args = ["--mount", "mount", "-t", fs_type, "-o", "loop", "image", "mounted"];
+    match run_probe_step(scratch.path(), "unshare", &unshare_args).await {
         ImageProbe::NotInstalled => ImageProbe::Fails("unshare is not installed".to_owned()),
         other => other,
     }
 }
 
-async fn run(dir: &Path, program: &str, args: &[&str]) -> ImageProbe {
+async fn run_probe_step(dir: &Path, program: &str, args: &[&str]) -> ImageProbe {
     let mut command = Command::new(program);
     // The worker's service has the sbin directories in its PATH, but the caller of `doctor` may not.
     command.env("PATH", format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default()));

@@ -1,4 +1,4 @@
-//! Probes the managers to join through: reachability, round-trip time and clock skew.
+//! Probes the managers through which this host joins the cluster: reachability, round-trip time and clock skew.
 //!
 //! A manager's time is read from the HTTP `date` header of its response to an unauthenticated request, which has a
 //! resolution of one second. The manager is authenticated by its CA before the response is trusted. The probe sends
@@ -49,14 +49,14 @@ pub(super) async fn probe_all(
 }
 
 async fn probe_connection(address: &str) -> ManagerProbe {
-    let connected = async {
+    let measure_rtt = async {
         // Resolve the name first, so that DNS does not count towards the round-trip time.
         let addresses: Vec<SocketAddr> = lookup_host(address).await?.collect();
         let started = Instant::now();
         TcpStream::connect(&*addresses).await?;
         std::io::Result::Ok(started.elapsed())
     };
-    let rtt = match timeout(CONNECT_TIMEOUT, connected).await {
+    let rtt = match timeout(CONNECT_TIMEOUT, measure_rtt).await {
         Ok(Ok(elapsed)) => Ok(elapsed),
         Ok(Err(error)) => Err(error.to_string()),
         Err(_) => Err(format!("no answer within {} s", CONNECT_TIMEOUT.as_secs())),
@@ -98,10 +98,10 @@ fn estimate_skew(
     elapsed: Duration,
 ) -> ClockReading {
     let estimate = remote_time + Duration::from_millis(500) + elapsed / 2;
-    let ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
+    let to_ms = |duration: Duration| i64::try_from(duration.as_millis()).unwrap_or(i64::MAX);
     let ms = match estimate.duration_since(local_time) {
-        Ok(ahead) => ms(ahead),
-        Err(behind) => -ms(behind.duration()),
+        Ok(ahead) => to_ms(ahead),
+        Err(behind) => -to_ms(behind.duration()),
     };
     let margin_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).saturating_add(1000);
     ClockReading::Skew { ms, margin_ms }
@@ -128,7 +128,7 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let elapsed = Duration::from_millis(20);
         let skew_of = |remote_time| match estimate_skew(remote_time, local_time, elapsed) {
-            ClockReading::Skew { ms, margin_ms: within_ms } => (ms, within_ms),
+            ClockReading::Skew { ms, margin_ms } => (ms, margin_ms),
             other => panic!("{other:?}"),
         };
         assert_eq!(skew_of(local_time + hour), (3_600_510, 1020));
@@ -162,11 +162,13 @@ mod tests {
 
     /// Starts a fake manager whose clock shows `now` and whose certificate was issued at `issued_at`.
     async fn start_manager(now: SystemTime, issued_at: SystemTime) -> (String, CaDigest) {
-        let unix = |at: SystemTime| at.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
-        let ca = ClusterCa::create("c1", unix(issued_at)).unwrap();
+        let unix_secs =
+            |at: SystemTime| at.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+        let ca = ClusterCa::create("c1", unix_secs(issued_at)).unwrap();
         let subject =
             Subject { role: Role::Manager, node_id: "m1".into(), cluster_id: "c1".into() };
-        let identity = ca.issue(&subject, unix(issued_at), Duration::from_secs(86_400)).unwrap();
+        let identity =
+            ca.issue(&subject, unix_secs(issued_at), Duration::from_secs(86_400)).unwrap();
         let digest = CaDigest::from_pem(&identity.ca_pem).unwrap();
         let identity = TlsIdentity::new(identity).unwrap();
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

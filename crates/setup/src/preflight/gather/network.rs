@@ -49,12 +49,12 @@ pub(super) async fn probe(options: &PreflightOptions) -> NetworkFacts {
         uplink_count: uplinks.len(),
     };
     // The file does not exist unless iptables-legacy is loaded.
-    let legacy = read_trimmed("/proc/net/ip_tables_names").unwrap_or_default();
+    let legacy_table_names = read_trimmed("/proc/net/ip_tables_names").unwrap_or_default();
     NetworkFacts {
         bridge_probe,
         router_probe: if has_router(options) { Some(probe_router().await) } else { None },
         nft_version: host_checks::nft_version().await,
-        legacy_tables: legacy.lines().map(str::to_owned).collect(),
+        legacy_tables: legacy_table_names.lines().map(str::to_owned).collect(),
         bridge_is_filtered: read_trimmed("/proc/sys/net/bridge/bridge-nf-call-iptables").as_deref()
             == Some("1"),
         forwarding: SysctlState {
@@ -85,7 +85,7 @@ async fn probe_router() -> Result<(), String> {
 }
 
 /// Returns the firewall rules that drop traffic which the role needs.
-pub(super) async fn firewall_blocks(
+pub(super) async fn firewall_blockers(
     options: &PreflightOptions,
 ) -> Result<Vec<FirewallBlocker>, String> {
     let routes = host_checks::routes().await.map_err(|error| error.to_string())?;
@@ -107,15 +107,15 @@ pub(super) async fn firewall_blocks(
             inbound.ports.push(router.tunnel_ports());
         }
     }
-    let blocks = host_checks::firewall_blockers(&devices, uplink, &inbound).await?;
+    let blockers = host_checks::firewall_blockers(&devices, uplink, &inbound).await?;
     let is_relevant = |traffic: FirewallTraffic| {
         matches!(traffic, FirewallTraffic::Inbound(_)) || options.role == DaemonRole::Worker
     };
-    Ok(blocks.into_iter().filter(|block| is_relevant(block.traffic)).collect())
+    Ok(blockers.into_iter().filter(|blocker| is_relevant(blocker.traffic)).collect())
 }
 
 /// Returns the firewall rules that block external clients from these TCP ports. Errors are ignored here, because
-/// [`firewall_blocks`] reports them.
+/// [`firewall_blockers`] reports them.
 pub(super) async fn public_port_blockers(
     options: &PreflightOptions,
     ports: &[u16],
@@ -126,10 +126,10 @@ pub(super) async fn public_port_blockers(
     let inbound =
         InboundPorts { device: None, ports: ports.iter().copied().map(PortRange::tcp).collect() };
     let devices = [(options.bridge.as_str(), options.subnet)];
-    let mut blocks =
+    let mut blockers =
         host_checks::firewall_blockers(&devices, uplink, &inbound).await.unwrap_or_default();
-    blocks.retain(|block| matches!(block.traffic, FirewallTraffic::Inbound(_)));
-    blocks
+    blockers.retain(|blocker| matches!(blocker.traffic, FirewallTraffic::Inbound(_)));
+    blockers
 }
 
 /// Returns the host's non-loopback DNS servers. If resolv.conf lists only a local stub resolver, such as
@@ -142,7 +142,7 @@ pub(super) fn name_servers(resolv_conf: &str, upstream_conf: &str) -> Vec<IpAddr
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect()
     };
     match parse_servers(resolv_conf) {
-        none if none.is_empty() => parse_servers(upstream_conf),
+        servers if servers.is_empty() => parse_servers(upstream_conf),
         servers => servers,
     }
 }
@@ -150,12 +150,12 @@ pub(super) fn name_servers(resolv_conf: &str, upstream_conf: &str) -> Vec<IpAddr
 /// Returns the devices with strict reverse path filtering. The kernel uses the maximum of a device's value and the
 /// value of `all`.
 fn strict_rp_filter_devices(devices: &[&str]) -> Vec<String> {
-    let value = |device: &str| -> u32 {
+    let rp_filter = |device: &str| -> u32 {
         let path = format!("/proc/sys/net/ipv4/conf/{device}/rp_filter");
         fs::read_to_string(path).ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
     };
-    let all = value("all");
-    let strict = devices.iter().filter(|device| value(device).max(all) == 1);
+    let global_value = rp_filter("all");
+    let strict = devices.iter().filter(|device| rp_filter(device).max(global_value) == 1);
     strict.map(|device| (*device).to_owned()).collect()
 }
 
@@ -172,8 +172,9 @@ mod tests {
     fn stub_resolver_is_replaced_by_its_upstreams() {
         let stub = "nameserver 127.0.0.53\noptions edns0\n";
         let upstream = "nameserver 192.0.2.53\nnameserver fe80::1%2\n";
-        let both: [IpAddr; 2] = ["192.0.2.53".parse().unwrap(), "fe80::1".parse().unwrap()];
-        assert_eq!(name_servers(stub, upstream), both);
+        let upstream_servers: [IpAddr; 2] =
+            ["192.0.2.53".parse().unwrap(), "fe80::1".parse().unwrap()];
+        assert_eq!(name_servers(stub, upstream), upstream_servers);
         assert_eq!(name_servers("nameserver 192.0.2.1\n", upstream).len(), 1);
         assert!(name_servers(stub, "").is_empty());
     }

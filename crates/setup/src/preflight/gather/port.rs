@@ -23,16 +23,16 @@ pub(super) fn probe(address: IpAddr, number: u16) -> PortProbe {
 /// Returns the process that listens on the port, if it is visible to this process.
 fn find_owner(port: u16) -> Option<PortOwner> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].into_iter();
-    let sockets: Vec<String> = tables
+    let socket_links: Vec<String> = tables
         .filter_map(|table| fs::read_to_string(table).ok())
         .flat_map(|text| {
-            text.lines().filter_map(|line| listening_socket(line, port)).collect::<Vec<_>>()
+            text.lines().filter_map(|line| listening_socket_link(line, port)).collect::<Vec<_>>()
         })
         .collect();
     let processes = fs::read_dir("/proc").ok()?.flatten();
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok())
-        .find(|pid| has_any_socket(*pid, &sockets))
+        .find(|pid| has_any_socket(*pid, &socket_links))
         .map(|pid| {
             let name = super::read_trimmed(format!("/proc/{pid}/comm")).unwrap_or_default();
             let command_line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -50,21 +50,20 @@ fn process_name(name: String, command_line: &[u8]) -> String {
 
 /// If this line of /proc/net/tcp describes a socket that listens on `port`, returns the socket's link target in
 /// /proc/PID/fd.
-fn listening_socket(line: &str, port: u16) -> Option<String> {
+fn listening_socket_link(line: &str, port: u16) -> Option<String> {
     let mut fields = line.split_whitespace();
-    let local = fields.nth(1)?;
+    let local_address = fields.nth(1)?;
     let (state, inode) = (fields.nth(1)?, fields.nth(5)?);
-    let (_, port_hex) = local.rsplit_once(':')?;
+    let (_, port_hex) = local_address.rsplit_once(':')?;
     let is_match = state == TCP_LISTEN && u16::from_str_radix(port_hex, 16) == Ok(port);
     is_match.then(|| format!("socket:[{inode}]"))
 }
 
-fn has_any_socket(pid: u32, sockets: &[String]) -> bool {
+fn has_any_socket(pid: u32, socket_links: &[String]) -> bool {
     let Ok(files) = fs::read_dir(format!("/proc/{pid}/fd")) else { return false };
-    files
-        .flatten()
-        .filter_map(|file| fs::read_link(file.path()).ok())
-        .any(|link| link.to_str().is_some_and(|link| sockets.iter().any(|socket| socket == link)))
+    files.flatten().filter_map(|file| fs::read_link(file.path()).ok()).any(|link| {
+        link.to_str().is_some_and(|link| socket_links.iter().any(|socket| socket == link))
+    })
 }
 
 #[cfg(test)]

@@ -17,9 +17,9 @@ use crate::preflight::facts::DataDirFacts;
 
 pub(super) fn probe_data_dir(path: &Path) -> DataDirFacts {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-    let existing = path.ancestors().find(|dir| dir.is_dir());
-    let existing = existing.map_or_else(|| PathBuf::from("/"), Path::to_owned);
-    let (flags, free_bytes) = match statvfs(&existing) {
+    let nearest_existing = path.ancestors().find(|dir| dir.is_dir());
+    let nearest_existing = nearest_existing.map_or_else(|| PathBuf::from("/"), Path::to_owned);
+    let (flags, free_bytes) = match statvfs(&nearest_existing) {
         Ok(stats) => {
             (stats.flags(), stats.blocks_available().saturating_mul(stats.fragment_size()))
         }
@@ -29,9 +29,11 @@ pub(super) fn probe_data_dir(path: &Path) -> DataDirFacts {
         read_only: flags.contains(FsFlags::ST_RDONLY),
         no_exec: flags.contains(FsFlags::ST_NOEXEC),
         free_bytes,
-        write_probe: create_scratch_dir(&existing).map(drop).map_err(|error| error.to_string()),
+        write_probe: create_scratch_dir(&nearest_existing)
+            .map(drop)
+            .map_err(|error| error.to_string()),
         path,
-        nearest_existing: existing,
+        nearest_existing,
     }
 }
 
@@ -46,16 +48,16 @@ pub(super) fn probe_layer_support(base_dir: &Path) -> (Result<(), String>, Resul
         Ok(scratch) => scratch,
         Err(error) => return (Err(error.to_string()), Err(error.to_string())),
     };
-    let xattr = xattr::set(scratch.path(), "trusted.cluster.probe", b"1");
+    let xattr_result = xattr::set(scratch.path(), "trusted.cluster.probe", b"1");
     let dir = scratch.path().to_owned();
-    let mounted = std::thread::Builder::new()
+    let overlay_result = std::thread::Builder::new()
         .name("overlay".to_owned())
         .spawn(move || probe_overlay(&dir))
         .and_then(|thread| {
             thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread panicked")))
         });
     let stringify = |result: io::Result<()>| result.map_err(|error| error.to_string());
-    (stringify(mounted), stringify(xattr))
+    (stringify(overlay_result), stringify(xattr_result))
 }
 
 fn probe_overlay(dir: &Path) -> io::Result<()> {

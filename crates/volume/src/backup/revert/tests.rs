@@ -1,4 +1,4 @@
-//! Tests with simulated file systems. The tests of [`CopySubvolumes`] cover real images.
+//! Tests of local restores, on simulated file systems. The tests of [`CopySubvolumes`] cover real disk images.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,7 +10,8 @@ use crate::storage::file_systems::simulated::SimulatedFileSystems;
 use crate::storage::image_files;
 use crate::storage::image_files::fixture::{BTRFS, VolumeFixture, pb_copy};
 
-/// Creates a copy whose data is one file with this text.
+/// Creates the copy (the volume's data on this node) with this epoch (generation number). Its data is one file with
+/// this text.
 fn create_copy(
     volumes: &LocalVolumes,
     epoch: u64,
@@ -29,17 +30,22 @@ fn create_copy(
     volumes.subvolumes(mount_ref.copy_dir())
 }
 
-fn read(dir: &Path) -> String {
+fn read_rows(dir: &Path) -> String {
     fs::read_to_string(dir.join("rows")).expect("exists")
 }
 
-fn restore_item(to: u64, from: &[u64], snapshot: u64, set_aside: u64) -> pb::RestorePart {
-    let copies = from.iter().copied().map(pb_copy).collect();
+fn restore_item(
+    to_epoch: u64,
+    from_epochs: &[u64],
+    snapshot: u64,
+    set_aside: u64,
+) -> pb::RestorePart {
+    let copies = from_epochs.iter().copied().map(pb_copy).collect();
     pb::RestorePart {
         ticket: 77,
-        to: Some(pb::StoredCopy { copy: Some(pb_copy(to)), size_bytes: 1, btrfs: true }),
+        to: Some(pb::StoredCopy { copy: Some(pb_copy(to_epoch)), size_bytes: 1, btrfs: true }),
         source: Some(pb::restore_part::Source::Copy(pb::FromCopy { copies, snapshot, set_aside })),
-        set_aside: if from.contains(&to) { 9 } else { 0 },
+        set_aside: if from_epochs.contains(&to_epoch) { 9 } else { 0 },
     }
 }
 
@@ -62,16 +68,17 @@ async fn revert_waits_for_containers_and_is_idempotent() {
     let part = create_copy(&volumes, 1, BTRFS, "good");
     part.snapshot(SubvolumeKind::PreUpdate, 4).expect("created");
     create_copy(&volumes, 1, BTRFS, "damaged");
-    let label = serde_json::json!({"slot": "db.1", "copies": [part.copy_dir()], "alone": true});
-    let label = label.to_string();
-    volumes.attachments.adopt(TaskId(1), Some(&label));
+    let attachment_label =
+        serde_json::json!({"slot": "db.1", "copies": [part.copy_dir()], "alone": true});
+    let attachment_label = attachment_label.to_string();
+    volumes.attachments.adopt(TaskId(1), Some(&attachment_label));
     assert_eq!(run_restore(&volumes, restore_item(1, &[1], 4, 0)).await, None);
-    assert_eq!(read(&part.data_path()), "damaged");
+    assert_eq!(read_rows(&part.data_path()), "damaged");
     volumes.attachments.detach(TaskId(1));
     for _ in 0..2 {
         assert_eq!(run_restore(&volumes, restore_item(1, &[1], 4, 0)).await.as_deref(), Some(""));
         assert_eq!(
-            [read(&part.data_path()), read(&part.path(SubvolumeKind::SetAside, 9))],
+            [read_rows(&part.data_path()), read_rows(&part.path(SubvolumeKind::SetAside, 9))],
             ["good", "damaged"]
         );
     }
@@ -83,18 +90,21 @@ async fn set_aside_data_is_found_in_every_format() {
     let volumes = fixture.volumes(Arc::new(SimulatedFileSystems));
     create_copy(&volumes, 2, StorageFormat::default(), "a whole folder");
     create_copy(&volumes, 3, StorageFormat { btrfs: false, ..BTRFS }, "a whole image");
-    let second = create_copy(&volumes, 4, BTRFS, "a second copy");
-    second.snapshot(SubvolumeKind::Round, 1).and_then(|_| second.delete_data()).expect("created");
+    let second_copy = create_copy(&volumes, 4, BTRFS, "a second copy");
+    second_copy
+        .snapshot(SubvolumeKind::Round, 1)
+        .and_then(|_| second_copy.delete_data())
+        .expect("created");
     create_copy(&volumes, 5, BTRFS, "a subvolume").set_aside(6).expect("set aside");
     create_copy(&volumes, 5, BTRFS, "what came after it");
-    let forms = ["a whole folder", "a whole image", "a second copy", "a subvolume"];
-    for (epoch, text) in (2..).zip(forms) {
+    let contents = ["a whole folder", "a whole image", "a second copy", "a subvolume"];
+    for (epoch, text) in (2..).zip(contents) {
         // The node has not yet renamed the copy to its newest epoch.
         assert_eq!(
             run_restore(&volumes, restore_item(20, &[10, epoch], 0, 6)).await.as_deref(),
             Some("")
         );
-        assert_eq!(read(&fixture.copy_dir(20).join("data")), text);
+        assert_eq!(read_rows(&fixture.copy_dir(20).join("data")), text);
     }
 }
 
@@ -113,6 +123,6 @@ async fn missing_source_fails_without_restoring_other_data() {
         let error = run_restore(&volumes, item).await.expect("the restore finished");
         assert!(error.ends_with(" 4 is no longer on its node"), "{error}");
     }
-    assert_eq!(read(&part.data_path()), "today's");
+    assert_eq!(read_rows(&part.data_path()), "today's");
     assert!(!fixture.copy_dir(20).exists() && !fixture.copy_dir(3).exists());
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::storage::image_files::fixture::{VolumeFixture, pb_copy};
 
 /// Simulates a container of the service `db` that starts and writes its revision to a file.
-fn start(part: &CopySubvolumes, revision: u32, exclusive: bool) {
+fn start_container(part: &CopySubvolumes, revision: u32, exclusive: bool) {
     let writer = ServiceRevision { service: "db".into(), revision };
     let next =
         NextWriter { writer: &writer, at_ms: unix_time_ms(), snapshots_enabled: true, exclusive };
@@ -20,8 +20,8 @@ fn describe_snapshots(part: &CopySubvolumes) -> Vec<String> {
     let describe = |info: SnapshotInfo| {
         let rows =
             fs::read_to_string(part.path(SubvolumeKind::PreUpdate, info.number).join("rows"));
-        let (of, before) = (info.of.revision, info.before_revision);
-        format!("{}: {of} to {before} has {}", info.number, rows.expect("exists"))
+        let (from_revision, to_revision) = (info.written_by.revision, info.before_revision);
+        format!("{}: {from_revision} to {to_revision} has {}", info.number, rows.expect("exists"))
     };
     list_snapshots(part).expect("listed").into_iter().map(describe).collect()
 }
@@ -34,12 +34,12 @@ fn part_keeping(snapshots: u32) -> pb::SizedPart {
 fn snapshot_is_taken_only_between_revisions_of_one_service() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
-    start(&part, 1, true);
-    start(&part, 1, true);
-    let other = ServiceRevision { service: "import".into(), revision: 9 };
+    start_container(&part, 1, true);
+    start_container(&part, 1, true);
+    let other_service = ServiceRevision { service: "import".into(), revision: 9 };
     record_writer(
         &part,
-        &NextWriter { writer: &other, at_ms: 0, snapshots_enabled: true, exclusive: true },
+        &NextWriter { writer: &other_service, at_ms: 0, snapshots_enabled: true, exclusive: true },
     )
     .expect("writer is recorded");
     assert_eq!(describe_snapshots(&part), [""; 0]);
@@ -47,14 +47,14 @@ fn snapshot_is_taken_only_between_revisions_of_one_service() {
     fixture.file_systems.unmount(part.copy_dir()).expect("not in use");
     fixture.btrfs_copy(1);
     for revision in [2, 2, 3] {
-        start(&part, revision, true);
+        start_container(&part, revision, true);
     }
     assert_eq!(describe_snapshots(&part), ["1: 1 to 2 has 1", "2: 2 to 3 has 2"]);
     // Roll back to revision 1 with its data. Later snapshots do not reuse numbers.
     part.replace(&part.path(SubvolumeKind::PreUpdate, 1), 5).expect("replaced");
     prune(&part, &part_keeping(0), &[]).expect("pruned");
-    start(&part, 1, true);
-    start(&part, 4, true);
+    start_container(&part, 1, true);
+    start_container(&part, 4, true);
     assert_eq!(describe_snapshots(&part), ["3: 1 to 4 has 1"]);
 }
 
@@ -63,7 +63,7 @@ fn alternating_replicas_keep_the_pre_update_snapshot() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
     for revision in [1, 2, 1, 2, 1, 2] {
-        start(&part, revision, false);
+        start_container(&part, revision, false);
     }
     assert_eq!(describe_snapshots(&part), ["1: 1 to 2 has 1", "2: 2 to 1 has 2"]);
 }
@@ -72,7 +72,7 @@ fn alternating_replicas_keep_the_pre_update_snapshot() {
 fn pruning_deletes_oldest_snapshots_except_restore_sources() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
-    (1..=5).for_each(|revision| start(&part, revision, true));
+    (1..=5).for_each(|revision| start_container(&part, revision, true));
     part.replace(&part.path(SubvolumeKind::PreUpdate, 4), 8).expect("replaced");
     assert!(!prune(&part, &part_keeping(2), &[1]).expect("pruned").pruned_for_space);
     assert_eq!(part.list(SubvolumeKind::PreUpdate).expect("listed"), [1, 3, 4]);
@@ -84,10 +84,10 @@ fn pruning_deletes_oldest_snapshots_except_restore_sources() {
 }
 
 #[test]
-fn removed_aside_is_deleted_immediately_with_nested_subvolumes() {
+fn removed_set_aside_data_is_deleted_with_nested_subvolumes() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
-    start(&part, 1, true);
+    start_container(&part, 1, true);
     part.snapshot(SubvolumeKind::SetAside, 2).expect("created");
     let inner = part.data_path().join("directory/inner");
     fs::create_dir(part.data_path().join("directory")).expect("created");
@@ -97,14 +97,14 @@ fn removed_aside_is_deleted_immediately_with_nested_subvolumes() {
     io::copy(&mut io::repeat(7).take(40 << 20), &mut file).expect("written");
     file.sync_all().expect("synced");
     drop(file);
-    // Set the data aside, as happens after a takeover.
+    // Set the data aside (keep it under a number), as happens after a failover to the volume's replica.
     part.set_aside(3).expect("set aside");
-    let before = part.space().expect("measured").free_bytes;
+    let free_before = part.space().expect("measured").free_bytes;
 
     let desired = pb::SizedPart { asides: vec![2], removed_asides: vec![3], ..part_keeping(2) };
     prune(&part, &desired, &[]).expect("pruned");
     assert_eq!(part.list(SubvolumeKind::SetAside).expect("listed"), [2]);
-    assert!(part.space().expect("measured").free_bytes > before + (20 << 20));
+    assert!(part.space().expect("measured").free_bytes > free_before + (20 << 20));
 }
 
 #[test]
@@ -116,9 +116,9 @@ fn last_snapshot_is_deleted_only_if_that_frees_space() {
         io::copy(&mut io::repeat(7).take(mebibytes << 20), &mut file).expect("written");
         file.sync_all().expect("synced");
     };
-    start(&part, 1, true);
+    start_container(&part, 1, true);
     fill("table", 40);
-    start(&part, 2, true);
+    start_container(&part, 2, true);
     fill("runaway", 68);
     assert!(part.space().expect("measured").is_nearly_full());
     let state = prune(&part, &part_keeping(2), &[]).expect("pruned");
@@ -134,21 +134,21 @@ fn pre_update_snapshot_outlives_snapshot_of_the_revert() {
     let fixture = VolumeFixture::new();
     let part = fixture.btrfs_copy(1);
     for revision in [1, 2, 1] {
-        start(&part, revision, true);
+        start_container(&part, revision, true);
     }
     prune(&part, &part_keeping(1), &[]).expect("pruned");
     assert_eq!(describe_snapshots(&part), ["1: 1 to 2 has 1"]);
 
     // The update is resumed twice, on data that its first attempt has changed.
     for revision in [2, 1, 2] {
-        start(&part, revision, true);
+        start_container(&part, revision, true);
     }
     prune(&part, &part_keeping(2), &[]).expect("pruned");
     assert_eq!(describe_snapshots(&part), ["1: 1 to 2 has 1", "5: 1 to 2 has 1"]);
 
     // After a rollback with data, the next attempt counts as a new update.
     part.replace(&part.path(SubvolumeKind::PreUpdate, 1), 9).expect("replaced");
-    start(&part, 2, true);
+    start_container(&part, 2, true);
     prune(&part, &part_keeping(1), &[]).expect("pruned");
     assert_eq!(describe_snapshots(&part), ["6: 1 to 2 has 1"]);
 }
@@ -162,16 +162,17 @@ async fn snapshots_pruned_for_space_are_reported_to_managers() {
         io::copy(&mut io::repeat(7).take(54 << 20), &mut file).expect("written");
         file.sync_all().expect("written");
     };
-    start(&part, 1, true);
+    start_container(&part, 1, true);
     fill("old");
-    start(&part, 2, true);
+    start_container(&part, 2, true);
     fs::remove_file(part.data_path().join("old")).expect("removed");
-    start(&part, 3, true);
+    start_container(&part, 3, true);
     let send_orders = async |known_snapshots: &[u64]| {
         let part = pb::SizedPart { known_snapshots: known_snapshots.to_vec(), ..part_keeping(3) };
         volumes.set_desired(pb::VolumeWork { sizes: vec![part], ..Default::default() });
         tokio::time::sleep(SPACE_POLL_INTERVAL * 2).await;
     };
+    // Returns the reported snapshot numbers, and whether snapshots were pruned for space (`for_room`).
     let reported = || {
         let numbers = |state: &pb::KeptSnapshots| {
             state.snapshots.iter().map(|snapshot| snapshot.number).collect()

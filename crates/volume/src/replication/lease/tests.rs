@@ -8,7 +8,8 @@ fn part_copy(epoch: u64) -> PartCopy {
     copy_from_pb(pb_copy(epoch)).unwrap()
 }
 
-fn work(parts: &[(u64, bool)]) -> pb::VolumeWork {
+/// Builds the managers' replication orders from pairs of a copy's epoch and whether that copy has a lease.
+fn work_orders(parts: &[(u64, bool)]) -> pb::VolumeWork {
     let ship = |&(epoch, leased)| pb::ShipPart {
         from: Some(pb_copy(epoch)),
         leased,
@@ -33,7 +34,7 @@ fn recent_heartbeat_arms_lease_and_managers_remove_it() {
     let (first, second) = (lease(&leases, 1), lease(&leases, 2));
     assert!(!leases.allows_start(&second), "no work orders have arrived yet");
     leases.renew_all(BootInstant::ago(MAX_ARMING_AGE_MS + 1));
-    leases.set_desired(&work(&[(1, true), (2, false)]));
+    leases.set_desired(&work_orders(&[(1, true), (2, false)]));
     assert!(!leases.is_armed(&part_copy(1)) && !leases.allows_start(&first));
     assert!(leases.allows_start(&second));
     leases.renew(&part_copy(1), BootInstant::now());
@@ -42,16 +43,16 @@ fn recent_heartbeat_arms_lease_and_managers_remove_it() {
     assert!(dir.path().join("leases/db-7-1-1").exists());
     assert!(!leases.is_armed(&part_copy(2)) && !second.files[0].exists());
     leases.renew_all(BootInstant::now());
-    leases.set_desired(&work(&[(2, true)]));
+    leases.set_desired(&work_orders(&[(2, true)]));
     assert!(!leases.is_armed(&part_copy(1)) && !first.files[0].exists());
     assert!(leases.is_armed(&part_copy(2)), "a recent heartbeat arms the lease immediately");
 }
 
 #[test]
-fn release_affects_only_leased_copies_and_renewals_continue() {
+fn shutdown_stops_only_leased_tasks_and_keeps_renewing() {
     let (_dir, leases) = empty_leases();
     let (leased, unleased) = (lease(&leases, 1), lease(&leases, 2));
-    leases.set_desired(&work(&[(1, true), (2, false)]));
+    leases.set_desired(&work_orders(&[(1, true), (2, false)]));
     assert!(!leases.must_stop_for_shutdown(&leased));
     leases.begin_shutdown();
     assert!(leases.must_stop_for_shutdown(&leased) && !leases.must_stop_for_shutdown(&unleased));
@@ -73,7 +74,7 @@ fn restarted_worker_resumes_from_lease_files() {
     assert!(lease.next_check_delay().is_some(), "an older heartbeat has no effect");
 
     let leases = VolumeLeases::load(dir.path().join("leases"));
-    leases.set_desired(&work(&[(1, true)]));
+    leases.set_desired(&work_orders(&[(1, true)]));
     assert!(leases.is_armed(&part_copy(1)));
     assert!(!leases.allows_start(&lease), "this process has not renewed the lease yet");
     leases.renew(&part_copy(1), BootInstant::now());
@@ -96,7 +97,7 @@ fn corrupt_lease_file_counts_as_expired() {
 fn unwritable_lease_is_not_armed() {
     let (dir, leases) = empty_leases();
     fs::write(dir.path().join("leases"), "in the way").unwrap();
-    leases.set_desired(&work(&[(1, true)]));
+    leases.set_desired(&work_orders(&[(1, true)]));
     leases.renew_all(BootInstant::now());
     assert!(!leases.is_armed(&part_copy(1)) && !leases.allows_start(&lease(&leases, 1)));
 }

@@ -35,8 +35,8 @@ use crate::unwind::blocking;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After a base was evicted to free space, no round runs for this long, so that the task can use the space.
 const EVICTION_COOLDOWN: Duration = Duration::from_secs(30);
-/// Lifetime of an unused base. It covers the time between the transfers of a move, or until a former primary is synced
-/// again.
+/// Lifetime of an unused base. It covers the time between the transfers of a volume move, or until a former primary is
+/// synced again.
 const UNUSED_BASE_TTL: Duration = Duration::from_secs(3600);
 /// Placeholder epoch for rounds that were found on disk and whose destination is unknown.
 const UNKNOWN_EPOCH: u64 = 0;
@@ -50,7 +50,7 @@ pub struct BaseRegistry(Mutex<BTreeMap<PathBuf, BTreeMap<u64, Arc<IncrementalBas
 
 /// The base snapshot for incremental sends of one part to one destination.
 pub struct IncrementalBase {
-    /// Serializes rounds, because a move to the second copy shares this base with regular replication.
+    /// Serializes rounds, because moving the volume to its secondary's node shares this base with regular replication.
     pub round_lock: tokio::sync::Mutex<()>,
     state: Mutex<BaseState>,
     /// When the base was last evicted to free space.
@@ -67,7 +67,7 @@ struct BaseState {
     /// The secondary has not listed its rounds yet, so any round from before this process started may be the common
     /// one.
     awaits_listing: bool,
-    /// Free space of the volume when the older of `common` and `sent` was created.
+    /// Free space of the volume when the older of `common_round` and `sent_round` was created.
     free_bytes: Option<u64>,
     used_at: Instant,
     /// Number of btrfs failures since the last successful round.
@@ -82,7 +82,7 @@ impl BaseRegistry {
     }
 
     fn get_or_create(&self, copy_dir: &Path, epoch: u64) -> Arc<IncrementalBase> {
-        let new = || {
+        let new_base = || {
             let state = BaseState {
                 common_round: None,
                 sent_round: None,
@@ -103,7 +103,7 @@ impl BaseRegistry {
             .entry(copy_dir.to_owned())
             .or_default()
             .entry(epoch)
-            .or_insert_with(new)
+            .or_insert_with(new_base)
             .clone()
     }
 
@@ -113,8 +113,8 @@ impl BaseRegistry {
 
     /// Removes the bases of a copy that have expired. Returns whether any was removed.
     fn remove_unused(&self, copy_dir: &Path) -> bool {
-        let mut all = lock(&self.0);
-        let Some(bases) = all.get_mut(copy_dir) else { return false };
+        let mut by_copy = lock(&self.0);
+        let Some(bases) = by_copy.get_mut(copy_dir) else { return false };
         let before = bases.len();
         bases.retain(|_, base| {
             base.round_lock.try_lock().is_err()
@@ -122,7 +122,7 @@ impl BaseRegistry {
         });
         let remaining = bases.len();
         if remaining == 0 {
-            all.remove(copy_dir);
+            by_copy.remove(copy_dir);
         }
         remaining < before
     }
@@ -157,8 +157,8 @@ impl IncrementalBase {
         lock(&self.state).failures >= MAX_INCREMENTAL_FAILURES
     }
 
-    /// Resolves when a round must be aborted to free space for the task. A move ignores the cooldown, because a user is
-    /// waiting for it.
+    /// Resolves when a round must be aborted to free space for the task. A volume move ignores [`EVICTION_COOLDOWN`],
+    /// because a user is waiting for the move.
     pub async fn wait_for_eviction(&self, is_move: bool) -> io::Error {
         let since = Instant::now();
         let is_evicted = |at: &Option<Instant>| {
@@ -259,8 +259,8 @@ impl Primaries {
             return Ok(());
         }
         tracing::info!(copy = %subvolumes.copy_dir().display(), "volume is nearly full; its next round will be a full send");
-        // If only the base of a long initial sync pins the space, only that base is evicted, so that the other copy
-        // stays current.
+        // If only the base of a long initial sync pins the space, only that base is evicted, so that the copies on
+        // other destinations stay current.
         let any_base_has_rounds = bases.iter().any(|base| base.has_rounds());
         for base in &bases {
             lock(&base.state).awaits_listing = false;
@@ -284,8 +284,8 @@ impl Primaries {
     pub(super) async fn prune(&self, subvolumes: &CopySubvolumes) {
         let pruned = async {
             let owned = subvolumes.clone();
-            // The rounds are listed before the bases are read, because a round is recorded in its base before it is
-            // created.
+            // The rounds are listed before the bases are read. A round is recorded in its base before its snapshot is
+            // created, so a new round is never mistaken for an unneeded one.
             let mut rounds = blocking(move || owned.list(SubvolumeKind::Round)).await?;
             retain_unneeded(&mut rounds, &self.bases.for_copy(subvolumes.copy_dir()));
             let owned = subvolumes.clone();

@@ -12,9 +12,9 @@ use crate::storage::freeze;
 use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
 
 impl Primaries {
-    /// Returns the links that share a round with this link, ordered by ticket (work order id). A replica in its initial
-    /// sync is returned alone, so that the rest of its group stays current meanwhile. The flag is false if such a
-    /// replica was separated from other links in this way.
+    /// Returns the links (each replicates one volume to one replica) that share a round with this link, ordered by
+    /// ticket (work order id), and whether they are the whole group. A replica in its initial sync is returned alone,
+    /// so that the rest of its group stays current meanwhile.
     pub(super) fn consistency_group(
         &self,
         link: &Arc<ReplicationLink>,
@@ -22,26 +22,26 @@ impl Primaries {
         let node_id = link.peer().node_id;
         let mut links = self.all_links();
         links.retain(|other| other.peer().node_id == node_id);
-        let containers = self.volumes.attachments.copies_by_task();
-        let mut partners_by_copy = BTreeMap::<_, BTreeSet<_>>::new();
-        for (_, copies) in &containers {
+        let copies_by_task = self.volumes.attachments.copies_by_task();
+        let mut group_by_copy = BTreeMap::<_, BTreeSet<_>>::new();
+        for (_, copies) in &copies_by_task {
             for copy in copies {
-                partners_by_copy.entry(copy).or_default().extend(copies.iter().cloned());
+                group_by_copy.entry(copy).or_default().extend(copies.iter().cloned());
             }
         }
         for other in &links {
             // The group is remembered, because a container's last writes are replicated after it has exited.
-            if let Some(partners) = partners_by_copy.get(&other.copy_dir) {
-                lock(&other.schedule).group_dirs.clone_from(partners);
+            if let Some(group_dirs) = group_by_copy.get(&other.copy_dir) {
+                lock(&other.schedule).group_dirs.clone_from(group_dirs);
             }
         }
         let mut dirs = BTreeSet::from([link.copy_dir.clone()]);
         loop {
             let previous_len = dirs.len();
             for other in &links {
-                let partners = &lock(&other.schedule).group_dirs;
-                if !partners.is_disjoint(&dirs) {
-                    dirs.extend(partners.iter().cloned());
+                let group_dirs = &lock(&other.schedule).group_dirs;
+                if !group_dirs.is_disjoint(&dirs) {
+                    dirs.extend(group_dirs.iter().cloned());
                 }
             }
             if dirs.len() == previous_len {

@@ -3,10 +3,12 @@
 //! Second copies (replicas) take over if the primary stays down, so they must have every acknowledged write by then. A
 //! *round* replicates one snapshot, and a *ticket* is the id of the work order for one second copy.
 //!
-//! *Flow*: the worker stops the tasks of leased volumes, waits for their containers to exit, and sends one more round.
-//! It keeps its session and its leases meanwhile, so no takeover starts and each task gets its full grace period.
-//! *On failure* a copy is reported as late, to the managers and to the secondary. The copy then does not take over
-//! unless a user accepts the data loss.
+//! *Flow*: the worker stops the tasks of volumes that have a [lease](crate::replication::lease), waits for their
+//! containers to exit, and sends one more round. The worker keeps its session with the managers and its leases
+//! meanwhile, so no takeover starts and each task gets its full grace period.
+//!
+//! *On failure* a copy is reported as late (lagging), to the managers and to the secondary. The copy then does not take
+//! over unless a user accepts the data loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -46,6 +48,7 @@ impl Primaries {
         let synced = lock(&synced).clone();
         *lock(&self.final_round_tickets) = Some(synced.clone());
         let is_recorded = |link: &Arc<ReplicationLink>| {
+            // `known` is the copy's status as the managers have recorded it.
             let state = lock(&link.item).known.as_ref().map(|known| known.state());
             (state == Some(State::Current)) == synced.contains(&link.ticket)
         };
@@ -75,7 +78,8 @@ impl Primaries {
         {
             tracing::warn!("no manager sent the list of second copies; they lack the last changes");
         }
-        // Groups are derived from running containers, so they are computed and cached before the containers exit.
+        // Consistency groups are derived from running containers, so they are computed and cached before the containers
+        // exit.
         self.leased_links().iter().for_each(|link| drop(self.consistency_group(link)));
         timeout(STOP_TIMEOUT, self.wait_detached(&self.leased_links())).await.ok();
 

@@ -1,5 +1,6 @@
-//! Heartbeats from the primary to the secondary. Each heartbeat carries the copy's status, and responses for leased
-//! copies renew the lease. Heartbeats use their own connection, so they never queue behind data.
+//! Heartbeats from the primary to the secondary. Each heartbeat carries the status of the copy (the volume's replica).
+//! If the volume has a [lease](crate::replication::lease), which its tasks need in order to run, each response renews
+//! it. Heartbeats use their own connection, so they never queue behind data.
 
 use std::io;
 use std::time::Duration;
@@ -24,17 +25,20 @@ type CachedConnection = (PeerWorker, BufReader<Box<dyn PeerConnection>>);
 impl Primaries {
     /// Sends heartbeats to the secondary. Never returns.
     pub(super) async fn run_heartbeats(&self, link: &ReplicationLink) {
-        let mut cached = None;
+        let mut connection_cache = None;
         loop {
-            let (started, sent) = (Instant::now(), BootInstant::now());
+            let (started, sent_at) = (Instant::now(), BootInstant::now());
             let request = build_heartbeat(link);
-            let response =
-                timeout(HEARTBEAT_TIMEOUT, self.send_heartbeat(&mut cached, link.peer(), &request))
-                    .await;
+            let response = timeout(
+                HEARTBEAT_TIMEOUT,
+                self.send_heartbeat(&mut connection_cache, link.peer(), &request),
+            )
+            .await;
             let timed_out = |_| Err(io::Error::other("the other node does not answer"));
             let delay = match response.unwrap_or_else(timed_out) {
                 Ok(response) => {
-                    self.renew_lease(link, sent);
+                    self.renew_lease(link, sent_at);
+                    // If the secondary has lost its last round (replicated snapshot), the next round is due at once.
                     if lock(&link.status).record_heartbeat(request.round, response)
                         && let Some(due) = &mut lock(&link.schedule).due
                     {
@@ -43,7 +47,7 @@ impl Primaries {
                     HEARTBEAT_INTERVAL
                 }
                 Err(error) => {
-                    cached = None;
+                    connection_cache = None;
                     lock(&link.status).record_heartbeat_failure(error_chain(&error));
                     RETRY_DELAY
                 }
@@ -56,14 +60,14 @@ impl Primaries {
         }
     }
 
-    /// Renews the lease, counting from the newest heartbeat that every secondary of this part with a lease has
-    /// acknowledged.
+    /// Renews the lease. The volume may have several secondaries with a lease, so the lease counts from the newest
+    /// heartbeat that all of them have acknowledged.
     ///
     /// While this node is disconnected from the managers, they may promote a replacement replica and order it to take
     /// over. Only the secondary that takes over stops responding to heartbeats, so the lease must expire when any one
     /// secondary does not respond.
-    fn renew_lease(&self, link: &ReplicationLink, sent: BootInstant) {
-        *lock(&link.last_heartbeat) = Some(sent);
+    fn renew_lease(&self, link: &ReplicationLink, sent_at: BootInstant) {
+        *lock(&link.last_heartbeat) = Some(sent_at);
         let links = self.leased_links().into_iter().filter(|other| other.from == link.from);
         // `None` is the minimum, so a secondary that has never responded prevents the renewal.
         if let Some(oldest) = links.map(|other| *lock(&other.last_heartbeat)).min().flatten() {
@@ -73,19 +77,19 @@ impl Primaries {
 
     async fn send_heartbeat(
         &self,
-        cached: &mut Option<CachedConnection>,
+        connection_cache: &mut Option<CachedConnection>,
         peer: PeerWorker,
         request: &HeartbeatRequest,
     ) -> io::Result<HeartbeatResponse> {
-        let (_, connection) = match cached.take().filter(|(cached_peer, _)| *cached_peer == peer) {
-            Some(reusable) => cached.insert(reusable),
-            None => {
-                let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
-                // `Questions` is the protocol's name for a heartbeat stream.
-                messages::write(&mut connection, &ReplicationRequest::Questions {}).await?;
-                cached.insert((peer, connection))
-            }
-        };
+        let (_, connection) =
+            match connection_cache.take().filter(|(cached_peer, _)| *cached_peer == peer) {
+                Some(reusable) => connection_cache.insert(reusable),
+                None => {
+                    let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
+                    messages::write(&mut connection, &ReplicationRequest::Heartbeats {}).await?;
+                    connection_cache.insert((peer, connection))
+                }
+            };
         messages::write(connection, request).await?;
         messages::read_reply(connection).await
     }

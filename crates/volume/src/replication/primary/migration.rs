@@ -26,7 +26,7 @@ use crate::unwind::blocking;
 const SHORT_ROUND_DURATION: Duration = Duration::from_secs(2);
 const MAX_PRECOPY_ROUNDS: usize = 5;
 const MAX_ROUND_ATTEMPTS: usize = 3;
-/// Maximum time that a stopped task waits for a second copy that is not the destination of the move.
+/// Maximum time that a stopped task waits for the last round to a second copy that is not the destination of the move.
 const SECOND_COPY_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Primaries {
@@ -53,18 +53,19 @@ impl Primaries {
             return self.send_last_round(&peer, &part).await;
         }
         let mut connection = BufReader::new(self.dialer.connect(&peer).await?);
-        let images = ReplicationRequest::Images { ticket: part.ticket, to: part.to.clone() };
-        messages::write(&mut connection, &images).await?;
+        let pull_images =
+            ReplicationRequest::PullImages { ticket: part.ticket, to: part.to.clone() };
+        messages::write(&mut connection, &pull_images).await?;
         messages::read_reply::<()>(&mut connection).await?;
         drop(connection);
-        let mut previous = Duration::MAX;
+        let mut previous_duration = Duration::MAX;
         for _ in 0..MAX_PRECOPY_ROUNDS {
             let started = Instant::now();
             with_retries(|| self.send_precopy_round(&peer, &part)).await?;
-            if started.elapsed() < SHORT_ROUND_DURATION || started.elapsed() >= previous {
+            if started.elapsed() < SHORT_ROUND_DURATION || started.elapsed() >= previous_duration {
                 break;
             }
-            previous = started.elapsed();
+            previous_duration = started.elapsed();
         }
         Ok(())
     }
@@ -76,14 +77,14 @@ impl Primaries {
                 self.replicate(&group, is_whole_group, false).await.map(drop)
             }
             None => {
-                let options = RoundOptions { is_move: true, urgent: false, round: None };
+                let options = RoundOptions { is_move: true, urgent: false, existing_round: None };
                 self.run_round(peer, std::slice::from_ref(part), options).await.map(drop)
             }
         }
     }
 
     async fn send_last_round(&self, peer: &PeerWorker, part: &OutgoingPart) -> io::Result<()> {
-        let mut round = None;
+        let mut existing_round = None;
         if let Some(link) = self.find_link(part) {
             let (group, is_whole_group) = self.consistency_group(&link);
             let replication = self.replicate(&group, is_whole_group, true);
@@ -93,11 +94,11 @@ impl Primaries {
             } else {
                 timeout(SECOND_COPY_TIMEOUT, replication).await.ok()
             };
-            round = replicated.and_then(Result::ok).map(|result| result.round);
+            existing_round = replicated.and_then(Result::ok).map(|result| result.round);
         }
         let parts = std::slice::from_ref(part);
-        let options = |round| RoundOptions { is_move: true, urgent: true, round };
-        with_retries(|| self.run_round(peer, parts, options(round.take()))).await.map(drop)
+        let options = |round| RoundOptions { is_move: true, urgent: true, existing_round: round };
+        with_retries(|| self.run_round(peer, parts, options(existing_round.take()))).await.map(drop)
     }
 
     fn find_link(&self, part: &OutgoingPart) -> Option<Arc<ReplicationLink>> {
@@ -118,14 +119,14 @@ impl Primaries {
 
 /// Retries a round, because a snapshot may be deleted while it is sent.
 pub(super) async fn with_retries<T, F: Future<Output = io::Result<T>>>(
-    mut work: impl FnMut() -> F,
+    mut attempt: impl FnMut() -> F,
 ) -> io::Result<T> {
     for _ in 1..MAX_ROUND_ATTEMPTS {
-        match work().await {
+        match attempt().await {
             Ok(value) => return Ok(value),
             Err(error) => tracing::debug!(%error, "retrying a round"),
         }
         sleep(RETRY_DELAY).await;
     }
-    work().await
+    attempt().await
 }

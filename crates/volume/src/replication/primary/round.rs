@@ -1,5 +1,6 @@
 //! The sending side of one round: requests the secondary's snapshot list, takes a snapshot, sends it incrementally, and
-//! waits for confirmation that it is durable. Pre-update snapshots that the secondary lacks are sent first.
+//! waits for confirmation that it is durable. Pre-update snapshots (taken before a service update) that the secondary
+//! lacks are sent first.
 //!
 //! A *round* is one replicated snapshot, a *part* is one instance of a volume, and a *ticket* is a work order's id.
 
@@ -32,6 +33,7 @@ use crate::unwind::blocking;
 pub(super) struct OutgoingPart {
     pub ticket: u64,
     pub copy_dir: PathBuf,
+    /// The destination copy on the secondary.
     pub to: PartCopy,
     pub size_bytes: u64,
     /// If this is set and the part is unchanged since the link's last confirmed round, the secondary is not contacted.
@@ -53,17 +55,19 @@ pub struct ConfirmedRound {
 
 #[derive(Clone, Copy)]
 pub struct RoundOptions {
-    /// The round belongs to a move. This flag and `urgent` are sent to the secondary in the [`RoundOffer`].
+    /// The round belongs to a volume move.
     pub is_move: bool,
+    /// A stopped task is waiting for the round, so it bypasses the concurrency limits of both nodes.
     pub urgent: bool,
     /// An existing round to send instead of a new snapshot.
-    pub round: Option<u64>,
+    pub existing_round: Option<u64>,
 }
 
 pub struct RoundResult {
     pub round: u64,
     /// The round contains all writes up to this time.
     pub as_of: PastInstant,
+    /// The pre-update snapshots of each part, in the order in which the parts were sent.
     snapshots: Vec<BTreeMap<u64, String>>,
 }
 
@@ -98,7 +102,7 @@ struct MountedPart<'a> {
 }
 
 impl Primaries {
-    /// Runs one round, and aborts it if one of its bases is evicted. Cancel-safe.
+    /// Runs one round, and aborts it if one of its base snapshots is deleted to free space. Cancel-safe.
     pub(super) async fn run_round(
         &self,
         peer: &PeerWorker,
@@ -141,18 +145,18 @@ impl Primaries {
         let mut reader = BufReader::new(reader);
         messages::write(&mut writer, &ReplicationRequest::Round(build_offer(&parts, options)))
             .await?;
-        let remote: Vec<SnapshotListing> = messages::read_reply(&mut reader).await?;
-        if remote.len() != parts.len() {
+        let remote_listings: Vec<SnapshotListing> = messages::read_reply(&mut reader).await?;
+        if remote_listings.len() != parts.len() {
             return Err(io::Error::other("the other node answered for other parts"));
         }
-        let parents = parts.iter().zip(&remote).map(|(part, remote_listing)| {
+        let parents = parts.iter().zip(&remote_listings).map(|(part, remote_listing)| {
             newest_common_snapshot(&part.listing, remote_listing)
                 .filter(|_| !part.base.needs_full_send())
         });
         let parents: Vec<Option<SnapshotId>> = parents.collect();
-        let listings = parts.iter().map(|part| &part.listing).chain(&remote);
+        let listings = parts.iter().map(|part| &part.listing).chain(&remote_listings);
         let newest = listings.flat_map(|listing| listing.rounds.keys()).max();
-        let round = options.round.map_or_else(|| next_round(*newest.unwrap_or(&0)), Ok)?;
+        let round = options.existing_round.map_or_else(|| next_round(*newest.unwrap_or(&0)), Ok)?;
         for (part, parent) in parts.iter().zip(&parents) {
             part.base.start_round(*parent, round, part.space);
             self.prune(&part.subvolumes).await;
@@ -169,19 +173,20 @@ impl Primaries {
             }
         }
         let as_of = PastInstant::now();
-        if options.round.is_none() {
+        if options.existing_round.is_none() {
             let copies: Vec<CopySubvolumes> =
                 parts.iter().map(|mounted| mounted.subvolumes.clone()).collect();
             self.snapshot_group(&copies, round).await?;
         }
-        for (index, (part, remote_listing)) in parts.iter().zip(&remote).enumerate() {
+        for (index, (part, remote_listing)) in parts.iter().zip(&remote_listings).enumerate() {
             let mut parent = parents[index];
             for id in missing_snapshots(&part.listing, remote_listing, round) {
                 // If the nodes have no round in common, the first stream is announced as a full send. The secondary
                 // then reserves space for all data, which covers the later streams too.
                 let is_full_stream =
                     parent == parents[index] && !matches!(parent, Some(SnapshotId::Round(_)));
-                let step = RoundStep::Take { part: index, name: id, whole: is_full_stream };
+                let step =
+                    RoundStep::SendSnapshot { part: index, name: id, is_full_send: is_full_stream };
                 messages::write(&mut writer, &step).await?;
                 let sent = self
                     .send_snapshot(&part.subvolumes, id, parent, &mut reader, &mut writer)
@@ -212,23 +217,23 @@ impl Primaries {
         let format = StorageFormat { size_bytes: outgoing.size_bytes, btrfs: true };
         let space = blocking(move || {
             let copy_dir = ref_clone.copy_dir();
-            let lost =
+            let lost_error =
                 |reason| io::Error::other(DataLostError { copy_dir: copy_dir.to_owned(), reason });
-            let missing =
+            let missing_reason =
                 |path: &Path| format!("its data is missing: {} is not there", path.display());
             match file_systems.kind(copy_dir)? {
                 Some(FileSystemKind::Btrfs) => {}
                 Some(FileSystemKind::Ext4) => {
                     return Err(io::Error::other("its data is not on btrfs"));
                 }
-                None => return Err(lost(missing(&image_files::image_path(copy_dir)))),
+                None => return Err(lost_error(missing_reason(&image_files::image_path(copy_dir)))),
             }
             let data = image_files::open(&file_systems, &ref_clone, format)?;
             if !data.try_exists()? {
-                return Err(io::Error::other(missing(&data)));
+                return Err(io::Error::other(missing_reason(&data)));
             }
             file_systems.sync(copy_dir).map_err(|error| match error.raw_os_error() {
-                Some(libc::EIO) => lost(format!("writing its data to the disk: {error}")),
+                Some(libc::EIO) => lost_error(format!("writing its data to the disk: {error}")),
                 _ => error,
             })?;
             file_systems.space(copy_dir)
@@ -267,7 +272,7 @@ impl Primaries {
     }
 }
 
-/// Returns the round that the secondary has of all parts, if no part has changed since.
+/// Returns the round that the secondary has confirmed for all parts, if no part has changed since that round.
 fn unchanged_round(parts: &[MountedPart<'_>]) -> Option<u64> {
     let round = parts.first()?.outgoing.confirmed_round()?.round;
     let is_unchanged = |MountedPart { outgoing, listing, .. }: &MountedPart<'_>| {
@@ -284,7 +289,7 @@ fn build_offer(parts: &[MountedPart<'_>], options: RoundOptions) -> RoundOffer {
         used_bytes: part.space.size_bytes.saturating_sub(part.space.free_bytes),
         snapshots: part.listing.snapshots.clone(),
     });
-    RoundOffer { parts: offered.collect(), moves: options.is_move, urgent: options.urgent }
+    RoundOffer { parts: offered.collect(), is_move: options.is_move, urgent: options.urgent }
 }
 
 /// Returns the newest snapshot that both nodes have.
@@ -306,7 +311,7 @@ fn missing_snapshots(
     let snapshots = local
         .snapshots
         .iter()
-        .filter(|(key, identity)| remote.snapshots.get(key) != Some(identity));
+        .filter(|(number, identity)| remote.snapshots.get(number) != Some(identity));
     let round = (!remote.rounds.contains_key(&round)).then_some(SnapshotId::Round(round));
     snapshots.map(|(number, _)| SnapshotId::Snapshot(*number)).chain(round).collect()
 }

@@ -1,4 +1,5 @@
-//! The primary's view of the state of a second copy (replica): filling (initial sync), current or late.
+//! The primary's view of the state of a second copy (replica): filling (initial sync), current, or late (lagging by
+//! more than the setting `max-loss`).
 //!
 //! A *round* is one replicated snapshot, and a *ticket* is the id of the work order to replicate.
 
@@ -24,12 +25,14 @@ pub struct ReplicationStatus {
     pub has_initial_sync: bool,
     /// The copy has all writes up to this time.
     as_of: Option<PastInstant>,
-    /// Set after a restart, until the secondary has reported the copy's age or has failed repeatedly.
+    /// Set after a restart of this worker, until the secondary has reported the copy's age (replication lag), or until
+    /// rounds or heartbeats have failed repeatedly.
     is_age_unknown: bool,
     round_failures: FailureStreak,
     heartbeat_failures: FailureStreak,
     is_data_lost: bool,
-    /// The final round failed, so the copy is late however recent it is.
+    /// The final round before a planned stop of the worker failed, so the copy counts as late, even if its data is
+    /// recent.
     missed_final_round: bool,
     /// When the primary's file system became read-only. Nothing was written since, so the lag does not grow.
     read_only_since: Option<Instant>,
@@ -53,6 +56,7 @@ impl FailureStreak {
 
 impl ReplicationStatus {
     pub fn new(item: &pb::ShipPart) -> Self {
+        // `known` is the copy's status as the managers have recorded it.
         let is_synced = item.known.as_ref().is_some_and(|known| known.state() != State::Filling);
         Self {
             max_loss_ms: DEFAULT_MAX_LOSS_MS,
@@ -73,7 +77,8 @@ impl ReplicationStatus {
             if item.max_loss_ms == 0 { DEFAULT_MAX_LOSS_MS } else { item.max_loss_ms };
     }
 
-    /// Records a successful round. `as_of` is `None` if the round is not consistent with the rest of the copy's group.
+    /// Records a successful round. `as_of` is `None` if the round is not consistent with the other volumes of the same
+    /// container.
     pub fn record_round(&mut self, confirmed: ConfirmedRound, as_of: Option<PastInstant>) {
         (self.confirmed, self.as_of) = (Some(confirmed), as_of);
         (self.round_failures, self.is_age_unknown, self.is_data_lost) =
@@ -107,10 +112,10 @@ impl ReplicationStatus {
         sent_round: Option<u64>,
         response: HeartbeatResponse,
     ) -> bool {
-        if response.trouble.is_empty() {
+        if response.error.is_empty() {
             self.heartbeat_failures = FailureStreak::default()
         } else {
-            self.record_heartbeat_failure(response.trouble)
+            self.record_heartbeat_failure(response.error)
         }
         // The response is stale if another round was confirmed meanwhile.
         let Some(remote_round) = response.round.filter(|_| sent_round == self.round()) else {
@@ -119,11 +124,11 @@ impl ReplicationStatus {
         if self.is_age_unknown {
             (self.as_of, self.is_age_unknown) = (response.age_ms.map(PastInstant::ago), false);
         }
-        let has_lost = sent_round.is_some_and(|sent_round| remote_round < sent_round);
-        if has_lost || remote_round == 0 {
+        let is_round_lost = sent_round.is_some_and(|sent_round| remote_round < sent_round);
+        if is_round_lost || remote_round == 0 {
             (self.confirmed, self.as_of, self.has_initial_sync) = (None, None, false);
         }
-        has_lost
+        is_round_lost
     }
 
     pub fn record_heartbeat_failure(&mut self, error: String) {
@@ -131,7 +136,8 @@ impl ReplicationStatus {
         self.is_age_unknown &= self.heartbeat_failures.reportable_error().is_none();
     }
 
-    /// Records a panic in one of the copy's loops. It is reported at once, and until the secondary next responds.
+    /// Records a panic in the copy's heartbeat or disk check loop. The error is reported at once, and until the
+    /// secondary next responds.
     pub fn record_panic(&mut self, error: String) {
         self.heartbeat_failures = FailureStreak { count: REPORT_AFTER_FAILURES, last_error: error };
     }
@@ -149,7 +155,7 @@ impl ReplicationStatus {
     }
 
     /// Returns the status for the managers, or `None` if their view should stay unchanged. `is_lease_ready` means that
-    /// the lease is in force, or that the copy needs none.
+    /// the volume's [lease](crate::replication::lease) is enforced, or that the copy needs none.
     pub fn report(&mut self, ticket: u64, is_lease_ready: bool) -> Option<pb::ShippedPart> {
         let state = match (self.is_late()?, is_lease_ready, self.has_initial_sync) {
             (false, true, _) => State::Current,

@@ -86,8 +86,9 @@ impl SnapshotTransport for BtrfsTransport {
         let copy_dir = copy_dir.to_owned();
         blocking(move || {
             // Mounting a copy takes the same lock, and grows the file system to the size of the image file.
-            let volume = File::open(copy_dir.parent().unwrap_or(&copy_dir))?;
-            let _lock = Flock::lock(volume, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
+            let volume_dir = File::open(copy_dir.parent().unwrap_or(&copy_dir))?;
+            let _lock =
+                Flock::lock(volume_dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
             nix::unistd::syncfs(File::open(&copy_dir)?)?;
             let file = File::options().read(true).write(true).open(&image)?;
             if btrfs::file_system_size(&file)?.is_some_and(|actual| actual <= size_bytes) {
@@ -109,12 +110,12 @@ fn low_priority_command(subcommand: &str) -> Command {
     command
 }
 
-/// Spawns the command in a mount namespace in which the copy is mounted `nodev`. A stream can create a device file and
-/// then write to it, which a chroot does not prevent. A short-lived thread creates the namespace.
+/// Spawns the command in a mount namespace in which `copy_dir` is mounted `nodev`. A send stream can create a device
+/// file and then write to it, which a chroot does not prevent. A short-lived thread creates the namespace.
 async fn spawn_with_nodev(mut command: Command, copy_dir: &Path) -> io::Result<Child> {
     const NONE: Option<&str> = None;
     let (copy_dir, runtime) = (copy_dir.to_owned(), tokio::runtime::Handle::current());
-    let (started, child) = tokio::sync::oneshot::channel();
+    let (child_tx, child_rx) = tokio::sync::oneshot::channel();
     let mut start = move || {
         unshare(CloneFlags::CLONE_NEWNS)?;
         let restrictions = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
@@ -122,8 +123,8 @@ async fn spawn_with_nodev(mut command: Command, copy_dir: &Path) -> io::Result<C
         let _runtime = runtime.enter();
         command.spawn()
     };
-    std::thread::Builder::new().spawn(move || drop(started.send(start())))?;
-    child.await.map_err(io::Error::other)?
+    std::thread::Builder::new().spawn(move || drop(child_tx.send(start())))?;
+    child_rx.await.map_err(io::Error::other)?
 }
 
 async fn wait_for_success(mut child: Child) -> io::Result<()> {
@@ -175,15 +176,17 @@ impl<'a> SubvolumeEntry<'a> {
 }
 
 fn parse_listing(output: &str) -> SnapshotListing {
-    let all: Vec<SubvolumeEntry<'_>> = output.lines().filter_map(SubvolumeEntry::parse).collect();
-    let data = all.iter().find(|subvolume| subvolume.path == "data");
+    let subvolumes: Vec<SubvolumeEntry<'_>> =
+        output.lines().filter_map(SubvolumeEntry::parse).collect();
+    let data = subvolumes.iter().find(|subvolume| subvolume.path == "data");
     let mut listing = SnapshotListing::default();
-    for subvolume in &all {
+    for subvolume in &subvolumes {
         let Some((dir, name)) = subvolume.path.split_once('/') else { continue };
         let identity = subvolume.received_uuid.unwrap_or(subvolume.uuid).to_owned();
         match (dir, name.parse()) {
             ("data", _) => listing.nested = Some(name.to_owned()),
             ("snapshots", Ok(number)) => drop(listing.snapshots.insert(number, identity)),
+            // The directory `shipped` holds the rounds (replicated snapshots).
             ("shipped", Ok(number)) => {
                 listing.rounds.insert(number, identity);
                 // A snapshot is the last operation in its transaction, so it contains all changes of that generation.
@@ -212,13 +215,13 @@ mod tests {
     async fn receiver_cannot_open_devices_and_rejects_invalid_streams() {
         let fixture = VolumeFixture::new();
         let subvolumes = fixture.btrfs_copy(1);
-        let null = subvolumes.data_path().join("null");
-        mknod(&null, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).expect("created");
-        let mut read = Command::new("cat");
-        read.arg(&null).stderr(Stdio::piped());
-        let read = spawn_with_nodev(read, subvolumes.copy_dir()).await.expect("started");
-        wait_for_success(read).await.expect_err("the receiver cannot open the device");
-        File::open(null).expect("tasks can open the device");
+        let null_device = subvolumes.data_path().join("null");
+        mknod(&null_device, SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).expect("created");
+        let mut cat = Command::new("cat");
+        cat.arg(&null_device).stderr(Stdio::piped());
+        let cat = spawn_with_nodev(cat, subvolumes.copy_dir()).await.expect("started");
+        wait_for_success(cat).await.expect_err("the receiver cannot open the device");
+        File::open(null_device).expect("tasks can open the device");
 
         let refused = BtrfsTransport.receive(&subvolumes.data_path(), &mut &[7; 100][..]).await;
         let error = refused.expect_err("the stream is invalid");

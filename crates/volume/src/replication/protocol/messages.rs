@@ -30,9 +30,12 @@ pub type DynBufReader<'a> = dyn AsyncBufRead + Send + Unpin + 'a;
 #[serde(rename_all = "snake_case")]
 pub enum ReplicationRequest {
     /// Opens a heartbeat stream. Each [`HeartbeatRequest`] that follows gets a [`HeartbeatResponse`].
-    Questions {},
-    /// Pulls the container images of the tasks that follow this move. The reply comes when the node has them.
-    Images { ticket: u64, to: PartCopy },
+    #[serde(rename = "questions")]
+    Heartbeats {},
+    /// Pulls the container images of the tasks that will start on the receiver after a volume move. The reply comes
+    /// when the node has the images.
+    #[serde(rename = "images")]
+    PullImages { ticket: u64, to: PartCopy },
     /// Starts a round. The reply has a [`super::SnapshotListing`] for each part, and [`RoundStep`]s follow.
     Round(RoundOffer),
 }
@@ -40,8 +43,8 @@ pub enum ReplicationRequest {
 /// The result of a request. The error is a message for users.
 pub type PeerReply<T> = Result<T, String>;
 
-/// A heartbeat from the primary. By responding, the secondary promises not to take over before the primary's lease has
-/// expired.
+/// A heartbeat from the primary. By responding, the secondary promises not to take over before the primary's
+/// [lease](crate::replication::lease) has expired.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HeartbeatRequest {
     pub ticket: u64,
@@ -49,7 +52,8 @@ pub struct HeartbeatRequest {
     /// The last confirmed round. It contains all writes that are older than `age_ms`.
     pub round: Option<u64>,
     pub age_ms: Option<u64>,
-    /// Whether the copy lags by more than `max-loss`, or `None` if the primary does not know yet.
+    /// Whether the copy (the replica) lags by more than the setting `max-loss`, or `None` if the primary does not know
+    /// yet.
     pub late: Option<bool>,
 }
 
@@ -59,15 +63,18 @@ pub struct HeartbeatResponse {
     pub round: Option<u64>,
     pub age_ms: Option<u64>,
     /// The error that makes the copy unusable, or an empty string.
-    pub trouble: String,
+    #[serde(rename = "trouble")]
+    pub error: String,
 }
 
-/// Proposes one round for a consistency group. Either all of its parts commit the round, or none.
+/// Proposes one round for a consistency group (the volumes of one container). Either all of its parts commit the round,
+/// or none.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RoundOffer {
     pub parts: Vec<OfferedPart>,
-    /// The tickets belong to moves, not to second copies.
-    pub moves: bool,
+    /// The tickets belong to volume moves, not to the replication of second copies.
+    #[serde(rename = "moves")]
+    pub is_move: bool,
     /// A stopped task is waiting for this round, so the round bypasses the concurrency limit.
     pub urgent: bool,
 }
@@ -86,10 +93,16 @@ pub struct OfferedPart {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RoundStep {
-    /// Announces a snapshot stream, whose frames follow. `part` is an index into the offer. `whole` means that the two
-    /// nodes have no round in common, so the receiver needs space for all data, even if the stream is incremental to a
-    /// pre-update snapshot.
-    Take { part: usize, name: SnapshotId, whole: bool },
+    /// Announces a snapshot stream, whose frames follow. `part` is an index into the offer. `is_full_send` means that
+    /// the two nodes have no round in common, so the receiver needs space for all data, even if the stream is
+    /// incremental to a pre-update snapshot.
+    #[serde(rename = "take")]
+    SendSnapshot {
+        part: usize,
+        name: SnapshotId,
+        #[serde(rename = "whole")]
+        is_full_send: bool,
+    },
     /// Completes the round. The reply comes when the round is durable.
     Commit { round: u64, age_ms: u64 },
 }

@@ -34,12 +34,13 @@ struct SnapshotStream {
 #[async_trait]
 impl SnapshotTransport for SimulatedTransport {
     async fn list(&self, copy_dir: &Path) -> io::Result<SnapshotListing> {
-        let rounds = identities(&copy_dir.join("shipped"))?;
-        let data = identity(&copy_dir.join("data"))?;
-        let unchanged = rounds.iter().filter(|(_, identity)| **identity == data);
+        // The directory `shipped` holds the rounds (replicated snapshots).
+        let rounds = identities_in(&copy_dir.join("shipped"))?;
+        let data_identity = content_identity(&copy_dir.join("data"))?;
+        let unchanged = rounds.iter().filter(|(_, identity)| **identity == data_identity);
         Ok(SnapshotListing {
             unchanged_since: unchanged.map(|(round, _)| *round).collect(),
-            snapshots: identities(&copy_dir.join("snapshots"))?,
+            snapshots: identities_in(&copy_dir.join("snapshots"))?,
             rounds,
             nested: None,
         })
@@ -55,7 +56,7 @@ impl SnapshotTransport for SimulatedTransport {
         let name = snapshot.file_name().unwrap_or_default().into();
         let stream = SnapshotStream {
             name,
-            parent: parent.map(identity).transpose()?,
+            parent: parent.map(content_identity).transpose()?,
             files: read_files(snapshot)?,
         };
         to.write_all(&serde_json::to_vec(&stream)?).await
@@ -66,8 +67,8 @@ impl SnapshotTransport for SimulatedTransport {
         from.read_to_end(&mut bytes).await?;
         let SnapshotStream { name, parent, files } = serde_json::from_slice(&bytes)?;
         let local = self.list(dir.parent().unwrap_or(dir)).await?;
-        let mut local = local.rounds.values().chain(local.snapshots.values());
-        if parent.is_some_and(|parent| !local.any(|identity| *identity == parent)) {
+        let mut identities = local.rounds.values().chain(local.snapshots.values());
+        if parent.is_some_and(|parent| !identities.any(|identity| *identity == parent)) {
             return Err(io::Error::other("cannot find parent subvolume"));
         }
         let snapshot = dir.join(name);
@@ -85,13 +86,13 @@ impl SnapshotTransport for SimulatedTransport {
     }
 }
 
-fn identities(dir: &Path) -> io::Result<BTreeMap<u64, String>> {
+fn identities_in(dir: &Path) -> io::Result<BTreeMap<u64, String>> {
     let numbered = |path: PathBuf| Some((path.file_name()?.to_str()?.parse().ok()?, path));
     let snapshots = list_dir(dir)?.into_iter().filter_map(numbered);
-    snapshots.map(|(number, path)| Ok((number, identity(&path)?))).collect()
+    snapshots.map(|(number, path)| Ok((number, content_identity(&path)?))).collect()
 }
 
-fn identity(snapshot: &Path) -> io::Result<String> {
+fn content_identity(snapshot: &Path) -> io::Result<String> {
     let mut hasher = DefaultHasher::new();
     read_files(snapshot)?.hash(&mut hasher);
     Ok(hasher.finish().to_string())

@@ -28,8 +28,9 @@ const WORK_ORDER_TIMEOUT: Duration = Duration::from_secs(10);
 /// A part of an offer, as the managers announced it.
 struct AnnouncedPart {
     size_bytes: u64,
-    /// The work order for the second copy, if the destination is one. A move may also go to a second copy.
-    hold: Option<pb::HoldPart>,
+    /// The work order to hold the destination as a second copy (replica), if it is one. A volume move may also go to a
+    /// second copy.
+    hold_order: Option<pb::HoldPart>,
 }
 
 struct IncomingPart {
@@ -65,14 +66,14 @@ impl Secondaries {
         reader: &mut DynBufReader<'_>,
         writer: &mut DynWriter<'_>,
     ) -> io::Result<()> {
-        let find_all = |work: &pb::VolumeWork| -> io::Result<Vec<AnnouncedPart>> {
+        let find_orders = |work: &pb::VolumeWork| -> io::Result<Vec<AnnouncedPart>> {
             offer
                 .parts
                 .iter()
-                .map(|part| find_order_for_part(work, sender, offer.moves, part))
+                .map(|part| find_order_for_part(work, sender, offer.is_move, part))
                 .collect()
         };
-        let announced = self.wait_for_order(find_all).await?;
+        let announced = self.wait_for_order(find_orders).await?;
         let is_duplicate = |(index, part): (usize, &OfferedPart)| {
             offer.parts[..index].iter().any(|other| other.to == part.to)
         };
@@ -88,7 +89,7 @@ impl Secondaries {
         }));
         let mut desired = self.volumes.desired.subscribe();
         let order_cancelled =
-            async { drop(desired.wait_for(|work| find_all(work).is_err()).await) };
+            async { drop(desired.wait_for(|work| find_orders(work).is_err()).await) };
         tokio::select! {
             biased;
             () = order_cancelled => Err(io::Error::other("the managers no longer want this data here")),
@@ -124,7 +125,7 @@ impl Secondaries {
         loop {
             let step = with_keepalives(writer, messages::read(reader)).await?;
             match step.ok_or(io::ErrorKind::UnexpectedEof)? {
-                RoundStep::Take { part, name, whole } => {
+                RoundStep::SendSnapshot { part, name, is_full_send: whole } => {
                     let indexed = parts.get(part).zip(offer.parts.get(part));
                     let (part, offered) = indexed.ok_or(io::ErrorKind::InvalidData)?;
                     let receive =
@@ -148,7 +149,8 @@ impl Secondaries {
         offered: &OfferedPart,
     ) -> io::Result<(ReplicaStore, SnapshotListing)> {
         let store = self.lock_store(secondary).await;
-        self.open_copy(secondary, &store, announced.size_bytes, announced.hold.as_ref()).await?;
+        self.open_copy(secondary, &store, announced.size_bytes, announced.hold_order.as_ref())
+            .await?;
         let mut listing = self.transport.list(store.copy_dir()).await?;
         let is_kept =
             |number: &u64, identity: &String| offered.snapshots.get(number) == Some(identity);
@@ -188,11 +190,11 @@ impl Secondaries {
                 permits.push(pool.acquire().await);
             }
         }
-        let (is_second_copy, size_bytes) = (announced.hold.is_some(), announced.size_bytes);
+        let (is_second_copy, size_bytes) = (announced.hold_order.is_some(), announced.size_bytes);
         let full_send_bytes = is_full_send.then_some(offered.used_bytes);
         let reserve_space = move |store: &ReplicaStore| {
             store.clear_incoming()?;
-            // The earlier rounds of a move are not a replica, so they can be deleted to free space.
+            // The destination of a move is not a replica, so its earlier rounds can be deleted to free space.
             if is_full_send && !is_second_copy {
                 store.delete_rounds_except(None)?;
             }
@@ -245,7 +247,7 @@ impl Secondaries {
         for IncomingPart { secondary, announced, .. } in parts {
             let mut state = lock(&secondary.state);
             state.round = Some(round);
-            self.record_as_of(secondary, &mut state, announced.hold.as_ref().map(|_| as_of));
+            self.record_as_of(secondary, &mut state, announced.hold_order.as_ref().map(|_| as_of));
             secondary.state_changed.notify_one();
         }
         Ok(())
@@ -263,11 +265,11 @@ fn find_order_for_part(
     } else {
         find_hold_order(work, sender, *ticket, to)?.size_bytes
     };
-    let hold = work.hold.iter().find(|item| is_same_copy(&item.copy, to));
-    if let Some(hold) = hold {
-        find_hold_order(work, sender, hold.ticket, to)?;
+    let hold_order = work.hold.iter().find(|item| is_same_copy(&item.copy, to));
+    if let Some(hold_order) = hold_order {
+        find_hold_order(work, sender, hold_order.ticket, to)?;
     }
-    Ok(AnnouncedPart { size_bytes, hold: hold.cloned() })
+    Ok(AnnouncedPart { size_bytes, hold_order: hold_order.cloned() })
 }
 
 fn find_receive_order<'a>(

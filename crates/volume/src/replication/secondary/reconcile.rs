@@ -32,13 +32,13 @@ impl Secondaries {
     /// Reconciles the copy, and restarts after a panic. Returns only after reporting the result of a takeover.
     pub(super) async fn reconcile(self: Arc<Self>, item: pb::HoldPart, secondary: Arc<Secondary>) {
         // The primary receives this error in a heartbeat response, and forwards it to the managers.
-        let report =
+        let record_panic =
             |error| lock(&secondary.state).error = self.error_with_node(&io::Error::other(error));
-        restart_on_panic(|| self.reconcile_inner(&item, &secondary), report).await;
+        restart_on_panic(|| self.reconcile_inner(&item, &secondary), record_panic).await;
     }
 
     async fn reconcile_inner(&self, item: &pb::HoldPart, secondary: &Secondary) {
-        let fetch = async {
+        let pull_images = async {
             for image in &item.images {
                 if let Err(error) = self.volumes.node.services.pull_image(image).await {
                     tracing::info!(image, %error, "failed to pull an image for a second copy");
@@ -47,11 +47,11 @@ impl Secondaries {
         };
         match item.takeover {
             0 => drop(tokio::join!(
-                fetch,
+                pull_images,
                 self.maintain(item, secondary),
                 self.run_persist_loop(secondary)
             )),
-            _ => drop(tokio::join!(fetch, self.prepare_takeover(item, secondary))),
+            _ => drop(tokio::join!(pull_images, self.prepare_takeover(item, secondary))),
         }
     }
 
@@ -70,27 +70,27 @@ impl Secondaries {
         secondary: &Secondary,
         store: &ReplicaStore,
         size_bytes: u64,
-        hold: Option<&pb::HoldPart>,
+        hold_order: Option<&pb::HoldPart>,
     ) -> io::Result<()> {
-        if let Some(hold) = hold {
-            self.reuse_earlier_copy(store, hold).await?;
+        if let Some(hold_order) = hold_order {
+            self.reuse_earlier_copy(store, hold_order).await?;
         }
         if self.transport.has_disk_failed(store.copy_dir()).await {
             // Remounting may make a failed file system writable again.
             store.run_blocking(|store| store.file_systems.unmount(store.copy_dir())).await?;
         }
         store.run_blocking(move |store| store.mount(size_bytes)).await?;
-        let others = self.sibling_copies(hold, store);
+        let siblings = self.sibling_copies(hold_order, store);
         let recover = move |store: &ReplicaStore| {
             let has_incoming =
                 store.incoming_dir().read_dir().is_ok_and(|mut entries| entries.next().is_some());
-            let mut mounted = Vec::new();
-            for (other, size_bytes) in others.iter().filter(|_| has_incoming) {
+            let mut sibling_dirs = Vec::new();
+            for (other, size_bytes) in siblings.iter().filter(|_| has_incoming) {
                 // The error is ignored, because a copy that cannot be mounted cannot take over either.
                 let _ = image_files::ensure_size(&*store.file_systems, other, *size_bytes);
-                mounted.push(other.copy_dir().to_owned());
+                sibling_dirs.push(other.copy_dir().to_owned());
             }
-            store.recover_commit(&mounted)?;
+            store.recover_commit(&sibling_dirs)?;
             Ok((store.subvolumes.newest_complete_round()?, SavedStatus::read(store.copy_dir())))
         };
         let (round, saved) = store.run_blocking(recover).await?;
@@ -101,7 +101,7 @@ impl Secondaries {
         self.record_as_of(
             secondary,
             &mut state,
-            as_of.filter(|_| round.is_some() && hold.is_some()),
+            as_of.filter(|_| round.is_some() && hold_order.is_some()),
         );
         Ok(())
     }
@@ -109,11 +109,11 @@ impl Secondaries {
     /// Returns the other second copies that have the same primary, with their sizes.
     fn sibling_copies(
         &self,
-        hold: Option<&pb::HoldPart>,
+        hold_order: Option<&pb::HoldPart>,
         store: &ReplicaStore,
     ) -> Vec<(MountRef, u64)> {
         let work = self.volumes.desired.borrow();
-        let primary = hold.map(|hold| &hold.from_node_id);
+        let primary = hold_order.map(|hold_order| &hold_order.from_node_id);
         let others = work.hold.iter().filter(|other| Some(&other.from_node_id) == primary);
         let others = others.filter_map(|other| {
             let dir = self.volumes.node.dirs.copy_dir(&decode_required_copy(&other.copy).ok()?);
@@ -127,16 +127,16 @@ impl Secondaries {
     async fn reuse_earlier_copy(
         &self,
         store: &ReplicaStore,
-        hold: &pb::HoldPart,
+        hold_order: &pb::HoldPart,
     ) -> io::Result<()> {
-        let copy = decode_required_copy(&hold.copy)?;
+        let copy = decode_required_copy(&hold_order.copy)?;
         // `continues` lists the epochs (generation numbers) of the earlier copies that may be reused.
-        let mut epochs = hold.continues.clone();
+        let mut epochs = hold_order.continues.clone();
         epochs.retain(|epoch| *epoch < copy.epoch);
         epochs.sort_unstable();
         let dir_of = |epoch| self.volumes.node.dirs.copy_dir(&PartCopy { epoch, ..copy.clone() });
         let dirs: Vec<PathBuf> = epochs.into_iter().rev().map(dir_of).collect();
-        let find = move |store: &ReplicaStore| {
+        let find_earlier = move |store: &ReplicaStore| {
             if store.exists()? {
                 return Ok(None);
             }
@@ -147,14 +147,14 @@ impl Secondaries {
             }
             Ok(None)
         };
-        let Some(earlier) = store.run_blocking(find).await? else { return Ok(()) };
+        let Some(earlier) = store.run_blocking(find_earlier).await? else { return Ok(()) };
         // A container that is being stopped may still write to the earlier copy.
         self.volumes.attachments.wait_detached(&earlier).await;
-        let mount_ref = self.volumes.mount_refs.acquire(earlier, hold.ticket);
+        let mount_ref = self.volumes.mount_refs.acquire(earlier, hold_order.ticket);
         while !mount_ref.is_exclusive() {
             sleep(RETRY_DELAY / 10).await;
         }
-        let set_aside = hold.set_aside;
+        let set_aside = hold_order.set_aside;
         store.run_blocking(move |store| store.adopt_earlier_copy(&mount_ref, set_aside)).await?;
         tracing::info!(volume = copy.volume, part = %copy.part, set_aside, "reusing an earlier copy as the second copy");
         Ok(())
@@ -167,7 +167,7 @@ impl Secondaries {
                 self.open_copy(secondary, &store, item.size_bytes, Some(item)).await?;
                 let (kept, removed) = (item.asides.clone(), item.removed_asides.clone());
                 let prune = move |store: &ReplicaStore| {
-                    store.subvolumes.prune_asides(&kept, &removed)?;
+                    store.subvolumes.prune_set_aside(&kept, &removed)?;
                     store.subvolumes.space()
                 };
                 io::Result::Ok((store.run_blocking(prune).await?, store.mount_ref))
@@ -180,7 +180,7 @@ impl Secondaries {
                     continue;
                 }
             };
-            // The image may have grown for a full send. Rounds continue while it shrinks.
+            // The disk image may have grown for a full (non-incremental) send. Rounds continue while it shrinks.
             if space.size_bytes - space.free_bytes < item.size_bytes / 4 * 3
                 && let Err(error) =
                     self.transport.shrink(&secondary.copy_dir, item.size_bytes).await
@@ -229,7 +229,7 @@ impl Secondaries {
     }
 
     async fn prepare_takeover(&self, item: &pb::HoldPart, secondary: &Secondary) {
-        // The primary may be down, so a panic can reach the managers only through this report.
+        // The primary may be down, so a panic can reach the managers only through the takeover result below.
         let check = || async {
             let checked = catch_panic(self.check_takeover(item, secondary)).await;
             checked.unwrap_or_else(|error| Err(io::Error::other(error)))
@@ -243,8 +243,8 @@ impl Secondaries {
         }
         // The primary's last status may have arrived just before the takeover order, and not be persisted yet.
         let _ = self.persist_status(secondary).await;
-        // Wait for the primary's lease to expire, unless the primary is known to have stopped. The mutant is a
-        // deliberate bug that only tests switch on.
+        // Wait until the primary's lease has expired, which stops its containers, unless they are known to have stopped
+        // (`home_has_stopped`). The mutant is a deliberate bug that only tests switch on.
         if checked.is_ok() && !item.home_has_stopped && !is(Mutant::TakeoverTooEarly) {
             // The takeover order has arrived, so no later heartbeat response can be sent.
             let last_response_at = lock(&secondary.state).last_response_at;

@@ -1,8 +1,8 @@
 //! On-disk storage of a volume copy that receives rounds (replicated snapshots). All calls block.
 //!
 //! A snapshot is received into the staging directory `incoming`. Once it is complete and synced, it is published
-//! atomically in `shipped` or `snapshots`, and only then are older rounds deleted. After the first round, the copy
-//! therefore always has a complete round.
+//! atomically in `shipped` (rounds) or `snapshots` (pre-update snapshots), and only then are older rounds deleted.
+//! After the first round, the copy therefore always has a complete round.
 
 use std::fs::{self, File};
 use std::io;
@@ -35,7 +35,8 @@ pub struct ReplicaStore {
     pub _guard: Arc<OwnedMutexGuard<()>>,
 }
 
-/// The status that a secondary keeps across restarts. A missing or unreadable status counts as late.
+/// The status that a secondary keeps across restarts. With a missing or unreadable status, the copy counts as late
+/// (lagging by more than `max-loss`).
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedStatus {
     version: u32,
@@ -110,17 +111,17 @@ impl ReplicaStore {
         fs::create_dir_all(self.incoming_dir())
     }
 
-    /// Completes a commit that was interrupted between the copies of one round. If one of the `others` has published
-    /// the round, it was already durable in this copy too.
-    pub fn recover_commit(&self, others: &[PathBuf]) -> io::Result<()> {
-        let number = |path: &PathBuf| path.file_name()?.to_str()?.parse().ok();
+    /// Completes a commit that was interrupted between the copies of one round. `sibling_dirs` are the other copies
+    /// with the same primary. If one of them has published the round, the round was already durable in this copy too.
+    pub fn recover_commit(&self, sibling_dirs: &[PathBuf]) -> io::Result<()> {
+        let parse_number = |path: &PathBuf| path.file_name()?.to_str()?.parse().ok();
         for round in
-            list_dir(&self.incoming_dir())?.iter().filter_map(number).map(SnapshotId::Round)
+            list_dir(&self.incoming_dir())?.iter().filter_map(parse_number).map(SnapshotId::Round)
         {
             let is_published_in = |other: &PathBuf| {
                 round.path(&CopySubvolumes::new(&self.file_systems, other)).exists()
             };
-            if others.iter().any(is_published_in) && self.has_snapshot(round)? {
+            if sibling_dirs.iter().any(is_published_in) && self.has_snapshot(round)? {
                 self.publish(round)?;
             }
         }
@@ -162,8 +163,8 @@ impl ReplicaStore {
         others.try_for_each(|round| self.subvolumes.delete(SubvolumeKind::Round, round))
     }
 
-    /// Ensures free space for a stream. A full send must fit next to the data that it replaces, so the image grows
-    /// until that data is deleted.
+    /// Ensures free space for a stream. A full send must fit next to the data that it replaces, so the disk image is
+    /// grown until that data is deleted.
     pub fn reserve_space(&self, full_send_bytes: Option<u64>, size_bytes: u64) -> io::Result<()> {
         let space = self.subvolumes.space()?;
         let needed = full_send_bytes.map(|bytes| bytes.min(size_bytes) + size_bytes / 4);
@@ -171,11 +172,11 @@ impl ReplicaStore {
             return Ok(());
         }
         self.subvolumes.reclaim_space()?;
-        let is_used = |kind| self.subvolumes.list(kind).is_ok_and(|numbers| !numbers.is_empty());
-        let has_aside = is_used(SubvolumeKind::SetAside);
-        // Set-aside data occupies space that is free on the primary.
-        let needed = needed.filter(|_| has_aside || is_used(SubvolumeKind::Round));
-        let needed = needed.or(has_aside.then_some(size_bytes / 4)).unwrap_or(0);
+        let has_any = |kind| self.subvolumes.list(kind).is_ok_and(|numbers| !numbers.is_empty());
+        let has_set_aside = has_any(SubvolumeKind::SetAside);
+        // Set-aside data (replaced data that is kept for a while) occupies space that is free on the primary.
+        let needed = needed.filter(|_| has_set_aside || has_any(SubvolumeKind::Round));
+        let needed = needed.or(has_set_aside.then_some(size_bytes / 4)).unwrap_or(0);
         match needed.saturating_sub(self.subvolumes.space()?.free_bytes) {
             0 => Ok(()),
             shortfall => self.mount((space.size_bytes + shortfall).next_multiple_of(32 << 20)),

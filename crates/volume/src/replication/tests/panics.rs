@@ -1,4 +1,7 @@
 //! Tests that a panic in work on a volume is reported, and that the work resumes once its cause is gone.
+//!
+//! The helpers address a volume's data as `(volume, epoch)`, and a work order by its ticket (id), which is `10 * volume +
+//! epoch` of the replica. `ship` is the primary's order, and `hold` the secondary's.
 
 use super::*;
 use crate::error::TransferError;
@@ -53,7 +56,8 @@ async fn replication_resumes_after_panic_on_primary() {
     b.set_secondary_orders(&[hold]);
     a.wait_for_error(12, PANIC_ERROR).await;
     net.panics.store(false, Ordering::Relaxed);
-    // The state `Current` requires both a round and a renewed lease.
+    // The state `Current` requires both a replicated snapshot and an acknowledged heartbeat, which renews the primary's
+    // lease.
     a.wait_for_state(12, State::Current).await;
     b.wait_for_replica(1, 2, "first").await;
 }
@@ -75,7 +79,7 @@ async fn second_copy_reports_a_panic_and_recovers() {
     b.set_secondary_orders(std::slice::from_ref(&hold));
     sleep(Duration::from_secs(1)).await;
     faulty.0.store(false, Ordering::Relaxed);
-    // No round has arrived yet, so only a restarted reconciler can create the copy.
+    // No snapshot has arrived yet, so only a restarted reconciler can create the copy.
     wait_until(|| b.copy_dir(1, 2).exists().then_some(()).ok_or("no copy")).await;
     a.write(1, 1, "first");
     a.set_primary_orders(&[ship]);
@@ -99,9 +103,9 @@ async fn panic_in_move_is_reported_as_failure() {
     tokio::spawn(work::run(a.volumes.clone(), Arc::new(FaultyTransport(true.into()))));
     let (send, _) = move_orders(("a", 1), ("b", 2));
     a.volumes.set_desired(pb::VolumeWork { send: vec![send], ..Default::default() });
-    let copied = wait_until(|| {
+    let move_result = wait_until(|| {
         a.volumes.report().and_then(|mut report| report.copied.pop()).ok_or("no report")
     })
     .await;
-    assert_eq!((copied.ticket, copied.error.as_str()), (99, PANIC_ERROR));
+    assert_eq!((move_result.ticket, move_result.error.as_str()), (99, PANIC_ERROR));
 }

@@ -1,7 +1,8 @@
 //! Tests with real btrfs images and send streams. They require root.
 //!
 //! A *round* is one replicated snapshot. The helpers address a volume's data as `(volume, epoch)`, and a work order by
-//! its ticket (id), which is `10 * volume + epoch` of the replica.
+//! its ticket (id), which is `10 * volume + epoch` of the replica. `ship` is the primary's order, and `hold` the
+//! secondary's.
 
 use std::os::unix::fs::{FileExt as _, FileTypeExt as _};
 
@@ -45,11 +46,11 @@ impl TestCluster {
 impl Drop for TestCluster {
     fn drop(&mut self) {
         for id in ["a", "b", "c"] {
-            let parts = self.fixture.dir.path().join(id).join("parts");
-            for copy in image_files::list_dir(&parts.join("db-1")).unwrap_or_default() {
+            let parts_dir = self.fixture.dir.path().join(id).join("parts");
+            for copy in image_files::list_dir(&parts_dir.join("db-1")).unwrap_or_default() {
                 let _ = self.fixture.file_systems.destroy(&copy);
             }
-            let _ = nix::mount::umount2(&parts, nix::mount::MntFlags::MNT_DETACH);
+            let _ = nix::mount::umount2(&parts_dir, nix::mount::MntFlags::MNT_DETACH);
         }
     }
 }
@@ -73,7 +74,7 @@ async fn increments_replicate_forward_and_back_after_takeover() {
     let TestCluster { a, b, .. } = &cluster;
     let (table, primary) = (a.open(1, 1).join("table"), a.subvolumes(1, 1));
     fill(&table, 20, 1);
-    let history = DataHistory { replaced: "earlier".into(), ..DataHistory::default() };
+    let history = DataHistory { replace_marker: "earlier".into(), ..DataHistory::default() };
     primary.set_history(&primary.data_path(), &history).expect("recorded");
     primary.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     a.write(1, 1, "first");
@@ -90,8 +91,8 @@ async fn increments_replicate_forward_and_back_after_takeover() {
     // Pin the newest round, as a backup does.
     let pinned = secondary.ensure_dir(SubvolumeKind::Backup).expect("created").join("8");
     let round = secondary.newest_complete_round().expect("listed").expect("a round");
-    let round = secondary.path(SubvolumeKind::Round, round);
-    cluster.fixture.file_systems.snapshot(&round, &pinned, false).expect("pinned");
+    let round_path = secondary.path(SubvolumeKind::Round, round);
+    cluster.fixture.file_systems.snapshot(&round_path, &pinned, false).expect("pinned");
 
     fill(&table, 1, 2);
     primary.delete(SubvolumeKind::PreUpdate, 1).expect("deleted");
@@ -101,7 +102,8 @@ async fn increments_replicate_forward_and_back_after_takeover() {
     assert_eq!(secondary.list(SubvolumeKind::PreUpdate).expect("listed"), [0u64; 0]);
     assert_eq!(fs::read_to_string(pinned.join("file")).expect("read"), "first");
 
-    // The old primary keeps writing for a while, and takes a snapshot with the same number as the new primary's.
+    // Fail over to `b`. The old primary keeps writing for a while, and takes a snapshot with the same number as the new
+    // primary's.
     a.set_primary_orders(&[]);
     b.set_secondary_orders(&[]);
     a.write(1, 1, "cut off");
@@ -247,21 +249,23 @@ async fn full_volume_evicts_base_and_secondary_grows_for_full_send() {
     assert_eq!(primary.list(SubvolumeKind::Round).expect("listed").len(), 0);
     assert_eq!(b.read_replica(1, 2).as_deref(), Some("first"));
 
-    // A restart skips the cooldown that follows an eviction.
+    // A restart skips the cooldown that follows the eviction of a base snapshot.
     let a = a.restart();
     a.net.stalled.send_replace(false);
     a.write(1, 1, "second");
     let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
     a.set_primary_orders(&[ship]);
     a.wait_for_state(12, State::Current).await;
-    let length = || image_files::image_path(&b.copy_dir(1, 2)).metadata().expect("exists").len();
-    assert!(length() > FORMAT.size_bytes);
+    let image_bytes =
+        || image_files::image_path(&b.copy_dir(1, 2)).metadata().expect("exists").len();
+    assert!(image_bytes() > FORMAT.size_bytes);
     b.set_secondary_orders(&[pb::HoldPart { size_bytes: 300 << 20, ..hold.clone() }]);
     let space = || b.subvolumes(1, 2).space().expect("measured");
     wait_until(|| (space().size_bytes == 300 << 20).then_some(()).ok_or(space())).await;
     b.subvolumes(1, 2).reclaim_space().expect("freed");
     b.set_secondary_orders(&[hold]);
-    wait_until(|| (length() == btrfs::MIN_RESIZE_BYTES).then_some(()).ok_or(length())).await;
+    wait_until(|| (image_bytes() == btrfs::MIN_RESIZE_BYTES).then_some(()).ok_or(image_bytes()))
+        .await;
     assert!(have_same_content(&b.open(1, 2).join("table"), &table));
 }
 

@@ -1,7 +1,8 @@
 //! Tests of replication logic and timing, with simulated file systems and a paused clock.
 //!
 //! A *second copy* is a replica, and a *round* is one replicated snapshot. The helpers address a volume's data as
-//! `(volume, epoch)`, and a work order by its ticket (id), which is `10 * volume + epoch` of the replica.
+//! `(volume, epoch)`, and a work order by its ticket (id), which is `10 * volume + epoch` of the replica. `ship` is the
+//! primary's order, and `hold` the secondary's.
 
 use std::future::pending;
 
@@ -11,7 +12,8 @@ use super::*;
 use crate::replication::protocol::simulated::FAILED_MARKER;
 use crate::storage::subvolumes::SubvolumeKind;
 
-const LEASE: Duration = Duration::from_millis(LEASE_EXPIRY_MS);
+/// How long the primary's tasks may still run after the last heartbeat response. A takeover (failover) waits this long.
+const LEASE_EXPIRY: Duration = Duration::from_millis(LEASE_EXPIRY_MS);
 
 /// Two workers: `a` is the primary, and `b` has a current second copy.
 struct ReplicatedPair {
@@ -22,7 +24,7 @@ struct ReplicatedPair {
     root: tempfile::TempDir,
 }
 
-async fn current_pair() -> ReplicatedPair {
+async fn synced_pair() -> ReplicatedPair {
     let (root, net) = (tempfile::tempdir().expect("a directory"), Arc::default());
     let [a, b] = ["a", "b"].map(|id| TestWorker::start(id, root.path(), &net, false));
     let (mut ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
@@ -41,7 +43,7 @@ fn with_takeover(hold: &pb::HoldPart) -> pb::HoldPart {
 
 #[tokio::test(start_paused = true)]
 async fn writes_are_replicated_and_idle_part_sends_only_heartbeats() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     assert_eq!((b.read_replica(1, 2).as_deref(), a.volumes.report()), (Some("first"), None));
     assert!(a.volumes.leases.is_armed(&decode_required_copy(&pb_copy(1, 1)).expect("a copy")));
     a.write(1, 1, "second");
@@ -59,7 +61,7 @@ async fn writes_are_replicated_and_idle_part_sends_only_heartbeats() {
 
 #[tokio::test(start_paused = true)]
 async fn final_round_waits_for_container_and_includes_last_write() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     a.attach(1, &[1], 1);
     let container = async {
         sleep(Duration::from_secs(61)).await;
@@ -73,7 +75,7 @@ async fn final_round_waits_for_container_and_includes_last_write() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_that_misses_final_round_is_reported_late() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     b.stop();
     a.write(1, 1, "acknowledged");
     let started = Instant::now();
@@ -84,7 +86,7 @@ async fn copy_that_misses_final_round_is_reported_late() {
 
 #[tokio::test(start_paused = true)]
 async fn aborted_final_round_leaves_copy_late() {
-    let ReplicatedPair { a, b: _b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b: _b, root: _root, .. } = synced_pair().await;
     a.attach(1, &[1], 1);
     a.replication.send_final_rounds(sleep(Duration::from_secs(5))).await;
     assert_eq!(a.status(12).map(|status| status.state()), Some(State::Late));
@@ -92,7 +94,7 @@ async fn aborted_final_round_leaves_copy_late() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_worker_waits_for_orders_before_final_round() {
-    let ReplicatedPair { a, b, ship, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, ship, root: _root, .. } = synced_pair().await;
     let a = a.restart();
     a.write(1, 1, "acknowledged");
     let manager = async {
@@ -108,8 +110,8 @@ async fn restarted_worker_waits_for_orders_before_final_round() {
 
 #[tokio::test(start_paused = true)]
 async fn takeover_stops_heartbeat_responses_and_waits_for_lease() {
-    let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
-    sleep(LEASE * 2).await;
+    let ReplicatedPair { a, b, hold, root: _root, .. } = synced_pair().await;
+    sleep(LEASE_EXPIRY * 2).await;
     let started = Instant::now();
     b.set_secondary_orders(&[with_takeover(&hold)]);
     a.write(1, 1, "too late");
@@ -119,7 +121,10 @@ async fn takeover_stops_heartbeat_responses_and_waits_for_lease() {
         pb::ReadyPart { takeover: 7, copy: pb_copy(1, 2), ..Default::default() }
     );
     let waited = started.elapsed();
-    assert!(LEASE - Duration::from_secs(4) <= waited && waited < LEASE + Duration::from_secs(1));
+    assert!(
+        LEASE_EXPIRY - Duration::from_secs(4) <= waited
+            && waited < LEASE_EXPIRY + Duration::from_secs(1)
+    );
     assert_eq!(b.read(1, 2), "first");
 }
 
@@ -139,7 +144,7 @@ async fn gets_lease(is_replacement_leased: bool, responding: &[&str]) -> bool {
         second.0,
         pb::ShipPart { leased: is_replacement_leased, ..replacement.0 },
     ]);
-    sleep(LEASE).await;
+    sleep(LEASE_EXPIRY).await;
     [&a, &b, &c].into_iter().for_each(TestWorker::stop);
     a.volumes.leases.is_armed(&decode_required_copy(&pb_copy(1, 1)).expect("a copy"))
 }
@@ -155,7 +160,7 @@ async fn lease_requires_responses_from_exactly_the_leased_copies() {
 
 #[tokio::test(start_paused = true)]
 async fn restarted_secondary_waits_full_lease_and_stays_late() {
-    let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, hold, root: _root, .. } = synced_pair().await;
     a.net.stalled.send_replace(true);
     a.write(1, 1, "stuck");
     a.wait_for_state(12, State::Late).await;
@@ -166,12 +171,12 @@ async fn restarted_secondary_waits_full_lease_and_stays_late() {
     a.wait_for_error(12, "have not told it").await;
     let started = Instant::now();
     b.set_secondary_orders(&[with_takeover(&hold)]);
-    assert!(b.wait_for_takeover().await.late && started.elapsed() >= LEASE);
+    assert!(b.wait_for_takeover().await.late && started.elapsed() >= LEASE_EXPIRY);
 }
 
 #[tokio::test(start_paused = true)]
 async fn restart_of_either_worker_keeps_copy_current() {
-    let ReplicatedPair { a, b, ship, hold, root: _root } = current_pair().await;
+    let ReplicatedPair { a, b, ship, hold, root: _root } = synced_pair().await;
     let a = a.restart();
     a.set_primary_orders(&[ship]);
     for _ in 0..100 {
@@ -187,29 +192,29 @@ async fn restart_of_either_worker_keeps_copy_current() {
 
 #[tokio::test(start_paused = true)]
 async fn unannounced_primary_ticket_or_epoch_is_rejected() {
-    let ReplicatedPair { a, b, ship, hold, root: _root } = current_pair().await;
-    for other in [
+    let ReplicatedPair { a, b, ship, hold, root: _root } = synced_pair().await;
+    for mismatched_order in [
         pb::HoldPart { from_node_id: "c".into(), ..hold.clone() },
         pb::HoldPart { ticket: 5, ..hold.clone() },
         pb::HoldPart { copy: pb_copy(1, 3), ..hold.clone() },
     ] {
-        b.set_secondary_orders(&[other]);
+        b.set_secondary_orders(&[mismatched_order]);
         a.set_primary_orders(&[]);
         sleep(Duration::from_secs(1)).await;
         a.write(1, 1, "refused");
         a.set_primary_orders(std::slice::from_ref(&ship));
         a.wait_for_error(12, "have not told it").await;
-        sleep(LEASE).await;
+        sleep(LEASE_EXPIRY).await;
         assert_eq!((b.read_replica(1, 2).as_deref(), b.read_replica(1, 3)), (Some("first"), None));
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn primary_with_missing_data_sends_no_empty_copy() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     fs::write(a.copy_dir(1, 1).join(FAILED_MARKER), "").expect("written");
     a.wait_for_error(12, "I/O errors").await;
-    sleep(LEASE * 2).await;
+    sleep(LEASE_EXPIRY * 2).await;
     assert!(
         a.status(12).is_some_and(|status| status.home_failed && status.state() == State::Current)
     );
@@ -222,7 +227,7 @@ async fn primary_with_missing_data_sends_no_empty_copy() {
 
 #[tokio::test(start_paused = true)]
 async fn lost_second_copy_refuses_takeover_and_is_resynced() {
-    let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, hold, root: _root, .. } = synced_pair().await;
     a.net.stalled.send_replace(true);
     fs::remove_dir_all(b.copy_dir(1, 2).parent().expect("a volume")).expect("removed");
     b.set_secondary_orders(&[with_takeover(&hold)]);
@@ -236,24 +241,24 @@ async fn lost_second_copy_refuses_takeover_and_is_resynced() {
 
 #[tokio::test(start_paused = true)]
 async fn volumes_of_one_container_take_over_at_same_round() {
-    let ReplicatedPair { a, b, ship, hold, root: _root } = current_pair().await;
+    let ReplicatedPair { a, b, ship, hold, root: _root } = synced_pair().await;
     let (other_ship, other_hold) = replication_orders(2, ("a", 1), ("b", 2));
     a.write(2, 1, "log");
     a.attach(1, &[1, 2], 1);
     a.set_primary_orders(&[ship, other_ship]);
     b.set_secondary_orders(&[hold.clone(), other_hold.clone()]);
     a.wait_for_state(22, State::Current).await;
-    let newest = |volume| b.subvolumes(volume, 2).newest_complete_round().expect("listed");
-    assert_eq!(newest(1), newest(2));
+    let newest_round = |volume| b.subvolumes(volume, 2).newest_complete_round().expect("listed");
+    assert_eq!(newest_round(1), newest_round(2));
     a.volumes.attachments.detach(TaskId(1));
     a.write(2, 1, "more log");
     b.wait_for_replica(2, 2, "more log").await;
-    assert_eq!(newest(1), newest(2), "the group outlives its container");
+    assert_eq!(newest_round(1), newest_round(2), "the group outlives its container");
 
     // Simulate a worker that died after committing only one of the two parts.
     a.stop();
-    let (round, second) = (newest(2).expect("a round"), b.copy_dir(2, 2));
-    let snapshot_path = |dir: &str, round: u64| second.join(format!("{dir}/{round}"));
+    let (round, other_dir) = (newest_round(2).expect("a round"), b.copy_dir(2, 2));
+    let snapshot_path = |dir: &str, round: u64| other_dir.join(format!("{dir}/{round}"));
     SimulatedFileSystems
         .snapshot(&snapshot_path("shipped", round), &snapshot_path("shipped", 1), false)
         .expect("created");
@@ -267,18 +272,18 @@ async fn volumes_of_one_container_take_over_at_same_round() {
         restarted.volumes.report().filter(|report| report.ready.len() == 2).ok_or("both")
     })
     .await;
-    assert_eq!((newest(1), newest(2)), (Some(round), Some(round)));
+    assert_eq!((newest_round(1), newest_round(2)), (Some(round), Some(round)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn former_primary_waits_for_container_and_sets_data_aside() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     a.attach(1, &[1], 1);
     let (ship, hold) = replication_orders(1, ("b", 2), ("a", 3));
     a.set_secondary_orders(&[pb::HoldPart { continues: vec![1], set_aside: 4, ..hold.clone() }]);
     b.set_primary_orders(&[ship]);
     b.write(1, 2, "new home");
-    sleep(LEASE * 2).await;
+    sleep(LEASE_EXPIRY * 2).await;
     b.wait_for_state(13, State::Filling).await;
     a.write(1, 1, "last words");
     a.volumes.attachments.detach(TaskId(1));
@@ -294,7 +299,7 @@ async fn former_primary_waits_for_container_and_sets_data_aside() {
 
 #[tokio::test(start_paused = true)]
 async fn copy_in_use_rejects_rounds() {
-    let ReplicatedPair { a, b, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, root: _root, .. } = synced_pair().await;
     b.write(1, 2, "its own");
     a.write(1, 1, "second");
     a.wait_for_error(12, "in use as the part").await;
@@ -303,7 +308,7 @@ async fn copy_in_use_rejects_rounds() {
 
 #[tokio::test(start_paused = true)]
 async fn move_to_second_copy_includes_last_write() {
-    let ReplicatedPair { a, b, hold, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, b, hold, root: _root, .. } = synced_pair().await;
     let (send, receive) = move_orders(("a", 1), ("b", 2));
     b.volumes.set_desired(pb::VolumeWork {
         hold: vec![hold],
@@ -313,18 +318,18 @@ async fn move_to_second_copy_includes_last_write() {
     a.attach(1, &[1], 1);
     a.replication.primaries.migrate(&send).await.expect("copied");
     let stop_task = async {
-        sleep(LEASE).await;
+        sleep(LEASE_EXPIRY).await;
         a.write(1, 1, "last");
         a.volumes.attachments.detach(TaskId(1));
     };
-    let last = pb::SendPart { last: true, ..send };
-    tokio::join!(a.replication.primaries.migrate(&last), stop_task).0.expect("copied");
+    let last_transfer = pb::SendPart { last: true, ..send };
+    tokio::join!(a.replication.primaries.migrate(&last_transfer), stop_task).0.expect("copied");
     assert_eq!(b.read(1, 2), "last");
 }
 
 #[tokio::test(start_paused = true)]
 async fn unused_rounds_are_deleted_after_ttl() {
-    let ReplicatedPair { a, root: _root, .. } = current_pair().await;
+    let ReplicatedPair { a, root: _root, .. } = synced_pair().await;
     let sizes = vec![pb::SizedPart { copy: pb_copy(1, 1), ..Default::default() }];
     a.volumes.set_desired(pb::VolumeWork { sizes, ..Default::default() });
     let rounds = || a.subvolumes(1, 1).list(SubvolumeKind::Round).expect("listed").len();

@@ -12,7 +12,7 @@ use crate::storage::files;
 use crate::storage::image_files::image_path;
 use crate::storage::mount_refs::MountRef;
 
-/// This file and the read-only marker are stored in the directory that simulates a subvolume.
+/// The metadata file and the read-only marker are stored in the directory that simulates a subvolume.
 const METADATA_FILE: &str = ".note";
 const READ_ONLY_MARKER: &str = ".read-only";
 /// Content of the image file of a simulated btrfs.

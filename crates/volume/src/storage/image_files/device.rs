@@ -19,8 +19,8 @@ const MAX_ATTACH_ATTEMPTS: u32 = 5;
 const FSCK_CORRECTED: i32 = 1;
 const FSCK_UNCORRECTED: i32 = 4;
 
-/// An attached loop device. Once this handle is closed, also by a crash, the kernel detaches the device with its last
-/// unmount.
+/// An attached loop device. Once this handle is closed, even by a crash, the kernel detaches the device as soon as it
+/// is no longer mounted anywhere.
 pub struct LoopDevice {
     path: PathBuf,
     _file: File,
@@ -42,13 +42,13 @@ impl LoopDevice {
 
     fn try_attach(image: &Path) -> io::Result<Self> {
         let args = ["--find", "--show", "--nooverlap"].map(OsStr::new);
-        let found = run("losetup", &[&args[..], &[image.as_os_str()]].concat())?;
-        let path = PathBuf::from(found.trim());
+        let device_name = run("losetup", &[&args[..], &[image.as_os_str()]].concat())?;
+        let path = PathBuf::from(device_name.trim());
         let file = File::open(&path)?;
         // Before it was opened, the device may have been detached and reused for another file.
         let args = ["--noheadings", "--output", "NAME", "--associated"].map(OsStr::new);
         let associated = run("losetup", &[&args[..], &[image.as_os_str()]].concat())?;
-        if !associated.lines().any(|line| line.trim() == found.trim()) {
+        if !associated.lines().any(|line| line.trim() == device_name.trim()) {
             return Err(io::Error::other("losetup: its loop device was taken by another file"));
         }
         // The device is open, so the kernel only marks it to be detached after its last user (autoclear).
@@ -123,8 +123,8 @@ impl LoopDevice {
         run("resize2fs", &[self.path.as_ref()]).map(drop)
     }
 
-    pub fn mount(&self, dir: &Path, kind: &str, options: &str) -> io::Result<()> {
-        let args = ["-t", kind, "-o", options].map(OsStr::new);
+    pub fn mount(&self, dir: &Path, fs_type: &str, options: &str) -> io::Result<()> {
+        let args = ["-t", fs_type, "-o", options].map(OsStr::new);
         run("mount", &[&args[..], &[self.path.as_ref(), dir.as_ref()]].concat()).map(drop)
     }
 }

@@ -16,7 +16,8 @@ use crate::storage::file_systems::{FileSystemKind, StorageFormat};
 
 /// Offset of the ext4 superblock, which contains the magic number and the size.
 const SUPERBLOCK_OFFSET: u64 = 1024;
-const MAGIC: (u64, u64) = (56, 0xEF53);
+/// The magic number's offset in the superblock, and its value.
+const EXT4_MAGIC: (u64, u64) = (56, 0xEF53);
 
 /// The file system in an image.
 pub struct FileSystemInfo {
@@ -28,19 +29,20 @@ pub struct FileSystemInfo {
 /// damaged.
 pub fn read_superblock(image: &Path) -> io::Result<FileSystemInfo> {
     let file = File::open(image)?;
-    let field = |offset: u64| {
+    let read_field = |offset: u64| {
         let mut bytes = [0; 4];
         file.read_exact_at(&mut bytes, SUPERBLOCK_OFFSET + offset)?;
         Ok::<u64, io::Error>(u32::from_le_bytes(bytes).into())
     };
     // ext4 is tested first: btrfs leaves this offset empty, whereas ext4 may have user data at the offset of the btrfs
     // magic number.
-    if field(MAGIC.0)? & 0xFFFF != MAGIC.1
+    if read_field(EXT4_MAGIC.0)? & 0xFFFF != EXT4_MAGIC.1
         && let Some(size_bytes) = btrfs::file_system_size(&file)?
     {
         return Ok(FileSystemInfo { kind: FileSystemKind::Btrfs, size_bytes });
     }
-    let (blocks, block_shift) = (field(4)?, 10 + field(24)?.min(6));
+    // The fields are `s_blocks_count_lo` and `s_log_block_size`.
+    let (blocks, block_shift) = (read_field(4)?, 10 + read_field(24)?.min(6));
     Ok(FileSystemInfo { kind: FileSystemKind::Ext4, size_bytes: blocks << block_shift })
 }
 
@@ -75,20 +77,20 @@ pub fn create(image: &Path, format: StorageFormat) -> io::Result<()> {
     created
 }
 
-/// Reallocates the holes that discards left, for example a weekly `fstrim`. Then grows the file to its new size, or
-/// leaves its size unchanged.
+/// Reallocates the holes that discards left, for example during a weekly `fstrim`. Then grows the file to `size_bytes`;
+/// if that fails, the file keeps its old size.
 pub fn extend(image: &Path, size_bytes: u64) -> io::Result<()> {
     let file = OpenOptions::new().write(true).open(image)?;
-    let before = file.metadata()?.len();
-    allocate(&file, before)?;
-    if before >= size_bytes {
+    let old_size = file.metadata()?.len();
+    allocate(&file, old_size)?;
+    if old_size >= size_bytes {
         return Ok(());
     }
     let allocated = allocate(&file, size_bytes);
     if allocated.is_err() {
         // Release the blocks of the partial allocation. Truncating to an unchanged length might free nothing.
-        file.set_len(before + 1)?;
-        file.set_len(before)?;
+        file.set_len(old_size + 1)?;
+        file.set_len(old_size)?;
     }
     allocated
 }

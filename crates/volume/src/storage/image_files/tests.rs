@@ -42,33 +42,34 @@ fn passes_fsck(image: &Path) -> bool {
 #[test]
 fn volume_grows_only_when_resize_is_safe() {
     let fixture = VolumeFixture::new();
-    let (old, new) = (fixture.mount_ref(1), fixture.mount_ref(2));
-    let data = fixture.open(&old, 24 * MIB).expect("created");
+    let (old_ref, new_ref) = (fixture.mount_ref(1), fixture.mount_ref(2));
+    let data = fixture.open(&old_ref, 24 * MIB).expect("created");
     fs::create_dir_all(&data).expect("created");
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
     let mut container = spawn_container();
     // Simulate `volume update --size` on a volume in use, then `service restart`, which creates the next container
     // while the old one runs.
     ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 64 * MIB).expect("maintained");
-    fixture.open(&new, 64 * MIB).expect("opened");
-    let resized_online = !fixture.file_systems.is_resize_pending(old.copy_dir());
-    let measure = || measure_usage(new.copy_dir(), 64 * MIB).expect("measured").expect("mounted");
+    fixture.open(&new_ref, 64 * MIB).expect("opened");
+    let resized_online = !fixture.file_systems.is_resize_pending(old_ref.copy_dir());
+    let measure =
+        || measure_usage(new_ref.copy_dir(), 64 * MIB).expect("measured").expect("mounted");
     assert_eq!(measure().resize_blocker.is_none(), resized_online);
     fs::write(data.join("more"), vec![8; 3 << 20]).expect("written");
     // The container no longer has a mount reference, but its mount must still not be affected.
-    drop(old);
-    fixture.open(&new, 64 * MIB).expect("opened");
-    assert_eq!(fixture.file_systems.is_resize_pending(new.copy_dir()), !resized_online);
+    drop(old_ref);
+    fixture.open(&new_ref, 64 * MIB).expect("opened");
+    assert_eq!(fixture.file_systems.is_resize_pending(new_ref.copy_dir()), !resized_online);
     container.kill().and_then(|()| container.wait()).expect("the container exits");
-    let data = fixture.open(&new, 64 * MIB).expect("opened");
+    let data = fixture.open(&new_ref, 64 * MIB).expect("opened");
     assert_eq!(measure().resize_blocker, None);
     assert_eq!(measure().size_bytes, 64 * MIB);
     assert_eq!(fs::read(data.join("rows")).expect("exists"), vec![7; 3 << 20]);
     assert_eq!(fs::read(data.join("more")).expect("exists"), vec![8; 3 << 20]);
     // Simulate a reboot of the host.
-    umount2(new.copy_dir(), MntFlags::empty()).expect("not in use");
+    umount2(new_ref.copy_dir(), MntFlags::empty()).expect("not in use");
     assert!(passes_fsck(&fixture.image()));
-    assert!(fixture.open(&new, 64 * MIB).expect("opened").join("rows").exists());
+    assert!(fixture.open(&new_ref, 64 * MIB).expect("opened").join("rows").exists());
 }
 
 /// `mke2fs` and a weekly `fstrim` release unused blocks, which other files could then take.
@@ -91,7 +92,7 @@ fn file_system_is_repaired_or_reported_before_mounting() {
     let fixture = VolumeFixture::new();
     let mount_ref = fixture.mount_ref(1);
     fixture.open(&mount_ref, 24 * MIB).expect("created");
-    let corrupt = |request: &str| {
+    let corrupt = |debugfs_command: &str| {
         umount2(mount_ref.copy_dir(), MntFlags::empty()).expect("not in use");
         // A mount namespace that a parallel test has just created may still hold the device, which skips the check.
         let device = super::device::LoopDevice::attach(&fixture.image()).expect("attached");
@@ -100,7 +101,8 @@ fn file_system_is_repaired_or_reported_before_mounting() {
             "the device stays in use"
         );
         drop(device);
-        for line in [request, "ssv state 2"] {
+        // `ssv state 2` marks the file system as having errors.
+        for line in [debugfs_command, "ssv state 2"] {
             run(
                 "debugfs",
                 &["-w".as_ref(), "-R".as_ref(), line.as_ref(), fixture.image().as_ref()],
@@ -189,8 +191,8 @@ fn damaged_btrfs_error_has_repair_instructions() {
 #[test]
 fn btrfs_image_is_created_only_after_the_hook_succeeds() {
     let mut fixture = VolumeFixture::new();
-    let data = crate::node::testing::dirs(fixture.dir.path());
-    fixture.file_systems = Arc::new(ImageFiles::new(data, || Err(io::Error::other("refused"))));
+    let dirs = crate::node::testing::dirs(fixture.dir.path());
+    fixture.file_systems = Arc::new(ImageFiles::new(dirs, || Err(io::Error::other("refused"))));
     fixture.open(&fixture.mount_ref(1), 24 * MIB).expect("ext4 does not run the hook");
     let mount_ref = fixture.mount_refs.acquire(fixture.copy_dir(2), 1);
     let error = open(&fixture.file_systems, &mount_ref, BTRFS).expect_err("the hook fails");
@@ -200,8 +202,8 @@ fn btrfs_image_is_created_only_after_the_hook_succeeds() {
 
 #[test]
 fn loop_device_uses_direct_io_only_if_sector_size_allows() {
-    let words = |program: &str, words: &[&str], path: &Path| {
-        let args: Vec<_> = words.iter().map(AsRef::as_ref).chain([path.as_os_str()]).collect();
+    let run_on = |program: &str, run_on: &[&str], path: &Path| {
+        let args: Vec<_> = run_on.iter().map(AsRef::as_ref).chain([path.as_os_str()]).collect();
         run(program, &args).expect("it succeeds").split_whitespace().collect::<Vec<_>>().join(" ")
     };
     for (sector_size, expected) in [("512", "1 512"), ("4096", "0 512")] {
@@ -210,15 +212,15 @@ fn loop_device_uses_direct_io_only_if_sector_size_allows() {
         let (disk, mounted) = (directory.path().join("disk"), directory.path().join("mounted"));
         File::create(&disk).and_then(|file| file.set_len(32 * MIB)).expect("created");
         fs::create_dir(&mounted).expect("created");
-        words("mkfs.ext4", &["-q", "-b4096"], &disk);
+        run_on("mkfs.ext4", &["-q", "-b4096"], &disk);
         let disk = device::LoopDevice::attach(&disk).expect("attached");
-        words("losetup", &["--sector-size", sector_size], disk.path());
+        run_on("losetup", &["--sector-size", sector_size], disk.path());
         disk.mount(&mounted, "ext4", "nodiscard").expect("mounted");
         let image = mounted.join("image");
         let device = File::create(&image).and_then(|file| file.set_len(MIB));
         let device = device.and_then(|()| device::LoopDevice::attach(&image));
         let settings =
-            device.map(|device| words("losetup", &["-n", "-O", "DIO,LOG-SEC"], device.path()));
+            device.map(|device| run_on("losetup", &["-n", "-O", "DIO,LOG-SEC"], device.path()));
         umount2(&mounted, MntFlags::MNT_DETACH).expect("unmounted");
         assert_eq!(settings.expect("attached"), expected, "sectors of {sector_size} bytes");
     }

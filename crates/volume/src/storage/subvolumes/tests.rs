@@ -47,25 +47,25 @@ fn interrupted_replace_can_be_repeated() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
     write(&subvolumes.data_path(), "good");
-    let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
+    let good_snapshot = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     // Create the leftovers of an attempt that was interrupted before the exchange.
     subvolumes.snapshot(SubvolumeKind::SetAside, 7).expect("created");
     fixture
         .file_systems
-        .snapshot(&good, &subvolumes.copy_dir().join(STAGING_NAME), true)
+        .snapshot(&good_snapshot, &subvolumes.copy_dir().join(STAGING_NAME), true)
         .expect("created");
     write(&subvolumes.data_path(), "damaged");
     subvolumes
         .replace(&subvolumes.path(SubvolumeKind::PreUpdate, 2), 7)
         .expect_err("the source is missing");
     assert_eq!(read(&subvolumes.data_path()), "damaged");
-    subvolumes.replace(&good, 7).expect("replaced");
+    subvolumes.replace(&good_snapshot, 7).expect("replaced");
     assert_eq!(read(&subvolumes.data_path()), "good");
     write(&subvolumes.data_path(), "good, and more");
-    subvolumes.replace(&good, 7).expect("done already");
+    subvolumes.replace(&good_snapshot, 7).expect("done already");
     assert_eq!(read(&subvolumes.data_path()), "good, and more");
     assert_eq!(read(&subvolumes.path(SubvolumeKind::SetAside, 7)), "damaged");
-    assert!(subvolumes.aside_age(7).expect("succeeds") < Duration::from_secs(60));
+    assert!(subvolumes.set_aside_age(7).expect("succeeds") < Duration::from_secs(60));
     assert!(!subvolumes.copy_dir().join(STAGING_NAME).exists());
 }
 
@@ -74,13 +74,13 @@ fn data_in_full_image_can_be_replaced() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
     write(&subvolumes.data_path(), "good");
-    let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
+    let good_snapshot = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     let mut file = File::create(subvolumes.data_path().join("large")).expect("created");
-    let full = io::copy(&mut io::repeat(7), &mut file).expect_err("the image fills up");
-    assert_eq!(full.kind(), io::ErrorKind::StorageFull);
+    let error = io::copy(&mut io::repeat(7), &mut file).expect_err("the image fills up");
+    assert_eq!(error.kind(), io::ErrorKind::StorageFull);
     drop(file);
     assert!(subvolumes.space().expect("succeeds").is_nearly_full());
-    subvolumes.replace(&good, 2).expect("replaced");
+    subvolumes.replace(&good_snapshot, 2).expect("replaced");
     subvolumes
         .delete(SubvolumeKind::SetAside, 2)
         .and_then(|()| subvolumes.reclaim_space())
@@ -93,14 +93,14 @@ fn data_with_a_nested_subvolume_is_not_replaced() {
     let fixture = VolumeFixture::new();
     let subvolumes = fixture.btrfs_copy(1);
     write(&subvolumes.data_path(), "good");
-    let good = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
+    let good_snapshot = subvolumes.snapshot(SubvolumeKind::PreUpdate, 1).expect("created");
     write(&subvolumes.data_path(), "damaged");
     fixture.file_systems.create_subvolume(&subvolumes.data_path().join("inner")).expect("created");
-    let refused = subvolumes.replace(&good, 2).expect_err("refused").to_string();
-    assert!(refused.starts_with("`inner` in it is a btrfs subvolume"), "{refused}");
+    let error = subvolumes.replace(&good_snapshot, 2).expect_err("refused").to_string();
+    assert!(error.starts_with("`inner` in it is a btrfs subvolume"), "{error}");
     assert_eq!(read(&subvolumes.data_path()), "damaged");
     fixture.file_systems.delete_subvolume(&subvolumes.data_path().join("inner")).expect("deleted");
-    subvolumes.replace(&good, 3).expect("replaced");
+    subvolumes.replace(&good_snapshot, 3).expect("replaced");
     assert_eq!(read(&subvolumes.data_path()), "good");
 }
 

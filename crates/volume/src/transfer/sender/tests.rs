@@ -6,7 +6,7 @@ use super::*;
 use crate::transfer::rsync::EXIT_PARTIAL;
 
 /// Appends a trailing slash, so that rsync copies the directory's contents and not the directory itself.
-fn contents(dir: &Path) -> std::ffi::OsString {
+fn with_trailing_slash(dir: &Path) -> std::ffi::OsString {
     dir.join("").into_os_string()
 }
 
@@ -17,8 +17,8 @@ fn missing_data_is_not_sent_as_empty_directory() {
     // The mount point of an image exists from its first mount on, but the data is in the image file next to it.
     fs::create_dir(&copy).expect("created");
     check_data_exists(&copy, 0).expect("accepted");
-    let refused = check_data_exists(&copy, 1 << 20).expect_err("its file is missing").to_string();
-    assert!(refused.contains("1-1.img"), "{refused}");
+    let error = check_data_exists(&copy, 1 << 20).expect_err("its file is missing").to_string();
+    assert!(error.contains("1-1.img"), "{error}");
     fs::write(dir.path().join("1-1.img"), "").expect("written");
     check_data_exists(&copy, 1 << 20).expect("accepted");
     check_data_exists(&dir.path().join("1-2"), 0).expect_err("missing");
@@ -39,8 +39,8 @@ async fn changes_between_rounds_arrive_byte_for_byte() {
         rsync
             .args(ARCHIVE_ARGS)
             .args([mode_arg, "--no-whole-file"])
-            .arg(contents(&from))
-            .arg(contents(&to));
+            .arg(with_trailing_slash(&from))
+            .arg(with_trailing_slash(&to));
         let output = rsync.output().await.expect("rsync starts");
         assert!(output.status.success(), "{output:?}");
     };
@@ -63,18 +63,18 @@ async fn changes_between_rounds_arrive_byte_for_byte() {
 }
 
 /// Runs a round into the directory `to`. Unless `completes` is set, the round is interrupted after rsync has exited.
-fn copy_round(dir: &Path, mode_arg: &str, last: bool, completes: bool) {
+fn copy_round(dir: &Path, mode_arg: &str, is_last: bool, completes: bool) {
     let (from, to) = (dir.join("from"), dir.join("to"));
-    let doubtful_since = (!last).then(|| mtime::unreliable_since(SystemTime::now()));
-    let round = RsyncRound { copy_dir: to.clone(), data_dir: to.clone(), doubtful_since };
+    let unreliable_since = (!is_last).then(|| mtime::unreliable_since(SystemTime::now()));
+    let round = RsyncRound { copy_dir: to.clone(), data_dir: to.clone(), unreliable_since };
     image_files::ensure_data_dir(&to).and_then(|()| round.begin()).expect("started");
     let mut rsync = std::process::Command::new("rsync");
     rsync
         .args(ARCHIVE_ARGS)
         .args([mode_arg, "--no-whole-file"])
-        .arg(contents(&from))
-        .arg(contents(&to));
-    check_exit(&rsync.output().expect("rsync starts"), last).expect("copied");
+        .arg(with_trailing_slash(&from))
+        .arg(with_trailing_slash(&to));
+    check_exit(&rsync.output().expect("rsync starts"), is_last).expect("copied");
     if completes {
         round.end().expect("ended");
     }
@@ -87,13 +87,15 @@ fn change_with_same_size_and_mtime_survives_interrupted_round() {
         let (file, copy) = (dir.path().join("from/table"), dir.path().join("to/table"));
         fs::create_dir(dir.path().join("from")).expect("created");
         fs::write(&file, "old").expect("written");
-        let time = file.metadata().and_then(|file| file.modified()).expect("succeeds");
+        let mtime_before = file.metadata().and_then(|file| file.modified()).expect("succeeds");
         copy_round(dir.path(), FIRST_ROUND_ARG, false, completes);
         fs::write(&file, "new").expect("written");
-        fs::File::open(&file).and_then(|file| file.set_modified(time)).expect("mtime is set");
+        fs::File::open(&file)
+            .and_then(|file| file.set_modified(mtime_before))
+            .expect("mtime is set");
         copy_round(dir.path(), LATER_ROUND_ARG, true, true);
         assert_eq!(fs::read_to_string(&copy).expect("exists"), "new");
-        assert_eq!(copy.metadata().and_then(|file| file.modified()).ok(), Some(time));
+        assert_eq!(copy.metadata().and_then(|file| file.modified()).ok(), Some(mtime_before));
         assert!(!mtime::marker_path(&dir.path().join("to")).exists());
     }
 }

@@ -21,7 +21,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct TestNode {
     pub dir: tempfile::TempDir,
     data: DataDir,
-    table: AssignmentTable,
+    assignments: AssignmentTable,
     configs: Vec<LogOrder>,
     forwarder: Arc<LogForwarder>,
     running: Option<(CancellationToken, JoinHandle<()>)>,
@@ -48,7 +48,7 @@ impl TestNode {
         Self {
             dir,
             data,
-            table: AssignmentTable::default(),
+            assignments: AssignmentTable::default(),
             configs: vec![],
             forwarder,
             running: None,
@@ -84,15 +84,15 @@ impl TestNode {
             spec: Arc::default(),
         };
         modify(&mut assignment);
-        self.table.tasks.insert(TaskId(id), Arc::new(assignment));
-        self.forwarder.set_assignments(&self.table);
+        self.assignments.tasks.insert(TaskId(id), Arc::new(assignment));
+        self.forwarder.set_assignments(&self.assignments);
         TestLog::open(&self.container_dir(id), rotation)
     }
 
     /// Removes a task in the same way as its supervisor does.
     pub async fn remove_task(&mut self, id: u64) {
-        let assignment = self.table.tasks.remove(&TaskId(id));
-        self.forwarder.set_assignments(&self.table);
+        let assignment = self.assignments.tasks.remove(&TaskId(id));
+        self.forwarder.set_assignments(&self.assignments);
         self.forwarder.retain_log(TaskId(id), assignment.as_deref()).await;
         std::fs::remove_dir_all(self.container_dir(id)).unwrap();
     }
@@ -106,7 +106,7 @@ impl TestNode {
     pub async fn start(&mut self, targets: Vec<LogOrder>) {
         self.forwarder = Arc::new(LogForwarder::new(&self.data, "worker-1"));
         self.set_targets(targets);
-        self.forwarder.set_assignments(&self.table);
+        self.forwarder.set_assignments(&self.assignments);
         let stop = CancellationToken::new();
         let run = self.forwarder.clone().run(Ipv4Addr::UNSPECIFIED.into(), stop.clone());
         self.running = Some((stop, tokio::spawn(run)));
@@ -150,6 +150,6 @@ impl TestNode {
     }
 
     fn container_dir(&self, id: u64) -> PathBuf {
-        self.data.containers().join(TaskId(id).to_string())
+        self.data.containers_dir().join(TaskId(id).to_string())
     }
 }

@@ -41,6 +41,7 @@ struct ReceivedData {
     requests: usize,
     /// The labels and the text of each stored line.
     lines: Vec<(Value, String)>,
+    /// The timestamp and text of each stored line, for detecting duplicates.
     times: HashSet<String>,
 }
 
@@ -148,7 +149,8 @@ impl MockLoki {
         let mut stored = lock(&self.stored);
         if bad.is_empty() || mode != (LokiMode::RejectsBadLine { stores_valid_lines: false }) {
             for (labels, time, text) in good {
-                // Deduplicate only in this mode. All other tests must be able to see duplicates.
+                // Deduplicate only in the mode that stores the valid lines of a rejected batch. All other tests must be
+                // able to see duplicates.
                 let is_new = stored.times.insert(format!("{time} {text}"));
                 if is_new || mode != (LokiMode::RejectsBadLine { stores_valid_lines: true }) {
                     stored.lines.push((labels, text));

@@ -122,8 +122,8 @@ async fn rsyslog_gets_each_line_once_across_a_restart() {
 
 fn otlp_python_path() -> PathBuf {
     // Test binaries are in `debug/deps` under the target directory.
-    let program = std::env::current_exe().unwrap();
-    program.ancestors().nth(3).unwrap().join("tools/otlp/bin/python")
+    let test_binary = std::env::current_exe().unwrap();
+    test_binary.ancestors().nth(3).unwrap().join("tools/otlp/bin/python")
 }
 
 #[tokio::test]
@@ -138,16 +138,16 @@ async fn official_otlp_definitions_decode_the_requests() {
     let mut command = Command::new(otlp_python_path());
     command.args(["-c", include_str!("collector.py"), "cert.pem", "key.pem"]).current_dir(&dir);
     let mut server = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
-    let mut printed = BufReader::new(server.stdout.take().unwrap()).lines();
-    let mut next = async || -> Value {
-        serde_json::from_str(&printed.next_line().await.unwrap().unwrap()).unwrap()
+    let mut output = BufReader::new(server.stdout.take().unwrap()).lines();
+    let mut next_record = async || -> Value {
+        serde_json::from_str(&output.next_line().await.unwrap().unwrap()).unwrap()
     };
-    let port = next().await.to_string().parse().unwrap();
+    let port = next_record().await.to_string().parse().unwrap();
     node.start(with_published_port(&target, port)).await;
 
     log.write_stderr(b"a\xffb\n\n");
     node.wait_for_progress(1, |report| report.sent_lines == 2).await;
-    let (first, second) = (next().await, next().await);
+    let (first, second) = (next_record().await, next_record().await);
     let resource = json!({
         "service.name": "web",
         "service.instance.id": "web.1",
@@ -164,14 +164,20 @@ async fn official_otlp_definitions_decode_the_requests() {
 
     log.write_stdout("dropped\ndropped\none\n");
     node.wait_for_progress(1, |report| (report.sent_lines, report.lost_lines) == (3, 2)).await;
-    assert_eq!(next().await["text"], "one");
-    assert_eq!(next().await["text"], "[cluster] lost 2 lines of web.1: refused by this target");
+    assert_eq!(next_record().await["text"], "one");
+    assert_eq!(
+        next_record().await["text"],
+        "[cluster] lost 2 lines of web.1: refused by this target"
+    );
     log.write_stdout("bad\ntwo\n");
     let progress =
         node.wait_for_progress(1, |report| (report.sent_lines, report.lost_lines) == (4, 3)).await;
     assert_eq!(progress.refusal, "HTTP 400 Bad Request: bad data");
-    assert_eq!(next().await["text"], "[cluster] lost 1 line of web.1: refused by this target");
-    assert_eq!(next().await["text"], "two");
+    assert_eq!(
+        next_record().await["text"],
+        "[cluster] lost 1 line of web.1: refused by this target"
+    );
+    assert_eq!(next_record().await["text"], "two");
 }
 
 /// Measures lines per second of this process's CPU time. The in-process HTTP receiver only reads the request bodies.

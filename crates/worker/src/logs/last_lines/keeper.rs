@@ -53,7 +53,7 @@ impl LastLinesStore {
         while let Some(message) = timeout(PEER_TIMEOUT, LastLinesMessage::read(stream)).await?? {
             match message {
                 LastLinesMessage::Tasks(tasks) => self.retain_tasks(sender_id, &tasks),
-                LastLinesMessage::Records { task, fresh, bytes } => {
+                LastLinesMessage::Records { task, replace: fresh, bytes } => {
                     let task = task.parse().ok().filter(|_| bytes <= MAX_TASK_BYTES);
                     let task = task.ok_or(io::ErrorKind::InvalidData)?;
                     let mut records = vec![0; bytes];
@@ -87,13 +87,21 @@ impl LastLinesStore {
         node.last_seen = Instant::now();
     }
 
-    pub(super) fn add_records(&self, sender_id: &str, task: TaskId, replace: bool, new: &[u8]) {
+    pub(super) fn add_records(
+        &self,
+        sender_id: &str,
+        task: TaskId,
+        replace: bool,
+        new_records: &[u8],
+    ) {
         let (mut nodes, now) = (lock(&self.0), Instant::now());
         let empty = || NodeLines { last_seen: now, tasks: HashMap::new(), bytes: 0 };
         let node = nodes.entry(sender_id.to_owned()).or_insert_with(empty);
         let old = node.remove(task).filter(|_| !replace).map(|old| old.records).unwrap_or_default();
-        let entry =
-            TaskLines { updated_at: now, records: newest_records(&[&old, new].concat()).into() };
+        let entry = TaskLines {
+            updated_at: now,
+            records: newest_records(&[&old, new_records].concat()).into(),
+        };
         node.bytes += entry.bytes();
         node.tasks.insert(task, entry);
         node.last_seen = now;

@@ -25,8 +25,8 @@ const SEND_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(4);
 /// Maximum bytes sent for one task in one round: about 16 KiB, and enough for the longest record.
 const MAX_ROUND_BYTES: usize = MAX_RECORD_BYTES;
-/// Maximum age of a connection. Connections pass through a traffic process, and after an upgrade the old process cannot
-/// exit until they have closed.
+/// Maximum age of a connection. Connections pass through the worker's traffic process, and after an upgrade the old
+/// traffic process cannot exit until they have closed.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(10);
 /// An idle node still contacts its keeper this often, because the keeper drops a node's lines after a day without
 /// contact.
@@ -48,7 +48,7 @@ impl LastLinesConfig {
     }
 
     pub fn set_tasks(&self, table: &AssignmentTable) {
-        // `keep_off` keeps the task's logs off other hosts.
+        // The log option `keep_off` forbids sending the task's logs to other hosts.
         let tasks = table.tasks.values().filter(|task| !task.spec.container.options.log.keep_off);
         self.tasks.send_replace(Arc::new(tasks.take(MAX_TASKS).map(|task| task.task).collect()));
     }
@@ -60,9 +60,10 @@ pub async fn run(
     dialer: &dyn PeerDialer,
     log_files: impl Fn(TaskId) -> Option<LogFiles>,
 ) {
-    let mut keepers = config.keeper.subscribe();
+    let mut keeper_updates = config.keeper.subscribe();
     loop {
-        let pb::Keeper { node_id, address, mesh_port, .. } = keepers.borrow_and_update().clone();
+        let pb::Keeper { node_id, address, mesh_port, .. } =
+            keeper_updates.borrow_and_update().clone();
         let keeper = PeerWorker { node_id, address, mesh_port };
         let send = async {
             loop {
@@ -83,7 +84,7 @@ pub async fn run(
         };
         tokio::select! {
             // Cannot fail: the channel's sender lives as long as `config`.
-            _ = keepers.changed() => {}
+            _ = keeper_updates.changed() => {}
             () = send, if !keeper.node_id.is_empty() => {}
         }
     }
@@ -106,7 +107,7 @@ struct SenderState {
 /// The position up to which a task's log was sent.
 #[derive(Clone, Copy)]
 struct SentPosition {
-    stamp: LogFileFingerprint,
+    fingerprint: LogFileFingerprint,
     position: LogFilePosition,
 }
 
@@ -123,18 +124,20 @@ impl SenderState {
         {
             let _ = old.shutdown().await;
         }
-        let stamp = |(task, files): (TaskId, LogFiles)| Some((task, files.fingerprint()?, files));
-        let stamps = move || files.into_iter().filter_map(stamp).collect::<Vec<_>>();
-        let mut changed = cluster_daemon::run_blocking(stamps).await?;
-        changed.retain(|(task, stamp, _)| match self.positions.get(task) {
-            Some(sent) => sent.stamp != *stamp,
-            None => !stamp.is_file_empty(),
+        let with_fingerprint =
+            |(task, files): (TaskId, LogFiles)| Some((task, files.fingerprint()?, files));
+        let read_fingerprints =
+            move || files.into_iter().filter_map(with_fingerprint).collect::<Vec<_>>();
+        let mut changed = cluster_daemon::run_blocking(read_fingerprints).await?;
+        changed.retain(|(task, fingerprint, _)| match self.positions.get(task) {
+            Some(sent) => sent.fingerprint != *fingerprint,
+            None => !fingerprint.is_file_empty(),
         });
-        let tracked = self.positions.len();
+        let tracked_count = self.positions.len();
         self.positions.retain(|task, _| tasks.contains(task));
-        let keepalive_due = tracked > 0
+        let keepalive_due = tracked_count > 0
             && self.task_list_sent_at.is_some_and(|at| at.elapsed() > KEEPALIVE_INTERVAL);
-        let must_send_task_list = keepalive_due || self.positions.len() < tracked;
+        let must_send_task_list = keepalive_due || self.positions.len() < tracked_count;
         if changed.is_empty() && !must_send_task_list {
             return Ok(());
         }
@@ -152,7 +155,7 @@ impl SenderState {
                 .await?;
             self.task_list_sent_at = Some(Instant::now());
         }
-        for (task, stamp, files) in changed {
+        for (task, fingerprint, files) in changed {
             let after = self.positions.get(&task).map(|sent| sent.position);
             // An unreadable log must not block the logs of other tasks.
             let Ok((records, position)) =
@@ -161,11 +164,11 @@ impl SenderState {
                 continue;
             };
             let (fresh, bytes) = (after.is_none(), records.len());
-            LastLinesMessage::Records { task: task.to_string(), fresh, bytes }
+            LastLinesMessage::Records { task: task.to_string(), replace: fresh, bytes }
                 .write(stream)
                 .await?;
             stream.write_all(&records).await?;
-            self.positions.insert(task, SentPosition { stamp, position });
+            self.positions.insert(task, SentPosition { fingerprint, position });
         }
         LastLinesMessage::Done.write(stream).await?;
         stream.flush().await?;
@@ -189,13 +192,14 @@ fn read_new_records(
     while let Some(chunk) = reader.read()? {
         bytes.extend(chunk);
     }
-    let mut marked = Vec::new();
+    let mut records = Vec::new();
     if is_found.is_some_and(|is_found| !is_found || skipped > 0)
         && let Some(first) = parse_records(&bytes).next()
     {
         let (unix_nanos, stream) = (first.unix_nanos, OutputStream::Stderr);
-        LogLine { unix_nanos, stream, text: GAP_MARKER.into(), partial: false }.encode(&mut marked);
+        LogLine { unix_nanos, stream, text: GAP_MARKER.into(), partial: false }
+            .encode(&mut records);
     }
-    marked.append(&mut bytes);
-    Ok((marked, reader.position()?))
+    records.append(&mut bytes);
+    Ok((records, reader.position()?))
 }

@@ -7,7 +7,7 @@ use cluster_runtime::logs::MAX_TEXT_BYTES;
 use super::*;
 
 /// Encodes lines as the shim writes them. Each line's timestamp is its line number.
-fn log(lines: &[&[u8]]) -> Vec<u8> {
+fn encode_log(lines: &[&[u8]]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (line, unix_nanos) in lines.iter().zip(1..) {
         let mut pieces = line.chunks(MAX_TEXT_BYTES).peekable();
@@ -19,8 +19,8 @@ fn log(lines: &[&[u8]]) -> Vec<u8> {
     bytes
 }
 
-fn words(text: &str) -> Vec<u8> {
-    log(&text.split(' ').map(str::as_bytes).collect::<Vec<_>>())
+fn one_word_per_line(text: &str) -> Vec<u8> {
+    encode_log(&text.split(' ').map(str::as_bytes).collect::<Vec<_>>())
 }
 
 fn query(pattern: &str, lines_before: usize, lines_after: usize) -> SearchQuery {
@@ -52,40 +52,44 @@ fn context_lines_match_grep() {
         let flags = [format!("-B{before}"), format!("-A{after}")];
         let grep = Command::new("grep").args(flags).arg("x").arg(file.path()).output().unwrap();
         let expected = String::from_utf8(grep.stdout).unwrap().trim_end().replace('\n', " ");
-        assert_eq!(search(query("x", before, after), &words(text)), expected, "{before} {after}");
+        assert_eq!(
+            search(query("x", before, after), &one_word_per_line(text)),
+            expected,
+            "{before} {after}"
+        );
     }
-    assert_eq!(search(query("x", 0, 0), &words(text)), "x1 x2 x3 x4 x5 x6 x7");
+    assert_eq!(search(query("x", 0, 0), &one_word_per_line(text)), "x1 x2 x3 x4 x5 x6 x7");
 }
 
 #[test]
 fn tail_counts_matches_within_time_range() {
-    let log = words("x1 a b c x2 x3 d e f x4 g");
-    let last = |tail, query| search(SearchQuery { tail: Some(tail), ..query }, &log);
-    assert_eq!(last(0, query("x", 1, 1)), "");
-    assert_eq!(last(1, query("x", 1, 1)), "f x4 g");
-    assert_eq!(last(2, query("x", 1, 1)), "x2 x3 d -- f x4 g");
-    assert_eq!(last(9, query("x", 0, 0)), "x1 x2 x3 x4");
-    let between =
+    let log = one_word_per_line("x1 a b c x2 x3 d e f x4 g");
+    let search_tail = |tail, query| search(SearchQuery { tail: Some(tail), ..query }, &log);
+    assert_eq!(search_tail(0, query("x", 1, 1)), "");
+    assert_eq!(search_tail(1, query("x", 1, 1)), "f x4 g");
+    assert_eq!(search_tail(2, query("x", 1, 1)), "x2 x3 d -- f x4 g");
+    assert_eq!(search_tail(9, query("x", 0, 0)), "x1 x2 x3 x4");
+    let in_time_range =
         || SearchQuery { since_unix_nanos: 3, end_unix_nanos: Some(7), ..SearchQuery::default() };
-    assert_eq!(last(2, between()), "x2 x3");
-    assert_eq!(last(9, between()), "b c x2 x3");
+    assert_eq!(search_tail(2, in_time_range()), "x2 x3");
+    assert_eq!(search_tail(9, in_time_range()), "b c x2 x3");
 }
 
 #[test]
 fn follow_returns_tail_then_every_match() {
     let mut selector =
         LineSelector::new(&Arc::new(SearchQuery { tail: Some(1), ..query("x", 0, 1) }));
-    selector.feed(&words("x1 a x2"));
+    selector.feed(&one_word_per_line("x1 a x2"));
     assert_eq!(render(&mut selector), "");
     selector.end_backlog();
-    selector.feed(&words("b c x3 x4"));
+    selector.feed(&one_word_per_line("b c x3 x4"));
     assert_eq!(render(&mut selector), "x2 b -- x3 x4");
 }
 
 #[test]
 fn pattern_matches_raw_or_visible_text() {
     let coloured = "\x1b[1;31mERROR\x1b[0m: <db>\r";
-    let log = log(&[coloured.as_bytes(), b"\xff\xfe bytes", "Größe".as_bytes()]);
+    let log = encode_log(&[coloured.as_bytes(), b"\xff\xfe bytes", "Größe".as_bytes()]);
     for pattern in ["^ERROR: <db>$", r"\x1b\[1;31m", r"\<db\>"] {
         assert_eq!(search(query(pattern, 0, 0), &log), coloured, "{pattern}");
     }
@@ -96,12 +100,12 @@ fn pattern_matches_raw_or_visible_text() {
 #[test]
 fn match_can_span_partial_records() {
     let long = format!("{}needle{}", "a".repeat(32 * MAX_TEXT_BYTES - 3), "b".repeat(500_000));
-    assert!(search(query("needle", 0, 0), &log(&[b"c", long.as_bytes(), b"d"])) == long);
+    assert!(search(query("needle", 0, 0), &encode_log(&[b"c", long.as_bytes(), b"d"])) == long);
 }
 
 #[test]
 fn buffered_lines_are_bounded() {
-    let long = log(&[&vec![b'a'; 1 << 20]]);
+    let long = encode_log(&[&vec![b'a'; 1 << 20]]);
     let tail = SearchQuery { tail: Some(100), ..SearchQuery::default() };
     let mut selectors = [tail, query("x", 100, 0)].map(|query| LineSelector::new(&Arc::new(query)));
     for selector in &mut selectors {

@@ -69,16 +69,23 @@ fn renewal_tolerates_skew_beyond_certificate_lifetime() {
     for (lifetime, skew) in
         [(60, -1_200i64), (10, -1_200), (3_600, -1_200), (3_600, 1_200), (60, 30)]
     {
-        let (mut manager, mut renewals) = (NOW, 0u64);
-        let mut leaf = issue_for_seconds(&ca, manager, lifetime).leaf().unwrap();
-        while manager < NOW + 20 * lifetime {
-            let local = manager.checked_add_signed(skew).unwrap();
-            match super::next_action(&leaf, ClockReadings { local, manager }, 0.7, true) {
-                RenewalAction::Wait(seconds) => manager += seconds.min(CHECK_INTERVAL.as_secs()),
+        let (mut manager_time, mut renewals) = (NOW, 0u64);
+        let mut leaf = issue_for_seconds(&ca, manager_time, lifetime).leaf().unwrap();
+        while manager_time < NOW + 20 * lifetime {
+            let local_time = manager_time.checked_add_signed(skew).unwrap();
+            match super::next_action(
+                &leaf,
+                ClockReadings { local: local_time, manager: manager_time },
+                0.7,
+                true,
+            ) {
+                RenewalAction::Wait(seconds) => {
+                    manager_time += seconds.min(CHECK_INTERVAL.as_secs())
+                }
                 RenewalAction::Renew => {
                     renewals += 1;
-                    let fresh = issue_for_seconds(&ca, manager, lifetime);
-                    rpc::check_validity(&fresh, local).unwrap();
+                    let fresh = issue_for_seconds(&ca, manager_time, lifetime);
+                    rpc::check_validity(&fresh, local_time).unwrap();
                     leaf = fresh.leaf().unwrap();
                 }
                 RenewalAction::Recover => {
@@ -86,7 +93,7 @@ fn renewal_tolerates_skew_beyond_certificate_lifetime() {
                 }
             }
             assert!(
-                leaf.is_valid_at(manager) && leaf.is_valid_at(local),
+                leaf.is_valid_at(manager_time) && leaf.is_valid_at(local_time),
                 "{lifetime} s, {skew} s skew"
             );
         }
@@ -94,18 +101,19 @@ fn renewal_tolerates_skew_beyond_certificate_lifetime() {
     }
 }
 
-/// A session received a wrong time long ago, and the signer of the new certificate had a different time.
+/// A session received a wrong manager time long ago. The issue time of a new certificate is a more recent reading, and
+/// replaces that time.
 #[test]
 fn new_certificate_corrects_the_manager_clock() {
     let leaf = issue_for_hours(&ca(), NOW, 24).leaf().unwrap();
     let stale = ManagerClock::new(NOW - 400 * 24 * HOUR);
-    let clocks = |clock: ManagerClock| ClockReadings { local: NOW, manager: clock.now() };
-    assert_eq!(super::next_action(&leaf, clocks(stale), 0.0, true), RenewalAction::Recover);
+    let readings = |clock: ManagerClock| ClockReadings { local: NOW, manager: clock.now() };
+    assert_eq!(super::next_action(&leaf, readings(stale), 0.0, true), RenewalAction::Recover);
     let start = BootInstant::now();
     while BootInstant::now() == start {}
-    let manager = ManagerClock::new(leaf.issued_at()).max(stale);
+    let corrected = ManagerClock::new(leaf.issued_at()).max(stale);
     assert!(matches!(
-        super::next_action(&leaf, clocks(manager), 0.0, true),
+        super::next_action(&leaf, readings(corrected), 0.0, true),
         RenewalAction::Wait(_)
     ));
 }
@@ -128,11 +136,11 @@ fn expired_or_future_certificate_triggers_recovery() {
 #[test]
 fn certificate_outside_its_validity_is_rejected() {
     let ca = ca();
-    for (ahead, expected) in [(2, "valid only from"), (400 * 24, "valid only from")] {
-        let signed = issue_for_hours(&ca, NOW + ahead * HOUR, 24);
+    for (hours_ahead, expected) in [(2, "valid only from"), (400 * 24, "valid only from")] {
+        let signed = issue_for_hours(&ca, NOW + hours_ahead * HOUR, 24);
         let error = format!("{:#}", rpc::check_validity(&signed, NOW).unwrap_err());
         let skew_message =
-            format!("this machine's clock is {} s behind the manager's", ahead * HOUR);
+            format!("this machine's clock is {} s behind the manager's", hours_ahead * HOUR);
         assert!(error.contains(&skew_message) && error.contains(expected), "{error}");
     }
     let expired = rpc::check_validity(&issue_for_hours(&ca, NOW - 48 * HOUR, 24), NOW).unwrap_err();
@@ -140,19 +148,19 @@ fn certificate_outside_its_validity_is_rejected() {
     assert!(rpc::check_validity(&issue_for_hours(&ca, NOW + HOUR / 2, 24), NOW).is_ok());
 }
 
-/// If a lagging clock made the validity appear too long, the node would renew in a tight loop, because each new
-/// certificate would appear just as long-lived.
+/// A lagging local clock must not make the certificate's validity seem longer than the managers allow. Each new
+/// certificate would seem too long-lived as well, so the node would renew in a tight loop.
 #[test]
 fn lagging_local_clock_does_not_trigger_renewal() {
     let ca = ca();
     let identity = issue_for_hours(&ca, NOW + HOUR / 2, 24);
-    let cas = ca.cert_pem().to_owned();
-    let required = CertificateRequirements {
-        ca_bundle: cas,
+    let ca_bundle = ca.cert_pem().to_owned();
+    let requirements = CertificateRequirements {
+        ca_bundle,
         cert_validity_s: 24 * HOUR,
         needs_confirmation: false,
     };
-    assert!(meets_requirements(&identity, &identity.leaf().unwrap(), NOW, Some(&required)));
+    assert!(meets_requirements(&identity, &identity.leaf().unwrap(), NOW, Some(&requirements)));
 }
 
 #[test]
@@ -160,13 +168,13 @@ fn changed_requirements_trigger_renewal() {
     let (old, new) = (ca(), ca());
     let identity = issue_for_hours(&old, NOW, 24);
     let leaf = identity.leaf().unwrap();
-    let complies = |cas: String, hours: u64| {
-        let required = CertificateRequirements {
-            ca_bundle: cas,
+    let complies = |ca_bundle: String, hours: u64| {
+        let requirements = CertificateRequirements {
+            ca_bundle,
             cert_validity_s: hours * HOUR,
             needs_confirmation: false,
         };
-        meets_requirements(&identity, &leaf, NOW, Some(&required))
+        meets_requirements(&identity, &leaf, NOW, Some(&requirements))
     };
     assert!(meets_requirements(&identity, &leaf, NOW, None), "no requirements were received yet");
     assert!(complies(old.cert_pem().into(), 24));

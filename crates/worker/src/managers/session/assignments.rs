@@ -20,9 +20,9 @@ impl WorkerAgent {
         }
     }
 
-    /// Persists the assignments and then applies them. If the write fails, returns them unapplied for a retry, so that
-    /// the worker does nothing that it would forget in a restart. Until a write succeeds, the node refuses new tasks,
-    /// which start on other nodes instead.
+    /// Persists the assignments, applies them and returns `None`. If the write fails, returns them unapplied for a
+    /// retry, so that the worker does nothing that it would forget in a restart. Until a write succeeds, the node
+    /// refuses new tasks, which start on other nodes instead.
     pub(super) async fn apply_assignments(
         &mut self,
         table: AssignmentTable,
@@ -34,7 +34,7 @@ impl WorkerAgent {
             "assignments accepted"
         );
         if table.tasks != self.assignments.tasks || self.node.health.has_save_error() {
-            let path = self.node.data.assignments();
+            let path = self.node.data.assignments_file();
             let to_save = table.clone();
             let saved = cluster_daemon::run_blocking(move || store::save(&path, &to_save));
             if let Err(error) = saved.await.map_err(|_| SessionEnd::Interrupted)? {
@@ -49,10 +49,10 @@ impl WorkerAgent {
         if self.node.health.clear_save_error() {
             tracing::info!("assignments can be saved again");
         }
-        let is_recovered = table.stamp.follows_recovery(self.assignments.stamp);
+        let follows_recovery = table.stamp.follows_recovery(self.assignments.stamp);
         self.assignments = table;
         self.supervision.outbox.retain_committed(|task| self.assignments.tasks.contains_key(&task));
-        if is_recovered {
+        if follows_recovery {
             tracing::info!("the managers were recovered; reporting all tasks again");
             self.supervision.outbox.requeue_committed();
         }

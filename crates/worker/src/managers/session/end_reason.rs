@@ -63,7 +63,7 @@ pub(super) fn log_session_end(address: &str, failures: u32, end: &SessionEnd) {
 }
 
 /// Converts a gRPC status, unwrapping any connection error that it contains.
-pub(super) fn from_status(status: Status) -> SessionEnd {
+pub(super) fn end_from_status(status: Status) -> SessionEnd {
     match find_connect_error(&status) {
         Some(error) => SessionEnd::Connect(error.clone()),
         None => SessionEnd::RpcFailed(Box::new(status)),

@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use tonic::Streaming;
 
 use super::WorkerAgent;
-use super::end_reason::{SessionEnd, from_status};
+use super::end_reason::{SessionEnd, end_from_status};
 use crate::assignments::{AssignmentReceiver, AssignmentTable};
 use crate::contact::PendingHeartbeats;
 use crate::endpoints::EndpointsReceiver;
@@ -45,7 +45,7 @@ struct LoopState<'a> {
     reports: ReportSender<'a>,
     assignments: AssignmentReceiver,
     endpoints: EndpointsReceiver,
-    /// The version of the first complete endpoint table since the manager asked this node to serve routes.
+    /// The version of the first complete endpoint table since the manager asked this node to serve ingress routes.
     routes_since_version: Option<u64>,
     /// Assignments that could not be saved yet. The write is retried at `save_retry_at`.
     unsaved_assignments: Option<AssignmentTable>,
@@ -63,10 +63,10 @@ impl WorkerAgent {
         outgoing: OutgoingQueue,
         mut handlers: RequestHandlers,
     ) -> Result<Infallible, SessionEnd> {
-        let (node, shared) = (self.node.clone(), self.supervision.clone());
+        let (node, supervision) = (self.node.clone(), self.supervision.clone());
         let revision_images = self.revision_images.clone();
         let mut state = LoopState {
-            reports: ReportSender::new(&shared.outbox),
+            reports: ReportSender::new(&supervision.outbox),
             assignments: AssignmentReceiver::default(),
             endpoints: EndpointsReceiver::default(),
             routes_since_version: None,
@@ -78,14 +78,14 @@ impl WorkerAgent {
             // acknowledged heartbeat shows that it can reach the leader.
             next_heartbeat_at: Instant::now(),
         };
-        let mut applied = self.endpoints.applied_version();
-        applied.mark_changed();
+        let mut applied_version = self.endpoints.applied_version();
+        applied_version.mark_changed();
         let ingress = self.endpoints.ingress.clone();
         let (mut ingress_error, mut load) =
             (ingress.error.subscribe(), ingress.in_flight_requests.subscribe());
         ingress_error.mark_changed();
         load.mark_changed();
-        let mut log_reports = shared.log_forwarder.report.subscribe();
+        let mut log_reports = supervision.log_forwarder.report.subscribe();
         let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
         idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changed = description_changed(&node.advertised, self.description.clone());
@@ -93,12 +93,12 @@ impl WorkerAgent {
         loop {
             self.watchdog.reset();
             let serves_routes =
-                state.routes_since_version.is_some_and(|since| *applied.borrow() >= since);
+                state.routes_since_version.is_some_and(|since| *applied_version.borrow() >= since);
             tokio::select! {
                 _ = idle_tick.tick() => {}
                 () = &mut changed => return Err(SessionEnd::DescriptionChanged),
                 message = inbound.message() => {
-                    let message = message.map_err(from_status)?.ok_or(SessionEnd::Closed)?;
+                    let message = message.map_err(end_from_status)?.ok_or(SessionEnd::Closed)?;
                     self.last_message_at = Instant::now();
                     // A newer manager may send item types that this release does not support.
                     if let Some(item) = message.item {
@@ -114,8 +114,8 @@ impl WorkerAgent {
                 report = state.reports.next() => outgoing.send(ToManager::Report(report))?,
                 Some(reply) = handlers.images.finished_replies.recv() => outgoing.send(ToManager::ImageReply(reply))?,
                 usage = handlers.usage.next() => outgoing.send(ToManager::Usage(usage))?,
-                () = shared.volumes.report_pending.notified() => {
-                    if let Some(report) = shared.volumes.report() {
+                () = supervision.volumes.report_pending.notified() => {
+                    if let Some(report) = supervision.volumes.report() {
                         outgoing.send(ToManager::VolumeReport(report))?;
                     }
                 }
@@ -139,9 +139,9 @@ impl WorkerAgent {
                 Ok(()) = log_reports.changed() => {
                     outgoing.send(ToManager::LogReport(log_reports.borrow_and_update().clone()))?;
                 }
-                changed = applied.changed() => {
+                changed = applied_version.changed() => {
                     changed.map_err(|_| SessionEnd::Interrupted)?;
-                    let endpoints_version = *applied.borrow_and_update();
+                    let endpoints_version = *applied_version.borrow_and_update();
                     if endpoints_version > 0 {
                         outgoing.send(ToManager::Acknowledge(pb::Acknowledge { endpoints_version }))?;
                     }
@@ -179,14 +179,15 @@ impl WorkerAgent {
                     }
                 }
             }
+            // `Reported` acknowledges a status report.
             FromManager::Reported(reported) => state.reports.acknowledge(reported.sequence),
             FromManager::Endpoints(message) => {
-                let version = message.serves_routes.then_some(message.version);
+                let routes_version = message.serves_routes.then_some(message.version);
                 let complete =
                     state.endpoints.accept(message).map_err(SessionEnd::InvalidEndpoints)?;
                 if let Some(endpoints) = complete {
                     state.routes_since_version =
-                        version.and(state.routes_since_version.or(version));
+                        routes_version.and(state.routes_since_version.or(routes_version));
                     self.endpoints.set_desired(endpoints);
                 }
             }
@@ -195,16 +196,18 @@ impl WorkerAgent {
                 session.withdrawn_version = session.withdrawn_version.max(withdrawn.version);
             }),
             FromManager::LogRequest(request) => handlers.logs.handle(request),
+            // The keeper is the node that stores the last log lines of this node's tasks.
             FromManager::Keeper(keeper) => {
                 self.supervision.logs.last_lines_config.set_keeper(keeper)
             }
             FromManager::ImageRequest(request) => handlers.images.start(request),
             FromManager::ExecOffer(offer) => handlers.exec.spawn_exec(offer),
-            FromManager::WatchUsage(watch) => handlers.usage.watch(watch),
+            FromManager::WatchUsage(watch) => handlers.usage.start_watch(watch),
             FromManager::TaskFile(file) => self.supervision.secrets.insert(file),
             FromManager::VolumeWork(work) => self.supervision.volumes.set_desired(work),
             FromManager::LogOrders(orders) => self.supervision.log_forwarder.set_targets(orders),
             FromManager::Logins(logins) => self.node.drivers.images.set_registry_logins(logins),
+            // The images of service revisions, which image cleanup must keep.
             FromManager::KeptImages(kept) => {
                 drop(self.revision_images.latest_list.send_replace(kept))
             }
@@ -221,30 +224,31 @@ impl WorkerAgent {
         Ok(())
     }
 
-    /// Records that a manager acknowledged the heartbeat sent at `sent_at`. The time is persisted only if a task
-    /// depends on it, and on another thread, because the session must not wait for the disk.
+    /// Records that a manager acknowledged the heartbeat sent at `sent_at`. The time is persisted only if a task must
+    /// stop when the managers are unreachable. The write runs on another thread, because the session must not wait for
+    /// the disk.
     fn record_contact(&self, sent_at: BootInstant) {
         self.supervision.manager_contact.acknowledge(sent_at);
         self.supervision.volumes.leases.renew_all(sent_at);
         let is_needed = || self.assignments.tasks.values().any(|task| task.stop_after_ms > 0);
         if self.supervision.manager_contact.needs_saving() && is_needed() {
-            let shared = self.supervision.clone();
-            tokio::spawn(cluster_daemon::run_blocking(move || shared.manager_contact.save()));
+            let supervision = self.supervision.clone();
+            tokio::spawn(cluster_daemon::run_blocking(move || supervision.manager_contact.save()));
         }
     }
 }
 
 /// Resolves when the node's address, key, notices or labels differ from the values sent in the hello.
-async fn description_changed(node: &AdvertisedState, sent: NodeDescription) {
+async fn description_changed(advertised: &AdvertisedState, sent: NodeDescription) {
     tokio::time::sleep(MIN_SESSION_AGE).await;
-    let (mut notices, mut labels) = (node.notices.subscribe(), node.labels.subscribe());
-    let mut address = node.address.subscribe();
-    // These waits cannot fail, because `node` owns the senders.
+    let (mut notices, mut labels) = (advertised.notices.subscribe(), advertised.labels.subscribe());
+    let mut address = advertised.address.subscribe();
+    // These waits cannot fail, because `advertised` owns the senders.
     tokio::select! {
-        _ = address.wait_for(|now| *now != sent.address) => {}
-        _ = notices.wait_for(|now| *now != sent.notices) => {}
-        _ = labels.wait_for(|now| *now != sent.labels) => {}
-        () = node.rekeyed.notified() => {}
+        _ = address.wait_for(|current| *current != sent.address) => {}
+        _ = notices.wait_for(|current| *current != sent.notices) => {}
+        _ = labels.wait_for(|current| *current != sent.labels) => {}
+        () = advertised.rekeyed.notified() => {}
     }
 }
 

@@ -26,38 +26,39 @@ pub(super) fn router_state(
         let mtu = if node.mtu == 0 { local_node.mtu } else { node.mtu };
         let blocks = parse_subnets(&node.blocks)?;
         // A node with an invalid key gets no encrypted tunnel, which fails safe.
-        let key = node.public_key.parse().ok();
+        let public_key = node.public_key.parse().ok();
         nodes.insert(
             id.clone(),
-            router::RouterNode { underlay_ip: node.address, mtu, blocks, public_key: key },
+            router::RouterNode { underlay_ip: node.address, mtu, blocks, public_key },
         );
     }
     let (underlay, mtu) = (local_node.underlay_address, local_node.mtu);
     let default_entry =
         router::RouterNode { underlay_ip: underlay, mtu, blocks: Vec::new(), public_key: None };
-    let local_entry = nodes.entry(local_node.node.clone()).or_insert(default_entry);
+    let local_entry = nodes.entry(local_node.node_id.clone()).or_insert(default_entry);
     // Managers may still send this node's previous address or key.
     local_entry.underlay_ip = underlay;
     local_entry.public_key =
         local_node.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
     let mut networks = BTreeMap::new();
-    for (id, source) in &table.networks {
-        let (name, subnets) = (source.name.clone(), parse_subnets(&source.subnets)?);
-        let ClusterNetwork { internal, encrypted, .. } = *source;
+    for (id, cluster_network) in &table.networks {
+        let (name, subnets) =
+            (cluster_network.name.clone(), parse_subnets(&cluster_network.subnets)?);
+        let ClusterNetwork { internal, encrypted, .. } = *cluster_network;
         // If the prefix is empty or invalid, the network is IPv4-only.
-        let ipv6 = source.ipv6_prefix.parse().ok();
+        let ipv6 = cluster_network.ipv6_prefix.parse().ok();
         let network = router::RouterNetwork { name, subnets, internal, encrypted, ipv6 };
         networks.insert(id.clone(), network);
     }
-    let task = |(id, local): (&String, &LocalTask)| {
+    let to_router_task = |(id, local_task): (&String, &LocalTask)| {
         let with_network = |address| Some((network_of(&networks, address)?, address));
-        let addresses = local.addresses().filter_map(with_network).collect();
-        (id.clone(), router::RouterTask { netns: local.netns.clone(), addresses })
+        let addresses = local_task.addresses().filter_map(with_network).collect();
+        (id.clone(), router::RouterTask { netns: local_task.netns.clone(), addresses })
     };
     // Exclude local tasks that are gone: managers may not know that yet, or may be unreachable.
     let local_ips: HashSet<Ipv4Addr> = tasks.values().flat_map(LocalTask::addresses).collect();
     let local_blocks =
-        nodes.get(&local_node.node).map(|node| node.blocks.clone()).unwrap_or_default();
+        nodes.get(&local_node.node_id).map(|node| node.blocks.clone()).unwrap_or_default();
     let is_gone = |address: Ipv4Addr| {
         local_blocks.iter().any(|block| block.contains(address)) && !local_ips.contains(&address)
     };
@@ -68,17 +69,17 @@ pub(super) fn router_state(
                 ready.filter_map(|task| task.addresses.get(&membership.network).copied());
             Some((
                 membership.address?,
-                backends.filter(|task| !is_gone(*task)).collect::<BTreeSet<_>>(),
+                backends.filter(|address| !is_gone(*address)).collect::<BTreeSet<_>>(),
             ))
         })
     });
     Ok(DesiredRouterState {
-        node: local_node.node.clone(),
+        node: local_node.node_id.clone(),
         nodes,
         // The cluster's address pool is left empty. Managers send the subnets of all networks, and the rest of the pool
         // may be in use elsewhere, such as in an office LAN, so the router must not claim it.
         address_pool: Vec::new(),
-        tasks: tasks.iter().map(task).collect(),
+        tasks: tasks.iter().map(to_router_task).collect(),
         services: services.collect(),
         networks: networks.clone(),
     })
@@ -93,14 +94,14 @@ fn network_of(
     networks.iter().find(|(_, network)| contains(network)).map(|(id, _)| id.clone())
 }
 
-/// Builds the resolver's records: the services' names, and the DNS settings of each local task. `application` means a
-/// stack.
+/// Builds the resolver's records: the services' names, and the DNS settings of each local task. The `application`
+/// fields hold stack names.
 pub(super) fn dns_records(
     table: &NetworkTable,
     tasks: &BTreeMap<String, LocalTask>,
     desired: &DesiredRouterState,
 ) -> dns::DnsDirectory {
-    let service = |svc: &crate::networks::NetworkService| dns::DnsService {
+    let to_dns_service = |svc: &crate::networks::NetworkService| dns::DnsService {
         name: svc.name.clone(),
         application: svc.application.clone(),
         created: svc.created_at_ms,
@@ -126,18 +127,22 @@ pub(super) fn dns_records(
             .collect(),
     };
     // A recovered task may have no service id, so fall back to searching the services' task lists.
-    let find_service = |id: &String, local: &LocalTask| {
-        let by_id = table.services.get(&local.assignment.service);
+    let find_service = |id: &String, local_task: &LocalTask| {
+        let by_id = table.services.get(&local_task.assignment.service);
         by_id.or_else(|| table.services.values().find(|svc| svc.tasks.contains_key(id)))
     };
-    let client = |(id, local): (&String, &LocalTask)| {
-        let own_service = find_service(id, local);
+    let client_entries = |(id, local_task): (&String, &LocalTask)| {
+        let own_service = find_service(id, local_task);
         let with_network = |address| Some((network_of(&desired.networks, address)?, address));
         let addresses: Vec<(String, Ipv4Addr)> =
-            local.addresses().filter_map(with_network).collect();
-        let itself = own_service.map(|svc| dns::DnsClientTask {
+            local_task.addresses().filter_map(with_network).collect();
+        let own_task = own_service.map(|svc| dns::DnsClientTask {
             service: svc.name.clone(),
-            slot: svc.tasks.get(id).map_or(local.assignment.slot, |task| task.slot).to_string(),
+            slot: svc
+                .tasks
+                .get(id)
+                .map_or(local_task.assignment.slot, |task| task.slot)
+                .to_string(),
             addresses: addresses.iter().cloned().collect(),
         });
         let is_external =
@@ -146,14 +151,14 @@ pub(super) fn dns_records(
         let client = dns::DnsClient {
             application: own_service.and_then(|svc| svc.application.clone()),
             networks: addresses.into_iter().map(|(network, _)| network).collect(),
-            resolvers: local.assignment.resolvers.clone(),
-            search: local.assignment.search.clone(),
-            itself,
+            resolvers: local_task.assignment.resolvers.clone(),
+            search: local_task.assignment.search.clone(),
+            task: own_task,
             is_isolated,
         };
-        local.addresses().map(|address| (address, client.clone())).collect::<Vec<_>>()
+        local_task.addresses().map(|address| (address, client.clone())).collect::<Vec<_>>()
     };
-    let removed = |entry: &RemovedServices| {
+    let to_removed_names = |entry: &RemovedServices| {
         let (id, _) = table.networks.iter().find(|(_, network)| network.name == entry.network)?;
         Some(dns::RemovedNames {
             application: entry.stack.clone(),
@@ -162,10 +167,10 @@ pub(super) fn dns_records(
         })
     };
     dns::DnsDirectory {
-        services: table.services.values().map(service).collect(),
-        askers: tasks.iter().flat_map(client).collect(),
-        inside: desired.cluster_subnets(),
+        services: table.services.values().map(to_dns_service).collect(),
+        clients: tasks.iter().flat_map(client_entries).collect(),
+        cluster_subnets: desired.cluster_subnets(),
         ipv6: desired.ipv6_subnets().collect(),
-        removed: table.removed.iter().filter_map(removed).collect(),
+        removed: table.removed.iter().filter_map(to_removed_names).collect(),
     }
 }

@@ -42,7 +42,7 @@ fn network_table() -> NetworkTable {
     NetworkTable {
         pool: "10.192.0.0/10".into(),
         networks: BTreeMap::from([("net".into(), network)]),
-        nodes: nodes.map(|(id, member)| (id.to_owned(), member)).into(),
+        nodes: nodes.map(|(id, node)| (id.to_owned(), node)).into(),
         services: BTreeMap::from([("s".into(), db)]),
         removed: Vec::new(),
     }
@@ -51,7 +51,7 @@ fn network_table() -> NetworkTable {
 fn local_node() -> LocalNodeConfig {
     let encryption = Some(NodeEncryption { public_key: "cd".repeat(32), by_kernel: true });
     LocalNodeConfig {
-        node: "n1".into(),
+        node_id: "n1".into(),
         underlay_address: Ipv4Addr::new(192, 0, 2, 1).into(),
         mtu: 1400,
         encryption,
@@ -95,10 +95,10 @@ fn recovered_task_keeps_its_dns_settings() {
     };
     let assignment = recovered_assignment(vec![Ipv4Addr::new(10, 192, 0, 2)], Some(&assigned));
     let tasks = BTreeMap::from([("t1".to_owned(), LocalTask { netns: "/x".into(), assignment })]);
-    let networks = network_table();
-    let desired = router_state(&local_node(), &networks, &tasks).unwrap();
-    let directory = dns_records(&networks, &tasks, &desired);
-    let client = &directory.askers[&Ipv4Addr::new(10, 192, 0, 2)];
+    let table = network_table();
+    let desired = router_state(&local_node(), &table, &tasks).unwrap();
+    let directory = dns_records(&table, &tasks, &desired);
+    let client = &directory.clients[&Ipv4Addr::new(10, 192, 0, 2)];
     assert_eq!((&client.resolvers, &client.search), (&assigned.resolvers, &assigned.search));
     assert_eq!(client.networks, ["net"]);
     assert!(recovered_assignment(Vec::new(), None).resolvers.is_empty());
@@ -120,7 +120,7 @@ fn task_with_only_internal_networks_is_isolated() {
             addresses.iter().map(|(id, ip)| ((*id).to_owned(), *ip)).collect();
         let tasks = BTreeMap::from([("t1".to_owned(), task)]);
         let desired = router_state(&local_node(), &table, &tasks).unwrap();
-        dns_records(&table, &tasks, &desired).askers[&addresses[0].1].is_isolated
+        dns_records(&table, &tasks, &desired).clients[&addresses[0].1].is_isolated
     };
     let external = ("net", Ipv4Addr::new(10, 192, 0, 2));
     let internal = ("back", Ipv4Addr::new(10, 192, 16, 2));
@@ -155,18 +155,18 @@ fn dns_client_is_matched_to_its_stack() {
     let table = network_table();
     let desired = router_state(&local_node(), &table, &tasks).unwrap();
     let directory = dns_records(&table, &tasks, &desired);
-    let application =
-        |last_octet| directory.askers[&Ipv4Addr::new(10, 192, 0, last_octet)].application.clone();
-    assert_eq!([application(3), application(2)], [Some("shop".into()), Some("shop".into())]);
-    assert_eq!(application(4), None);
-    assert!(directory.askers.values().all(|client| client.search == ["lan"]));
-    let identity = |last_octet| {
-        let task = directory.askers[&Ipv4Addr::new(10, 192, 0, last_octet)].itself.clone()?;
+    let stack_of =
+        |last_octet| directory.clients[&Ipv4Addr::new(10, 192, 0, last_octet)].application.clone();
+    assert_eq!([stack_of(3), stack_of(2)], [Some("shop".into()), Some("shop".into())]);
+    assert_eq!(stack_of(4), None);
+    assert!(directory.clients.values().all(|client| client.search == ["lan"]));
+    let own_task = |last_octet| {
+        let task = directory.clients[&Ipv4Addr::new(10, 192, 0, last_octet)].task.clone()?;
         Some((task.service, task.slot, task.addresses["net"].octets()[3]))
     };
     // No manager has reported the first task as running yet.
-    assert_eq!(identity(3), Some(("shop_db".into(), "1".into(), 3)));
-    assert_eq!(identity(2), Some(("shop_db".into(), "1".into(), 2)));
-    assert_eq!(identity(4), None);
+    assert_eq!(own_task(3), Some(("shop_db".into(), "1".into(), 3)));
+    assert_eq!(own_task(2), Some(("shop_db".into(), "1".into(), 2)));
+    assert_eq!(own_task(4), None);
     assert_eq!(directory.services[0].tasks.len(), 2);
 }

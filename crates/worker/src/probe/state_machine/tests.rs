@@ -18,7 +18,7 @@ fn plan(startup: Option<Probe>, liveness: Option<Probe>, readiness: Option<Probe
 }
 
 #[test]
-fn kept_task_receives_traffic_after_retries_are_exhausted() {
+fn keep_unhealthy_plan_never_stops_the_task() {
     let probe =
         Probe { interval_ms: 1_000, retries: 2, ..Probe::new(ProbeAction::Tcp { port: 80 }) };
     let plan = plan(None, Some(probe), None).into_readiness_only();
@@ -45,19 +45,19 @@ fn run(
     until_ms: u64,
     passes: impl Fn(ProbeKind, u64) -> bool,
 ) {
-    let mut next: Vec<(ProbeKind, u64)> = Vec::new();
+    let mut scheduled: Vec<(ProbeKind, u64)> = Vec::new();
     loop {
         for (kind, delay) in machine.next_checks(*now_ms) {
-            if !next.iter().any(|(other, _)| *other == kind) {
-                next.push((kind, *now_ms + delay));
+            if !scheduled.iter().any(|(other, _)| *other == kind) {
+                scheduled.push((kind, *now_ms + delay));
             }
         }
-        next.sort_by_key(|(_, at)| *at);
-        let Some((kind, at)) = next.first().copied().filter(|(_, at)| *at <= until_ms) else {
+        scheduled.sort_by_key(|(_, at)| *at);
+        let Some((kind, at)) = scheduled.first().copied().filter(|(_, at)| *at <= until_ms) else {
             *now_ms = until_ms;
             return;
         };
-        next.remove(0);
+        scheduled.remove(0);
         *now_ms = at;
         machine.record_result(kind, at, if passes(kind, at) { Ok(()) } else { failure() });
         if matches!(machine.status(), ProbeStatus::Unhealthy(_)) {
@@ -135,7 +135,7 @@ fn readiness_failures_never_stop_the_task() {
 }
 
 #[test]
-fn missed_checks_are_neutral_and_slow_starts_give_reason() {
+fn missed_checks_are_neutral_and_starting_has_reason() {
     let mut machine = ProbeStateMachine::new(plan(None, Some(probe(1000, 1, 0)), None), 0);
     machine.record_result(ProbeKind::Liveness, 100, Ok(()));
     for _ in 0..100 {

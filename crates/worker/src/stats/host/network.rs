@@ -55,9 +55,9 @@ const PROTOCOL_COUNTERS: [(&str, &str); 6] = [
 ];
 
 pub fn write(text: &mut Exposition, root: &Path) {
-    let file = |name: &str| read_or_empty(&root.join(PROC_NET).join(name));
-    for (name, row) in
-        NetDeviceCounters::parse_table(&file("dev")).filter(|(name, _)| !is_container_veth(name))
+    let read_file = |name: &str| read_or_empty(&root.join(PROC_NET).join(name));
+    for (name, row) in NetDeviceCounters::parse_table(&read_file("dev"))
+        .filter(|(name, _)| !is_container_veth(name))
     {
         for (metric, value) in
             DEVICE_COLUMNS.into_iter().zip(row.receive.into_iter().chain(row.transmit))
@@ -75,10 +75,10 @@ pub fn write(text: &mut Exposition, root: &Path) {
             state => text.add(m::UP, &[name], (state == "up").into()),
         }
     }
-    write_arp_entries(text, &file("arp"));
-    write_protocols(text, &(file("snmp") + &file("netstat")));
-    write_sockets(text, &file("sockstat"));
-    for (cpu, row) in file("softnet_stat").lines().enumerate() {
+    write_arp_entries(text, &read_file("arp"));
+    write_protocols(text, &(read_file("snmp") + &read_file("netstat")));
+    write_sockets(text, &read_file("sockstat"));
+    for (cpu, row) in read_file("softnet_stat").lines().enumerate() {
         let values = row.split(' ').map_while(|word| u32::from_str_radix(word, 16).ok());
         for (metric, value) in
             [m::SOFTNET, m::SOFTNET_DROPS, m::SOFTNET_SQUEEZED].into_iter().zip(values)
@@ -91,8 +91,10 @@ pub fn write(text: &mut Exposition, root: &Path) {
 /// Returns whether this is the host end of a bridge container's veth pair. Such devices are not exported: each has a
 /// new name, so Prometheus would accumulate a time series for every container that ever ran.
 pub fn is_container_veth(name: &str) -> bool {
-    let tag = name.strip_prefix("cv");
-    tag.is_some_and(|tag| tag.len() >= 8 && tag.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    let suffix = name.strip_prefix("cv");
+    suffix.is_some_and(|suffix| {
+        suffix.len() >= 8 && suffix.bytes().all(|byte| byte.is_ascii_hexdigit())
+    })
 }
 
 /// Counts ARP entries per device. The table has a header line, and each row ends with the device name.

@@ -24,17 +24,18 @@ pub struct HostTotals {
     /// disk that holds their backing file.
     pub block_device_names: BTreeMap<(u32, u32), String>,
     physical_disks: BTreeSet<(u32, u32)>,
-    /// Cumulative bytes of physical devices only. I/O through LVM, RAID, a bond or a tunnel would be counted twice.
+    /// Cumulative bytes by device name, here and in `nic_io`. Only physical devices are included, because I/O through
+    /// LVM, RAID, a bond or a tunnel would otherwise be counted twice.
     disk_io: BTreeMap<String, IoBytes>,
     nic_io: BTreeMap<String, IoBytes>,
 }
 
 impl HostTotals {
     pub fn read(root: &Path) -> Self {
-        let file = |name: &str| read_or_empty(&root.join(name));
-        let load1 = parse_numbers(&file("proc/loadavg")).next().unwrap_or_default();
+        let read_file = |name: &str| read_or_empty(&root.join(name));
+        let load1 = parse_numbers(&read_file("proc/loadavg")).next().unwrap_or_default();
         let mut totals = Self { load1, nic_io: read_nics(root), ..Self::default() };
-        for (name, ticks) in keyed_rows(&file("proc/stat")) {
+        for (name, ticks) in keyed_rows(&read_file("proc/stat")) {
             if name == "cpu" {
                 let modes = CPU_MODES.into_iter().zip(parse_numbers(ticks));
                 let busy = modes.filter(|(mode, _)| !["idle", "iowait"].contains(mode));
@@ -43,16 +44,17 @@ impl HostTotals {
                 totals.cpus += 1;
             }
         }
-        for (name, bytes, _) in parse_meminfo(&file("proc/meminfo")) {
+        for (name, bytes, _) in parse_meminfo(&read_file("proc/meminfo")) {
             match name {
                 "MemTotal" => totals.memory_total_bytes = bytes as u64,
                 "MemAvailable" => totals.memory_available_bytes = bytes as u64,
                 _ => {}
             }
         }
-        let diskstats = file("proc/diskstats");
-        let multipath: BTreeSet<String> =
-            block_devices(&diskstats).filter_map(|path| nvme_disk_for_path(path.name)).collect();
+        let diskstats = read_file("proc/diskstats");
+        let multipath_disks: BTreeSet<String> = block_devices(&diskstats)
+            .filter_map(|device| nvme_disk_for_path(device.name))
+            .collect();
         for device in block_devices(&diskstats) {
             if !device.name.starts_with("loop") {
                 totals.block_device_names.insert(device.number, device.name.to_owned());
@@ -65,7 +67,7 @@ impl HostTotals {
                 totals.physical_disks.insert(device.number);
                 // With NVMe multipath, a disk and each path to it are separate devices. Count only the paths: all
                 // kernels report I/O there, and newer kernels repeat it on the disk.
-                if !multipath.contains(device.name) {
+                if !multipath_disks.contains(device.name) {
                     totals.disk_io.insert(
                         device.name.to_owned(),
                         IoBytes { read, write, ..IoBytes::default() },
@@ -90,31 +92,32 @@ impl HostTotals {
     }
 }
 
-/// Returns the disk that an NVMe path belongs to: `nvme0c1n2` is a path to `nvme0n2`. All paths may have the device
-/// number 0:0.
+/// Returns the disk that an NVMe multipath path belongs to: `nvme0c1n2` is a path to `nvme0n2`. The name is used
+/// because all paths may have the device number 0:0.
 fn nvme_disk_for_path(name: &str) -> Option<String> {
     let (subsystem, rest) = name.strip_prefix("nvme")?.split_once('c')?;
     Some(format!("nvme{subsystem}n{}", rest.split_once('n')?.1))
 }
 
-/// Reads the byte counters of the physical NICs. A host that is itself a container has none; there, all devices count
-/// except loopback and the cluster's own.
+/// Reads the byte counters of the physical NICs. A host that is itself a container has no physical NIC, so all its
+/// devices count, except loopback and the devices that the worker created.
 fn read_nics(root: &Path) -> BTreeMap<String, IoBytes> {
     let table = read_or_empty(&root.join(PROC_NET).join("dev"));
     let is_internal =
         |name: &str| name == "lo" || name.starts_with("cluster") || is_container_veth(name);
-    let has = |name: &str, link: &str| root.join("sys/class/net").join(name).join(link).exists();
+    let has_sysfs_link =
+        |name: &str, link: &str| root.join("sys/class/net").join(name).join(link).exists();
     // Skip a NIC whose master is a physical device that also counts its traffic, as with Hyper-V accelerated
     // networking.
-    let (physical, others): (Vec<_>, Vec<_>) = NetDeviceCounters::parse_table(&table)
-        .filter(|(name, _)| !is_internal(name) && !has(name, "master/device"))
-        .partition(|(name, _)| has(name, "device"));
+    let (physical, virtual_nics): (Vec<_>, Vec<_>) = NetDeviceCounters::parse_table(&table)
+        .filter(|(name, _)| !is_internal(name) && !has_sysfs_link(name, "master/device"))
+        .partition(|(name, _)| has_sysfs_link(name, "device"));
     let io = |row: NetDeviceCounters| IoBytes {
         receive: row.receive[0],
         transmit: row.transmit[0],
         ..IoBytes::default()
     };
-    let nics = if physical.is_empty() { others } else { physical };
+    let nics = if physical.is_empty() { virtual_nics } else { physical };
     nics.into_iter().map(|(name, row)| (name.to_owned(), io(row))).collect()
 }
 
@@ -126,18 +129,19 @@ mod tests {
 
     fn host(count: u64, nics: &[&str]) -> HostTotals {
         let root = tempfile::tempdir().unwrap();
-        let at = |path: &str| root.path().join(path);
+        let in_root = |path: &str| root.path().join(path);
         for dir in [PROC_NET, "sys/block/sda/device", "sys/block/dm-0", "sys/class/net/eno1/device"]
         {
-            fs::create_dir_all(at(dir)).unwrap();
+            fs::create_dir_all(in_root(dir)).unwrap();
         }
         let disk =
             |(minor, name)| format!("8 {minor} {name} 1 1 {count} 1 1 1 {} 1 0 1 1\n", 2 * count);
         let disks = ["sda", "sda1", "dm-0"].into_iter().enumerate().map(disk);
-        fs::write(at("proc/diskstats"), disks.collect::<String>()).unwrap();
+        fs::write(in_root("proc/diskstats"), disks.collect::<String>()).unwrap();
         let nic = |name| format!("{name}: {count} 0 0 0 0 0 0 0 {} 0 0 0 0 0 0 0\n", 3 * count);
-        fs::write(at(PROC_NET).join("dev"), nics.iter().map(nic).collect::<String>()).unwrap();
-        fs::write(at("proc/stat"), "cpu  100 0 50 900 70 0 25 25 40 0\ncpu0 1\ncpu1 1\n").unwrap();
+        fs::write(in_root(PROC_NET).join("dev"), nics.iter().map(nic).collect::<String>()).unwrap();
+        fs::write(in_root("proc/stat"), "cpu  100 0 50 900 70 0 25 25 40 0\ncpu0 1\ncpu1 1\n")
+            .unwrap();
         HostTotals::read(root.path())
     }
 
@@ -167,15 +171,15 @@ mod tests {
 
     #[test]
     fn nvme_paths_and_subordinate_nics_are_counted_once() {
-        let host = |count: u64, on_disks: u64| {
+        let host = |count: u64, disk_sectors: u64| {
             let root = tempfile::tempdir().unwrap();
             let create_dir = |dir: &str| fs::create_dir_all(root.path().join(dir)).unwrap();
             let mut diskstats = String::new();
             for (number, name, sectors) in [
                 ("0 0", "nvme0c0n1", count),
-                ("259 1", "nvme0n1", on_disks),
+                ("259 1", "nvme0n1", disk_sectors),
                 ("0 0", "nvme1c1n1", count),
-                ("259 3", "nvme1n1", on_disks),
+                ("259 3", "nvme1n1", disk_sectors),
             ] {
                 create_dir(&format!("sys/block/{name}/device"));
                 diskstats += &format!("{number} {name} 1 1 {sectors} 1 1 1 0 1 0 1 1\n");
@@ -190,10 +194,10 @@ mod tests {
             fs::write(root.path().join("proc/diskstats"), diskstats).unwrap();
             HostTotals::read(root.path())
         };
-        for now in [host(10, 0), host(10, 10)] {
+        for current in [host(10, 0), host(10, 10)] {
             let expected = IoBytes { receive: 10, read: 2 * 5120, ..IoBytes::default() };
-            assert_eq!(now.io_since(&host(0, 0)), expected);
-            assert!(now.is_physical_disk((259, 1)), "cgroups name the disk, not its paths");
+            assert_eq!(current.io_since(&host(0, 0)), expected);
+            assert!(current.is_physical_disk((259, 1)), "cgroups name the disk, not its paths");
         }
     }
 

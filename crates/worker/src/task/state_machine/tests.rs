@@ -132,18 +132,18 @@ fn facts() -> impl Strategy<Value = TaskFacts> {
     let flags = (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>());
     (flags, container, any::<bool>(), stop_phase).prop_map(
         |(
-            (has_image, attached, finalized, withdrawn, drained),
+            (has_image, attached, finalized, removed_from_balancers, drained),
             container,
-            terminating,
+            terminating_locally,
             stop_phase,
         )| TaskFacts {
             has_image,
             attached,
             container,
             finalized,
-            removed_from_balancers: withdrawn,
+            removed_from_balancers,
             drained,
-            terminating_locally: terminating,
+            terminating_locally,
             stop_phase,
         },
     )
@@ -154,8 +154,8 @@ proptest! {
     #[test]
     fn actions_converge_from_any_state(goal in goals(), start in facts()) {
         let mut facts = start;
-        let rest = *run_until_idle(goal, &mut facts).last().unwrap();
-        prop_assert_eq!(next_action(goal, &facts), rest);
+        let idle_action = *run_until_idle(goal, &mut facts).last().unwrap();
+        prop_assert_eq!(next_action(goal, &facts), idle_action);
     }
 
     /// Across any forward sequence of goals, a container is created and started at most once.

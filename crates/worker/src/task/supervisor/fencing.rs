@@ -1,8 +1,9 @@
 //! Self-fencing: stops a task when this node has had no contact with the cluster for longer than the service's
 //! `stop-after` setting or the lease on its volume allows.
 //!
-//! The lease lets the volume's replica on another node (its *second copy*) take over safely. Tasks with a lease also
-//! stop when the worker releases its leases for a planned stop.
+//! A volume lease is this node's time-limited right to use a replicated volume. Its expiry lets the replica on another
+//! node (the *second copy*) take over safely. Tasks with a lease also stop when the worker releases its leases for a
+//! planned stop.
 
 use std::time::Duration;
 
@@ -16,11 +17,11 @@ use crate::task::state_machine::ContainerPhase;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TaskSupervisor {
-    /// Returns whether the `stop-after` timeout has expired. The managers may have reassigned the slot by now, or will
-    /// soon.
+    /// Returns whether the `stop-after` timeout has expired. If so, the managers have replaced the task on another
+    /// node, or may do so soon.
     pub(super) fn is_stop_after_expired(&self) -> bool {
-        let after_ms = self.stop_after_ms();
-        after_ms > 0 && self.context.manager_contact.elapsed_ms() >= after_ms
+        let stop_after_ms = self.stop_after_ms();
+        stop_after_ms > 0 && self.context.manager_contact.elapsed_ms() >= stop_after_ms
     }
 
     pub(super) fn stop_after_ms(&self) -> u64 {
@@ -51,15 +52,15 @@ impl TaskSupervisor {
     /// container, records the reason.
     pub(super) async fn enforce_fencing(&mut self) {
         if let Some(reason) = self.fencing_reason() {
-            self.record.cut_off = true;
+            self.record.is_fenced = true;
             self.terminate_locally(reason, None).await;
         }
     }
 
     fn fencing_reason(&self) -> Option<String> {
-        let seconds = |ms| Duration::from_millis(ms).as_secs_f64();
+        let to_seconds = |ms| Duration::from_millis(ms).as_secs_f64();
         if self.is_running_and_not_stopping() && self.is_stop_after_expired() {
-            let seconds = seconds(self.stop_after_ms());
+            let seconds = to_seconds(self.stop_after_ms());
             return Some(format!("stopped by itself: no manager heard this node for {seconds} s"));
         }
         if self.is_lease_released()
@@ -84,7 +85,7 @@ impl TaskSupervisor {
         Some(format!(
             "{verb} so that the second copy of its volume can take over: neither a manager nor the node of that \
              copy answered this node's worker for {} s",
-            seconds(after_ms)
+            to_seconds(after_ms)
         ))
     }
 
@@ -103,14 +104,15 @@ impl TaskSupervisor {
             && !self.is_lease_released()
     }
 
-    /// Resolves when the node has been cut off for as long as the task allows. For most tasks, it never resolves.
+    /// Resolves when the node has been cut off for as long as the task allows. Never resolves for a task that has
+    /// neither `stop-after` nor a lease.
     pub(super) fn fencing_due(&self) -> impl Future<Output = ()> + use<> {
-        let (shared, lease) = (self.context.clone(), self.lease());
-        let after_ms = Some(self.stop_after_ms()).filter(|after_ms| *after_ms > 0);
+        let (context, lease) = (self.context.clone(), self.lease());
+        let stop_after_ms = Some(self.stop_after_ms()).filter(|stop_after_ms| *stop_after_ms > 0);
         let remaining_ms = move || {
             let stop_after_remaining =
-                after_ms.map(|ms| ms.saturating_sub(shared.manager_contact.elapsed_ms()));
-            let leases = &shared.volumes.leases;
+                stop_after_ms.map(|ms| ms.saturating_sub(context.manager_contact.elapsed_ms()));
+            let leases = &context.volumes.leases;
             if lease.as_ref().is_some_and(|lease| leases.must_stop_for_shutdown(lease)) {
                 return Some(0);
             }

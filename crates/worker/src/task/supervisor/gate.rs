@@ -26,7 +26,7 @@ const REPORT_DELAY: Duration = Duration::from_millis(70);
 /// A gate that the task has not passed yet.
 pub(super) struct PendingGate {
     gate: RolloutGate,
-    started: Instant,
+    started_at: Instant,
     timer: GateTimer,
     /// The result of the probes, or `None` while it is pending. Always `Ok` for a task without probes.
     pub probe_result: Option<Result<(), String>>,
@@ -47,7 +47,7 @@ impl TaskSupervisor {
         };
         self.gate = self.unpassed_gate().filter(applies).map(|gate| PendingGate {
             gate: gate.clone(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             timer: GateTimer::default(),
             probe_result: (!has_probes).then_some(Ok(())),
             next_check: Instant::now(),
@@ -57,14 +57,15 @@ impl TaskSupervisor {
 
     pub(super) async fn check_gate(&mut self) {
         let Some(mut pending) = self.gate.take() else { return };
-        let age = pending.started.elapsed();
+        let age = pending.started_at.elapsed();
         if pending.timer.needs_sample(age) {
-            let closed = self.find_closed_port(&pending.gate).await;
-            let is_starting = matches!(closed, Ok(Some(port)) if !port.listens_elsewhere());
+            let closed_port = self.find_closed_port(&pending.gate).await;
+            let is_starting = matches!(closed_port, Ok(Some(port)) if !port.listens_elsewhere());
             let cpu_time = self
                 .container_stats()
                 .await
                 .map(|stats| Duration::from_nanos(stats.cpu_usage_nanos));
+            // A sample without CPU time counts as busy, so the idle timeout does not run while the task is starting.
             pending.timer.record_sample(age, cpu_time.filter(|_| !is_starting));
         }
         pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
@@ -72,18 +73,20 @@ impl TaskSupervisor {
             self.gate = Some(pending);
             return;
         };
-        let unhealthy = result.as_ref().err().map(|reason| StatusMessage::unhealthy(reason));
-        let health_failure = unhealthy.clone().filter(|_| pending.gate.requires_health);
-        let closed = match self.find_closed_port(&pending.gate).await {
+        let unhealthy_message =
+            result.as_ref().err().map(|reason| StatusMessage::unhealthy(reason));
+        let health_failure = unhealthy_message.clone().filter(|_| pending.gate.requires_health);
+        let closed_message = match self.find_closed_port(&pending.gate).await {
             Ok(closed) => describe_closed_ports(closed.as_slice(), &[], 0),
             Err(error) => Some(StatusMessage::plain(format!(
                 "failed to list the container's sockets: {error}"
             ))),
         };
         let failure_reason = health_failure.is_some().then_some(FailureReason::Unhealthy);
-        let Some(cause) = health_failure.into_iter().chain(closed).reduce(StatusMessage::merge)
+        let Some(cause) =
+            health_failure.into_iter().chain(closed_message).reduce(StatusMessage::merge)
         else {
-            return self.become_ready(unhealthy).await;
+            return self.become_ready(unhealthy_message).await;
         };
         let closed_ports = cause.conditions.closed_ports;
         if pending.timer.has_expired(&pending.gate, age) {
@@ -109,13 +112,13 @@ impl TaskSupervisor {
         }
     }
 
-    /// Returns a required port on which nothing listens. Ports that were since removed from the service are not
-    /// required.
+    /// Returns a closed port that keeps the task from passing the gate: all routed ports and at least one published
+    /// port must be open. Ports that were since removed from the service are not required.
     async fn find_closed_port(&self, gate: &RolloutGate) -> io::Result<Option<UnreachablePort>> {
-        let current = self.traffic_ports();
+        let traffic_ports = self.traffic_ports();
         let required = |ports: &[u16]| -> Vec<u16> {
             let resolved = ports.iter().map(|port| self.resolve_port(*port));
-            resolved.filter(|port| current.contains(port)).collect()
+            resolved.filter(|port| traffic_ports.contains(port)).collect()
         };
         let mut closed = self.closed_ports(&required(&gate.routed_ports)).await?;
         if closed.is_empty() {
@@ -128,8 +131,8 @@ impl TaskSupervisor {
         Ok(closed.into_iter().next())
     }
 
-    /// Records that the task became ready for the first time, and starts the *monitor time*, during which a crash
-    /// counts against the rollout.
+    /// Records that the task became ready for the first time, and starts the monitoring period, during which a crash
+    /// counts as a failure of the rollout.
     pub(super) fn pass_gate(&mut self) {
         if let Some(gate) = self.unpassed_gate() {
             self.monitored_until =

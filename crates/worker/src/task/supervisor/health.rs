@@ -13,7 +13,9 @@ use crate::task::status::StatusMessage;
 const READINESS_UNKNOWN: &str = "its readiness is not known yet";
 
 impl TaskSupervisor {
-    pub(super) async fn monitor_started(&mut self) {
+    /// Starts the probes and port checks of a newly started container. A rollout may add a *gate*: further conditions
+    /// that the task must meet to become ready.
+    pub(super) async fn start_monitoring(&mut self) {
         self.start_warning_checks();
         let plan = self.probe_plan();
         let is_gated = self.start_gate(!plan.is_empty());
@@ -28,7 +30,7 @@ impl TaskSupervisor {
     }
 
     /// Resumes monitoring a container that a previous worker process started, and reports its last known readiness.
-    pub(super) async fn monitor_adopted(&mut self, started_unix_ms: Option<u64>) {
+    pub(super) async fn resume_monitoring(&mut self, started_unix_ms: Option<u64>) {
         self.start_warning_checks();
         if !self.traffic_ports().is_empty() {
             // Check the ports before the first report. Otherwise that report would claim that all ports are open, and
@@ -79,7 +81,7 @@ impl TaskSupervisor {
     }
 
     fn start_probes(&mut self, state_machine: ProbeStateMachine, age_ms: u64) {
-        let ip = self.network_attachment.as_ref().and_then(|attached| attached.ip);
+        let ip = self.network_attachment.as_ref().and_then(|attachment| attachment.ip);
         let target = ProbeTarget { id: self.container_id.clone(), ip, age_ms };
         self.is_healthy = Some(state_machine.status() == ProbeStatus::Ready);
         self.probe_runner =
@@ -160,7 +162,7 @@ impl TaskSupervisor {
     ) {
         tracing::warn!(reason = cause, "terminating the task");
         self.facts.terminating_locally = true;
-        self.record.doom = Some(cause);
+        self.record.termination_reason = Some(cause);
         self.record.failure = failure;
         self.probe_runner = None;
         self.write_record().await;
@@ -204,7 +206,7 @@ impl TaskSupervisor {
         self.reported_state = ObservedState::Running;
         let report = StatusReport {
             ready,
-            readiness,
+            readiness_seq: readiness,
             ..StatusReport::new(self.task, ObservedState::Running, unix_time_ms())
         };
         self.context.outbox.put(

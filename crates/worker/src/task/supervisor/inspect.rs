@@ -7,7 +7,7 @@ use cluster_runtime::{ContainerExit, ContainerState};
 use cluster_volume::storage::attachments::{self, VolumeAttachment};
 
 use super::TaskSupervisor;
-use crate::task::container::{GRACE_LABEL, STOP_SIGNAL_LABEL};
+use crate::task::container::{STOP_GRACE_LABEL, STOP_SIGNAL_LABEL};
 use crate::task::exit::TaskExit;
 use crate::task::shared_networks;
 use crate::task::state_machine::ContainerPhase;
@@ -44,8 +44,8 @@ impl TaskSupervisor {
             {
                 Ok(Some(container)) => {
                     self.update_from_container(&container);
-                    // Back off to avoid a busy loop if the runtime answers inspections but keeps failing the preceding
-                    // call.
+                    // Back off to avoid a busy loop if inspections succeed but the runtime call that led to this
+                    // inspection keeps failing.
                     tokio::time::sleep(self.backoff.next_delay()).await;
                     return;
                 }
@@ -94,8 +94,8 @@ impl TaskSupervisor {
         if let Some(signal) = label(STOP_SIGNAL_LABEL).and_then(|text| text.parse().ok()) {
             self.stop_config.0 = signal;
         }
-        if let Some(grace) = label(GRACE_LABEL).and_then(|text| text.parse().ok()) {
-            self.stop_config.1 = Duration::from_millis(grace);
+        if let Some(grace_ms) = label(STOP_GRACE_LABEL).and_then(|text| text.parse().ok()) {
+            self.stop_config.1 = Duration::from_millis(grace_ms);
         }
     }
 }

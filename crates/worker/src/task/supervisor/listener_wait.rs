@@ -11,7 +11,8 @@ use super::TaskSupervisor;
 use crate::task::ports;
 use crate::task::status::StatusMessage;
 
-/// Delays before the first checks. Most programs start listening within this time, so this short wait is not reported.
+/// Delays before the first checks. Most programs start listening during these checks, so the task is not reported as
+/// waiting until they have all failed.
 const INITIAL_POLL_DELAYS: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -66,7 +67,7 @@ impl TaskSupervisor {
             || self.closed_ports(&ports).await.is_ok_and(|closed| closed.len() < ports.len())
     }
 
-    /// Returns the requested ports on which the task does not listen.
+    /// Returns the subset of `ports` on which the task does not listen.
     pub(super) async fn closed_ports(&self, ports: &[u16]) -> io::Result<Vec<UnreachablePort>> {
         // Listing sockets makes the kernel walk a host-wide table, which takes milliseconds.
         if ports.is_empty() {

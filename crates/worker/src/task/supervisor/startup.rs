@@ -53,10 +53,10 @@ impl TaskSupervisor {
                 }
                 Some(Err(error)) => {
                     let container = &assignment.spec.container;
-                    let local_image = images::loaded_digest(&*self.node.drivers.images, container);
+                    let local_digest = images::loaded_digest(&*self.node.drivers.images, container);
                     let failure =
-                        images::classify_pull_failure(container, local_image.as_ref(), &error);
-                    let reason = images::explain_pull_failure(container, local_image, &error);
+                        images::classify_pull_failure(container, local_digest.as_ref(), &error);
+                    let reason = images::explain_pull_failure(container, local_digest, &error);
                     let Some(delay) = pull_backoff.next_delay(&error) else {
                         self.record.failure = failure;
                         return self.reject_with_reason(reason, &error).await;
@@ -84,8 +84,8 @@ impl TaskSupervisor {
         }
     }
 
-    /// Pulls the image and reports progress. A retry reports progress only once data arrives. Returns `None` if the
-    /// task is stopped in the meantime.
+    /// Pulls the image and reports progress. A retry reports progress only once data arrives, so that the previous
+    /// error stays in the task's status. Returns `None` if the task is stopped in the meantime.
     async fn pull_image(
         &mut self,
         reference: &ImageReference,
@@ -121,12 +121,12 @@ impl TaskSupervisor {
             self.facts.attached = true;
             return;
         }
-        let (node, shared) = (self.node.clone(), self.context.clone());
+        let (node, context) = (self.node.clone(), self.context.clone());
         if let Some(assignment) = &self.assignment
             && let Some(service) = assignment.spec.container.options.network_owner()
         {
-            let Some((owner, attached)) =
-                shared.shared_networks.find_by_service(service, assignment.slot)
+            let Some((owner, attachment)) =
+                context.shared_networks.find_by_service(service, assignment.slot)
             else {
                 let error = NetworkError(format!(
                     "{service}, whose network it uses, does not run on this node"
@@ -134,19 +134,19 @@ impl TaskSupervisor {
                 return self.reject(&error).await;
             };
             self.network_owner = Some(owner);
-            self.network_attachment = Some(attached);
+            self.network_attachment = Some(attachment);
             self.facts.attached = true;
             return;
         }
-        let _permit = shared.start_permits.acquire().await;
+        let _permit = context.start_permits.acquire().await;
         match node
             .drivers
             .network
             .attach(self.container_id.as_str(), self.network_assignment())
             .await
         {
-            Ok(attached) => {
-                self.network_attachment = Some(attached);
+            Ok(attachment) => {
+                self.network_attachment = Some(attachment);
                 self.facts.attached = true;
             }
             Err(error) => self.reject(&error).await,
@@ -160,42 +160,42 @@ impl TaskSupervisor {
 
     /// Returns the container's addresses and DNS settings in the cluster's networks, as assigned by the managers.
     pub(super) fn network_assignment(&self) -> Option<NetworkAssignment> {
-        self.assignment.as_ref()?.network_placement()
+        self.assignment.as_ref()?.network_assignment()
     }
 
     pub(super) async fn create_container(&mut self) {
-        let (Some(assignment), Some(image), Some(attached)) =
+        let (Some(assignment), Some(image), Some(network)) =
             (self.assignment.clone(), self.image.clone(), self.network_attachment.clone())
         else {
             return;
         };
-        let (node, shared) = (self.node.clone(), self.context.clone());
-        let _permit = shared.start_permits.acquire().await;
+        let (node, context) = (self.node.clone(), self.context.clone());
+        let _permit = context.start_permits.acquire().await;
         self.record.created = true;
-        self.record.boot = cluster_runtime::boot_id().ok();
+        self.record.boot_id = cluster_runtime::boot_id().ok();
         let attachment = volumes::attachment(&node.data, &assignment);
         self.mount_refs = attachment
             .iter()
             .flat_map(|attachment| {
-                attachment.acquire_mount_refs(&shared.volumes.mount_refs, self.task)
+                attachment.acquire_mount_refs(&context.volumes.mount_refs, self.task)
             })
             .collect();
         let (record, dir) = (self.record.clone(), node.data.task_dir(self.task));
-        let built = cluster_daemon::run_blocking({
-            let (node, shared) = (node.clone(), shared.clone());
+        let build = cluster_daemon::run_blocking({
+            let (node, context) = (node.clone(), context.clone());
             move || {
                 record.store(&dir)?;
                 container::build(
                     &node,
-                    &shared.volumes,
-                    &shared.secrets,
+                    &context.volumes,
+                    &context.secrets,
                     &assignment,
                     &image,
-                    &attached,
+                    &network,
                 )
             }
         });
-        let mut spec = match built.await {
+        let mut spec = match build.await {
             Ok(Ok(spec)) => spec,
             Ok(Err(error)) => return self.reject(&error).await,
             Err(error) => return self.reject(&error).await,
@@ -225,12 +225,12 @@ impl TaskSupervisor {
     }
 
     pub(super) async fn start_container(&mut self) {
-        let (node, shared) = (self.node.clone(), self.context.clone());
+        let (node, context) = (self.node.clone(), self.context.clone());
         if let Some(attachment) =
             self.assignment.as_ref().and_then(|task| volumes::attachment(&node.data, task))
         {
             // The slot's previous container may still be writing to the volumes.
-            let acquired = shared.volumes.attachments.attach(self.task, &attachment);
+            let acquired = context.volumes.attachments.attach(self.task, &attachment);
             tokio::select! {
                 () = acquired => {}
                 // The main loop re-evaluates the desired state.
@@ -240,27 +240,29 @@ impl TaskSupervisor {
                 return self.remove_for_resize().await;
             }
         }
-        let _permit = shared.start_permits.acquire().await;
-        // Acquiring the permit may have taken a long time, so let the main loop re-evaluate a changed state.
+        let _permit = context.start_permits.acquire().await;
+        // Acquiring the permit may have taken a long time. If the desired state has changed since, the main loop
+        // decides again.
         if self.desired.has_changed().unwrap_or(false) || !self.may_start() {
             return;
         }
         self.report(ObservedState::Starting, ReportUrgency::Transient);
         let has_btrfs = |task: &Arc<Assignment>| task.volumes.iter().any(|volume| volume.btrfs);
         if let Some(assignment) = self.assignment.clone().filter(has_btrfs) {
-            let volumes = shared.volumes.clone();
+            let volumes = context.volumes.clone();
             let snapshot = move || volumes::snapshot_before_start(&volumes, &assignment);
             if let Err(error) = cluster_daemon::run_blocking(snapshot).await {
                 return self.fail_start(&error).await;
             }
         }
-        // Write these files only now, because the slot's previous container could modify them until it exited.
+        // Write the writable files only now, because the slot's previous container could modify them until it exited.
         let has_writable_files = |task: &Arc<Assignment>| {
             task.spec.container.options.files.iter().any(|file| file.writable)
         };
         if let Some(assignment) = self.assignment.clone().filter(has_writable_files) {
-            let shared = shared.clone();
-            let write = move || volume_files::write(&shared.secrets, &shared.volumes, &assignment);
+            let context = context.clone();
+            let write =
+                move || volume_files::write(&context.secrets, &context.volumes, &assignment);
             match cluster_daemon::run_blocking(write).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => return self.fail_start(&error).await,
@@ -268,7 +270,7 @@ impl TaskSupervisor {
             }
         }
         if let Err(error) =
-            isolation::ensure_isolated(&shared.volumes, self.container_id.as_str()).await
+            isolation::ensure_isolated(&context.volumes, self.container_id.as_str()).await
         {
             return self.fail_start(&error).await;
         }
@@ -281,15 +283,15 @@ impl TaskSupervisor {
                 self.facts.container = ContainerPhase::Running;
                 self.started = true;
                 self.register_network();
-                // Register the address before reporting, because the report causes connections to arrive.
-                if let Some(ip) = self.network_attachment.as_ref().and_then(|attached| attached.ip)
-                {
+                // Register the address before reporting the task as running, because load balancers then send it
+                // connections.
+                if let Some(ip) = self.network_attachment.as_ref().and_then(|network| network.ip) {
                     node.drivers
                         .balancers
                         .register_local_task(self.container_id.as_str(), ip, self.default_port())
                         .await;
                 }
-                self.monitor_started().await;
+                self.start_monitoring().await;
             }
             Err(error) => self.fail_start(&error).await,
         }
@@ -326,13 +328,12 @@ impl TaskSupervisor {
 
     /// Lets other containers join this container's network, if it has its own.
     pub(super) fn register_network(&self) {
-        let (Some(assignment), Some(attached)) = (&self.assignment, &self.network_attachment)
-        else {
+        let (Some(assignment), Some(network)) = (&self.assignment, &self.network_attachment) else {
             return;
         };
         if !assignment.spec.container.options.lacks_cluster_network() {
             let (service, slot) = (assignment.service_name.clone(), assignment.slot);
-            let owner = NetworkOwner { service, slot, attachment: attached.clone() };
+            let owner = NetworkOwner { service, slot, attachment: network.clone() };
             self.context.shared_networks.register(self.task, owner);
         }
     }

@@ -20,15 +20,16 @@ use crate::task::status::StatusMessage;
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for open connections if the task sets no drain timeout.
 const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum time to wait for in-flight ingress requests if the task sets no drain timeout. It is longer, because these
-/// connections are known not to be idle.
+/// Maximum time to wait for in-flight ingress requests if the task sets no drain timeout. It is longer than
+/// `DEFAULT_DRAIN_TIMEOUT`, because a connection with a request in flight is known not to be idle.
 const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// SIGKILL is sent again if the container is still running after this time.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl TaskSupervisor {
+    /// Waits until other workers' load balancers have stopped routing to the task.
     pub(super) async fn await_withdrawal(&mut self) {
-        let (node, shared) = (self.node.clone(), self.context.clone());
+        let (node, context) = (self.node.clone(), self.context.clone());
         self.probe_runner = None;
         node.drivers.balancers.close_host_ports(self.container_id.as_str()).await;
         // Use the last known assignment, even if the task has been unassigned since.
@@ -38,7 +39,7 @@ impl TaskSupervisor {
             !assignment.target_ports.is_empty() || !assignment.addresses.is_empty()
         });
         if version > 0 && receives_traffic {
-            let mut session = shared.session.subscribe();
+            let mut session = context.session.subscribe();
             let withdrawn = async {
                 let confirmed = session
                     .wait_for(|state| !state.connected || state.withdrawn_version >= version);
@@ -59,7 +60,7 @@ impl TaskSupervisor {
     }
 
     /// Gives open connections time to finish after new ones have stopped arriving. Every connection to the task passes
-    /// through this node's relay, so this node can track all of them.
+    /// through this node's mesh proxy, so this node can track all of them.
     pub(super) async fn drain(&mut self) {
         let Some(assignment) = self.assignment.clone() else {
             self.facts.drained = true;
@@ -68,7 +69,7 @@ impl TaskSupervisor {
         let node = self.node.clone();
         let was_routed = assignment.withdrawn_version > 0 && !assignment.target_ports.is_empty();
         if was_routed || !assignment.spec.host_ports.is_empty() {
-            let (timeout, request_timeout) = match assignment.spec.drain_timeout_ms {
+            let (timeout, extra_request_time) = match assignment.spec.drain_timeout_ms {
                 0 => (DEFAULT_DRAIN_TIMEOUT, REQUEST_DRAIN_TIMEOUT - DEFAULT_DRAIN_TIMEOUT),
                 timeout_ms => (Duration::from_millis(timeout_ms), Duration::ZERO),
             };
@@ -76,7 +77,7 @@ impl TaskSupervisor {
             let timed_out = async {
                 tokio::time::sleep(timeout).await;
                 let requests_done = node.drivers.balancers.wait_requests_drained(id.as_str());
-                let _ = tokio::time::timeout(request_timeout, requests_done).await;
+                let _ = tokio::time::timeout(extra_request_time, requests_done).await;
             };
             tokio::select! {
                 () = node.drivers.balancers.wait_drained(id.as_str()) => {}
@@ -104,13 +105,15 @@ impl TaskSupervisor {
         self.stop_deadline = Some(Instant::now() + grace);
     }
 
-    /// Shortens the grace period after the `stop-after` timeout has expired, so that the task has stopped by the time
-    /// the managers assume it has. A suspended host or a stopped worker may already have used up that time.
+    /// Shortens the grace period once the node has been without manager contact for the task's `stop-after` timeout, so
+    /// that the task has stopped by the time the managers assume it has. If the host was suspended or the worker was
+    /// not running, the grace period may already be used up.
     fn cap_grace_period(&self, grace: Duration) -> Duration {
         if !self.is_stop_after_expired() {
             return grace;
         }
-        let drain_ms = self.assignment.as_ref().map_or(0, |task| task.spec.drain_timeout_ms);
+        let drain_ms =
+            self.assignment.as_ref().map_or(0, |assignment| assignment.spec.drain_timeout_ms);
         let before_stop = Duration::from_millis(self.stop_after_ms().saturating_add(drain_ms));
         let elapsed = Duration::from_millis(self.context.manager_contact.elapsed_ms());
         grace.min(before_stop.saturating_add(grace).saturating_sub(elapsed))
@@ -125,9 +128,9 @@ impl TaskSupervisor {
 
     async fn send_signal(&mut self, signal: Signal) {
         let node = self.node.clone();
-        let sent = node.drivers.runtime.signal(&self.container_id, signal);
+        let send = node.drivers.runtime.signal(&self.container_id, signal);
         if let Err(error) =
-            node.health.track_call(format!("signal to {}", self.container_id), sent).await
+            node.health.track_call(format!("signal to {}", self.container_id), send).await
         {
             tracing::warn!(%signal, error = &error as &dyn std::error::Error, "failed to send the signal");
             self.inspect_container().await;
@@ -137,11 +140,11 @@ impl TaskSupervisor {
     /// Determines the task's final state, then persists and reports it.
     pub(super) async fn finalize(&mut self, goal: TaskGoal) {
         let stop_requested = goal >= TaskGoal::Stopped;
-        let termination_reason = self.record.doom.clone();
+        let termination_reason = self.record.termination_reason.clone();
         let (task_exit, at_ms) = match (&self.exit, termination_reason) {
             (exit, Some(reason)) => {
                 let at_ms = exit.map_or_else(unix_time_ms, |exit| exit.at_unix_ms);
-                (TaskExit::terminated_locally(reason, self.record.cut_off, exit.as_ref()), at_ms)
+                (TaskExit::terminated_locally(reason, self.record.is_fenced, exit.as_ref()), at_ms)
             }
             (Some(exit), None) => {
                 // A running worker reports an exit immediately, so an unreported exit from a previous boot happened
@@ -199,7 +202,7 @@ impl TaskSupervisor {
         );
         self.facts.finalized = true;
         self.reported_state = report.state;
-        self.record.ended = Some(report.clone());
+        self.record.final_report = Some(report.clone());
         if report.exit_code.is_some() {
             // The runtime retains the exit status, so it is safe to report before persisting.
             self.context.outbox.put(report, ReportUrgency::Immediate);
@@ -238,8 +241,8 @@ impl TaskSupervisor {
     pub(super) async fn remove_container(&mut self) {
         let node = self.node.clone();
         self.context.log_forwarder.retain_log(self.task, self.assignment.as_deref()).await;
-        let removed = node.drivers.runtime.remove(&self.container_id, true);
-        match node.health.track_call(format!("remove of {}", self.container_id), removed).await {
+        let remove = node.drivers.runtime.remove(&self.container_id, true);
+        match node.health.track_call(format!("remove of {}", self.container_id), remove).await {
             Ok(()) => self.facts.container = ContainerPhase::Absent,
             Err(error) => {
                 tracing::warn!(

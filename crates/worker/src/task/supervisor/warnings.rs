@@ -22,7 +22,7 @@ const SHORT_INTERVAL: Duration = Duration::from_secs(15);
 const CLOSED_PORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// Check interval for all other tasks.
 const LONG_INTERVAL: Duration = Duration::from_secs(60);
-/// Minimum number of zombie processes that causes a warning. A smaller number may still be reaped.
+/// Minimum number of zombie processes that causes a warning. Fewer zombies may just not have been reaped yet.
 const ZOMBIES_MIN: u64 = 20;
 
 /// The schedule and the latest result of a task's warning checks.
@@ -30,7 +30,7 @@ pub(super) struct WarningState {
     pub next_check: Instant,
     started: Instant,
     message: Option<StatusMessage>,
-    /// The served ports as of the last check, or of the container's start.
+    /// The result of `traffic_ports` at the last check, or at the container's start before the first check.
     ports: Vec<u16>,
 }
 
@@ -84,9 +84,11 @@ impl TaskSupervisor {
                 .for_each(|state| state.next_check = Instant::now() + LONG_INTERVAL);
             return;
         }
-        let before = self.current_warning();
+        let previous_warning = self.current_warning();
         self.update_warning().await;
-        if self.reported_state == ObservedState::Running && self.current_warning() != before {
+        if self.reported_state == ObservedState::Running
+            && self.current_warning() != previous_warning
+        {
             self.report_running(self.record.ready.unwrap_or(true));
         }
     }
@@ -94,9 +96,10 @@ impl TaskSupervisor {
     pub(super) async fn update_warning(&mut self) {
         let Some(mut warnings) = self.warnings.take() else { return };
         warnings.ports = self.traffic_ports();
-        let targets = self.assignment.as_ref().map_or(&[][..], |task| &task.target_ports);
+        let target_ports =
+            self.assignment.as_ref().map_or(&[][..], |assignment| &assignment.target_ports);
         let closed = match self.closed_ports(&warnings.ports).await {
-            Ok(closed) => describe_closed_ports(&closed, targets, self.default_port()),
+            Ok(closed) => describe_closed_ports(&closed, target_ports, self.default_port()),
             Err(error) => Some(StatusMessage::plain(format!(
                 "failed to list the container's sockets: {error}"
             ))),

@@ -1,4 +1,5 @@
-//! Clients cannot reach a task while its dump is restored.
+//! Tests that clients cannot reach a task while a dump is restored into it. The task's *peers*, a list of addresses,
+//! are exempt.
 
 use cluster_pb::types::v1 as types;
 use cluster_volume::backup::isolation::ensure_isolated;
@@ -67,8 +68,8 @@ fn restoring_task_accepts_only_probes_and_local_clients() {
         TcpStream::connect((address, TARGET_PORT)).await.expect_err("its address is blocked");
         let probe = node.drivers.network.connect_probe((address, TARGET_PORT).into()).await;
         assert!(echoes(&mut probe.unwrap()).await, "a probe gets its reply");
-        let local = format!("echo local | nc 127.0.0.1 {TARGET_PORT}");
-        assert_eq!(host.shell(1, &local).await, "local\n");
+        let local_command = format!("echo local | nc 127.0.0.1 {TARGET_PORT}");
+        assert_eq!(host.shell(1, &local_command).await, "local\n");
 
         // The worker restarts, and the managers may still retry the interrupted restore.
         drop(backups);
@@ -100,15 +101,16 @@ fn peers_reach_an_isolated_task() {
         session.await_state(&id(1), "running").await;
         session.await_state(&id(2), "running").await;
         let address = node.drivers.network.attach(&id(1), None).await.unwrap().ip.unwrap();
-        let peer = node.drivers.network.attach(&id(2), None).await.unwrap().ip.unwrap().to_string();
+        let peer_ip =
+            node.drivers.network.attach(&id(2), None).await.unwrap().ip.unwrap().to_string();
         wait_for_client().await;
 
         let (volumes, task) = (cluster_worker::volumes::new(&node), id(1));
-        let request = format!("echo peer | nc {address} {TARGET_PORT} 2>/dev/null");
-        for (peers, reply) in [(vec![], ""), (vec![peer.as_str()], "peer\n")] {
+        let peer_command = format!("echo peer | nc {address} {TARGET_PORT} 2>/dev/null");
+        for (peers, reply) in [(vec![], ""), (vec![peer_ip.as_str()], "peer\n")] {
             volumes.set_desired(with_isolation(&peers, pb::VolumeWork::default()));
             ensure_isolated(&volumes, &task).await.unwrap();
-            assert_eq!(host.shell(2, &request).await, reply);
+            assert_eq!(host.shell(2, &peer_command).await, reply);
             assert!(try_connect().await.is_none());
         }
         host.stop_worker(scope).await;

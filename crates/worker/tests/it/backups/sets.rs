@@ -48,11 +48,14 @@ fn members_share_timestamp_and_restore_skips_incomplete_set() {
             }
             assert_eq!(run_set(&backups, member_requests(&backups, ticket)).await, ["", ""]);
         }
-        let db = list_backups(&backups, backups.repository()).await;
-        let log = list_backups(&backups, log_repository(&backups)).await;
-        assert_eq!((db[1].at_ms, &db[1].set), (log[1].at_ms, &log[1].set));
-        assert_eq!(db[1].set, ["db/1", "log/1"]);
-        assert_eq!([&db[1].method, &log[1].method], ["snapshot", "stopped"]);
+        let db_backups = list_backups(&backups, backups.repository()).await;
+        let log_backups = list_backups(&backups, log_repository(&backups)).await;
+        assert_eq!(
+            (db_backups[1].at_ms, &db_backups[1].set),
+            (log_backups[1].at_ms, &log_backups[1].set)
+        );
+        assert_eq!(db_backups[1].set, ["db/1", "log/1"]);
+        assert_eq!([&db_backups[1].method, &log_backups[1].method], ["snapshot", "stopped"]);
         let snapshots =
             backups.volumes.subvolumes(&backups.copy_path(1)).list(SubvolumeKind::Backup);
         assert!(snapshots.unwrap().is_empty());
@@ -60,12 +63,14 @@ fn members_share_timestamp_and_restore_skips_incomplete_set() {
         // Simulate the loss of the host between the two uploads.
         let snapshots_dir = PathBuf::from(log_repository(&backups).address).join("snapshots");
         let mut files = fs::read_dir(snapshots_dir).unwrap().flatten();
-        let newest = files.find(|file| file.file_name().to_string_lossy().starts_with(&log[1].id));
+        let newest =
+            files.find(|file| file.file_name().to_string_lossy().starts_with(&log_backups[1].id));
         fs::remove_file(newest.unwrap().path()).unwrap();
         let mut work = backups.restore_work(30, stored_copy(3, PLAIN_DIR), ["", ""]);
         let Some(pb::restore_part::Source::Backup(from)) = &mut work.restore[0].source else {
             panic!("the restore source must be a backup");
         };
+        // `partners` holds the repositories of the set's other members.
         from.partners.insert("log/1".into(), log_repository(&backups));
         assert_eq!(backups.run_work(work).await.error, "");
         assert_eq!(fs::read(backups.copy_path(3).join("file")).unwrap(), b"first");
@@ -89,7 +94,7 @@ fn failed_set_leaves_no_member_backup() {
         std::os::unix::fs::symlink(disk, log_repository(&backups).address).unwrap();
 
         let mut open_requests = member_requests(&backups, 10);
-        open_requests.iter_mut().for_each(|item| item.set_work(Work::Open));
+        open_requests.iter_mut().for_each(|request| request.set_work(Work::Open));
         assert_eq!(run_set(&backups, open_requests).await, ["", ""]);
         let errors = run_set(&backups, member_requests(&backups, 20)).await;
         assert!(errors.iter().all(|error| error.contains("enlarge the target")), "{errors:?}");

@@ -18,8 +18,8 @@ const SCRAPE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Returns the percentage of a core that is used by `collector` and by running `work` every `period`.
 ///
-/// The supervisors and the mock manager share this thread, so only the time spent polling these two futures is counted
-/// on it. Other threads read files on their behalf, and are counted in full.
+/// The supervisors and the mock manager share this thread, so of its CPU time only the time spent polling `collector`
+/// and `work` is counted. Other threads read files for these two futures, and their CPU time is counted in full.
 async fn cpu_percent(
     collector: Pin<&mut impl Future<Output = ()>>,
     period: Duration,
@@ -35,7 +35,7 @@ async fn cpu_percent(
         }
     };
     let mut both = Box::pin(futures::future::select(collector, Box::pin(phase)));
-    let (before, mut poll_time) = (other_threads(), Duration::ZERO);
+    let (other_threads_start, mut poll_time) = (other_threads(), Duration::ZERO);
     poll_fn(|context| {
         let start = this_thread();
         let polled = both.as_mut().poll(context).map(drop);
@@ -43,7 +43,8 @@ async fn cpu_percent(
         polled
     })
     .await;
-    100.0 * (poll_time.as_secs_f64() + other_threads() - before) / PHASE_DURATION.as_secs_f64()
+    100.0 * (poll_time.as_secs_f64() + other_threads() - other_threads_start)
+        / PHASE_DURATION.as_secs_f64()
 }
 
 #[test]
@@ -56,23 +57,24 @@ fn stats_for_200_containers_stay_within_cpu_budget() {
             session.assign(task, task == 1, vec![idle_task(task, |_| ())]).await;
             session.await_state(&id(task), "running").await;
         }
-        let mut run = pin!(stats.clone().run());
+        let mut collector = pin!(stats.clone().run());
         // Skip the first two samples and half an interval, so that each phase contains a whole number of samples.
-        let _ = tokio::time::timeout(WATCH_INTERVAL + SAMPLE_INTERVAL / 2, &mut run).await;
+        let _ = tokio::time::timeout(WATCH_INTERVAL + SAMPLE_INTERVAL / 2, &mut collector).await;
         assert_eq!(stats.subscribe().borrow().tasks.len() as u64, CONTAINERS);
-        let baseline = cpu_percent(run.as_mut(), PHASE_DURATION, async || ()).await;
-        let scraped =
-            cpu_percent(run.as_mut(), SCRAPE_INTERVAL, async || drop(stats.render().await)).await;
-        let watched = cpu_percent(run.as_mut(), WATCH_INTERVAL, async || {
+        let baseline_percent = cpu_percent(collector.as_mut(), PHASE_DURATION, async || ()).await;
+        let scraped_percent =
+            cpu_percent(collector.as_mut(), SCRAPE_INTERVAL, async || drop(stats.render().await))
+                .await;
+        let watched_percent = cpu_percent(collector.as_mut(), WATCH_INTERVAL, async || {
             stats.sample_faster_for(SAMPLE_INTERVAL)
         })
         .await;
         println!("| {CONTAINERS} containers | % of a core | target |\n| --- | --- | --- |");
-        println!("| a round every {SAMPLE_INTERVAL:?} | {baseline:.2} | 0.5 |");
-        println!("| the same, and /metrics every {SCRAPE_INTERVAL:?} | {scraped:.2} | |");
-        println!("| a round every {WATCH_INTERVAL:?} | {watched:.2} | 2 |");
+        println!("| a round every {SAMPLE_INTERVAL:?} | {baseline_percent:.2} | 0.5 |");
+        println!("| the same, and /metrics every {SCRAPE_INTERVAL:?} | {scraped_percent:.2} | |");
+        println!("| a round every {WATCH_INTERVAL:?} | {watched_percent:.2} | 2 |");
         println!("\n/metrics has {} KiB.", stats.render().await.len() >> 10);
-        assert!(baseline <= 0.5 && watched <= 2.0);
+        assert!(baseline_percent <= 0.5 && watched_percent <= 2.0);
         host.stop_worker(scope).await;
         host
     });

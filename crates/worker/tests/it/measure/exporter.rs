@@ -68,8 +68,9 @@ fn metric_types(text: &str) -> BTreeMap<&str, &str> {
 fn host_metrics_match_node_exporter() {
     with_real_host(async |mut host| {
         let (scope, stats) = host.start_with_stats().await;
-        let neighbour = "neighbour add 10.88.0.9 lladdr 02:00:00:00:00:09 dev cluster0".split(' ');
-        assert!(Command::new("ip").args(neighbour).status().unwrap().success());
+        let add_arp_entry =
+            "neighbour add 10.88.0.9 lladdr 02:00:00:00:00:09 dev cluster0".split(' ');
+        assert!(Command::new("ip").args(add_arp_entry).status().unwrap().success());
         let binary = cluster_test_programs::require("prometheus-node-exporter");
         let mut exporter = tokio::process::Command::new(binary);
         exporter.args(["--collector.disable-defaults", "--web.listen-address", EXPORTER_ADDRESS]);
@@ -81,10 +82,11 @@ fn host_metrics_match_node_exporter() {
         exporter.args(["--collector.netdev.device-exclude=^$"]);
         let _exporter = exporter.stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap();
 
-        let (first, text, last) = (scrape().await, stats.render().await, scrape().await);
+        let (text_before, our_text, text_after) =
+            (scrape().await, stats.render().await, scrape().await);
         let (before, ours, after) =
-            (parse_series(&first), parse_series(&text), parse_series(&last));
-        let (their_types, our_types) = (metric_types(&first), metric_types(&text));
+            (parse_series(&text_before), parse_series(&our_text), parse_series(&text_after));
+        let (their_types, our_types) = (metric_types(&text_before), metric_types(&our_text));
         let mut compared = 0;
         for (series, value) in ours.iter().filter(|(series, _)| series.starts_with("node_")) {
             let name = series.split('{').next().unwrap();
@@ -117,7 +119,7 @@ fn host_metrics_match_node_exporter() {
             );
             compared += 1;
         }
-        assert!(compared > 200, "{text}");
+        assert!(compared > 200, "{our_text}");
         let required_prefixes = [
             "node_arp_",
             "node_timex_sync",

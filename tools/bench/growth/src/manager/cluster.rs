@@ -17,7 +17,7 @@ use cluster_manager::lifecycle::host::HostEnvironment;
 use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord};
-use cluster_model::volume::change::{DataChange, PartAt, PartChange};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::{Command, NodeDescription, NodeId, ObservedState, StatusReport};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
@@ -247,7 +247,7 @@ impl BenchCluster {
         let (state, at_ms) = (context.raft.view().state, context.clock.now_ms());
         for ((name, volume), ticket) in state.volumes().zip(1..) {
             for (part, stored) in &volume.parts {
-                let at = PartAt { volume: name.to_owned(), part: *part, epoch: stored.epoch };
+                let at = PartAtEpoch { volume: name.to_owned(), part: *part, epoch: stored.epoch };
                 let run = prepare_run(&state, &at, BackupOperation::Backup, ticket, at_ms)
                     .map_err(anyhow::Error::msg)?;
                 let backup = Some(BackupRecord {

@@ -2,9 +2,10 @@
 
 use super::*;
 
-const USERS: &str = "M.u.basicauth.users=ada:HASH";
+const AUTH_MIDDLEWARE: &str = "M.u.basicauth.users=ada:HASH";
 
-/// Returns a stack with the service `web` behind a Traefik that is marked for replacement.
+/// Returns a stack with the service `web` behind a Traefik that is marked for replacement. `flags` are Traefik's
+/// command-line flags, separated by `|`.
 fn behind_traefik(flags: &str, extra_keys: &str, labels: &str) -> Stack {
     let flags: Vec<String> = flags.split('|').map(|flag| format!("'--{flag}'")).collect();
     let (flags, web) = (flags.join(", "), labelled_service("web", labels));
@@ -41,7 +42,7 @@ fn redirect_router_creates_no_plain_or_unprotected_route() {
         ),
     ] {
         assert_eq!(
-            routes_of(&web_stack(&format!("{labels}\n{HTTPS_REDIRECT}\n{USERS}"))),
+            routes_of(&web_stack(&format!("{labels}\n{HTTPS_REDIRECT}\n{AUTH_MIDDLEWARE}"))),
             [expected],
             "{labels}"
         );
@@ -117,15 +118,16 @@ fn routers_that_traefik_restricted_get_no_route() {
 #[test]
 fn conflicting_router_definitions_create_no_route() {
     let one = labelled_service("one", "R.a.rule=Host(`a.test`)");
-    let two = labelled_service("two", &format!("R.a.middlewares=u\n{USERS}"));
+    let two = labelled_service("two", &format!("R.a.middlewares=u\n{AUTH_MIDDLEWARE}"));
     let stack = stack(&format!("services:\n{one}{two}")).unwrap();
     assert!(
         routes_of(&stack).is_empty() && notices_of(&stack).contains("`two` has another router")
     );
 }
 
+/// In the labels of Traefik 1, a segment is the name before `.frontend`, and it may contain dots.
 #[test]
-fn no_v1_segment_is_ignored() {
+fn v1_segment_with_dots_keeps_its_auth() {
     let dotted = web_stack("frontend.rule=Host:a.test\na.test.frontend.auth.basic=ada:HASH");
     assert_eq!(routes_of(&dotted), ["web a.test,auth=ada:HASH"]);
     assert!(notices_of(&web_stack("port=81")).contains("the router has no rule"));

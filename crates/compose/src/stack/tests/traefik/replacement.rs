@@ -1,4 +1,4 @@
-//! Tests when a Traefik service is replaced by routes, and when it keeps serving its labels.
+//! Tests when a Traefik service is replaced by routes, and when it is kept and routes requests itself.
 
 use cluster_values::route::route;
 
@@ -30,7 +30,7 @@ fn stack_for_cluster(text: &str, services: &[pb::Service], prunes: bool) -> Stac
     read_text(text, &context).unwrap()
 }
 
-/// Returns the file's Traefik as a deployed service with this name.
+/// Returns the Traefik of `FILE` as a deployed service with this name.
 fn deployed_traefik(name: &str) -> pb::Service {
     let kept = stack_for_cluster(&format!("x-own-traefik: keep\n{FILE}"), &[], false);
     assert_eq!((kept.services.len(), routes_of(&kept).len(), notices_of(&kept).len()), (2, 0, 0));
@@ -82,13 +82,13 @@ fn traefik_with_other_configuration_is_kept() {
 
 #[test]
 fn running_traefik_is_replaced_only_on_request() {
-    let cluster = [deployed_traefik("shop_proxy")];
+    let deployed = [deployed_traefik("shop_proxy")];
     for prunes in [false, true] {
-        let stack = stack_for_cluster(FILE, &cluster, prunes);
+        let stack = stack_for_cluster(FILE, &deployed, prunes);
         assert_eq!((stack.services.len(), routes_of(&stack).len()), (2, 0));
         assert!(notices_of(&stack).contains("`proxy`, already runs"), "{}", notices_of(&stack));
     }
-    let stack = stack_for_cluster(&format!("x-own-traefik: replace\n{FILE}"), &cluster, true);
+    let stack = stack_for_cluster(&format!("x-own-traefik: replace\n{FILE}"), &deployed, true);
     assert_eq!((stack.services.len(), routes_of(&stack).len()), (1, 1));
 }
 
@@ -98,12 +98,12 @@ fn labels_create_no_routes_on_cluster_conflicts() {
     let routing = Some(pb::Routing { routes: vec![route("a.test").unwrap()], scaling: None });
     let spec = Some(pb::ServiceSpec { name: "blog".into(), ..Default::default() });
     let blog = pb::Service { routing, spec, ..Default::default() };
-    for (cluster, notice) in [
+    for (deployed, notice) in [
         (vec![deployed_traefik("edge")], "port 80, which service `edge` has"),
         (vec![deployed_traefik("shop_old")], "port 80, which service `shop_old` has"),
         (vec![blog], "service `blog` has the route a.test"),
     ] {
-        let stack = stack_for_cluster(&text, &cluster, false);
+        let stack = stack_for_cluster(&text, &deployed, false);
         assert!(
             routes_of(&stack).is_empty() && notices_of(&stack).contains(notice),
             "{}",
@@ -133,6 +133,7 @@ fn host_network_traefik_on_both_ports_is_replaced() {
 }
 
 /// Returns files whose Traefik has a setting that routes do not support, each with a substring of the expected notice.
+/// The flag value `hidden` must not appear in any notice.
 fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
     let acme = |setting| with_flags(&format!("--certificatesresolvers.r.acme.{setting}"));
     vec![

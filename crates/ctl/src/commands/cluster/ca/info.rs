@@ -31,6 +31,7 @@ struct RotationView {
     phase: String,
     started_at_ms: u64,
     force: bool,
+    /// Number of nodes that have completed the current phase.
     done: u32,
     nodes: u32,
     missing: Vec<PendingNodeView>,
@@ -43,6 +44,7 @@ struct PendingNodeView {
     name: String,
     role: String,
     state: String,
+    /// Whether the rotation waits for this node.
     waited_for: bool,
 }
 

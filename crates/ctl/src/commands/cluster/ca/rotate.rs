@@ -76,7 +76,7 @@ pub async fn run(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(),
 /// the old CA is usually removed within seconds.
 async fn renewal_warning(client: &mut Client) -> String {
     // Managers of earlier releases cannot list users, so an error is treated as an empty user list.
-    let users = client.list_users(ListUsersRequest { stale: false }).await;
+    let list_result = client.list_users(ListUsersRequest { stale: false }).await;
     let current_user =
         LeafCertificate::from_pem(&client.context().chain_pem).ok().and_then(|leaf| leaf.user);
     let must_renew = |user: &User| {
@@ -85,10 +85,10 @@ async fn renewal_warning(client: &mut Client) -> String {
             && user.not_after > now_unix()
     };
     let mut contexts = vec!["copies of admin.json".to_owned()];
-    let users = users.map(|response| response.users).unwrap_or_default().into_iter();
-    let users: Vec<String> = users.filter(must_renew).map(|user| user.name).collect();
-    if !users.is_empty() {
-        contexts.insert(0, format!("those of {}", users.join(", ")));
+    let users = list_result.map(|response| response.users).unwrap_or_default().into_iter();
+    let user_names: Vec<String> = users.filter(must_renew).map(|user| user.name).collect();
+    if !user_names.is_empty() {
+        contexts.insert(0, format!("those of {}", user_names.join(", ")));
     }
     format!(
         "warning: other contexts stop working once every node has a new certificate, mostly in less than a minute: {}. \

@@ -75,8 +75,8 @@ impl SnapshotView {
     }
 }
 
-/// Returns the digest of the snapshot's CA. Workers trust only their latest CA, so they do not rejoin a cluster that is
-/// restored from a snapshot with another CA.
+/// Returns the digest of the snapshot's CA. Workers trust only the latest CA that they received, so they do not rejoin
+/// a cluster that is restored from a snapshot with another CA.
 fn ca_digest(cluster: &Cluster) -> String {
     CaDigest::from_pem(&cluster.ca_certificate).map_or_else(|_| String::new(), |ca| ca.to_string())
 }
@@ -87,7 +87,7 @@ pub fn run(args: &SnapshotInspectArgs, invocation: &mut Invocation) -> Result<()
     if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    let count =
+    let format_count =
         |value: Option<usize>| value.map_or_else(|| UNKNOWN_COUNT_TEXT.into(), |n| n.to_string());
     let text = format_pairs(&[
         ("file", format!("{}, {}, whole", view.file, format_bytes(view.bytes))),
@@ -97,9 +97,9 @@ pub fn run(args: &SnapshotInspectArgs, invocation: &mut Invocation) -> Result<()
         ("term, index", format!("{}, {}", view.term, view.index)),
         ("state hash", view.state_hash),
         ("CA", view.ca_digest),
-        ("services", count(view.services)),
-        ("tasks", count(view.tasks)),
-        ("workers", count(view.workers)),
+        ("services", format_count(view.services)),
+        ("tasks", format_count(view.tasks)),
+        ("workers", format_count(view.workers)),
     ]);
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS"]);
     for manager in view.managers {

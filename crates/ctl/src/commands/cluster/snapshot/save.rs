@@ -51,8 +51,8 @@ pub async fn run(args: &SnapshotSaveArgs, invocation: &mut Invocation) -> Result
     let mut client = invocation.client()?;
     let stream = client.save_snapshot(request).await?;
     let temp_path = temp_path_for(path)?;
-    let received = download(stream, &temp_path, timeout, invocation).await;
-    let saved = client.or_refusal(received).await.and_then(|()| {
+    let download_result = download(stream, &temp_path, timeout, invocation).await;
+    let save_result = client.or_refusal(download_result).await.and_then(|()| {
         // Verify the file before it gets its final name.
         let snapshot = super::read_snapshot(&temp_path)?;
         let rename_error = io_error("name", path);
@@ -60,7 +60,7 @@ pub async fn run(args: &SnapshotSaveArgs, invocation: &mut Invocation) -> Result
         sync_parent_dir(path)?;
         Ok(snapshot)
     });
-    let (header, state) = match saved {
+    let (header, state) = match save_result {
         Ok(snapshot) => snapshot,
         Err(error) => {
             // Report the original error, not a failure of the cleanup.
@@ -101,10 +101,10 @@ fn temp_path_for(path: &Path) -> Result<PathBuf, Error> {
     let name = path
         .file_name()
         .ok_or_else(|| Error::usage(format!("{} is not the name of a file", path.display())))?;
-    let mut hidden = std::ffi::OsString::from(".");
-    hidden.push(name);
-    hidden.push(format!(".{}.tmp", std::process::id()));
-    Ok(path.with_file_name(hidden))
+    let mut temp_name = std::ffi::OsString::from(".");
+    temp_name.push(name);
+    temp_name.push(format!(".{}.tmp", std::process::id()));
+    Ok(path.with_file_name(temp_name))
 }
 
 async fn download(

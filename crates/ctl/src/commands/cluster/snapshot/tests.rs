@@ -50,45 +50,47 @@ fn run(script: ManagerScript, args: &[&str]) -> CliOutput {
 fn save_writes_a_complete_snapshot_or_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
-    let name = path.to_str().unwrap();
+    let path_arg = path.to_str().unwrap();
     let bytes = snapshot_bytes();
     let size = bytes.len() as u64;
     let mut damaged = bytes.clone();
-    let last = damaged.len() - 20;
-    damaged[last] ^= 1;
+    let damaged_offset = damaged.len() - 20;
+    damaged[damaged_offset] ^= 1;
     for (script, expected) in [
         (streaming_script(&bytes, None), "ended before it was complete"),
         (streaming_script(&bytes[..50], Some(size)), "50 of"),
         (streaming_script(&damaged, Some(size)), "damaged"),
     ] {
-        let output = run(script, &["cluster", "snapshot", "save", name]);
+        let output = run(script, &["cluster", "snapshot", "save", path_arg]);
         assert!(output.code != 0 && output.err.contains(expected), "{expected}: {}", output.err);
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "a file was left behind");
     }
-    let output = run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", name]);
-    assert_eq!((output.code, output.out), (0, format!("{name}\n")), "{}", output.err);
+    let output =
+        run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", path_arg]);
+    assert_eq!((output.code, output.out), (0, format!("{path_arg}\n")), "{}", output.err);
     assert!(output.err.contains("index 41") && output.err.contains("CA's key"), "{}", output.err);
     assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
-    let output = run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", name]);
+    let output =
+        run(streaming_script(&bytes, Some(size)), &["cluster", "snapshot", "save", path_arg]);
     assert!(output.code == 1 && output.err.contains("--force"), "{}", output.err);
 
     // `inspect` needs no cluster.
     let output = run(
         ManagerScript { unresponsive: true, ..Default::default() },
-        &["cluster", "snapshot", "inspect", name],
+        &["cluster", "snapshot", "inspect", path_arg],
     );
     assert_eq!(output.code, 0, "{}", output.err);
     for text in ["prod (id ", "3, 41", "m1", "whole"] {
         assert!(output.out.contains(text), "{text}: {}", output.out);
     }
     std::fs::write(&path, &damaged).unwrap();
-    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", name]);
+    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", path_arg]);
     assert!(output.code == 1 && output.err.contains("damaged at offset"), "{}", output.err);
 }
 
 #[test]
-fn save_accepts_any_state_format() {
+fn save_requests_state_in_any_format() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
     let args = ["cluster", "snapshot", "save", path.to_str().unwrap()];
@@ -98,17 +100,17 @@ fn save_accepts_any_state_format() {
 
 #[test]
 fn save_succeeds_with_state_of_newer_managers() {
-    let text = include_str!("../../../../../archive/tests/golden/unknown-state.hex").trim();
-    let byte = |offset| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
-    let bytes: Vec<u8> = (0..text.len()).step_by(2).map(byte).collect();
+    let hex = include_str!("../../../../../archive/tests/golden/unknown-state.hex").trim();
+    let byte_at = |offset| u8::from_str_radix(&hex[offset..offset + 2], 16).unwrap();
+    let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte_at).collect();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("c.snapshot");
-    let name = path.to_str().unwrap();
+    let path_arg = path.to_str().unwrap();
     let script = streaming_script(&bytes, Some(bytes.len() as u64));
-    let output = run(script, &["cluster", "snapshot", "save", name]);
-    assert_eq!((output.code, output.out), (0, format!("{name}\n")), "{}", output.err);
+    let output = run(script, &["cluster", "snapshot", "save", path_arg]);
+    assert_eq!((output.code, output.out), (0, format!("{path_arg}\n")), "{}", output.err);
     assert!(output.err.contains("a newer clusterctl"), "{}", output.err);
     assert_eq!(std::fs::read(&path).unwrap(), bytes);
-    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", name]);
+    let output = run(ManagerScript::default(), &["cluster", "snapshot", "inspect", path_arg]);
     assert!(output.code == 0 && output.out.contains("a newer clusterctl"), "{output:?}");
 }

@@ -27,9 +27,9 @@ pub struct DataSettingsArgs {
 impl DataSettingsArgs {
     /// Builds the update request, or returns `None` if no flag is set.
     pub fn to_request(&self) -> Option<UpdateDataSettingsRequest> {
-        let target = |text: &String| if text == "off" { String::new() } else { text.clone() };
+        let empty_if_off = |text: &String| if text == "off" { String::new() } else { text.clone() };
         let request = UpdateDataSettingsRequest {
-            backup_to: self.backup_to.as_ref().map(target),
+            backup_to: self.backup_to.as_ref().map(empty_if_off),
             backup_credentials: self.backup_credentials.clone(),
             volume_copies: self.volume_copies,
         };
@@ -42,11 +42,12 @@ pub async fn update_volume_settings(
     client: &mut Client,
     printer: &mut Printer,
 ) -> Result<(), Error> {
-    let old_target = client.get_data_settings(GetDataSettingsRequest::default()).await?;
-    let old_target = old_target.settings.unwrap_or_default().backup_to;
-    let new_target = request.backup_to.clone().filter(|new_target| *new_target != old_target);
+    let response = client.get_data_settings(GetDataSettingsRequest::default()).await?;
+    let old_target = response.settings.unwrap_or_default().backup_to;
+    let changed_target =
+        request.backup_to.clone().filter(|changed_target| *changed_target != old_target);
     client.update_data_settings(request).await?;
-    match new_target.as_deref() {
+    match changed_target.as_deref() {
         None => {}
         Some("") => printer.message(&format!("no more backups are made; those at {old_target} stay")),
         Some(_) if old_target.is_empty() => printer.message(

@@ -30,13 +30,13 @@ pub struct MailSettingsArgs {
 impl MailSettingsArgs {
     /// Builds the update request, or returns `None` if no flag is set.
     pub fn to_request(&self) -> Result<Option<UpdateMailSettingsRequest>, Error> {
-        let server = |text: &String| if text == "off" { String::new() } else { text.clone() };
+        let empty_if_off = |text: &String| if text == "off" { String::new() } else { text.clone() };
         let read_ca = |path: &String| match path.as_str() {
             "" => Ok(String::new()),
             path => read_pem("--mail-ca", Path::new(path), "CERTIFICATE"),
         };
         let request = UpdateMailSettingsRequest {
-            server: self.mail_server.as_ref().map(server),
+            server: self.mail_server.as_ref().map(empty_if_off),
             from: self.mail_from.clone(),
             login: self.mail_login.clone(),
             ca_pem: self.mail_ca.as_ref().map(read_ca).transpose()?,

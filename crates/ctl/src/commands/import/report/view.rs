@@ -29,7 +29,8 @@ struct ApplicationView {
     name: String,
     kind: ApplicationKind,
     has_moved: bool,
-    /// Whether `--go` or `--back` was interrupted, so that the application may be running on neither side.
+    /// Whether `--go` or `--back` was interrupted, so that the application may be running neither on Docker nor in the
+    /// cluster.
     is_half_moved: bool,
     services: Vec<String>,
     /// Services with a finding that requires the user's action.
@@ -41,15 +42,15 @@ struct ApplicationView {
 impl ReportView {
     pub fn new(
         reviewed: &[Application],
-        all: &[Application],
+        all_apps: &[Application],
         docker: &DockerSnapshot,
         args: &ImportDockerArgs,
     ) -> Self {
         let covers_all = args.application.is_none();
-        let stopped = all
+        let stopped = all_apps
             .iter()
             .filter(|app| covers_all && reviewed.iter().all(|other| other.name != app.name));
-        let unseen = match docker.swarm_status() {
+        let visibility_note = match docker.swarm_status() {
             SwarmStatus::Worker(managers) => Some(format!(
                 "This is a worker of a Swarm; for its services, run this on a manager: {}.",
                 managers.join(", ")
@@ -63,7 +64,7 @@ impl ReportView {
         Self {
             applications: reviewed.iter().map(ApplicationView::from_application).collect(),
             stopped: stopped.map(|app| app.name.clone()).collect(),
-            unseen: unseen.filter(|_| covers_all),
+            unseen: visibility_note.filter(|_| covers_all),
         }
     }
 
@@ -76,9 +77,10 @@ impl ReportView {
             let files = application.files.join(", ");
             let _ =
                 writeln!(text, "{name:names$}   {count:counts$}   {verdict:verdicts$}   {files}");
-            for Finding { weight, file, line, text: message, .. } in &application.findings {
+            for Finding { severity: weight, file, line, text: message, .. } in &application.findings
+            {
                 let label = match weight {
-                    Severity::NeedsYou => "needs you",
+                    Severity::ActionRequired => "needs you",
                     Severity::Difference => "differs",
                     Severity::Note => "note",
                 };
@@ -116,13 +118,13 @@ impl ReportView {
         let movable = self
             .unmoved_applications()
             .filter(|app| app.findings.iter().all(|finding| !finding.blocks));
-        let Some(first) = movable.min_by_key(|app| {
-            (app.count_findings(Severity::NeedsYou), app.count_findings(Severity::Difference))
+        let Some(easiest) = movable.min_by_key(|app| {
+            (app.count_findings(Severity::ActionRequired), app.count_findings(Severity::Difference))
         }) else {
             return String::new();
         };
         let dir = args.dir.display().to_string();
-        let mut argv = vec!["clusterctl", "import", "docker", &first.name, "--go"];
+        let mut argv = vec!["clusterctl", "import", "docker", &easiest.name, "--go"];
         argv.extend(args.host.iter().flat_map(|host| ["--host", host]));
         if dir != "import" {
             argv.extend(["--dir", &dir]);
@@ -136,8 +138,10 @@ impl ApplicationView {
         let services: Vec<String> =
             application.service_keys().into_iter().map(str::to_owned).collect();
         let needs_action = |key: &&String| {
-            let mut findings =
-                application.findings.iter().filter(|finding| finding.weight == Severity::NeedsYou);
+            let mut findings = application
+                .findings
+                .iter()
+                .filter(|finding| finding.severity == Severity::ActionRequired);
             findings.any(|finding| finding.service.as_ref().is_none_or(|service| service == *key))
         };
         let progress = MigrationProgress::read(&application.folder).ok().flatten();
@@ -153,10 +157,11 @@ impl ApplicationView {
         }
     }
 
-    fn count_findings(&self, weight: Severity) -> usize {
-        self.findings.iter().filter(|finding| finding.weight == weight).count()
+    fn count_findings(&self, severity: Severity) -> usize {
+        self.findings.iter().filter(|finding| finding.severity == severity).count()
     }
 
+    /// Returns the table cells: the name, the number of services, and a summary of the findings.
     fn row(&self) -> [String; 3] {
         let total = self.services.len();
         let (run, need) = if total == 1 { ("runs", "needs") } else { ("run", "need") };
@@ -166,7 +171,7 @@ impl ApplicationView {
                 _ if self.has_moved => "moved; --back returns it".to_owned(),
                 (1, _) if total > 1 => "1 needs you".to_owned(),
                 (count @ 2.., _) if count < total => format!("{count} need you"),
-                _ if self.count_findings(Severity::NeedsYou) > 0 => format!("{need} you"),
+                _ if self.count_findings(Severity::ActionRequired) > 0 => format!("{need} you"),
                 (_, 0) if total == 1 => "runs as it is".to_owned(),
                 (_, 0) => "run as they are".to_owned(),
                 (_, 1) => format!("{run}, 1 difference"),

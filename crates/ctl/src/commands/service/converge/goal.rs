@@ -1,4 +1,4 @@
-//! The goal of a wait, and the state of the service before the change.
+//! The state that a command waits for after it has changed a service, and the service's state before that change.
 
 use std::cell::Cell;
 
@@ -97,18 +97,14 @@ impl ConvergenceGoal {
     /// Returns the goal of an update. `service` is the state before the update.
     pub fn for_update(service: &pb::Service, version: u64) -> Self {
         let spec = service.spec.clone().unwrap_or_default();
-        let before = ServiceBaseline {
+        let baseline = ServiceBaseline {
             revision: Some(service.revision),
             rollout: service.rollout.clone(),
             ..ServiceBaseline::default()
         };
         let port_baseline =
             PortBaseline { published: published_ports(service), is_replacement: false };
-        Self {
-            baseline: before,
-            port_baseline,
-            ..Self::for_create(service.id.clone(), &spec, version)
-        }
+        Self { baseline, port_baseline, ..Self::for_create(service.id.clone(), &spec, version) }
     }
 
     /// Returns the goal of a rollout of `service` that the managers have started or are about to start.
@@ -131,8 +127,8 @@ impl ConvergenceGoal {
         Self { baseline: ServiceBaseline { settles_running_tasks: true, ..self.baseline }, ..self }
     }
 
-    /// Makes the wait fail if the rollout was already paused before it, as it does if the rollout pauses during the
-    /// wait.
+    /// Makes the wait also fail if the rollout was already paused when the wait began. By default, it fails only if the
+    /// rollout pauses during the wait.
     pub fn failing_if_paused(self) -> Self {
         let rollout = self.baseline.rollout.as_ref();
         let Some(paused) = rollout.filter(|rollout| is_paused(rollout)) else {

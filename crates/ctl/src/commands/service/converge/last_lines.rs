@@ -77,13 +77,16 @@ mod tests {
             started_at_ms,
             ..Default::default()
         };
-        let id = |tasks: &[pb::Task]| select_task(tasks).map(|task| task.id.clone());
+        let selected_id = |tasks: &[pb::Task]| select_task(tasks).map(|task| task.id.clone());
         let old = task("old", 1, "running", 5);
         let waiting = task("waits", 2, "ready", 0);
-        assert_eq!(id(&[old.clone(), waiting.clone()]), None);
+        assert_eq!(selected_id(&[old.clone(), waiting.clone()]), None);
         let (first, last) = (task("first", 2, "failed", 6), task("last", 2, "failed", 7));
         let running = task("up", 2, "running", 8);
-        assert_eq!(id(&[old, first, last, running.clone(), waiting]).as_deref(), Some("last"));
-        assert_eq!(id(&[running]).as_deref(), Some("up"));
+        assert_eq!(
+            selected_id(&[old, first, last, running.clone(), waiting]).as_deref(),
+            Some("last")
+        );
+        assert_eq!(selected_id(&[running]).as_deref(), Some("up"));
     }
 }

@@ -29,11 +29,12 @@ const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of tasks that are checked. Replicas are identical, except that standby replicas may not listen.
 const MAX_CHECKED_TASKS: usize = 16;
 
-/// The service's ports before the change. The default suits a new or unchanged service.
+/// The service's ports before the change. Use the default value for a new or unchanged service.
 #[derive(Default)]
 pub struct PortBaseline {
     pub(super) published: Vec<pb::PortSpec>,
-    /// Whether the service replaces another service. If so, its first revision is an update for its clients.
+    /// Whether the service replaces another service. If so, it already has clients, so its first revision is checked
+    /// like an update.
     pub(super) is_replacement: bool,
 }
 
@@ -48,7 +49,7 @@ pub async fn verify_ports(
     let required = required_ports(service, &baseline.published);
     let published = published_ports(service).into_iter().map(|port| port.target);
     let ports: BTreeSet<u32> = published.chain(required.iter().copied()).collect();
-    // Managers before 0.4.0 cannot check ports, so the check is skipped, as it was in their release.
+    // Managers before 0.4.0, which `lists_warnings` detects, cannot check ports, so the check is skipped.
     if ports.is_empty() || service.desired == 0 || service.completed > 0 || !client.lists_warnings()
     {
         return Ok(());
@@ -62,13 +63,14 @@ pub async fn verify_ports(
     let is_fatal = |entry: &&ClosedPort| {
         is_enforced && required.contains(&entry.port) && (entry.listens_elsewhere || must_listen)
     };
-    let (started, mut announced, mut last_cause) = (Instant::now(), None, None);
+    let (started_at, mut announced_timeout, mut last_port_error) = (Instant::now(), None, None);
     loop {
         let (error, default_timeout) = match closed_ports(&service.id, &ports, client).await {
             Ok(closed) => {
                 let Some(port) = closed.iter().find(is_fatal) else {
-                    let routed = closed.iter().find(|entry| required.contains(&entry.port));
-                    if let Some(port) = routed.or(closed.first()) {
+                    let closed_required =
+                        closed.iter().find(|entry| required.contains(&entry.port));
+                    if let Some(port) = closed_required.or(closed.first()) {
                         printer.message(&format!(
                             "warning: service {name}: {}",
                             one_line(&port.message)
@@ -80,7 +82,9 @@ pub async fn verify_ports(
                     format!("service {name} is not reachable: {}", one_line(&port.message));
                 let hint = "the service keeps its new settings; correct the port or the program, or allow a slow start \
                             with --wait-timeout";
-                last_cause.insert((Error::refused(message).hint(hint), PORT_OPEN_TIMEOUT)).clone()
+                last_port_error
+                    .insert((Error::refused(message).hint(hint), PORT_OPEN_TIMEOUT))
+                    .clone()
             }
             Err(_) if !is_enforced => return Ok(()),
             Err(error) if error.code == Some(Code::NotFound) => return Err(error),
@@ -89,15 +93,15 @@ pub async fn verify_ports(
                 let hint = format!(
                     "the service keeps its new settings; see `clusterctl service ps {name}`"
                 );
-                let unknown = (Error::timed_out(message).hint(hint), wait_args.wait_timeout());
-                last_cause.clone().unwrap_or(unknown)
+                let check_error = (Error::timed_out(message).hint(hint), wait_args.wait_timeout());
+                last_port_error.clone().unwrap_or(check_error)
             }
         };
         let timeout = wait_args.wait_timeout.unwrap_or(default_timeout);
-        if started.elapsed() >= timeout {
+        if started_at.elapsed() >= timeout {
             return Err(error);
         }
-        if !wait_args.is_quiet() && announced.replace(timeout) != Some(timeout) {
+        if !wait_args.is_quiet() && announced_timeout.replace(timeout) != Some(timeout) {
             printer.message(&format!("{error}; waiting up to {} s", timeout.as_secs()));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -112,6 +116,7 @@ pub(super) async fn warn_if_unreachable(
     printer: &mut Printer,
 ) {
     let required = required_ports(service, &baseline.published);
+    // Managers before 0.4.0, which `lists_warnings` detects, cannot check ports.
     if required.is_empty() || !client.lists_warnings() {
         return;
     }
@@ -132,8 +137,8 @@ pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
     ports.into_iter().filter(|port| port.protocol() != pb::port_spec::Protocol::Udp).collect()
 }
 
-/// Returns the container ports of routes, and the changed targets of published ports. Other published ports
-/// may be unused on purpose, such as that of a debugger.
+/// Returns the container ports on which the service must listen: the targets of its routes, and the targets of
+/// published ports that have changed. Other published ports may be unused on purpose, such as a debugger's port.
 fn required_ports(service: &pb::Service, before: &[pb::PortSpec]) -> BTreeSet<u32> {
     let routes = service.routing.iter().flat_map(|routing| &routing.routes);
     let routed = routes.filter(|route| route.redirect.is_empty()).map(|route| route.port);

@@ -10,8 +10,8 @@ use crate::commands::Command;
 use crate::commands::service::ServiceCommand;
 
 fn parse_spec(flags: &[&str]) -> pb::ServiceSpec {
-    let line = ["clusterctl", "service", "create"].iter().chain(flags);
-    let Command::Service(ServiceCommand::Create(args)) = Cli::try_parse_from(line).unwrap().command
+    let argv = ["clusterctl", "service", "create"].iter().chain(flags);
+    let Command::Service(ServiceCommand::Create(args)) = Cli::try_parse_from(argv).unwrap().command
     else {
         panic!("expected `service create`")
     };
@@ -127,9 +127,9 @@ fn default_name_is_derived_from_the_image() {
 }
 
 fn parse_and_validate(flags: &[&str]) -> Result<pb::ServiceSpec, Error> {
-    let line = ["clusterctl", "service", "create", "--name", "web"].iter().chain(flags);
-    let line = line.chain(&["web:1"]);
-    let Command::Service(ServiceCommand::Create(args)) = Cli::parse_args(line).unwrap().command
+    let argv = ["clusterctl", "service", "create", "--name", "web"].iter().chain(flags);
+    let argv = argv.chain(&["web:1"]);
+    let Command::Service(ServiceCommand::Create(args)) = Cli::parse_args(argv).unwrap().command
     else {
         panic!("expected `service create`")
     };
@@ -191,7 +191,7 @@ fn mode_and_schedule_flags_set_their_fields() {
 #[test]
 fn update_and_rollback_flags_set_their_policies() {
     use pb::update_policy::{FailureAction, Order};
-    let flags = |prefix: &str| -> Vec<String> {
+    let policy_flags = |prefix: &str| -> Vec<String> {
         [
             ("parallelism", "25%"),
             ("delay", "5s"),
@@ -205,9 +205,9 @@ fn update_and_rollback_flags_set_their_policies() {
         .map(|(flag, value)| format!("--{prefix}-{flag}={value}"))
         .collect()
     };
-    let all = [
-        flags("update"),
-        flags("rollback"),
+    let all_flags = [
+        policy_flags("update"),
+        policy_flags("rollback"),
         vec![
             "--update-canary=1".to_owned(),
             "--update-auto-promote".to_owned(),
@@ -215,7 +215,8 @@ fn update_and_rollback_flags_set_their_policies() {
         ],
     ]
     .concat();
-    let spec = parse_and_validate(&all.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
+    let spec =
+        parse_and_validate(&all_flags.iter().map(String::as_str).collect::<Vec<_>>()).unwrap();
     let rollback = pb::UpdatePolicy {
         parallelism: "25%".into(),
         delay_ms: 5_000,
@@ -308,7 +309,7 @@ fn placement_and_restart_flags_set_their_fields() {
 }
 
 #[test]
-fn invalid_flags_are_rejected_by_name() {
+fn invalid_flag_is_named_in_the_error() {
     for (flags, expected) in [
         (
             "--replicas=2 --update-canary=5",

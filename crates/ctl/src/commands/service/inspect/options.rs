@@ -10,14 +10,14 @@ use crate::commands::service::options::describe;
 const DEFAULT_FILE_MODE: u32 = 0o444;
 
 pub fn rows(options: &ContainerOptions) -> InspectRows {
-    let files = |kind: FileKind| {
+    let format_files = |kind: FileKind| {
         let matching = options.files.iter().filter(|file| file.kind == kind);
         matching.map(format_file).collect::<Vec<_>>().join(", ")
     };
     vec![
         ("networks", options.networks.iter().map(format_network).collect::<Vec<_>>().join(", ")),
-        ("secrets", files(FileKind::Secret)),
-        ("configs", files(FileKind::Config)),
+        ("secrets", format_files(FileKind::Secret)),
+        ("configs", format_files(FileKind::Config)),
         ("options", describe(options).join("; ")),
     ]
 }

@@ -13,13 +13,13 @@ pub fn escape_control_chars(line: &[u8]) -> Vec<u8> {
     for chunk in line.utf8_chunks() {
         let mut rest = chunk.valid();
         while let Some(c) = rest.chars().next() {
-            let color = color_sequence_len(rest);
-            let length = color.unwrap_or(c.len_utf8());
+            let color_len = color_sequence_len(rest);
+            let length = color_len.unwrap_or(c.len_utf8());
             let (text, after) = rest.split_at(length);
             rest = after;
-            has_colors |= color.is_some();
+            has_colors |= color_len.is_some();
             match c {
-                _ if color.is_some() || c == '\t' || !c.is_control() => {
+                _ if color_len.is_some() || c == '\t' || !c.is_control() => {
                     escaped.extend_from_slice(text.as_bytes());
                 }
                 '\0'..='\x7f' => escaped.extend([b'^', text.as_bytes()[0] ^ 0x40]),

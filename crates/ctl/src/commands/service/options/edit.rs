@@ -63,8 +63,8 @@ pub fn hosts(hosts: &mut Vec<pb::HostEntry>, edit: ListEdit<pb::HostEntry>) -> R
     Ok(())
 }
 
-/// Edits the secrets or configs that are mounted as files. Both kinds share one list with the secrets in environment
-/// variables.
+/// Edits the secrets or configs that are mounted as files. `files` holds both kinds, and also the secrets that are
+/// passed as environment variables.
 pub fn files(
     kind: pb::FileKind,
     files: &mut Vec<pb::FileUse>,
@@ -94,7 +94,8 @@ pub fn networks(
     }
     edit.remove(networks, |entry, name| entry.network == name)?;
     if edit.added.iter().chain(&*networks).any(|entry| is_reserved(&entry.network)) {
-        // A reserved name such as `none` excludes all other networks, so the added networks replace the existing ones.
+        // A reserved name such as `none` excludes all other networks, so if one is present or added, the added networks
+        // replace the existing ones.
         networks.retain(|entry| !is_reserved(&entry.network));
         if edit.added.iter().any(|entry| is_reserved(&entry.network)) {
             networks.clear();

@@ -122,10 +122,12 @@ impl<C: Extend<T>, T: Clone + Send + Sync + 'static> OptionInput for ListInput<C
 
     fn args(&self, verb: SpecVerb) -> Vec<Arg> {
         let repeated = |arg: Arg| arg.action(ArgAction::Append);
-        let items = |arg| repeated(arg).value_parser(self.parse);
+        let parsed_items = |arg| repeated(arg).value_parser(self.parse);
         match verb {
-            SpecVerb::Create => vec![self.create_flag.arg(items)],
-            SpecVerb::Update => vec![self.add_flag.arg(items), self.remove_flag.arg(repeated)],
+            SpecVerb::Create => vec![self.create_flag.arg(parsed_items)],
+            SpecVerb::Update => {
+                vec![self.add_flag.arg(parsed_items), self.remove_flag.arg(repeated)]
+            }
         }
     }
 
@@ -184,7 +186,8 @@ impl OptionInput for CapabilityInput {
     }
 }
 
-/// The name of a flag that `settings/health.rs` defines and applies, together with the other health check flags.
+/// A flag that is only named here. `settings/health.rs` defines and applies it, together with the other health check
+/// flags.
 pub struct HealthFlag(pub &'static str);
 
 impl OptionInput for HealthFlag {

@@ -124,7 +124,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             ),
             add_flag: flag("device-add", "PATH[:PATH[:rwm]]", "Add a device"),
             remove_flag: flag("device-rm", "DEVICE", "Remove a device"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.devices,
             edit: edit::strings,
         },
@@ -220,7 +220,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             create_flag: flag("dns", "ADDRESS", "Name server (default: the node's)"),
             add_flag: flag("dns-add", "ADDRESS", "Add a name server"),
             remove_flag: flag("dns-rm", "ADDRESS", "Remove a name server"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.dns,
             edit: edit::strings,
         },
@@ -236,7 +236,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
                 "Add a domain in which short names are looked up",
             ),
             remove_flag: flag("dns-search-rm", "DOMAIN", "Remove a search domain"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.dns_search,
             edit: edit::strings,
         },
@@ -248,7 +248,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             create_flag: flag("dns-option", "OPTION", "Option of resolv.conf, such as ndots:1"),
             add_flag: flag("dns-option-add", "OPTION", "Add an option of resolv.conf"),
             remove_flag: flag("dns-option-rm", "OPTION", "Remove an option of resolv.conf"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.dns_options,
             edit: edit::strings,
         },
@@ -264,7 +264,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
                  tasks' own addresses (default: vip)",
             )
             .customized(|arg| arg.value_parser(["vip", "dnsrr"]).ignore_case(true)),
-            parse: text,
+            parse: any_string,
             set: set_endpoint_mode,
         },
         inspect_values: |options| show_if(options.endpoint_mode == EndpointMode::Dnsrr, "dnsrr"),
@@ -293,7 +293,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
                 .customized(|arg| arg.visible_alias("group-add")),
             add_flag: flag("group-add", "GROUP", "Add a group of the user"),
             remove_flag: flag("group-rm", "GROUP", "Remove a group of the user"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.groups,
             edit: edit::strings,
         },
@@ -359,7 +359,7 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             ),
             add_flag: flag("security-opt-add", "OPTION", "Add a security option"),
             remove_flag: flag("security-opt-rm", "OPTION", "Remove a security option"),
-            parse: text,
+            parse: any_string,
             field: |options| &mut options.security_opts,
             edit: edit::strings,
         },
@@ -411,12 +411,12 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
     },
 ];
 
-fn text(text: &str) -> Result<String, String> {
+fn any_string(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
 fn set_endpoint_mode(options: &mut pb::ContainerOptions, mode: String) {
-    // Managers return the default as unspecified.
+    // The managers return the default mode, `vip`, as `Unspecified`, so it is stored in that form here too.
     options.set_endpoint_mode(if mode.eq_ignore_ascii_case("dnsrr") {
         pb::EndpointMode::Dnsrr
     } else {
@@ -428,7 +428,7 @@ fn set_log_option(options: &mut pb::ContainerOptions, option: LogOption) {
     let log = options.log.get_or_insert_default();
     match option {
         LogOption::MaxSize(bytes) => log.max_size_bytes = bytes,
-        LogOption::MaxFile(files) => log.max_files = files,
+        LogOption::MaxFile(max_files) => log.max_files = max_files,
         LogOption::Keep(is_kept) => log.keep_off = !is_kept,
     }
 }

@@ -1,9 +1,9 @@
 use super::*;
 
-/// The field names are taken from the `Debug` output, which lists all of them.
+/// The test reads the field names of `ContainerOptions` from its `Debug` output, which lists all of them.
 #[test]
 fn every_container_option_has_a_table_row() {
-    // `--docker-api` also sets a service label, which a table row cannot do.
+    // `docker_socket` has no row because its flag, `--docker-api`, also sets a service label, which a row cannot do.
     const WITHOUT_FLAG: [&str; 3] = ["docker_socket", "image_digest", "volume_mounts"];
     let text = format!("{:#?}", ContainerOptions::default());
     let lines = text.lines().filter_map(|line| line.strip_prefix("    ")?.split_once(':'));
@@ -36,22 +36,22 @@ fn describe_options(container: &pb::ContainerSpec) -> String {
 
 #[test]
 fn options_are_set_described_and_removed() {
-    let set = "cap-add=NET_ADMIN cap-drop=CHOWN ulimit=nofile=1:2 sysctl=net.a=1 device=/dev/fuse dns=10.0.0.1 \
+    let all_options = "cap-add=NET_ADMIN cap-drop=CHOWN ulimit=nofile=1:2 sysctl=net.a=1 device=/dev/fuse dns=10.0.0.1 \
                dns-search=a.test dns-option=ndots:1 endpoint-mode=dnsrr host=db:10.0.0.2 group=audio limit-pids=7 \
                oom-score-adj=-5 shm-size=1GiB tmpfs=/run security-opt=no-new-privileges log-opt=max-size=1MiB \
                log-opt=max-file=2 init tty privileged";
-    let flags: String = set.split(' ').map(|flag| format!("--{flag} ")).collect();
+    let flags: String = all_options.split(' ').map(|flag| format!("--{flag} ")).collect();
     let mut container = pb::ContainerSpec::default();
     apply_flags::<false>(&mut container, &flags).unwrap();
-    assert_eq!(describe_options(&container), set);
+    assert_eq!(describe_options(&container), all_options);
     apply_flags::<true>(&mut container, "").unwrap();
-    assert_eq!(describe_options(&container), set, "options without a flag are unchanged");
+    assert_eq!(describe_options(&container), all_options, "options without a flag are unchanged");
 
-    let undo = "--cap-drop NET_ADMIN --cap-add CHOWN --ulimit-rm nofile --sysctl-rm net.a --device-rm /dev/fuse \
+    let update_flags = "--cap-drop NET_ADMIN --cap-add CHOWN --ulimit-rm nofile --sysctl-rm net.a --device-rm /dev/fuse \
                 --dns-rm 10.0.0.1 --dns-search-rm a.test --dns-option-rm ndots:1 --endpoint-mode VIP --host-rm db \
                 --group-rm audio --oom-score-adj 0 --tmpfs-rm /run --security-opt-rm no-new-privileges --init=false \
                 --tty=no --privileged=0 --dns-add 10.0.0.3 --ulimit-add core=1:1 --ulimit-add core=0:0";
-    apply_flags::<true>(&mut container, undo).unwrap();
+    apply_flags::<true>(&mut container, update_flags).unwrap();
     let remaining = "ulimit=core=0:0 dns=10.0.0.3 limit-pids=7 shm-size=1GiB log-opt=max-size=1MiB log-opt=max-file=2";
     assert_eq!(describe_options(&container), remaining);
     let error = apply_flags::<true>(&mut container, "--sysctl-rm net.a").unwrap_err();
@@ -78,13 +78,13 @@ fn joining_a_network_keeps_the_default_network() {
         options: UpdateFlags,
     }
     let apply = |before: &[&str], args: &[&str]| {
-        let line = <TestCli as clap::Parser>::try_parse_from([&["x"], args].concat()).unwrap();
+        let cli = <TestCli as clap::Parser>::try_parse_from([&["x"], args].concat()).unwrap();
         let mut container = pb::ContainerSpec::default();
         let networks = before
             .iter()
             .map(|name| pb::NetworkAttachment { network: (*name).to_owned(), aliases: Vec::new() });
         container.options.get_or_insert_default().networks = networks.collect();
-        let result = line.options.apply(&mut container);
+        let result = cli.options.apply(&mut container);
         let after = container.options.unwrap_or_default().networks;
         result.map(|()| after.into_iter().map(|entry| entry.network).collect::<Vec<_>>())
     };

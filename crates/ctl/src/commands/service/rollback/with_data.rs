@@ -49,7 +49,8 @@ pub async fn run(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    // The version makes the managers reject the request if the service changes during the confirmation prompt.
+    // Because the request has the service's version, the managers reject it if the service changes during the
+    // confirmation prompt.
     let request = RollBackDataRequest {
         id: service.id.clone(),
         version: service.version,
@@ -75,6 +76,7 @@ pub async fn run(
         response.parts.into_iter().map(RestoredPartView::from).collect();
     let mut is_restored = !args.wait.is_detached();
     for (index, RestoredPartView { part: part_name, .. }) in (0..).zip(&parts) {
+        // The parts' restores have consecutive tickets, starting at the ticket in the response.
         let operation = StartedOperation { ticket: response.ticket.wrapping_add(index), at_ms };
         let check_progress =
             |_: &Volume, part: &VolumePart| restore_progress(operation, part_name, part);

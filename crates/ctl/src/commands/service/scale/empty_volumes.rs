@@ -42,15 +42,15 @@ fn warnings(spec: &pb::ServiceSpec, all_volumes: &[Volume]) -> Vec<String> {
     let owned = all_volumes.iter().filter(|volume| mounted.contains(volume.name.as_str()));
     let owned = owned.filter(|volume| match volume.owner.as_str() {
         // Managers of an older release do not return the volume's owner.
-        "" => volume.services.iter().all(|user| *user == spec.name),
+        "" => volume.services.iter().all(|service| *service == spec.name),
         owner => owner == spec.name,
     });
     owned
         .filter_map(|volume| {
-            let parts: BTreeSet<u32> =
+            let slots_with_parts: BTreeSet<u32> =
                 volume.parts.iter().filter_map(|part| part.name.parse().ok()).collect();
             let (with_data, empty): (Vec<u32>, Vec<u32>) =
-                (1..=spec.replicas).partition(|slot| parts.contains(slot));
+                (1..=spec.replicas).partition(|slot| slots_with_parts.contains(slot));
             let (first, is_plural) = (empty.first()?, empty.len() > 1);
             if with_data.is_empty() {
                 return None;

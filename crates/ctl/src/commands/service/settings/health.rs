@@ -8,7 +8,8 @@ use cluster_values::probe::{ProbeCheck, command, http, retries, tcp};
 use super::set_if_given;
 use crate::flags::bool_parser;
 
-/// The values of the flags that were given for one probe.
+/// The values of the flags that the user passed for one probe. `prefix` is the start of the flags' names, such as
+/// `health`.
 struct Given<'a> {
     prefix: &'a str,
     check: Option<&'a ProbeCheck>,
@@ -35,6 +36,7 @@ impl Given<'_> {
         Ok(())
     }
 
+    /// Applies only the timing flags, as overrides for the image's `HEALTHCHECK`.
     fn apply_timings(&self, timings: &mut pb::CheckTimes) {
         set_if_given(&mut timings.interval_ms, self.interval.map(|span| span.0));
         set_if_given(&mut timings.timeout_ms, self.timeout.map(|span| span.0));

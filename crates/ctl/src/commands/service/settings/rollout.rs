@@ -48,7 +48,8 @@ impl From<RollbackAction> for WireAction {
     }
 }
 
-/// Defines the flags of one rollout policy. Each flag's name starts with `$prefix`.
+/// Defines the flags of one rollout policy. Each flag's name starts with `$prefix`, and the help calls the rollout
+/// `$word`.
 macro_rules! policy {
     ($name:ident, $prefix:literal, $word:literal, $heading:literal, $action:ty) => {
         #[derive(Clone, Debug, clap::Args)]

@@ -160,8 +160,8 @@ fn ls_shows_replica_counts_for_each_mode() {
     let row = first_row(job(1, "failed"));
     assert!(row.contains("(1/3 completed), failed"), "{row}");
     let mut scheduled = service_with_mode(Mode::ReplicatedJob, 0);
-    let job = pb::JobPolicy { schedule: Some(pb::Schedule::default()), ..Default::default() };
-    scheduled.spec.as_mut().unwrap().job = Some(job);
+    let policy = pb::JobPolicy { schedule: Some(pb::Schedule::default()), ..Default::default() };
+    scheduled.spec.as_mut().unwrap().job = Some(policy);
     let row = first_row(scheduled);
     assert!(row.contains("replicated-job (scheduled)   no further launch"), "{row}");
 }

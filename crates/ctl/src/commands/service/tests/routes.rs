@@ -9,7 +9,7 @@ const AUTOSCALING: pb::Scaling =
     pb::Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 };
 
 /// Returns a script with a service that has two routes. If `scaling` is set, the service has autoscaled to 4 replicas.
-fn routed_service(scaling: Option<pb::Scaling>) -> ManagerScript {
+fn script_with_routes(scaling: Option<pb::Scaling>) -> ManagerScript {
     let routes = ["a.test,port=81", "a.test/api"].map(|text| route(text).unwrap()).to_vec();
     let routing = Some(pb::Routing { routes, scaling });
     let service = Some(pb::Service { routing, desired: 4, ..service(5, 2) });
@@ -23,7 +23,7 @@ fn run_line(script: ManagerScript, line: &str) -> CliOutput {
     run(script, &line.split(' ').collect::<Vec<_>>()).0
 }
 
-fn update(script: ManagerScript, flags: &str) -> control::UpdateServiceRequest {
+fn sent_update(script: ManagerScript, flags: &str) -> control::UpdateServiceRequest {
     let line = format!("service update -d web {flags}");
     let (output, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
     assert_eq!(output.code, 0, "{}", output.err);
@@ -33,23 +33,23 @@ fn update(script: ManagerScript, flags: &str) -> control::UpdateServiceRequest {
 #[test]
 fn update_sends_routes_only_if_changed() {
     for flags in ["--image web:2", "--replicas 3", "--route-add a.test/api/"] {
-        assert_eq!(update(routed_service(None), flags).routing, None, "{flags}");
+        assert_eq!(sent_update(script_with_routes(None), flags).routing, None, "{flags}");
     }
-    assert_eq!(update(routed_service(Some(AUTOSCALING)), "--image web:2").routing, None);
-    let sent = update(
-        routed_service(None),
+    assert_eq!(sent_update(script_with_routes(Some(AUTOSCALING)), "--image web:2").routing, None);
+    let sent = sent_update(
+        script_with_routes(None),
         "--route-add A.test,sticky --route-add b.test --route-rm a.test/api",
     );
     let routes: Vec<String> = sent.routing.unwrap().routes.iter().map(format_route).collect();
     assert_eq!(routes, ["a.test,sticky", "b.test"]);
-    let sent = update(routed_service(None), "--route-rm a.test --route-rm a.test/api");
+    let sent = sent_update(script_with_routes(None), "--route-rm a.test --route-rm a.test/api");
     assert_eq!(sent.routing, Some(pb::Routing::default()));
 }
 
 #[test]
 fn replica_range_enables_scaling_and_fixed_count_disables_it() {
     let scaling = |before, flags| {
-        let sent = update(routed_service(before), flags);
+        let sent = sent_update(script_with_routes(before), flags);
         (sent.spec.unwrap().replicas, sent.routing.unwrap().scaling)
     };
     let wider = pb::Scaling { min_replicas: 3, max_replicas: 20, ..AUTOSCALING };
@@ -73,25 +73,27 @@ fn errors_name_the_flag_and_the_fix() {
         ("scale web=0", "`clusterctl service update --replicas 0 web`"),
         ("scale web=2", "2 to 10 replicas, as its requests need; now 4"),
     ] {
-        let output = run_line(routed_service(Some(AUTOSCALING)), &format!("service {line}"));
+        let output = run_line(script_with_routes(Some(AUTOSCALING)), &format!("service {line}"));
         assert!(output.code != 0 && output.err.contains(expected), "{line}: {}", output.err);
     }
-    let output = run_line(routed_service(Some(AUTOSCALING)), "service scale -d web=6");
+    let output = run_line(script_with_routes(Some(AUTOSCALING)), "service scale -d web=6");
     assert!(output.code == 0 && output.err.contains("6 holds only for now"), "{}", output.err);
 }
 
 #[test]
 fn routes_are_rejected_for_older_managers() {
-    let old = || ManagerScript { is_first_release: true, ..ManagerScript::default() };
+    let old_manager = || ManagerScript { is_first_release: true, ..ManagerScript::default() };
     assert!(
-        run_line(old(), "service create -d --route a.test web:1").err.contains("earlier release")
+        run_line(old_manager(), "service create -d --route a.test web:1")
+            .err
+            .contains("earlier release")
     );
-    assert_eq!(run_line(old(), "service create -d web:1").code, 0);
+    assert_eq!(run_line(old_manager(), "service create -d web:1").code, 0);
 }
 
 #[test]
 fn routes_are_shown_with_their_service() {
-    let stdout = |line| run_line(routed_service(Some(AUTOSCALING)), line).out;
+    let stdout = |line| run_line(script_with_routes(Some(AUTOSCALING)), line).out;
     assert!(stdout("service ls").contains("*:80->8080/tcp, a.test, a.test/api"));
     assert!(stdout("service ls").contains("1/4 (2..10)"));
     assert!(stdout("service inspect web").contains(" a.test,port=81\n"));

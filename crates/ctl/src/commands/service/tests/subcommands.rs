@@ -121,7 +121,7 @@ fn update_stops_at_canaries_and_promote_completes_it() {
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.err.contains("clusterctl service promote web"), "{}", output.err);
 
-    // A state from before the promotion must not be mistaken for its result.
+    // A watch response from before the promotion must not be mistaken for the promotion's result.
     let before = control::WatchServiceResponse { index: 6, ..waiting };
     let watch = vec![before, watch_rollout(rollout("update", "completed", ""))];
     let (output, manager) = run(script(watch), &["service", "promote", "web"]);
@@ -142,7 +142,7 @@ fn updates_are_paused_and_resumed() {
     assert!(manager.received::<control::UpdateServiceRequest>().is_empty());
 }
 
-/// Docker behaves the same way.
+/// An update that changes nothing resumes a paused rollout, as in Docker.
 #[test]
 fn empty_update_resumes_paused_rollout() {
     for (state, args, resumes, updates) in [
@@ -172,8 +172,8 @@ fn empty_update_resumes_paused_rollout() {
 #[test]
 fn rollback_prints_target_revision() {
     let rollback = pb::Rollout { to: 1, ..rollout("rollback", "completed", "") };
-    let line = ["service", "rollback", "--to", "1", "web"];
-    let (output, manager) = run(script(vec![watch_rollout(rollback)]), &line);
+    let args = ["service", "rollback", "--to", "1", "web"];
+    let (output, manager) = run(script(vec![watch_rollout(rollback)]), &args);
     assert_eq!((output.code, output.out.as_str()), (0, "s1\n"), "{}", output.err);
     assert!(output.err.starts_with("rolling back to revision 1\n"), "{}", output.err);
     let sent = manager.received::<control::RollBackServiceRequest>().remove(0);

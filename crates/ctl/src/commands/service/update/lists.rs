@@ -205,8 +205,8 @@ fn unpublish_port(ports: &mut Vec<pb::PortSpec>, removed: &pb::PortSpec) -> Resu
     if let Some(published) = candidates().find(|port| port.published == target)
         && !candidates().any(|port| port.target == target)
     {
-        // The number is a published port, not a target. Only suggest the right flag: if the number matched both kinds,
-        // repeating the command could close a second port.
+        // The number is a published port, not a target, so only suggest the right flag value. If a number were accepted
+        // as either kind of port, repeating the command could remove a second port.
         let hint = format!("{flag} {} closes the published port {target}", format_port(published));
         return Err(not_found_error(flag, &target).hint(hint));
     }

@@ -57,7 +57,7 @@ fn omitted_flags_leave_settings_unchanged() {
     changed.image = "web:1".into();
     changed.args = vec!["old".into()];
     let mut expected = initial_spec();
-    // Absent messages may have become present but empty. The managers treat both the same way.
+    // Applying flags may turn absent protobuf messages into empty ones. The managers treat both the same way.
     expected.task.as_mut().unwrap().reservations = Some(pb::Resources::default());
     expected.task.as_mut().unwrap().health = Some(pb::Health::default());
     expected.update = Some(pb::UpdatePolicy::default());
@@ -170,8 +170,8 @@ fn placement_flags_add_and_remove_entries() {
     };
     // The managers return host-mode ports in the task spec.
     let mut spec = spec;
-    let host = spec.ports.pop().unwrap();
-    spec.task.as_mut().unwrap().host_ports.push(host);
+    let host_port = spec.ports.pop().unwrap();
+    spec.task.as_mut().unwrap().host_ports.push(host_port);
     apply_args(&mut spec, &args).unwrap();
     let task = spec.task.as_ref().unwrap();
     assert!(task.spread_over.is_empty() && task.generic.is_empty());

@@ -15,7 +15,7 @@ use crate::commands::stack::routes::conflicts_with;
 /// A service that the deploy has processed, but that has not converged yet.
 #[derive(Clone, Copy)]
 pub struct UnfinishedService {
-    /// Version of the deploy's write, or 0 if no write was needed.
+    /// The service's version after this deploy wrote it, or 0 if no write was needed.
     pub write_version: u64,
     pub is_queued: bool,
 }
@@ -23,8 +23,9 @@ pub struct UnfinishedService {
 /// Returns the entries of the service's `depends_on` that are in `unfinished`, which is indexed by Compose key.
 /// Finished services are skipped, because later restarts of a service do not affect its dependents.
 ///
-/// The result also contains queued services that must be written first: a service whose port or route this one takes
-/// over, and a service that mounts the same volume, since a volume belongs to the first service that mounts it.
+/// The result also contains queued services that must be written before `member`: a service whose port or route
+/// `member` takes over, and a service that mounts the same volume, since a volume belongs to the first service that
+/// mounts it.
 pub fn dependencies<'a>(
     member: &StackService,
     candidates: impl Iterator<Item = &'a StackService>,
@@ -32,8 +33,7 @@ pub fn dependencies<'a>(
     unfinished: &BTreeMap<String, UnfinishedService>,
 ) -> Vec<Dependency> {
     let to_dependency = |other: &StackService| {
-        let UnfinishedService { write_version: version, is_queued } =
-            *unfinished.get(&other.key)?;
+        let UnfinishedService { write_version, is_queued } = *unfinished.get(&other.key)?;
         let declared =
             member.dependencies.iter().find(|dependency| dependency.service == other.key);
         let (condition, is_required) = match declared {
@@ -45,7 +45,7 @@ pub fn dependencies<'a>(
             service: other.spec.name.clone(),
             condition: condition.into(),
             optional: !is_required,
-            since: version,
+            since: write_version,
         })
     };
     candidates.filter_map(to_dependency).collect()

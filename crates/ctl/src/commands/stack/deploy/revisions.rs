@@ -1,5 +1,5 @@
-//! Records the revision in which a deploy left each service. If the deploy later finds a newer revision, it has been
-//! superseded, usually by a deploy of another version of the file. Continuing would mix the two versions.
+//! Records the revision in which a deploy left each service. If the deploy later finds a newer revision, the deploy has
+//! been superseded, usually by a deploy of another version of the Compose file. Continuing would mix the two versions.
 
 use std::collections::BTreeMap;
 

@@ -41,10 +41,11 @@ pub struct StackDeployment<'a> {
     /// The index of each service in `stack.services`.
     service_indexes: BTreeMap<&'a str, usize>,
     cluster: ClusterObjects,
+    /// The versions of the secrets and configs that this deploy stored, by kind number and name.
     file_versions: BTreeMap<(i32, String), u32>,
     client: Client,
     signals: SignalListener,
-    /// The goal of each service that the deploy has to wait for, and the time at which it was set.
+    /// The goal of each service that the deploy has to wait for, and the time at which the goal was recorded.
     goals: BTreeMap<String, (ConvergenceGoal, Instant)>,
     /// The results of finished waits, by dependency and condition: the error if the condition was not met.
     wait_results: BTreeMap<(String, DependencyCondition), Option<Error>>,
@@ -52,7 +53,7 @@ pub struct StackDeployment<'a> {
     health_check_timeouts: BTreeMap<String, Duration>,
     /// Services that the deploy no longer processes, because they or their dependencies failed or timed out.
     skipped: BTreeSet<String>,
-    /// Services that later services may have to wait for.
+    /// Services that were sent but have not converged, so that later services may have to wait for them.
     unfinished: BTreeMap<String, UnfinishedService>,
     /// Changes that the managers have queued and that are not known to be applied yet.
     queued: BTreeMap<String, AcceptedChange>,
@@ -61,6 +62,7 @@ pub struct StackDeployment<'a> {
     /// A signal that arrived while services were being sent.
     pending_signal: Option<SignalKind>,
     revisions: DeployedRevisions,
+    /// The first failure of a service. It is returned at the end, so that the other services continue.
     first_error: Option<Error>,
 }
 
@@ -84,8 +86,8 @@ impl<'a> StackDeployment<'a> {
             cluster,
             file_versions,
             client,
-            // From here on, signals are handled between changes, so that none interrupts a write and the result can be
-            // reported.
+            // From here on, signals are handled only between changes, so that no signal interrupts a write and each
+            // write's result can be reported.
             signals: SignalListener::listen()?,
             goals: BTreeMap::new(),
             wait_results: BTreeMap::new(),
@@ -157,7 +159,8 @@ impl<'a> StackDeployment<'a> {
     ) -> Result<(), Error> {
         while let Some(member) = remaining.front().copied() {
             if let Some(signal) = self.signals.next().now_or_never() {
-                // The kernel and the shell each send a SIGHUP when one terminal closes.
+                // When a terminal closes, the kernel and the shell each send a SIGHUP, so SIGHUP does not count as a
+                // second signal.
                 if self.pending_signal.replace(signal).is_some() && signal != SignalKind::hangup() {
                     return Err(interrupted_error(signal, "interrupted", &self.stack.name));
                 }
@@ -173,23 +176,24 @@ impl<'a> StackDeployment<'a> {
             let positions: BTreeSet<_> =
                 keys.filter_map(|key| self.service_indexes.get(key.as_str())).collect();
             let candidates = positions.into_iter().map(|position| &self.stack.services[*position]);
-            let after = order::dependencies(member, candidates, &self.cluster, &self.unfinished);
-            // A service that takes over a port or route cannot be queued: the old owner releases it first, so it would
-            // be unserved for as long as the change waits in the queue.
-            if !after.is_empty() && !self.conflicting_services(member).is_empty() {
+            let waits_for =
+                order::dependencies(member, candidates, &self.cluster, &self.unfinished);
+            // A service that takes over a port or route cannot be queued: the old owner releases the port or route
+            // first, which would then be unserved for as long as the change waits in the queue.
+            if !waits_for.is_empty() && !self.conflicting_services(member).is_empty() {
                 break;
             }
             remaining.pop_front();
-            if after.is_empty() {
+            if waits_for.is_empty() {
                 Box::pin(self.write_unqueued(member, invocation)).await?;
             } else {
-                Box::pin(self.write_service(member, &after, invocation)).await?;
+                Box::pin(self.write_service(member, &waits_for, invocation)).await?;
             }
         }
         Ok(())
     }
 
-    /// Excludes the service from the rest of the deploy, and prints the state in which it stays.
+    /// Excludes the service from the rest of the deploy, and prints the state in which the service is left.
     fn skip_service(&mut self, member: &StackService, invocation: &mut Invocation) {
         let name = &member.spec.name;
         let line = if self.queued.contains_key(&member.key) {

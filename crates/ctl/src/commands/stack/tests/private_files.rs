@@ -18,6 +18,7 @@ fn private_file_is_a_secret_once_all_managers_are_upgraded() {
     fs::write(&key, "private").unwrap();
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600)).unwrap();
     let file = file.display().to_string();
+    // `common_command_set` is the feature version that all managers support.
     for (versions, common_command_set, kind) in [
         (["0.4.0", "0.10.0"], 13, FileKind::Secret),
         // An older manager does not report the command set.

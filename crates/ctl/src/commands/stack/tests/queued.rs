@@ -188,10 +188,10 @@ fn queue_is_shown_and_cleared_per_stack() {
         (testing::run(script(""), &["stack", "rm", "shop"]), true),
         (run(script(""), "services: {db: {image: a}}", &["deploy", "--detach"]), false),
     ];
-    for ((output, manager), removes) in cases {
+    for ((output, manager), removes_services) in cases {
         assert_eq!(output.code, 0, "{}", output.err);
         assert_eq!(manager.script.lock().unwrap().queue, std::slice::from_ref(&other));
-        assert_eq!(!manager.received::<RemoveServiceRequest>().is_empty(), removes);
+        assert_eq!(!manager.received::<RemoveServiceRequest>().is_empty(), removes_services);
     }
     let (output, _manager) = testing::run(script(""), &["stack", "cancel", "shoop"]);
     assert!(output.code == 1 && output.err.contains("no stack `shoop`"), "{}", output.err);

@@ -16,13 +16,14 @@ use crate::testing::rerun_in_subprocess;
 
 #[test]
 fn mode_change_recreates_the_service() {
-    let text = |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
+    let compose_file =
+        |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
     for (from, to, expected) in [
         ("replicated", "replicated-job", "shop_a becomes a job"),
         ("replicated-job", "global", "shop_a is no job any more"),
     ] {
-        let before = || with_service(stored_service(deployed_specs(&text(from)).remove(0)));
-        let (output, manager) = run(before(), &text(to), &["deploy", "--detach"]);
+        let script = || with_service(stored_service(deployed_specs(&compose_file(from)).remove(0)));
+        let (output, manager) = run(script(), &compose_file(to), &["deploy", "--detach"]);
         assert!(output.code == 0 && output.err.contains(expected), "{}", output.err);
         let request_counts = |manager: &FakeManager| {
             let removed = manager.received::<RemoveServiceRequest>().len();
@@ -32,11 +33,12 @@ fn mode_change_recreates_the_service() {
         let replaced = ReplacedService { id: "s1".into(), version: 4 };
         assert_eq!(manager.received::<CreateServiceRequest>()[0].replaces, Some(replaced));
         assert!(manager.received::<UpdateServiceRequest>().is_empty());
-        let (output, manager) = run(before(), &text(to), &["deploy", "--dry-run"]);
+        let (output, manager) = run(script(), &compose_file(to), &["deploy", "--dry-run"]);
         assert!(output.code == 0 && output.err.contains(expected), "{}", output.err);
         assert_eq!(request_counts(&manager), (0, 0));
         let forecast = manager.received::<ForecastRequest>().remove(0);
         assert!(matches!(&forecast.change, Some(Change::Remove(remove)) if remove.service == "s1"));
+        // `then` holds further changes that are planned together with the first one.
         assert!(matches!(forecast.then[0].change, Some(Change::Create(_))));
     }
 }
@@ -47,16 +49,17 @@ fn signal_during_recreate_does_not_lose_the_service() {
     if rerun_in_subprocess(name) {
         return;
     }
-    let text = |mode: &str| {
+    let compose_file = |mode: &str| {
         format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n  b: {{image: b:1}}\n")
     };
-    let before = stored_service(deployed_specs(&text("replicated")).remove(0));
+    let old_service = stored_service(deployed_specs(&compose_file("replicated")).remove(0));
     for (signal, code) in [(Signal::TERM, 143), (Signal::HUP, 129), (Signal::INT, 0)] {
-        let mut script = with_service(before.clone());
+        let mut script = with_service(old_service.clone());
         script.handlers.push(Box::new(move |request| {
             request.downcast_ref::<CreateServiceRequest>()?.replaces.as_ref()?;
             kill_process(getpid(), signal).unwrap();
-            // On a busy host, the signal stays pending for a moment until a thread handles it.
+            // On a busy host, the signal stays pending for a moment, so wait until a thread has handled it. `ShdPnd` is
+            // the hexadecimal mask of the process's pending signals.
             while std::fs::read_to_string("/proc/self/status")
                 .unwrap()
                 .lines()
@@ -65,7 +68,7 @@ fn signal_during_recreate_does_not_lose_the_service() {
             }
             None
         }));
-        let (output, manager) = run(script, &text("replicated-job"), &["deploy"]);
+        let (output, manager) = run(script, &compose_file("replicated-job"), &["deploy"]);
         assert_eq!(output.code, code, "{}", output.err);
         assert!(output.err.contains("service shop_a is created"), "{}", output.err);
         assert!(output.err.contains("service shop_b is created"), "{}", output.err);
@@ -75,9 +78,11 @@ fn signal_during_recreate_does_not_lose_the_service() {
 
 #[test]
 fn recreate_is_retried_during_leader_election() {
-    let text = |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
+    let compose_file =
+        |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
     let mut attempts = 0;
-    let script = with_service(stored_service(deployed_specs(&text("replicated")).remove(0)));
+    let script =
+        with_service(stored_service(deployed_specs(&compose_file("replicated")).remove(0)));
     let script = script.with_handler(move |_: &CreateServiceRequest| {
         attempts += 1;
         match attempts {
@@ -85,18 +90,19 @@ fn recreate_is_retried_during_leader_election() {
             _ => Ok(CreateServiceResponse { id: "s2".into(), version: 9, ..Default::default() }),
         }
     });
-    let (output, _manager) = run(script, &text("global"), &["deploy", "--detach"]);
+    let (output, _manager) = run(script, &compose_file("global"), &["deploy", "--detach"]);
     assert!(output.err.contains("service shop_a is created"), "{}", output.err);
 }
 
 #[test]
 fn recreate_is_not_repeated_after_lost_response() {
-    let text = |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
-    let [before, after] =
-        ["replicated", "global"].map(|mode| stored_service(deployed_specs(&text(mode)).remove(0)));
-    let new = pb::Service { id: "s2".into(), ..after };
+    let compose_file =
+        |mode: &str| format!("services:\n  a: {{image: a:1, deploy: {{mode: {mode}}}}}\n");
+    let [old, changed] = ["replicated", "global"]
+        .map(|mode| stored_service(deployed_specs(&compose_file(mode)).remove(0)));
+    let new = pb::Service { id: "s2".into(), ..changed };
     let mut attempts = 0;
-    let script = with_service(before.clone()).with_handler(move |_: &CreateServiceRequest| {
+    let script = with_service(old.clone()).with_handler(move |_: &CreateServiceRequest| {
         attempts += 1;
         Err::<CreateServiceResponse, _>(match attempts {
             // The manager had already forwarded the command when it lost the leader.
@@ -107,30 +113,31 @@ fn recreate_is_not_repeated_after_lost_response() {
     let mut list_calls = 0;
     let script = script.with_handler(move |_: &ListServicesRequest| {
         list_calls += 1;
-        let services = vec![if list_calls == 1 { before.clone() } else { new.clone() }];
+        let services = vec![if list_calls == 1 { old.clone() } else { new.clone() }];
         Ok(ListServicesResponse { services, ..Default::default() })
     });
     let (output, manager) =
-        run(script, &text("global"), &["deploy", "--detach", "--resolve-image=never"]);
+        run(script, &compose_file("global"), &["deploy", "--detach", "--resolve-image=never"]);
     assert!(output.err.contains("service shop_a is as "), "{}", output.err);
     assert_eq!(manager.received::<CreateServiceRequest>().len(), 2);
 }
 
 #[test]
 fn old_service_is_kept_if_replacement_is_rejected() {
-    let text = |mode: &str| {
+    let compose_file = |mode: &str| {
         format!(
             "services:\n  a: {{image: a:1, volumes: ['d:/d'], deploy: {{mode: {mode}}}}}\nvolumes: {{d: }}\n"
         )
     };
     let part = VolumePart { name: "1".into(), ..Default::default() };
     let volume = Volume { name: "shop_d".into(), parts: vec![part], ..Default::default() };
-    let before = with_service(stored_service(deployed_specs(&text("replicated")).remove(0)));
-    let service = before.service;
+    let base_script =
+        with_service(stored_service(deployed_specs(&compose_file("replicated")).remove(0)));
+    let service = base_script.service;
     let deploy = |script: ManagerScript| {
         let (service, volumes) = (service.clone(), vec![volume.clone()]);
         let script = ManagerScript { service, volumes, ..script };
-        run(script, &text("global"), &["deploy", "--detach"])
+        run(script, &compose_file("global"), &["deploy", "--detach"])
     };
 
     let no_disk = || ApiError::new(Code::Internal, "no disk");

@@ -17,7 +17,7 @@ use crate::testing::fake::ManagerScript;
 
 #[test]
 fn reordered_lists_are_not_a_change() {
-    let text = |is_reversed: bool| {
+    let compose_file = |is_reversed: bool| {
         let list = |items: [&str; 2]| {
             if is_reversed {
                 format!("[{}, {}]", items[1], items[0])
@@ -48,12 +48,12 @@ volumes: {{a: , b: }}
             list(["'a:/a'", "'b:/b'"]),
         )
     };
-    let spec = deployed_specs(&text(false)).remove(0);
+    let spec = deployed_specs(&compose_file(false)).remove(0);
     let script = || with_service(stored_service(spec.clone()));
-    let (output, _manager) = run(script(), &text(true), &["diff"]);
+    let (output, _manager) = run(script(), &compose_file(true), &["diff"]);
     assert!(!output.out.contains("service"), "{}", output.out);
     // The deploy still sends an update, to resolve the tag.
-    let (output, manager) = run(script(), &text(true), &["deploy", "--detach"]);
+    let (output, manager) = run(script(), &compose_file(true), &["deploy", "--detach"]);
     assert_eq!(
         manager.received::<UpdateServiceRequest>()[0].spec.as_ref(),
         Some(&spec),
@@ -68,7 +68,7 @@ const APP: &str = "  app:\n    image: app:1\n    depends_on: [db]\n";
 
 #[test]
 fn deploy_resumes_paused_update_and_reports_its_failure() {
-    let db = deployed_specs(DB).remove(0);
+    let spec = deployed_specs(DB).remove(0);
     let paused = pb::Rollout {
         kind: "update".into(),
         state: "paused".into(),
@@ -76,7 +76,7 @@ fn deploy_resumes_paused_update_and_reports_its_failure() {
         message: "task t1 failed".into(),
         ..Default::default()
     };
-    let db = pb::Service { rollout: Some(paused), desired: 1, ..stored_service(db) };
+    let db = pb::Service { rollout: Some(paused), desired: 1, ..stored_service(spec) };
     let watch = WatchServiceResponse { service: Some(db.clone()), index: 7, ..Default::default() };
     for args in [&["deploy"][..], &["deploy", "--resolve-image=never"]] {
         let script = ManagerScript { watch: vec![watch.clone()], ..with_service(db.clone()) };
@@ -150,9 +150,9 @@ fn concurrently_created_service_is_updated_if_in_same_stack() {
         let concurrent = service("shop_web", stack, 80);
         let listed = concurrent.clone();
         let exists = Arc::new(AtomicBool::new(false));
-        let created = Arc::clone(&exists);
+        let set_exists = Arc::clone(&exists);
         let script = with_service(concurrent).with_handler(move |_: &CreateServiceRequest| {
-            created.store(true, Ordering::SeqCst);
+            set_exists.store(true, Ordering::SeqCst);
             let taken = ApiError::new(Code::NameTaken, "the name is taken");
             Err::<CreateServiceResponse, _>(taken)
         });
@@ -172,20 +172,20 @@ fn concurrently_created_service_is_updated_if_in_same_stack() {
 
 #[test]
 fn volume_conflict_is_rejected_before_any_change() {
-    let text = |size: &str| {
+    let compose_file = |size: &str| {
         format!(
             "{WEB}    volumes: ['share:/data']\nvolumes: {{share: {{driver_opts: {{type: tmpfs, device: tmpfs, o: \
              size={size}}}}}}}\n"
         )
     };
-    let spec = deployed_specs(&text("10m")).remove(0);
+    let spec = deployed_specs(&compose_file("10m")).remove(0);
     let mount = spec.task.unwrap().container.unwrap().mounts.remove(0);
     let volume = Volume { name: mount.source, spec: mount.volume, ..Default::default() };
     for args in [&["diff"][..], &["deploy", "--dry-run"], &["deploy", "--detach"]] {
         let script = || ManagerScript { volumes: vec![volume.clone()], ..ManagerScript::default() };
-        let (output, _manager) = run(script(), &text("10m"), args);
+        let (output, _manager) = run(script(), &compose_file("10m"), args);
         assert_eq!(output.code, 0, "{}", output.err);
-        let (output, manager) = run(script(), &text("20m"), args);
+        let (output, manager) = run(script(), &compose_file("20m"), args);
         assert!(output.code == 1 && output.err.contains("with `o: size=10m`"), "{}", output.err);
         assert!(output.err.contains("`clusterctl volume rm shop_share`"), "{}", output.err);
         assert!(manager.received::<CreateNetworkRequest>().is_empty());
@@ -194,9 +194,9 @@ fn volume_conflict_is_rejected_before_any_change() {
 
 #[test]
 fn deploy_dry_run_and_config_reject_the_same_files() {
-    let missing = format!("{WEB}    configs: [c]\nconfigs: {{c: {{file: ./nope}}}}\n");
+    let missing_config = format!("{WEB}    configs: [c]\nconfigs: {{c: {{file: ./nope}}}}\n");
     let unbuilt = "services:\n  web:\n    build: .\n";
-    for text in [missing.as_str(), unbuilt] {
+    for text in [missing_config.as_str(), unbuilt] {
         for args in [&["deploy"][..], &["deploy", "--dry-run"], &["config", "-q"], &["config"]] {
             let (output, _manager) = run(ManagerScript::default(), text, args);
             assert_eq!(
@@ -211,7 +211,7 @@ fn deploy_dry_run_and_config_reject_the_same_files() {
     assert_eq!(output.code, 0, "{}", output.err);
 }
 
-/// The managers return the mode explicitly, even if the file omitted it.
+/// The managers return a service's mode explicitly, even if the Compose file omitted it.
 #[test]
 fn replica_count_is_kept_if_file_omits_it() {
     let mut spec = deployed_specs(WEB).remove(0);
@@ -228,23 +228,23 @@ fn replica_count_is_kept_if_file_omits_it() {
 
 #[test]
 fn uncomparable_secrets_are_reported_once() {
-    let text = |image: &str| {
+    let compose_file = |image: &str| {
         format!(
             "services: {{web: {{image: {image}, secrets: [key]}}}}\nsecrets: {{key: {{environment: HOME}}}}\n"
         )
     };
     let labels = [(STACK_LABEL.to_owned(), "shop".to_owned())].into();
-    let key =
+    let secret =
         StoredFile { name: "shop_key".into(), labels, versions: vec![1], ..Default::default() };
     let script = || ManagerScript {
-        files: vec![key.clone()],
-        ..with_service(stored_service(deployed_specs(&text("web:1")).remove(0)))
+        files: vec![secret.clone()],
+        ..with_service(stored_service(deployed_specs(&compose_file("web:1")).remove(0)))
     };
     let notice =
         "contents of secrets cannot be compared: a deploy stores those that changed (shop_key)";
     for image in ["web:1", "web:2"] {
         for args in [&["diff"][..], &["diff", "--output", "json"], &["deploy", "--dry-run"]] {
-            let (output, _manager) = run(script(), &text(image), args);
+            let (output, _manager) = run(script(), &compose_file(image), args);
             assert_eq!(
                 (output.code, output.err.matches(notice).count()),
                 (0, 1),
@@ -254,6 +254,6 @@ fn uncomparable_secrets_are_reported_once() {
         }
     }
     // A new secret is listed as a change, so it needs no notice.
-    let (output, _manager) = run(ManagerScript::default(), &text("web:1"), &["diff"]);
+    let (output, _manager) = run(ManagerScript::default(), &compose_file("web:1"), &["diff"]);
     assert!(output.code == 0 && !output.err.contains("compared"), "{}", output.err);
 }

@@ -8,18 +8,18 @@ use super::*;
 const TRAEFIK_LABELS_FILE: &str =
     "services:\n  web: {image: web:1, labels: ['traefik.http.routers.a.rule=Host(`a.test`)']}\n";
 
-fn compose_file(a: &str, b: &str) -> String {
-    format!("services:\n  a: {{image: a:1, {a}}}\n  b: {{image: b:1, {b}}}\n")
+fn compose_file(a_keys: &str, b_keys: &str) -> String {
+    format!("services:\n  a: {{image: a:1, {a_keys}}}\n  b: {{image: b:1, {b_keys}}}\n")
 }
 
-/// Returns a script in which the services of this file are deployed, with their names as ids.
+/// Returns a script in which the services of the Compose file `text` are deployed, with their names as ids.
 fn deployed_script(text: &str) -> ManagerScript {
     let (_, manager) = run(ManagerScript::default(), text, &["deploy", "--detach"]);
-    let service = |request: CreateServiceRequest| {
+    let to_service = |request: CreateServiceRequest| {
         let spec = request.spec.unwrap();
         pb::Service { id: spec.name.clone(), routing: request.routing, ..stored_service(spec) }
     };
-    let services: Vec<pb::Service> = manager.received().into_iter().map(service).collect();
+    let services: Vec<pb::Service> = manager.received().into_iter().map(to_service).collect();
     let response = ListServicesResponse { services: services.clone(), ..Default::default() };
     let script =
         ManagerScript::default().with_handler(move |_: &ListServicesRequest| Ok(response.clone()));
@@ -35,7 +35,7 @@ fn updates(before: &str, after: &str) -> Vec<String> {
     let args = ["deploy", "--detach", "--resolve-image=never"];
     let (output, manager) = run(deployed_script(before), after, &args);
     assert_eq!(output.code, 0, "{}", output.err);
-    let line = |request: UpdateServiceRequest| {
+    let format_request = |request: UpdateServiceRequest| {
         let ports: Vec<u32> =
             request.spec.unwrap().ports.iter().map(|port| port.published).collect();
         let routes = request
@@ -43,7 +43,7 @@ fn updates(before: &str, after: &str) -> Vec<String> {
             .map(|routing| routing.routes.iter().map(format_route).collect::<Vec<_>>());
         format!("{} {ports:?} {}", request.id, routes.map_or("-".into(), |routes| routes.join(" ")))
     };
-    manager.received().into_iter().map(line).collect()
+    manager.received().into_iter().map(format_request).collect()
 }
 
 #[test]
@@ -122,5 +122,6 @@ fn queued_change_includes_its_routes() {
     let text = compose_file("", "depends_on: [a], x-routes: [a.test]");
     let (_, manager) = run(ManagerScript::default(), &text, &["deploy", "--detach"]);
     let queued = manager.received::<CreateServiceRequest>().remove(1);
+    // `after` lists the dependencies for which the queued change waits.
     assert!(!queued.after.is_empty() && queued.routing.is_some());
 }

@@ -31,7 +31,7 @@ fn with_services(specs: Vec<pb::ServiceSpec>) -> ManagerScript {
 #[test]
 fn dependency_is_removed_after_its_dependents_exit() {
     let log: Arc<Mutex<Vec<String>>> = Arc::default();
-    let (removals, polls) = (Arc::clone(&log), Arc::clone(&log));
+    let (removal_log, poll_log) = (Arc::clone(&log), Arc::clone(&log));
     let mut states = ["running", "shutdown"].into_iter();
     let node = |id: &str, state: &str| pb::Node {
         id: id.into(),
@@ -41,12 +41,12 @@ fn dependency_is_removed_after_its_dependents_exit() {
     let nodes = vec![node("up", "ready"), node("away", "down")];
     let script = ManagerScript { nodes, ..with_services(deployed_specs(SHOP)) }
         .with_handler(move |request: &RemoveServiceRequest| {
-            removals.lock().unwrap().push(request.service.clone());
+            removal_log.lock().unwrap().push(request.service.clone());
             Ok(RemoveServiceResponse::default())
         })
         .with_handler(move |_: &ListTasksRequest| {
             let state = states.next().unwrap_or("polled too often");
-            polls.lock().unwrap().push(state.to_owned());
+            poll_log.lock().unwrap().push(state.to_owned());
             let task = |node: &str, state: &str| pb::Task {
                 service_id: "shop_app".into(),
                 node_id: node.into(),
@@ -65,7 +65,7 @@ fn dependency_is_removed_after_its_dependents_exit() {
 }
 
 #[test]
-fn label_missing_from_older_release_is_not_a_change() {
+fn label_unknown_to_old_release_is_not_a_change() {
     let mut old = deployed_specs(SHOP);
     assert_eq!(old[2].labels.remove(DEPENDS_ON_LABEL).as_deref(), Some("shop_db"));
     assert!(old[0].labels.remove(COMPOSE_RULES_LABEL).is_some());
@@ -78,10 +78,10 @@ fn label_missing_from_older_release_is_not_a_change() {
 #[test]
 fn expose_is_a_change_unless_deployed_by_older_release() {
     let file = "services:\n  web:\n    image: web:1\n";
-    let (mut old, exposing) = (deployed_specs(file), format!("{file}    expose: [80]\n"));
-    let (output, _manager) = run(with_services(old.clone()), &exposing, &["diff"]);
+    let (mut old, with_expose) = (deployed_specs(file), format!("{file}    expose: [80]\n"));
+    let (output, _manager) = run(with_services(old.clone()), &with_expose, &["diff"]);
     assert!(output.out.contains("expose"), "{}{}", output.out, output.err);
     old[0].labels.remove(COMPOSE_RULES_LABEL);
-    let (output, _manager) = run(with_services(old), &exposing, &["diff"]);
+    let (output, _manager) = run(with_services(old), &with_expose, &["diff"]);
     assert!(output.code == 0 && !output.out.contains("service"), "{}{}", output.out, output.err);
 }

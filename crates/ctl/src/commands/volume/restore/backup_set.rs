@@ -35,7 +35,8 @@ impl BackupSetMember {
         SetMember { volume, part, backup, set_aside }
     }
 
-    /// Returns the other parts of the same task whose data was set aside in the same operation as `aside`.
+    /// Returns the other parts that the target's task uses and whose data was set aside in the same operation as
+    /// `aside`.
     pub fn set_aside_with(
         target: &RestoreTarget,
         aside: &SetAside,
@@ -45,23 +46,23 @@ impl BackupSetMember {
             return Vec::new();
         };
         let shares_service = |candidate: &&Volume| {
-            candidate.services.iter().any(|candidate| own_volume.services.contains(candidate))
+            candidate.services.iter().any(|service| own_volume.services.contains(service))
         };
         let is_in_set =
             |candidate: &&SetAside| candidate.at_ms == aside.at_ms && candidate.node == aside.node;
         let mut members = Vec::new();
         for volume in volumes.iter().filter(shares_service) {
-            for other in &volume.parts {
-                let Some(found) = other.set_aside.iter().find(is_in_set) else { continue };
-                let full_name = format!("{}/{}", volume.name, other.name);
+            for part in &volume.parts {
+                let Some(found) = part.set_aside.iter().find(is_in_set) else { continue };
+                let full_name = format!("{}/{}", volume.name, part.name);
                 members.push((
-                    other.name.as_str(),
+                    part.name.as_str(),
                     Self { full_name, source: RestoreSource::SetAside(found.clone()) },
                 ));
             }
         }
-        // Replicas on one node are independent, so keep only the parts of the target's own slot. If there is a part
-        // named `all`, which all replicas share, keep every part.
+        // The replicas of a service on one node are independent, so keep only the parts of the target's own slot. If
+        // there is a part named `all`, which all replicas share, keep every part.
         let is_shared = members.iter().any(|(name, _)| *name == "all");
         members.retain(|(name, member)| {
             member.full_name != target.full_name && (is_shared || *name == own_part.name)
@@ -94,8 +95,8 @@ impl PartnerBackups {
             }
             let hint =
                 format!("leave out --together to restore {} without {name}", own_backups.part);
-            let stored = backups::fetch_backups(&name, volumes, invocation).await;
-            partners.0.insert(name, stored.map_err(|error| error.hint(hint))?.backups);
+            let listing = backups::fetch_backups(&name, volumes, invocation).await;
+            partners.0.insert(name, listing.map_err(|error| error.hint(hint))?.backups);
         }
         Ok(partners)
     }
@@ -137,14 +138,14 @@ pub fn describe_impact(
         let other = RestoreTarget::lookup(member.full_name.clone(), volumes);
         lines.extend(impact::describe(args, &other, &member.source, now_ms)?);
     }
-    let set_aside = match source {
+    let aside_partners = match source {
         RestoreSource::SetAside(aside) => BackupSetMember::set_aside_with(target, aside, volumes),
         RestoreSource::Backup(_) | RestoreSource::Snapshot(_) => Vec::new(),
     };
     let mut partners: Vec<&str> =
-        set_aside.iter().map(|member| member.full_name.as_str()).collect();
+        aside_partners.iter().map(|member| member.full_name.as_str()).collect();
     if !args.together && !partners.is_empty() {
-        let names = set_aside.iter().filter_map(|member| match &member.source {
+        let names = aside_partners.iter().filter_map(|member| match &member.source {
             RestoreSource::SetAside(aside) => {
                 Some(format!("{}~{}", member.full_name, aside.number))
             }
@@ -173,8 +174,9 @@ pub fn describe_impact(
     }
     for volume in volumes.iter().filter(|volume| volume.name != own_volume.name) {
         let is_member = partners.iter().any(|name| split_part_name(name).0 == volume.name);
-        let shared = volume.services.iter().find(|service| own_volume.services.contains(service));
-        if let Some(service) = shared.filter(|_| !is_member) {
+        let shared_service =
+            volume.services.iter().find(|service| own_volume.services.contains(service));
+        if let Some(service) = shared_service.filter(|_| !is_member) {
             lines.push(format!(
                 "{service} also uses {}, which keeps its present data.",
                 volume.name

@@ -29,25 +29,28 @@ pub fn describe(
     source: &RestoreSource,
     now_ms: u64,
 ) -> Result<Vec<String>, Error> {
-    let (full_name, data) = (&target.full_name, describe_source(&target.full_name, source, now_ms));
+    let (full_name, source_text) =
+        (&target.full_name, describe_source(&target.full_name, source, now_ms));
     let backup = match source {
         RestoreSource::Backup(backup) => Some(backup),
         RestoreSource::Snapshot(_) | RestoreSource::SetAside(_) => None,
     };
     let is_dump = source.is_dump();
     if args.restore_command.is_some() && !is_dump {
-        let message = format!("--restore-command reads dumps, but {data} consists of files");
+        let message = format!("--restore-command reads dumps, but {source_text} consists of files");
         return Err(Error::usage(message).hint("leave it out"));
     }
     let command = is_dump.then(|| restore_command(args, target)).transpose()?;
     let mut lines = Vec::new();
     if let Some(new_volume) = &args.as_volume {
-        lines.push(format!("The new volume {new_volume} gets {data}. {full_name} stays as it is."));
+        lines.push(format!(
+            "The new volume {new_volume} gets {source_text}. {full_name} stays as it is."
+        ));
         lines.extend(command.map(|command| {
             format!("`{command}` reads it in the first task that mounts {new_volume}.")
         }));
     } else {
-        lines.push(format!("{full_name} goes back to {data}."));
+        lines.push(format!("{full_name} goes back to {source_text}."));
         lines.extend(command.map(|command| format!("`{command}` reads it in the task.")));
         lines.extend(is_dump.then(|| DISCONNECT_NOTICE.to_owned()));
         lines.extend(describe_unavailable_home(args, target)?);
@@ -171,9 +174,9 @@ fn describe_current_data(
         ));
     }
     let is_replaced = matches!(source, RestoreSource::Backup(_)) && !restores_in_task;
-    let is_on_same_node =
+    let stays_on_home =
         is_replaced && !node_down && args.node.as_ref().is_none_or(|node| node == home);
-    let space_note = if is_on_same_node { ", so there must be room for both" } else { "" };
+    let space_note = if stays_on_home { ", so there must be room for both" } else { "" };
     lines.push(format!(
         "What it holds now is set aside on {home} for {SET_ASIDE_DAYS} days{space_note}."
     ));

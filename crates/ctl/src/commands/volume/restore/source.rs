@@ -57,17 +57,17 @@ pub fn parse_part_arg(args: &VolumeRestoreArgs) -> Result<(&str, Option<u64>), E
 
 impl RestoreSource {
     /// Finds the data that the arguments select. Also returns the part's full name and, with `--together`, the other
-    /// members of its set.
+    /// members of its backup set: the parts that were backed up or set aside together with it.
     pub async fn find(
         args: &VolumeRestoreArgs,
         part_arg: &str,
-        aside_number: Option<u64>,
+        set_aside_number: Option<u64>,
         volumes: &[Volume],
         invocation: &mut Invocation,
     ) -> Result<(String, Self, Vec<BackupSetMember>), Error> {
-        if let Some(number) = aside_number.or(args.snapshot) {
+        if let Some(number) = set_aside_number.or(args.snapshot) {
             let (full_name, source) =
-                find_snapshot_or_set_aside(part_arg, number, aside_number.is_some(), volumes)?;
+                find_snapshot_or_set_aside(part_arg, number, set_aside_number.is_some(), volumes)?;
             let members = match &source {
                 Self::SetAside(aside) if args.together => BackupSetMember::set_aside_with(
                     &RestoreTarget::lookup(full_name.clone(), volumes),
@@ -85,22 +85,23 @@ impl RestoreSource {
         }
         let now_ms = invocation.clock.now_ms();
         let at_ms = args.at.map(|at| at.at_ms(now_ms, UserTimeZone::local)).transpose()?;
-        let mut stored = backups::fetch_backups(part_arg, volumes, invocation).await?;
+        let mut listing = backups::fetch_backups(part_arg, volumes, invocation).await?;
         if args.backup.is_none() {
-            stored.backups.retain(|backup| !stored.foreign_ids.contains(&backup.id));
+            // `foreign_ids` are the backups that another cluster created.
+            listing.backups.retain(|backup| !listing.foreign_ids.contains(&backup.id));
         }
         let zone = UserTimeZone::local_or_utc();
         if let Some(at_ms) = at_ms {
             invocation.printer.message(&format!("--at is {}.", zone.format(at_ms)));
         }
-        let partners = Box::pin(PartnerBackups::fetch(args, &stored, volumes, invocation)).await?;
+        let partners = Box::pin(PartnerBackups::fetch(args, &listing, volumes, invocation)).await?;
         let pick = |backups| select_backup(backups, args.backup.as_deref(), at_ms, &zone);
-        let complete =
-            stored.backups.iter().filter(|candidate| partners.members(candidate).is_ok());
-        let newest_complete = pick(complete.cloned().collect()).ok();
-        let backup = pick(stored.backups).map_err(|reason| {
-            Error::refused(format!("{} {reason}", stored.part))
-                .hint(format!("`clusterctl volume backups {}` lists them", stored.part))
+        let complete_sets =
+            listing.backups.iter().filter(|candidate| partners.members(candidate).is_ok());
+        let newest_complete = pick(complete_sets.cloned().collect()).ok();
+        let backup = pick(listing.backups).map_err(|reason| {
+            Error::refused(format!("{} {reason}", listing.part))
+                .hint(format!("`clusterctl volume backups {}` lists them", listing.part))
         })?;
         let backup = match (partners.members(&backup), newest_complete) {
             (Err(reason), Some(newest_complete)) => {
@@ -110,17 +111,17 @@ impl RestoreSource {
             _ => backup,
         };
         let members = if args.together && backup.set.is_empty() {
-            Err(format!("backup {} of {} belongs to no set", backup.id, stored.part))
+            Err(format!("backup {} of {} belongs to no set", backup.id, listing.part))
         } else {
             partners.members(&backup)
         };
         let members = members.map_err(|reason| {
             Error::refused(reason).hint(format!(
                 "choose another one with --backup, or leave out --together to restore only {}",
-                stored.part
+                listing.part
             ))
         })?;
-        Ok((stored.part, Self::Backup(backup), members))
+        Ok((listing.part, Self::Backup(backup), members))
     }
 
     pub fn is_dump(&self) -> bool {
@@ -140,7 +141,7 @@ impl RestoreSource {
 fn find_snapshot_or_set_aside(
     part_arg: &str,
     number: u64,
-    is_aside: bool,
+    is_set_aside: bool,
     volumes: &[Volume],
 ) -> Result<(String, RestoreSource), Error> {
     let (name, part) = split_part_name(part_arg);
@@ -148,7 +149,7 @@ fn find_snapshot_or_set_aside(
         volumes.iter().find(|volume| volume.name == name).ok_or_else(|| volume_not_found(&name))?;
     let part = select_part(volume, &part)?;
     let full_name = format!("{name}/{}", part.name);
-    let (found, message) = if is_aside {
+    let (found, missing_message) = if is_set_aside {
         (
             part.set_aside
                 .iter()
@@ -168,7 +169,7 @@ fn find_snapshot_or_set_aside(
         )
     };
     let hint = format!("`clusterctl volume inspect {name}` shows what is kept");
-    Ok((full_name, found.ok_or_else(|| Error::refused(message).hint(hint))?))
+    Ok((full_name, found.ok_or_else(|| Error::refused(missing_message).hint(hint))?))
 }
 
 /// Selects a backup by id prefix, or else the newest one at or before `at_ms`. The error is a sentence without a
@@ -190,8 +191,8 @@ fn select_backup(
             (None, _) => Err(format!("has no backup `{}`", excerpt(id))),
         };
     }
-    // Skip the dumps that a restore takes of the data that it overwrites. Otherwise a repeated restore would bring that
-    // data back.
+    // Before a restore overwrites data, it saves that data as a dump. Skip these dumps, because a repeated restore
+    // would otherwise bring the overwritten data back.
     backups.retain(|backup| backup.method != SET_ASIDE_METHOD);
     // Compare whole seconds, so that a time copied from a listing selects that backup.
     backups.retain(|backup| at_ms.is_none_or(|at_ms| backup.at_ms / 1000 <= at_ms / 1000));

@@ -14,8 +14,8 @@ use super::part;
 use crate::testing::fake::ManagerScript;
 use crate::testing::{CliOutput, run};
 
-/// Runs a restore, and also returns the ids of the backups in the request. The newest set lacks its backup of `log`,
-/// and `aa00` belongs to no set.
+/// Runs a restore, and also returns the ids of the backups in the request. In the fake repository, the newest backup
+/// set lacks its backup of the volume `log`, and the backup `aa00` belongs to no set.
 fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
     let volume = |name: &str| Volume {
         name: name.into(),
@@ -49,8 +49,8 @@ fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
     let (output, manager) = run(script, &line.split(' ').collect::<Vec<_>>());
     let mut ids = Vec::new();
     for request in manager.received::<RestoreVolumeRequest>() {
-        if let Some(Source::Backup(target)) = request.source {
-            ids.push(target.id);
+        if let Some(Source::Backup(backup)) = request.source {
+            ids.push(backup.id);
         }
         ids.extend(request.partners.into_iter().map(|member| member.backup.unwrap().id));
     }
@@ -58,7 +58,7 @@ fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
 }
 
 #[test]
-fn plain_restore_changes_one_volume_and_suggests_together() {
+fn plain_restore_changes_one_volume_and_hints_at_set() {
     let (output, ids) = restore("log");
     assert_eq!(ids, ["bb01"], "{}", output.err);
     let command = "`clusterctl volume restore log/1 --backup bb01 --together`";
@@ -70,7 +70,7 @@ fn plain_restore_changes_one_volume_and_suggests_together() {
 }
 
 #[test]
-fn together_takes_the_newest_complete_set() {
+fn together_flag_selects_newest_complete_set() {
     let (output, ids) = restore("db --together");
     assert_eq!(ids, ["aa01", "bb01"], "{}", output.err);
     assert_contains(&output.err, &["Skipping a newer backup", "log/1 goes back to backup bb01"]);
@@ -78,7 +78,7 @@ fn together_takes_the_newest_complete_set() {
 }
 
 #[test]
-fn together_refuses_data_without_a_complete_set() {
+fn together_flag_rejects_incomplete_set() {
     for (arguments, reason) in [
         ("db --backup aa02", "lacks its backup of log/1"),
         ("db --backup aa00", "belongs to no set"),
@@ -96,6 +96,7 @@ fn volume_with(name: &str, backups: PartBackups) -> Volume {
 
 #[test]
 fn backup_fails_if_a_set_member_fails() {
+    // The operation on `db/1` has ticket 9, so only the tickets 8 to 10 can belong to its set.
     for (ticket, error, code, message) in [
         (10, "", 0, "log/1"),
         (8, "", 0, "log/1"),

@@ -16,9 +16,9 @@ use crate::testing::fake::ManagerScript;
 /// 2026-12-01 13:00 UTC
 pub const NOW_MS: u64 = 1_796_130_000_000;
 
-/// Returns a script in which each `ListVolumes` response has the next state from `parts`; the last state repeats. The
-/// volume's service is a job, so commands do not wait for it.
-pub fn volume_script(protection: VolumeProtection, parts: &[VolumePart]) -> ManagerScript {
+/// Returns a script in which each `ListVolumes` response has the next element of `part_states`; the last one repeats.
+/// The volume's service is a job, so commands do not wait for it.
+pub fn volume_script(protection: VolumeProtection, part_states: &[VolumePart]) -> ManagerScript {
     let spec = ServiceSpec {
         name: "postgres".into(),
         mode: Mode::ReplicatedJob.into(),
@@ -26,14 +26,18 @@ pub fn volume_script(protection: VolumeProtection, parts: &[VolumePart]) -> Mana
     };
     let service = Service { id: "s1".into(), version: 4, spec: Some(spec), ..Default::default() };
     let service = GetServiceResponse { service: Some(service), ..Default::default() };
-    let mut parts = parts.to_vec();
+    let mut part_states = part_states.to_vec();
     let script = ManagerScript { service, time_ms: Some(NOW_MS), ..ManagerScript::default() };
     script.with_handler(move |_: &ListVolumesRequest| {
         let volume = Volume {
             name: "db".into(),
             spec: Some(VolumeSpec { protection: Some(protection.clone()), ..Default::default() }),
             services: vec!["postgres".into()],
-            parts: vec![if parts.len() > 1 { parts.remove(0) } else { parts[0].clone() }],
+            parts: vec![if part_states.len() > 1 {
+                part_states.remove(0)
+            } else {
+                part_states[0].clone()
+            }],
             ..Volume::default()
         };
         Ok(ListVolumesResponse { volumes: vec![volume], index: 1 })
@@ -62,6 +66,7 @@ pub fn backup(id: &str, age_ms: u64) -> Backup {
     }
 }
 
+/// Returns the outcome of a backup, check or restore. An empty `error` means success.
 pub fn work_outcome(ticket: u64, error: &str) -> Option<WorkOutcome> {
     Some(WorkOutcome { ticket, at_ms: NOW_MS - 1_000, error: error.into() })
 }

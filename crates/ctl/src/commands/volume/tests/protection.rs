@@ -25,12 +25,12 @@ fn split_args(line: &str) -> Vec<&str> {
 
 #[test]
 fn create_sends_only_the_given_protection_settings() {
-    let sent = |line| {
+    let sent_protection = |line| {
         let (output, manager) = run(ManagerScript::default(), &split_args(line));
         assert_eq!((output.code, output.out.as_str()), (0, "db\n"), "{}", output.err);
         manager.received::<CreateVolumeRequest>().remove(0).spec.unwrap().protection
     };
-    assert_eq!(sent("volume create db"), None);
+    assert_eq!(sent_protection("volume create db"), None);
     let expected = VolumeProtection {
         snapshots: Some(0),
         backup_every_ms: 3_600_000,
@@ -38,7 +38,7 @@ fn create_sends_only_the_given_protection_settings() {
         ..Default::default()
     };
     assert_eq!(
-        sent("volume create --snapshots off --backup-every 1h --backup-stop db"),
+        sent_protection("volume create --snapshots off --backup-every 1h --backup-stop db"),
         Some(expected)
     );
 }
@@ -77,9 +77,9 @@ fn update_waits_until_second_copy_is_current() {
 
 #[test]
 fn update_reports_why_it_is_blocked() {
-    let update = |next: VolumePart| {
+    let update = |next_state: VolumePart| {
         let line = split_args("volume update --copies 2 -y --wait-timeout 0 db");
-        run(volume_script(two_copies(), &[btrfs_part(), next]), &line).0
+        run(volume_script(two_copies(), &[btrfs_part(), next_state]), &line).0
     };
     let output = update(VolumePart { converting: true, trouble: "no mkfs.btrfs".into(), ..part() });
     assert!(output.code == 1 && output.err.contains("cause: no mkfs.btrfs"), "{}", output.err);
@@ -96,7 +96,7 @@ fn update_reports_why_it_is_blocked() {
 }
 
 #[test]
-fn update_keeps_other_settings_and_confirms_data_loss() {
+fn update_keeps_settings_and_asks_before_data_loss() {
     let backups = Some(PartBackups { last: Some(backup("aa", 0)), ..Default::default() });
     let protected = VolumePart { second: Some(second_copy("current")), backups, ..btrfs_part() };
     let update = |line| {
@@ -207,12 +207,12 @@ fn replacement_copy_is_shown_with_its_error() {
     assert!(!run(degraded_volume(), &split_args("volume ls")).0.out.contains("REPLACEMENT"));
 }
 
-fn with_backup_target(script: ManagerScript, error: &'static str) -> ManagerScript {
+fn with_backup_target(script: ManagerScript, state_error: &'static str) -> ManagerScript {
     script.with_handler(move |_: &GetDataSettingsRequest| {
         Ok(GetDataSettingsResponse {
             settings: Some(DataSettings { backup_to: "/backups".into(), ..Default::default() }),
             state_backup_at_ms: NOW_MS - 10_800_000,
-            state_backup_error: error.into(),
+            state_backup_error: state_error.into(),
             index: 1,
         })
     })

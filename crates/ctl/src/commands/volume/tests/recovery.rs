@@ -25,7 +25,7 @@ const TICKET: u64 = 9;
 const SNAPSHOT: VolumeSnapshot =
     VolumeSnapshot { number: 3, at_ms: NOW_MS - 720_000, of_revision: 6, before_revision: 7 };
 
-fn aside() -> SetAside {
+fn set_aside_entry() -> SetAside {
     SetAside { number: 7, node: "worker-2".into(), cause: "restore".into(), ..Default::default() }
 }
 
@@ -56,7 +56,7 @@ fn run(parts: &[VolumePart], line: &str) -> (CliOutput, FakeManager) {
             let part = RolledBackPart {
                 part: "db/1".into(),
                 snapshot: Some(SNAPSHOT),
-                set_aside: Some(aside()),
+                set_aside: Some(set_aside_entry()),
             };
             Ok(RollBackDataResponse {
                 version: 5,
@@ -151,8 +151,11 @@ fn restore_shows_impact_and_needs_confirmation() {
 
 #[test]
 fn restore_requests_the_selected_source() {
-    let with_history =
-        VolumePart { snapshots: vec![SNAPSHOT], set_aside: vec![aside()], ..btrfs_part() };
+    let with_history = VolumePart {
+        snapshots: vec![SNAPSHOT],
+        set_aside: vec![set_aside_entry()],
+        ..btrfs_part()
+    };
     let restore = |args: &str| {
         run(std::slice::from_ref(&with_history), &format!("volume restore -y -d {args}"))
     };
@@ -193,8 +196,11 @@ fn restore_requests_the_selected_source() {
 fn restore_reports_name_of_set_aside_data() {
     let restoring =
         VolumePart { restoring: true, restored: work_outcome(1, "an earlier failure"), ..part() };
-    let restored =
-        VolumePart { restored: work_outcome(TICKET, ""), set_aside: vec![aside()], ..part() };
+    let restored = VolumePart {
+        restored: work_outcome(TICKET, ""),
+        set_aside: vec![set_aside_entry()],
+        ..part()
+    };
     let (output, _manager) = run(&[part(), restoring, restored], "volume restore -y -o json db");
     let expected =
         json!({ "part": "db/1", "done": true, "node": "worker-2", "set_aside": "db/1~7" });
@@ -216,15 +222,15 @@ fn suspect_backups_are_reported_before_the_confirmation() {
         ..Default::default()
     };
     for line in ["volume restore db", "volume backups db"] {
-        let checked =
+        let failed_check =
             PartBackups { checked: work_outcome(1, "damaged data"), ..Default::default() };
         assert_contains(
-            &stderr(checked, line),
+            &stderr(failed_check, line),
             &["last check of the backups of db/1 failed", "--at"],
         );
-        let untrusted = stderr(failed_after(backup("aa01", 7_199_600)), line);
+        let messages = stderr(failed_after(backup("aa01", 7_199_600)), line);
         assert_contains(
-            &untrusted,
+            &messages,
             &["backup aa02 of db/1 is not recorded as successful", "damaged data"],
         );
         // The failed attempt stored nothing, so the newest backup is good.
@@ -272,14 +278,15 @@ fn cancel_lists_parts_and_starts_no_restore() {
 }
 
 #[test]
-fn restore_with_down_home_requires_home_is_off() {
-    let down = [VolumePart { node_down: true, second: Some(second_copy("late")), ..btrfs_part() }];
+fn down_home_needs_the_home_is_off_flag() {
+    let home_down =
+        [VolumePart { node_down: true, second: Some(second_copy("late")), ..btrfs_part() }];
     for line in ["volume restore -y db", "volume restore -y db --backup dd --restore-command psql"]
     {
-        let (output, _manager) = run(&down, line);
+        let (output, _manager) = run(&home_down, line);
         assert!(output.code == 1 && output.err.contains("add --home-is-off"), "{}", output.err);
     }
-    let (output, manager) = run(&down, "volume restore -y -d --home-is-off db");
+    let (output, manager) = run(&home_down, "volume restore -y -d --home-is-off db");
     assert_contains(
         &output.err,
         &["two of them write at once", "second copy on worker-3 may be newer"],
@@ -339,7 +346,7 @@ fn rollback_with_data_shows_its_plan_first() {
 }
 
 #[test]
-fn backup_repeats_the_warning_about_a_local_target() {
+fn backup_prints_leader_warning_about_local_target() {
     let mut script = volume_script(two_copies(), &[part()]);
     let warning =
         |kind: &str| Warning { kind: kind.into(), text: kind.into(), ..Default::default() };

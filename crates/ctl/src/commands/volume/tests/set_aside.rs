@@ -12,13 +12,13 @@ use super::part;
 use crate::testing::fake::ManagerScript;
 use crate::testing::{CliOutput, run};
 
-/// Runs a restore in a cluster where two replicas on one node use the volumes `db` and `log`. Also returns the partners
-/// in the request.
+/// Runs a restore in a cluster where two replicas on one node use the volumes `db` and `log`. Also returns the
+/// request's `partners`, which are the other parts to restore.
 fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
-    let volume = |name: &str, first: u64| {
+    let volume = |name: &str, number_base: u64| {
         let slot = |slot: u64| VolumePart {
             name: slot.to_string(),
-            set_aside: vec![SetAside { number: first + slot, ..Default::default() }],
+            set_aside: vec![SetAside { number: number_base + slot, ..Default::default() }],
             ..part()
         };
         let (services, parts) = (vec!["postgres".into()], vec![slot(1), slot(2)]);
@@ -40,7 +40,7 @@ fn restore(arguments: &str) -> (CliOutput, Vec<String>) {
 }
 
 #[test]
-fn together_restores_set_aside_partners() {
+fn together_flag_restores_set_aside_partners() {
     let (output, partners) = restore("db/1~7 --together");
     assert_eq!(partners, ["log/1~4"], "{}", output.err);
     let (output, partners) = restore("db/1~7");

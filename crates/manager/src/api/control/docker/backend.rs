@@ -42,12 +42,13 @@ impl LocalControl {
         &self,
         start: pb::ExecStart,
     ) -> Result<(mpsc::Sender<pb::ExecRequest>, RpcStream<pb::ExecResponse>), ApiError> {
-        let no_task = || ApiError::new(Code::Internal, "a program was asked for in nobody's name");
-        let grants = self.grants.clone().ok_or_else(no_task)?;
+        let no_task_error =
+            || ApiError::new(Code::Internal, "a program was asked for in nobody's name");
+        let grants = self.grants.clone().ok_or_else(no_task_error)?;
         let required_scope =
             if start.list_processes { AccessScope::View } else { AccessScope::Manage };
         let caller = (grants.node.to_string(), Role::Worker);
-        let (input, requests) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+        let (request_sender, requests) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         // An error in the request stream terminates the process, even if it was detached from its connection.
         let revoked = stream::once(async move {
             grants.wait_until_revoked(required_scope).await;
@@ -55,7 +56,7 @@ impl LocalControl {
         });
         let requests = stream::select(ReceiverStream::new(requests).map(Ok), revoked).boxed();
         let responses = exec::start(&self.context, caller, start, requests).await?;
-        Ok((input, to_rpc_stream(responses)))
+        Ok((request_sender, to_rpc_stream(responses)))
     }
 }
 

@@ -27,7 +27,8 @@ pub struct TaskGrants {
 }
 
 impl TaskGrants {
-    /// Returns the name of the service on whose behalf the task acts, if the task runs on that worker and has a socket.
+    /// Returns the name of the service on whose behalf the task acts. Fails unless the task runs on `self.node` and has
+    /// a Docker socket.
     pub fn service_name(&self) -> Result<String, String> {
         let state = self.raft.view().state;
         Ok(find_socket(&state, self.node, self.task)?.owner.spec.name.clone())
@@ -64,19 +65,19 @@ fn find_socket(state: &State, node: NodeId, id: TaskId) -> Result<SocketAccess<'
     let runs_on_node = |task: &&Task| task.node == Some(node) && !task.status.state.is_terminal();
     let task = state.task(id).filter(runs_on_node);
     let task = task.ok_or_else(|| format!("task {id} does not run on this worker"))?;
-    let removed = || format!("the service of task {id} was removed");
-    let service = state.service(task.service).ok_or_else(removed)?;
+    let removed_error = || format!("the service of task {id} was removed");
+    let service = state.service(task.service).ok_or_else(removed_error)?;
     let spec = service.task_spec(task.revision);
     let socket = spec.and_then(|spec| spec.container.options.docker_socket.as_ref());
     let socket = socket.ok_or_else(|| format!("task {id} has no Docker socket"))?;
     let owner = service.parent.map_or(Some(service), |parent| state.service(parent));
-    Ok(SocketAccess { socket, owner: owner.ok_or_else(removed)? })
+    Ok(SocketAccess { socket, owner: owner.ok_or_else(removed_error)? })
 }
 
 fn current_grant(state: &State, node: NodeId, task: TaskId) -> Result<AccessGrant, String> {
     let SocketAccess { socket, owner } = find_socket(state, node, task)?;
     let (spec, service) = (&owner.spec, owner.spec.name.clone());
-    let Some(current) = &spec.task.container.options.docker_socket else {
+    let Some(current_socket) = &spec.task.container.options.docker_socket else {
         return Err(format!(
             "service {service} has no Docker socket any more. Use clusterctl service update \
              --docker-api discover {service}"
@@ -87,7 +88,7 @@ fn current_grant(state: &State, node: NodeId, task: TaskId) -> Result<AccessGran
         granted_scope: AccessScope::from_label(
             spec.labels.get(DOCKER_API_LABEL).map(String::as_str),
         ),
-        read_only: socket.read_only || current.read_only,
+        read_only: socket.read_only || current_socket.read_only,
         task_id: task.to_string(),
         node_id: node.to_string(),
         is_global: matches!(spec.mode, ServiceMode::Global | ServiceMode::GlobalJob),

@@ -31,7 +31,7 @@ const LOG_TAIL_LINES: u64 = 20;
 const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Rate limiter for hook calls. For each service, it stores the time at which the latest call ran or is scheduled to
-/// run, until `MIN_CALL_INTERVAL` has passed.
+/// run. The entry expires `MIN_CALL_INTERVAL` after that time.
 #[derive(Default)]
 pub struct HookRateLimiter(Mutex<HashMap<ServiceId, Instant>>);
 
@@ -82,8 +82,8 @@ async fn deploy(
     request: pb::CallHookRequest,
 ) -> Result<(StatusCode, Value), HookError> {
     let (service, mut spec) = prepare_update(context, limiter, &request).await?;
-    // For a user, a failed digest lookup is only a warning. The caller of a hook reads no warnings, so here it is an
-    // error: a tag that does not exist must not replace a running image.
+    // In an update by a user, a failed digest lookup is only a warning. The caller of a hook reads no warnings, so here
+    // it is an error: a tag that does not exist must not replace a running image.
     spec.task.container.options.image_digest = None;
     let lookup_error = images::try_pin_digest(context, &mut spec).await.err();
     let container = &spec.task.container;
@@ -153,16 +153,17 @@ async fn prepare_update(
     Ok((service, spec))
 }
 
-/// Checks the key again, because the ingress may not know yet that it was rotated.
+/// Returns the service if the request's key matches its hook. The ingress proxy has already checked the key, but may
+/// not know yet that it was rotated.
 fn authorize(state: &State, request: &pb::CallHookRequest) -> Result<Service, HookError> {
     let digest = Some(key_digest(&request.key));
     let service = request.service_id.parse().ok().and_then(|id| state.service(id));
     let has_key = |candidate: &&Service| {
         !candidate.removed
-            && candidate.routed.as_ref().is_some_and(|entry| entry.hook_digest == digest)
+            && candidate.routed.as_ref().is_some_and(|routing| routing.hook_digest == digest)
     };
-    let unknown = || HookError(StatusCode::NOT_FOUND, "no hook has this key".to_owned());
-    service.filter(has_key).cloned().ok_or_else(unknown)
+    let unknown_key_error = || HookError(StatusCode::NOT_FOUND, "no hook has this key".to_owned());
+    service.filter(has_key).cloned().ok_or_else(unknown_key_error)
 }
 
 /// Replaces the image's tag. No content of `tag` can change the repository.
@@ -218,7 +219,7 @@ fn rollout_outcome(service: Option<&Service>, revision: u32) -> Option<Result<()
 /// Returns the last log lines of the revision's most relevant task: a failed task if there is one, otherwise the
 /// newest.
 async fn log_tail(context: &ManagerContext, id: ServiceId, revision: u32) -> Vec<String> {
-    let task = context.raft.with_view(|view| {
+    let task_id = context.raft.with_view(|view| {
         let started = |task: &&Task| task.revision == revision && task.has_started();
         let tasks = view.state.tasks_of_service(id).filter(started);
         let task = tasks.max_by_key(|candidate| {
@@ -226,9 +227,10 @@ async fn log_tail(context: &ManagerContext, id: ServiceId, revision: u32) -> Vec
         });
         task.map(|task| task.id.to_string())
     });
-    let Some(task) = task else { return Vec::new() };
+    let Some(task_id) = task_id else { return Vec::new() };
     let mut lines = Vec::new();
-    let request = LogsRequest { task, tail: Some(LOG_TAIL_LINES), ..LogsRequest::default() };
+    let request =
+        LogsRequest { task: task_id, tail: Some(LOG_TAIL_LINES), ..LogsRequest::default() };
     let read = async {
         let mut stream = pin!(logs::run(context, request).await.ok()?);
         loop {

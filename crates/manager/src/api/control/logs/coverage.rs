@@ -1,5 +1,6 @@
-//! Tracks whether the managers that responded have the sessions of all relevant workers. If they do, an unresponsive
-//! manager hides no lines, so the client neither waits for it nor gets a warning.
+//! Tracks, for one `Logs` request, whether the managers that responded have the sessions of all relevant workers. If
+//! they do, no lines are lost when another manager is unresponsive, so the client neither waits for that manager nor
+//! gets a warning.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use cluster_model::NodeId;
 use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 
-/// The response header of `CollectLogs` that lists the workers which the manager queries. 0.3.0 does not send it.
+/// The response header of `CollectLogs` that lists the workers which the responding manager queries. Release 0.3.0 does
+/// not send it.
 const WORKERS_HEADER: &str = "cluster-log-workers";
 /// Maximum number of workers in the header. Further workers count as possibly missing.
 const HEADER_WORKERS_MAX: usize = 256;
@@ -24,14 +26,14 @@ pub struct WorkerCoverage(watch::Sender<PendingCoverage>);
 
 /// The workers that no manager has listed yet, and the number of managers whose result is outstanding.
 struct PendingCoverage {
-    workers: BTreeSet<NodeId>,
-    managers: usize,
+    uncovered_workers: BTreeSet<NodeId>,
+    awaited_managers: usize,
 }
 
 impl WorkerCoverage {
-    /// `workers` are the workers without a session on this manager, and `managers` is the number of other managers.
-    pub fn new(workers: BTreeSet<NodeId>, managers: usize) -> Self {
-        Self(watch::Sender::new(PendingCoverage { workers, managers }))
+    /// `uncovered_workers` have no session on this manager, and `awaited_managers` is the number of other managers.
+    pub fn new(uncovered_workers: BTreeSet<NodeId>, awaited_managers: usize) -> Self {
+        Self(watch::Sender::new(PendingCoverage { uncovered_workers, awaited_managers }))
     }
 
     /// Records the response headers of one manager, or `None` if it did not respond.
@@ -40,9 +42,9 @@ impl WorkerCoverage {
             .and_then(|headers| headers.get(WORKERS_HEADER)?.to_str().ok())
             .unwrap_or_default();
         self.0.send_modify(|pending| {
-            pending.managers = pending.managers.saturating_sub(1);
+            pending.awaited_managers = pending.awaited_managers.saturating_sub(1);
             for id in ids.split(',').filter_map(|id| id.parse::<NodeId>().ok()) {
-                pending.workers.remove(&id);
+                pending.uncovered_workers.remove(&id);
             }
         });
     }
@@ -50,8 +52,11 @@ impl WorkerCoverage {
     /// Waits until it is known whether all workers are covered.
     pub async fn covers_all_workers(&self) -> bool {
         let mut receiver = self.0.subscribe();
-        let result =
-            receiver.wait_for(|pending| pending.workers.is_empty() || pending.managers == 0).await;
-        result.is_ok_and(|pending| pending.workers.is_empty())
+        let result = receiver
+            .wait_for(|pending| {
+                pending.uncovered_workers.is_empty() || pending.awaited_managers == 0
+            })
+            .await;
+        result.is_ok_and(|pending| pending.uncovered_workers.is_empty())
     }
 }

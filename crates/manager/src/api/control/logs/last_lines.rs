@@ -2,7 +2,7 @@
 //! lines. This module fetches these lines, and adds notices about their origin for the client.
 //!
 //! A node may have had several keepers in succession. Each new keeper first receives all of the node's last lines, so
-//! only the response with a task's newest line is used.
+//! for each task only the response of the keeper that has its newest line is used.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, UNIX_EPOCH};
@@ -48,13 +48,13 @@ pub async fn merge_last_lines(
     subject: LogSubject,
     request: pb::LogsRequest,
     mut live_lines: LogStream,
-    lines: LogSender,
+    sender: LogSender,
 ) {
     let mut offline = offline_tasks(&context.raft.view().state, &subject);
     let requested: HashSet<String> = offline.iter().map(|entry| entry.task.to_string()).collect();
     let follow = request.follow;
     let work = async {
-        let mut all = if follow {
+        let mut merged = if follow {
             let cached = async move {
                 let cached = fetch_from_keepers(&context, &request, &offline).await;
                 stream::iter(to_log_items(&offline, cached, context.clock.wall_clock_ms()))
@@ -76,8 +76,9 @@ pub async fn merge_last_lines(
         };
         // A node that is marked down may still respond. Its lines then precede the keeper's copies, which are dropped.
         let mut live_tasks = HashSet::new();
-        while let Some(item) = all.next().await {
+        while let Some(item) = merged.next().await {
             if let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = &item {
+                // `kept_until_unix_nanos` is nonzero if the line is a keeper's copy.
                 match (line.kept_until_unix_nanos > 0, live_tasks.contains(&line.task_id)) {
                     (true, true) => continue,
                     (false, false) if !follow || requested.contains(&line.task_id) => {
@@ -87,12 +88,12 @@ pub async fn merge_last_lines(
                 }
             }
             // The client may have disconnected.
-            let _ = lines.send(item).await;
+            let _ = sender.send(item).await;
         }
     };
     tokio::select! {
         () = work => {}
-        () = lines.closed() => {}
+        () = sender.closed() => {}
     }
 }
 
@@ -127,34 +128,35 @@ async fn fetch_from_keepers(
         return LinesByTask::new();
     }
     // An unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
-    let (lines, mut responses) = LogSources::new(true);
-    logs.collect_last_lines(&tasks, request, &lines);
+    let (sender, mut responses) = LogSources::new(true);
+    logs.collect_last_lines(&tasks, request, &sender);
     let request = CollectLogsRequest {
         request: Some(request.clone()),
         kept_task_ids: tasks.iter().map(ToString::to_string).collect(),
         ..Default::default()
     };
     let state = context.raft.view().state;
-    let others = context.peers.other_managers(&state).map(|manager| {
-        let (address, request, lines) = (manager.address.clone(), &request, lines.add_source());
+    let peer_fetches = context.peers.other_managers(&state).map(|manager| {
+        let (address, request, sender) = (manager.address.clone(), &request, sender.add_source());
         async move {
             let Some(response) = open_peer_stream(context, &address, request).await else { return };
             let mut stream = response.into_inner();
             while let Ok(Some(response)) = stream.message().await
-                && lines.send(Ok(response)).await.is_ok()
+                && sender.send(Ok(response)).await.is_ok()
             {}
         }
     });
-    let others = join_all(others.collect::<Vec<_>>());
-    drop(lines);
+    let peer_fetches = join_all(peer_fetches.collect::<Vec<_>>());
+    drop(sender);
     let mut by_keeper: BTreeMap<(String, String), Vec<pb::LogLine>> = BTreeMap::new();
     let gather = async {
         let mut bytes = 0;
         while let Some(response) = responses.next().await {
             let Ok(pb::LogsResponse { item: Some(Item::Line(line)) }) = response else { continue };
             let key = (line.task_id.clone(), line.node_name.clone());
-            // The lines of a new (task, keeper) pair are accepted only up to half the limit, so that the pairs already
-            // being received have capacity to finish. One pair never has more than one task's last lines.
+            // Lines of a new (task, keeper) pair are accepted only up to half of `BYTES_MAX`, so that the pairs that
+            // are already being received can finish. The size of each pair is bounded, because it holds the last lines
+            // of only one task.
             let limit = if by_keeper.contains_key(&key) { BYTES_MAX } else { BYTES_MAX / 2 };
             if bytes < limit {
                 bytes += size_of_val(&line) + line.encoded_len();
@@ -162,7 +164,8 @@ async fn fetch_from_keepers(
             }
         }
     };
-    let _ = tokio::time::timeout(KEEPER_TIMEOUT, async { tokio::join!(others, gather) }).await;
+    let _ =
+        tokio::time::timeout(KEEPER_TIMEOUT, async { tokio::join!(peer_fetches, gather) }).await;
     let mut cached = LinesByTask::new();
     for ((task, _), lines) in by_keeper {
         let best = cached.entry(task).or_default();
@@ -183,16 +186,16 @@ fn newest_kept_line_nanos(lines: &[pb::LogLine]) -> u64 {
 fn to_log_items(offline: &[OfflineTask], mut cached: LinesByTask, now_ms: u64) -> Vec<LogItem> {
     // For each offline node, its keepers and the time of their newest line.
     let mut nodes: BTreeMap<(Option<&str>, NodeId), BTreeMap<String, u64>> = BTreeMap::new();
-    let (mut lines, mut lost) = (Vec::new(), 0);
+    let (mut lines, mut lost_tasks) = (Vec::new(), 0);
     for entry in offline {
         let keepers = nodes.entry((entry.node_name.as_deref(), entry.node)).or_default();
         let task_lines = cached.remove(&entry.task.to_string()).unwrap_or_default();
         let Some(first) = task_lines.first() else {
-            lost += usize::from(entry.node_name.is_none() && entry.has_started);
+            lost_tasks += usize::from(entry.node_name.is_none() && entry.has_started);
             continue;
         };
-        let until = keepers.entry(first.node_name.clone()).or_default();
-        *until = first.kept_until_unix_nanos.max(*until);
+        let until_nanos = keepers.entry(first.node_name.clone()).or_default();
+        *until_nanos = first.kept_until_unix_nanos.max(*until_nanos);
         let name = entry.node_name.clone().unwrap_or_else(|| entry.node.to_string());
         lines.extend(
             task_lines.into_iter().map(|line| pb::LogLine { node_name: name.clone(), ..line }),
@@ -200,21 +203,26 @@ fn to_log_items(offline: &[OfflineTask], mut cached: LinesByTask, now_ms: u64) -
     }
     let mut notices = Vec::new();
     for ((name, id), keepers) in nodes {
-        let state = match name {
+        let prefix = match name {
             Some(name) => format!("worker {name} is down"),
             None => format!("node {id} was removed"),
         };
         if keepers.is_empty() && name.is_some() {
-            notices.push(format!("{state}: its lines are missing"));
+            notices.push(format!("{prefix}: its lines are missing"));
         }
-        notices.extend(keepers.iter().map(|(keeper, until)| {
-            format!("{state}: these lines are from {keeper}, up to {}", format_time(*until, now_ms))
+        notices.extend(keepers.iter().map(|(keeper, until_nanos)| {
+            format!(
+                "{prefix}: these lines are from {keeper}, up to {}",
+                format_time(*until_nanos, now_ms)
+            )
         }));
     }
-    notices.extend(match lost {
+    notices.extend(match lost_tasks {
         0 => None,
         1 => Some("a task ran on a node that was removed: its lines are missing".to_owned()),
-        _ => Some(format!("{lost} tasks ran on nodes that were removed: their lines are missing")),
+        _ => Some(format!(
+            "{lost_tasks} tasks ran on nodes that were removed: their lines are missing"
+        )),
     });
     lines.sort_by_key(|line| line.unix_nanos);
     let lines = lines.into_iter().map(|line| Ok(pb::LogsResponse { item: Some(Item::Line(line)) }));

@@ -1,5 +1,5 @@
-//! A bounded reorder buffer after the merge. It sorts the lines of unsorted sources: workers and managers before 0.4.0,
-//! and tasks on a host whose clock was set back.
+//! A bounded reorder buffer for the merged stream of log lines. It sorts the lines of unsorted sources: workers and
+//! managers before 0.4.0, and tasks on a host whose clock was set back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn forward(
 ) -> Option<()> {
     let size = |item: &LogItem| item.as_ref().map_or(0, |response| response.encoded_len());
     let mut buffer = BTreeMap::new();
-    let (mut bytes, mut sent_until, mut should_warn) = (0, 0, !follow);
+    let (mut bytes, mut latest_sent_time, mut should_warn) = (0, 0, !follow);
     let mut buffer_timer = std::pin::pin!(sleep(INITIAL_BUFFER_PERIOD));
     let mut error = None;
     for sequence in 0_u64.. {
@@ -49,8 +49,9 @@ async fn forward(
             },
             () = &mut buffer_timer, if follow && lines_max > 0 => lines_max = 0,
         }
+        // The range skips notices, whose timestamp is 0.
         if should_warn
-            && buffer.range((1, 0)..).next().is_some_and(|((time, _), _)| *time < sent_until)
+            && buffer.range((1, 0)..).next().is_some_and(|((time, _), _)| *time < latest_sent_time)
         {
             should_warn = false;
             out.send(notice(UNSORTED_NOTICE.to_owned())).await.ok()?;
@@ -59,7 +60,7 @@ async fn forward(
             && let Some(((time, _), item)) = buffer.pop_first()
         {
             bytes -= size(&item);
-            sent_until = time.max(sent_until);
+            latest_sent_time = time.max(latest_sent_time);
             out.send(item).await.ok()?;
         }
     }

@@ -12,8 +12,8 @@ pub fn diagnose(state: &State, route: &Route, service: &Service) -> Option<Strin
     let ready = state.tasks_of_service(service.id).filter(|task| task.is_serving()).take(TASKS_MAX);
     let mut closed = ready.map(|task| Some((task.closed_route_port(service, route.port)?, task)));
     let (port, task) = closed.next()??;
-    let reported = task.conditions().closed_ports.as_deref()?;
-    closed.all(|port| port.is_some()).then(|| advice(port, reported))
+    let closed_ports = task.conditions().closed_ports.as_deref()?;
+    closed.all(|port| port.is_some()).then(|| advice(port, closed_ports))
 }
 
 fn advice(port: u16, closed: &ClosedPorts) -> String {
@@ -41,7 +41,7 @@ mod tests {
 
     #[test]
     fn advice_names_the_open_ports() {
-        for (open, is_loopback_only, end) in [
+        for (open, is_loopback_only, expected_suffix) in [
             (vec![], false, "port 80, or on any other"),
             (vec![3000], false, "route `port=3000`"),
             (vec![22, 3000], false, "one of 22, 3000"),
@@ -51,7 +51,7 @@ mod tests {
                 80,
                 &ClosedPorts { first: 80, open, is_loopback_only, ..ClosedPorts::default() },
             );
-            assert!(advice.ends_with(end), "{advice}");
+            assert!(advice.ends_with(expected_suffix), "{advice}");
         }
     }
 }

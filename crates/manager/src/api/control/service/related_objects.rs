@@ -18,7 +18,8 @@ use cluster_wire::{ApiError, Code};
 use crate::api::control::volumes::btrfs;
 use crate::context::ManagerContext;
 
-/// The volume specs in a request's mounts, keyed by name. The flag is set if the mount specifies the number of copies.
+/// The volume specs in a request's mounts, keyed by name. The `bool` is true if the mount specifies the number of
+/// copies.
 type VolumeSpecs = BTreeMap<String, (VolumeSpec, bool)>;
 
 pub struct RelatedObjects {
@@ -88,8 +89,9 @@ pub fn with_related_objects(
     write: ServiceWrite,
     related: RelatedObjects,
 ) -> ServiceWrite {
-    // Empty routing is dropped unless the service may have routes to remove. A service that is unknown or older here
-    // than in the request may have routes, because this manager can lag behind the one from which the client read.
+    // Empty routing is dropped unless the service may have routes to remove. This manager can lag behind the manager
+    // from which the client read, so a service that is missing from the local state, or has an older version there than
+    // in the request, may have routes.
     let may_have_routes = matches!(&write.change, ServiceChange::Update { id, version, .. }
         if state.service(*id).is_none_or(|service| service.routed.is_some() || service.version < *version));
     let routing =
@@ -114,7 +116,8 @@ fn new_volumes(state: &State, spec: &ServiceSpec, mut requested: VolumeSpecs) ->
     volumes
 }
 
-/// Checks only the volumes that do not exist yet, because `apply` leaves existing volumes unchanged.
+/// Checks that the workers can provide btrfs for the volumes that need it. Existing volumes are skipped, because
+/// `apply` leaves them unchanged.
 fn admit_new_volumes(state: &State, volumes: &[NewVolume]) -> Result<(), ApiError> {
     let mut new = volumes.iter().filter(|new| state.volume(&new.name).is_none());
     new.try_for_each(|new| btrfs::check_volume(state, &new.name, &new.spec))
@@ -173,12 +176,12 @@ pub fn update_order_warning(state: &State, id: ServiceId) -> Option<String> {
 pub fn reject_removed_volumes(
     state: &State,
     id: ServiceId,
-    to: Option<u32>,
+    to_revision: Option<u32>,
 ) -> Result<(), ApiError> {
     let target = state.service(id).filter(|service| !service.spec.mode.is_global());
     let found = target.and_then(|service| {
-        let to = to.or(service.previous)?;
-        Some((to, service.task_spec(to)?))
+        let to_revision = to_revision.or(service.previous)?;
+        Some((to_revision, service.task_spec(to_revision)?))
     });
     let Some((revision, spec)) = found else { return Ok(()) };
     let mut missing = spec.volumes().filter(|name| state.volume(name).is_none());

@@ -3,16 +3,17 @@
 use cluster_model::constraint::{Constraint, ConstraintKey};
 use cluster_model::{ServiceSpec, State};
 
-/// Gives `node.role` constraints their meaning in Swarm: the role of the node's host.
+/// Gives `node.role` constraints the meaning that they have in Docker Swarm: the role of the node's host. A worker that
+/// shares its host with a manager counts as a manager.
 ///
 /// In 0.1.0 and 0.2.0, every node matched `node.role==worker`. The old meaning is kept if the service already has it,
 /// or if all workers share their hosts with managers, so that the service keeps its eligible nodes.
 pub fn resolve_role_constraints(
     state: &State,
-    before: Option<&ServiceSpec>,
+    old_spec: Option<&ServiceSpec>,
     spec: &mut ServiceSpec,
 ) {
-    let before = before.map_or(&[][..], |before| &before.task.placement.constraints);
+    let before = old_spec.map_or(&[][..], |before| &before.task.placement.constraints);
     let constraints = spec.task.placement.constraints.iter_mut();
     for requested in constraints.filter(|constraint| constraint.key == ConstraintKey::NodeRole) {
         let host_role =
@@ -92,10 +93,10 @@ mod tests {
     fn rewriting_a_spec_keeps_its_role_semantics() {
         let (one_worker, two_workers, text) =
             (state_with_workers(1), state_with_workers(2), "node.role==worker");
-        let lenient = resolved_spec(&one_worker, None, text);
-        assert_eq!(eligible_nodes(&one_worker, &lenient), ["w1"]);
-        assert_eq!(resolved_spec(&two_workers, Some(&lenient), text), lenient);
-        let strict = resolved_spec(&two_workers, None, text);
-        assert_eq!(resolved_spec(&one_worker, Some(&strict), text), strict);
+        let legacy_role_spec = resolved_spec(&one_worker, None, text);
+        assert_eq!(eligible_nodes(&one_worker, &legacy_role_spec), ["w1"]);
+        assert_eq!(resolved_spec(&two_workers, Some(&legacy_role_spec), text), legacy_role_spec);
+        let host_role_spec = resolved_spec(&two_workers, None, text);
+        assert_eq!(resolved_spec(&one_worker, Some(&host_role_spec), text), host_role_spec);
     }
 }

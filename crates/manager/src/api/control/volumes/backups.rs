@@ -9,7 +9,7 @@ use cluster_daemon::error_chain;
 use cluster_model::State;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::BackupOperation;
-use cluster_model::volume::change::{DataChange, PartAt, PartChange, RestorePoint};
+use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange, RestorePoint};
 use cluster_model::volume::protection::{DataSettings, ProtectionSpec, StorageKind};
 use cluster_model::volume::{PartName, PartScope, VolumeSpec};
 use cluster_pb::control::v1 as pb;
@@ -70,17 +70,18 @@ pub async fn update_data_settings(
             backup_credentials.clone().unwrap_or(settings.backup_credentials);
         check_target(&state, &settings)?;
         // A path that an earlier release accepted stays valid.
-        let is_new = settings.backup_to != state.data_settings().backup_to;
-        if let Some(directory) = temporary_directory(&settings.backup_to).filter(|_| is_new) {
+        let is_new_target = settings.backup_to != state.data_settings().backup_to;
+        if let Some(directory) = temporary_directory(&settings.backup_to).filter(|_| is_new_target)
+        {
             let problem = format!(
                 "backups in {directory} would be lost, because systemd deletes a manager's files \
                  there when it stops; choose another directory"
             );
             return Err(ApiError::invalid_field("backup_to", problem));
         }
-        // Switch to derived repository passwords (see `backup_passwords`) before the first target is set, so that no
-        // worker ever receives the backup key. The switch fails while a manager is too old or unreachable; the leader
-        // then makes it later.
+        // Switch to derived repository passwords (see `backup_passwords`) before the first backup target is set, so
+        // that no worker ever receives the backup key. The switch fails while a manager is too old or unreachable; the
+        // leader then switches later.
         if settings.backup_key.is_none()
             && !settings.backup_to.is_empty()
             && let Err(failure) = propose_data_change(context, DataChange::SeparatePasswords).await
@@ -90,8 +91,8 @@ pub async fn update_data_settings(
     }
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
-    if let Some(next) = &backup_to {
-        Box::pin(record_former_backup_target(context, next)).await?;
+    if let Some(new_target) = &backup_to {
+        Box::pin(record_former_backup_target(context, new_target)).await?;
     }
     propose_data_change(
         context,
@@ -104,12 +105,15 @@ pub async fn update_data_settings(
 
 /// Before the target changes, records which parts have backups at the current target, so that such a part does not
 /// start empty after the loss of its node.
-async fn record_former_backup_target(context: &ManagerContext, next: &str) -> Result<(), ApiError> {
+async fn record_former_backup_target(
+    context: &ManagerContext,
+    new_target: &str,
+) -> Result<(), ApiError> {
     let state = context.read(false).await?.state;
     let has_backups = state
         .volumes()
         .any(|(_, volume)| volume.parts.values().any(|part| part.backups.last.is_some()));
-    if !has_backups || state.data_settings().backup_to == next {
+    if !has_backups || state.data_settings().backup_to == new_target {
         return Ok(());
     }
     match propose_data_change(context, DataChange::RememberBackupTarget).await {
@@ -119,13 +123,13 @@ async fn record_former_backup_target(context: &ManagerContext, next: &str) -> Re
     }
 }
 
-/// Rejects a target or credentials with which restic's first backup would fail. Errors that `apply` detects are left to
-/// `apply`.
+/// Rejects a backup target or credentials with which restic's first backup would fail. Missing credentials and invalid
+/// settings pass this check, because `apply` rejects them.
 fn check_target(state: &State, settings: &DataSettings) -> Result<(), ApiError> {
     let credentials = backup_credentials(state, settings);
-    let is_missing = credentials.is_none() && !settings.backup_credentials.is_empty();
+    let lacks_credentials = credentials.is_none() && !settings.backup_credentials.is_empty();
     if settings.backup_to.is_empty()
-        || is_missing
+        || lacks_credentials
         || cluster_model::validate::data_settings(settings).is_err()
     {
         return Ok(());
@@ -155,32 +159,37 @@ pub async fn back_up_volume(
 ) -> Result<pb::BackUpVolumeResponse, ApiError> {
     let state = read_state_for_backups(context, &request.volume).await?;
     let (at, part) = locate_part(&state, &request.volume, &request.part)?;
-    let work = if request.verify { BackupOperation::Verify } else { BackupOperation::Backup };
-    if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == work) {
+    let operation = if request.verify { BackupOperation::Verify } else { BackupOperation::Backup };
+    if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == operation) {
         let partners =
-            run.set.iter().filter(|member| **member != at).map(PartAt::to_string).collect();
+            run.set.iter().filter(|member| **member != at).map(PartAtEpoch::to_string).collect();
         return Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket: run.ticket, partners });
     }
     let not_now = |reason: String| ApiError::new(Code::NotNow, format!("{at} {reason}"));
     let ticket = random_id();
-    let run =
-        backups::prepare_run(&state, &at, work, ticket, context.clock.now_ms()).map_err(not_now)?;
-    if run.stops && backups::is_busy(&state, run.node) {
+    let run = backups::prepare_run(&state, &at, operation, ticket, context.clock.now_ms())
+        .map_err(not_now)?;
+    if run.stops_tasks && backups::is_busy(&state, run.node) {
         return Err(not_now(
             "would be stopped while its node makes another backup; try later".into(),
         ));
     }
     let group =
         PartGroups::from_state(&state).group_of(&at.volume, at.part).cloned().unwrap_or_default();
-    let partners = backup_sets::backup_set_members(&state, &group, &at, work).map_err(not_now)?;
+    let partners =
+        backup_sets::backup_set_members(&state, &group, &at, operation).map_err(not_now)?;
     propose_data_change(context, backup_sets::start_backup(&state, &at, run, &partners)).await?;
     // While a manager is too old for backup sets, the part is backed up alone.
-    let set = context.raft.with_view(|view| {
+    let backup_set = context.raft.with_view(|view| {
         let part = view.state.volume(&at.volume)?.parts.get(&at.part)?;
         Some(part.backups.run.as_ref()?.set.clone())
     });
-    let partners =
-        set.iter().flatten().filter(|member| **member != at).map(PartAt::to_string).collect();
+    let partners = backup_set
+        .iter()
+        .flatten()
+        .filter(|member| **member != at)
+        .map(PartAtEpoch::to_string)
+        .collect();
     Ok(pb::BackUpVolumeResponse { part: at.to_string(), ticket, partners })
 }
 
@@ -297,13 +306,13 @@ pub async fn restore_volume(
         free.is_none_or(|free| free >= spec.size_bytes.into())
     };
     btrfs::check_volume(&state, &name, &spec)?;
-    let admit = |node| {
+    let check_btrfs = |node| {
         if spec.protection.needs_btrfs() { btrfs::check_node(&state, &name, node) } else { Ok(()) }
     };
-    let is_suitable = |node: &_| has_space(node) && admit(*node).is_ok();
+    let is_suitable = |node: &_| has_space(node) && check_btrfs(*node).is_ok();
     let node = node.or_else(|| backups::repository_readers(&state, source_part).find(is_suitable));
     let node = node.ok_or_else(no_worker_error)?;
-    admit(node)?;
+    check_btrfs(node)?;
     let part_label =
         format!("{name}/{}", if part == PartName::All { part } else { PartName::Slot(1) });
     let spec = Box::new(spec);
@@ -316,7 +325,7 @@ pub async fn restore_volume(
 }
 
 /// Picks a new node for a part whose home is down or removed. If no node fits now, the planner picks one later.
-pub(super) fn pick_new_home(state: &State, at: &PartAt) -> Option<cluster_model::NodeId> {
+pub(super) fn pick_new_home(state: &State, at: &PartAtEpoch) -> Option<cluster_model::NodeId> {
     let volume = state.volume(&at.volume)?;
     volume.parts.get(&at.part).filter(|part| state.is_home_down(part))?;
     node_for_restore(
@@ -369,8 +378,8 @@ pub(super) fn restore_source(
 /// Resolves the name of a part that may have backups, even if the part no longer exists.
 fn parse_backup_part(state: &State, volume: &str, part: &str) -> Result<PartName, ApiError> {
     find_part(state, volume, part).or_else(|failure| {
-        let is_name = cluster_model::validate::name("volume", volume).is_ok();
-        part.parse().ok().filter(|_| is_name).ok_or(failure)
+        let is_valid_name = cluster_model::validate::name("volume", volume).is_ok();
+        part.parse().ok().filter(|_| is_valid_name).ok_or(failure)
     })
 }
 

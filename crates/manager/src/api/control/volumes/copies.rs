@@ -4,7 +4,7 @@
 //! failover to the *second copy*, the replica on another node. Replaced data is *set aside*: kept for a limited time. A
 //! *ticket* is the random id of one operation.
 
-use cluster_model::volume::change::{DataChange, PartAt};
+use cluster_model::volume::change::{DataChange, PartAtEpoch};
 use cluster_model::volume::copies::TakeoverCause;
 use cluster_model::volume::restore::{ASIDE_RETENTION_MS, AsideCause};
 use cluster_model::{ApplyReply, Command, RolloutKind, ServiceId, apply};
@@ -35,13 +35,14 @@ pub async fn take_over_volume(
         groups.group_of(&at.volume, at.part).ok_or_else(|| not_now("has no second copy"))?;
     let parts = parts_to_take_over(&state, group, part);
     let parts = parts.map_err(|reason| not_now(&format!("stays where it is: {reason}")))?;
+    // With `home_is_off`, the user confirms that the home node runs no tasks.
     let cause = match request.home_is_off {
         _ if second.home_failed && !state.is_home_down(part) => TakeoverCause::Failed,
         true => TakeoverCause::Off,
         false => TakeoverCause::Down,
     };
     let response = pb::TakeOverVolumeResponse {
-        parts: parts.iter().map(PartAt::to_string).collect(),
+        parts: parts.iter().map(PartAtEpoch::to_string).collect(),
         node: node_name(&state, second.node),
     };
     // A repeated request would restart the takeover's waiting period.
@@ -89,14 +90,14 @@ pub async fn roll_back_data(
     let command = Command::ChangeData { change: change.clone(), at_ms };
     // Apply the command to a copy of the state even in a real run, because only that reveals which data will be set
     // aside.
-    let mut after = view.state.clone();
-    apply(&mut after, view.applied_index + 1, &command).reply?;
+    let mut state_after = view.state.clone();
+    apply(&mut state_after, view.applied_index + 1, &command).reply?;
     let parts = snapshots.iter().map(|(at, snapshot)| {
-        let part = after.volume(&at.volume).and_then(|volume| volume.parts.get(&at.part));
+        let part = state_after.volume(&at.volume).and_then(|volume| volume.parts.get(&at.part));
         let set_aside = part.and_then(|part| {
             Some(pb::SetAside {
-                number: part.restore.as_ref()?.sets_aside,
-                node: node_name(&after, part.home),
+                number: part.restore.as_ref()?.set_aside_number,
+                node: node_name(&state_after, part.home),
                 at_ms,
                 until_ms: at_ms + ASIDE_RETENTION_MS,
                 cause: AsideCause::Rollback.to_string(),
@@ -109,7 +110,7 @@ pub async fn roll_back_data(
     let version = if request.dry_run {
         version
     } else {
-        // A service that already has the revision keeps its version, which is then older than the log index.
+        // A service that is already at the target revision keeps its version, which is then older than the log index.
         match Box::pin(context.propose_data_change(change)).await? {
             (_, ApplyReply::Service { version, .. }) => version,
             (index, _) => index,

@@ -30,8 +30,8 @@ pub(super) fn protection_to_pb(
     let backups = pb::PartBackups {
         last: part.backups.last.as_ref().map(backup_to_pb),
         running: part.backups.run.iter().map(|run| run.work.to_string()).collect(),
-        backed_up: part.backups.backed_up.as_ref().map(outcome_to_pb),
-        checked: part.backups.checked.as_ref().map(outcome_to_pb),
+        backed_up: part.backups.last_attempt.as_ref().map(outcome_to_pb),
+        checked: part.backups.last_check.as_ref().map(outcome_to_pb),
         overdue: backups::is_overdue(volume, part, now_ms),
     };
     pb::VolumePart {
@@ -44,11 +44,11 @@ pub(super) fn protection_to_pb(
             .map(|copy| second_copy_to_pb(state, copy, None, now_ms)),
         lacks_second: why_no_second_copy(state, volume, part).unwrap_or_default().to_owned(),
         snapshots: part.snapshots.iter().map(snapshot_to_pb).collect(),
-        set_aside: part.asides.iter().map(|entry| set_aside_to_pb(state, entry)).collect(),
+        set_aside: part.set_aside.iter().map(|entry| set_aside_to_pb(state, entry)).collect(),
         backups: (backups != pb::PartBackups::default()).then_some(backups),
         former_backup_target: part.former_backup_target.clone(),
         restoring: part.restore.is_some(),
-        restored: part.restored.as_ref().map(outcome_to_pb),
+        restored: part.last_restore.as_ref().map(outcome_to_pb),
         rollback_remedy: state
             .service_with_failed_rollback(part)
             .map(failed_rollback_remedy)
@@ -74,7 +74,7 @@ fn second_copy_to_pb(
         state: second_copy.state.to_string(),
         age_ms: age_ms.or(as_of_ms.map(|at_ms| now_ms.saturating_sub(at_ms))),
         node_down: state.is_node_down(second_copy.node),
-        trouble: second_copy.trouble.clone().unwrap_or_default(),
+        trouble: second_copy.error.clone().unwrap_or_default(),
         takes_over: second_copy.takeover.is_some(),
     }
 }
@@ -104,8 +104,8 @@ fn outcome_to_pb(outcome: &OperationOutcome) -> pb::WorkOutcome {
     pb::WorkOutcome { ticket, at_ms, error: error.unwrap_or_default() }
 }
 
-/// Sets the size of a volume that will be converted to btrfs: the requested size, or else twice the data of its largest
-/// directory.
+/// Sets the size of a volume that will be converted from plain directories to btrfs: the requested size, or else twice
+/// the disk usage of its largest part.
 pub(super) async fn with_conversion_size(
     context: &ManagerContext,
     state: &State,

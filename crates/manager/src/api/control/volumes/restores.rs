@@ -19,16 +19,16 @@ pub async fn cancel_restore(
     if part.restore.is_none() {
         return Err(ApiError::new(Code::NotNow, format!("{requested} is not being restored")));
     }
-    // Cancel the whole group: a task cannot start while any of its parts is being restored, and must not get parts of
-    // different ages.
-    let group = PartGroups::from_state(&state)
+    // Cancel the restores of all parts that are mounted together with this one: a task cannot start while any of its
+    // parts is being restored, and must not get data from different points in time.
+    let group_parts = PartGroups::from_state(&state)
         .group_of(&requested.volume, requested.part)
         .map(|found| found.parts.clone());
     let (mut restores, mut response) = (Vec::new(), pb::CancelRestoreResponse::default());
-    for at in group.unwrap_or_else(|| vec![requested]) {
+    for at in group_parts.unwrap_or_else(|| vec![requested]) {
         let part = state.volume(&at.volume).and_then(|volume| volume.parts.get(&at.part));
         let Some(restore) = part.and_then(|part| part.restore.as_ref()) else { continue };
-        if restore.is_dump() && !restore.is_needed {
+        if restore.is_dump() && !restore.has_no_other_data {
             let warning =
                 format!("the task may have read some of the dump; check the data of {at}");
             response.warnings.push(warning);

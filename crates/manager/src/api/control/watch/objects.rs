@@ -10,7 +10,8 @@ use prost::Message;
 
 use crate::api::control::task::TaskEncoder;
 
-/// Size at which a response is full. One more object always fits below gRPC's default limit of 4 MiB.
+/// Size at which a response is full. A response that exceeds it by one object still fits in gRPC's default limit of 4
+/// MiB.
 const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,12 +62,14 @@ fn new_revisions(before: Option<&Service>, current: &Service) -> Option<ServiceR
     let is_unchanged = |before: &Service| {
         before.version == current.version && before.revisions.keys().eq(current.revisions.keys())
     };
-    let tasks = current
+    let task_specs = current
         .revisions
         .iter()
         .map(|(number, revision)| (*number, task_spec_to_pb(&revision.task)));
-    (!before.is_some_and(is_unchanged))
-        .then(|| ServiceRevisions { service_id: current.id.to_string(), tasks: tasks.collect() })
+    (!before.is_some_and(is_unchanged)).then(|| ServiceRevisions {
+        service_id: current.id.to_string(),
+        tasks: task_specs.collect(),
+    })
 }
 
 /// Returns the objects whose encoding may have changed. Besides the changed objects, these are:
@@ -102,16 +105,16 @@ fn changed_objects(previous: &State, state: &State) -> BTreeSet<WatchedObject> {
     .collect()
 }
 
-/// Adds an object to `present`, or its id to `gone` if it no longer exists. Returns the number of bytes added.
+/// Adds an object to `present`, or its id to `removed_ids` if it no longer exists. Returns the number of bytes added.
 fn add_object<T: Message>(
     object: Option<T>,
     present: &mut Vec<T>,
     id: impl ToString,
-    gone: &mut Vec<String>,
+    removed_ids: &mut Vec<String>,
 ) -> usize {
     let Some(object) = object else {
-        gone.push(id.to_string());
-        return gone.last().map_or(0, String::len);
+        removed_ids.push(id.to_string());
+        return removed_ids.last().map_or(0, String::len);
     };
     let bytes = object.encoded_len();
     present.push(object);

@@ -29,9 +29,9 @@ pub async fn watch_service(
     let id = lookup::service(&view.state, &request.service)?.id;
     let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES_MAX);
     let (raft, clock) = (context.raft.clone(), context.clock.clone());
-    let following = async move {
-        let mut last = view;
-        if sender.send(Ok(build_response(&last, id, clock.now_ms()))).await.is_err() {
+    let watch_loop = async move {
+        let mut last_view = view;
+        if sender.send(Ok(build_response(&last_view, id, clock.now_ms()))).await.is_err() {
             return;
         }
         loop {
@@ -40,24 +40,26 @@ pub async fn watch_service(
                 () = sender.closed() => return,
             }
             let view = raft.view();
-            let changes = view.state.changes(&last.state);
+            let changes = view.state.changes(&last_view.state);
             let service_changed = changes.services.contains(&id)
                 || changes.tasks.iter().any(|task| task.service == id);
             let has_tasks_on = |node| view.state.services_of_node(node).contains(&id);
-            let nodes_changed =
+            let only_nodes_changed =
                 !service_changed && changes.nodes.iter().any(|node| has_tasks_on(*node));
-            let before = std::mem::replace(&mut last, view);
-            if last.state.service(id).is_none_or(|service| service.removed) {
+            let previous_view = std::mem::replace(&mut last_view, view);
+            if last_view.state.service(id).is_none_or(|service| service.removed) {
                 return;
             }
-            if !service_changed && !nodes_changed {
+            if !service_changed && !only_nodes_changed {
                 continue;
             }
             let now_ms = clock.now_ms();
-            let update = build_response(&last, id, now_ms);
+            let update = build_response(&last_view, id, now_ms);
             // A node's liveness affects the counts and messages of its tasks. Most other node changes do not affect the
             // response.
-            if nodes_changed && has_same_objects(&build_response(&before, id, now_ms), &update) {
+            if only_nodes_changed
+                && has_same_objects(&build_response(&previous_view, id, now_ms), &update)
+            {
                 continue;
             }
             if sender.send(Ok(update)).await.is_err() {
@@ -65,7 +67,7 @@ pub async fn watch_service(
             }
         }
     };
-    context.dispatch.request_scope.spawn("watch", OnError::Log, following);
+    context.dispatch.request_scope.spawn("watch", OnError::Log, watch_loop);
     Ok(ReceiverStream::new(receiver))
 }
 

@@ -23,7 +23,7 @@ const MAX_ASSIGNMENTS_PER_MESSAGE: usize = 500;
 const MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 impl OutboundHandler<'_> {
-    /// Sends the changes of the dirty tasks.
+    /// Sends the changes of the `dirty` tasks, which may differ from the last sent assignments.
     pub(super) async fn send_changed_tasks(
         &mut self,
         view: &StateView,
@@ -75,18 +75,18 @@ impl OutboundHandler<'_> {
     /// Returns whether `digest` matches the node's current assignments, and if so records them as sent.
     fn mark_sent_if_digest_matches(&mut self, state: &State, digest: &[u8]) -> bool {
         let (tasks, version) = (state.tasks_of_node(self.worker.node), self.features.version);
-        let all: BTreeMap<TaskId, AssignmentState> = tasks
+        let current: BTreeMap<TaskId, AssignmentState> = tasks
             .filter_map(|task| {
                 Some((task.id, AssignmentState::new(state.service(task.service)?, task, version)))
             })
             .collect();
-        if assignment_state::digest(all.iter().map(|(id, summary)| (*id, summary))) != digest {
+        if assignment_state::digest(current.iter().map(|(id, summary)| (*id, summary))) != digest {
             return false;
         }
-        for summary in all.values() {
+        for summary in current.values() {
             self.track_task(summary);
         }
-        self.sent_tasks = all;
+        self.sent_tasks = current;
         true
     }
 
@@ -107,8 +107,8 @@ impl OutboundHandler<'_> {
             wire::assignment_to_pb(service, task, &summary, self.track_task(&summary));
         // A task-specific spec is sent only once: the worker keeps it with the task.
         if !self.sent_tasks.contains_key(&task.id) {
-            let task_spec = expanded_spec(state, service, task);
-            assignment.spec = task_spec.as_ref().map(task_spec_to_pb).or(assignment.spec);
+            let expanded = expanded_spec(state, service, task);
+            assignment.spec = expanded.as_ref().map(task_spec_to_pb).or(assignment.spec);
         }
         if let Some(container) = assignment.spec.as_mut().and_then(|spec| spec.container.as_mut()) {
             // Create a missing bind source only in a single-node cluster. Otherwise each node would get a different
@@ -186,10 +186,10 @@ impl OutboundHandler<'_> {
     async fn send_secrets(&mut self, state: &State) -> Result<(), ApiError> {
         let live = self.sent_tasks.iter().filter(|(_, sent)| sent.desired < DesiredState::Shutdown);
         let live = live.map(|(id, _)| *id);
-        let used = secrets::files_for_tasks(state, self.worker.node, live, &self.secrets);
-        self.secrets = used.keys().copied().collect();
-        let new = used.into_iter().filter_map(|(key, content)| Some((key, content?)));
-        for ((file, version, task), content) in new {
+        let needed = secrets::files_for_tasks(state, self.worker.node, live, &self.sent_files);
+        self.sent_files = needed.keys().copied().collect();
+        let unsent = needed.into_iter().filter_map(|(key, content)| Some((key, content?)));
+        for ((file, version, task), content) in unsent {
             let task_id = task.map(|task| task.to_string()).unwrap_or_default();
             let content = content.expose().to_vec();
             self.send(ToWorker::TaskFile(pb::TaskFile { file, version, content, task_id })).await?;
@@ -202,6 +202,6 @@ impl OutboundHandler<'_> {
 fn expanded_spec(state: &State, service: &Service, task: &Task) -> Option<TaskSpec> {
     let node = state.node(task.node?)?;
     let container = template::render_container(service, task, node)?;
-    let shared = service.task_spec(task.revision)?;
-    Some(TaskSpec { container, ..TaskSpec::clone(shared) })
+    let revision_spec = service.task_spec(task.revision)?;
+    Some(TaskSpec { container, ..TaskSpec::clone(revision_spec) })
 }

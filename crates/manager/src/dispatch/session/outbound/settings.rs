@@ -51,7 +51,7 @@ impl OutboundHandler<'_> {
         }
         let DispatchState { scraping, clock, .. } = self.dispatch;
         let Some(config) =
-            scraping.config_if_changed(state, &mut self.scrape_versions, clock.now_ms())
+            scraping.config_if_changed(state, &mut self.sent_scrape_versions, clock.now_ms())
         else {
             return Ok(());
         };
@@ -61,11 +61,12 @@ impl OutboundHandler<'_> {
     /// Sends the trusted CAs and the revocations, if they changed.
     async fn send_trust(&mut self, state: &State) -> Result<(), ApiError> {
         let version = state.security().map_or(0, |security| security.trust_version);
-        if self.trust_version.is_some_and(|sent| sent >= version) {
+        if self.sent_trust_version.is_some_and(|sent| sent >= version) {
             return Ok(());
         }
-        self.trust_version = Some(version);
+        self.sent_trust_version = Some(version);
         let revoked = state.security().into_iter().flat_map(|security| security.revoked.keys());
+        // During a CA rotation, the worker must confirm that it trusts the CAs.
         let confirm = state.ca_unconfirmed_members().any(|id| id == self.worker.node);
         self.send(ToWorker::Trust(pb::Trust {
             confirm,
@@ -79,10 +80,10 @@ impl OutboundHandler<'_> {
     /// Sends the credentials for images that the worker may have to pull, before the tasks that need them.
     async fn send_logins(&mut self, state: &State) -> Result<(), ApiError> {
         let logins = images::logins_for_node(state, self.worker.node, &self.dispatch.volumes);
-        if logins == self.logins {
+        if logins == self.sent_logins {
             return Ok(());
         }
-        self.logins.clone_from(&logins);
+        self.sent_logins.clone_from(&logins);
         self.send(ToWorker::Logins(logins)).await
     }
 
@@ -108,7 +109,7 @@ impl OutboundHandler<'_> {
     async fn send_keeper(&mut self, state: &State) -> Result<(), ApiError> {
         let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.log_search);
         let keeper = node.map(|node| self.dispatch.logs.keepers.keeper_for(node));
-        match keeper.filter(|new| self.keeper.replace(new.clone()).as_ref() != Some(new)) {
+        match keeper.filter(|new| self.sent_keeper.replace(new.clone()).as_ref() != Some(new)) {
             Some(keeper) => self.send(ToWorker::Keeper(keeper)).await,
             None => Ok(()),
         }
@@ -122,11 +123,13 @@ impl OutboundHandler<'_> {
         // Sent even when empty: the worker may still be doing work from an earlier session.
         let node_volumes = self.dispatch.volumes.for_node(state, self.worker.node);
         let work = volumes::build_work(state, self.worker.node, &node_volumes);
-        if self.volume_work.as_ref() == Some(&work) {
+        if self.sent_volume_work.as_ref() == Some(&work) {
             return Ok(());
         }
+        // The containers of a leased part (replicated volume data) stop when neither a manager nor the replica
+        // responds.
         self.shared.set_has_leased_part(work.ship.iter().any(|part| part.leased));
-        self.volume_work = Some(work.clone());
+        self.sent_volume_work = Some(work.clone());
         self.send(ToWorker::VolumeWork(work)).await
     }
 }

@@ -1,4 +1,4 @@
-//! Chooses the next message for a target, and the recipients that it skips.
+//! Chooses the next message for an alert target, and the mail recipients to skip when sending it.
 //!
 //! A round tries each waiting message once, oldest first, so a refused message or recipient delays no other. A refused
 //! recipient is skipped for the rest of the round, and therefore never receives an alert's resolution before the alert
@@ -70,51 +70,52 @@ impl DeliveryRounds {
 mod tests {
     use super::*;
 
-    fn names<T: FromIterator<String>>(letters: &str) -> T {
+    /// Returns one recipient for each letter.
+    fn recipients<T: FromIterator<String>>(letters: &str) -> T {
         letters.chars().map(String::from).collect()
     }
 
-    fn list(letters: &str) -> Vec<String> {
-        names(letters)
+    fn recipient_list(letters: &str) -> Vec<String> {
+        recipients(letters)
     }
 
     #[test]
     fn deferred_recipient_catches_up_without_delaying_others() {
-        let mut rounds = DeliveryRounds::new(&list("abc"));
-        assert!(!rounds.record_recipients(1, &list("a"), &list("c")));
-        assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, names("b"))));
+        let mut rounds = DeliveryRounds::new(&recipient_list("abc"));
+        assert!(!rounds.record_recipients(1, &recipient_list("a"), &recipient_list("c")));
+        assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, recipients("b"))));
         assert!(!rounds.record_success(2));
         assert_eq!(rounds.next_attempt(&[1, 2]), None);
 
         rounds.begin_next_round();
-        assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, names("ac"))));
+        assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, recipients("ac"))));
         assert!(rounds.record_success(1));
-        assert_eq!(rounds.next_attempt(&[2]), Some((2, names("ac"))));
+        assert_eq!(rounds.next_attempt(&[2]), Some((2, recipients("ac"))));
         assert!(
-            rounds.record_recipients(2, &[], &list("b")),
+            rounds.record_recipients(2, &[], &recipient_list("b")),
             "a permanent rejection ends the retries"
         );
-        assert_eq!(rounds.next_attempt(&[3]), Some((3, names(""))));
+        assert_eq!(rounds.next_attempt(&[3]), Some((3, recipients(""))));
         assert!(rounds.finished_recipients.is_empty());
     }
 
     #[test]
     fn message_rejected_for_all_recipients_is_retried() {
-        let mut rounds = DeliveryRounds::new(&list("ab"));
-        assert!(!rounds.record_recipients(1, &[], &list("ab")));
+        let mut rounds = DeliveryRounds::new(&recipient_list("ab"));
+        assert!(!rounds.record_recipients(1, &[], &recipient_list("ab")));
         assert_eq!(rounds.next_attempt(&[1, 2]), None);
         rounds.begin_next_round();
-        assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, names(""))));
+        assert_eq!(rounds.next_attempt(&[1, 2]), Some((1, recipients(""))));
     }
 
     #[test]
     fn refused_message_does_not_delay_other_messages() {
         let mut rounds = DeliveryRounds::new(&[]);
         rounds.postpone(1);
-        assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, names(""))));
+        assert_eq!(rounds.next_attempt(&[1, 2]), Some((2, recipients(""))));
         assert!(rounds.record_success(2));
         assert_eq!(rounds.next_attempt(&[1]), None);
         rounds.begin_next_round();
-        assert_eq!(rounds.next_attempt(&[1]), Some((1, names(""))));
+        assert_eq!(rounds.next_attempt(&[1]), Some((1, recipients(""))));
     }
 }

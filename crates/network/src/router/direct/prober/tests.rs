@@ -1,4 +1,5 @@
-//! Tests of the prober, with several nodes on a simulated switch and a simulated clock.
+//! Tests of the prober, which finds the peers that are reachable without a tunnel. Several nodes run on a simulated
+//! switch with a simulated clock.
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -142,15 +143,15 @@ fn peers_become_reachable_after_three_full_sized_probes() {
 
 /// Partitions the nodes with `filter` and then heals the partition. Returns the time that its detection took.
 fn partition_and_heal(switch: &mut SimulatedSwitch, filter: fn(&ProbeFrame) -> bool) -> Duration {
-    let others = switch.nodes.len() - 1;
-    switch.run_until(20 * SECOND, |switch| switch.all_have_reachable_count(others));
+    let peer_count = switch.nodes.len() - 1;
+    switch.run_until(20 * SECOND, |switch| switch.all_have_reachable_count(peer_count));
     switch.run_for(5 * SECOND);
     switch.filter = filter;
     let elapsed = switch.run_until(7 * SECOND, |switch| switch.all_have_reachable_count(0));
     switch.run_for(10 * SECOND);
     assert!(switch.all_have_reachable_count(0));
     switch.filter = |_| true;
-    switch.run_until(25 * SECOND, |switch| switch.all_have_reachable_count(others));
+    switch.run_until(25 * SECOND, |switch| switch.all_have_reachable_count(peer_count));
     elapsed
 }
 
@@ -217,9 +218,9 @@ fn five_hundred_peers_stay_within_the_rate_limit() {
     let start = switch.now;
     let mut sent_packets = 0;
     let mut node = switch.nodes.remove(&first).unwrap();
-    for (number, peer) in &mut switch.nodes {
+    for (peer_ip, peer) in &mut switch.nodes {
         let announcement = peer.announcement(&mut switch.rng);
-        assert_eq!(host_of(announcement.from.mac), Some(*number));
+        assert_eq!(host_of(announcement.from.mac), Some(*peer_ip));
         assert_eq!(node.receive(&announcement, start), None);
     }
     let mut now = start;

@@ -1,7 +1,8 @@
-//! Sends every container option through each translation: flags, Compose, Docker's API and the import.
+//! Sends every container option through each translation: flags, Compose, Docker's API and `import docker`.
 //!
-//! A new field of `ContainerOptions` does not compile until [`all_options`] and [`fields`] have it. Each test then
-//! fails until its translation carries the field, or lists it as one that the format cannot express.
+//! After a field is added to `ContainerOptions`, this file does not compile until [`all_options`] and [`fields`]
+//! include it. Each test then fails until its translation preserves the field, or the test lists the field as
+//! inexpressible in that format.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -212,7 +213,7 @@ services:
     secrets: [{source: key, uid: '33', gid: '34', mode: 0400}]
     volumes: ['/var/run/docker.sock:/var/run/docker.sock']
 ";
-    // `keep_unhealthy` has no key: it is set unless the file has a key for Swarm, such as `endpoint_mode`.
+    // `keep_unhealthy` has no Compose key: it is set unless the file uses a Swarm-only key, such as `endpoint_mode`.
     let plain = round_trip_compose(&load_compose(text.to_owned()));
     assert_all_except("file for Compose", &plain, &["image_digest", "endpoint_mode"]);
     let swarm =
@@ -225,13 +226,17 @@ fn docker_api_carries_every_option() {
     let (full, empty) =
         (stored_service(all_options()), stored_service(pb::ContainerOptions::default()));
     let secrets = [StoredFile { name: "key".into(), ..Default::default() }];
-    let send = |source: &pb::Service, target: Option<&pb::Service>| {
-        from_docker(&to_docker(source, &networks()), target, &networks(), &secrets).unwrap()
+    let round_trip = |source: &pb::Service, existing: Option<&pb::Service>| {
+        from_docker(&to_docker(source, &networks()), existing, &networks(), &secrets).unwrap()
     };
-    assert_all_except("create", &send(&full, None), NOT_IN_DOCKER_SERVICES);
-    assert_all_except("update that sets all", &send(&full, Some(&empty)), NOT_IN_DOCKER_SERVICES);
-    assert_all_except("update that changes nothing", &send(&full, Some(&full)), &[]);
-    assert_fields("update that removes all", &send(&empty, Some(&full)), |name| {
+    assert_all_except("create", &round_trip(&full, None), NOT_IN_DOCKER_SERVICES);
+    assert_all_except(
+        "update that sets all",
+        &round_trip(&full, Some(&empty)),
+        NOT_IN_DOCKER_SERVICES,
+    );
+    assert_all_except("update that changes nothing", &round_trip(&full, Some(&full)), &[]);
+    assert_fields("update that removes all", &round_trip(&empty, Some(&full)), |name| {
         NOT_IN_DOCKER_SERVICES.contains(&name)
     });
 }
@@ -249,7 +254,7 @@ fn service_import_carries_every_option() {
 
 #[test]
 fn container_import_carries_every_option() {
-    let second = 1_000_000_000_u64;
+    let second_ns = 1_000_000_000_u64;
     let host_config = json!({
         "CapAdd": ["CAP_NET_ADMIN"], "CapDrop": ["CAP_CHOWN"],
         "Ulimits": [{ "Name": "nofile", "Soft": 1024, "Hard": 2048 }], "Sysctls": { "net.core.somaxconn": "512" },
@@ -261,8 +266,8 @@ fn container_import_carries_every_option() {
         "Mounts": [{ "Type": "bind", "Source": "/var/run/docker.sock", "Target": "/var/run/docker.sock" }],
     });
     let healthcheck = json!({
-        "Interval": 9 * second, "Timeout": 2 * second, "Retries": 4,
-        "StartPeriod": 7 * second, "StartInterval": 3 * second,
+        "Interval": 9 * second_ns, "Timeout": 2 * second_ns, "Retries": 4,
+        "StartPeriod": 7 * second_ns, "StartInterval": 3 * second_ns,
     });
     let container = json!({
         "Id": "c".repeat(64), "Name": "/web", "State": { "Running": true, "Status": "running" },

@@ -1,4 +1,5 @@
-//! Runs the cases in `values.txt`. Each gives a flag's value and the expected result or error.
+//! Runs the cases in `values.txt`. Each line has a flag and its value, followed by `=` and the expected result, or by
+//! `!` and a part of the expected error.
 
 use std::fmt::Write as _;
 
@@ -53,8 +54,8 @@ fn parse_flag(flag: &str, value: &str) -> Result<String, String> {
         _ if flag.ends_with('=') => vec!["service", "create", "--name", "web", &joined, "web"],
         _ => vec!["service", "create", "--name", "web", flag, value, "web"],
     };
-    let line = std::iter::once("clusterctl").chain(words);
-    let cli = Cli::parse_args(line).map_err(|error| error.to_string())?;
+    let argv = std::iter::once("clusterctl").chain(words);
+    let cli = Cli::parse_args(argv).map_err(|error| error.to_string())?;
     let Command::Service(ServiceCommand::Create(args)) = cli.command else {
         return Ok("ok".to_owned());
     };
@@ -84,8 +85,8 @@ fn spec_value(flag: &str, spec: &pb::ServiceSpec) -> String {
         "--update-max-failure-ratio" => update.max_failure_ratio_ppm.to_string(),
         "--generic-resource" => join_with(&task.generic, |(kind, count)| format!("{kind}={count}")),
         "-p" => join_with(&spec.ports, |port| {
-            let (protocol, host) = (port.protocol() == Protocol::Udp, port.host);
-            let suffixes = [(protocol, "/udp"), (host, " host")]
+            let (is_udp, is_host_mode) = (port.protocol() == Protocol::Udp, port.host);
+            let suffixes = [(is_udp, "/udp"), (is_host_mode, " host")]
                 .map(|(is_set, text)| if is_set { text } else { "" });
             format!("{}:{}{}", port.published, port.target, suffixes.concat())
         }),

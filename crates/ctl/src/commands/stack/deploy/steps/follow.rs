@@ -23,7 +23,8 @@ use crate::invocation::Invocation;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WITHDRAWAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Time for the leader to fail a queued change after this deploy has seen its dependency fail.
+/// Time that the leader gets to mark a queued change as failed, after this deploy has seen the change's dependency
+/// fail.
 const LEADER_DECISION_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl StackDeployment<'_> {
@@ -88,8 +89,8 @@ impl StackDeployment<'_> {
         self.skip_service(member, invocation);
     }
 
-    /// Polls the queue. Returns `None` once the change has left the queue, and its entry if it has failed or is still
-    /// waiting after `timeout`.
+    /// Polls the queue. Returns `None` once the change has left the queue. Returns the change's queue entry if the
+    /// change has failed or is still waiting after `timeout`.
     async fn wait_until_dequeued(
         &mut self,
         member: &StackService,
@@ -147,8 +148,8 @@ impl StackDeployment<'_> {
         Err(withdrawn_error(member, &self.stack.name))
     }
 
-    /// Drops changes that have failed or are no longer queued. Called before an aborted deploy prints which services
-    /// stay queued.
+    /// Removes from `self.queued` the changes that have failed or have left the managers' queue. Called before an
+    /// aborted deploy prints which services stay queued.
     pub(super) async fn prune_dequeued(&mut self) {
         if self.queued.is_empty() {
             return;

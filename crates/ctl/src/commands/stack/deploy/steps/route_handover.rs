@@ -34,7 +34,7 @@ impl StackDeployment<'_> {
         member: &StackService,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let (mut changed, mut result) = (Vec::new(), Ok(()));
+        let (mut updated_owners, mut result) = (Vec::new(), Ok(()));
         for owner in self.conflicting_services(member) {
             let (spec, routing) = without_conflicts(&owner, member);
             result = self.update_owner(&owner.id, spec, &routing).await;
@@ -43,12 +43,12 @@ impl StackDeployment<'_> {
             }
             let (from, to) = (name_of(&owner), &member.spec.name);
             invocation.printer.message(&format!("service {from} makes way for {to}"));
-            changed.push(owner);
+            updated_owners.push(owner);
         }
         if result.is_ok() {
             result = Box::pin(self.write_service(member, &[], invocation)).await;
         }
-        for owner in changed.into_iter().filter(|_| result.is_err()) {
+        for owner in updated_owners.into_iter().filter(|_| result.is_err()) {
             let name = name_of(&owner).to_owned();
             let (spec, routing) =
                 (owner.spec.unwrap_or_default(), owner.routing.unwrap_or_default());

@@ -91,7 +91,7 @@ impl StackDeployment<'_> {
         };
         let result = tokio::select! {
             result = converge::wait_for_goal(invocation, &mut self.client, goal, &wait_args) => result,
-            // This also receives a signal that arrived before the wait installed its own handler.
+            // This branch also receives a signal that arrived before `wait_for_goal` installed its own handler.
             signal = self.signals.next() => return Err(on_signal(signal)),
         };
         match result {

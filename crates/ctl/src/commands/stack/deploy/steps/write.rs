@@ -70,9 +70,9 @@ impl StackDeployment<'_> {
             if !existing.as_ref().is_none_or(is_ours) {
                 return Err(error);
             }
-            // The service still has the same id, so `NotFound` refers to an object that it needs.
-            let is_same = existing.as_ref().map(|service| &service.id) == previous_id.as_ref();
-            if error.code == Some(Code::NotFound) && is_same {
+            // If the service still has the same id, `NotFound` refers to an object that the service needs.
+            let is_same_id = existing.as_ref().map(|service| &service.id) == previous_id.as_ref();
+            if error.code == Some(Code::NotFound) && is_same_id {
                 return Err(self.explain_not_found(error).await?);
             }
         }
@@ -113,7 +113,7 @@ impl StackDeployment<'_> {
             spec.task.get_or_insert_default().force_update += 1;
         }
         let before = existing.as_ref().and_then(|service| service.spec.as_ref());
-        let is_same = before.is_some_and(|before| check::is_equivalent(before, &spec));
+        let is_same_spec = before.is_some_and(|before| check::is_equivalent(before, &spec));
         let resolve = match (&member.build, member.resolve_policy, self.args.resolve_image) {
             // A locally built image is in no registry, or its name refers to a different image there.
             (Some(_), ..) => ResolvePolicy::Never,
@@ -123,7 +123,7 @@ impl StackDeployment<'_> {
         // If the image's tag now resolves to a new image, a job runs again, but an ordinary service whose tasks have
         // completed does not.
         let is_done = existing.as_ref().is_some_and(has_finished);
-        let keeps_spec = is_same && (resolve != ResolvePolicy::Always || is_done);
+        let keeps_spec = is_same_spec && (resolve != ResolvePolicy::Always || is_done);
         let old_routing = existing.as_ref().and_then(|service| service.routing.as_ref());
         let routing = routing::routing_if_changed(old_routing, &member.routing);
         // An unchanged service with unfinished dependencies is still queued, so that its dependents transitively wait
@@ -139,7 +139,7 @@ impl StackDeployment<'_> {
             no_resolve_image: resolve == ResolvePolicy::Never,
         };
         // Some images of a stack may be public and have no login.
-        if registry.with_registry_auth && has_login(&spec, invocation) {
+        if registry.with_registry_auth && has_registry_login(&spec, invocation) {
             registry.send_credentials(&mut self.client, &spec, invocation).await?;
         }
         let add_context = |error: Error| Error {
@@ -256,8 +256,9 @@ impl StackDeployment<'_> {
         Ok(())
     }
 
-    /// Replaces a service atomically, and retries during an election. If an attempt succeeded without a response, the
-    /// old service is gone or the name is taken, and the caller compares the new service like any existing one.
+    /// Replaces a service atomically, and retries during a leader election. If an attempt succeeded but its response
+    /// was lost, the retry fails because the old service is gone or the name is taken. The caller then compares the new
+    /// service like any existing one.
     async fn recreate_service(
         &mut self,
         old: &pb::Service,
@@ -348,15 +349,16 @@ impl StackDeployment<'_> {
         member: &StackService,
         existing: Option<&pb::Service>,
     ) -> pb::ServiceSpec {
-        let newest = |file: &pb::FileUse| self.file_versions.get(&(file.kind, file.name.clone()));
+        let stored_version =
+            |file: &pb::FileUse| self.file_versions.get(&(file.kind, file.name.clone()));
         let mut spec = desired_spec(member, existing, |file| {
-            newest(file).is_none_or(|newest| *newest == file.version)
+            stored_version(file).is_none_or(|stored_version| *stored_version == file.version)
         });
         let container = spec.task.as_mut().and_then(|task| task.container.as_mut());
         let options = container.and_then(|container| container.options.as_mut());
         for file_use in options.into_iter().flat_map(|options| &mut options.files) {
             if file_use.version == 0 {
-                file_use.version = newest(file_use).copied().unwrap_or_default();
+                file_use.version = stored_version(file_use).copied().unwrap_or_default();
             }
         }
         spec
@@ -376,7 +378,7 @@ fn is_conflict(error: &Error) -> bool {
 
 /// Returns whether the local Docker configuration has a login for the image's registry. As with Docker, a failing
 /// credential helper does not fail the deploy, because the image may be public.
-fn has_login(spec: &pb::ServiceSpec, invocation: &mut Invocation) -> bool {
+fn has_registry_login(spec: &pb::ServiceSpec, invocation: &mut Invocation) -> bool {
     let container = spec.task.as_ref().and_then(|task| task.container.as_ref());
     let image = container.map_or("", |container| container.image.as_str());
     match docker_config::load_login(&repository(image)) {
