@@ -190,7 +190,7 @@ mod tests {
         let task_specs = [(1, spec()), (2, forced), (3, placed)].into();
         objects.apply(WatchResponse {
             services: vec![Service { revision: 3, ..service() }],
-            revisions: vec![ServiceRevisions { service_id: service().id, task_specs }],
+            revisions: vec![ServiceRevisions { service_id: service().id, tasks: task_specs }],
             ..Default::default()
         });
         assert_eq!(

@@ -9,7 +9,7 @@ use flate2::bufread::MultiGzDecoder;
 use liblzma::bufread::XzDecoder;
 
 const BUFFER_BYTES: usize = 128 << 10;
-const MAGIC_BYTES: u64 = 6;
+const MAX_MAGIC_LEN: u64 = 6;
 /// Memory limit of the xz decoder, enough for `xz -9`. A forged header could otherwise request 4 GiB.
 const XZ_MEMORY_LIMIT: u64 = 80 << 20;
 const XZ_CONCATENATED: u32 = liblzma::stream::CONCATENATED;
@@ -41,7 +41,7 @@ pub(crate) fn decompress(
     mut input: impl Read + Send + 'static,
 ) -> io::Result<(CompressionFormat, Box<dyn Read + Send>)> {
     let mut magic = Vec::new();
-    input.by_ref().take(MAGIC_BYTES).read_to_end(&mut magic)?;
+    input.by_ref().take(MAX_MAGIC_LEN).read_to_end(&mut magic)?;
     let format = CompressionFormat::detect(&magic);
     let reader = Cursor::new(magic).chain(input);
     if format == CompressionFormat::Uncompressed {

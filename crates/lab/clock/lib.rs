@@ -31,14 +31,14 @@ const CLOCK_GETTIME: c_long = 113;
 
 /// Ids of the wall clocks (the clocks that give the date): REALTIME, REALTIME_COARSE, REALTIME_ALARM and TAI. Only
 /// these clocks are shifted.
-const DATES: [c_int; 4] = [0, 5, 8, 11];
+const WALL_CLOCK_IDS: [c_int; 4] = [0, 5, 8, 11];
 /// Marks that the offset has not been read from the environment yet.
-const UNREAD: i64 = i64::MIN;
-static OFFSET_MS: AtomicI64 = AtomicI64::new(UNREAD);
+const OFFSET_UNSET: i64 = i64::MIN;
+static OFFSET_MS: AtomicI64 = AtomicI64::new(OFFSET_UNSET);
 
 fn offset_ms() -> i64 {
     let known = OFFSET_MS.load(Ordering::Relaxed);
-    if known != UNREAD {
+    if known != OFFSET_UNSET {
         return known;
     }
     // SAFETY: the name is NUL-terminated, and so is a non-null result of `getenv`.
@@ -77,7 +77,7 @@ pub unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Time) -> c_int {
     // SAFETY: the arguments are forwarded unchanged, and `time` is dereferenced only after the kernel has accepted it.
     unsafe {
         let answer = syscall(CLOCK_GETTIME, c_long::from(clock), time) as c_int;
-        if answer == 0 && DATES.contains(&clock) {
+        if answer == 0 && WALL_CLOCK_IDS.contains(&clock) {
             let nanos = (*time).rest + offset_ms() % 1000 * 1_000_000;
             (*time).seconds += offset_ms() / 1000 + nanos.div_euclid(1_000_000_000);
             (*time).rest = nanos.rem_euclid(1_000_000_000);

@@ -36,7 +36,8 @@ pub struct ManagerContext {
     /// The executor on which plans are computed.
     pub background_executor: BackgroundExecutor,
     pub audit: Arc<AuditQueue>,
-    /// The user who is named in the events of proposed commands. Empty if no user is involved.
+    /// The caller. Events that result from commands proposed through this context are attributed to this user. Empty if
+    /// no user is involved.
     pub user: Arc<str>,
 }
 

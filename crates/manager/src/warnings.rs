@@ -1,4 +1,5 @@
-//! Computes all warnings from the state and from [`WarningInputs`]. `cluster info` shows them, and each becomes an alert.
+//! Computes all warnings from the state and from [`WarningInputs`]. `cluster info` shows them, and each becomes an
+//! alert.
 //!
 //! Every other problem that a command reports either raises another kind of alert or has a reason to raise none:
 //!

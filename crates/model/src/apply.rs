@@ -324,7 +324,7 @@ impl ApplyContext<'_> {
             }
             let old_state = task.status.state;
             // Updates within the same state: a running task may change its readiness, and any non-terminal task may
-            // change its message. `readiness` is the sequence number that orders these reports.
+            // change its message. `readiness_seq` is the sequence number that orders these reports.
             let is_same_state_update = old_state == report.state
                 && !old_state.is_terminal()
                 && report.readiness_seq > task.status.readiness_seq;

@@ -4,9 +4,9 @@
 //! the names of their fields, and unknown names are refused. A release may therefore add tables, fields and variants,
 //! but it must never remove one or change its stored name.
 //!
-//! A cluster may have a million tasks, so tasks, plans and status reports are stored by position instead, with postcard.
-//! Each such *row* (one task, plan step or report) ends with an optional JSON extension, which holds the row's newer
-//! fields.
+//! A cluster may have a million tasks, so tasks, plans and status reports are stored by position instead, with
+//! postcard. Each such *row* (one task, plan step or report) ends with an optional JSON extension, which holds the
+//! row's newer fields.
 //!
 //! Until every manager of a cluster runs 0.4.0, the encoders write the formats of 0.3.0; see [`crate::legacy`].
 
@@ -121,7 +121,8 @@ pub fn encode_state(state: &State, mut out: impl Write) -> Result<(), FormatErro
     Ok(out.write_all(&postcard::to_extend(&layout, vec![format])?)?)
 }
 
-/// Writes the version, one line of JSON with all tables except the tasks, and the blocks of tasks. An empty block is last.
+/// Writes the version, one line of JSON with all tables except the tasks, and the blocks of tasks. An empty block is
+/// last.
 pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result<(), FormatError> {
     let mut bytes = vec![state.version().max(ClusterVersion::V0_4).0];
     serde_json::to_writer(&mut bytes, &state.tables)?;

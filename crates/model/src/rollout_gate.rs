@@ -1,9 +1,10 @@
 //! Rollout gates. A *gate* is a set of extra readiness requirements for a new task: its health check must pass if the
 //! check of the replaced tasks passed, and it must listen on the ports on which they listened.
 //!
-//! Outside rollouts, workers are lenient. A task counts as ready after a timeout even if it listens on no port, and with
-//! `keep_unhealthy` even if its health check fails, because many images have unused ports and broken checks. Once the
-//! previous revision has shown that a port or a check works, that lenience would let a bad release replace every replica.
+//! Outside rollouts, workers are lenient. A task counts as ready after a timeout even if it listens on no port, and
+//! with `keep_unhealthy` even if its health check fails, because many images have unused ports and broken checks. Once
+//! the previous revision has shown that a port or a check works, that lenience would let a bad release replace every
+//! replica.
 //!
 //! Managers derive the gate from the state and send it with the assignment. The worker reports the task as not ready
 //! until the task passes the gate, and stops it as failed after a timeout. The rollout's failure action then applies as

@@ -173,7 +173,8 @@ pub struct TaskSpec {
 }
 
 impl TaskSpec {
-    /// Returns the oldest worker version that runs a task exactly as this spec demands. Older workers ignore unknown fields.
+    /// Returns the oldest worker version that runs a task exactly as this spec demands. Older workers ignore unknown
+    /// fields.
     pub fn min_worker_version(&self) -> ClusterVersion {
         crate::legacy::requirements::worker_version(self).max(self.min_version.unwrap_or_default())
     }

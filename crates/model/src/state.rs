@@ -81,8 +81,8 @@ pub struct State {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Tables {
-    /// The highest version of any applied log entry. It keeps its default value until the cluster is at 0.4.0; see
-    /// [`State::version`].
+    /// The highest [`ClusterVersion`] of any applied log entry. It keeps its default value until the cluster is at
+    /// 0.4.0; see [`State::version`].
     pub version: ClusterVersion,
     pub cluster: Option<Arc<Cluster>>,
     pub security: Option<Arc<SecuritySettings>>,
@@ -103,7 +103,7 @@ pub(crate) struct Tables {
     /// `None` until the first network is created, which also sets the address pool.
     pub networks: Option<Arc<NetworkTable>>,
     pub ingress: Arc<IngressTables>,
-    /// Registry credentials by scope: a registry, optionally with the beginning of a repository's name.
+    /// Registry credentials by scope: a registry host with an optional repository prefix.
     #[serde(with = "rows")]
     pub logins: OrdMap<String, Arc<StoredLogin>>,
     /// Secrets and configs.
@@ -250,7 +250,7 @@ impl State {
     }
 
     /// Returns the services whose names sort after `name`, in order. Removed services are excluded.
-    pub fn services_named_after(&self, name: &str) -> impl Iterator<Item = &Service> {
+    pub fn services_after_name(&self, name: &str) -> impl Iterator<Item = &Service> {
         let after = (Bound::Excluded(name), Bound::Unbounded);
         let ids = self.service_names.range::<_, str>(after).map(|(_, id)| *id);
         ids.filter_map(|id| self.service(id))

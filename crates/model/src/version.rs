@@ -4,8 +4,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The feature level of a program, or the level that is needed to read a request or stored value. Each release raises it
-/// by one.
+/// The feature level of a program, or the level that is needed to read a request or stored value. Each release raises
+/// it by one.
 ///
 /// Releases up to 0.3.0 used a separate version counter for each kind of peer:
 ///

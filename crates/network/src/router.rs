@@ -16,13 +16,13 @@
 //! 4. Call [`Router::apply`] with the complete desired state after every change. The state is in effect when the call
 //!    returns. Only then start the container, or send a stop signal to a task that was just removed from
 //!    [`DesiredRouterState::services`].
-//! 5. Call [`release_task_netns`] for a terminated task, after removing it from [`DesiredRouterState::tasks`].
+//! 5. Call [`release_task_netns`] for a terminated task, after removing it from [`DesiredRouterState::task_addresses`].
 //!
 //! | event | change in [`DesiredRouterState`] | effect on tasks |
 //! | --- | --- | --- |
 //! | a task is ready | it is added to `services` | it receives new connections |
 //! | a task is to stop | it is removed from `services` | open connections continue, UDP goes to other tasks |
-//! | a task exited a second ago | it is removed from `tasks` | connections to it are refused immediately |
+//! | a task exited a second ago | it is removed from `task_addresses` | connections to it are refused immediately |
 //! | a node's tasks are given up | the node is removed from `nodes` | open connections fail with an error |
 //!
 //! The delay of one second lets the task's last packets arrive. A node's tasks are *given up* when the managers
@@ -388,7 +388,7 @@ impl Router {
         self.0.uplink_addresses().host
     }
 
-    /// Returns the MTU for packets that this host sends from `underlay`, to be used as [`RouterNode::mtu`].
+    /// Returns the MTU for packets that this host sends from `underlay_ip`, to be used as [`RouterNode::mtu`].
     pub async fn mtu(&self, underlay_ip: IpAddr) -> io::Result<u32> {
         let host = &self.0.host_netlink;
         let links = host.links().await?;

@@ -21,7 +21,7 @@ use cluster_model::spec::{JobSchedule, OverlapPolicy};
 use cluster_model::{JobOutcome, JobRun, PlanStep, Service};
 
 use crate::PlanNote;
-use crate::slots::{StageSteps, StageView};
+use crate::slots::{ServicePlanInput, StageSteps};
 
 pub use schedule::{next_after, validate};
 
@@ -31,7 +31,7 @@ use schedule::CronCalendar;
 /// clock skew between managers.
 const MAX_CLOCK_SKEW_MS: u64 = 10 * 60_000;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let service = view.service;
     let Some(schedule) = service.spec.job.schedule.as_ref() else { return };
     let calendar = match CronCalendar::new(&schedule.cron, &schedule.time_zone) {
@@ -64,7 +64,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 fn launch_or_skip(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     schedule: &JobSchedule,
     children: &[&Service],
     scheduled_at_ms: u64,

@@ -20,13 +20,13 @@ use cluster_model::{
 };
 
 use crate::budget::is_healthy;
-use crate::slots::{Slot, StageSteps, StageView, is_unplaced};
+use crate::slots::{ServicePlanInput, Slot, StageSteps, is_unplaced};
 use crate::{rollout, schedule, volumes};
 
 use limiter::DrainLimiter;
 pub(crate) use limiter::startup_deadline_ms;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     for draining in assess_tasks(view) {
         let needs_action =
             matches!(draining.verdict, DrainVerdict::StopNow | DrainVerdict::StartReplacement);
@@ -54,7 +54,11 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Stops the task, and creates a successor unless another task already fills the slot.
-fn stop_and_replace(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &mut StageSteps) {
+fn stop_and_replace(
+    view: &ServicePlanInput<'_>,
+    draining: &DrainingTask<'_>,
+    steps: &mut StageSteps,
+) {
     let task = draining.task;
     let reason = TaskReason::Reschedule(draining.cause);
     steps.set_desired(task, DesiredState::Shutdown, reason.clone());
@@ -72,7 +76,11 @@ fn stop_and_replace(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &m
 }
 
 /// Starts a replacement while the task keeps running.
-fn start_replacement(view: &StageView<'_>, draining: &DrainingTask<'_>, steps: &mut StageSteps) {
+fn start_replacement(
+    view: &ServicePlanInput<'_>,
+    draining: &DrainingTask<'_>,
+    steps: &mut StageSteps,
+) {
     let task = draining.task;
     let must_wait =
         !may_overlap(view.state, view.service) || draining.slot.has_alive_task(Some(task.id));
@@ -166,7 +174,7 @@ pub(crate) enum DrainVerdict<'a> {
 
 /// Returns the tasks of a service that must leave their nodes, each with its verdict. Unhealthy tasks come first,
 /// because they leave regardless of the budget.
-pub(crate) fn assess_tasks<'a>(view: &StageView<'a>) -> Vec<DrainingTask<'a>> {
+pub(crate) fn assess_tasks<'a>(view: &ServicePlanInput<'a>) -> Vec<DrainingTask<'a>> {
     let state = view.state;
     let mut draining: Vec<(Slot<'a>, &'a Task, &'a Node, RescheduleCause)> = view
         .slots
@@ -190,7 +198,7 @@ pub(crate) fn assess_tasks<'a>(view: &StageView<'a>) -> Vec<DrainingTask<'a>> {
 }
 
 fn drain_verdict<'a>(
-    view: &StageView<'a>,
+    view: &ServicePlanInput<'a>,
     slot: &Slot<'a>,
     task: &'a Task,
     node: &Node,
@@ -260,7 +268,7 @@ fn drain_verdict<'a>(
 
 /// Returns the replacements of a task that were started and given up since its node last changed.
 pub(crate) fn abandoned_replacements<'s>(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     slot: &Slot<'s>,
     task: &Task,
 ) -> impl Iterator<Item = &'s Task> + use<'s> {

@@ -15,7 +15,7 @@ use cluster_model::{
 use crate::UnreachableTasks;
 use crate::drain::{DrainVerdict, assess_tasks};
 use crate::schedule::{self, PlacementInspection, RankedNode};
-use crate::slots::{ServiceSlots, StageView};
+use crate::slots::{ServicePlanInput, ServiceSlots};
 use crate::storm::StormGuard;
 use crate::{restart, volumes};
 
@@ -240,8 +240,13 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
     let storm_guard = StormGuard::new(view, now_ms);
     for service in services.into_iter().filter_map(|service| view.service(service)) {
         let slots = ServiceSlots::for_service(view, service.id);
-        let draining =
-            assess_tasks(&StageView::new(view, service, &slots, &storm_guard, now_ms.into()));
+        let draining = assess_tasks(&ServicePlanInput::new(
+            view,
+            service,
+            &slots,
+            &storm_guard,
+            now_ms.into(),
+        ));
         for task in live.iter().filter(|task| task.service == service.id) {
             let verdict = draining.iter().find(|draining| draining.task.id == task.id);
             let reason = match verdict.map(|draining| draining.verdict) {

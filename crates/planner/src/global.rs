@@ -13,7 +13,7 @@ use cluster_model::{
     DesiredState, JobOutcome, NewTask, Node, NodeAvailability, NodeId, NodeState, Task, TaskReason,
 };
 
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 
 /// The relation of a node to a global service.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ enum NodeEligibility {
     Ineligible(RescheduleCause),
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let no_node_matches = !view.state.nodes().any(|node| meets_constraints(view, node));
     for slot in view.slots.iter() {
         if !retire_slot(view, &slot, no_node_matches, steps) {
@@ -40,29 +40,29 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Returns the number of eligible nodes that have no task.
-pub(crate) fn count_vacant_nodes(view: &StageView<'_>) -> usize {
+pub(crate) fn count_vacant_nodes(view: &ServicePlanInput<'_>) -> usize {
     let slots = slots_by_node(view);
     eligible_nodes(view)
         .filter(|node| !slots.get(&node.id).is_some_and(|slot| is_satisfied(view, slot)))
         .count()
 }
 
-fn eligible_nodes<'a>(view: &StageView<'a>) -> impl Iterator<Item = &'a Node> {
+fn eligible_nodes<'a>(view: &ServicePlanInput<'a>) -> impl Iterator<Item = &'a Node> {
     view.state.nodes().filter(|node| eligibility(view, Some(node)) == NodeEligibility::Eligible)
 }
 
-fn slots_by_node<'a>(view: &StageView<'a>) -> BTreeMap<NodeId, Slot<'a>> {
+fn slots_by_node<'a>(view: &ServicePlanInput<'a>) -> BTreeMap<NodeId, Slot<'a>> {
     view.slots.iter().filter_map(|slot| Some((target_node(&slot)?, slot))).collect()
 }
 
 /// Returns whether the slot is occupied or has completed, so that its node needs no new task.
-fn is_satisfied<'a>(view: &StageView<'a>, slot: &Slot<'a>) -> bool {
+fn is_satisfied<'a>(view: &ServicePlanInput<'a>, slot: &Slot<'a>) -> bool {
     view.is_occupied(slot) || view.completed_task(slot).is_some()
 }
 
 /// Returns whether the slot's node currently accepts no new task, so that its task must not be replaced. The slot is
 /// reconsidered when the node is active and ready.
-pub(crate) fn is_node_unavailable(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+pub(crate) fn is_node_unavailable(view: &ServicePlanInput<'_>, slot: &Slot<'_>) -> bool {
     target_node(slot).is_some_and(|id| {
         let node = view.state.node(id);
         matches!(eligibility(view, node), NodeEligibility::KeepOnly | NodeEligibility::Unreachable)
@@ -70,7 +70,7 @@ pub(crate) fn is_node_unavailable(view: &StageView<'_>, slot: &Slot<'_>) -> bool
 }
 
 /// Returns whether the slot's node is still in the cluster. The history of such a slot is kept.
-pub(crate) fn has_known_node(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+pub(crate) fn has_known_node(view: &ServicePlanInput<'_>, slot: &Slot<'_>) -> bool {
     target_node(slot).is_some_and(|id| view.state.node(id).is_some())
 }
 
@@ -79,7 +79,7 @@ fn target_node(slot: &Slot<'_>) -> Option<NodeId> {
     slot.tasks().find_map(|task| task.extras.pinned_node)
 }
 
-fn eligibility(view: &StageView<'_>, node: Option<&Node>) -> NodeEligibility {
+fn eligibility(view: &ServicePlanInput<'_>, node: Option<&Node>) -> NodeEligibility {
     let Some(node) = node else { return NodeEligibility::Ineligible(RescheduleCause::NodeRemoved) };
     let is_match = meets_constraints(view, node);
     // A task stays if only the role of its host changed. If a user changes the role constraint, a rollout starts, and
@@ -101,7 +101,7 @@ fn eligibility(view: &StageView<'_>, node: Option<&Node>) -> NodeEligibility {
 }
 
 /// Returns whether the node meets the constraints of the service's current revision.
-fn meets_constraints(view: &StageView<'_>, node: &Node) -> bool {
+fn meets_constraints(view: &ServicePlanInput<'_>, node: &Node) -> bool {
     view.service
         .task_spec(view.service.revision)
         .is_some_and(|spec| spec.placement.allows_node(node))
@@ -111,7 +111,7 @@ fn meets_constraints(view: &StageView<'_>, node: &Node) -> bool {
 /// all meets the constraints, as after a typo, no task is stopped here: the rollout detects the mistake within its own
 /// limits.
 fn retire_slot(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     slot: &Slot<'_>,
     no_node_matches: bool,
     steps: &mut StageSteps,
@@ -161,7 +161,7 @@ fn retire_slot(
 
 /// Returns whether the service still starts tasks on new nodes. A failed job does not. A successful job runs on each
 /// node that joins, unless a schedule launched it: then the next launch covers that node.
-fn accepts_new_nodes(view: &StageView<'_>) -> bool {
+fn accepts_new_nodes(view: &ServicePlanInput<'_>) -> bool {
     match view.service.spec.mode {
         ServiceMode::Global => true,
         ServiceMode::GlobalJob => match view.service.run.outcome {
@@ -175,7 +175,7 @@ fn accepts_new_nodes(view: &StageView<'_>) -> bool {
 
 /// Creates a task for each eligible node that has none. A slot keeps its number while any of its tasks is in the state;
 /// new slots get the lowest free numbers.
-fn create_missing_tasks(view: &StageView<'_>, steps: &mut StageSteps) {
+fn create_missing_tasks(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let slots = slots_by_node(view);
     let taken: BTreeSet<u32> = view.slots.iter().map(|slot| slot.number()).collect();
     let mut free = (1u32..).filter(|number| !taken.contains(number));

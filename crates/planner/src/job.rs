@@ -12,11 +12,11 @@ use std::collections::BTreeMap;
 use cluster_model::spec::ServiceMode;
 use cluster_model::{DesiredState, JobOutcome, NewTask, ObservedState, PlanStep, Task, TaskReason};
 
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 use crate::{cron, global};
 
 /// Marks completed tasks, and stops tasks that do not belong to the current run.
-pub(crate) fn mark_completions(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn mark_completions(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     for slot in view.slots.iter() {
         let completed = view.completed_task(&slot);
         let changes: Vec<(&Task, DesiredState, TaskReason)> = slot
@@ -39,7 +39,7 @@ pub(crate) fn mark_completions(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 fn next_desired_state(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     slot: &Slot<'_>,
     task: &Task,
     completed: Option<&Task>,
@@ -64,7 +64,7 @@ fn next_desired_state(
 }
 
 /// Finishes the run when no work remains or it times out, and removes the job when its time to live has expired.
-pub(crate) fn finish_run(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn finish_run(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let (run, policy) = (view.service.run, &view.service.spec.job);
     if run.finished_at_ms != 0 {
         stop_all(view, run.outcome, steps);
@@ -93,7 +93,7 @@ pub(crate) fn finish_run(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Stops all tasks of a finished run, so that none continues or is retried.
-fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut StageSteps) {
+fn stop_all(view: &ServicePlanInput<'_>, outcome: JobOutcome, steps: &mut StageSteps) {
     let reason = match outcome {
         JobOutcome::TimedOut => TaskReason::TimedOut,
         JobOutcome::Succeeded => TaskReason::Completed,
@@ -111,7 +111,7 @@ fn stop_all(view: &StageView<'_>, outcome: JobOutcome, steps: &mut StageSteps) {
 }
 
 /// Returns the outcome of the run once every slot has completed or exhausted its attempts.
-fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
+fn run_outcome(view: &ServicePlanInput<'_>) -> Option<JobOutcome> {
     let (mut completed, mut exhausted) = (0usize, 0usize);
     for slot in view.slots.iter() {
         // Slots beyond the number of completions are being removed.
@@ -145,7 +145,7 @@ fn run_outcome(view: &StageView<'_>) -> Option<JobOutcome> {
 
 /// Starts slots in order, up to the concurrency limit. A slot counts against the limit while its next attempt waits,
 /// and until its last task has stopped.
-pub(crate) fn start_slots(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn start_slots(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let ServiceMode::ReplicatedJob { completions, max_concurrent } = view.service.spec.mode else {
         return;
     };

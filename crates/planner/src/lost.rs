@@ -8,7 +8,7 @@ use cluster_model::spec::DisconnectPolicy;
 use cluster_model::{Node, Service, State, Task};
 
 use crate::now::PlanTime;
-use crate::slots::{StageSteps, StageView};
+use crate::slots::{ServicePlanInput, StageSteps};
 use crate::storm::{StormGuard, StormHold};
 
 /// Safety margin on top of the time that a worker needs to stop a task by itself.
@@ -69,7 +69,7 @@ impl<'a> UnreachableTasks<'a> {
     }
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     for (task, node) in tasks_on_down_nodes(view) {
         match verdict(view.service, view.storm_guard, view.now, task, node) {
             LossVerdict::Lost => {
@@ -88,7 +88,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Declares the unreachable tasks of a removed service lost at once, because no replacement will start.
-pub(crate) fn mark_all_lost(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn mark_all_lost(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     for (task, _) in tasks_on_down_nodes(view) {
         if !steps.take_quota() {
             return;
@@ -98,7 +98,9 @@ pub(crate) fn mark_all_lost(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Returns the tasks that may still be running on nodes that are down.
-fn tasks_on_down_nodes<'a>(view: &'a StageView<'_>) -> impl Iterator<Item = (&'a Task, &'a Node)> {
+fn tasks_on_down_nodes<'a>(
+    view: &'a ServicePlanInput<'_>,
+) -> impl Iterator<Item = (&'a Task, &'a Node)> {
     view.slots
         .iter()
         .flat_map(|slot| slot.tasks())

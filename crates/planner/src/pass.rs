@@ -13,7 +13,7 @@ use cluster_model::{PlanStep, Service, ServiceId, State};
 use crate::draft::PlanDraft;
 use crate::now::PlanTime;
 use crate::schedule::ScanLimits;
-use crate::slots::{ServiceSlots, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, ServiceSlots, StageSteps};
 use crate::storm::StormGuard;
 use crate::{
     IdGenerator, PlanNote, PlanScope, ReconcilePlan, checks, cron, drain, earliest, global, job,
@@ -30,7 +30,7 @@ const MAX_PLACEMENTS: usize = 10_000;
 const NODE_SCAN_THRESHOLD: usize = 256;
 /// Maximum number of rounds before a pass leaves the remaining work to the next pass.
 const MAX_ROUNDS: usize = 24;
-type StageFn = fn(&StageView<'_>, &mut StageSteps);
+type StageFn = fn(&ServicePlanInput<'_>, &mut StageSteps);
 
 /// The stages of a replicated service. `volumes` comes first, so that data locations are decided before any task moves.
 /// `rollout` comes before `restart`, so that a slot that failed during an update is not first restarted with the old
@@ -270,7 +270,7 @@ impl PlanningPass {
         let service = state.service(id).filter(|service| service.removed == was_removed)?;
         let slots = ServiceSlots::for_service(state, id);
         let storm_guard = self.storm_guard.clone();
-        let view = StageView::new(state, service, &slots, &storm_guard, self.now);
+        let view = ServicePlanInput::new(state, service, &slots, &storm_guard, self.now);
         stages.map(|stage| self.run_stage(*stage, &view, ids)).find(|changes| !changes.is_empty())
     }
 
@@ -278,7 +278,7 @@ impl PlanningPass {
     fn run_stage(
         &mut self,
         stage: StageFn,
-        view: &StageView<'_>,
+        view: &ServicePlanInput<'_>,
         ids: &mut IdGenerator,
     ) -> Vec<PlanStep> {
         let quota = self.slots_left.min(MAX_SLOTS_PER_STAGE);

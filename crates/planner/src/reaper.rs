@@ -4,7 +4,7 @@
 
 use cluster_model::{DesiredState, Task};
 
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 use crate::{global, rollout};
 
 /// Number of tasks that are kept for each slot, including the current one.
@@ -12,7 +12,7 @@ const HISTORY_LIMIT: usize = 5;
 /// Upper bound of the history if the restart policy counts attempts within a window.
 const MAX_WINDOW_HISTORY: usize = 51;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let limit = history_limit(view);
     for slot in view.slots.iter() {
         let is_complete = view.completed_task(&slot).is_some();
@@ -33,7 +33,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 
 /// Returns the number of tasks to keep for each slot. Attempts within a window are counted from the history, so it must
 /// cover all of them.
-fn history_limit(view: &StageView<'_>) -> usize {
+fn history_limit(view: &ServicePlanInput<'_>) -> usize {
     let needed = view
         .service
         .task_spec(view.service.revision)
@@ -47,7 +47,7 @@ fn history_limit(view: &StageView<'_>) -> usize {
 /// Returns the oldest tasks beyond the limit. Tasks that still affect a decision are kept: tasks that have not ended or
 /// whose end was not handled, tasks that mark the slot as exhausted or complete, the first failure of the current
 /// rollout, and the old task with which the rollout's checks compare new tasks.
-fn prunable_tasks<'a>(view: &StageView<'a>, slot: &Slot<'a>, keep: usize) -> Vec<&'a Task> {
+fn prunable_tasks<'a>(view: &ServicePlanInput<'a>, slot: &Slot<'a>, keep: usize) -> Vec<&'a Task> {
     let markers = [
         slot.exhausted_task(),
         slot.recorded_completion(view.service.revision),

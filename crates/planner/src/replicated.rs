@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::spec::ServiceMode;
 use cluster_model::{DesiredState, NewTask, NodeId, TaskReason};
 
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let ServiceMode::Replicated { replicas } = view.service.mode() else { return };
     let target = replicas as usize;
     let occupied: Vec<Slot<'_>> = view.slots.iter().filter(|slot| view.is_occupied(slot)).collect();
@@ -21,7 +21,12 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
     }
 }
 
-fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &mut StageSteps) {
+fn scale_up(
+    view: &ServicePlanInput<'_>,
+    occupied: &[Slot<'_>],
+    target: usize,
+    steps: &mut StageSteps,
+) {
     let taken: BTreeSet<u32> = occupied.iter().map(Slot::number).collect();
     let vacant: BTreeMap<u32, Slot<'_>> = view
         .slots
@@ -50,7 +55,12 @@ fn scale_up(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &
 
 /// Removes the excess slots. The first to go are slots that are not running, then slots that are not ready, then slots
 /// on the node with the most tasks of this service, and then slots with the highest number.
-fn scale_down(view: &StageView<'_>, occupied: &[Slot<'_>], target: usize, steps: &mut StageSteps) {
+fn scale_down(
+    view: &ServicePlanInput<'_>,
+    occupied: &[Slot<'_>],
+    target: usize,
+    steps: &mut StageSteps,
+) {
     let mut node_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
     let mut order: Vec<(u8, u32, u32, usize)> = Vec::with_capacity(occupied.len());
     for (index, slot) in occupied.iter().enumerate() {

@@ -24,10 +24,10 @@ use cluster_model::task::RescheduleCause;
 use cluster_model::{DesiredState, NewTask, ObservedState, Task, TaskReason};
 
 use self::delay::delayed_until_ms;
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 use crate::{drain, rollout};
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     for slot in view.slots.iter() {
         for task in [slot.active_task(), slot.replacement()].into_iter().flatten() {
             start_when_due(view, &slot, task, steps);
@@ -53,7 +53,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 
 /// Returns the ended task of a slot that needs a successor: the task that filled the slot, or a replacement of the
 /// slot's active task if the update or drain still needs one.
-fn task_needing_successor<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+fn task_needing_successor<'a>(view: &ServicePlanInput<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     match slot.active_task() {
         None => slot.active_or_ended_task(),
         Some(active) => slot.ended_replacement().filter(|task| {
@@ -66,7 +66,12 @@ fn task_needing_successor<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&
 }
 
 /// Starts a waiting successor, or schedules a wake-up for the end of its delay.
-fn start_when_due(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mut StageSteps) {
+fn start_when_due(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    task: &Task,
+    steps: &mut StageSteps,
+) {
     let is_blocked_by = |other: &Task| {
         let is_alive = task.extras.overlaps_with == Some(other.id) && other.holds_resources();
         is_alive && !rollout::may_run_with(view, task.revision, other)
@@ -82,12 +87,17 @@ fn start_when_due(view: &StageView<'_>, slot: &Slot<'_>, task: &Task, steps: &mu
     }
 }
 
-fn restart_policy<'a>(view: &StageView<'a>, task: &Task) -> Option<&'a RestartPolicy> {
+fn restart_policy<'a>(view: &ServicePlanInput<'a>, task: &Task) -> Option<&'a RestartPolicy> {
     view.service.task_spec(task.revision).map(|spec| &spec.restart)
 }
 
 /// Creates the successor of an ended task, or marks the slot's attempts as exhausted.
-fn plan_successor(view: &StageView<'_>, slot: &Slot<'_>, last: &Task, steps: &mut StageSteps) {
+fn plan_successor(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    last: &Task,
+    steps: &mut StageSteps,
+) {
     let is_job = view.service.spec.mode.is_job();
     if is_job && last.status.state == ObservedState::Complete {
         return;
@@ -177,7 +187,7 @@ fn failed_after_stopping_predecessor(slot: &Slot<'_>, last: &Task) -> bool {
 
 /// Returns whether there is another revision that this slot has not tried yet. This matters when the task's own policy
 /// allows no further attempt.
-fn has_untried_revision(view: &StageView<'_>, slot: &Slot<'_>, last: &Task) -> bool {
+fn has_untried_revision(view: &ServicePlanInput<'_>, slot: &Slot<'_>, last: &Task) -> bool {
     let candidate = view.new_slot_revision();
     last.revision != view.service.revision
         && last.revision != candidate

@@ -26,7 +26,7 @@ use cluster_model::spec::UpdateOrder;
 use cluster_model::{Rollout, Task};
 
 use crate::drain;
-use crate::slots::{Slot, StageView};
+use crate::slots::{ServicePlanInput, Slot};
 
 pub(crate) use failure::{first_failure, reverts_slot};
 pub(crate) use judge::plan as judge;
@@ -36,7 +36,11 @@ pub(crate) use progress::RolloutProgress;
 
 /// Returns whether the slot's active task needs a replacement with the current revision: the task is outdated, it stays
 /// on its node or could not start elsewhere, and the update has not been paused for failures.
-pub(crate) fn needs_replacement(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+pub(crate) fn needs_replacement(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    active: &Task,
+) -> bool {
     view.is_outdated(active)
         && (drain::move_reason(view.state, view.service, active).is_none()
             || updates_draining_task(view, slot, active))
@@ -48,14 +52,14 @@ pub(crate) fn needs_replacement(view: &StageView<'_>, slot: &Slot<'_>, active: &
 
 /// Returns whether a slot's new task runs while the old task still does. Otherwise the new task is only prepared, and
 /// runs once the old task has ended.
-pub(crate) fn starts_before_stop(view: &StageView<'_>) -> bool {
+pub(crate) fn starts_before_stop(view: &ServicePlanInput<'_>) -> bool {
     let starts_first = view.service.update_policy().order == UpdateOrder::StartFirst;
     view.canary_count() > 0 || starts_first && !view.state.needs_single_writer(view.service)
 }
 
 /// Returns whether a replacement with this revision may run at the same time as the old task. The update policy decides
 /// if the revisions differ, and the drain rules otherwise.
-pub(crate) fn may_run_with(view: &StageView<'_>, revision: u32, old: &Task) -> bool {
+pub(crate) fn may_run_with(view: &ServicePlanInput<'_>, revision: u32, old: &Task) -> bool {
     if revision == old.revision {
         drain::may_overlap(view.state, view.service)
     } else {
@@ -66,31 +70,35 @@ pub(crate) fn may_run_with(view: &StageView<'_>, revision: u32, old: &Task) -> b
 /// Returns whether the update replaces a task that must leave its node. Normally such a task moves with its old
 /// revision and is updated afterwards. If that move failed, the update takes the slot at once, because the new revision
 /// may fix the failure.
-pub(crate) fn updates_draining_task(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+pub(crate) fn updates_draining_task(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    active: &Task,
+) -> bool {
     is_update_due(view, slot, active)
         && drain::abandoned_replacements(view, slot, active).next().is_some()
 }
 
 /// Returns whether the update may replace the slot's active task now.
-fn is_update_due(view: &StageView<'_>, slot: &Slot<'_>, active: &Task) -> bool {
+fn is_update_due(view: &ServicePlanInput<'_>, slot: &Slot<'_>, active: &Task) -> bool {
     view.is_outdated(active)
         && may_advance(view)
         && view.canary_count() == 0
         && !progress::has_exhausted_attempts(view, slot)
 }
 
-fn rollout_state(view: &StageView<'_>) -> Option<RolloutState> {
+fn rollout_state(view: &ServicePlanInput<'_>) -> Option<RolloutState> {
     view.service.rollout.as_ref().map(|rollout| rollout.state)
 }
 
 /// Returns the rollout that is in progress, including a paused one.
-fn active_rollout<'a>(view: &StageView<'a>) -> Option<&'a Rollout> {
+fn active_rollout<'a>(view: &ServicePlanInput<'a>) -> Option<&'a Rollout> {
     view.service.rollout.as_ref().filter(|rollout| !rollout.state.is_over())
 }
 
 /// Returns the slot's last task that ran the previous revision. The history keeps it, because the rollout's gates
 /// (checks that a new task must pass) compare new tasks with it.
-pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+pub(crate) fn gate_baseline<'a>(view: &ServicePlanInput<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     let from = active_rollout(view)?.from;
     let ran = |task: &&Task| task.revision == from && (task.was_healthy() || task.is_unhealthy());
     let comparable = slot.tasks().filter(ran).filter(|task| can_be_baseline(view.state, task));
@@ -98,7 +106,7 @@ pub(crate) fn gate_baseline<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option
 }
 
 /// Returns whether slots may move to the new revision.
-fn may_advance(view: &StageView<'_>) -> bool {
+fn may_advance(view: &ServicePlanInput<'_>) -> bool {
     match rollout_state(view) {
         Some(RolloutState::Running | RolloutState::Completed) | None => true,
         Some(

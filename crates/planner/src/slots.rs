@@ -23,7 +23,7 @@ use crate::storm::StormGuard;
 use crate::{IdGenerator, PlanNote, earliest};
 
 /// The input of a stage.
-pub(crate) struct StageView<'a> {
+pub(crate) struct ServicePlanInput<'a> {
     pub state: &'a State,
     pub service: &'a Service,
     pub slots: &'a ServiceSlots<'a>,
@@ -35,7 +35,7 @@ pub(crate) struct StageView<'a> {
     pub rollout_progress: OnceCell<RolloutProgress<'a>>,
 }
 
-impl<'a> StageView<'a> {
+impl<'a> ServicePlanInput<'a> {
     pub fn new(
         state: &'a State,
         service: &'a Service,
@@ -326,7 +326,7 @@ impl StageSteps {
     }
 
     /// Proposes the new state of the rollout, on condition that the stored rollout has not changed.
-    pub fn set_rollout(&mut self, view: &StageView<'_>, rollout: Rollout) {
+    pub fn set_rollout(&mut self, view: &ServicePlanInput<'_>, rollout: Rollout) {
         let Some(stored) = &view.service.rollout else { return };
         self.changes.push(PlanStep::SetRollout {
             service: view.service.id,
@@ -335,7 +335,7 @@ impl StageSteps {
         });
     }
 
-    pub fn roll_back(&mut self, view: &StageView<'_>, message: Arc<str>) {
+    pub fn roll_back(&mut self, view: &ServicePlanInput<'_>, message: Arc<str>) {
         let Some(stored) = &view.service.rollout else { return };
         let (service, version) = (view.service.id, stored.version);
         self.changes.push(PlanStep::RollBack { service, version, message });

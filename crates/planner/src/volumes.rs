@@ -23,14 +23,14 @@ use cluster_model::{
 
 use crate::now::upcoming_deadline;
 use crate::schedule;
-use crate::slots::{StageSteps, StageView};
+use crate::slots::{ServicePlanInput, StageSteps};
 
 /// Delay before a failed move is retried.
 const RETRY_DELAY_MS: u64 = 60 * 1000;
 /// Time after the end of the retry delay within which a retry starts, if one starts at all.
 const RETRY_START_GRACE_MS: u64 = 5 * 1000;
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     bind_plain_volumes(view, steps);
     // Several slots may share a part.
     let mut moved = BTreeSet::new();
@@ -54,7 +54,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
             continue;
         }
         let incoming = incoming.get_or_insert_with(|| tasks_following_data(view.state));
-        // The destination of a failed move (recorded in `trouble`) is used again only if no other node fits.
+        // The destination of a failed move (recorded in `transfer_failure`) is used again only if no other node fits.
         let failures = parts.iter().filter_map(|(.., part)| part.transfer_failure.as_ref());
         let mut avoided_nodes: Vec<NodeId> = failures.map(|failure| failure.to).collect();
         // Exclude the nodes that cannot store btrfs parts. The scheduler might not exclude them, because it sees the
@@ -113,7 +113,7 @@ fn tasks_following_data(state: &State) -> Vec<(NodeId, IncomingTask<'_>)> {
 
 /// Records the homes of plain volumes in a cluster that was created before homes were stored. The newest task of each
 /// slot shows where the data is.
-fn bind_plain_volumes(view: &StageView<'_>, steps: &mut StageSteps) {
+fn bind_plain_volumes(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let uses_volumes = |task: &Task| {
         let spec = view.service.task_spec(task.revision);
         spec.is_some_and(|spec| spec.uses_volumes())
@@ -134,7 +134,7 @@ fn bind_plain_volumes(view: &StageView<'_>, steps: &mut StageSteps) {
 
 /// Returns the task's parts that are not moving yet and whose home the task must leave or cannot use.
 fn parts_to_move<'a>(
-    view: &StageView<'a>,
+    view: &ServicePlanInput<'a>,
     task: &'a Task,
     steps: &mut StageSteps,
 ) -> Vec<(&'a str, PartName, &'a Part)> {

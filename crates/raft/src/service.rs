@@ -135,7 +135,7 @@ impl pb::raft_server::Raft for RaftService {
         let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
             let response = response.map_err(raft_stopped_status)?;
             let body = codec::encode(&response).map_err(encode_error_status)?;
-            Ok(pb::AppendResponse { body, own_version })
+            Ok(pb::AppendResponse { body, commands: own_version })
         });
         // End with the error, so that the leader knows the cause when it opens a new stream.
         let trailing_error = stream::once(async move { stream_error.get().cloned().map(Err) });

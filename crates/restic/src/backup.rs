@@ -59,7 +59,7 @@ impl ResticRepository {
         self.retry_while_locked(attempt).await
     }
 
-    /// Backs up `bytes` as a file called `name`, and returns the snapshot's id.
+    /// Backs up `bytes` as a file called `file_name`, and returns the snapshot's id.
     pub async fn store_bytes(
         &self,
         metadata: NewSnapshotMetadata<'_>,
@@ -71,9 +71,9 @@ impl ResticRepository {
         self.retry_while_locked(attempt).await.map(|(id, _)| id)
     }
 
-    /// Backs up a stream as a file called `name`, and returns the snapshot's id and size. `completion` is awaited after
-    /// the stream ends. No snapshot is created if `completion` fails or the stream is empty. The caller is responsible
-    /// for timeouts on the stream and on `completion`.
+    /// Backs up a stream as a file called `file_name`, and returns the snapshot's id and size. `completion` is awaited
+    /// after the stream ends. No snapshot is created if `completion` fails or the stream is empty. The caller is
+    /// responsible for timeouts on the stream and on `completion`.
     pub async fn store_stream(
         &self,
         metadata: NewSnapshotMetadata<'_>,

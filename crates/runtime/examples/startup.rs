@@ -1,15 +1,15 @@
 //! Prints the latency of container create, start and exit, and the memory usage of a shim.
 //!
 //! Run as root:
-//! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup [libcontainer|runc]`
-//! The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
+//! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup
+//! [libcontainer|runc]` The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
 //!
 //! xtask refers to this example by name (`build_with_test_features`), so a rename must be made there too.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{ContainerId, ContainerSpec, OciBackend};
 
 const ROUNDS: usize = 20;
@@ -19,7 +19,7 @@ fn median_ms(mut times: Vec<Duration>) -> f64 {
     times[times.len() / 2].as_secs_f64() * 1000.0
 }
 
-fn shell_spec(bench: &dyn TestBench, id: String, script: &str) -> ContainerSpec {
+fn shell_spec(bench: &dyn RuntimeFixture, id: String, script: &str) -> ContainerSpec {
     let mut spec = ContainerSpec::new(ContainerId::new(id).expect("id"), bench.image());
     spec.args = Some(["sh", "-c", script].map(str::to_owned).to_vec());
     spec
@@ -37,7 +37,7 @@ async fn main() {
         .and_then(|dir| dir.parent())
         .expect("target directory")
         .join("cluster-shim");
-    let bench = EmbeddedBench::open(shim.to_str().expect("utf-8"), backend);
+    let bench = EmbeddedFixture::open(shim.to_str().expect("utf-8"), backend);
     let runtime = bench.runtime();
     let (mut create_latencies, mut start_latencies, mut exit_latencies, mut remove_latencies) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());

@@ -1,6 +1,6 @@
 //! Contract tests: the behaviour required of every runtime, as test cases that run on any implementation.
 //!
-//! A case takes a [`TestBench`], the test fixture that creates runtime instances and describes their environment.
+//! A case takes a [`RuntimeFixture`], the test fixture that creates runtime instances and describes their environment.
 //! [`contract_tests!`](crate::contract_tests) generates one test for each case that a runtime must pass. A runtime
 //! omits the groups of cases that need capabilities that it lacks (see
 //! [`RuntimeCapabilities`](crate::RuntimeCapabilities)).
@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 
-pub use bench::{EmbeddedBench, SimulatedBench, TestBench};
+pub use bench::{EmbeddedFixture, RuntimeFixture, SimulatedBench};
 
 use crate::status::RuntimeCapabilities;
 
@@ -42,7 +42,7 @@ pub struct Case {
     /// Returns whether a runtime with these capabilities must pass the case.
     pub applies: fn(&RuntimeCapabilities) -> bool,
     /// Runs the case, and panics if the runtime violates the contract.
-    pub run: fn(Arc<dyn TestBench>) -> CaseFuture,
+    pub run: fn(Arc<dyn RuntimeFixture>) -> CaseFuture,
 }
 
 /// The future of a running case.
@@ -69,7 +69,7 @@ pub fn cases() -> Vec<Case> {
 }
 
 /// Asserts that `tests` names exactly the cases that the bench's runtime must pass.
-pub async fn check_tests(tests: &[&str], bench: Arc<dyn TestBench>) {
+pub async fn check_tests(tests: &[&str], bench: Arc<dyn RuntimeFixture>) {
     let caps = bench.runtime().capabilities();
     bench.clean_up().await;
     for case in cases() {
@@ -83,7 +83,7 @@ pub async fn check_tests(tests: &[&str], bench: Arc<dyn TestBench>) {
 }
 
 /// Runs one case and cleans up everything that it created, even if it fails.
-pub async fn run_case(name: &str, bench: Arc<dyn TestBench>) {
+pub async fn run_case(name: &str, bench: Arc<dyn RuntimeFixture>) {
     let case =
         cases().into_iter().find(|case| case.name == name).expect("a case with this name exists");
     let timed_case = tokio::time::timeout(WAIT_TIMEOUT * 2, (case.run)(bench.clone()));
@@ -128,7 +128,7 @@ macro_rules! case_list {
 use case_list;
 
 /// Generates a test for each case: `contract_tests!(module_name, make_bench, [any, real_processes, attended])`, where
-/// `make_bench` is a function that returns an `Arc<dyn TestBench>`. The group `any` applies to every runtime,
+/// `make_bench` is a function that returns an `Arc<dyn RuntimeFixture>`. The group `any` applies to every runtime,
 /// `real_processes` to runtimes that run real processes, and `attended` to runtimes that can delay a container's
 /// command until a user attaches.
 #[macro_export]

@@ -170,8 +170,8 @@ impl EmbeddedInner {
     }
 
     /// Returns whether `spec` is a toolbox (debug container) that its target container could ptrace. While it starts, a
-    /// toolbox still has the node's root directory, so tracing it would expose the node's files. `options.beside` is
-    /// the PID of the target.
+    /// toolbox still has the node's root directory, so tracing it would expose the node's files.
+    /// `options.join_namespaces_of` is the PID of the target.
     fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
         let Some(target_pid) = spec.options.join_namespaces_of else { return false };
         // A toolbox gets the profile of the container that it joins.

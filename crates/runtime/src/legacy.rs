@@ -1,7 +1,7 @@
 //! Classifies a shim's error messages by matching phrases, because the shim protocol carries errors only as text.
 //!
-//! Shims of earlier releases keep running across upgrades, and libcontainer and runc also report errors as text. The phrases
-//! below must therefore not change.
+//! Shims of earlier releases keep running across upgrades, and libcontainer and runc also report errors as text. The
+//! phrases below must therefore not change.
 
 pub(crate) const NOT_IN_IMAGE: &str = "is not in the image, or not in its PATH";
 pub(crate) const NOT_EXECUTABLE: &str = "may not be executed by the container's user";

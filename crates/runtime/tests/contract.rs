@@ -11,16 +11,16 @@ mod privileged;
 use std::sync::Arc;
 
 use cluster_runtime::OciBackend;
-use cluster_runtime::contract::{EmbeddedBench, SimulatedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture, SimulatedBench};
 
 const SHIM: &str = env!("CARGO_BIN_EXE_cluster-shim");
 
-fn libcontainer() -> Arc<dyn TestBench> {
-    EmbeddedBench::open(SHIM, OciBackend::Libcontainer)
+fn libcontainer() -> Arc<dyn RuntimeFixture> {
+    EmbeddedFixture::open(SHIM, OciBackend::Libcontainer)
 }
 
-fn runc() -> Arc<dyn TestBench> {
-    EmbeddedBench::open(SHIM, OciBackend::Runc)
+fn runc() -> Arc<dyn RuntimeFixture> {
+    EmbeddedFixture::open(SHIM, OciBackend::Runc)
 }
 
 cluster_runtime::contract_tests!(

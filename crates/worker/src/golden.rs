@@ -129,7 +129,7 @@ fn task_record_matches_golden_file() {
         error: Some("it broke".into()),
         ..StatusReport::new(TaskId(1), ObservedState::Failed, 1_800_000_000_000)
     };
-    // `doom` is the reason why the worker itself stops the task.
+    // `termination_reason` is the reason why the worker itself stops the task.
     let record = TaskRecord {
         created: true,
         ready: Some(false),

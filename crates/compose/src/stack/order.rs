@@ -63,7 +63,8 @@ pub fn label_dependencies(ordered: &mut [StackService]) {
     }
 }
 
-/// Divides items into groups that stop one after another, dependents first. The items of one group can stop concurrently.
+/// Divides items into groups that stop one after another, dependents first. The items of one group can stop
+/// concurrently.
 pub fn group_by_stop_order<'a: 'b, 'b, T>(
     mut remaining: Vec<&'a T>,
     name: impl Fn(&'b T) -> &'b str,

@@ -191,8 +191,8 @@ fn reason_to_keep_traefik(
     ))
 }
 
-/// Returns the reason, if any, why the cluster cannot serve routes after this deploy: another service uses port 80 or 443.
-/// In `replace` mode this returns `None`, and the conflict fails the deploy instead.
+/// Returns the reason, if any, why the cluster cannot serve routes after this deploy: another service uses port 80 or
+/// 443. In `replace` mode this returns `None`, and the conflict fails the deploy instead.
 fn reason_routes_cannot_run(
     stack: &Stack,
     unaffected: &[&pb::Service],

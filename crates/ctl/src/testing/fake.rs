@@ -225,7 +225,7 @@ macro_rules! impl_control {
             }
 
             async fn watch(&self, _: Request<pb::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-                Err(cluster_wire::error::no_rpc("Watch").into())
+                Err(cluster_wire::error::unknown_rpc("Watch").into())
             }
 
             async fn logs(

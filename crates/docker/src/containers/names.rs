@@ -14,7 +14,8 @@ impl TaskContainer<'_> {
         format!("{}.{slot_or_node}.{}", self.task.service_name, ids::reverse_task_id(&self.task.id))
     }
 
-    /// Returns the hostname that the worker sets. See `hostname` in crate `network` and `sanitize_hostname` in crate `model`.
+    /// Returns the hostname that the worker sets. See `hostname` in crate `network` and `sanitize_hostname` in crate
+    /// `model`.
     pub fn hostname(&self) -> String {
         let sanitize = |text: &str, extra_chars: &str, max_len: usize| -> String {
             let sanitize_char = |c: char| {

@@ -98,7 +98,7 @@ fn image_is_pinned_and_anonymous_volume_is_named() {
     let (_, spec) = deployed_spec(&app, "one");
     assert_eq!((spec.image.as_str(), app.images[0].is_in_registry), ("web:1@sha256:22", true));
     assert_eq!([&spec.mounts[0].source, &app.volumes[0].name], ["one_one-var-data"; 2]);
-    // `holders` lists the locations of the volume's data.
+    // `locations` lists the locations of the volume's data.
     assert_eq!(app.volumes[0].locations[0].folder, Path::new("/there"));
 }
 

@@ -51,7 +51,7 @@ fn all_errors_and_unknown_fields_have_line_numbers() {
         let (matched, actual_line) = finding(&shop, needle);
         assert_eq!((actual_line.as_str(), matched.blocks), (line, blocks), "{needle}");
     }
-    // `holders` lists the locations of the volume's data.
+    // `locations` lists the locations of the volume's data.
     assert!(shop.volumes[0].locations.is_empty());
 }
 

@@ -48,7 +48,7 @@ async fn unparsable_request_gets_error_page_and_log_line() {
 }
 
 #[tokio::test]
-async fn invalid_response_page_names_the_cause() {
+async fn invalid_backend_response_gets_502_with_cause() {
     let mut proxy = TestProxy::new().await;
     let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let too_many_cookies = format!("HTTP/1.1 200 OK\n{}\n", "Set-Cookie: a=b\n".repeat(110));

@@ -1,4 +1,5 @@
-//! A raw HTTP/1 peer that sends exactly the bytes that a test specifies. It acts as a client or as a task.
+//! A raw HTTP/1 peer that sends exactly the bytes that a test specifies. It acts as the client or as the backend (a
+//! service's task).
 
 use std::time::Duration;
 

@@ -307,7 +307,7 @@ async fn queued_service_is_explained_and_removable() {
         vec![pb::Dependency { service: "db".into(), condition, ..Default::default() }];
     let request = pb::CreateServiceRequest {
         spec: Some(types::ServiceSpec { name: "app".into(), ..crate::volumes::spec_with_volume() }),
-        dependencies,
+        after: dependencies,
         ..Default::default()
     };
     let id = control.create_service(request).await.unwrap().into_inner().id;

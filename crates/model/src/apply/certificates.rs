@@ -56,8 +56,8 @@ impl ApplyContext<'_> {
             CertificateChange::FinishCaRotation { certificate_pem } => {
                 self.finish_route_ca_rotation(certificate_pem)?;
             }
-            CertificateChange::RetireUpload { host, now_ms: date_ms } => {
-                self.retire_upload(host, *date_ms)?
+            CertificateChange::RetireUpload { host, now_ms } => {
+                self.retire_upload(host, *now_ms)?
             }
             CertificateChange::WithdrawUpload { host } => self.withdraw_upload(host)?,
             CertificateChange::ReplaceKey { host } => self.replace_route_key(host)?,
@@ -144,8 +144,7 @@ impl ApplyContext<'_> {
         expected_url: Option<&String>,
         account: Option<&AcmeAccount>,
     ) -> Result<(), ApplyError> {
-        let current_url =
-            self.state.certificates().account(directory).map(|current_url| &current_url.url);
+        let current_url = self.state.certificates().account(directory).map(|account| &account.url);
         if current_url != expected_url || account.is_some_and(|new| new.directory != directory) {
             return Err(ApplyError::NotNow("the ACME account changed meanwhile".to_owned()));
         }

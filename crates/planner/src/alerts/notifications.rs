@@ -1,9 +1,9 @@
 //! Decides which target receives which notification: applies filters, groups dependent alerts under their cause, and
 //! sends reminders.
 //!
-//! A *finding* is a problem that the current evaluation has detected. In a stored alert, `told` is the set of targets
-//! that have been notified, and `told_ms` is the time of the first notification or the last reminder. A target's `pace`
-//! is the state of its rate limiter, and its `only` lists its service filters.
+//! A *finding* is a problem that the current evaluation has detected. In a stored alert, `notified_targets` is the set
+//! of targets that have been notified, and `notified_at_ms` is the time of the first notification or the last reminder.
+//! A target's `rate_limit` is the state of its rate limiter, and its `only` lists its service filters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

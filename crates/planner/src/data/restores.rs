@@ -3,7 +3,7 @@
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. Data that a restore or
 //! takeover (failover to a replica) replaces is *set aside*: it is kept for a while instead of being deleted, and
-//! listed in the part's `asides`. A *ticket* is the id of one operation.
+//! listed in the part's `set_aside`. A *ticket* is the id of one operation.
 
 use std::collections::BTreeMap;
 

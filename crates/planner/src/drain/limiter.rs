@@ -14,7 +14,7 @@ use super::{DrainVerdict, move_reason};
 use crate::budget::{desired_slots, is_healthy};
 use crate::now::upcoming_deadline;
 use crate::schedule;
-use crate::slots::{Slot, StageView, is_unplaced};
+use crate::slots::{ServicePlanInput, Slot, is_unplaced};
 
 /// Maximum time to wait for a slot's task to start, counted from the creation of that task.
 const SLOT_START_TIMEOUT_MS: u64 = 10 * 60 * 1000;
@@ -35,7 +35,7 @@ pub(super) struct DrainLimiter {
 }
 
 impl DrainLimiter {
-    pub fn new(view: &StageView<'_>) -> Self {
+    pub fn new(view: &ServicePlanInput<'_>) -> Self {
         let state = view.state;
         let (mut filled, mut healthy, mut moving) = (0u32, 0u32, 0u32);
         let mut last_awaited: Option<(u64, u32)> = None;

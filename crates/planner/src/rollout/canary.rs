@@ -7,7 +7,7 @@ use super::parallelism::create_replacement;
 use super::progress::{RolloutProgress, SlotProgress};
 use super::rollout_state;
 use crate::now::upcoming_deadline;
-use crate::slots::{StageSteps, StageView};
+use crate::slots::{ServicePlanInput, StageSteps};
 
 /// The combined status of a rollout's canaries.
 pub(super) enum CanaryStatus {
@@ -20,7 +20,11 @@ pub(super) enum CanaryStatus {
 }
 
 /// Starts the configured number of canaries, preferring slots whose old task is running.
-pub(super) fn plan(view: &StageView<'_>, progress: &RolloutProgress<'_>, steps: &mut StageSteps) {
+pub(super) fn plan(
+    view: &ServicePlanInput<'_>,
+    progress: &RolloutProgress<'_>,
+    steps: &mut StageSteps,
+) {
     match rollout_state(view) {
         Some(RolloutState::Running | RolloutState::AwaitingPromotion) => {}
         Some(RolloutState::PausedByUser | RolloutState::Paused | RolloutState::Completed)
@@ -45,7 +49,7 @@ pub(super) fn plan(view: &StageView<'_>, progress: &RolloutProgress<'_>, steps: 
     }
 }
 
-pub(super) fn assess(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> CanaryStatus {
+pub(super) fn assess(view: &ServicePlanInput<'_>, progress: &RolloutProgress<'_>) -> CanaryStatus {
     let mut healthy = 0;
     let mut until_ms = 0;
     for status in canary_slots(view, progress) {
@@ -68,20 +72,20 @@ pub(super) fn assess(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> Ca
 }
 
 /// Returns the configured number of canaries, limited to the number of slots to update.
-fn desired_count(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> usize {
+fn desired_count(view: &ServicePlanInput<'_>, progress: &RolloutProgress<'_>) -> usize {
     let configured = usize::try_from(view.canary_count()).unwrap_or(usize::MAX);
     let is_candidate = |entry: &&SlotProgress<'_>| entry.outdated || is_canary(view, entry);
     configured.min(progress.slots.iter().filter(is_candidate).count())
 }
 
 fn canary_slots<'s, 'a>(
-    view: &'s StageView<'_>,
+    view: &'s ServicePlanInput<'_>,
     progress: &'s RolloutProgress<'a>,
 ) -> impl Iterator<Item = &'s SlotProgress<'a>> {
     progress.slots.iter().filter(|status| is_canary(view, status))
 }
 
 /// Returns whether the slot has a task of the new revision, or has exhausted its attempts with that revision.
-pub(super) fn is_canary(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
+pub(super) fn is_canary(view: &ServicePlanInput<'_>, status: &SlotProgress<'_>) -> bool {
     status.task_from_update(view).is_some() || status.is_exhausted(view)
 }

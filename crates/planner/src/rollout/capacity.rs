@@ -6,9 +6,9 @@
 use cluster_model::Task;
 use cluster_model::fit::{self, NodeProjection, PlacementRequest};
 
-use crate::slots::StageView;
+use crate::slots::ServicePlanInput;
 
-pub(super) fn fits_without_old_task(view: &StageView<'_>, old: &Task, new: &Task) -> bool {
+pub(super) fn fits_without_old_task(view: &ServicePlanInput<'_>, old: &Task, new: &Task) -> bool {
     let node = old.node.and_then(|node| view.state.node(node));
     let (Some(node), Some(spec)) = (node, view.service.placement_spec(new.revision)) else {
         return false;

@@ -4,7 +4,7 @@
 use cluster_model::{ObservedState, Task};
 
 use super::{active_rollout, may_advance};
-use crate::slots::{Slot, StageView};
+use crate::slots::{ServicePlanInput, Slot};
 
 /// The failures in one slot since the rollout started.
 #[derive(Clone, Copy)]
@@ -14,7 +14,7 @@ pub(crate) struct SlotFailure<'a> {
 }
 
 impl<'a> SlotFailure<'a> {
-    pub fn from_slot(view: &StageView<'_>, slot: &Slot<'a>) -> Option<Self> {
+    pub fn from_slot(view: &ServicePlanInput<'_>, slot: &Slot<'a>) -> Option<Self> {
         let failed = || slot.tasks().filter(|task| is_rollout_failure(view, task));
         let first = failed().min_by_key(|task| task.creation_order())?;
         let last = failed().max_by_key(|task| task.creation_order())?;
@@ -40,19 +40,19 @@ impl<'a> SlotFailure<'a> {
 }
 
 /// Returns the first failed task of a slot, which the history must keep while it counts against the rollout.
-pub(crate) fn first_failure<'a>(view: &StageView<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
+pub(crate) fn first_failure<'a>(view: &ServicePlanInput<'_>, slot: &Slot<'a>) -> Option<&'a Task> {
     SlotFailure::from_slot(view, slot).map(|failure| failure.first)
 }
 
 /// Returns whether a slot whose task ended returns to the previous revision. That is the case if the new revision
 /// failed in the slot and the rollout has stopped advancing.
-pub(crate) fn reverts_slot(view: &StageView<'_>, last: &Task) -> bool {
+pub(crate) fn reverts_slot(view: &ServicePlanInput<'_>, last: &Task) -> bool {
     !may_advance(view)
         && view.new_slot_revision() != last.revision
         && is_rollout_failure(view, last)
 }
 
-fn is_rollout_failure(view: &StageView<'_>, task: &Task) -> bool {
+fn is_rollout_failure(view: &ServicePlanInput<'_>, task: &Task) -> bool {
     let Some(rollout) = active_rollout(view) else { return false };
     let status = &task.status;
     let ended = match status.state {

@@ -15,7 +15,7 @@ use cluster_model::spec::FailureAction;
 use super::canary::{self, CanaryStatus};
 use super::progress::RolloutProgress;
 use crate::now::upcoming_deadline;
-use crate::slots::{StageSteps, StageView};
+use crate::slots::{ServicePlanInput, StageSteps};
 
 enum RolloutVerdict {
     Continue,
@@ -27,7 +27,7 @@ enum RolloutVerdict {
     Promoted(String),
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let Some(stored) = &view.service.rollout else { return };
     match stored.state {
         RolloutState::Running | RolloutState::AwaitingPromotion => {}
@@ -77,7 +77,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 /// Records the progress of a paused rollout, because slots whose update began before the pause still finish. A new task
 /// must run for some time before the old one stops, and that time counts from the recorded progress. Without the
 /// record, every pass would treat the new task as having just become ready, and the old task would never stop.
-fn record_paused_progress(view: &StageView<'_>, stored: &Rollout, steps: &mut StageSteps) {
+fn record_paused_progress(view: &ServicePlanInput<'_>, stored: &Rollout, steps: &mut StageSteps) {
     let done = view.rollout_progress().ready_slots.max(stored.done);
     // A pause by a user clears the time of the last progress.
     if done > stored.done || stored.progress_at_ms == 0 {
@@ -89,26 +89,31 @@ fn record_paused_progress(view: &StageView<'_>, stored: &Rollout, steps: &mut St
     }
 }
 
-fn propose_if_changed(view: &StageView<'_>, rollout: Rollout, steps: &mut StageSteps) {
+fn propose_if_changed(view: &ServicePlanInput<'_>, rollout: Rollout, steps: &mut StageSteps) {
     if view.service.rollout.as_ref() != Some(&rollout) {
         steps.set_rollout(view, rollout);
     }
 }
 
-fn set_state(view: &StageView<'_>, rollout: &mut Rollout, state: RolloutState, reason: String) {
+fn set_state(
+    view: &ServicePlanInput<'_>,
+    rollout: &mut Rollout,
+    state: RolloutState,
+    reason: String,
+) {
     rollout.state = state;
     rollout.since_ms = view.now_ms;
     rollout.message = reason.into();
 }
 
-fn pause(view: &StageView<'_>, rollout: &mut Rollout, reason: String) {
+fn pause(view: &ServicePlanInput<'_>, rollout: &mut Rollout, reason: String) {
     set_state(view, rollout, RolloutState::Paused, reason);
 }
 
 /// Rolls an update back to its previous revision. A rollout that cannot be rolled back is paused instead, so a failed
 /// rollback never causes a loop.
 fn roll_back_or_pause(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     mut rollout: Rollout,
     reason: String,
     steps: &mut StageSteps,
@@ -123,7 +128,7 @@ fn roll_back_or_pause(
 }
 
 fn verdict(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     rollout: &Rollout,
     steps: &mut StageSteps,
@@ -175,7 +180,10 @@ enum CompletionStatus {
 
 /// Checks whether every slot has been updated and its task has stayed up for the monitor period. Failed slots were
 /// evaluated earlier.
-fn check_completion(view: &StageView<'_>, progress: &RolloutProgress<'_>) -> CompletionStatus {
+fn check_completion(
+    view: &ServicePlanInput<'_>,
+    progress: &RolloutProgress<'_>,
+) -> CompletionStatus {
     let mut until_ms = 0;
     for status in &progress.slots {
         // A replacement with the same revision as the old task belongs to a drain, not to the rollout.
@@ -207,7 +215,11 @@ fn completion_message(progress: &RolloutProgress<'_>, rollout: &Rollout) -> Stri
     }
 }
 
-fn healthy_canaries_verdict(view: &StageView<'_>, rollout: &Rollout, count: u32) -> RolloutVerdict {
+fn healthy_canaries_verdict(
+    view: &ServicePlanInput<'_>,
+    rollout: &Rollout,
+    count: u32,
+) -> RolloutVerdict {
     let describe = |suffix: &str| match count {
         1 => format!("1 canary {suffix}"),
         _ => format!("{count} canaries {suffix}"),

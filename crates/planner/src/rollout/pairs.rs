@@ -17,7 +17,7 @@ use super::{
     updates_draining_task,
 };
 use crate::now::upcoming_deadline;
-use crate::slots::{Slot, StageSteps, StageView, is_unplaced};
+use crate::slots::{ServicePlanInput, Slot, StageSteps, is_unplaced};
 use crate::{drain, restart};
 
 enum PairAction {
@@ -33,7 +33,7 @@ enum PairAction {
     Withdraw,
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let mut stop_first_slots = Vec::new();
     for slot in view.slots.iter() {
         let (Some(old), Some(new)) = (slot.active_task(), slot.replacement()) else { continue };
@@ -75,7 +75,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 
 /// Decides on a pair with the same revision. Either the old task must leave its node, and then the drain decides when
 /// the replacement takes over, or another service needs the task on the replacement's node.
-fn move_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
+fn move_action(view: &ServicePlanInput<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
     if must_leave(view, new) {
         return PairAction::Withdraw;
     }
@@ -95,11 +95,16 @@ fn move_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) ->
     deadline.map_or(PairAction::Withdraw, PairAction::WaitUntil)
 }
 
-fn must_leave(view: &StageView<'_>, task: &Task) -> bool {
+fn must_leave(view: &ServicePlanInput<'_>, task: &Task) -> bool {
     drain::move_reason(view.state, view.service, task).is_some()
 }
 
-fn update_action(view: &StageView<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
+fn update_action(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    old: &Task,
+    new: &Task,
+) -> PairAction {
     let has_canaries = view.canary_count() > 0;
     // An old task that is neither running nor about to run is not worth keeping.
     let only_new_is_viable = !is_worth_keeping(view, old) && !view.is_outdated(new);

@@ -9,7 +9,7 @@ use cluster_model::{DesiredState, NewTask, Task, TaskReason};
 use super::progress::{RolloutProgress, SlotProgress, is_worth_keeping};
 use super::{canary, may_advance, starts_before_stop, updates_draining_task};
 use crate::now::upcoming_deadline;
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 use crate::{PlanNote, volumes};
 
 enum UpdatePermit {
@@ -18,7 +18,7 @@ enum UpdatePermit {
     Held,
 }
 
-pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
+pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let outdated =
         |slot: &Slot<'_>| slot.active_or_ended_task().is_some_and(|old| view.is_outdated(old));
     if view.service.spec.mode.is_job() || !view.slots.iter().any(|slot| outdated(&slot)) {
@@ -60,7 +60,7 @@ pub(crate) fn plan(view: &StageView<'_>, steps: &mut StageSteps) {
 }
 
 /// Returns whether the slot's update has not started yet, or may start again.
-fn may_start_update(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
+fn may_start_update(view: &ServicePlanInput<'_>, status: &SlotProgress<'_>) -> bool {
     if status.slot.replacement().is_some() || status.slot.ended_replacement().is_some() {
         return false;
     }
@@ -81,7 +81,7 @@ fn may_start_update(view: &StageView<'_>, status: &SlotProgress<'_>) -> bool {
 /// Returns the number of free permits. If slots are waiting for one, also schedules a wake-up for the next release, or
 /// notes which slot blocks the update.
 fn free_permits(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     has_waiters: bool,
     steps: &mut StageSteps,
@@ -108,7 +108,7 @@ fn free_permits(
 }
 
 fn slot_permit(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     status: &SlotProgress<'_>,
 ) -> UpdatePermit {
@@ -130,7 +130,7 @@ fn slot_permit(
 }
 
 fn replace_stop_first(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     old: &Task,
     reason: TaskReason,
     steps: &mut StageSteps,
@@ -145,7 +145,7 @@ fn replace_stop_first(
 
 /// Creates a replacement with the new revision while the slot's active task keeps running.
 pub(super) fn create_replacement(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     slot: &Slot<'_>,
     active: &Task,
     steps: &mut StageSteps,

@@ -5,7 +5,7 @@ use cluster_model::{Rollout, RolloutKind, Task, TaskId, TaskReason};
 
 use super::failure::SlotFailure;
 use crate::now::upcoming_deadline;
-use crate::slots::{Slot, StageView, is_unplaced};
+use crate::slots::{ServicePlanInput, Slot, is_unplaced};
 use crate::{drain, global};
 
 /// Time for which a task of an untested revision must run before more slots are updated.
@@ -41,7 +41,7 @@ pub(crate) struct SlotProgress<'a> {
 }
 
 impl<'a> RolloutProgress<'a> {
-    pub fn new(view: &StageView<'a>) -> Self {
+    pub fn new(view: &ServicePlanInput<'a>) -> Self {
         let slots: Vec<SlotProgress<'a>> = view
             .slots
             .iter()
@@ -69,7 +69,7 @@ impl<'a> RolloutProgress<'a> {
         progress
     }
 
-    fn count_progress(&mut self, view: &StageView<'_>, rollout: &Rollout) {
+    fn count_progress(&mut self, view: &ServicePlanInput<'_>, rollout: &Rollout) {
         let is_from_rollout = |task: &Task| task.created_at_ms >= rollout.started_at_ms;
         // In a rollback, some slots have run the target revision all along. They do not count as progress.
         let is_progress = |task: &&Task| {
@@ -105,7 +105,7 @@ impl<'a> RolloutProgress<'a> {
 }
 
 impl<'a> SlotProgress<'a> {
-    fn new(view: &StageView<'a>, slot: Slot<'a>) -> Self {
+    fn new(view: &ServicePlanInput<'a>, slot: Slot<'a>) -> Self {
         let existing = slot.active_or_ended_task();
         let outdated = existing.is_some_and(|existing| view.is_outdated(existing));
         let replacement = || slot.replacement().or_else(|| slot.ended_replacement());
@@ -131,12 +131,12 @@ impl<'a> SlotProgress<'a> {
 
     /// Returns the task that the update to the current revision created in this slot. An equivalent task of an older
     /// revision does not count, because it existed before.
-    pub fn task_from_update(&self, view: &StageView<'_>) -> Option<&'a Task> {
+    pub fn task_from_update(&self, view: &ServicePlanInput<'_>) -> Option<&'a Task> {
         self.up_to_date_task.filter(|task| self.outdated || task.revision == view.service.revision)
     }
 
     /// Returns whether the current revision has no attempt left in this slot.
-    pub fn is_exhausted(&self, view: &StageView<'_>) -> bool {
+    pub fn is_exhausted(&self, view: &ServicePlanInput<'_>) -> bool {
         has_exhausted_attempts(view, &self.slot)
     }
 
@@ -168,7 +168,7 @@ impl<'a> SlotProgress<'a> {
     }
 
     /// Returns whether the drain stage must move the slot's task first.
-    pub fn must_leave_node(&self, view: &StageView<'_>) -> bool {
+    pub fn must_leave_node(&self, view: &ServicePlanInput<'_>) -> bool {
         self.existing_task.is_some_and(|existing| {
             drain::move_reason(view.state, view.service, existing).is_some()
         })
@@ -176,7 +176,7 @@ impl<'a> SlotProgress<'a> {
 }
 
 /// See [`SlotProgress::is_exhausted`].
-pub(super) fn has_exhausted_attempts(view: &StageView<'_>, slot: &Slot<'_>) -> bool {
+pub(super) fn has_exhausted_attempts(view: &ServicePlanInput<'_>, slot: &Slot<'_>) -> bool {
     let since_ms = view.service.rollout.as_ref().map_or(0, |rollout| rollout.started_at_ms);
     slot.exhausted_task().is_some_and(|last| {
         last.revision == view.service.revision && last.created_at_ms >= since_ms
@@ -184,7 +184,7 @@ pub(super) fn has_exhausted_attempts(view: &StageView<'_>, slot: &Slot<'_>) -> b
 }
 
 /// Returns whether the task is running or, as far as is known, about to run.
-pub(super) fn is_worth_keeping(view: &StageView<'_>, task: &Task) -> bool {
+pub(super) fn is_worth_keeping(view: &ServicePlanInput<'_>, task: &Task) -> bool {
     if view.down_node(task).is_some() {
         // The task may still be running on its unreachable node, so a replacement alongside it could be a duplicate.
         return false;
@@ -194,7 +194,7 @@ pub(super) fn is_worth_keeping(view: &StageView<'_>, task: &Task) -> bool {
 
 /// Returns whether the task has the current revision and ran, or has been ready, for at least `duration_ms`.
 fn has_run_for(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     task: &Task,
     duration_ms: u64,

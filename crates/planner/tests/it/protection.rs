@@ -3,7 +3,7 @@
 //!
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *ticket* is the id of
 //! one operation. An *epoch* numbers a part's authoritative copy. Replaced data is *set aside*: it is kept for a while,
-//! in the part's `asides`, instead of being deleted.
+//! in the part's `set_aside`, instead of being deleted.
 
 mod backups;
 mod btrfs;
@@ -109,7 +109,7 @@ impl TestWorld {
         }
     }
 
-    /// Sends the home's replication report (`Shipped`) for the part's second copy.
+    /// Sends the home's replication report (`ReplicationReport`) for the part's second copy.
     fn report_copy_state(&mut self, volume: &str, state: CopyState) {
         let ticket = self.second_copy(volume).ticket;
         let shipped =

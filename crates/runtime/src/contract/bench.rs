@@ -18,7 +18,7 @@ use crate::spec::{ContainerId, ContainerSpec, ImageRoot};
 
 /// The environment of a contract case: the runtime under test, an image and directories.
 #[async_trait]
-pub trait TestBench: Send + Sync {
+pub trait RuntimeFixture: Send + Sync {
     /// Returns the current runtime instance.
     fn runtime(&self) -> Arc<dyn Runtime>;
 
@@ -46,19 +46,23 @@ pub trait TestBench: Send + Sync {
 }
 
 /// Returns a spec that runs a shell script.
-pub(super) fn shell_spec(bench: &dyn TestBench, id: &str, script: &str) -> ContainerSpec {
+pub(super) fn shell_spec(bench: &dyn RuntimeFixture, id: &str, script: &str) -> ContainerSpec {
     command_spec(bench, id, &["sh", "-c", script])
 }
 
 /// Returns a spec that runs the given program and arguments.
-pub(super) fn command_spec(bench: &dyn TestBench, id: &str, command: &[&str]) -> ContainerSpec {
+pub(super) fn command_spec(
+    bench: &dyn RuntimeFixture,
+    id: &str,
+    command: &[&str],
+) -> ContainerSpec {
     let mut spec = ContainerSpec::new(self::container_id(id), bench.image());
     spec.args = Some(command.iter().map(|arg| (*arg).to_owned()).collect());
     spec
 }
 
 /// Returns a spec, valid for every runtime, of a container that runs until it is stopped.
-pub(super) fn running_spec(bench: &dyn TestBench, id: &str) -> ContainerSpec {
+pub(super) fn running_spec(bench: &dyn RuntimeFixture, id: &str) -> ContainerSpec {
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, "trap 'exit 0' TERM; echo up; while :; do sleep 0.05; done")
     } else {
@@ -67,7 +71,7 @@ pub(super) fn running_spec(bench: &dyn TestBench, id: &str) -> ContainerSpec {
 }
 
 /// Returns a spec, valid for every runtime, of a container that exits immediately with `code`.
-pub(super) fn exiting_spec(bench: &dyn TestBench, id: &str, code: u8) -> ContainerSpec {
+pub(super) fn exiting_spec(bench: &dyn RuntimeFixture, id: &str, code: u8) -> ContainerSpec {
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, &format!("exit {code}"))
     } else {
@@ -76,7 +80,7 @@ pub(super) fn exiting_spec(bench: &dyn TestBench, id: &str, code: u8) -> Contain
 }
 
 /// Returns a spec, valid for every runtime, of a container that ignores the stop signal.
-pub(super) fn ignore_stop_spec(bench: &dyn TestBench, id: &str) -> ContainerSpec {
+pub(super) fn ignore_stop_spec(bench: &dyn RuntimeFixture, id: &str) -> ContainerSpec {
     if bench.runtime().capabilities().real_processes {
         shell_spec(bench, id, "trap '' TERM; echo up; while :; do sleep 0.05; done")
     } else {
@@ -92,15 +96,15 @@ pub(super) fn container_id(text: &str) -> ContainerId {
 static NEXT_BENCH_ID: AtomicU32 = AtomicU32::new(0);
 
 /// A bench for the embedded runtime, with its own temporary directory and parent cgroup. Needs root.
-pub struct EmbeddedBench {
+pub struct EmbeddedFixture {
     temp_dir: tempfile::TempDir,
     config: EmbeddedConfig,
     runtime: Mutex<Option<Arc<dyn Runtime>>>,
 }
 
-impl EmbeddedBench {
+impl EmbeddedFixture {
     /// Creates a bench and opens its runtime. `shim` is usually `env!("CARGO_BIN_EXE_cluster-shim")`.
-    pub fn open(shim: &str, backend: OciBackend) -> Arc<dyn TestBench> {
+    pub fn open(shim: &str, backend: OciBackend) -> Arc<dyn RuntimeFixture> {
         let bench = Self::new_unopened(shim, backend);
         bench.reopen();
         Arc::new(bench)
@@ -138,7 +142,7 @@ impl EmbeddedBench {
 }
 
 #[async_trait]
-impl TestBench for EmbeddedBench {
+impl RuntimeFixture for EmbeddedFixture {
     fn runtime(&self) -> Arc<dyn Runtime> {
         self.lock_runtime().clone().expect("the runtime instance was not abandoned")
     }
@@ -223,13 +227,13 @@ pub struct SimulatedBench {
 
 impl SimulatedBench {
     /// Creates a bench whose runtime follows the default script.
-    pub fn open() -> Arc<dyn TestBench> {
+    pub fn open() -> Arc<dyn RuntimeFixture> {
         Arc::new(Self { runtime: Arc::new(SimulatedRuntime::new(SimulationScript::default())) })
     }
 }
 
 #[async_trait]
-impl TestBench for SimulatedBench {
+impl RuntimeFixture for SimulatedBench {
     fn runtime(&self) -> Arc<dyn Runtime> {
         self.runtime.clone()
     }

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::running_spec;
 use crate::contract::exec::{run_exec, shell_exec, start_container};
-use crate::contract::{TestBench, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, within};
 use crate::exec::{CopyFiles, ExecSpec};
 use crate::spec::ContainerId;
 
@@ -20,7 +20,7 @@ fn copy_exec_spec(operation: CopyFiles) -> ExecSpec {
 
 /// Runs a copy operation with the given stdin, and returns its exit code, stdout and stderr.
 async fn run_copy(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     id: &ContainerId,
     operation: CopyFiles,
     input: &[u8],
@@ -51,7 +51,7 @@ fn pack_operation(path: &str, name: &str) -> CopyFiles {
     CopyFiles::Pack { path: path.into(), name: name.into(), follow: false }
 }
 
-async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
+async fn files_are_copied_in_and_out(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = running_spec(&*bench, "files");
     spec.user = Some("web".to_owned());
     let id = start_container(&*bench, spec).await;
@@ -71,7 +71,7 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
         let (_, out, err) = run_exec(&*bench, &id, check_as_root).await;
         assert_eq!(out, format!("50000\n/etc\n750 {owner}\n"), "{err}");
     }
-    // `Look` prints the file type of a path. For a dangling symlink, it also prints the link's target on stderr.
+    // `Stat` prints the file type of a path. For a dangling symlink, it also prints the link's target on stderr.
     for (path, kind) in [("/tmp/a", "folder"), ("/etc/passwd", "file"), ("/none", "nothing")] {
         let (_, stdout, _) =
             run_copy(&*bench, &id, CopyFiles::Stat { path: path.into() }, &[]).await;
@@ -87,7 +87,7 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn TestBench>) {
 }
 
 /// A file that exists only on the host must not be reachable through a symlink or a path with `..`.
-async fn copy_cannot_escape_the_container(bench: Arc<dyn TestBench>) {
+async fn copy_cannot_escape_the_container(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "inside")).await;
     let host_file = bench.scratch_dir().join("secret");
     std::fs::write(&host_file, "of the machine").expect("write");

@@ -6,7 +6,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::{running_spec, shell_spec};
 use crate::contract::isolation::PRINT_CONFINEMENT;
-use crate::contract::{TestBench, case_list, eventually, within};
+use crate::contract::{RuntimeFixture, case_list, eventually, within};
 use crate::error::RuntimeError;
 use crate::exec::{ExecExit, ExecSpec};
 use crate::spec::{ContainerId, ContainerSpec};
@@ -20,7 +20,7 @@ case_list! {
     ],
 }
 
-pub async fn start_container(bench: &dyn TestBench, spec: ContainerSpec) -> ContainerId {
+pub async fn start_container(bench: &dyn RuntimeFixture, spec: ContainerSpec) -> ContainerId {
     bench.runtime().create(&spec).await.expect("create");
     bench.runtime().start(&spec.id).await.expect("start");
     spec.id
@@ -28,7 +28,7 @@ pub async fn start_container(bench: &dyn TestBench, spec: ContainerSpec) -> Cont
 
 /// Runs an exec to completion, and returns its exit status, stdout and stderr.
 pub async fn run_exec(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     id: &ContainerId,
     exec: ExecSpec,
 ) -> (ExecExit, String, String) {
@@ -51,7 +51,7 @@ pub fn shell_exec(script: &str) -> ExecSpec {
     ExecSpec::new(["sh", "-c", script])
 }
 
-async fn exec_returns_output_and_exit_code(bench: Arc<dyn TestBench>) {
+async fn exec_returns_output_and_exit_code(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "exec")).await;
     let (exit, out, err) =
         run_exec(&*bench, &id, shell_exec("echo out; echo err >&2; exit 6")).await;
@@ -70,7 +70,7 @@ async fn exec_returns_output_and_exit_code(bench: Arc<dyn TestBench>) {
     assert_eq!(out, "sh\n300000\n0\n1\n2\n3\n", "only stdio and the descriptor of `ls` are open");
 }
 
-async fn exec_reads_stdin(bench: Arc<dyn TestBench>) {
+async fn exec_reads_stdin(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "stdin")).await;
     let spec = ExecSpec { attach_stdin: true, ..ExecSpec::new(["cat"]) };
     let mut session = bench.runtime().exec(&id, spec).await.expect("exec");
@@ -94,7 +94,7 @@ async fn exec_reads_stdin(bench: Arc<dyn TestBench>) {
     assert_eq!(out.trim(), "0", "stdin is empty unless requested");
 }
 
-async fn exec_inherits_container_confinement(bench: Arc<dyn TestBench>) {
+async fn exec_inherits_container_confinement(bench: Arc<dyn RuntimeFixture>) {
     for user in [None, Some("web")] {
         let name = format!("confined-{}", user.unwrap_or("root"));
         let mut spec = shell_spec(&*bench, &name, &format!("{PRINT_CONFINEMENT}; sleep 600"));
@@ -113,7 +113,7 @@ async fn exec_inherits_container_confinement(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn exec_can_override_user_and_environment(bench: Arc<dyn TestBench>) {
+async fn exec_can_override_user_and_environment(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = running_spec(&*bench, "own");
     spec.user = Some("web".to_owned());
     spec.workdir = Some("/srv".into());
@@ -137,7 +137,7 @@ async fn exec_can_override_user_and_environment(bench: Arc<dyn TestBench>) {
     assert_eq!(out, "0\n/tmp\n1 2 yes\n");
 }
 
-async fn exec_needs_a_running_container(bench: Arc<dyn TestBench>) {
+async fn exec_needs_a_running_container(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "states");
     let rejected_state = async || match runtime
@@ -157,7 +157,7 @@ async fn exec_needs_a_running_container(bench: Arc<dyn TestBench>) {
     assert_eq!(rejected_state().await, "exited");
 }
 
-async fn invalid_exec_is_refused_with_reason(bench: Arc<dyn TestBench>) {
+async fn invalid_exec_is_refused_with_reason(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "nothing")).await;
     for (exec, expected) in [
         (ExecSpec::new(["no-such-program"]), "no-such-program"),
@@ -180,7 +180,7 @@ async fn invalid_exec_is_refused_with_reason(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn dropped_exec_is_killed(bench: Arc<dyn TestBench>) {
+async fn dropped_exec_is_killed(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "dropped")).await;
     let session = bench.runtime().exec(&id, ExecSpec::new(["sleep", "4321"])).await.expect("exec");
     let is_running = || {
@@ -196,7 +196,7 @@ async fn dropped_exec_is_killed(bench: Arc<dyn TestBench>) {
 }
 
 /// Covers descendants that leave the exec's session or are reparented, and an exec that runs as another user.
-async fn exec_descendants_are_killed_if_requested(bench: Arc<dyn TestBench>) {
+async fn exec_descendants_are_killed_if_requested(bench: Arc<dyn RuntimeFixture>) {
     let spec = running_spec(&*bench, "whole");
     let id = start_container(&*bench, spec.clone()).await;
     let count_sleepers = || {
@@ -237,7 +237,7 @@ async fn exec_descendants_are_killed_if_requested(bench: Arc<dyn TestBench>) {
 /// Regression test for runc's CVE-2016-9962. A container with `SYS_PTRACE` can inspect an exec process as soon as that
 /// process joins the PID namespace. If the process still has the host's root directory then, `/proc/PID/root` exposes
 /// the host's files.
-async fn exec_does_not_expose_host_files(bench: Arc<dyn TestBench>) {
+async fn exec_does_not_expose_host_files(bench: Arc<dyn RuntimeFixture>) {
     let host_dir = bench.scratch_dir();
     let scan = format!(
         "echo up; while :; do for root in /proc/[0-9]*/root; do [ -e $root{} ] && echo out; done; done",
@@ -254,7 +254,7 @@ async fn exec_does_not_expose_host_files(bench: Arc<dyn TestBench>) {
     assert_eq!(logs().await, "up\n");
 }
 
-async fn concurrent_execs_succeed(bench: Arc<dyn TestBench>) {
+async fn concurrent_execs_succeed(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "storm")).await;
     let execs =
         futures::future::join_all(

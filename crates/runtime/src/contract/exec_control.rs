@@ -1,5 +1,6 @@
 //! Contract cases for exec signals, terminals, zombie reaping, commands that wait for a user to attach, and toolboxes.
-//! A *toolbox* is a debug container that joins the namespaces of the container whose PID is in `options.beside`.
+//! A *toolbox* is a debug container that joins the namespaces of the container whose PID is in
+//! `options.join_namespaces_of`.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::{command_spec, running_spec, shell_spec};
 use crate::contract::exec::{run_exec, shell_exec, start_container};
-use crate::contract::{TestBench, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, within};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, TerminalSize};
 use crate::spec::{ContainerSpec, RuntimeOptions, Signal};
 
@@ -36,7 +37,7 @@ async fn read_until(output: &mut (impl AsyncRead + Unpin), text: &str) -> String
     received
 }
 
-async fn exec_receives_signals(bench: Arc<dyn TestBench>) {
+async fn exec_receives_signals(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "signalled")).await;
     let trap_script = "trap 'echo caught; exit 4' USR1; echo up; while :; do sleep 0.05; done";
     let mut session = bench.runtime().exec(&id, shell_exec(trap_script)).await.expect("exec");
@@ -48,7 +49,7 @@ async fn exec_receives_signals(bench: Arc<dyn TestBench>) {
 }
 
 /// The container's init process is `sleep`, which does not reap orphans.
-async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn TestBench>) {
+async fn exec_with_reaper_leaves_no_zombies(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, command_spec(&*bench, "zombies", &["sleep", "600"])).await;
     let reaping_exec = |script: &str| ExecSpec {
         kill_descendants: true,
@@ -86,7 +87,7 @@ fn terminal_exec(user: &str, script: &str) -> ExecSpec {
     }
 }
 
-async fn exec_gets_its_own_terminal(bench: Arc<dyn TestBench>) {
+async fn exec_gets_its_own_terminal(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "terminal")).await;
     for user in ["root", "web"] {
         let probe = "tty; stty size; echo own >$(tty); read a; stty size; ls /proc/self/fd; exit 5";
@@ -109,7 +110,7 @@ async fn exec_gets_its_own_terminal(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn ctrl_c_in_terminal_sends_sigint(bench: Arc<dyn TestBench>) {
+async fn ctrl_c_in_terminal_sends_sigint(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "keys")).await;
     let trap_script = "trap 'echo caught; exit 4' INT; echo up; while :; do sleep 0.05; done";
     let session =
@@ -132,7 +133,7 @@ fn attach_exec_spec() -> ExecSpec {
     ExecSpec { kill_descendants: true, reap_descendants: true, ..ExecSpec::default() }
 }
 
-async fn command_waits_until_user_attaches(bench: Arc<dyn TestBench>) {
+async fn command_waits_until_user_attaches(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(
         &*bench,
         with_attach_required(shell_spec(&*bench, "attended", "echo $$ $0; exit 6")),
@@ -182,7 +183,7 @@ async fn command_waits_until_user_attaches(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", bench.runtime().wait(&id)).await.expect("exit").code, Some(143));
 }
 
-async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn TestBench>) {
+async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "seen")).await;
     let observed =
         bench.runtime().inspect(&id).await.expect("inspect").expect("the container exists");
@@ -203,7 +204,7 @@ async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn TestBench>) {
 
 /// systemd and Docker create nested cgroups in a container. With cgroup v2, the container's own cgroup then accepts no
 /// processes.
-async fn exec_joins_nested_cgroup_of_container(bench: Arc<dyn TestBench>) {
+async fn exec_joins_nested_cgroup_of_container(bench: Arc<dyn RuntimeFixture>) {
     let command = "cd /sys/fs/cgroup; if [ -e cgroup.controllers ]; then mkdir inner; echo 1 > inner/cgroup.procs; \
                   for name in $(cat cgroup.controllers); do echo +$name > cgroup.subtree_control; done; fi; \
                   echo up; while :; do sleep 0.05; done";

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::elf::{self, AF_ALG, CALL_BRK, CALL_BRK_32, EXIT_WITH_EUID, OPEN_RAW_SOCKET};
 use crate::contract::process::run_container;
-use crate::contract::{TestBench, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, within};
 use crate::spec::{ContainerSpec, Mount};
 
 case_list! {
@@ -25,7 +25,7 @@ case_list! {
 
 /// Adds a layer on top of the spec's image. `fill` creates the layer's content.
 fn with_layer(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     mut spec: ContainerSpec,
     fill: impl FnOnce(&Path),
 ) -> ContainerSpec {
@@ -38,7 +38,7 @@ fn with_layer(
 
 /// Runs the binary that `write` creates as `user`, and returns its exit code.
 async fn run_program(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     id: &str,
     user: &str,
     write: impl FnOnce(&Path),
@@ -50,7 +50,7 @@ async fn run_program(
     exit.code
 }
 
-async fn both_64_and_32_bit_binaries_run(bench: Arc<dyn TestBench>) {
+async fn both_64_and_32_bit_binaries_run(bench: Arc<dyn RuntimeFixture>) {
     if !cfg!(target_arch = "x86_64") {
         return;
     }
@@ -61,7 +61,7 @@ async fn both_64_and_32_bit_binaries_run(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn af_alg_sockets_are_blocked(bench: Arc<dyn TestBench>) {
+async fn af_alg_sockets_are_blocked(bench: Arc<dyn RuntimeFixture>) {
     if !cfg!(target_arch = "x86_64") {
         return;
     }
@@ -70,7 +70,7 @@ async fn af_alg_sockets_are_blocked(bench: Arc<dyn TestBench>) {
     assert_eq!(exit_code, Some(1), "not permitted");
 }
 
-async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn TestBench>) {
+async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn RuntimeFixture>) {
     if !cfg!(target_arch = "x86_64") {
         return;
     }
@@ -92,7 +92,7 @@ async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn TestBench>) {
 }
 
 /// Dockerfile steps that change nothing produce identical layers.
-async fn duplicate_layers_are_mounted_once(bench: Arc<dyn TestBench>) {
+async fn duplicate_layers_are_mounted_once(bench: Arc<dyn RuntimeFixture>) {
     let spec = with_layer(&*bench, shell_spec(&*bench, "equal", "cat /file"), |layer| {
         fs::write(layer.join("file"), "middle\n").expect("write");
     });
@@ -123,7 +123,7 @@ fn populate_data_dir(layer: &Path) {
     fs::set_permissions(data.join("tool"), PermissionsExt::from_mode(0o4711)).expect("chmod");
 }
 
-async fn new_volume_is_populated_from_image(bench: Arc<dyn TestBench>) {
+async fn new_volume_is_populated_from_image(bench: Arc<dyn RuntimeFixture>) {
     let path = bench.scratch_dir().join("volumes/new");
     // Simulate the leftovers of a host that crashed while it populated the volume.
     fs::create_dir_all(bench.scratch_dir().join("volumes/.new.new/half")).expect("mkdir");
@@ -148,7 +148,7 @@ async fn new_volume_is_populated_from_image(bench: Arc<dyn TestBench>) {
     assert!(!spec.image.layers[1].join("srv/data/mine").exists());
 }
 
-async fn new_volume_is_owned_by_container_user(bench: Arc<dyn TestBench>) {
+async fn new_volume_is_owned_by_container_user(bench: Arc<dyn RuntimeFixture>) {
     let path = bench.scratch_dir().join("volumes/own");
     let mut spec = shell_spec(&*bench, "own", "touch /srv/other/file; stat -c %u:%g /srv/other");
     spec.mounts = vec![Mount::Volume {
@@ -177,7 +177,7 @@ async fn new_volume_is_owned_by_container_user(bench: Arc<dyn TestBench>) {
     assert!(!bench.scratch_dir().join("nobody").exists());
 }
 
-async fn existing_volume_is_not_modified(bench: Arc<dyn TestBench>) {
+async fn existing_volume_is_not_modified(bench: Arc<dyn RuntimeFixture>) {
     let path = bench.scratch_dir().join("old");
     fs::create_dir(&path).expect("mkdir");
     let mut spec = with_layer(
@@ -191,7 +191,7 @@ async fn existing_volume_is_not_modified(bench: Arc<dyn TestBench>) {
 }
 
 /// The volumes that an image declares are writable even with a read-only root, and are removed with the container.
-async fn image_volumes_are_writable(bench: Arc<dyn TestBench>) {
+async fn image_volumes_are_writable(bench: Arc<dyn RuntimeFixture>) {
     let script = "{ echo x > /file; } 2>/dev/null && echo wrong; cd /srv/data; cat default.conf; echo kept > new; cat new";
     let mut spec = with_layer(&*bench, shell_spec(&*bench, "volumes", script), populate_data_dir);
     spec.image.volumes = vec!["/srv/data".into()];
@@ -206,7 +206,7 @@ async fn image_volumes_are_writable(bench: Arc<dyn TestBench>) {
     assert!(error.contains("only the kernel's own files"), "{error}");
 }
 
-async fn read_only_bind_mount_is_recursive(bench: Arc<dyn TestBench>) {
+async fn read_only_bind_mount_is_recursive(bench: Arc<dyn RuntimeFixture>) {
     // Use /dev, which has submounts on every host. To create a submount in a private mount namespace, this case would
     // have to run the runtime in that namespace too.
     let mount = Mount::Bind { source: "/dev".into(), target: "/host".into(), ro: true };
@@ -216,7 +216,7 @@ async fn read_only_bind_mount_is_recursive(bench: Arc<dyn TestBench>) {
     assert_eq!(run_container(&*bench, &spec).await.1, "0\n");
 }
 
-async fn nested_mount_is_visible(bench: Arc<dyn TestBench>) {
+async fn nested_mount_is_visible(bench: Arc<dyn RuntimeFixture>) {
     for name in ["outer", "inner"] {
         fs::create_dir(bench.scratch_dir().join(name)).expect("mkdir");
         fs::write(bench.scratch_dir().join(name).join(name), "").expect("write");
@@ -235,7 +235,7 @@ async fn nested_mount_is_visible(bench: Arc<dyn TestBench>) {
 }
 
 /// Use case: a backup mounts a whole volume read-only, while other containers write to a volume nested in it.
-async fn volume_nested_in_read_only_volume_is_visible(bench: Arc<dyn TestBench>) {
+async fn volume_nested_in_read_only_volume_is_visible(bench: Arc<dyn RuntimeFixture>) {
     let volume = |name: &str, target: &str| Mount::Volume {
         host_path: bench.scratch_dir().join(name),
         target: target.into(),
@@ -251,7 +251,7 @@ async fn volume_nested_in_read_only_volume_is_visible(bench: Arc<dyn TestBench>)
 
 /// systemd-resolved makes `/etc/resolv.conf` a symlink into `/run`. Images built from such a root filesystem contain a
 /// dangling symlink at a mount target.
-async fn mount_targets_follow_symlinks_in_image(bench: Arc<dyn TestBench>) {
+async fn mount_targets_follow_symlinks_in_image(bench: Arc<dyn RuntimeFixture>) {
     let script =
         "cat /etc/resolv.conf /etc/hosts /data/file; readlink /etc/resolv.conf; stat -c %a /run";
     let mut spec = with_layer(&*bench, shell_spec(&*bench, "links", script), |layer| {
@@ -294,7 +294,7 @@ async fn mount_targets_follow_symlinks_in_image(bench: Arc<dyn TestBench>) {
 }
 
 /// Tools that monitor a host's disks and sensors mount its `/dev`.
-async fn host_dev_can_be_bind_mounted(bench: Arc<dyn TestBench>) {
+async fn host_dev_can_be_bind_mounted(bench: Arc<dyn RuntimeFixture>) {
     let dir = bench.scratch_dir().join("dev");
     fs::create_dir(&dir).expect("mkdir");
     fs::write(dir.join("sensor"), "21 C\n").expect("write");
@@ -317,7 +317,7 @@ async fn host_dev_can_be_bind_mounted(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn workdir_is_created_inside_volume(bench: Arc<dyn TestBench>) {
+async fn workdir_is_created_inside_volume(bench: Arc<dyn RuntimeFixture>) {
     let dir = bench.scratch_dir().join("app");
     fs::create_dir(&dir).expect("mkdir");
     let bind = Mount::Bind { source: dir.clone(), target: "/app".into(), ro: false };
@@ -328,7 +328,7 @@ async fn workdir_is_created_inside_volume(bench: Arc<dyn TestBench>) {
 }
 
 /// If mounts propagated, a container could write to a disk that the host later mounts below a read-only bind mount.
-async fn later_host_mounts_do_not_propagate(bench: Arc<dyn TestBench>) {
+async fn later_host_mounts_do_not_propagate(bench: Arc<dyn RuntimeFixture>) {
     struct MountGuard(PathBuf);
     impl Drop for MountGuard {
         fn drop(&mut self) {
@@ -355,7 +355,7 @@ async fn later_host_mounts_do_not_propagate(bench: Arc<dyn TestBench>) {
     drop(guard);
 }
 
-async fn binary_can_be_added_before_start(bench: Arc<dyn TestBench>) {
+async fn binary_can_be_added_before_start(bench: Arc<dyn RuntimeFixture>) {
     let dir = bench.scratch_dir().join("programs");
     fs::create_dir(&dir).expect("mkdir");
     let mounts = vec![Mount::Bind { source: dir.clone(), target: "/programs".into(), ro: false }];
@@ -384,7 +384,7 @@ async fn binary_can_be_added_before_start(bench: Arc<dyn TestBench>) {
 type FailureCase<'a> = (&'a str, &'a [u8], Option<&'a [u8]>, &'a str);
 
 /// The kernel's own errors for these cases are misleading: "no such file" and "not permitted".
-async fn unrunnable_executable_error_names_the_cause(bench: Arc<dyn TestBench>) {
+async fn unrunnable_executable_error_names_the_cause(bench: Arc<dyn RuntimeFixture>) {
     let ipc_lock = [[1, 0, 0, 2], [0, 0x40, 0, 0], [0; 4], [0; 4], [0; 4]].concat();
     let busybox = fs::read(bench.image().layers[0].join("bin/busybox")).expect("busybox");
     let cases: [FailureCase<'_>; 3] = [

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::contract::bench::{running_spec, shell_spec};
 use crate::contract::logs::read_log_text;
 use crate::contract::process::{cgroup_dirs, run_container};
-use crate::contract::{TestBench, case_list, eventually, within};
+use crate::contract::{RuntimeFixture, case_list, eventually, within};
 use crate::spec::{ContainerLimits, ContainerSpec, Mount};
 
 case_list! {
@@ -23,7 +23,7 @@ case_list! {
 /// Shell command that prints the lines of `/proc/self/status` that show a process's confinement.
 pub const PRINT_CONFINEMENT: &str = "grep -E '^(Seccomp|NoNewPrivs|CapEff|CapBnd|CapInh|CapAmb|SigBlk):' /proc/self/status | tr -d '\\t '";
 
-async fn system_calls_are_filtered(bench: Arc<dyn TestBench>) {
+async fn system_calls_are_filtered(bench: Arc<dyn RuntimeFixture>) {
     let script = format!(
         "{PRINT_CONFINEMENT}; unshare -n true 2>&1; mount -t tmpfs none /tmp 2>&1; chroot / echo fine; sleep 0 & wait && echo forks"
     );
@@ -39,7 +39,7 @@ async fn system_calls_are_filtered(bench: Arc<dyn TestBench>) {
     assert!(output.contains("fine\nforks\n"), "{output}");
 }
 
-async fn default_capabilities_match_docker(bench: Arc<dyn TestBench>) {
+async fn default_capabilities_match_docker(bench: Arc<dyn RuntimeFixture>) {
     let (_, output) = run_container(&*bench, &shell_spec(&*bench, "caps", PRINT_CONFINEMENT)).await;
     // The masks are CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, NET_RAW,
     // SYS_CHROOT, MKNOD, AUDIT_WRITE and SETFCAP. The second mask lacks MKNOD, for hosts without cgroup device control.
@@ -56,7 +56,7 @@ async fn default_capabilities_match_docker(bench: Arc<dyn TestBench>) {
     assert!(output.contains("SigBlk:0000000000000000\n"), "{output}");
 }
 
-async fn non_root_user_has_no_capabilities(bench: Arc<dyn TestBench>) {
+async fn non_root_user_has_no_capabilities(bench: Arc<dyn RuntimeFixture>) {
     let script = format!(
         "{PRINT_CONFINEMENT}; chown root /tmp 2>&1; nc -l -p 80 -e true & sleep 0.1; kill $! && echo bound; \
          cat /proc/sys/net/ipv4/ping_group_range"
@@ -72,7 +72,7 @@ async fn non_root_user_has_no_capabilities(bench: Arc<dyn TestBench>) {
     assert!(output.contains("0\t2147483647\n"), "any user can ping: {output}");
 }
 
-async fn read_only_root_rejects_writes(bench: Arc<dyn TestBench>) {
+async fn read_only_root_rejects_writes(bench: Arc<dyn RuntimeFixture>) {
     let script = "echo x > /file && echo root written; echo x > /tmp/file && echo tmp written; echo x > /dev/shm/file && echo shm written";
     let tmp = Mount::Tmpfs { target: "/tmp".into(), size: None, mode: None, options: Vec::new() };
     let spec = ContainerSpec {
@@ -88,7 +88,7 @@ async fn read_only_root_rejects_writes(bench: Arc<dyn TestBench>) {
     assert!(!writable.image.layers[0].join("file").exists(), "the image layer is unchanged");
 }
 
-async fn bind_volume_and_tmpfs_mounts_work(bench: Arc<dyn TestBench>) {
+async fn bind_volume_and_tmpfs_mounts_work(bench: Arc<dyn RuntimeFixture>) {
     let scratch = bench.scratch_dir();
     fs::create_dir(scratch.join("dir")).expect("mkdir");
     fs::write(scratch.join("hosts"), "10.0.0.1 other\n").expect("write");
@@ -128,21 +128,25 @@ async fn bind_volume_and_tmpfs_mounts_work(bench: Arc<dyn TestBench>) {
 }
 
 /// Returns the content of a cgroup file, given its names in cgroup v1 and v2.
-fn cgroup_value(bench: &dyn TestBench, spec: &ContainerSpec, names: [&str; 2]) -> Option<String> {
+fn cgroup_value(
+    bench: &dyn RuntimeFixture,
+    spec: &ContainerSpec,
+    names: [&str; 2],
+) -> Option<String> {
     let files =
         cgroup_dirs(bench, spec).into_iter().flat_map(|dir| names.map(|name| dir.join(name)));
     files.filter_map(|file| fs::read_to_string(file).ok()).map(|text| text.trim().to_owned()).next()
 }
 
-fn memory_limit(bench: &dyn TestBench, spec: &ContainerSpec) -> Option<String> {
+fn memory_limit(bench: &dyn RuntimeFixture, spec: &ContainerSpec) -> Option<String> {
     cgroup_value(bench, spec, ["memory.limit_in_bytes", "memory.max"])
 }
 
-fn cpu_quota(bench: &dyn TestBench, spec: &ContainerSpec) -> Option<String> {
+fn cpu_quota(bench: &dyn RuntimeFixture, spec: &ContainerSpec) -> Option<String> {
     cgroup_value(bench, spec, ["cpu.cfs_quota_us", "cpu.max"])
 }
 
-async fn limits_are_written_to_cgroup(bench: Arc<dyn TestBench>) {
+async fn limits_are_written_to_cgroup(bench: Arc<dyn RuntimeFixture>) {
     let limits = ContainerLimits {
         cpu_nanos: Some(250_000_000),
         memory_bytes: Some(64 << 20),
@@ -159,7 +163,7 @@ async fn limits_are_written_to_cgroup(bench: Arc<dyn TestBench>) {
     assert_eq!(stats[0].memory_limit_bytes, Some(64 << 20));
 }
 
-async fn limits_can_be_changed(bench: Arc<dyn TestBench>) {
+async fn limits_can_be_changed(bench: Arc<dyn RuntimeFixture>) {
     let initial = ContainerLimits { memory_bytes: Some(64 << 20), ..ContainerLimits::default() };
     let spec = ContainerSpec { limits: initial, ..running_spec(&*bench, "update") };
     let runtime = bench.runtime();
@@ -180,7 +184,7 @@ async fn limits_can_be_changed(bench: Arc<dyn TestBench>) {
 }
 
 /// The limit must leave room for runc's own threads, which count towards it until the command starts.
-async fn pids_limit_is_enforced(bench: Arc<dyn TestBench>) {
+async fn pids_limit_is_enforced(bench: Arc<dyn RuntimeFixture>) {
     let script = "for i in $(seq 20); do sleep 60 & done; wait";
     let spec = ContainerSpec {
         limits: ContainerLimits { pids: Some(12), ..ContainerLimits::default() },
@@ -201,14 +205,14 @@ async fn pids_limit_is_enforced(bench: Arc<dyn TestBench>) {
 /// Shell code that exhausts memory in the shell process itself.
 const EXHAUST_MEMORY: &str = "x=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa; while :; do x=$x$x; done";
 
-fn low_memory_spec(bench: &dyn TestBench, id: &str, script: &str) -> ContainerSpec {
+fn low_memory_spec(bench: &dyn RuntimeFixture, id: &str, script: &str) -> ContainerSpec {
     ContainerSpec {
         limits: ContainerLimits { memory_bytes: Some(16 << 20), ..ContainerLimits::default() },
         ..shell_spec(bench, id, script)
     }
 }
 
-async fn oom_kill_of_init_is_reported(bench: Arc<dyn TestBench>) {
+async fn oom_kill_of_init_is_reported(bench: Arc<dyn RuntimeFixture>) {
     let (exit, output) =
         run_container(&*bench, &low_memory_spec(&*bench, "oom", EXHAUST_MEMORY)).await;
     assert_eq!(
@@ -218,7 +222,7 @@ async fn oom_kill_of_init_is_reported(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn oom_kill_of_child_is_not_exit_cause(bench: Arc<dyn TestBench>) {
+async fn oom_kill_of_child_is_not_exit_cause(bench: Arc<dyn RuntimeFixture>) {
     let script = format!("sh -c '{EXHAUST_MEMORY}'; echo child $?; exit 0");
     let (exit, output) =
         run_container(&*bench, &low_memory_spec(&*bench, "oom-child", &script)).await;
@@ -226,7 +230,7 @@ async fn oom_kill_of_child_is_not_exit_cause(bench: Arc<dyn TestBench>) {
     assert!(output.contains("child 137\n"), "{output}");
 }
 
-async fn container_has_private_namespaces(bench: Arc<dyn TestBench>) {
+async fn container_has_private_namespaces(bench: Arc<dyn RuntimeFixture>) {
     let script = "for n in pid mnt ipc uts net cgroup; do readlink /proc/self/ns/$n; done; echo $$; ls /sys/class/net";
     let (_, output) = run_container(&*bench, &shell_spec(&*bench, "ns", script)).await;
     for name in ["pid", "mnt", "ipc", "uts", "net", "cgroup"] {
@@ -240,7 +244,7 @@ async fn container_has_private_namespaces(bench: Arc<dyn TestBench>) {
     assert!(output.ends_with("\n1\nlo\n"), "{output}");
 }
 
-async fn network_namespace_is_joined_by_path(bench: Arc<dyn TestBench>) {
+async fn network_namespace_is_joined_by_path(bench: Arc<dyn RuntimeFixture>) {
     // Only a file descriptor keeps the namespace alive, so the test cannot leak it.
     let (ns_file, ns_name) = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("a network namespace");

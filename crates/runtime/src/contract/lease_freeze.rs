@@ -3,14 +3,16 @@
 //! deadlines must be enforced even if the worker or the shim is dead.
 //!
 //! A *guard* is the shim's child process that enforces such a deadline. A *toolbox* is a debug container that joins the
-//! namespaces of the container whose PID is in `options.beside`.
+//! namespaces of the container whose PID is in `options.join_namespaces_of`.
 
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::contract::bench::{TestBench, command_spec, ignore_stop_spec, running_spec, shell_spec};
+use crate::contract::bench::{
+    RuntimeFixture, command_spec, ignore_stop_spec, running_spec, shell_spec,
+};
 use crate::contract::exec::{run_exec, shell_exec, start_container};
 use crate::contract::recovery::{kill_shim, send_sigkill, shim_pid, wait_for_exit};
 use crate::contract::{WAIT_TIMEOUT, case_list, eventually, within};
@@ -53,7 +55,7 @@ impl TestLease {
     }
 }
 
-async fn init_pid(bench: &dyn TestBench, id: &ContainerId) -> u32 {
+async fn init_pid(bench: &dyn RuntimeFixture, id: &ContainerId) -> u32 {
     bench
         .runtime()
         .inspect(id)
@@ -63,7 +65,7 @@ async fn init_pid(bench: &dyn TestBench, id: &ContainerId) -> u32 {
         .expect("alive")
 }
 
-fn guard_pids(bench: &dyn TestBench, id: &ContainerId) -> Vec<u32> {
+fn guard_pids(bench: &dyn RuntimeFixture, id: &ContainerId) -> Vec<u32> {
     let shim = shim_pid(bench, id).expect("a shim");
     let stat_pattern = format!("(cluster-guard) S {shim} ");
     let entries = fs::read_dir("/proc").expect("/proc").flatten();
@@ -76,7 +78,7 @@ fn guard_pids(bench: &dyn TestBench, id: &ContainerId) -> Vec<u32> {
 }
 
 /// Starts a container that keeps appending to a file. Returns its ID and a function that returns the file's length.
-async fn start_writer(bench: &dyn TestBench) -> (ContainerId, impl Fn() -> u64 + use<>) {
+async fn start_writer(bench: &dyn RuntimeFixture) -> (ContainerId, impl Fn() -> u64 + use<>) {
     let source = bench.scratch_dir();
     let file = source.join("lines");
     let mounts = vec![Mount::Bind { source, target: "/out".into(), ro: false }];
@@ -89,7 +91,7 @@ async fn start_writer(bench: &dyn TestBench) -> (ContainerId, impl Fn() -> u64 +
     (id, length)
 }
 
-async fn lease_can_be_armed_after_start(bench: Arc<dyn TestBench>) {
+async fn lease_can_be_armed_after_start(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let (mut armed, mut unarmed) =
         (ignore_stop_spec(&*bench, "armed"), ignore_stop_spec(&*bench, "free"));
@@ -106,7 +108,7 @@ async fn lease_can_be_armed_after_start(bench: Arc<dyn TestBench>) {
     assert_eq!(observed.state, ContainerState::Running);
 }
 
-async fn lease_expiry_kills_without_worker_and_shim(bench: Arc<dyn TestBench>) {
+async fn lease_expiry_kills_without_worker_and_shim(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = ignore_stop_spec(&*bench, "alone");
     let lease = TestLease::assign_to(&mut spec);
     let id = start_container(&*bench, spec.clone()).await;
@@ -122,7 +124,7 @@ async fn lease_expiry_kills_without_worker_and_shim(bench: Arc<dyn TestBench>) {
     eventually("all processes exit", || cgroup.processes().is_empty()).await;
 }
 
-async fn lease_expiry_also_kills_toolbox(bench: Arc<dyn TestBench>) {
+async fn lease_expiry_also_kills_toolbox(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = ignore_stop_spec(&*bench, "leased");
     let lease = TestLease::assign_to(&mut spec);
     let id = start_container(&*bench, spec).await;
@@ -134,7 +136,7 @@ async fn lease_expiry_also_kills_toolbox(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.signal, Some(9));
 }
 
-async fn killed_guard_process_is_replaced(bench: Arc<dyn TestBench>) {
+async fn killed_guard_process_is_replaced(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = ignore_stop_spec(&*bench, "guarded");
     let lease = TestLease::assign_to(&mut spec);
     let id = start_container(&*bench, spec).await;
@@ -151,7 +153,7 @@ async fn killed_guard_process_is_replaced(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.signal, Some(9));
 }
 
-async fn freeze_ends_on_thaw_or_timeout(bench: Arc<dyn TestBench>) {
+async fn freeze_ends_on_thaw_or_timeout(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "cold");
     runtime.create(&spec).await.expect("create");
@@ -172,7 +174,7 @@ async fn freeze_ends_on_thaw_or_timeout(bench: Arc<dyn TestBench>) {
     within("removal of a frozen container", runtime.remove(&spec.id, true)).await.expect("remove");
 }
 
-async fn frozen_container_writes_nothing(bench: Arc<dyn TestBench>) {
+async fn frozen_container_writes_nothing(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let (id, length) = start_writer(&*bench).await;
     runtime.freeze(&id, WAIT_TIMEOUT).await.expect("freeze");
@@ -185,7 +187,7 @@ async fn frozen_container_writes_nothing(bench: Arc<dyn TestBench>) {
     eventually("the container resumes", || length() > frozen_length).await;
 }
 
-async fn freeze_times_out_without_worker_and_shim(bench: Arc<dyn TestBench>) {
+async fn freeze_times_out_without_worker_and_shim(bench: Arc<dyn RuntimeFixture>) {
     let (id, length) = start_writer(&*bench).await;
     bench.runtime().freeze(&id, FREEZE_DURATION).await.expect("freeze");
     let frozen_length = length();
@@ -194,7 +196,7 @@ async fn freeze_times_out_without_worker_and_shim(bench: Arc<dyn TestBench>) {
     eventually("the container resumes", || length() > frozen_length).await;
 }
 
-async fn execs_and_signals_thaw_the_container(bench: Arc<dyn TestBench>) {
+async fn execs_and_signals_thaw_the_container(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let (id, _) = start_writer(&*bench).await;
     runtime.freeze(&id, WAIT_TIMEOUT * 2).await.expect("freeze");

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use crate::contract::bench::{
     container_id, exiting_spec, ignore_stop_spec, running_spec, shell_spec,
 };
-use crate::contract::{TestBench, WAIT_TIMEOUT, case_list, within};
+use crate::contract::{RuntimeFixture, WAIT_TIMEOUT, case_list, within};
 use crate::error::RuntimeError;
 use crate::spec::{ContainerSpec, Mount, Signal};
 use crate::status::{ContainerState, ExitSource, RuntimeEvent};
@@ -25,7 +25,7 @@ case_list! {
     |caps| caps.stats => [stats_cover_only_live_containers],
 }
 
-async fn exit_code_is_reported(bench: Arc<dyn TestBench>) {
+async fn exit_code_is_reported(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     for code in [0, 1, 7, 255] {
         let spec = exiting_spec(&*bench, &format!("c{code}"), code);
@@ -40,7 +40,7 @@ async fn exit_code_is_reported(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn early_and_late_wait_return_same_exit(bench: Arc<dyn TestBench>) {
+async fn early_and_late_wait_return_same_exit(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = exiting_spec(&*bench, "late", 3);
     runtime.create(&spec).await.expect("create");
@@ -56,7 +56,7 @@ async fn early_and_late_wait_return_same_exit(bench: Arc<dyn TestBench>) {
     assert_eq!((observed.state, observed.pid), (ContainerState::Exited(first), None));
 }
 
-async fn wait_is_cancel_safe(bench: Arc<dyn TestBench>) {
+async fn wait_is_cancel_safe(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "drop");
     runtime.create(&spec).await.expect("create");
@@ -69,7 +69,7 @@ async fn wait_is_cancel_safe(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", runtime.wait(&spec.id)).await.expect("wait").signal, Some(9));
 }
 
-async fn kill_is_reported_as_signal(bench: Arc<dyn TestBench>) {
+async fn kill_is_reported_as_signal(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "kill");
     runtime.create(&spec).await.expect("create");
@@ -88,7 +88,7 @@ async fn kill_is_reported_as_signal(bench: Arc<dyn TestBench>) {
 /// A grace period so long that the case times out if `stop` waits for it.
 const ENDLESS_GRACE: Duration = Duration::from_secs(3600);
 
-async fn stop_allows_graceful_exit(bench: Arc<dyn TestBench>) {
+async fn stop_allows_graceful_exit(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "stop");
     runtime.create(&spec).await.expect("create");
@@ -107,7 +107,7 @@ async fn stop_allows_graceful_exit(bench: Arc<dyn TestBench>) {
     assert_eq!(runtime.stop(&spec.id, Signal::TERM, WAIT_TIMEOUT).await.expect("stop again"), exit);
 }
 
-async fn stop_kills_after_grace_period(bench: Arc<dyn TestBench>) {
+async fn stop_kills_after_grace_period(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = ignore_stop_spec(&*bench, "stubborn");
     runtime.create(&spec).await.expect("create");
@@ -124,7 +124,7 @@ async fn stop_kills_after_grace_period(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.signal, Some(9));
 }
 
-async fn stop_kills_unstarted_container_immediately(bench: Arc<dyn TestBench>) {
+async fn stop_kills_unstarted_container_immediately(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "created");
     runtime.create(&spec).await.expect("create");
@@ -135,7 +135,7 @@ async fn stop_kills_unstarted_container_immediately(bench: Arc<dyn TestBench>) {
     assert!(matches!(error, RuntimeError::WrongState { .. }), "{error}");
 }
 
-async fn create_is_idempotent(bench: Arc<dyn TestBench>) {
+async fn create_is_idempotent(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "twice");
     let first = runtime.create(&spec).await.expect("create");
@@ -149,7 +149,7 @@ async fn create_is_idempotent(bench: Arc<dyn TestBench>) {
     runtime.create(&other).await.expect("the id is free again");
 }
 
-async fn start_is_idempotent(bench: Arc<dyn TestBench>) {
+async fn start_is_idempotent(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "starts");
     let created = runtime.create(&spec).await.expect("create");
@@ -163,7 +163,7 @@ async fn start_is_idempotent(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn remove_is_idempotent(bench: Arc<dyn TestBench>) {
+async fn remove_is_idempotent(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = exiting_spec(&*bench, "gone", 0);
     runtime.create(&spec).await.expect("create");
@@ -176,7 +176,7 @@ async fn remove_is_idempotent(bench: Arc<dyn TestBench>) {
     runtime.create(&spec).await.expect("the id is free again");
 }
 
-async fn removing_running_container_requires_force(bench: Arc<dyn TestBench>) {
+async fn removing_running_container_requires_force(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "live");
     runtime.create(&spec).await.expect("create");
@@ -195,7 +195,7 @@ async fn removing_running_container_requires_force(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn unknown_ids_are_not_found(bench: Arc<dyn TestBench>) {
+async fn unknown_ids_are_not_found(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let id = container_id("nobody");
     let assert_not_found =
@@ -210,7 +210,7 @@ async fn unknown_ids_are_not_found(bench: Arc<dyn TestBench>) {
     runtime.remove(&id, true).await.expect("remove");
 }
 
-async fn list_filters_by_labels(bench: Arc<dyn TestBench>) {
+async fn list_filters_by_labels(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let label = |key: &str, value: &str| BTreeMap::from([(key.to_owned(), value.to_owned())]);
     for (name, service) in [("a1", "a"), ("a2", "a"), ("b1", "b")] {
@@ -227,7 +227,7 @@ async fn list_filters_by_labels(bench: Arc<dyn TestBench>) {
     assert!(list_ids(&label("other", "a")).await.is_empty());
 }
 
-async fn lifecycle_emits_events(bench: Arc<dyn TestBench>) {
+async fn lifecycle_emits_events(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let events = runtime.events();
     let spec = exiting_spec(&*bench, "eventful", 5);
@@ -248,7 +248,7 @@ async fn lifecycle_emits_events(bench: Arc<dyn TestBench>) {
     assert!(received.contains(&RuntimeEvent::Started(spec.id)));
 }
 
-async fn invalid_spec_error_names_the_field(bench: Arc<dyn TestBench>) {
+async fn invalid_spec_error_names_the_field(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let valid_spec = running_spec(&*bench, "bad");
     let modified = |change: fn(&mut ContainerSpec)| {
@@ -293,7 +293,7 @@ async fn invalid_spec_error_names_the_field(bench: Arc<dyn TestBench>) {
     assert_eq!(runtime.inspect(&valid_spec.id).await.expect("inspect"), None);
 }
 
-async fn twenty_containers_run_concurrently(bench: Arc<dyn TestBench>) {
+async fn twenty_containers_run_concurrently(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let specs: Vec<_> =
         (0..20).map(|number| exiting_spec(&*bench, &format!("p{number}"), number)).collect();
@@ -308,7 +308,7 @@ async fn twenty_containers_run_concurrently(bench: Arc<dyn TestBench>) {
     assert_eq!(codes, (0..20).map(Some).collect::<Vec<_>>());
 }
 
-async fn stats_cover_only_live_containers(bench: Arc<dyn TestBench>) {
+async fn stats_cover_only_live_containers(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let live = running_spec(&*bench, "busy");
     let exited = exiting_spec(&*bench, "over", 0);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 
-use crate::contract::bench::{TestBench, container_id, shell_spec};
+use crate::contract::bench::{RuntimeFixture, container_id, shell_spec};
 use crate::contract::process::run_container;
 use crate::contract::{case_list, within};
 use crate::error::RuntimeError;
@@ -22,7 +22,7 @@ case_list! {
 }
 
 /// Returns the container's output so far, with stdout and stderr interleaved in log order.
-pub async fn read_log_text(bench: &dyn TestBench, id: &ContainerId) -> String {
+pub async fn read_log_text(bench: &dyn RuntimeFixture, id: &ContainerId) -> String {
     let mut text = String::new();
     for line in read_log_lines(bench, id, LogQuery::default()).await {
         let _ = write!(text, "{}", String::from_utf8_lossy(&line.text));
@@ -33,7 +33,11 @@ pub async fn read_log_text(bench: &dyn TestBench, id: &ContainerId) -> String {
     text
 }
 
-async fn read_log_lines(bench: &dyn TestBench, id: &ContainerId, query: LogQuery) -> Vec<LogLine> {
+async fn read_log_lines(
+    bench: &dyn RuntimeFixture,
+    id: &ContainerId,
+    query: LogQuery,
+) -> Vec<LogLine> {
     let lines: Vec<_> = within("logs", bench.runtime().logs(id, query).collect()).await;
     lines.into_iter().map(|line| line.expect("log line")).collect()
 }
@@ -42,7 +46,7 @@ fn line_texts(lines: &[LogLine]) -> Vec<String> {
     lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect()
 }
 
-async fn stdout_and_stderr_are_captured(bench: Arc<dyn TestBench>) {
+async fn stdout_and_stderr_are_captured(bench: Arc<dyn RuntimeFixture>) {
     let spec = shell_spec(&*bench, "streams", "echo out; echo err >&2; echo; printf 'a  b \\n'");
     run_container(&*bench, &spec).await;
     let lines = read_log_lines(&*bench, &spec.id, LogQuery::default()).await;
@@ -54,7 +58,7 @@ async fn stdout_and_stderr_are_captured(bench: Arc<dyn TestBench>) {
     assert!(lines.iter().all(|line| !line.partial && line.unix_nanos > 1_500_000_000_000_000_000));
 }
 
-async fn tail_and_since_filter_lines(bench: Arc<dyn TestBench>) {
+async fn tail_and_since_filter_lines(bench: Arc<dyn RuntimeFixture>) {
     let spec =
         shell_spec(&*bench, "tail", "for i in 1 2 3 4 5 6 7 8 9; do echo $i; sleep 0.01; done");
     run_container(&*bench, &spec).await;
@@ -72,7 +76,7 @@ async fn tail_and_since_filter_lines(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn follow_ends_when_container_exits(bench: Arc<dyn TestBench>) {
+async fn follow_ends_when_container_exits(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = shell_spec(
         &*bench,
@@ -109,7 +113,7 @@ async fn follow_ends_when_container_exits(bench: Arc<dyn TestBench>) {
     assert_eq!(late_lines.last().expect("a last line").as_ref().expect("logs").text, b"last");
 }
 
-async fn follow_continues_across_rotation(bench: Arc<dyn TestBench>) {
+async fn follow_continues_across_rotation(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     // Write about 900 KB through four files of 128 KiB. A follower that lags by more than these files loses lines, so
     // the script pauses after each third until the test has read it and sends a signal.
@@ -159,7 +163,7 @@ async fn follow_continues_across_rotation(bench: Arc<dyn TestBench>) {
     assert_eq!(tail.len(), 3000.min(remaining.len()), "a tail may span files");
 }
 
-async fn long_and_unterminated_lines_are_marked_partial(bench: Arc<dyn TestBench>) {
+async fn long_and_unterminated_lines_are_marked_partial(bench: Arc<dyn RuntimeFixture>) {
     let script = "head -c 40000 /dev/zero | tr '\\0' x; echo; printf 'no end'";
     let spec = shell_spec(&*bench, "long", script);
     run_container(&*bench, &spec).await;
@@ -176,7 +180,7 @@ async fn long_and_unterminated_lines_are_marked_partial(bench: Arc<dyn TestBench
     );
 }
 
-async fn logs_of_unknown_ids_fail(bench: Arc<dyn TestBench>) {
+async fn logs_of_unknown_ids_fail(bench: Arc<dyn RuntimeFixture>) {
     let mut lines = bench
         .runtime()
         .logs(&container_id("nobody"), LogQuery { follow: true, ..LogQuery::default() });

@@ -7,7 +7,7 @@ use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::exec::run_exec;
 use crate::contract::isolation::PRINT_CONFINEMENT;
 use crate::contract::process::run_container;
-use crate::contract::{TestBench, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, within};
 use crate::error::RuntimeError;
 use crate::exec::ExecSpec;
 use crate::spec::{ContainerSpec, Mount, RuntimeOptions, Signal, Ulimit};
@@ -27,7 +27,7 @@ fn strings(texts: &[&str]) -> Vec<String> {
 }
 
 fn spec_with_options(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     id: &str,
     script: &str,
     options: RuntimeOptions,
@@ -35,7 +35,7 @@ fn spec_with_options(
     ContainerSpec { options, ..shell_spec(bench, id, script) }
 }
 
-async fn expect_create_error(bench: &dyn TestBench, spec: &ContainerSpec) -> String {
+async fn expect_create_error(bench: &dyn RuntimeFixture, spec: &ContainerSpec) -> String {
     match bench.runtime().create(spec).await.expect_err("refused") {
         RuntimeError::Refused { reason, .. } => reason,
         RuntimeError::Invalid { source, .. } => source.to_string(),
@@ -43,7 +43,7 @@ async fn expect_create_error(bench: &dyn TestBench, spec: &ContainerSpec) -> Str
     }
 }
 
-async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
+async fn capabilities_are_added_and_dropped(bench: Arc<dyn RuntimeFixture>) {
     let adjusted = RuntimeOptions {
         cap_add: strings(&["SYS_NICE"]),
         cap_drop: strings(&["CHOWN"]),
@@ -87,7 +87,7 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn TestBench>) {
+async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn RuntimeFixture>) {
     let limit = |name: &str, soft, hard| Ulimit { name: name.into(), soft, hard };
     let ulimits = vec![limit("nofile", Some(100), Some(200)), limit("core", Some(0), Some(0))];
     let script = "ulimit -n; ulimit -Hn; ulimit -c; sleep 600";
@@ -116,7 +116,7 @@ async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn TestBench>) {
     .await;
 }
 
-async fn sysctls_apply_only_to_container(bench: Arc<dyn TestBench>) {
+async fn sysctls_apply_only_to_container(bench: Arc<dyn RuntimeFixture>) {
     let sysctl = |name: &str, value: &str| [(name.to_owned(), value.to_owned())].into();
     let script = "cat /proc/sys/kernel/msgmax";
     let options =
@@ -135,7 +135,7 @@ async fn sysctls_apply_only_to_container(bench: Arc<dyn TestBench>) {
     assert!(reason.contains("net.ipv4.no_such_thing"), "{reason}");
 }
 
-async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn TestBench>) {
+async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions {
         groups: strings(&["logs", "77"]),
         shm_size_bytes: Some(128 << 20),
@@ -154,7 +154,7 @@ async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn TestBench>) {
     assert!(reason.contains("`strangers`"), "{reason}");
 }
 
-async fn no_new_privileges_is_set_on_request(bench: Arc<dyn TestBench>) {
+async fn no_new_privileges_is_set_on_request(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions { no_new_privileges: true, ..RuntimeOptions::default() };
     let (_, output) =
         run_container(&*bench, &spec_with_options(&*bench, "nnp", PRINT_CONFINEMENT, options))
@@ -162,7 +162,7 @@ async fn no_new_privileges_is_set_on_request(bench: Arc<dyn TestBench>) {
     assert!(output.contains("NoNewPrivs:1\n") && output.contains("Seccomp:2\n"), "{output}");
 }
 
-async fn seccomp_and_path_masking_can_be_disabled(bench: Arc<dyn TestBench>) {
+async fn seccomp_and_path_masking_can_be_disabled(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions { seccomp_unconfined: true, ..RuntimeOptions::default() };
     let script = format!("{PRINT_CONFINEMENT}; unshare -U true && echo unshared");
     let (_, output) =
@@ -175,7 +175,7 @@ async fn seccomp_and_path_masking_can_be_disabled(bench: Arc<dyn TestBench>) {
     assert_eq!(output, "0\n", "no path in /proc is masked");
 }
 
-async fn device_is_added_by_path(bench: Arc<dyn TestBench>) {
+async fn device_is_added_by_path(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions {
         devices: strings(&["/dev/zero:/dev/mine/zero"]),
         ..RuntimeOptions::default()
@@ -202,7 +202,7 @@ async fn device_is_added_by_path(bench: Arc<dyn TestBench>) {
 }
 
 /// Vendors of accelerators describe their devices in CDI files.
-async fn cdi_device_is_added_by_name(bench: Arc<dyn TestBench>) {
+async fn cdi_device_is_added_by_name(bench: Arc<dyn RuntimeFixture>) {
     let dir = bench.scratch_dir().join("cdi");
     fs::create_dir(&dir).expect("mkdir");
     fs::write(bench.scratch_dir().join("library"), "driver\n").expect("write");
@@ -233,7 +233,7 @@ async fn cdi_device_is_added_by_name(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn terminal_output_is_logged(bench: Arc<dyn TestBench>) {
+async fn terminal_output_is_logged(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions { tty: true, ..RuntimeOptions::default() };
     let script =
         "test -t 0 && test -t 1 && tty; echo to the console > /dev/console; echo $TERM; exit 3";
@@ -243,7 +243,7 @@ async fn terminal_output_is_logged(bench: Arc<dyn TestBench>) {
 }
 
 /// Covers Docker's `stdin_open` without a terminal.
-async fn open_stdin_never_reaches_eof(bench: Arc<dyn TestBench>) {
+async fn open_stdin_never_reaches_eof(bench: Arc<dyn RuntimeFixture>) {
     // `timeout` exits with 143 if it had to terminate the program.
     let script = "exec 2> /dev/null; test -t 0 || test -t 1 || echo plain; timeout 0.1 cat /dev/stdin; echo $?";
     for (id, open_stdin, expected) in
@@ -258,7 +258,7 @@ async fn open_stdin_never_reaches_eof(bench: Arc<dyn TestBench>) {
     }
 }
 
-async fn privileged_container_has_host_root_access(bench: Arc<dyn TestBench>) {
+async fn privileged_container_has_host_root_access(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions { privileged: true, ..RuntimeOptions::default() };
     let script = format!(
         "{PRINT_CONFINEMENT}; stat -c '%t %T' /dev/kmsg; grep -c 'sysfs ro' /proc/self/mounts"
@@ -272,7 +272,7 @@ async fn privileged_container_has_host_root_access(bench: Arc<dyn TestBench>) {
     assert!(output.contains("Seccomp:0\n") && output.ends_with("1 b\n0\n"), "{output}");
 }
 
-async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
+async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn RuntimeFixture>) {
     let options = RuntimeOptions { init: true, ..RuntimeOptions::default() };
     let script =
         "trap 'echo asked; exit 7' TERM; (sleep 0.01 &); echo $$; while :; do sleep 0.02; done";
@@ -309,7 +309,7 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.code, Some(137));
 }
 
-async fn tmpfs_mount_options_apply(bench: Arc<dyn TestBench>) {
+async fn tmpfs_mount_options_apply(bench: Arc<dyn RuntimeFixture>) {
     let tmpfs = |target: &str, options: &[&str]| Mount::Tmpfs {
         target: target.into(),
         size: None,

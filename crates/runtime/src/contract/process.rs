@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::contract::bench::{command_spec, container_id, running_spec, shell_spec};
 use crate::contract::logs::read_log_text;
-use crate::contract::{TestBench, case_list, eventually, within};
+use crate::contract::{RuntimeFixture, case_list, eventually, within};
 use crate::error::RuntimeError;
 use crate::spec::{ContainerSpec, Mount, Signal};
 use crate::status::{ContainerExit, ContainerState};
@@ -22,7 +22,10 @@ case_list! {
 }
 
 /// Runs a container to completion, and returns its exit status and output.
-pub async fn run_container(bench: &dyn TestBench, spec: &ContainerSpec) -> (ContainerExit, String) {
+pub async fn run_container(
+    bench: &dyn RuntimeFixture,
+    spec: &ContainerSpec,
+) -> (ContainerExit, String) {
     let runtime = bench.runtime();
     runtime.create(spec).await.expect("create");
     runtime.start(&spec.id).await.expect("start");
@@ -30,7 +33,7 @@ pub async fn run_container(bench: &dyn TestBench, spec: &ContainerSpec) -> (Cont
     (exit, read_log_text(bench, &spec.id).await)
 }
 
-async fn entrypoint_and_args_combine_as_in_docker(bench: Arc<dyn TestBench>) {
+async fn entrypoint_and_args_combine_as_in_docker(bench: Arc<dyn RuntimeFixture>) {
     let strings = |args: &[&str]| args.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
     let mut image = bench.image();
     image.entrypoint = strings(&["echo", "entry"]);
@@ -51,7 +54,7 @@ async fn entrypoint_and_args_combine_as_in_docker(bench: Arc<dyn TestBench>) {
     assert_eq!(run_container(&*bench, &with_entrypoint).await.1, "mine\n");
 }
 
-async fn env_workdir_user_and_hostname_apply(bench: Arc<dyn TestBench>) {
+async fn env_workdir_user_and_hostname_apply(bench: Arc<dyn RuntimeFixture>) {
     let script = "echo $FROM_IMAGE $REPLACED $OWN; pwd; id; hostname; echo $HOME; umask";
     let spec = ContainerSpec {
         env: vec![("REPLACED".into(), "spec".into()), ("OWN".into(), "a=b c".into())],
@@ -68,14 +71,14 @@ async fn env_workdir_user_and_hostname_apply(bench: Arc<dyn TestBench>) {
     );
 }
 
-async fn image_user_is_resolved_by_name(bench: Arc<dyn TestBench>) {
+async fn image_user_is_resolved_by_name(bench: Arc<dyn RuntimeFixture>) {
     let mut spec = shell_spec(&*bench, "web", "id; echo $HOME; echo to the log > /dev/stdout");
     spec.image.user = Some("web".to_owned());
     let (_, output) = run_container(&*bench, &spec).await;
     assert_eq!(output, "uid=33(web) gid=34(web) groups=34(web),44(logs)\n/home/web\nto the log\n");
 }
 
-async fn signals_reach_the_command(bench: Arc<dyn TestBench>) {
+async fn signals_reach_the_command(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let script =
         "trap 'echo hup' HUP; trap 'exit 9' USR1; echo ready; while :; do sleep 0.02; done";
@@ -93,7 +96,7 @@ async fn signals_reach_the_command(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", runtime.wait(&spec.id)).await.expect("wait").code, Some(9));
 }
 
-async fn failed_create_leaves_nothing_behind(bench: Arc<dyn TestBench>) {
+async fn failed_create_leaves_nothing_behind(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let valid_spec = shell_spec(&*bench, "again", "exit 4");
     let mut no_layer = valid_spec.clone();
@@ -123,7 +126,7 @@ async fn failed_create_leaves_nothing_behind(bench: Arc<dyn TestBench>) {
     assert_eq!(run_container(&*bench, &valid_spec).await.0.code, Some(4));
 }
 
-async fn nothing_is_left_after_remove(bench: Arc<dyn TestBench>) {
+async fn nothing_is_left_after_remove(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "clean");
     let created = runtime.create(&spec).await.expect("create");
@@ -143,7 +146,7 @@ async fn nothing_is_left_after_remove(bench: Arc<dyn TestBench>) {
     .await;
 }
 
-async fn command_does_not_run_before_start(bench: Arc<dyn TestBench>) {
+async fn command_does_not_run_before_start(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let shared = bench.scratch_dir().join("shared");
     let mount = Mount::Volume {
@@ -166,7 +169,7 @@ async fn command_does_not_run_before_start(bench: Arc<dyn TestBench>) {
     assert!(shared.join("started").exists());
 }
 
-async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
+async fn non_executable_command_reports_error(bench: Arc<dyn RuntimeFixture>) {
     let program = bench.scratch_dir().join("program");
     let with_program_mount = |spec| ContainerSpec {
         mounts: vec![Mount::Bind { source: program.clone(), target: "/program".into(), ro: true }],
@@ -199,7 +202,7 @@ async fn non_executable_command_reports_error(bench: Arc<dyn TestBench>) {
 }
 
 /// Returns the existing directories of the container's cgroup in all hierarchies.
-pub fn cgroup_dirs(bench: &dyn TestBench, spec: &ContainerSpec) -> Vec<std::path::PathBuf> {
+pub fn cgroup_dirs(bench: &dyn RuntimeFixture, spec: &ContainerSpec) -> Vec<std::path::PathBuf> {
     let path = bench.cgroup_path(&spec.id);
     let mounts = fs::read_to_string("/proc/self/mounts").expect("mounts");
     let dirs = mounts.lines().filter_map(|line| {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::contract::bench::{TestBench, container_id, running_spec, shell_spec};
+use crate::contract::bench::{RuntimeFixture, container_id, running_spec, shell_spec};
 use crate::contract::exec::run_exec;
 use crate::contract::logs::read_log_text;
 use crate::contract::process::cgroup_dirs;
@@ -33,14 +33,14 @@ case_list! {
     ],
 }
 
-async fn start_and_inspect(bench: &dyn TestBench, spec: &ContainerSpec) -> ObservedContainer {
+async fn start_and_inspect(bench: &dyn RuntimeFixture, spec: &ContainerSpec) -> ObservedContainer {
     let runtime = bench.runtime();
     runtime.create(spec).await.expect("create");
     runtime.start(&spec.id).await.expect("start");
     runtime.inspect(&spec.id).await.expect("inspect").expect("exists")
 }
 
-pub fn shim_pid(bench: &dyn TestBench, id: &ContainerId) -> Option<u32> {
+pub fn shim_pid(bench: &dyn RuntimeFixture, id: &ContainerId) -> Option<u32> {
     lock_holder(&ContainerDir::new(bench.container_dir(id))).expect("lock").filter(|pid| *pid != 0)
 }
 
@@ -49,7 +49,7 @@ pub fn send_sigkill(pid: u32) {
     sys::pidfd_send_signal(pidfd.as_fd(), 9).expect("kill");
 }
 
-pub async fn kill_shim(bench: &dyn TestBench, id: &ContainerId) {
+pub async fn kill_shim(bench: &dyn RuntimeFixture, id: &ContainerId) {
     let pid = shim_pid(bench, id).expect("a shim");
     send_sigkill(pid);
     eventually("the shim is gone", || shim_pid(bench, id) != Some(pid)).await;
@@ -64,7 +64,7 @@ pub async fn wait_for_exit(pid: u32) {
     .await;
 }
 
-async fn running_container_is_recovered(bench: Arc<dyn TestBench>) {
+async fn running_container_is_recovered(bench: Arc<dyn RuntimeFixture>) {
     let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);
     let spec = ContainerSpec { labels, ..running_spec(&*bench, "again") };
     let before = start_and_inspect(&*bench, &spec).await;
@@ -86,7 +86,7 @@ async fn running_container_is_recovered(bench: Arc<dyn TestBench>) {
     assert_eq!((exit.code, exit.source), (Some(0), ExitSource::Observed));
 }
 
-async fn created_container_is_recovered_and_starts(bench: Arc<dyn TestBench>) {
+async fn created_container_is_recovered_and_starts(bench: Arc<dyn RuntimeFixture>) {
     let spec = shell_spec(&*bench, "half", "exit 8");
     bench.runtime().create(&spec).await.expect("create");
     let runtime = bench.reopen();
@@ -99,7 +99,7 @@ async fn created_container_is_recovered_and_starts(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", runtime.wait(&spec.id)).await.expect("wait").code, Some(8));
 }
 
-async fn exit_during_downtime_is_replayed(bench: Arc<dyn TestBench>) {
+async fn exit_during_downtime_is_replayed(bench: Arc<dyn RuntimeFixture>) {
     let control_dir = bench.scratch_dir().join("go");
     fs::create_dir(&control_dir).expect("mkdir");
     let mount = crate::Mount::Bind { source: control_dir.clone(), target: "/go".into(), ro: true };
@@ -122,7 +122,7 @@ async fn exit_during_downtime_is_replayed(bench: Arc<dyn TestBench>) {
     assert!(bench.reopen().recover().await.expect("recover").is_empty());
 }
 
-async fn killed_shim_is_replaced_immediately(bench: Arc<dyn TestBench>) {
+async fn killed_shim_is_replaced_immediately(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "lost");
     let before = start_and_inspect(&*bench, &spec).await;
@@ -145,7 +145,7 @@ async fn killed_shim_is_replaced_immediately(bench: Arc<dyn TestBench>) {
     assert!(cgroup_dirs(&*bench, &spec).is_empty());
 }
 
-async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn TestBench>) {
+async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn RuntimeFixture>) {
     let specs = [running_spec(&*bench, "lost-running"), running_spec(&*bench, "lost-created")];
     start_and_inspect(&*bench, &specs[0]).await;
     bench.runtime().create(&specs[1]).await.expect("create");
@@ -170,7 +170,7 @@ async fn killed_shim_is_replaced_during_recovery(bench: Arc<dyn TestBench>) {
 }
 
 /// The shim dies while no runtime instance is running, so the loss is detected only by `recover`.
-async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn TestBench>) {
+async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn RuntimeFixture>) {
     let spec = running_spec(&*bench, "both");
     let pid = start_and_inspect(&*bench, &spec).await.pid.expect("pid");
     bench.simulate_crash();
@@ -191,7 +191,7 @@ async fn exit_code_is_unknown_after_unwatched_shim_loss(bench: Arc<dyn TestBench
 }
 
 /// The shim dies while the runtime instance is watching it.
-async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn TestBench>) {
+async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "watched");
     let pid = start_and_inspect(&*bench, &spec).await.pid.expect("pid");
@@ -204,7 +204,7 @@ async fn exit_code_is_unknown_after_watched_shim_loss(bench: Arc<dyn TestBench>)
     assert!(cgroup_dirs(&*bench, &spec).is_empty());
 }
 
-async fn unfinished_create_is_cleaned_up(bench: Arc<dyn TestBench>) {
+async fn unfinished_create_is_cleaned_up(bench: Arc<dyn RuntimeFixture>) {
     let spec = shell_spec(&*bench, "unfinished", "exit 2");
     let dir = bench.container_dir(&spec.id);
     bench.simulate_crash();
@@ -221,7 +221,7 @@ async fn unfinished_create_is_cleaned_up(bench: Arc<dyn TestBench>) {
     assert_eq!(within("exit", runtime.wait(&spec.id)).await.expect("wait").code, Some(2));
 }
 
-async fn damaged_directories_do_not_stop_recovery(bench: Arc<dyn TestBench>) {
+async fn damaged_directories_do_not_stop_recovery(bench: Arc<dyn RuntimeFixture>) {
     let good = running_spec(&*bench, "good");
     let before = start_and_inspect(&*bench, &good).await;
     let unreadable = running_spec(&*bench, "unreadable");
@@ -246,7 +246,7 @@ async fn damaged_directories_do_not_stop_recovery(bench: Arc<dyn TestBench>) {
     assert!(cgroup_dirs(&*bench, &unreadable).is_empty());
 }
 
-async fn running_container_survives_damaged_state_file(bench: Arc<dyn TestBench>) {
+async fn running_container_survives_damaged_state_file(bench: Arc<dyn RuntimeFixture>) {
     let spec = running_spec(&*bench, "damaged");
     let before = start_and_inspect(&*bench, &spec).await;
     bench.simulate_crash();
@@ -262,7 +262,7 @@ async fn running_container_survives_damaged_state_file(bench: Arc<dyn TestBench>
     assert_eq!((exit.code, exit.source), (None, ExitSource::ShimLost));
 }
 
-async fn leftover_cgroups_are_removed(bench: Arc<dyn TestBench>) {
+async fn leftover_cgroups_are_removed(bench: Arc<dyn RuntimeFixture>) {
     let spec = running_spec(&*bench, "keeper");
     start_and_inspect(&*bench, &spec).await;
     let mut sleeper = Command::new("sleep").arg("1000").spawn().expect("spawn");
@@ -281,7 +281,7 @@ async fn leftover_cgroups_are_removed(bench: Arc<dyn TestBench>) {
 }
 
 /// Edits the init process in the `state.json` of a container whose shim is dead.
-fn edit_init_record(bench: &dyn TestBench, id: &ContainerId, change: impl FnOnce(&mut Value)) {
+fn edit_init_record(bench: &dyn RuntimeFixture, id: &ContainerId, change: impl FnOnce(&mut Value)) {
     let path = bench.container_dir(id).join("state.json");
     let mut record: Value = serde_json::from_slice(&fs::read(&path).expect("read")).expect("json");
     change(&mut record["init"]);
@@ -289,7 +289,7 @@ fn edit_init_record(bench: &dyn TestBench, id: &ContainerId, change: impl FnOnce
 }
 
 /// Starts a container, drops the runtime instance, and then kills both the shim and the container.
-async fn start_and_crash(bench: &dyn TestBench, spec: &ContainerSpec) {
+async fn start_and_crash(bench: &dyn RuntimeFixture, spec: &ContainerSpec) {
     let pid = start_and_inspect(bench, spec).await.pid.expect("pid");
     bench.simulate_crash();
     kill_shim(bench, &spec.id).await;
@@ -297,7 +297,7 @@ async fn start_and_crash(bench: &dyn TestBench, spec: &ContainerSpec) {
     wait_for_exit(pid).await;
 }
 
-async fn reboot_is_reported_as_exit_source(bench: Arc<dyn TestBench>) {
+async fn reboot_is_reported_as_exit_source(bench: Arc<dyn RuntimeFixture>) {
     let spec = running_spec(&*bench, "reboot");
     start_and_crash(&*bench, &spec).await;
     edit_init_record(&*bench, &spec.id, |init| init["boot_id"] = "another boot".into());
@@ -320,7 +320,7 @@ async fn reboot_is_reported_as_exit_source(bench: Arc<dyn TestBench>) {
     assert_eq!(exit.expect("exited").source, ExitSource::Reboot);
 }
 
-async fn process_with_reused_pid_is_not_signalled(bench: Arc<dyn TestBench>) {
+async fn process_with_reused_pid_is_not_signalled(bench: Arc<dyn RuntimeFixture>) {
     struct KillOnDrop(Child);
     impl Drop for KillOnDrop {
         fn drop(&mut self) {
@@ -341,7 +341,7 @@ async fn process_with_reused_pid_is_not_signalled(bench: Arc<dyn TestBench>) {
     assert!(unrelated.0.try_wait().expect("wait").is_none(), "the unrelated process is alive");
 }
 
-async fn recover_is_idempotent(bench: Arc<dyn TestBench>) {
+async fn recover_is_idempotent(bench: Arc<dyn RuntimeFixture>) {
     let runtime = bench.runtime();
     let spec = running_spec(&*bench, "steady");
     let before = start_and_inspect(&*bench, &spec).await;
@@ -352,7 +352,7 @@ async fn recover_is_idempotent(bench: Arc<dyn TestBench>) {
 
 /// A killed shim loses only the output that it has read from the container's FIFO but not yet written to the log.
 /// Unread output stays in the FIFO for the replacement shim.
-async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
+async fn logs_survive_a_killed_shim(bench: Arc<dyn RuntimeFixture>) {
     let control_dir = bench.scratch_dir().join("go");
     fs::create_dir(&control_dir).expect("mkdir");
     let mount = crate::Mount::Bind { source: control_dir.clone(), target: "/go".into(), ro: true };
@@ -408,7 +408,7 @@ async fn logs_survive_a_killed_shim(bench: Arc<dyn TestBench>) {
 /// Waits until the log has `lines` more lines than `previous`, and returns it. The log must still begin with
 /// `previous`.
 async fn wait_for_more_lines(
-    bench: &dyn TestBench,
+    bench: &dyn RuntimeFixture,
     id: &ContainerId,
     previous: &str,
     lines: usize,

@@ -36,8 +36,8 @@ const MAX_PENDING_SIGNALS: usize = 16;
 pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSession> {
     let id = entry.spec.id.clone();
     let refused = |reason: String| RuntimeError::Refused { id: id.clone(), action: "exec", reason };
-    // A container with the option `attended` delays its command until a user attaches. An exec without arguments is
-    // that attach, and starts the command.
+    // A container with the option `waits_for_attach` delays its command until a user attaches. An exec without
+    // arguments is that attach, and starts the command.
     let is_attach = exec.args.is_empty() && entry.spec.options.waits_for_attach;
     let has_command = exec.args.first().is_some_and(|program| !program.is_empty());
     if exec.copy_files.is_none() && !is_attach && !has_command {

@@ -1,5 +1,5 @@
 //! Selects and applies the AppArmor profile of a container. A *toolbox* is a debug container that joins the namespaces
-//! of a target container, whose PID is in `options.beside`.
+//! of a target container, whose PID is in `options.join_namespaces_of`.
 
 use std::fs;
 

@@ -97,7 +97,7 @@ impl ContainerHandle {
                 let pid =
                     youki::create(&self.dir, &self.oci_container_id, stdio, confinement, console)?;
                 self.attach_device_filter(&devices).context("limit the container's devices")?;
-                // `beside` is set if the container joins the namespaces of another container.
+                // `join_namespaces_of` is set if the container joins the namespaces of another container.
                 if self.spec.netns.is_none() && self.spec.options.join_namespaces_of.is_none() {
                     sys::bring_up_loopback(pid).context("bring up the container's loopback")?;
                 }

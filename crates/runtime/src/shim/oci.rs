@@ -84,8 +84,8 @@ impl OciTemplate<'_> {
             sysctls[name] = json!(value);
         }
         if options.join_namespaces_of.is_some() {
-            // `beside` is the PID of another container whose namespaces this container joins. The sysctls of these
-            // shared namespaces must not be changed.
+            // `join_namespaces_of` is the PID of another container whose namespaces this container joins. The sysctls
+            // of these shared namespaces must not be changed.
             sysctls = json!({});
         }
         let mut linux = json!({

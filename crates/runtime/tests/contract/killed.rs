@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{
     ContainerId, ContainerSpec, EmbeddedConfig, EmbeddedRuntime, ImageRoot, OciBackend, Runtime,
     Signal,
@@ -64,7 +64,7 @@ async fn agent_process() {
 }
 
 async fn assert_recovers_after_kills(backend: OciBackend) {
-    let bench = EmbeddedBench::new_unopened(SHIM, backend);
+    let bench = EmbeddedFixture::new_unopened(SHIM, backend);
     let layer = bench.image().layers[0].clone();
     let base_dir = bench.config().state_dir.parent().expect("parent").to_owned();
     for delay_ms in KILL_DELAYS_MS {

@@ -1,6 +1,6 @@
 //! Tests of node-wide privilege settings, which apply to all containers on the node.
 
-use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{
     ContainerId, ContainerSpec, EmbeddedRuntime, OciBackend, Runtime, RuntimeError,
 };
@@ -9,7 +9,7 @@ use crate::SHIM;
 
 #[tokio::test]
 async fn privileged_container_requires_allow_privileged() {
-    let bench = EmbeddedBench::new_unopened(SHIM, OciBackend::Libcontainer);
+    let bench = EmbeddedFixture::new_unopened(SHIM, OciBackend::Libcontainer);
     let mut config = bench.config().clone();
     config.allow_privileged = false;
     let runtime = EmbeddedRuntime::open(config).expect("open");
@@ -28,7 +28,7 @@ async fn privileged_container_requires_allow_privileged() {
 
 #[tokio::test]
 async fn node_can_enforce_no_new_privileges() {
-    let bench = EmbeddedBench::new_unopened(SHIM, OciBackend::Libcontainer);
+    let bench = EmbeddedFixture::new_unopened(SHIM, OciBackend::Libcontainer);
     let mut config = bench.config().clone();
     config.no_new_privileges = true;
     let runtime = EmbeddedRuntime::open(config).expect("open");

@@ -166,8 +166,8 @@ fn finalize_copy(volumes: &LocalVolumes, copy_dir: &Path, format: StorageFormat)
         return Ok(nix::unistd::syncfs(File::open(copy_dir)?)?);
     }
     if file_systems.kind(copy_dir)? == Some(FileSystemKind::Btrfs) {
-        // The history metadata was restored with the files, so its `replaced` marker still names set-aside data of the
-        // copy that was backed up. The marker does not apply to this new copy, and is cleared.
+        // The history metadata was restored with the files, so its `replace_marker` marker still names set-aside data
+        // of the copy that was backed up. The marker does not apply to this new copy, and is cleared.
         let subvolumes = volumes.subvolumes(copy_dir);
         let history = DataHistory {
             replace_marker: String::new(),

@@ -1,5 +1,6 @@
-//! Pre-update snapshots. They are taken between two revisions of a service, while the data is at rest, and are stored
-//! in the volume's disk image. A *part* is one node-local instance of a volume, and its *home* is the node that has it.
+//! Pre-update snapshots. They are taken between two revisions of a service, while no container uses the data, and are
+//! stored in the volume's disk image. A *part* is one node-local instance of a volume, and its *home* is the node that
+//! has it.
 //!
 //! *Flow*: [`snapshot_before_start`] runs after the previous container has released a part, and records the *writer*
 //! (the service and revision) of the next container in the image. [`run`] prunes surplus snapshots and collects the
@@ -70,7 +71,7 @@ pub fn snapshot_before_start<'a>(
         // The managers may not have sent the snapshot limit yet, so only an explicit zero disables the snapshot.
         let keeps_none = |part: &pb::SizedPart| {
             part.snapshots == 0
-                && sized_part_dir(volumes, part).as_deref() == Some(subvolumes.copy_dir())
+                && part_copy_dir(volumes, part).as_deref() == Some(subvolumes.copy_dir())
         };
         let snapshots_enabled = !volumes.desired.borrow().sizes.iter().any(keeps_none);
         let next = NextWriter { writer, at_ms, snapshots_enabled, exclusive: assigned.alone };
@@ -147,7 +148,7 @@ pub(crate) fn report(volumes: &LocalVolumes) -> Vec<pb::KeptSnapshots> {
     };
     let changed = work.sizes.iter().filter_map(|part| {
         let state = by_copy
-            .get(&sized_part_dir(volumes, part)?)
+            .get(&part_copy_dir(volumes, part)?)
             .filter(|state| !state.is_known_to_managers(part))?;
         let snapshots = state.snapshots.iter().map(to_pb).collect();
         Some(pb::KeptSnapshots {
@@ -167,7 +168,7 @@ pub(crate) async fn run(volumes: &LocalVolumes) {
         let parts: BTreeMap<PathBuf, &pb::SizedPart> = work
             .sizes
             .iter()
-            .filter_map(|part| Some((sized_part_dir(volumes, part)?, part)))
+            .filter_map(|part| Some((part_copy_dir(volumes, part)?, part)))
             .collect();
         lock(&volumes.snapshots.by_copy).retain(|copy_dir, _| parts.contains_key(copy_dir));
         for (copy_dir, part) in parts {
@@ -277,7 +278,8 @@ fn deletion_order(subvolumes: &CopySubvolumes, mut numbers: Vec<u64>) -> io::Res
         let history = subvolumes.history(&subvolumes.path(SubvolumeKind::PreUpdate, *number))?;
         let (old_revision, new_revision) =
             (history.snapshot.written_by.revision, history.snapshot.before_revision);
-        // A restore changes `history.replaced` and discards the changes of earlier attempts, so it starts a new update.
+        // A restore changes `history.replace_marker` and discards the changes of earlier attempts, so it starts a new
+        // update.
         let update = (
             history.snapshot.written_by.service,
             old_revision.min(new_revision),
@@ -318,7 +320,7 @@ fn is_still_nearly_full(subvolumes: &CopySubvolumes) -> io::Result<bool> {
     Ok(subvolumes.space()?.is_nearly_full())
 }
 
-/// Returns when an image that has snapshots is nearly full.
+/// Waits until a disk image that has snapshots is nearly full.
 async fn wait_until_nearly_full(volumes: &LocalVolumes) {
     let watched: Vec<(CopySubvolumes, Option<Instant>)> = {
         let by_copy = lock(&volumes.snapshots.by_copy);
@@ -354,7 +356,7 @@ fn restore_sources(work: &pb::VolumeWork, part: &pb::SizedPart) -> Vec<u64> {
     sources.filter(is_from_part).map(|from| from.snapshot).collect()
 }
 
-fn sized_part_dir(volumes: &LocalVolumes, part: &pb::SizedPart) -> Option<PathBuf> {
+fn part_copy_dir(volumes: &LocalVolumes, part: &pb::SizedPart) -> Option<PathBuf> {
     Some(volumes.node.dirs.copy_dir(&copy_from_pb(part.copy.clone()?).ok()?))
 }
 

@@ -62,7 +62,7 @@ pub struct RsyncArgs {
     /// The socket of the worker that started this process.
     #[arg(long)]
     socket: Option<PathBuf>,
-    /// The parent process that waits for this one, which is then PID 1 of its namespace.
+    /// The parent's PID. It is set only in the re-executed child, which is PID 1 of the new PID namespace.
     #[arg(long)]
     starter: Option<u32>,
     #[arg(last = true)]

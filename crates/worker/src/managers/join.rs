@@ -73,7 +73,7 @@ pub enum JoinError {
 }
 
 impl JoinError {
-    /// Returns whether no manager could be reached. All other errors are refusals.
+    /// Returns whether no manager could be reached. Other errors are not retried.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, Self::Unreachable { .. })
     }

@@ -103,8 +103,8 @@ impl StatsSample {
                 Ok(before) => (before.cpu.total_nanos, self.container_io(before), seconds),
                 Err(_) => {
                     // The container is not in the previous sample, so its rates are averaged since its start, when the
-                    // counters were 0. A container older than two sample intervals is skipped, because a long-term average
-                    // is not its current usage.
+                    // counters were 0. A container older than two sample intervals is skipped, because a long-term
+                    // average is not its current usage.
                     let age = to_f64(self.at_ms.saturating_sub(container.counters.started_unix_ms))
                         / 1000.0;
                     (age < 2.0 * SAMPLE_INTERVAL.as_secs_f64()).then_some((

@@ -170,7 +170,7 @@ impl CompanionService<TrafficKind> for TrafficService {
                 return TrafficReply::Count(mesh.unanswered_connections(&task));
             }
             TrafficRequest::OpenHost { task, ports, keep_retrying } => {
-                if let Err(error) = mesh.open_host_ports(&task, &ports, insist).await {
+                if let Err(error) = mesh.open_host_ports(&task, &ports, keep_retrying).await {
                     // Remove the ports from the desired state, or a successor process would try to open them.
                     TrafficKind::record(&mut lock(desired), &TrafficRequest::CloseHost { task });
                     return TrafficReply::PortTaken(error);

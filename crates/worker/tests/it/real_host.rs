@@ -14,7 +14,7 @@ use cluster_network::mesh::{IdentityTls, IngressSocket, Mesh, MeshConfig};
 use cluster_network::{Bridge, BridgeConfig};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
-use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{ExecSpec, OciBackend, Runtime};
 use cluster_worker::node::adapters::{BridgeNetwork, InProcessMesh};
 use cluster_worker::node::data_dir::DataDir;
@@ -36,7 +36,7 @@ pub struct RealHost {
     pub images: Arc<BusyboxImages>,
     pub mesh: Mesh,
     /// The runtime's test environment, which provides the image and removes the containers afterwards.
-    bench: Arc<EmbeddedBench>,
+    bench: Arc<EmbeddedFixture>,
     dir: tempfile::TempDir,
     drivers: NodeDrivers,
     tls: TlsIdentity,
@@ -113,7 +113,7 @@ impl RealHost {
     async fn new() -> Self {
         let manager = MockManager::start().await;
         let dir = tempfile::tempdir().unwrap();
-        let bench = Arc::new(EmbeddedBench::new_unopened(SHIM_BINARY, OciBackend::default()));
+        let bench = Arc::new(EmbeddedFixture::new_unopened(SHIM_BINARY, OciBackend::default()));
         let runtime = bench.reopen();
         let images = Arc::new(BusyboxImages {
             layers: bench.image().layers,

@@ -8,7 +8,7 @@ use std::process::{Command, Output};
 use std::time::Instant;
 
 use cluster_daemon::DataDirLock;
-use cluster_runtime::contract::{EmbeddedBench, TestBench};
+use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{
     ContainerExit, ContainerId, ContainerSpec, ContainerState, EmbeddedConfig, EmbeddedRuntime,
     Mount, OciBackend, Runtime,
@@ -29,7 +29,7 @@ fn install_binaries(dir: &Path) {
 }
 
 fn container_spec(
-    bench: &EmbeddedBench,
+    bench: &EmbeddedFixture,
     name: &str,
     script: &str,
     labels: &[(&str, &str)],
@@ -54,7 +54,7 @@ async fn exit_status(runtime: &EmbeddedRuntime, name: &str) -> ContainerExit {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_container_gets_its_stop_signal_and_grace_period() {
-    let bench = EmbeddedBench::new_unopened(
+    let bench = EmbeddedFixture::new_unopened(
         env!("CARGO_BIN_EXE_cluster-worker-shim"),
         OciBackend::default(),
     );

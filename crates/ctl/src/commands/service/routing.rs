@@ -10,8 +10,8 @@ use serde::Serialize;
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Routes")]
 pub struct CreateRouteArgs {
-    /// Serve this host, and perhaps only this path, over HTTPS on every worker; may be repeated. Keys: port=N (default: the
-    /// only one that the image exposes, else 80), strip, redirect=HOST, tls=auto|internal|off, protocol=http|h2c,
+    /// Serve this host, and perhaps only this path, over HTTPS on every worker; may be repeated. Keys: port=N (default:
+    /// the only one that the image exposes, else 80), strip, redirect=HOST, tls=auto|internal|off, protocol=http|h2c,
     /// timeout=DURATION, max-body=BYTES, sticky, compress; and any number of auth=USER:HASH, allow=CIDR,
     /// request-header=NAME:VALUE, response-header=NAME:VALUE
     #[arg(long, value_name = "NAME[/PATH][,KEY=VALUE]", value_parser = route)]
@@ -22,7 +22,8 @@ pub struct CreateRouteArgs {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Routes")]
 pub struct RouteLists {
-    /// Add a route, or replace the one with this host and path; keys as for `service create --route`. No task is replaced
+    /// Add a route, or replace the one with this host and path; keys as for `service create --route`. No task is
+    /// replaced
     #[arg(long, value_name = "NAME[/PATH][,KEY=VALUE]", value_parser = route)]
     route_add: Vec<pb::Route>,
 

@@ -262,7 +262,7 @@ pub async fn list_services(
 ) -> Result<pb::ListServicesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let limit = page_limit(request.limit);
-    let matching = view.state.services_named_after(&request.after);
+    let matching = view.state.services_after_name(&request.after);
     let mut counts = context.dispatch.task_counts.reader(&view.state);
     let services =
         matching.map(|service| service_to_pb(context, &view.state, service, counts.get(service)));

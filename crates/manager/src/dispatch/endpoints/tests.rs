@@ -234,9 +234,9 @@ impl RandomCluster {
                 let service = self.state.service(id).expect("the service exists");
                 spec.name.clone_from(&service.spec.name);
                 let spec = Arc::new(spec);
-                let give_up = Vec::new();
+                let remove_first = Vec::new();
                 self.apply_command(Command::from(ServiceWrite::new(
-                    ServiceChange::Update { id, version, spec, remove_first: give_up },
+                    ServiceChange::Update { id, version, spec, remove_first: remove_first },
                     1,
                 )));
             }
@@ -392,14 +392,14 @@ fn applying_deltas_yields_the_full_set() {
     assert!(delta_count > 500, "only {delta_count} changes of endpoints");
 }
 
-/// The counts are correct regardless of which state the dispatcher's router loop has reported to the cache when a
-/// reader is created, and of changes before the reader commits.
+/// A reader returns correct counts even if its view is older or newer than the cache, or if the cache advances before
+/// the reader stores its results.
 #[test]
 fn cached_counts_match_the_view() {
     let (mut reads, mut misses) = (0, 0);
     for seed in 0..40 {
         let mut cluster = RandomCluster::new(seed);
-        let mut router_state = State::default();
+        let mut cache_state = State::default();
         // With every second seed, some changes exceed the scan limit and invalidate the whole cache.
         let scan_limits = [usize::MAX, 3];
         let cache = TaskCountCache::with_scan_limit(
@@ -409,7 +409,7 @@ fn cached_counts_match_the_view() {
         for _ in 0..200 {
             cluster.apply_random_command();
             views.push(cluster.state.clone());
-            let router_advances = cluster.rng.random_bool(0.4);
+            let cache_advances = cluster.rng.random_bool(0.4);
             if cluster.rng.random_bool(0.3) {
                 // Older views are used too, because reads may be slow.
                 let age = cluster.rng.random_range(0..views.len().min(3));
@@ -420,22 +420,22 @@ fn cached_counts_match_the_view() {
                     assert_eq!(actual, object::count_tasks(&view, service), "seed {seed}");
                     reads += 1;
                 }
-                if router_advances {
+                if cache_advances {
                     cache.apply_changes(
-                        &router_state,
+                        &cache_state,
                         &cluster.state,
-                        &cluster.state.changes(&router_state),
+                        &cluster.state.changes(&cache_state),
                     );
-                    router_state = cluster.state.clone();
+                    cache_state = cluster.state.clone();
                 }
                 misses += reader.commit();
-            } else if router_advances {
+            } else if cache_advances {
                 cache.apply_changes(
-                    &router_state,
+                    &cache_state,
                     &cluster.state,
-                    &cluster.state.changes(&router_state),
+                    &cluster.state.changes(&cache_state),
                 );
-                router_state = cluster.state.clone();
+                cache_state = cluster.state.clone();
             }
         }
     }

@@ -71,7 +71,7 @@ impl Notification {
         format!("[{}] {}", self.cluster, self.message.title)
     }
 
-    /// Returns the last line, with the command (`more`) that shows further details.
+    /// Returns the last line, with the command (`details_command`) that shows further details.
     fn footer(&self) -> Option<String> {
         let command = &self.message.details_command;
         (!command.is_empty()).then(|| format!("More: {command}"))

@@ -84,9 +84,9 @@ impl ApplyContext<'_> {
     }
 
     fn group_restores(&mut self, mut set: Vec<PartAtEpoch>) {
-        // A part without previous data (`is_needed`) is left out of the set, because it has no consistent old state to
-        // preserve. The restore of such a part is retried until it succeeds, and the part's tasks wait. A restore from
-        // a dump, which a command in the task loads, is left out too.
+        // A part without previous data (`has_no_other_data`) is left out of the set, because it has no consistent old
+        // state to preserve. The restore of such a part is retried until it succeeds, and the part's tasks wait. A
+        // restore from a dump, which a command in the task loads, is left out too.
         set.retain(|at| {
             self.active_restore(at)
                 .is_some_and(|restore| !restore.has_no_other_data && !restore.is_dump())

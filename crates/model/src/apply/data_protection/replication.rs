@@ -134,8 +134,8 @@ impl ApplyContext<'_> {
             second.error = error.map(str::to_owned);
             second.home_failed = home_failed;
             if state == CopyState::Current {
-                // The secondary built this copy by renaming the older copies that `continues` lists. Their epochs no
-                // longer exist on disk, so they are removed from the asides.
+                // The secondary built this copy by renaming the older copies that `reused_epochs` lists. Their epochs
+                // no longer exist on disk, so they are removed from the asides.
                 let (node, old_epochs) = (second.node, std::mem::take(&mut second.reused_epochs));
                 (second.set_aside_number, second.confirmed) = (0, true);
                 let is_renamed = |aside: &&mut SetAsideData| {

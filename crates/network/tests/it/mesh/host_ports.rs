@@ -53,7 +53,7 @@ async fn port_conflict_is_reported_and_opens_no_ports() {
     assert_eq!(error.port, used_port.into());
     assert!(error.to_string().contains("in use"), "{error}");
     assert!(TcpStream::connect((addr, unused_port)).await.is_err());
-    // If the task is already running, the port is opened as soon as it becomes free.
+    // With `keep_retrying`, which is set for running tasks, the port is opened as soon as it becomes free.
     mesh.open_host_ports("a", &ports, true).await.unwrap();
     drop(occupant);
     with_timeout(async {

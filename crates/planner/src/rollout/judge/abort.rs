@@ -6,14 +6,14 @@ use cluster_model::{DesiredState, Rollout};
 
 use super::super::canary;
 use super::super::progress::{RolloutProgress, SlotProgress};
-use crate::slots::{Slot, StageSteps, StageView};
+use crate::slots::{ServicePlanInput, Slot, StageSteps};
 
 /// Lower and upper bound for the circuit breaker's threshold, which is half the number of slots.
 const CIRCUIT_BREAKER_BOUNDS: (u32, u32) = (3, 200);
 
 /// Checks whether more slots have failed than the policy allows.
 pub(super) fn check_failure_ratio(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     rollout: &Rollout,
 ) -> Option<String> {
@@ -55,7 +55,7 @@ pub(super) fn check_circuit_breaker(
 /// Checks whether the remaining slots have exhausted their attempts, or no slot has become ready within the progress
 /// deadline.
 pub(super) fn check_stalled(
-    view: &StageView<'_>,
+    view: &ServicePlanInput<'_>,
     progress: &RolloutProgress<'_>,
     rollout: &Rollout,
     steps: &mut StageSteps,

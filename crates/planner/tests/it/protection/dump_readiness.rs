@@ -11,7 +11,7 @@ use cluster_planner::explain;
 use super::backups::world_with_backup;
 use super::copies::lose_home;
 use super::interruptions::dump_restore_point;
-use super::restores::{file_restore_point, start_restore};
+use super::restores::{file_backup_point, start_restore};
 use super::*;
 
 fn world_with_dumps() -> TestWorld {
@@ -54,7 +54,7 @@ fn empty_database_gets_no_connections_when_restore_is_replaced() {
     start_restore(&mut world, dump_restore_point(), true).expect("started");
     world.run_data_planner(2);
     assert!(!receives_connections(&world));
-    start_restore(&mut world, file_restore_point(), false).expect("replaces the first restore");
+    start_restore(&mut world, file_backup_point(), false).expect("replaces the first restore");
     assert!(!receives_connections(&world));
 }
 

@@ -9,7 +9,7 @@ use cluster_model::volume::PartScope;
 use cluster_model::volume::backups::BackupRun;
 
 use super::interruptions::backup_settings;
-use super::restores::file_restore_point;
+use super::restores::file_backup_point;
 use super::*;
 use crate::node_resources::edit_node;
 
@@ -139,7 +139,7 @@ fn restore_of_a_set_is_atomic() {
     for (ticket, error) in [(10, Some("no room")), (20, None)] {
         let parts = VOLUMES
             .iter()
-            .map(|volume| (world.part_ref(volume), file_restore_point(), None))
+            .map(|volume| (world.part_ref(volume), file_backup_point(), None))
             .collect();
         world
             .change_data(DataChange::RestoreSet { parts, home_is_off: false, ticket })
@@ -151,7 +151,7 @@ fn restore_of_a_set_is_atomic() {
         world.report_finished("log", error);
         world.run_data_planner(2);
         assert!(world.db_node().is_some());
-        // `restored` is the outcome of the last restore.
+        // `last_restore` is the outcome of the last restore.
         let message = world.part("data").last_restore.clone().expect("ended").error;
         assert_eq!(message.is_some_and(|message| message.contains("log/1")), error.is_some());
         for (epoch, old_epoch) in epochs(&world).into_iter().zip(before) {

@@ -15,7 +15,7 @@ use super::backups::world_with_backup;
 use super::copies::{
     LEASE_EXPIRY_S, lose_home, order_takeover, report_takeover_ready, world_with_copies,
 };
-use super::restores::{file_restore_point, start_restore};
+use super::restores::{file_backup_point, start_restore};
 use super::*;
 use crate::node_resources::edit_node;
 use crate::world::UNREADY_IMAGE;
@@ -64,12 +64,8 @@ fn home_loss_during_restore_needs_a_user_decision() {
 
     let mut world = world_restoring_dump();
     let home = lose_home(&mut world);
-    let second_restore = PartChange::Restore {
-        from: file_restore_point(),
-        node: None,
-        home_is_off: true,
-        ticket: 6,
-    };
+    let second_restore =
+        PartChange::Restore { from: file_backup_point(), node: None, home_is_off: true, ticket: 6 };
     world.disks.reset();
     world.change_part("data", second_restore).expect("replaces the first restore");
     world.run_data_planner(1);
@@ -90,10 +86,10 @@ fn partial_dump_prevents_takeover_after_home_removal() {
 #[test]
 fn dump_restore_without_serving_task_is_replaceable_or_ends() {
     let mut world = world_restoring_dump();
-    start_restore(&mut world, file_restore_point(), false).expect_err("the dump is being restored");
+    start_restore(&mut world, file_backup_point(), false).expect_err("the dump is being restored");
     world.set_image(DB, UNREADY_IMAGE);
     world.run_data_planner(2);
-    start_restore(&mut world, file_restore_point(), false).expect("no task serves");
+    start_restore(&mut world, file_backup_point(), false).expect("no task serves");
 
     let mut world = world_restoring_dump();
     world.scale(DB, 0);
@@ -110,7 +106,7 @@ fn part_awaiting_dump_stays_closed_after_failed_restore() {
     start_restore(&mut world, dump_restore_point(), false).expect("started");
     world.run_data_planner(2);
     assert!(world.db_node().is_some());
-    start_restore(&mut world, file_restore_point(), false).expect("replaces the first restore");
+    start_restore(&mut world, file_backup_point(), false).expect("replaces the first restore");
     world.run_data_planner(1);
     world.report_finished("data", Some("no way"));
     world.run_data_planner(2);
@@ -135,7 +131,7 @@ fn restore_of_set_aside_data_retries_on_its_node() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let first_home = lose_home(&mut world);
-    start_restore(&mut world, file_restore_point(), true).expect("started");
+    start_restore(&mut world, file_backup_point(), true).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
     world.join(first_home, 1024 * MIB);

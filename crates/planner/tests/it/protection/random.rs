@@ -12,7 +12,7 @@ use cluster_model::{NodeAvailability, State};
 use proptest::prelude::*;
 
 use super::interruptions::{backup_settings, dump_restore_point};
-use super::restores::file_restore_point;
+use super::restores::file_backup_point;
 use super::*;
 
 const NODE_COUNT: u64 = 4;
@@ -162,7 +162,7 @@ fn step(world: &mut TestWorld, volume: &str, op: &VolumeOp) -> Option<()> {
             }];
             world.apply(to_command(PartChange::Snapshots { kept, for_room: false })).ok()?;
             let from = match kind {
-                0 => file_restore_point(),
+                0 => file_backup_point(),
                 1 => dump_restore_point(),
                 2 => RestorePoint::Snapshot(1),
                 _ => RestorePoint::Aside(part.set_aside.last()?.number),
@@ -239,7 +239,7 @@ fn run_ops(ops: &[(bool, VolumeOp)], volumes: &[&str]) {
             if find_part(&world, volume)
                 .is_some_and(|part| (part.home != new_node || part.is_closed()) && round > 1)
             {
-                let (from, node) = (file_restore_point(), Some(new_node));
+                let (from, node) = (file_backup_point(), Some(new_node));
                 let restore = PartChange::Restore {
                     from,
                     node,

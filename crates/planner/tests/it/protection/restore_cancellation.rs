@@ -9,7 +9,7 @@ use cluster_model::volume::restore::PartSnapshot;
 use super::backups::world_with_backup;
 use super::copies::{lose_home, world_with_copies};
 use super::interruptions::{backup_settings, dump_restore_point};
-use super::restores::{file_restore_point, start_restore};
+use super::restores::{file_backup_point, start_restore};
 use super::*;
 
 fn cancel(world: &mut TestWorld, volumes: &[&str]) -> Result<ApplyReply, ApplyError> {
@@ -26,7 +26,7 @@ fn cancelled_restore_discards_its_copy_and_keeps_old_data() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let (home, epoch) = (world.part("data").home, world.part("data").epoch);
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
     let stale = vec![(world.part_ref("data"), 4)];
@@ -61,7 +61,7 @@ fn restore_into_empty_part_is_replaceable_but_not_cancellable() {
 fn cancelling_restores_of_a_task_is_atomic() {
     let mut world = world_with_copies(3, &["data", "log"]);
     world.change_data(backup_settings("/backups")).expect("set");
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     let kept =
         vec![PartSnapshot { number: 1, at_ms: 1, service: DB, of_revision: 1, before_revision: 2 }];
     world.change_part("log", PartChange::Snapshots { kept, for_room: false }).expect("reported");

@@ -20,7 +20,7 @@ pub(super) fn start_restore(
     world.change_part("data", PartChange::Restore { from, node: None, home_is_off, ticket: 5 })
 }
 
-pub(super) fn file_restore_point() -> RestorePoint {
+pub(super) fn file_backup_point() -> RestorePoint {
     RestorePoint::Backup { id: "00ff00ff".into(), command: String::new() }
 }
 
@@ -29,14 +29,14 @@ fn restore_stops_the_task_and_can_be_undone() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let epoch = world.part("data").epoch;
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
     world.report_finished("data", Some("no way"));
     world.run_data_planner(1);
     assert!(world.db_node().is_some() && world.part("data").epoch == epoch, "nothing has changed");
 
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     world.disks.reset();
     world.report_finished("data", None);
@@ -62,7 +62,7 @@ fn restore_is_not_blocked_by_failed_move() {
         .expect("started");
     world.run_data_planner(1);
     assert!(world.part("data").transfer_failure.is_some() && world.db_node().is_some());
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     assert_eq!(world.db_node(), None);
 }
@@ -74,11 +74,11 @@ fn restore_on_another_node_requires_home_is_off() {
     let home = world.part("data").home;
     world.disconnect(home);
     world.run_data_planner(5);
-    let refusal = start_restore(&mut world, file_restore_point(), false)
+    let refusal = start_restore(&mut world, file_backup_point(), false)
         .expect_err("the home may still be running")
         .to_string();
     assert!(refusal.contains("--home-is-off"), "{refusal}");
-    start_restore(&mut world, file_restore_point(), true).expect("started");
+    start_restore(&mut world, file_backup_point(), true).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", None);
     world.run_data_planner(1);
@@ -114,10 +114,10 @@ fn recovery_starts_no_task_before_its_data_is_restored() {
 fn recovery_clears_earlier_restore_failure() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     world.report_finished("data", Some("no room"));
-    // `restored` is the outcome of the last restore.
+    // `last_restore` is the outcome of the last restore.
     assert!(world.part("data").last_restore.is_some());
     world.change_data(DataChange::DeclareWorkersLost).expect("accepted");
     let part = world.part("data");
@@ -125,7 +125,7 @@ fn recovery_clears_earlier_restore_failure() {
 }
 
 #[test]
-fn empty_part_awaiting_dump_is_not_backed_up() {
+fn empty_part_is_not_backed_up_until_its_dump_is_restored() {
     let (backup_command, restore_command) = ("dump".to_owned(), "read".to_owned());
     let mut world =
         world_with_backup(ProtectionSpec { backup_command, restore_command, ..Default::default() });

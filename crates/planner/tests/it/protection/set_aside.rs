@@ -7,7 +7,7 @@ use cluster_model::ClusterVersion;
 use cluster_model::volume::change::RestorePoint;
 
 use super::backups::world_with_backup;
-use super::restores::{file_restore_point, start_restore};
+use super::restores::{file_backup_point, start_restore};
 use super::*;
 use crate::node_resources::edit_node;
 
@@ -16,7 +16,7 @@ fn removal_is_refused_during_restore_or_on_old_worker() {
     let mut world = world_with_backup(ProtectionSpec::default());
     world.report_finished("data", None);
     let (home, epoch) = (world.part("data").home, world.part("data").epoch);
-    start_restore(&mut world, file_restore_point(), false).expect("started");
+    start_restore(&mut world, file_backup_point(), false).expect("started");
     world.run_data_planner(1);
     world.disks.reset();
     world.report_finished("data", None);

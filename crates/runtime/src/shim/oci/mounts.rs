@@ -57,9 +57,9 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
         mounts.extend(thermal_throttle_masks(template.root));
     }
     if options.join_namespaces_of.is_some() {
-        // `beside` is set if this container joins another container's PID namespace. Omit the cgroup mount: on cgroup
-        // v1, libcontainer looks up its own cgroups in the host's `/proc`. It would use its PID from the joined
-        // namespace, and so would read the cgroups of the wrong process.
+        // `join_namespaces_of` is set if this container joins another container's PID namespace. Omit the cgroup mount:
+        // on cgroup v1, libcontainer looks up its own cgroups in the host's `/proc`. It would use its PID from the
+        // joined namespace, and so would read the cgroups of the wrong process.
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
     mounts

@@ -1,4 +1,4 @@
-//! Checks that are not specific to workers.
+//! Preflight checks that run on managers, most of them also on workers.
 
 use std::time::Duration;
 

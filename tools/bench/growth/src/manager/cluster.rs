@@ -163,8 +163,8 @@ impl BenchCluster {
         Ok(())
     }
 
-    /// Creates a service with one task, a route, a volume, a secret and a config. With `after`, it uses the files of that
-    /// service, and stays queued until that service completes.
+    /// Creates a service with one task, a route, a volume, a secret and a config. With `after`, it uses the files of
+    /// that service, and stays queued until that service completes.
     pub async fn create_service(&mut self, number: u64, after: Option<u64>) -> Result<()> {
         let file = |kind: FileKind| types::FileUse {
             kind: kind.into(),
