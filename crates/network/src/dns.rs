@@ -9,7 +9,8 @@
 //! 1. Call [`DnsResolver::open`] once the [router](crate::Router) exists, then run [`DnsResolver::serve`] in the
 //!    background.
 //! 2. Call [`DnsResolver::set_directory`] with the complete [`DnsDirectory`] after every change, and before a task
-//! starts. 3. [`resolv_conf`] and [`hosts_file`] generate the `resolv.conf` and `hosts` files of a new task.
+//!    starts.
+//! 3. [`resolv_conf`] and [`hosts_file`] generate the `resolv.conf` and `hosts` files of a new task.
 //!
 //! # Input from the managers
 //!

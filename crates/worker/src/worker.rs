@@ -9,6 +9,7 @@ use std::sync::Arc;
 use cluster_daemon::{OnError, Scope};
 use cluster_identity::TlsIdentity;
 use cluster_model::NodeDescription;
+use cluster_model::scrape::WORKER_PORT;
 use cluster_volume::LocalVolumes;
 use cluster_wire::object::description_to_pb;
 use tokio::sync::{Notify, watch};
@@ -117,17 +118,13 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     let supervision = Arc::new(SupervisorContext::new(&node));
     let stats =
         StatsCollector::new(node.clone(), supervision.task_info.clone(), export_host_metrics);
+    let custom_metrics_port = description.worker.metrics_port.filter(|port| *port != WORKER_PORT);
     let worker = WorkerHandle {
         node: node.clone(),
         volumes: supervision.volumes.clone(),
         log_forwarder: supervision.log_forwarder.clone(),
         logs: supervision.logs.clone(),
-        metrics_endpoint: MetricsEndpoint::new(
-            description
-                .worker
-                .metrics_port
-                .filter(|port| *port != cluster_model::scrape::WORKER_PORT),
-        ),
+        metrics_endpoint: MetricsEndpoint::new(custom_metrics_port),
         session: supervision.session.subscribe(),
         revision_images: Arc::default(),
         watchdog: Arc::default(),

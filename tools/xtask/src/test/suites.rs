@@ -259,7 +259,7 @@ pub const ROOT_ONLY_PREFIXES: &[&str] = &[
     "cluster-lab::cluster_lab loop_devices::",
     "cluster-lab::it ",
     "cluster-network::cluster_network bridge::host_checks::tests::dry_run_leaves_host_devices",
-    "cluster-network::cluster_network kernel::abort::tests::abort_spares_listener",
+    "cluster-network::cluster_network kernel::abort::tests::abort_leaves_listener",
     "cluster-network::cluster_network kernel::netfilter::elements::",
     "cluster-network::it ",
     "cluster-restic::it ",

@@ -127,16 +127,9 @@ fn compare(service: &StackService, config: &Value) -> Vec<(&'static str, String,
     if !config["image"].is_null() {
         diff("image", container.image.clone(), json_string(&config["image"]));
     }
-    diff(
-        "command",
-        format!("{:?}", container.args),
-        format!("{:?}", json_strings(&config["command"])),
-    );
-    diff(
-        "entrypoint",
-        format!("{:?}", container.entrypoint),
-        format!("{:?}", json_strings(&config["entrypoint"])),
-    );
+    for (key, words) in [("command", &container.args), ("entrypoint", &container.entrypoint)] {
+        diff(key, format!("{words:?}"), format!("{:?}", json_strings(&config[key])));
+    }
     diff("user", container.user.clone().unwrap_or_default(), json_string(&config["user"]));
     diff(
         "working_dir",

@@ -236,7 +236,7 @@ impl RandomCluster {
                 let spec = Arc::new(spec);
                 let remove_first = Vec::new();
                 self.apply_command(Command::from(ServiceWrite::new(
-                    ServiceChange::Update { id, version, spec, remove_first: remove_first },
+                    ServiceChange::Update { id, version, spec, remove_first },
                     1,
                 )));
             }

@@ -16,15 +16,15 @@ use crate::cli::RecoverArgs;
 pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let RecoverySource { state, index, term, .. } = source;
     let mut text = String::new();
-    let mut add_line = |label: &str, value: &str| {
+    let mut row = |label: &str, value: &str| {
         // Writing to a String cannot fail.
         let _ = writeln!(text, "{:<10} {value}", format!("{label}:").trim_start_matches(':'));
     };
     let cluster = state.cluster().map_or("", |cluster| cluster.name.as_str());
-    add_line("cluster", &format!("{cluster} (id {})", source.cluster_id));
+    row("cluster", &format!("{cluster} (id {})", source.cluster_id));
     match &source.kind {
         SourceKind::DataDir { survivor, .. } => {
-            add_line(
+            row(
                 "from",
                 &format!(
                     "the data of manager {} (id {}) in {}",
@@ -36,17 +36,17 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         }
         SourceKind::Snapshot { created_at_ms, version: program } => {
             let age = unix_time_ms().saturating_sub(*created_at_ms);
-            add_line(
+            row(
                 "from",
                 &format!("a snapshot that version {program} wrote {} ago", format_age(age)),
             );
         }
     }
     let ready = state.nodes().filter(|node| node.state == NodeState::Ready).count();
-    add_line("kept", &format!("the state as of log index {index}, term {term}"));
-    add_line("", &format!("state hash {}", source.state_hash));
+    row("kept", &format!("the state as of log index {index}, term {term}"));
+    row("", &format!("state hash {}", source.state_hash));
     let services = state.services().filter(|service| !service.removed).count();
-    add_line(
+    row(
         "",
         &format!(
             "{services} services, {} tasks, {} workers ({ready} ready)",
@@ -57,18 +57,18 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     match &source.kind {
         SourceKind::DataDir { commit_index: committed, snapshot_index: snapshot, .. } => {
             if *snapshot > 0 {
-                add_line("", &format!("its own snapshot covers it up to index {snapshot}"));
+                row("", &format!("its own snapshot covers it up to index {snapshot}"));
             }
             if committed < index {
                 let first = committed + 1;
-                add_line(
+                row(
                     "",
                     &format!(
                         "entries {first} to {index} were not known here to be committed; they are kept"
                     ),
                 );
             }
-            add_line(
+            row(
                 "lost",
                 &format!(
                     "whatever the other managers acknowledged after index {index} and this one never received"
@@ -76,41 +76,35 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             );
         }
         SourceKind::Snapshot { .. } => {
-            add_line(
+            row(
                 "lost",
                 &format!("every change after index {index}, when the snapshot was written:"),
             );
-            add_line(
-                "",
-                "services and tasks since then are unknown, and their containers are stopped;",
-            );
-            add_line("", "workers that joined since then must join again with empty folders");
+            row("", "services and tasks since then are unknown, and their containers are stopped;");
+            row("", "workers that joined since then must join again with empty folders");
         }
     }
     if matches!(source.kind, SourceKind::DataDir { .. })
         && cli.data_dir.join("removed.json").exists()
     {
-        add_line(
+        row(
             "beware",
             "this manager was removed from the cluster: the others may hold a newer state",
         );
     }
     for (position, manager) in source.dropped_managers.iter().enumerate() {
         let label = if position == 0 { "dropped" } else { "" };
-        add_line(
-            label,
-            &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address),
-        );
+        row(label, &format!("manager {} (id {}, {})", manager.name, manager.id, manager.address));
     }
     if !source.dropped_managers.is_empty() {
-        add_line("", "they must be off for good; each may join again with an empty data folder");
+        row("", "they must be off for good; each may join again with an empty data folder");
     }
     // Each run generates a new id, so a dry run must not show one.
     let id =
         if cli.yes { format!("has the new id {}", source.node_id) } else { "gets a new id".into() };
     let ManagerMember { name, address, .. } = &source.manager;
-    add_line("then", &format!("manager {name} at {address} {id} and is the only voter;"));
-    add_line(
+    row("then", &format!("manager {name} at {address} {id} and is the only voter;"));
+    row(
         "",
         &format!(
             "its log goes on after index {}, in terms above {}",
