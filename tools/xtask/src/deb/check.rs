@@ -29,6 +29,7 @@ pub struct DebianChroot(PathBuf);
 impl DebianChroot {
     /// Bootstraps this mmdebstrap variant, with these additional packages.
     pub fn bootstrap(dir: &Path, variant: &str, packages: &str) -> Result<Self> {
+        setup::ensure_tools(&[TOOLS])?;
         let root = dir.join("root");
         let mut command = Command::new("mmdebstrap");
         command.args(["--quiet", "--mode=root", "--variant", variant, "--include", packages]);
