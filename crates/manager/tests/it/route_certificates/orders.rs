@@ -73,8 +73,7 @@ async fn new_leader_finishes_pending_order() {
     env.ingress.send_modify(|ingress| ingress.is_paused = true);
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_ingress("the CA's request", |ingress| ingress.request_count > 0).await;
-    let leader = eventually("the leader", async || env.cluster.leader(0).await).await;
-    env.cluster.managers[leader].kill();
+    env.kill_leader().await;
     env.ingress.send_modify(|ingress| ingress.is_paused = false);
     env.wait_for_certificate(APP).await;
     assert_eq!((pebble.order_count(), pebble.account_count()), (1, 1));
@@ -204,8 +203,7 @@ async fn compromised_certificate_is_revoked_once_replaced() {
     let old = env.wait_for_certificate(APP).await;
     env.ingress.send_modify(|ingress| ingress.is_paused = true);
     env.retry_certificate(APP, true).await.unwrap();
-    let leader = eventually("the leader", async || env.cluster.leader(0).await).await;
-    env.cluster.managers[leader].kill();
+    env.kill_leader().await;
     env.ingress.send_modify(|ingress| ingress.is_paused = false);
 
     let new = env.wait_for_new_certificate(&old).await;

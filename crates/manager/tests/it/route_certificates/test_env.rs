@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::harness::{TestCluster, WorkerSession, eventually, hang_timeout, spec};
+use crate::harness::{FakeWorker, TestCluster, WorkerSession, eventually, hang_timeout, spec};
 
 /// State of the fake worker's ingress: the certificates and challenges that it serves, and its request count.
 #[derive(Debug, Default)]
@@ -40,19 +40,32 @@ pub struct RouteTestEnv {
     pub ingress: Arc<watch::Sender<FakeIngress>>,
     /// Index of the manager that the user and the worker connect to: a follower, if there is one.
     manager: usize,
+    worker: FakeWorker,
 }
 
 impl RouteTestEnv {
     pub async fn new(cluster: TestCluster) -> Self {
         let leader = eventually("a leader", async || cluster.leader(0).await).await;
         let manager = (leader + 1) % cluster.managers.len();
-        let session =
-            cluster.join_worker("worker-1").await.connect(&cluster.managers[manager]).await;
+        let worker = cluster.join_worker("worker-1").await;
+        let session = worker.connect(&cluster.managers[manager]).await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (port, ingress) = (listener.local_addr().unwrap().port(), Arc::default());
         tokio::spawn(sync_ingress(session, Arc::clone(&ingress)));
         tokio::spawn(serve_challenges(listener, Arc::clone(&ingress)));
-        Self { cluster, challenge_port: port, ingress, manager }
+        Self { cluster, challenge_port: port, ingress, manager, worker }
+    }
+
+    /// Kills the leader. The fake worker does not reconnect by itself, so it first moves to another manager if its own
+    /// has been elected meanwhile.
+    pub async fn kill_leader(&mut self) {
+        let leader = eventually("the leader", async || self.cluster.leader(0).await).await;
+        if leader == self.manager {
+            self.manager = (leader + 1) % self.cluster.managers.len();
+            let session = self.worker.connect(&self.cluster.managers[self.manager]).await;
+            tokio::spawn(sync_ingress(session, Arc::clone(&self.ingress)));
+        }
+        self.cluster.managers[leader].kill();
     }
 
     pub fn control(&self) -> ControlClient<Channel> {
