@@ -1,7 +1,7 @@
 //! Resolves a name or an address for the task that sent the query. An *application* is a stack of services, and a
 //! *slot* identifies one replica of a service: `1` in `web-1`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::Ipv4Addr;
 
 use super::directory::{
@@ -20,6 +20,8 @@ pub struct NameIndex {
     /// application.
     by_name: HashMap<String, Vec<usize>>,
     by_alias: HashMap<String, Vec<usize>>,
+    /// The keys of `by_name` that contain underscores, by their spelling with dashes.
+    by_dashed_name: HashMap<String, BTreeSet<String>>,
     /// Service positions by the common prefix of their tasks' host names.
     by_hostname_prefix: HashMap<String, Vec<usize>>,
     /// IDs of the networks that an application's services are attached to, by lower-case application name.
@@ -75,6 +77,9 @@ impl NameIndex {
                 }
             }
         }
+        for name in index.by_name.keys().filter(|name| name.contains('_')) {
+            index.by_dashed_name.entry(name.replace('_', "-")).or_default().insert(name.clone());
+        }
         index.directory = directory;
         index
     }
@@ -113,7 +118,8 @@ impl NameIndex {
             _ => self
                 .find_services(client, labels)
                 .map(|found| collect_addresses(found, |found| found.addresses(client)))
-                .or_else(|| self.resolve_task(client, labels)),
+                .or_else(|| self.resolve_task(client, labels))
+                .or_else(|| self.resolve_dashed_name(client, labels)),
         };
         found.or(is_cluster_name.then_some(LookupResult::NxDomain))
     }
@@ -222,6 +228,18 @@ impl NameIndex {
             .and_then(in_application)
             .or_else(|| oldest_visible(client, exact, None).map(|found| vec![found]))
             .or_else(|| alias_owners(client, candidates(&self.by_alias), name))
+    }
+
+    /// Resolves `web-app` to the service `web_app`. Some servers, such as Django and Tomcat, reject a `Host` header with
+    /// an underscore.
+    fn resolve_dashed_name(&self, client: &DnsClient, labels: &[&str]) -> Option<LookupResult> {
+        let (dashed, rest) = labels.split_first()?;
+        let find = |name: &str| self.find_services(client, &[&[name], rest].concat());
+        let found = self.by_dashed_name.get(*dashed)?.iter().find_map(|name| find(name))?;
+        // `web-1` belongs to the service `web` even while that has no task in slot 1.
+        let (service, slot) = dashed.rsplit_once('-')?;
+        let is_task_name = slot.parse::<u32>().is_ok() && find(service).is_some();
+        (!is_task_name).then(|| collect_addresses(found, |found| found.addresses(client)))
     }
 
     /// Resolves a task name: `web-1`, or `web-1.web` as reverse lookups return it.

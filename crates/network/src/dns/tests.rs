@@ -194,6 +194,21 @@ fn slot_resolves_to_newest_ready_task() {
 }
 
 #[test]
+fn name_with_underscores_resolves_with_dashes_unless_that_name_is_taken() {
+    assert_eq!(resolve_sample(CLIENT, "shop-web."), Some(vec![201]));
+    let resolve_with_names = |names: [&str; 2], query: &str| {
+        let mut directory = index().directory;
+        for (service, name) in directory.services.iter_mut().zip(names) {
+            name.clone_into(&mut service.name);
+        }
+        resolve_in(&NameIndex::new(directory), CLIENT, query)
+    };
+    assert_eq!(resolve_with_names(["shop-web", "shop_web"], "shop-web."), Some(vec![200]));
+    assert_eq!(resolve_with_names(["web", "shop_web_app"], "web-app.shop."), Some(vec![201]));
+    assert_eq!(resolve_with_names(["web", "web_9"], "web-9."), None);
+}
+
+#[test]
 fn task_resolves_by_host_name() {
     assert_eq!(task_hostname("shop_web", "1"), "shop-web-1");
     let mut directory = index().directory;
