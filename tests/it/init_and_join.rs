@@ -1,10 +1,9 @@
-//! `init`, `join` and `clusterctl cluster init` on real daemons, with a mock of systemd. Every mistake causes a clear
+//! `init` and `join` on real daemons, with a mock of systemd. Every mistake causes a clear
 //! error, and leaves a state in which the correct command works.
 
 use std::fs;
 use std::io::Write as _;
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -12,11 +11,11 @@ use std::time::{Duration, Instant};
 use cluster_lab::ExecTarget;
 use cluster_tests::fake_systemd::FakeSystemdHost;
 use cluster_tests::manager::ctl;
-use cluster_tests::{Cluster, CommandOutput, install};
+use cluster_tests::{Cluster, CommandOutput};
 
 /// Reserves a port. The socket stays bound without listening, so the kernel assigns the port to no other socket, and a
 /// manager can still bind it.
-fn free_port() -> u16 {
+pub fn free_port() -> u16 {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("SO_REUSEADDR");
     socket.bind(([127, 0, 0, 1], 0).into()).expect("a port");
@@ -26,19 +25,19 @@ fn free_port() -> u16 {
 }
 
 /// A simulated host whose manager listens on the loopback address.
-struct ManagerHost {
-    unit: FakeSystemdHost,
+pub struct ManagerHost {
+    pub unit: FakeSystemdHost,
     address: String,
-    name: &'static str,
+    pub name: &'static str,
 }
 
 impl ManagerHost {
-    fn new(name: &'static str) -> Self {
+    pub fn new(name: &'static str) -> Self {
         let unit = FakeSystemdHost::new("cluster-manager", "");
         Self { unit, address: format!("127.0.0.1:{}", free_port()), name }
     }
 
-    fn args<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
+    pub fn args<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
         let host_args =
             ["--advertise", &self.address, "--listen", &self.address, "--name", self.name];
         [args, &host_args].concat()
@@ -308,77 +307,4 @@ fn worker_joins_with_its_join_command() {
     assert_eq!(second.settings(), None);
     unit.kill();
     let _ = fs::remove_dir_all(run_dir);
-}
-
-/// A mock of ssh. Each host is a directory next to the script, which is prepended to `PATH`.
-const MOCK_SSH: &str = r#"#!/bin/sh
-here=$(dirname "$0")
-while [ "$1" != -- ]; do shift; done
-host=$2; shift 2
-echo "$host: $*" >> "$here/ssh-calls"
-[ -d "$here/$host" ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
-PATH="$here/$host:$PATH" exec sh -c "$*"
-"#;
-
-#[test]
-fn cluster_init_over_ssh_resumes_after_a_failure() {
-    let dir = tempfile::tempdir().expect("a directory");
-    let write_script = |path: &Path, text: &str| {
-        fs::write(path, text).expect("a script");
-        fs::set_permissions(path, fs::Permissions::from_mode(0o755)).expect("executable");
-    };
-    write_script(&dir.path().join("ssh"), MOCK_SSH);
-    let machines = [ManagerHost::new("m1"), ManagerHost::new("m2")];
-    // On each mock host, `cluster-manager` is a wrapper that adds the host's options.
-    let add_host = |machine: &ManagerHost| {
-        let host_dir = dir.path().join(format!("root@{}", machine.name));
-        fs::create_dir_all(&host_dir).expect("a host");
-        let words = machine.unit.command_line(&machine.args(&["VERB"]));
-        let options: Vec<&str> = words[4..].iter().map(String::as_str).collect();
-        let line = format!(
-            "#!/bin/sh\nverb=$1; shift\nexec {} {} \"$verb\" {} \"$@\"\n",
-            words[..2].join(" "),
-            words[2],
-            options.join(" ")
-        );
-        write_script(&host_dir.join("cluster-manager"), &line);
-        let admin = machine.unit.data().join("admin.json");
-        write_script(
-            &host_dir.join("cat"),
-            &format!("#!/bin/sh\nexec /bin/cat {}\n", admin.display()),
-        );
-    };
-    add_host(&machines[0]);
-    let run = || -> CommandOutput {
-        let ssh = dir.path().join("ssh").display().to_string();
-        let hosts = ["--ssh", "root@m1", "root@m2"];
-        let mut command = Command::new(install::bin_dir().join("clusterctl"));
-        command.args(["cluster", "init"]).args(hosts).args(["--ssh-program", &ssh]);
-        command.env("CLUSTERCTL_CONFIG", dir.path().join("config"));
-        command.output().expect("clusterctl starts").into()
-    };
-    let result = run();
-    assert_eq!(result.code, 3, "{result:?}");
-    for text in ["root@m2: ssh failed", "No route to host", "so far: root@m1", "same command again"]
-    {
-        assert!(
-            result.stderr.contains(text),
-            "stderr does not contain `{text}`: {}",
-            result.stderr
-        );
-    }
-    add_host(&machines[1]);
-    let result = run();
-    assert_eq!(result.code, 0, "{result:?}");
-    assert!(result.stderr.contains("done: 2 managers"), "{result:?}");
-    let calls = fs::read_to_string(dir.path().join("ssh-calls")).expect("calls");
-    assert!(!calls.contains("CLUSTER-1-"), "no token on a command line: {calls}");
-    let mut command = Command::new(install::bin_dir().join("clusterctl"));
-    command
-        .args(["manager", "ls", "--output", "json"])
-        .env("CLUSTERCTL_CONFIG", dir.path().join("config"));
-    let listed: CommandOutput = command.output().expect("clusterctl starts").into();
-    for name in ["m1", "m2"] {
-        assert!(listed.stdout.contains(&format!("\"name\": \"{name}\"")), "{listed:?}");
-    }
 }

@@ -271,7 +271,11 @@ fn aborted_move_leaves_the_task_in_place() {
     cluster.ctl_ok(&[&["exec", "app", "--", "/busybox"][..], &fill].concat());
     let (home, task) = (part_homes(&cluster)[0].1.clone(), cluster.running("app")[0].id.clone());
     let other = if home == "worker-1" { "worker-2" } else { "worker-1" };
-    // The move is refused if the task could not run on the target node.
+    // The move is refused if the task could not run on the target node. Layers that 0.3.0 stored have no packed copy,
+    // so other workers cannot fetch them.
+    for layer in fs::read_dir(cluster.lab().data_path(&home).join("images/layers")).unwrap() {
+        fs::remove_file(layer.unwrap().path().join("packed")).unwrap();
+    }
     cluster.ctl_ok(&["image", "rm", "--node", other, "box:1"]);
     let stays = format!("data/1 stays on {home}");
     let expected = [&stays, "box:1 was not loaded on this node"];

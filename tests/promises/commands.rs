@@ -83,8 +83,11 @@ fn first_usage(help: &str) -> &str {
 }
 
 fn subcommands(help: &str) -> Vec<&str> {
-    let section = help.split_once("\nCommands:\n").map_or("", |(_, rest)| rest);
-    let lines = section.lines().take_while(|line| !line.is_empty());
+    // The top-level page of clusterctl has several groups of commands, which are followed by the options.
+    let groups =
+        help.split_once("\nApplications:\n").and_then(|(_, rest)| rest.split_once("\nOptions:"));
+    let section = help.split_once("\nCommands:\n").and_then(|(_, rest)| rest.split("\n\n").next());
+    let lines = section.or(groups.map(|(groups, _)| groups)).unwrap_or_default().lines();
     // Continuation lines of a description are indented further.
     let names = lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
     names.filter(|name| !matches!(*name, "" | "help")).collect()

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // A panic is the right way to fail a test.
 
 mod api;
+mod builds;
 mod clients;
 mod containers;
 mod import;

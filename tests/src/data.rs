@@ -24,10 +24,10 @@ pub fn received_bytes(lab: &Lab, node: &str) -> Result<u64, String> {
 }
 
 /// A child process in its own process group. The whole group is killed on drop.
-struct ProcessGroupGuard(Child);
+pub struct ProcessGroupGuard(pub Child);
 
 impl ProcessGroupGuard {
-    fn spawn(command: &mut Command) -> Result<Self, String> {
+    pub fn spawn(command: &mut Command) -> Result<Self, String> {
         let child = command.process_group(0).spawn();
         child.map(Self).map_err(|error| format!("starting {command:?}: {error}"))
     }

@@ -7,6 +7,7 @@
 pub mod cluster;
 pub mod data;
 pub mod fake_systemd;
+pub mod file_server;
 pub mod http;
 pub mod image;
 pub mod install;

@@ -35,6 +35,7 @@ use tonic::{Response, Status, Streaming};
 use crate::clock::Clock;
 use crate::contexts::{self, Selection};
 use crate::error::{Error, Exit};
+use crate::ssh::SshAccess;
 
 type Control = ControlClient<Channel>;
 /// A type-erased response, so that all RPCs share one compiled retry loop.
@@ -62,6 +63,7 @@ pub struct Client {
     context: Context,
     /// Path of the context's file. It is `None` if the client must not update the file automatically.
     context_file: Option<PathBuf>,
+    ssh: SshAccess,
     clock: Clock,
     /// Addresses of the managers. The list is append-only, so that indexes stay valid.
     managers: Vec<String>,
@@ -84,11 +86,12 @@ enum CallKind {
 
 impl Client {
     /// Creates a client for the selected context. If the context is in the user's store, its file is kept up to date
-    /// with the managers' addresses and with renewed certificates. `timeout` applies to finding a manager, and to each
-    /// response.
+    /// with the managers' addresses and with renewed certificates, and its [SSH hosts](crate::ssh) are used. `timeout`
+    /// applies to finding a manager, and to each response.
     pub fn open(selection: &Selection, timeout: Duration) -> Result<Self, Error> {
         let file = selection.path()?;
-        let client = Self::new(&contexts::load(&file)?, timeout)?;
+        let context = contexts::load(&file)?;
+        let client = Self::new(&context, timeout)?.with_ssh(contexts::ssh_access(&file, &context)?);
         Ok(Self { context_file: contexts::is_kept_here(&file).then_some(file), ..client })
     }
 
@@ -100,6 +103,7 @@ impl Client {
             tls: TlsClient::for_any_manager(&identity),
             context: context.clone(),
             context_file: None,
+            ssh: SshAccess::default(),
             clock: Clock::default(),
             managers: context.contacts(),
             timeout,
@@ -114,6 +118,12 @@ impl Client {
     #[must_use]
     pub fn with_clock(self, clock: &Clock) -> Self {
         Self { clock: clock.clone(), ..self }
+    }
+
+    /// Makes the client reach the managers through SSH.
+    #[must_use]
+    pub fn with_ssh(self, ssh: SshAccess) -> Self {
+        Self { ssh, ..self }
     }
 
     /// Returns the context, including the addresses that managers have sent since it was loaded.
@@ -321,7 +331,8 @@ impl Client {
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }
-        let result = Box::pin(self.call(CallKind::Write, None, start, send_start)).await;
+        let requirement = cluster_pb::min_version(&start);
+        let result = Box::pin(self.call(CallKind::Write, requirement, start, send_start)).await;
         self.or_refusal(result).await
     }
 

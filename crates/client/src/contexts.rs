@@ -3,7 +3,8 @@
 //!
 //! The store is the directory `$CLUSTERCTL_CONFIG`, or `clusterctl` in `$XDG_CONFIG_HOME` (`~/.config`). It contains
 //! `contexts/<name>.json`, and the file `current` with the name of the default context. The files contain private keys,
-//! so only the owner can access them and their directory.
+//! so only the owner can access them and their directory. `contexts/<name>.ssh` lists a context's
+//! [SSH hosts](crate::ssh), if it has any.
 
 use std::ffi::OsString;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
@@ -15,6 +16,7 @@ use cluster_input::quote::excerpt;
 use rustix::fs::FlockOperation;
 
 use crate::error::Error;
+use crate::ssh::SshAccess;
 
 const NO_CONTEXT_HINT: &str = "import the context file that a manager wrote with \
     `clusterctl context import DATA-DIR/admin.json`, or start a lab with `clusterctl lab up`";
@@ -127,6 +129,7 @@ impl Store {
         self.ensure_exists(name)?;
         let path = self.path(name);
         fs::remove_file(&path).map_err(|error| io_error("removing", &path, &error))?;
+        SshAccess::default().save(&path, "")?;
         let current = self.dir.join("current");
         let was_current = fs::read_to_string(&current).is_ok_and(|text| text.trim() == name);
         if was_current {
@@ -236,6 +239,15 @@ impl Selection {
 /// Reads a context file.
 pub fn load(path: &Path) -> Result<Context, Error> {
     Context::load(path).map_err(|error| Error::caused(&error))
+}
+
+/// Returns the SSH hosts of the context in `path`. Only contexts in the user's [`Store`] can have any.
+pub fn ssh_access(path: &Path, context: &Context) -> Result<SshAccess, Error> {
+    if Store::of_user().is_ok_and(|store| store.contains(path)) {
+        SshAccess::load(path, &context.cluster_id)
+    } else {
+        Ok(SshAccess::default())
+    }
 }
 
 /// Replaces a context file, under a lock if the file system supports locking.

@@ -14,6 +14,7 @@ mod client;
 mod clock;
 pub mod contexts;
 mod error;
+pub mod ssh;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[allow(missing_docs)] // Most fields mirror the protobuf messages, and are documented there.

@@ -5,6 +5,7 @@
 //! Compose file refers to. `clusterctl` then compares the stack with the cluster's state.
 
 mod addresses;
+mod build;
 mod container;
 mod data_dirs;
 mod deploy;
@@ -38,6 +39,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::protection::ProtectionChange;
 pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
 
+pub use self::build::{BuildConfig, BuildSecret};
 pub use self::deployed::COMPOSE_RULES_LABEL;
 use self::field::{YamlField, unknown_key};
 use self::objects::StackObjects;
@@ -124,21 +126,6 @@ pub enum ResolvePolicy {
     Always,
     Changed,
     Never,
-}
-
-/// The settings for building an image.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct BuildConfig {
-    /// A local directory, or a URL that the builder supports.
-    pub context: String,
-    pub dockerfile: Option<String>,
-    /// The contents of an inline Dockerfile.
-    pub inline_dockerfile: Option<String>,
-    /// Additional build contexts, as `NAME=PATH`.
-    pub additional_contexts: Vec<String>,
-    pub target: Option<String>,
-    /// Build arguments, as `KEY=VALUE`.
-    pub args: Vec<String>,
 }
 
 impl StackService {
@@ -312,6 +299,7 @@ fn read_without_services(
         let mut member = service::read(key, field, &mut objects, &mut notices)?;
         member.dependencies.retain(|dependency| !is_replaced(&dependency.service));
         routes::read(field, &mut member, &mut notices)?;
+        jobs::read_schedule(field, &mut member)?;
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
         addresses::replace_static_addresses(&address_owners, field, container, &mut notices);

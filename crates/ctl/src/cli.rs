@@ -1,6 +1,8 @@
 //! Command-line parsing. The subcommands are defined in [`crate::commands`], and the global options in
 //! [`crate::invocation`].
 
+mod help;
+
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
@@ -20,6 +22,7 @@ const MAX_VALUE_CHARS: usize = 120;
     name = "clusterctl",
     version,
     disable_help_subcommand = true,
+    help_template = help::template(),
     after_help = "Exit codes: 0 ok, 1 refused, not found or not converged, 2 wrong usage, 3 no \
                   manager reachable or no leader, 4 timed out, 5 doctor: a worker would be \
                   degraded."

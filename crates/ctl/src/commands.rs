@@ -6,19 +6,23 @@ pub mod completions;
 pub mod context;
 pub mod cp;
 pub mod docker_api;
+#[cfg(target_os = "linux")]
 pub mod doctor;
 pub mod events;
 pub mod exec;
 pub mod explain;
 pub mod image;
+#[cfg(target_os = "linux")]
 pub mod import;
 pub mod inspect;
+#[cfg(target_os = "linux")]
 pub mod lab;
 pub mod log_target;
 pub mod manager;
 pub mod metrics;
 pub mod network;
 pub mod node;
+pub mod port_forward;
 pub mod ps;
 pub mod registry;
 pub mod route;
@@ -38,16 +42,40 @@ use crate::invocation::{Invocation, block_on};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Manage services
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl service create --name web --replicas 2 --publish 80:80 nginx\n  \
+                       clusterctl service update --image nginx:1.27 web\n  \
+                       clusterctl service logs --follow web"
+    )]
     Service(service::ServiceCommand),
     /// Run applications of several services, from Compose files
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl stack deploy\n  \
+                       clusterctl stack ps\n  \
+                       clusterctl stack rollback"
+    )]
     Stack(stack::StackCommand),
     /// Manage routes: hosts and paths that lead to services, and their certificates
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl service update --route-add shop.example.com web\n  \
+                       clusterctl route ls\n  \
+                       clusterctl route logs shop.example.com"
+    )]
     Route(route::RouteCommand),
     /// Manage nodes
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl node ls\n  \
+                       clusterctl node add root@server-4\n  \
+                       clusterctl node drain server-2"
+    )]
     Node(node::NodeCommand),
     /// Manage images on the workers
     #[command(subcommand)]
@@ -56,7 +84,13 @@ pub enum Command {
     #[command(subcommand)]
     Network(network::NetworkCommand),
     /// Manage volumes: data that outlives the tasks that use it
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl volume ls\n  \
+                       clusterctl volume backup shop_db\n  \
+                       clusterctl volume move shop_db server-2"
+    )]
     Volume(volume::VolumeCommand),
     /// Manage secrets: files that only the tasks of services can read
     #[command(subcommand)]
@@ -80,15 +114,23 @@ pub enum Command {
     #[command(subcommand)]
     Manager(manager::ManagerCommand),
     /// Manage the cluster: settings, join tokens, certificates and snapshots
-    #[command(subcommand)]
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl cluster init --ssh root@server-1 root@server-2 root@server-3\n  \
+                       clusterctl cluster info"
+    )]
     Cluster(cluster::ClusterCommand),
     /// Take over what runs on Docker
+    #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Import(import::ImportCommand),
     /// Run a program in a running task
     Exec(exec::ExecArgs),
     /// Copy files to or from a running task
     Cp(cp::CpArgs),
+    /// Reach a port of a task from this machine
+    PortForward(port_forward::PortForwardArgs),
     /// Run a program once, such as a migration
     Run(Box<run::RunArgs>),
     /// Show what services, or the tasks of one, use
@@ -104,6 +146,7 @@ pub enum Command {
     #[command(subcommand)]
     Context(context::ContextCommand),
     /// Run a test cluster on this machine
+    #[cfg(target_os = "linux")]
     #[command(subcommand)]
     Lab(lab::LabCommand),
     /// Check whether this machine can be a manager or a worker
@@ -111,6 +154,7 @@ pub enum Command {
     /// Each check reports what it found, why it matters and how to fix it. Nothing is changed. Exit
     /// codes: 0 all checks passed, perhaps with warnings; 1 a check failed; 5 no check failed, but
     /// a worker would be degraded.
+    #[cfg(target_os = "linux")]
     Doctor(Box<doctor::DoctorArgs>),
     /// Print a shell completion script
     Completions(completions::CompletionsArgs),
@@ -131,10 +175,12 @@ pub enum Command {
 pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error> {
     let code = dispatch(command, invocation)?;
     // These commands need no cluster or manage contexts themselves, so they do not warn of an expiring certificate.
-    let skips_warning = matches!(
-        command,
-        Command::Context(_) | Command::Lab(_) | Command::Doctor(_) | Command::Completions(_)
-    );
+    let skips_warning = match command {
+        Command::Context(_) | Command::Completions(_) => true,
+        #[cfg(target_os = "linux")]
+        Command::Lab(_) | Command::Doctor(_) => true,
+        _ => false,
+    };
     if !skips_warning
         && let Some(warning) = context::expiry::warning(&invocation.global.context_selection())
     {
@@ -152,6 +198,7 @@ fn dispatch(command: &Command, invocation: &mut Invocation) -> Result<i32, Error
         Command::Manager(verb) => block_on(manager::run(verb, invocation)).map(|()| 0),
         Command::Metrics(verb) => block_on(metrics::run(verb, invocation)).map(|()| 0),
         Command::Image(verb) => block_on(image::run(verb, invocation)).map(|()| 0),
+        #[cfg(target_os = "linux")]
         Command::Import(verb) => block_on(import::run(verb, invocation)).map(|()| 0),
         Command::Secret(verb) => block_on(secrets::run_secret(verb, invocation)).map(|()| 0),
         Command::Config(verb) => block_on(secrets::run_config(verb, invocation)).map(|()| 0),
@@ -163,16 +210,19 @@ fn dispatch(command: &Command, invocation: &mut Invocation) -> Result<i32, Error
         Command::Cluster(verb) => block_on(cluster::run(verb, invocation)).map(|()| 0),
         Command::Cp(args) => block_on(cp::run(args, invocation)).map(|()| 0),
         Command::Exec(args) => block_on(exec::run(args, invocation)),
+        Command::PortForward(args) => block_on(port_forward::run(args, invocation)).map(|()| 0),
         Command::Run(args) => block_on(run::run(args, invocation)),
         Command::Events(args) => block_on(events::run(args, invocation)).map(|()| 0),
         Command::DockerApi(args) => block_on(docker_api::run(args, invocation)).map(|()| 0),
         Command::Top(args) => block_on(top::run(args, invocation)).map(|()| 0),
         Command::Explain(args) => block_on(explain::run(args, invocation)).map(|()| 0),
         Command::Context(verb) => block_on(context::run(verb, invocation)).map(|()| 0),
+        #[cfg(target_os = "linux")]
         Command::Lab(verb) => lab::run(verb, invocation),
         Command::Ps(args) => block_on(ps::run(args, invocation)).map(|()| 0),
         Command::Inspect(args) => block_on(inspect::run(args, invocation)).map(|()| 0),
         Command::Version(args) => block_on(version::run(args, invocation)).map(|()| 0),
+        #[cfg(target_os = "linux")]
         Command::Doctor(args) => block_on(doctor::run(args, invocation)),
         Command::Completions(args) => completions::run(args, invocation).map(|()| 0),
     }

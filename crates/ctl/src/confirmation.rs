@@ -7,7 +7,7 @@ use crate::output::Printer;
 
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct ConfirmArgs {
-    /// Do not ask for confirmation; scripts need this
+    /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
 }
@@ -25,6 +25,15 @@ impl ConfirmArgs {
             Some(_) => Err(Error::refused("nothing was changed")),
             None => Err(Error::usage("nothing was changed: there is no terminal to ask on")
                 .hint("add --yes to do it")),
+        }
+    }
+
+    /// Like [`Self::confirm`], for commands that earlier releases ran without asking. Scripts need no `--yes`.
+    pub fn confirm_on_terminal(self, printer: &mut Printer, impact: &str) -> Result<(), Error> {
+        if self.yes || !printer.is_interactive() || !printer.stdout_is_terminal() {
+            Ok(())
+        } else {
+            self.confirm(printer, &[impact.to_owned()])
         }
     }
 }

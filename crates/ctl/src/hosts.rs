@@ -106,6 +106,11 @@ pub fn require_managers_of_0_3(client: &Client, feature: &str) -> Result<(), Err
     Err(Error { code: Some(Code::OlderManager), ..error.hint(Code::OlderManager.hint()) })
 }
 
+/// Returns whether a daemon's version, such as `0.3.0`, is older than 0.4.0.
+pub fn is_release_before_0_4(version: &str) -> bool {
+    ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release))
+}
+
 /// Merges the two rows of each host that runs exactly one manager and one worker.
 pub fn merge_host_rows(rows: Vec<NodeView>) -> Vec<NodeView> {
     let mut counts: BTreeMap<String, (usize, usize)> = BTreeMap::new();

@@ -8,6 +8,10 @@
 //! but it uses the rules of `cluster_model`, and the managers validate the specs again. `clusterctl lab` is a thin
 //! wrapper around `cluster-lab`.
 
+// Some helpers are used only by the commands that need Linux.
+#![cfg_attr(not(target_os = "linux"), allow(dead_code, unused_imports))]
+
+mod checksum;
 mod cli;
 mod commands;
 pub mod completion;
@@ -23,6 +27,7 @@ mod invocation;
 mod local_time;
 mod output;
 mod progress;
+mod provision;
 mod signals;
 mod template;
 #[cfg(test)]
@@ -40,10 +45,8 @@ use crate::output::Printer;
 
 /// The entry point of the `clusterctl` binary.
 pub fn main() -> ExitCode {
-    if let Some(code) = run_hidden_lab_command() {
-        return to_exit_code(code);
-    }
-    if let Some(code) = commands::import::helper::run_if_helper() {
+    #[cfg(target_os = "linux")]
+    if let Some(code) = run_hidden_lab_command().or_else(commands::import::helper::run_if_helper) {
         return to_exit_code(code);
     }
     completion::complete_if_requested();
@@ -71,6 +74,7 @@ pub(crate) fn run(cli: Cli, printer: Printer) -> i32 {
 /// Runs a hidden `lab __…` command, if the arguments name one. The lab (a cluster on one machine) re-executes this
 /// binary for helpers such as a node's init process. These helpers must be single-threaded, so no runtime or thread may
 /// be started first.
+#[cfg(target_os = "linux")]
 fn run_hidden_lab_command() -> Option<i32> {
     let args: Vec<String> = std::env::args().skip(1).take(2).collect();
     match args.as_slice() {

@@ -3,11 +3,14 @@
 //! Invariants: a broken pipe on stdout is a normal exit, and write errors on stderr are ignored. Colour and cursor
 //! movement are used only on terminals. `NO_COLOR` disables colour, and `TERM=dumb` disables both.
 
+mod board;
 mod docker_format;
 mod table;
 
+use std::cell::RefCell;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
+use std::rc::Rc;
 
 use clap::ValueEnum;
 use cluster_client::{Error, Exit};
@@ -15,6 +18,7 @@ use cluster_input::quote::{one_line, truncate_with_ellipsis};
 use serde::Serialize;
 use terminal_size::{Height, Width, terminal_size_of};
 
+pub use self::board::{BoardRow, ServiceBoard, ServiceStage};
 #[cfg(feature = "fuzzing")]
 pub use self::docker_format::parse_format;
 pub use self::docker_format::{DockerInspectArgs, DockerListArgs};
@@ -93,6 +97,18 @@ pub struct Printer {
     drawn_lines: usize,
     /// Reads a line of user input. `None` if the session is not interactive.
     read_line: Option<Box<dyn FnMut() -> String>>,
+    /// Whether the streams are this process's own. A board writes to stderr by itself.
+    uses_process_streams: bool,
+    board: Option<Rc<RefCell<ServiceBoard>>>,
+}
+
+/// Returns the text that replaces the last `drawn_lines` lines of a terminal with `lines`.
+fn redraw_sequence(drawn_lines: usize, lines: &[String]) -> String {
+    let cursor_up = if drawn_lines > 0 { format!("\x1b[{drawn_lines}A") } else { String::new() };
+    let lines: String = lines.iter().flat_map(|line| [line, "\n"]).collect();
+    // Disable auto-wrap: wide characters or a shrinking window could still wrap a line, and the next redraw would not
+    // know how far to move the cursor up.
+    format!("{cursor_up}\r\x1b[J\x1b[?7l{lines}\x1b[?7h")
 }
 
 impl Printer {
@@ -116,6 +132,8 @@ impl Printer {
                 window_size: Box::new(|| query_window_size(io::stderr())),
             },
             drawn_lines: 0,
+            uses_process_streams: true,
+            board: None,
             read_line: (err_is_terminal && io::stdin().is_terminal()).then(|| {
                 Box::new(|| io::stdin().lines().next().and_then(Result::ok).unwrap_or_default())
                     as _
@@ -132,7 +150,14 @@ impl Printer {
             color: is_terminal,
             window_size: Box::new(|| None),
         };
-        Self { out: stream(out), err: stream(err), drawn_lines: 0, read_line: None }
+        Self {
+            out: stream(out),
+            err: stream(err),
+            drawn_lines: 0,
+            read_line: None,
+            uses_process_streams: false,
+            board: None,
+        }
     }
 
     /// Simulates a user who types `line` at every prompt.
@@ -154,6 +179,11 @@ impl Printer {
         self.err.is_terminal
     }
 
+    /// Returns whether a user is at a terminal, and can answer a prompt.
+    pub fn is_interactive(&self) -> bool {
+        self.read_line.is_some()
+    }
+
     /// Returns the terminal size if stdout is a terminal.
     pub fn window_size(&self) -> Option<WindowSize> {
         self.out.window_size()
@@ -162,6 +192,16 @@ impl Printer {
     /// Prints one line of data to stdout.
     pub fn print_line(&mut self, line: &str) -> Result<(), Error> {
         self.write_stdout(format!("{line}\n").as_bytes())
+    }
+
+    /// Only output on a terminal may change between releases, because scripts read the other.
+    pub fn stdout_is_terminal(&self) -> bool {
+        self.out.is_terminal
+    }
+
+    /// Prints the result of a change: a `sentence` on a terminal, and otherwise the `id` or name that scripts read.
+    pub fn print_result(&mut self, id: &str, sentence: &str) -> Result<(), Error> {
+        self.print_line(&if self.stdout_is_terminal() { one_line(sentence) } else { id.to_owned() })
     }
 
     /// Writes bytes to stdout unchanged.
@@ -173,9 +213,11 @@ impl Printer {
         })
     }
 
-    /// Forwards a container's stderr output unchanged.
+    /// Writes bytes to stderr unchanged, above the board if there is one.
     pub fn write_stderr(&mut self, bytes: &[u8]) {
+        self.board.iter().for_each(|board| board.borrow_mut().erase());
         let _ = self.err.writer.write_all(bytes).and_then(|()| self.err.writer.flush());
+        self.board.iter().for_each(|board| board.borrow_mut().draw());
     }
 
     pub fn json(&mut self, value: &impl Serialize) -> Result<(), Error> {
@@ -200,7 +242,41 @@ impl Printer {
     /// Prints one message line to stderr. This ends the live display: the next `draw` starts below the message.
     pub fn message(&mut self, line: &str) {
         self.drawn_lines = 0;
-        let _ = writeln!(self.err.writer, "{line}");
+        self.write_stderr(format!("{line}\n").as_bytes());
+    }
+
+    /// Shows one live line for each of the services, if stderr is a terminal. Messages then appear above these lines.
+    pub fn start_board(
+        &mut self,
+        names: impl Iterator<Item = String>,
+    ) -> Option<Rc<RefCell<ServiceBoard>>> {
+        let window_size = || query_window_size(io::stderr());
+        let board = ServiceBoard::new(names, Box::new(io::stderr()), window_size, self.err.color);
+        self.board = (self.uses_process_streams && self.err.is_terminal)
+            .then(|| Rc::new(RefCell::new(board)));
+        self.board.clone()
+    }
+
+    pub fn end_board(&mut self) {
+        self.board.take().inspect(|board| board.borrow_mut().finish());
+    }
+
+    /// Edits a service's line on the board. Returns `false` if there is no board.
+    pub fn update_board(&mut self, service: &str, edit: impl Fn(&mut BoardRow)) -> bool {
+        let Some(board) = &self.board else { return false };
+        board.borrow_mut().update(|row| {
+            if row.name == service {
+                edit(row);
+            }
+        });
+        true
+    }
+
+    /// Reports a service's new stage: as `status` on the board, or else by printing `line`.
+    pub fn service_status(&mut self, service: &str, stage: ServiceStage, status: &str, line: &str) {
+        if !self.update_board(service, |row| (row.stage, row.status) = (stage, status.to_owned())) {
+            self.message(line);
+        }
     }
 
     /// Prints a question and returns the user's reply, or `None` if the session is not interactive.
@@ -226,18 +302,7 @@ impl Printer {
             lines.truncate(max_lines - 1);
             lines.push(truncate_with_ellipsis(&format!("… and {omitted} more lines"), columns));
         }
-        let mut text = String::new();
-        if self.drawn_lines > 0 {
-            text.push_str(&format!("\x1b[{}A", self.drawn_lines));
-        }
-        // Disable auto-wrap: wide characters or a shrinking window could still wrap a line, and the next redraw would
-        // not know how far to move the cursor up.
-        text.push_str("\r\x1b[J\x1b[?7l");
-        for line in &lines {
-            text.push_str(line);
-            text.push('\n');
-        }
-        text.push_str("\x1b[?7h");
+        let text = redraw_sequence(self.drawn_lines, &lines);
         self.drawn_lines = lines.len();
         let _ = self.err.writer.write_all(text.as_bytes()).and_then(|()| self.err.writer.flush());
     }
@@ -257,7 +322,7 @@ impl Printer {
             text.push_str(&format!("{cyan}hint{reset}: {}\n", one_line(hint)));
         }
         self.drawn_lines = 0;
-        let _ = self.err.writer.write_all(text.as_bytes());
+        self.write_stderr(text.as_bytes());
     }
 }
 

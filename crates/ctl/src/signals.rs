@@ -2,6 +2,7 @@
 //! here, completes the change, and then checks whether one arrived.
 
 use std::fs;
+use std::io::IsTerminal as _;
 use std::task::{Context, Poll};
 
 use cluster_client::Error;
@@ -16,8 +17,7 @@ pub struct SignalListener(Vec<(SignalKind, Signal)>);
 impl SignalListener {
     /// Installs the handlers. From then on, these signals no longer terminate the process.
     pub fn listen() -> Result<Self, Error> {
-        let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-        let ignored = ignored_mask(&status);
+        let ignored = ignored_signals();
         // Ignored signals stay ignored: under `nohup`, the command must outlive the terminal.
         let caught = TERMINATION_SIGNALS.into_iter().filter(|kind| ignored & mask_bit(*kind) == 0);
         let streams = caught.map(|kind| Ok((kind, signal(kind)?)));
@@ -44,6 +44,16 @@ impl SignalListener {
 fn mask_bit(kind: SignalKind) -> u64 {
     let shift = kind.as_raw_value().checked_sub(1).and_then(|shift| u32::try_from(shift).ok());
     shift.and_then(|shift| 1_u64.checked_shl(shift)).unwrap_or(0)
+}
+
+/// Returns the mask of the signals that this process ignores. Only Linux reports it without unsafe code. Elsewhere SIGHUP
+/// counts as ignored if stdout is not a terminal, because `nohup` redirects it.
+fn ignored_signals() -> u64 {
+    match fs::read_to_string("/proc/self/status") {
+        Ok(status) => ignored_mask(&status),
+        Err(_) if std::io::stdout().is_terminal() => 0,
+        Err(_) => mask_bit(SignalKind::hangup()),
+    }
 }
 
 /// Parses the mask of ignored signals from `/proc/self/status`. Returns 0 if the kernel does not report it.

@@ -62,6 +62,19 @@ pub fn format_cores(nanos: u64) -> String {
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
 }
 
+/// Shortens the name of a built image to `STACK/SERVICE:ID`, for tables on a terminal.
+pub fn short_image_name(image: &str) -> &str {
+    let path = image
+        .strip_prefix(cluster_input::image_name::BUILT_REGISTRY)
+        .and_then(|path| path.strip_prefix('/'));
+    path.and_then(|path| path.split('@').next()).unwrap_or(image)
+}
+
+/// Formats a count with a noun whose plural ends in `s`.
+pub fn count_noun(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -26,6 +26,9 @@ pub enum ImageError {
     )]
     NotInStore { reference: String },
 
+    #[error("no reachable worker has the built image `{reference}`: deploy its stack again")]
+    BuiltImageUnavailable { reference: String },
+
     /// The registry responded that it has no such repository or tag.
     #[error(
         "registry `{registry}` has no image `{reference}`: check the name and tag, push it there, \
@@ -108,7 +111,9 @@ pub enum ImageError {
         source: Option<SharedCause>,
     },
 
-    #[error("image `{image}` is for {found}, this node needs {required}")]
+    #[error(
+        "image `{image}` is for {found}, this node needs {required}; build or pull it with `--platform {required}`"
+    )]
     WrongPlatform { image: String, required: Platform, found: String },
 
     #[error("malformed archive at entry `{entry}`: {reason}")]
@@ -156,6 +161,7 @@ impl ImageError {
             | Self::DigestMismatch { .. } => true,
             Self::Registry { permanent, .. } => *permanent,
             Self::RegistryUnreachable { .. }
+            | Self::BuiltImageUnavailable { .. }
             | Self::ExternalHostFailed { .. }
             | Self::CredentialHelperFailed { .. }
             | Self::RegistryThrottled { .. }
@@ -163,6 +169,10 @@ impl ImageError {
             | Self::Io { .. }
             | Self::Interrupted { .. } => false,
         }
+    }
+
+    pub(crate) fn is_disk_full(&self) -> bool {
+        matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::StorageFull)
     }
 
     pub(crate) fn io(action: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {

@@ -3,12 +3,16 @@
 use std::collections::HashSet;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use crate::config::ImageConfig;
 use crate::digest::Digest;
 use crate::reference::ImageReference;
 use crate::store::lease::Lease;
+
+/// The time after its last load or use for which an unneeded built image is kept. A deploy loads its images before a
+/// revision refers to them, and they exist nowhere else.
+pub const BUILT_IMAGE_RETENTION: Duration = Duration::from_secs(3600);
 
 /// An image whose layers are unpacked. Garbage collection skips these layers as long as this value or a clone of it is
 /// alive.

@@ -21,7 +21,7 @@ use crate::store::refs::RefTarget;
 use crate::unpack::stream::CancelFlag;
 use crate::unpack::{self, implicit_dirs};
 
-mod archive_file;
+pub(crate) mod archive_file;
 mod docker;
 pub(crate) mod members;
 mod oci;
@@ -32,6 +32,16 @@ use members::{ArchiveMembers, ImportSource, MemberFile};
 /// Maximum number of unpacking threads. With more, the disk is the bottleneck, and each thread costs memory.
 const MAX_UNPACK_THREADS: usize = 4;
 
+/// The origin of an archive, which decides the names that it may use and whether it must be complete.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ArchiveKind {
+    /// A complete archive from any tool. It may not use the names of built images.
+    Complete,
+    /// An image that `stack deploy` has built, with a [built](ImageReference::is_built) name. Layers may be left out.
+    /// The image then counts as absent until a pull has fetched them.
+    Built,
+}
+
 /// An image found in the archive. Its layers are not verified yet.
 struct ArchiveImage {
     names: Vec<ImageReference>,
@@ -39,18 +49,19 @@ struct ArchiveImage {
     manifest_bytes: Vec<u8>,
     config_digest: Digest,
     config_bytes: Vec<u8>,
-    /// Archive member and diff ID of each layer, lowest first.
-    layers: Vec<(MemberFile, Digest)>,
+    /// Archive member, unless it was left out, and diff ID of each layer, lowest first.
+    layers: Vec<(Option<MemberFile>, Digest)>,
 }
 
 pub(crate) fn import_images(
     store: &StoreInner,
     source: ImportSource,
+    kind: ArchiveKind,
     cancel: &CancelFlag,
 ) -> Result<Vec<ImportedImage>> {
     let scratch = store.layout.create_scratch()?;
     let members = ArchiveMembers::open(source, scratch.path(), store.layout.limits, cancel)?;
-    let mut images = find_images(&members, store.layout.limits.max_layers, cancel)?;
+    let mut images = find_images(&members, kind, store.layout.limits.max_layers, cancel)?;
     for image in &mut images {
         let short_names = image.names.iter().filter_map(without_localhost);
         // Add the names without `localhost/` as aliases. Skip an alias that already names a pulled image, because
@@ -59,6 +70,7 @@ pub(crate) fn import_images(
             short_names.filter(|name| !store.refs.is_pulled(name)).collect();
         image.names.extend(short_aliases);
     }
+    images.iter().flat_map(|image| &image.names).try_for_each(|name| check_name(name, kind))?;
     let lease = store.leases.new_lease();
     for image in &images {
         lease.add(&image.digest);
@@ -73,7 +85,10 @@ pub(crate) fn import_images(
     });
     store.commit(&staged, documents)?;
     for image in &images {
-        implicit_dirs::inherit_attributes(&store.layout, &image.diff_ids())?;
+        let diff_ids = image.diff_ids();
+        if diff_ids.iter().all(|diff_id| store.layout.has_layer(diff_id)) {
+            implicit_dirs::inherit_attributes(&store.layout, &diff_ids)?;
+        }
     }
     let new_refs = images.iter().flat_map(|image| {
         let target =
@@ -86,8 +101,22 @@ pub(crate) fn import_images(
     Ok(images.into_iter().map(to_imported).collect())
 }
 
+fn check_name(name: &ImageReference, kind: ArchiveKind) -> Result<()> {
+    let reason = match (kind, name.is_built()) {
+        (ArchiveKind::Complete, true) => {
+            "this registry name is reserved for images that `stack deploy` builds"
+        }
+        (ArchiveKind::Built, false) => {
+            "a built image must have a name that is reserved for built images"
+        }
+        _ => return Ok(()),
+    };
+    Err(ImageError::InvalidReference { text: name.to_string(), reason })
+}
+
 fn find_images(
     members: &ArchiveMembers,
+    kind: ArchiveKind,
     max_layers: usize,
     cancel: &CancelFlag,
 ) -> Result<Vec<ArchiveImage>> {
@@ -103,7 +132,7 @@ fn find_images(
              `skopeo copy … oci-archive:FILE` or `podman save --format oci-archive`",
         ));
     }
-    let context = ImportContext { members, max_layers, cancel };
+    let context = ImportContext { members, kind, max_layers, cancel };
     let mut images = if has_oci_index { oci::find_images(&context)? } else { Vec::new() };
     if has_docker_manifest {
         // Docker omits untagged images from `index.json` when other images have tags, so read `manifest.json` as well.
@@ -120,6 +149,7 @@ fn find_images(
 /// Inputs shared by all steps of the search for images in an archive.
 struct ImportContext<'a> {
     members: &'a ArchiveMembers,
+    kind: ArchiveKind,
     max_layers: usize,
     cancel: &'a CancelFlag,
 }
@@ -133,8 +163,14 @@ impl ImportContext<'_> {
         manifest_bytes: Vec<u8>,
     ) -> Result<ArchiveImage> {
         let config = self.members.read_document(&manifest.config)?;
-        let layers = manifest.layers.iter().map(|layer| self.members.open_blob(layer));
+        let layers = manifest.layers.iter().map(|layer| self.open_layer(layer));
         self.assemble_image(names, manifest, manifest_bytes, config, layers.collect())
+    }
+
+    /// Returns the member with a layer's content, or `None` if the archive may leave it out and does.
+    fn open_layer(&self, layer: &Descriptor) -> Result<Option<MemberFile>> {
+        let is_required = self.kind == ArchiveKind::Complete || self.members.has_blob(layer);
+        is_required.then(|| self.members.open_blob(layer)).transpose()
     }
 
     fn assemble_image(
@@ -143,7 +179,7 @@ impl ImportContext<'_> {
         manifest: &ImageManifest,
         manifest_bytes: Vec<u8>,
         config_bytes: Vec<u8>,
-        layers: Result<Vec<MemberFile>>,
+        layers: Result<Vec<Option<MemberFile>>>,
     ) -> Result<ArchiveImage> {
         let digest = Digest::sha256(&manifest_bytes);
         if names.is_empty() {
@@ -177,16 +213,17 @@ impl ArchiveImage {
     }
 }
 
-/// Unpacks every layer that the store lacks.
+/// Stages every layer of the archive that the store lacks, or has only in unpacked form.
 fn unpack_missing_layers(
     store: &StoreInner,
     images: &[ArchiveImage],
     cancel: &CancelFlag,
 ) -> Result<Vec<Arc<StagedLayer>>> {
-    let mut missing: Vec<&(MemberFile, Digest)> = Vec::new();
-    for layer in images.iter().flat_map(|image| &image.layers) {
-        if !store.layout.has_layer(&layer.1) && !missing.iter().any(|(_, id)| *id == layer.1) {
-            missing.push(layer);
+    let mut missing: Vec<(&MemberFile, &Digest)> = Vec::new();
+    for (member, diff_id) in images.iter().flat_map(|image| &image.layers) {
+        if !store.layout.has_packed_layer(diff_id) && !missing.iter().any(|(_, id)| *id == diff_id)
+        {
+            missing.extend(member.as_ref().map(|member| (member, diff_id)));
         }
     }
     // Threads pop from the end, so the largest layer starts first. If it started last, it would still be unpacking

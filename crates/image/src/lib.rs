@@ -1,4 +1,4 @@
-//! A worker's image store: references, pulls, archive imports and unpacked layers.
+//! A worker's image store: references, pulls, archive imports, unpacked layers, and transfers between workers.
 //!
 //! This crate turns an image reference into a list of directories that overlayfs can mount, and handles the downloads,
 //! verification and garbage collection involved. It does not mount or run images, and knows nothing about containers or
@@ -17,6 +17,7 @@ pub mod image;
 mod import;
 pub mod limits;
 mod manifest;
+pub mod peers;
 pub mod platform;
 pub mod pull;
 pub mod reference;
@@ -28,8 +29,10 @@ pub use config::{Healthcheck, ImageConfig};
 pub use digest::Digest;
 pub use error::{ImageError, Result};
 pub use image::{
-    Image, ImageSummary, ImportedImage, KeepSet, LoadedImage, PruneStats, StoreCapacity,
+    BUILT_IMAGE_RETENTION, Image, ImageSummary, ImportedImage, KeepSet, LoadedImage, PruneStats,
+    StoreCapacity,
 };
+pub use import::ArchiveKind;
 pub use limits::ImageLimits;
 pub use platform::Platform;
 pub use pull::options::{PullPhase, PullPolicy, PullProgress};

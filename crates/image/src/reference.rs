@@ -35,6 +35,12 @@ impl ImageReference {
         &self.repository
     }
 
+    /// Returns whether `stack deploy` has built the image, so that no registry has it.
+    #[must_use]
+    pub fn is_built(&self) -> bool {
+        self.registry() == cluster_input::image_name::BUILT_REGISTRY
+    }
+
     /// Returns the tag. It is `None` only if the reference has a digest and names no tag.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {

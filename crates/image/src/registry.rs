@@ -65,6 +65,9 @@ impl RegistryClient {
         auth: Option<RegistryCredentials>,
         rate_limits: &Arc<RateLimits>,
     ) -> Result<Self> {
+        if reference.is_built() {
+            return Err(ImageError::BuiltImageUnavailable { reference: reference.to_string() });
+        }
         let mut client = Self {
             reference: reference.clone(),
             endpoints: Vec::new(),

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use cluster_daemon::lock;
@@ -19,8 +19,10 @@ use crate::error::{ImageError, IoContext, Result};
 use crate::image::{
     Image, ImageSummary, ImportedImage, KeepSet, LoadedImage, PruneStats, StoreCapacity,
 };
+use crate::import::ArchiveKind;
 use crate::import::members::ImportSource;
 use crate::limits::ImageLimits;
+use crate::peers::{self, PeerConnection, PeerFinder};
 use crate::pull::options::{PullPolicy, PullProgress};
 use crate::pull::single_flight::{self, ActivePulls};
 use crate::reference::ImageReference;
@@ -59,6 +61,9 @@ pub(crate) struct StoreInner {
     pub(crate) blob_locks: KeyedLocks,
     pub(crate) layer_locks: KeyedLocks,
     pub(crate) staged_layers: StagedLayerIndex,
+    pub(crate) peer_finder: OnceLock<Arc<dyn PeerFinder>>,
+    /// Limits the layers that are being sent to other workers.
+    pub(crate) upload_permits: Semaphore,
     /// Serializes imports, because concurrent imports of the same archive would duplicate the work.
     import_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -81,9 +86,31 @@ impl ImageStore {
             blob_locks: KeyedLocks::default(),
             layer_locks: KeyedLocks::default(),
             staged_layers: StagedLayerIndex::default(),
+            peer_finder: OnceLock::new(),
+            upload_permits: Semaphore::new(peers::MAX_CONCURRENT_UPLOADS),
             import_lock: Arc::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
+    }
+
+    /// Makes pulls of pinned images ask other workers before the registry. Only the first call has an effect.
+    pub fn set_peer_finder(&self, finder: Arc<dyn PeerFinder>) {
+        let _ = self.inner.peer_finder.set(finder);
+    }
+
+    /// Responds to another worker, whose connection began with `request_line`.
+    pub async fn serve_peer(
+        &self,
+        request_line: &str,
+        connection: &mut dyn PeerConnection,
+    ) -> std::io::Result<()> {
+        peers::serve(&self.inner, request_line, connection).await
+    }
+
+    /// Returns whether other workers can fetch the layer from this store.
+    #[must_use]
+    pub fn can_serve_layer(&self, diff_id: &Digest) -> bool {
+        self.inner.layout.has_packed_layer(diff_id)
     }
 
     /// Returns the image if it is completely present on this node.
@@ -156,25 +183,30 @@ impl ImageStore {
                 _ => ImportSource::from_reader(file),
             })
         });
-        self.import_source(source.await?).await
+        self.import_source(source.await?, ArchiveKind::Complete).await
     }
 
     /// Like [`Self::import`], but reads the archive from a stream.
     pub async fn import_from<R: Read + Send + 'static>(
         &self,
         reader: R,
+        kind: ArchiveKind,
     ) -> Result<Vec<ImportedImage>> {
-        self.import_source(ImportSource::from_reader(reader)).await
+        self.import_source(ImportSource::from_reader(reader), kind).await
     }
 
-    async fn import_source(&self, source: ImportSource) -> Result<Vec<ImportedImage>> {
+    async fn import_source(
+        &self,
+        source: ImportSource,
+        kind: ArchiveKind,
+    ) -> Result<Vec<ImportedImage>> {
         let guard = Arc::clone(&self.inner.import_lock).lock_owned().await;
         let store = Arc::clone(&self.inner);
         let cancel_guard = CancelOnDrop::default();
         let cancel = Arc::clone(&cancel_guard.0);
         run_blocking("importing", move || {
             let _guard = guard;
-            import::import_images(&store, source, &cancel)
+            import::import_images(&store, source, kind, &cancel)
         })
         .await
     }
@@ -213,10 +245,23 @@ impl ImageStore {
         self.with_inner_blocking("pruning", move |store| gc::prune(store, &keep, older_than)).await
     }
 
-    /// Removes references that end in a digest, which users regard as untagged: images pulled for a service, and images
-    /// whose tag has moved to an image from a newer archive. Then removes unneeded content as [`Self::prune`] does.
+    /// Removes references that end in a digest, which users regard as untagged: images pulled for a service, older built
+    /// images, and images whose tag has moved to an image from a newer archive. Then removes unneeded content as
+    /// [`Self::prune`] does.
     pub async fn prune_untagged(&self, keep: KeepSet) -> Result<PruneStats> {
         self.with_inner_blocking("pruning", move |store| gc::prune_untagged(store, &keep)).await
+    }
+
+    /// Like [`Self::prune`], but removes only built images.
+    pub async fn prune_built(&self, keep: KeepSet, older_than: Duration) -> Result<PruneStats> {
+        self.with_inner_blocking("pruning", move |store| gc::prune_built(store, &keep, older_than))
+            .await
+    }
+
+    /// Returns whether the store has a built image.
+    #[must_use]
+    pub fn has_built_images(&self) -> bool {
+        self.inner.refs.all().iter().any(|(name, _)| name.is_built())
     }
 
     /// Evicts the least recently used images until `min_free_bytes` are free or no unused image remains.

@@ -6,6 +6,9 @@
 pub const DEFAULT_REGISTRY: &str = "docker.io";
 /// Namespace of Docker's official images. It is prepended to repository names with a single component.
 pub const OFFICIAL_PREFIX: &str = "library/";
+/// The registry in the names of images that `stack deploy` has built. No such host exists: workers get these images
+/// from the deploy and from each other.
+pub const BUILT_REGISTRY: &str = "built.cluster.internal";
 const DEFAULT_TAG: &str = "latest";
 const MAX_NAME_LEN: usize = 255;
 const MAX_TAG_LEN: usize = 128;

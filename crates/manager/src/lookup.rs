@@ -112,26 +112,16 @@ impl AnyNode<'_> {
     }
 }
 
-/// Finds a manager or a worker. Both daemons on one host may have the same name, in which case an ID is required.
+/// Finds a manager or a worker. The two daemons of one host usually have the same name, which then selects the worker.
 pub fn any_node<'a>(state: &'a State, reference: &str) -> Result<AnyNode<'a>, ApiError> {
     let managers = state.cluster().into_iter().flat_map(|cluster| &cluster.managers);
     let managers = managers.map(|(id, manager)| AnyNode::Manager(*id, manager));
-    let nodes: Vec<AnyNode<'a>> = managers.chain(state.nodes().map(AnyNode::Worker)).collect();
+    let mut nodes: Vec<AnyNode<'a>> = state.nodes().map(AnyNode::Worker).chain(managers).collect();
     let id = reference.parse::<NodeId>().ok();
     let is_exact = |node: &AnyNode<'_>| Some(node.id()) == id || node.name() == reference;
-    match nodes.iter().filter(|node| is_exact(node)).count() {
-        0 => find_by_prefix("node", reference, nodes.into_iter(), |node| node.id().to_string()),
-        1 => nodes.into_iter().find(is_exact).ok_or_else(|| ApiError::not_found("node", reference)),
-        _ => {
-            let ids: Vec<String> = nodes
-                .iter()
-                .filter(|node| is_exact(node))
-                .map(|candidate| candidate.id().to_string())
-                .collect();
-            let message =
-                format!("a manager and a worker are both called that: {}", ids.join(", "));
-            Err(ApiError::new(Code::Ambiguous, message))
-        }
+    match nodes.iter().position(is_exact) {
+        Some(index) => Ok(nodes.swap_remove(index)),
+        None => find_by_prefix("node", reference, nodes.into_iter(), |node| node.id().to_string()),
     }
 }
 

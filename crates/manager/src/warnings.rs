@@ -33,6 +33,7 @@
 mod log_targets;
 pub mod nodes;
 mod observations;
+mod replicas;
 mod space;
 
 use cluster_model::State;
@@ -73,6 +74,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
             .nodes()
             .flat_map(|node| nodes::worker_warnings(state, node, measurements.usage.get(&node.id))),
     );
+    active.extend(replicas::warnings(state));
     active.extend(routes::warnings(state));
     active.extend(acme::typed_warnings(state, now.wall_ms));
     active.extend(warnings::backup_settings_warning(settings, volumes, now.ms));

@@ -13,6 +13,7 @@ pub mod changes;
 pub mod cluster;
 pub mod command;
 pub mod constraint;
+pub mod deploy_record;
 pub mod endpoint;
 pub mod event;
 pub mod fit;

@@ -2,14 +2,31 @@
 //! namespace that routes the packets of this node's tasks.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::path::Path;
 
 use socket2::SockRef;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 
 use crate::Subnet;
 use crate::isolation::PROBE_TTL;
+use crate::kernel::netns;
 use crate::router::RouterSockets;
+
+/// Connects to a port at the loopback address of the network namespace in the file `netns`, by IPv4 or else by IPv6.
+pub async fn connect_to_loopback(netns: &Path, port: u16) -> io::Result<TcpStream> {
+    let open_sockets = || Ok((TcpSocket::new_v4()?, TcpSocket::new_v6()));
+    let (v4, v6) =
+        netns::run_in_pinned(netns, open_sockets).await?.ok_or(io::ErrorKind::NotFound)?;
+    let stream = match (v4.connect((Ipv4Addr::LOCALHOST, port).into()).await, v6) {
+        (Err(error), Ok(v6)) => {
+            v6.connect((Ipv6Addr::LOCALHOST, port).into()).await.or(Err(error))?
+        }
+        (result, _) => result?,
+    };
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
 
 /// Connects to local containers. The default value reaches only containers on the bridge.
 #[derive(Debug, Clone, Default)]

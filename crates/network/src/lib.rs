@@ -26,7 +26,7 @@ pub use bridge::{
     Bridge, BridgeAttachment, BridgeConfig, ListeningPorts, NetworkNotice, Subnet, UnreachablePort,
     host_checks,
 };
-pub use containers::ContainerDialer;
+pub use containers::{ContainerDialer, connect_to_loopback};
 pub use ipv6::{Ipv6Prefix, ParseIpv6PrefixError};
 pub use mesh::{
     Backend, Endpoints, Mesh, MeshConfig, MeshStatus, MeshTls, PublishedPort, RoutedPort,

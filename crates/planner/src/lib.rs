@@ -22,6 +22,7 @@ pub mod explain;
 pub mod forecast;
 mod global;
 mod ids;
+pub mod image_copies;
 mod job;
 pub mod liveness;
 mod lost;

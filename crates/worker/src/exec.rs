@@ -10,6 +10,7 @@
 
 mod command;
 mod name_check;
+mod port_forward;
 mod ports;
 mod processes;
 pub(crate) mod toolbox;
@@ -122,13 +123,17 @@ async fn serve(
     };
     let user = UserSender(sender);
     let ended = match permits.try_acquire() {
-        // Besides commands, the stream serves three diagnostics: a DNS name check, a port check and a process list.
+        // Besides commands, the stream serves forwarded ports and three diagnostics: a DNS name check, a port check and
+        // a process list.
         Ok(_permit) => match &start.try_name {
             Some(query) => name_check::run(node, task, query, &user).await?,
             None if start.list_processes && !start.check_ports.is_empty() => {
                 ports::run(node, task, &start.check_ports, &user).await?
             }
             None if start.list_processes => processes::run(node, task, &user).await?,
+            None if start.forward_port != 0 => {
+                port_forward::run(node, task, start.forward_port, &mut requests, &user).await?
+            }
             None => command::run(node, task, start, &mut requests, &user).await?,
         },
         Err(_) => {

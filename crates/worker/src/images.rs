@@ -2,6 +2,7 @@
 //! determines which images garbage collection must keep.
 
 mod gc;
+mod peers;
 pub mod socket;
 mod stored;
 
@@ -17,7 +18,8 @@ use tokio::sync::watch;
 use crate::node::ImageProvider;
 use crate::node::data_dir::DataDir;
 
-pub use gc::{RevisionImages, images_in_use, run_image_gc};
+pub use gc::{RevisionImages, has_room_for_spare, images_in_use, run_image_gc};
+pub use peers::ManagerPeerFinder;
 pub use stored::{RegistryLogins, StoredImages};
 
 /// Maximum number of attempts to pull an image on this node.

@@ -87,12 +87,13 @@ pub(crate) fn snapshot_before_start(volumes: &LocalVolumes, assignment: &Assignm
     snapshots::snapshot_before_start(volumes, &writer, written_volumes);
 }
 
-/// Accepts connections from other workers, which carry volume data or the last log lines of their tasks. Returns only
-/// on error.
+/// Accepts connections from other workers, which carry volume data, images, or the last log lines of their tasks.
+/// Returns only on error.
 pub async fn serve_peers(
     volumes: Arc<LocalVolumes>,
     replication: Arc<ReplicationService>,
     logs: Arc<LogService>,
+    images: cluster_image::ImageStore,
 ) -> io::Result<()> {
     let socket = volumes.node.dirs.worker_socket();
     let _ = fs::remove_file(&socket);
@@ -108,7 +109,7 @@ pub async fn serve_peers(
                 continue;
             }
         };
-        let (replication, logs) = (replication.clone(), logs.clone());
+        let (replication, logs, images) = (replication.clone(), logs.clone(), images.clone());
         tokio::spawn(async move {
             let result = match IncomingConnection::read(stream).await {
                 Ok(connection) if connection.request_line == last_lines::PREAMBLE => {
@@ -117,6 +118,14 @@ pub async fn serve_peers(
                         && let Err(error) = logs.last_lines.receive(&sender, &mut stream).await
                     {
                         tracing::debug!(node_id = sender, %error, "failed to receive last lines");
+                    }
+                    return;
+                }
+                Ok(IncomingConnection { request_line, mut stream, sender_node_id })
+                    if request_line.starts_with(cluster_image::peers::REQUEST_PREFIX) =>
+                {
+                    if let Err(error) = images.serve_peer(&request_line, &mut stream).await {
+                        tracing::debug!(node_id = sender_node_id, %error, "failed to send image content");
                     }
                     return;
                 }

@@ -67,6 +67,8 @@ pub struct WorkerHandle {
     pub logs: Arc<LogService>,
     pub metrics_endpoint: MetricsEndpoint,
     pub session: watch::Receiver<SessionState>,
+    /// The channel of the open session, if there is one.
+    pub manager_channel: watch::Receiver<Option<tonic::transport::Channel>>,
     pub revision_images: Arc<RevisionImages>,
     /// The watchdog timer that the session loop resets.
     pub watchdog: Arc<WatchdogTimer>,
@@ -119,6 +121,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     let stats =
         StatsCollector::new(node.clone(), supervision.task_info.clone(), export_host_metrics);
     let custom_metrics_port = description.worker.metrics_port.filter(|port| *port != WORKER_PORT);
+    let endpoints = Arc::new(EndpointReconciler::default());
     let worker = WorkerHandle {
         node: node.clone(),
         volumes: supervision.volumes.clone(),
@@ -126,6 +129,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         logs: supervision.logs.clone(),
         metrics_endpoint: MetricsEndpoint::new(custom_metrics_port),
         session: supervision.session.subscribe(),
+        manager_channel: endpoints.ingress.manager_channel.subscribe(),
         revision_images: Arc::default(),
         watchdog: Arc::default(),
         stats: stats.clone(),
@@ -134,7 +138,6 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     let path = data.assignments_file();
     let assignments = cluster_daemon::run_blocking(move || load_assignments(&path));
     let assignments = assignments.await.map_err(|_| WorkerStartError::Interrupted)?;
-    let endpoints = Arc::new(EndpointReconciler::default());
     if let Some(options) = ingress {
         endpoints.ingress.start(options, &node, scope);
     }

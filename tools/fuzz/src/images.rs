@@ -102,7 +102,10 @@ pub fn archive(data: &[u8]) {
     let store = ImageStore::open_with_limits(&dir.path().join("store"), LIMITS).expect("a store");
     let data = data.to_vec();
     RUNTIME.block_on(async {
-        let Ok(imported) = store.import_from(Cursor::new(data.clone())).await else {
+        let Ok(imported) = store
+            .import_from(Cursor::new(data.clone()), cluster_image::ArchiveKind::Complete)
+            .await
+        else {
             let list = store.list().await.expect("the store can be listed");
             assert!(list.is_empty(), "a rejected archive left {list:?}");
             return;
@@ -112,7 +115,8 @@ pub fn archive(data: &[u8]) {
             let image = store.ensure_image(name, PullPolicy::Never, &options, None, None).await;
             image.unwrap_or_else(|error| panic!("{name} was imported but is missing: {error}"));
         }
-        let reimported = store.import_from(Cursor::new(data)).await;
+        let reimported =
+            store.import_from(Cursor::new(data), cluster_image::ArchiveKind::Complete).await;
         assert_eq!(reimported.expect("the second import succeeds"), imported);
     });
 }

@@ -1,5 +1,5 @@
-//! `cargo xtask lint`: lints the files that are not Rust. It runs shellcheck on every shell script, and
-//! `systemd-analyze verify` on every unit.
+//! `cargo xtask lint`: lints the files that are not Rust. It runs shellcheck on every shell script,
+//! actionlint on every workflow, and `systemd-analyze verify` on every unit.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -32,6 +32,7 @@ pub fn run() -> Result<()> {
     setup::ensure_tools(&[TOOLS])?;
     let root = cargo::metadata()?.workspace_root;
     lint_scripts(&root)?;
+    cargo::run(Command::new(setup::conda::actionlint()?).current_dir(&root))?;
     lint_units(&root)
 }
 

@@ -112,6 +112,7 @@ calls! {
     Write label_file: LabelFileRequest -> pb::LabelFileResponse;
     Write remove_file: RemoveFileRequest -> pb::RemoveFileResponse;
     Read read_config: ReadConfigRequest -> pb::ReadConfigResponse;
+    Read list_missing_layers: ListMissingLayersRequest -> pb::ListMissingLayersResponse;
     Read list_images: ListImagesRequest -> pb::ListImagesResponse;
     Read inspect_image: InspectImageRequest -> pb::InspectImageResponse;
     Read resolve_image: ResolveImageRequest -> pb::ResolveImageResponse;

@@ -1,4 +1,4 @@
-//! Dials the managers and picks the first one that responds.
+//! Dials the managers, directly or through SSH, and picks the first one that responds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,17 +11,50 @@ use tonic::transport::Channel;
 
 use super::Client;
 use crate::error::Error;
+use crate::ssh::{self, SshAccess, SshFailure};
 
 /// Timeout for connecting to one manager, including redials.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay after which the next manager in the list is dialled in parallel. Without it, a manager that lost power would
 /// delay every command by [`CONNECT_TIMEOUT`].
 const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(100);
+/// Like [`NEXT_MANAGER_DELAY`], before an attempt through SSH. A login takes several round trips, and a shorter delay
+/// would start several logins for each command.
+const NEXT_SSH_DELAY: Duration = Duration::from_secs(1);
 /// Maximum time to detect a dead connection, regardless of the caller's timeout.
 const MAX_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Delay before a manager that refused the connection is dialled again. A starting manager listens only after it has
 /// loaded its state.
 const REDIAL_DELAY: Duration = Duration::from_millis(200);
+
+/// One way to reach one manager.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct DialTarget {
+    /// The manager's index in `Client::managers`.
+    manager: usize,
+    /// The SSH host to connect through, or `None` for a direct connection.
+    ssh_host: Option<String>,
+}
+
+/// Returns the ways to reach the managers, in the order in which to try them. Every manager and every SSH host occurs,
+/// but not every pair: servers may ban a client whose logins fail repeatedly. SSH hosts are usually the managers'
+/// machines, in the same order.
+fn dial_targets(managers: &[usize], ssh: &SshAccess) -> Vec<DialTarget> {
+    let mut targets = Vec::new();
+    if ssh.hosts.is_empty() || ssh.tries_direct_first {
+        targets.extend(managers.iter().map(|&manager| DialTarget { manager, ssh_host: None }));
+    }
+    let own_host = |manager: &usize| ssh.hosts.get(manager % ssh.hosts.len().max(1));
+    let pairs = managers.iter().filter_map(|manager| Some((manager, own_host(manager)?)));
+    let other_hosts = ssh
+        .hosts
+        .iter()
+        .filter(|host| managers.iter().all(|manager| own_host(manager) != Some(host)));
+    let pairs = pairs.chain(managers.iter().cycle().zip(other_hosts));
+    targets
+        .extend(pairs.map(|(&manager, host)| DialTarget { manager, ssh_host: Some(host.clone()) }));
+    targets
+}
 
 impl Client {
     /// Returns the index of the first manager that responds, and a channel to it. Managers that failed earlier are
@@ -42,11 +75,17 @@ impl Client {
         let candidates: Vec<usize> = (0..self.managers.len())
             .filter(|index| !self.failed_managers.contains(index))
             .collect();
-        let mut untried = candidates.into_iter().peekable();
+        let targets = dial_targets(&candidates, &self.ssh);
+        let mut untried = (0..targets.len()).peekable();
         let mut attempts = FuturesUnordered::new();
         let attempt = |index: usize, delay| {
-            let (tls, address) = (self.tls.clone(), self.managers[index].clone());
-            let options = options.clone();
+            let DialTarget { manager, ssh_host } = &targets[index];
+            let (mut tls, mut options) = (self.tls.clone(), options.clone());
+            if let Some(host) = ssh_host {
+                tls = tls.with_transport(&ssh::transport(host));
+                options.connect_timeout = self.timeout;
+            }
+            let address = self.managers[*manager].clone();
             async move {
                 tokio::time::sleep(delay).await;
                 (index, connect(&address, &tls, &options).await)
@@ -59,31 +98,40 @@ impl Client {
             let is_due = Instant::now() >= next_dial_at || attempts.is_empty();
             if let Some(index) = untried.next_if(|_| is_due) {
                 attempts.push(attempt(index, Duration::ZERO));
-                next_dial_at = Instant::now() + NEXT_MANAGER_DELAY;
+                let uses_ssh = untried.peek().is_some_and(|next| targets[*next].ssh_host.is_some());
+                next_dial_at =
+                    Instant::now() + if uses_ssh { NEXT_SSH_DELAY } else { NEXT_MANAGER_DELAY };
             }
+            let tried = &targets[..targets.len() - untried.len()];
             if attempts.is_empty() {
-                return Err(self.unreachable_error(&failures));
+                return Err(self.unreachable_error(tried, &failures));
             }
             tokio::select! {
                 Some((index, outcome)) = attempts.next() => match outcome {
-                    Ok(channel) => return Ok((index, channel)),
+                    Ok(channel) => return Ok((targets[index].manager, channel)),
                     Err(error) => {
                         if may_be_starting(&error) && start.elapsed() + REDIAL_DELAY < options.connect_timeout {
                             attempts.push(attempt(index, REDIAL_DELAY));
                         }
-                        failures.insert(index, error);
-                        next_dial_at = Instant::now();
+                        if failures.insert(index, error).is_none() {
+                            next_dial_at = Instant::now();
+                        }
                     }
                 },
                 () = sleep_until(next_dial_at), if untried.len() > 0 => {}
                 () = sleep_until(start + self.timeout) => {
-                    return Err(self.unreachable_error(&failures));
+                    return Err(self.unreachable_error(tried, &failures));
                 }
             }
         }
     }
 
-    fn unreachable_error(&self, failures: &BTreeMap<usize, ConnectError>) -> Error {
+    /// Builds the error for the `tried` targets. `failures` is keyed by a target's index.
+    fn unreachable_error(
+        &self,
+        tried: &[DialTarget],
+        failures: &BTreeMap<usize, ConnectError>,
+    ) -> Error {
         // No manager would accept an expired certificate.
         let expired = failures.values().find_map(|error| match error {
             ConnectError::LocalCertExpired { not_after } => Some(format_date(*not_after)),
@@ -103,17 +151,31 @@ impl Client {
             "no manager of the context `{}` answers",
             self.context.name
         ));
-        for (index, address) in self.managers.iter().enumerate() {
-            error = match failures.get(&index) {
-                Some(failure) => error.cause(format_error_chain(failure)),
-                None => error.cause(format!("{address} did not answer within {:?}", self.timeout)),
-            };
+        for (index, DialTarget { manager, ssh_host }) in tried.iter().enumerate() {
+            let address = &self.managers[*manager];
+            let cause =
+                match (failures.get(&index), failures.get(&index).and_then(SshFailure::find)) {
+                    (_, Some(failure)) => format!("{address}: {failure}"),
+                    (Some(failure), None) => format_error_chain(failure),
+                    (None, None) => format!("{address} did not answer within {:?}", self.timeout),
+                };
+            let prefix = ssh_host.as_ref().map(|host| format!("through {host}: "));
+            error = error.cause(prefix.unwrap_or_default() + &cause);
+        }
+        if let Some(host) = self.ssh.hosts.first()
+            && failures.values().all(ConnectError::is_retryable)
+        {
+            return error.hint(format!(
+                "check that the managers run, that `ssh {host} true` works without a prompt, and that its sshd allows TCP \
+                 forwarding; `clusterctl context update --ssh` changes the hosts"
+            ));
         }
         match failures.values().next().and_then(connect_hint) {
             Some(hint) => error.hint(hint),
             None => error.hint(
                 "check that the managers run and that this machine can reach them; if they are elsewhere \
-                 by now: `clusterctl context import --manager IP:PORT FILE`",
+                 by now: `clusterctl context import --manager IP:PORT FILE`; if only SSH reaches them: `clusterctl context \
+                 update --ssh USER@HOST`",
             ),
         }
     }
@@ -169,4 +231,26 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
         cause = error.source();
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn order(managers: &[usize], hosts: &[&str], tries_direct_first: bool) -> String {
+        let ssh = SshAccess::new(hosts.iter().map(|&host| host.to_owned()), tries_direct_first);
+        let targets = dial_targets(managers, &ssh).into_iter();
+        let describe = |target: DialTarget| {
+            format!("{}{}", target.ssh_host.unwrap_or_default(), target.manager)
+        };
+        targets.map(describe).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn each_manager_is_tried_through_its_own_host_first() {
+        assert_eq!(order(&[0, 1], &[], false), "0 1");
+        assert_eq!(order(&[0, 1, 2], &["a", "b", "c"], false), "a0 b1 c2");
+        assert_eq!(order(&[1, 2], &["a", "b", "c"], false), "b1 c2 a1");
+        assert_eq!(order(&[0, 1], &["bastion"], true), "0 1 bastion0 bastion1");
+    }
 }

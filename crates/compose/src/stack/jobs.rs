@@ -1,12 +1,57 @@
-//! Decides which services are jobs, and which other services may exit without a restart. This runs after all services
-//! are parsed, because the decision for one service depends on the `depends_on` entries of the others.
+//! Parses schedules, and decides which services are jobs and which other services may exit without a restart. That is
+//! decided after all services are parsed, because the decision for one service depends on the `depends_on` entries of the others.
 
 use std::collections::BTreeSet;
 
+use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::restart_policy::Condition;
+use cluster_values::amount::count;
+use cluster_values::duration::milliseconds;
+use cluster_values::schedule::schedule;
 
-use super::field::YamlField;
+use super::field::{YamlField, unknown_key};
 use super::{StackNotice, StackService, deploy};
+use crate::ComposeError;
+
+pub const SCHEDULE_KEY: &str = "x-schedule";
+
+/// Parses `x-schedule`, which makes the service a scheduled job. It is a cron expression, or a mapping with options.
+pub fn read_schedule(
+    service: &YamlField<'_>,
+    member: &mut StackService,
+) -> Result<(), ComposeError> {
+    const KEYS: [&str; 6] =
+        ["cron", "timezone", "overlap", "starting_deadline", "keep_succeeded", "keep_failed"];
+    let Some(section) = service.get(SCHEDULE_KEY) else { return Ok(()) };
+    let entries = if section.node.map().is_some() {
+        section.entries()?
+    } else {
+        vec![("cron", section.clone())]
+    };
+    let mut parsed = pb::Schedule::default();
+    for (key, field) in entries {
+        match key {
+            "cron" => parsed.cron = field.parse(schedule)?,
+            "timezone" => field.text()?.clone_into(&mut parsed.time_zone),
+            "overlap" => parsed.set_overlap(match field.text()? {
+                "allow" => pb::schedule::Overlap::Allow,
+                "forbid" => pb::schedule::Overlap::Forbid,
+                "replace" => pb::schedule::Overlap::Replace,
+                _ => return Err(field.error("use allow, forbid or replace")),
+            }),
+            "starting_deadline" => parsed.starting_deadline_ms = Some(field.parse(milliseconds)?),
+            "keep_succeeded" => parsed.keep_succeeded = Some(field.parse(count)?),
+            "keep_failed" => parsed.keep_failed = Some(field.parse(count)?),
+            _ => return Err(unknown_key(&field, &KEYS)),
+        }
+    }
+    if parsed.cron.is_empty() {
+        return Err(section.error("needs a cron expression; write for example \"30 2 * * *\""));
+    }
+    deploy::convert_to_job(&mut member.spec);
+    member.spec.job.get_or_insert_default().schedule = Some(parsed);
+    Ok(())
+}
 
 /// Marks jobs and sets the default restart policies. `selected` has the key and YAML definition of each enabled
 /// service, and `members` has the parsed services in the same order.

@@ -189,7 +189,7 @@ impl<'a> StackObjects<'a> {
         Some(YamlField { path: format!("{section}.{key}"), node })
     }
 
-    fn require_declaration(
+    pub fn require_declaration(
         &self,
         section: &str,
         key: &str,

@@ -10,13 +10,15 @@ use cluster_wire::ingress::{route_from_pb, routing_from_pb};
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::field::YamlField;
+use super::jobs::SCHEDULE_KEY;
 use super::{StackNotice, StackService};
 use crate::{ComposeError, YamlValue};
 
 pub const ROUTES_KEY: &str = "x-routes";
 const SCALING_KEY: &str = "x-scaling";
 /// Common misspellings, each with the intended key. They get only a notice, because users may define any `x-` key.
-const MISSPELLED_KEYS: [(&str, &str); 4] = [
+const MISSPELLED_KEYS: [(&str, &str); 5] = [
+    ("x-cron", SCHEDULE_KEY),
     ("x-route", ROUTES_KEY),
     ("x-routing", ROUTES_KEY),
     ("x-scale", SCALING_KEY),
@@ -62,7 +64,7 @@ fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
     let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(misspelled, intended)| {
         Some(service.get(misspelled)?.notice(format!("has no effect; did you mean `{intended}`?")))
     });
-    let misplaced = [ROUTES_KEY, SCALING_KEY].into_iter().filter_map(|key| {
+    let misplaced = [ROUTES_KEY, SCALING_KEY, SCHEDULE_KEY].into_iter().filter_map(|key| {
         Some(service.get("deploy")?.get(key)?.notice("has no effect here; write it beside `image`"))
     });
     mistyped.chain(misplaced).collect()

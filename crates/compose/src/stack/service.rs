@@ -229,11 +229,7 @@ fn read_image(
     match (image, service.get("build")) {
         (Some(image), None) => Ok((image, None)),
         (None, None) => Err(service.error("has no `image`")),
-        (image, Some(field)) if objects.builds_images() => {
-            let image = image.unwrap_or_else(|| default_image_name(key, objects));
-            Ok((image, Some(read_build(&field, objects, notices)?)))
-        }
-        (Some(image), Some(build)) => {
+        (Some(image), Some(build)) if !objects.builds_images() => {
             notices.push(
                 build.notice(format!(
                     "not built without --build; tasks run {image} as nodes find it"
@@ -241,12 +237,9 @@ fn read_image(
             );
             Ok((image, None))
         }
-        (None, Some(build)) => {
-            objects.record_missing(build.error(
-                "not built without --build, which needs Docker or Podman on this machine; or push the image, and \
-                 write `image: REGISTRY/NAME` beside it",
-            ));
-            Ok((default_image_name(key, objects), None))
+        (image, Some(field)) => {
+            let image = image.unwrap_or_else(|| default_image_name(key, objects));
+            Ok((image, Some(super::build::read(service, &field, objects, notices)?)))
         }
     }
 }
@@ -254,51 +247,6 @@ fn read_image(
 /// Returns the name for a built image if the file sets none.
 fn default_image_name(key: &str, objects: &StackObjects<'_>) -> String {
     objects.service_name(key).to_lowercase()
-}
-
-fn read_build(
-    field: &YamlField<'_>,
-    objects: &StackObjects<'_>,
-    notices: &mut Vec<StackNotice>,
-) -> Result<BuildConfig, ComposeError> {
-    let mut build = BuildConfig::default();
-    for (key, field) in field.entries()? {
-        match key {
-            "context" => build.context = objects.local_path(field.text()?),
-            "dockerfile" => build.dockerfile = Some(field.text()?.to_owned()),
-            "dockerfile_inline" => build.inline_dockerfile = Some(field.text()?.to_owned()),
-            "additional_contexts" => {
-                for (name, field) in field.all_entries()? {
-                    let value = field.text()?;
-                    if let Some(service) = value.strip_prefix("service:") {
-                        return Err(field.error(format!(
-                            "the image builder does not know `{service}`; give that service an `image`, build it \
-                             first, and write docker-image://IMAGE"
-                        )));
-                    }
-                    // A value with a colon is an image reference or a URL.
-                    let is_path = !value.contains(':');
-                    let path = if is_path { objects.local_path(value) } else { value.to_owned() };
-                    build.additional_contexts.push(format!("{name}={path}"));
-                }
-            }
-            "target" => build.target = Some(field.text()?.to_owned()),
-            "args" => {
-                // A key without a value is inherited from this host's environment.
-                let args = field.string_pairs()?.into_iter();
-                let resolve =
-                    |key: &str, value: Option<String>| value.or_else(|| objects.env_variable(key));
-                build.args = args
-                    .filter_map(|(key, literal)| Some(format!("{key}={}", resolve(&key, literal)?)))
-                    .collect();
-            }
-            _ => notices.push(field.notice("not passed on to the image builder")),
-        }
-    }
-    if build.context.is_empty() {
-        build.context = objects.local_path(".");
-    }
-    Ok(build)
 }
 
 /// Returns whether an address is reachable only from the node itself. Ports on such addresses are not published.
@@ -342,8 +290,8 @@ fn read_ports(
         // A port that was meant to be host-local must not be opened to other hosts.
         if is_node_local(address) {
             notices.push(item.notice(format!(
-                "not published: {address} is local to each node; services reach it by name. Without the address the \
-                 port is open on every node"
+                "not published: {address} is local to each node; services reach it by name, and your machine with \
+                 `clusterctl port-forward`. Without the address the port is open on every node"
             )));
             continue;
         }

@@ -19,11 +19,8 @@ use crate::invocation::Invocation;
 pub enum ClusterCommand {
     /// Set up a cluster on remote machines over SSH
     ///
-    /// The packages must be installed on these machines. Each machine runs its own `cluster-manager
-    /// init`, `cluster-manager join` or `cluster-worker join`; ssh must log in without a password
-    /// (keys or an agent), as root or as a user who may use sudo without one. The context is then
-    /// imported on this machine. If a step fails, fix the reported problem and run the same command
-    /// again: it resumes from that step.
+    /// ssh must log in without a password (keys or an agent), as root or as a user who may use sudo without one. The
+    /// cluster's context is then imported on this machine.
     Init(init::ClusterInitArgs),
     /// Show the cluster and its managers
     Info(info::ClusterInfoArgs),

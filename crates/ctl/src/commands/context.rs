@@ -1,4 +1,4 @@
-//! `context ls|use|show|import|renew|rm` manage local contexts; `context create|revoke|users` manage the contexts of
+//! `context ls|use|show|import|update|renew|rm` manage local contexts; `context create|revoke|users` manage the contexts of
 //! other users.
 
 mod create;
@@ -10,6 +10,7 @@ pub(super) mod revoke;
 mod rm;
 mod select;
 mod show;
+mod update;
 mod users;
 
 use clap::Subcommand;
@@ -27,6 +28,8 @@ pub enum ContextCommand {
     Show(show::ContextShowArgs),
     /// Import a context file and make it the current context
     Import(import::ContextImportArgs),
+    /// Choose the SSH hosts through which a context reaches its managers
+    Update(update::ContextUpdateArgs),
     /// Renew a context's certificate and update its CA
     Renew(renew::ContextRenewArgs),
     /// Remove contexts
@@ -51,6 +54,7 @@ pub async fn run(verb: &ContextCommand, invocation: &mut Invocation) -> Result<(
         ContextCommand::Use(args) => select::run(args, invocation),
         ContextCommand::Show(args) => show::run(args, invocation),
         ContextCommand::Import(args) => import::run(args, invocation),
+        ContextCommand::Update(args) => update::run(args, invocation),
         ContextCommand::Renew(args) => renew::run(args, invocation).await,
         ContextCommand::Rm(args) => rm::run(args, invocation),
         ContextCommand::Create(args) => create::run(args, invocation).await,

@@ -13,6 +13,7 @@ use cluster_pb::control::v1::{ExecStart, TerminalSize, Toolbox};
 
 use self::streams::ExecStreams;
 use crate::commands::service::warnings;
+use crate::commands::stack::project::qualify_service;
 use crate::flags;
 use crate::invocation::Invocation;
 
@@ -68,7 +69,8 @@ pub struct ExecArgs {
 
 pub async fn run(args: &ExecArgs, invocation: &mut Invocation) -> Result<i32, Error> {
     let mut warnings = Vec::new();
-    let start = build_start_request(args, &mut warnings)?;
+    let mut start = build_start_request(args, &mut warnings)?;
+    start.target = qualify_service(&start.target, invocation).await;
     warnings::print_warnings(invocation, &warnings);
     run_attached(start, invocation).await
 }

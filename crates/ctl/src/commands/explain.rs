@@ -8,8 +8,10 @@ use cluster_pb::control::v1::{ExplainRequest, ExplainResponse};
 use cluster_wire::Code;
 use cluster_wire::states::{HasState, ObservedState};
 
+use crate::commands::service::converge::last_lines::print_last_lines;
 use crate::commands::service::image_hints::{image_hint, lacks_image};
 use crate::commands::service::ls::format_replicas;
+use crate::commands::stack::project::qualify_service;
 use crate::commands::stack::{has_converged, queue, stack_of};
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
@@ -35,14 +37,15 @@ pub struct ExplainArgs {
 }
 
 pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ExplainRequest { object: args.object.clone(), stale: args.stale };
+    let object = qualify_service(&args.object, invocation).await;
+    let request = ExplainRequest { object: object.clone(), stale: args.stale };
     let mut client = invocation.client()?;
     let result = client.explain(request).await;
     let mut queue = match &result {
         Err(error) if error.code != Some(Code::NotFound) => Vec::new(),
         _ => client.queued_changes(args.stale).await?,
     };
-    let name = result.as_ref().map_or(&args.object, |service| &service.service_name).clone();
+    let name = result.as_ref().map_or(&object, |service| &service.service_name).clone();
     queue.retain(|queued| queued.service == name || result.is_err() && queued.stack == name);
     let mut response = match result {
         Err(error) if error.code == Some(Code::NotFound) => {
@@ -64,9 +67,21 @@ pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), 
     match args.output {
         OutputFormat::Json => invocation.printer.json(&view),
         OutputFormat::Table => {
-            print_lines(format_service(&view, invocation.clock.now_ms()), invocation)
+            print_lines(format_service(&view, invocation.clock.now_ms()), invocation)?;
+            if invocation.printer.stdout_is_terminal() && view.slots.iter().any(is_failing) {
+                print_last_lines(&view.service_id, &mut client, invocation).await;
+            }
+            Ok(())
         }
     }
+}
+
+/// Returns whether a task of the slot has failed, and no later one runs.
+fn is_failing(slot: &SlotView) -> bool {
+    let has_ended_or_runs =
+        |task: &&TaskView| task.is(ObservedState::Failed) || task.is(ObservedState::Running);
+    let tasks = slot.task.iter().chain(&slot.history).filter(has_ended_or_runs);
+    tasks.max_by_key(|task| task.created_at_ms).is_some_and(|task| task.is(ObservedState::Failed))
 }
 
 /// Adds advice for a task whose image is missing. The client adds it, because managers do not know which workers have
@@ -213,7 +228,9 @@ fn format_past_task(task: &TaskView, now: u64) -> String {
         task.observed_state,
         format_time_ago(task.observed_at_ms, now)
     );
-    let code = task.exit_code.map(|code| format!("exit code {code}")).unwrap_or_default();
+    // The error of a task that exited by itself includes the exit code.
+    let code = task.exit_code.filter(|_| task.error.is_empty());
+    let code = code.map(|code| format!("exit code {code}")).unwrap_or_default();
     for part in [task.error.as_str(), code.as_str(), task.reason.as_str()] {
         if !part.is_empty() {
             text.push_str("; ");

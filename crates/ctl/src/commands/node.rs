@@ -1,5 +1,6 @@
-//! `node ls|inspect|ps|top|update|drain|undrain|rm`
+//! `node add|ls|inspect|ps|top|update|drain|undrain|rm`
 
+mod add;
 mod drain;
 mod inspect;
 pub mod ls;
@@ -18,6 +19,8 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
+    /// Add machines to the cluster over SSH
+    Add(add::NodeAddArgs),
     /// List workers and managers
     Ls(ls::NodeLsArgs),
     /// Show everything about a node
@@ -39,6 +42,7 @@ pub enum NodeCommand {
 
 pub async fn run(command: &NodeCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match command {
+        NodeCommand::Add(args) => add::run(args, invocation).await,
         NodeCommand::Ls(args) => ls::run(args, invocation).await,
         NodeCommand::Inspect(args) => inspect::run(args, invocation).await,
         NodeCommand::Ps(args) => ps::run(args, invocation).await,

@@ -17,7 +17,7 @@ mod options;
 mod ps;
 pub(super) mod registry;
 mod removal;
-mod restart;
+pub(super) mod restart;
 mod rm;
 mod rollback;
 mod rollout_action;

@@ -1,4 +1,4 @@
-//! `stack deploy|cancel|diff|config|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
+//! `stack deploy|rollback|restart|cancel|diff|config|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
 
 mod build;
 mod cluster_objects;
@@ -6,13 +6,17 @@ mod compare;
 mod config;
 mod deploy;
 mod diff;
+#[cfg(target_os = "linux")]
 pub mod docker_import;
 mod files;
 mod forecast;
 mod immutable;
+pub mod project;
 pub mod protection;
 pub mod queue;
+mod restart;
 mod rm;
+mod rollback;
 mod route_index;
 mod routes;
 mod service_status;
@@ -22,6 +26,8 @@ mod teardown;
 
 use clap::Subcommand;
 use cluster_client::Error;
+use cluster_pb::types::v1::Service;
+use cluster_pb::types::v1::service_spec::Mode;
 
 pub use self::cluster_objects::stack_of;
 pub use self::compare::validate_stack;
@@ -34,6 +40,10 @@ use crate::invocation::Invocation;
 pub enum StackCommand {
     /// Deploy a Compose file, and wait until its services run
     Deploy(Box<deploy::StackDeployArgs>),
+    /// Undo the latest deploy
+    Rollback(rollback::StackRollbackArgs),
+    /// Replace the tasks of all services, without changing them
+    Restart(restart::StackRestartArgs),
     /// Cancel the queued changes of a deploy that still wait for other services
     Cancel(queue::StackCancelArgs),
     /// Show what a deploy would change, key by key
@@ -57,6 +67,8 @@ pub enum StackCommand {
 pub async fn run(command: &StackCommand, invocation: &mut Invocation) -> Result<(), Error> {
     match command {
         StackCommand::Deploy(args) => deploy::run(args, invocation).await,
+        StackCommand::Rollback(args) => rollback::run(args, invocation).await,
+        StackCommand::Restart(args) => restart::run(args, invocation).await,
         StackCommand::Cancel(args) => queue::cancel(args, invocation).await,
         StackCommand::Diff(args) => diff::run(args, invocation).await,
         StackCommand::Config(args) => config::run(args, invocation),
@@ -67,6 +79,13 @@ pub async fn run(command: &StackCommand, invocation: &mut Invocation) -> Result<
         StackCommand::Inspect(args) => show::inspect(args, invocation).await,
         StackCommand::Rm(args) => rm::run(args, invocation).await,
     }
+}
+
+fn is_job(service: &Service) -> bool {
+    service
+        .spec
+        .as_ref()
+        .is_some_and(|spec| matches!(spec.mode(), Mode::ReplicatedJob | Mode::GlobalJob))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use cluster_pb::control::v1::{
 };
 
 use self::backups::BackupOperation;
+use crate::confirmation::ConfirmArgs;
 use crate::invocation::{Invocation, for_each};
 
 const SET_ASIDE_DAYS: u64 = ASIDE_RETENTION_MS / (24 * 60 * 60 * 1000);
@@ -64,6 +65,9 @@ pub struct VolumeResetArgs {
     /// Such as db/1, or db/1~7 for only the set-aside data; the volume's name alone if it has one part
     #[arg(required = true, value_name = "VOLUME[/PART]")]
     parts: Vec<String>,
+
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -71,6 +75,9 @@ pub struct VolumeRmArgs {
     /// Such as db, or db/1~7 for only the set-aside data
     #[arg(required = true, value_name = "VOLUME")]
     names: Vec<String>,
+
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result<(), Error> {
@@ -91,6 +98,8 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
         VolumeCommand::Takeover(args) => takeover::run(args, invocation).await,
         VolumeCommand::Move(args) => move_part::run(args, invocation).await,
         VolumeCommand::Reset(args) => {
+            args.confirmation
+                .confirm_on_terminal(&mut invocation.printer, &deletion_warning(&args.parts))?;
             let mut client = invocation.client()?;
             for_each(invocation, &args.parts, async |invocation, part_arg| {
                 if let Some((part_name, number)) = set_aside::parse(part_arg)? {
@@ -103,6 +112,8 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
             .await
         }
         VolumeCommand::Rm(args) => {
+            args.confirmation
+                .confirm_on_terminal(&mut invocation.printer, &deletion_warning(&args.names))?;
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
                 if let Some((part_name, number)) = set_aside::parse(name)? {
@@ -119,6 +130,10 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
             .await
         }
     }
+}
+
+fn deletion_warning(names: &[String]) -> String {
+    format!("This deletes the data of {}. Only a backup can bring it back.", names.join(", "))
 }
 
 /// Lists all volumes. With `measured`, the result includes values that only the nodes can provide, such as disk usage.

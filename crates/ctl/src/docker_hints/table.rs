@@ -109,6 +109,8 @@ pub const COMMANDS: &[(&str, CommandMapping)] = &[
     ("images", Alias("image ls")),
     ("info", Alias("cluster info")),
     ("ingress", Hint("`clusterctl route ls` shows the hosts and paths that lead to services")),
+    ("deploy", Alias("stack deploy")),
+    ("up", Alias("stack deploy")),
     ("kill", Hint(RESTART_HINT)),
     ("load", Alias("image load")),
     ("log-target list", Alias("log-target ls")),

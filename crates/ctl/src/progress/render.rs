@@ -33,6 +33,22 @@ pub fn full_display(view: &ProgressView, max_lines: usize) -> Vec<String> {
     lines
 }
 
+/// Renders the most important part of the progress, for a display with one line for each service.
+pub fn one_line_status(view: &ProgressView) -> String {
+    let is_settled =
+        |line: &&SlotLine| line.is_any(&[ObservedState::Running, ObservedState::Complete]);
+    let failing = view.lines.iter().find(|line| !line.failure.is_empty());
+    match failing.or_else(|| view.lines.iter().find(|line| !is_settled(line))) {
+        Some(line) => {
+            let state = format!("{} {}", line.state, line.detail);
+            join_non_empty([state.trim(), &line.failure])
+        }
+        None if !view.settle_note.is_empty() => view.settle_note.clone(),
+        None if !view.rollout.is_empty() => view.rollout.clone(),
+        None => "running".to_owned(),
+    }
+}
+
 /// Renders the changes since the previous view, for logs and pipes. Failure reasons are omitted, because the command
 /// reports them once when it stops waiting.
 pub fn changed_lines(before: &ProgressView, after: &ProgressView) -> Vec<String> {

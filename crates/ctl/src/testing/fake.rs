@@ -487,6 +487,9 @@ impl_control! {
     get_scraping(GetScrapingRequest) -> GetScrapingResponse: |_, _| Default::default();
     update_scraping(UpdateScrapingRequest) -> UpdateScrapingResponse: |_, _| Default::default();
     set_hook(SetHookRequest) -> SetHookResponse: |_, _| pb::SetHookResponse { url: "https://a.test/KEY".into() };
+    list_missing_layers(ListMissingLayersRequest) -> ListMissingLayersResponse: |_, request| {
+        pb::ListMissingLayersResponse { diff_ids: request.diff_ids.clone() }
+    };
     list_images(ListImagesRequest) -> ListImagesResponse: |script, _| {
         pb::ListImagesResponse { nodes: script.images.clone() }
     };

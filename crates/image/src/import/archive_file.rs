@@ -64,10 +64,20 @@ pub(super) fn check_archive_size(bytes: u64, limits: ImageLimits) -> Result<()> 
 }
 
 /// A reader for a byte range of a file that several threads share.
-pub(super) struct FileSection {
+#[derive(Clone)]
+pub(crate) struct FileSection {
     pub(super) file: Arc<File>,
     pub(super) offset: u64,
     pub(super) remaining: u64,
+}
+
+impl FileSection {
+    /// Opens a whole file.
+    pub(crate) fn open(path: &Path) -> Result<Self> {
+        let file = File::open(path).io_context("opening", path)?;
+        let remaining = file.metadata().io_context("inspecting", path)?.len();
+        Ok(Self { file: Arc::new(file), offset: 0, remaining })
+    }
 }
 
 impl Read for FileSection {

@@ -130,7 +130,7 @@ fn read_image(
         &manifest,
         manifest_bytes,
         config_bytes,
-        Ok(layer_files),
+        Ok(layer_files.into_iter().map(Some).collect()),
     )
 }
 

@@ -12,9 +12,11 @@ pub enum PullPolicy {
 }
 
 /// Progress of a pull. Updates go through a watch channel, so receivers see only the latest one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PullProgress {
     pub phase: PullPhase,
+    /// The worker that the latest layer came from, or `None` for the registry.
+    pub peer: Option<String>,
     pub layers_total: u32,
     /// Number of layers that are unpacked or were already present.
     pub layers_done: u32,

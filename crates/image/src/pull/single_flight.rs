@@ -109,7 +109,7 @@ pub(crate) async fn pull_or_join(
     let mut outcome = shared.outcome.clone();
     let forward_progress = |progress: &mut watch::Receiver<PullProgress>| {
         if let Some(progress_tx) = &progress_tx {
-            progress_tx.send_replace(*progress.borrow_and_update());
+            progress_tx.send_replace(progress.borrow_and_update().clone());
         }
     };
     loop {

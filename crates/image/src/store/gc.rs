@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use crate::digest::Digest;
 use crate::error::{ImageError, IoContext, Result};
-use crate::image::{KeepSet, PruneStats};
+use crate::image::{BUILT_IMAGE_RETENTION, KeepSet, PruneStats};
 use crate::reference::ImageReference;
 use crate::store::StoreInner;
 use crate::store::layout::ScratchDir;
@@ -24,15 +24,28 @@ pub(super) fn prune(
     keep: &KeepSet,
     older_than: Duration,
 ) -> Result<PruneStats> {
-    let now = SystemTime::now();
-    prune_matching(store, keep, |_, entry| {
-        now.duration_since(entry.last_used()).unwrap_or_default() >= older_than
-    })
+    prune_matching(store, keep, |_, entry| is_unused_for(entry, older_than))
 }
 
-/// Removes untagged images and all unreferenced content.
+/// Like [`prune`], but removes only the references of built images.
+pub(super) fn prune_built(
+    store: &StoreInner,
+    keep: &KeepSet,
+    older_than: Duration,
+) -> Result<PruneStats> {
+    prune_matching(store, keep, |name, entry| name.is_built() && is_unused_for(entry, older_than))
+}
+
+fn is_unused_for(entry: &RefEntry, duration: Duration) -> bool {
+    SystemTime::now().duration_since(entry.last_used()).unwrap_or_default() >= duration
+}
+
+/// Removes untagged and built images, and all unreferenced content.
 pub(super) fn prune_untagged(store: &StoreInner, keep: &KeepSet) -> Result<PruneStats> {
     prune_matching(store, keep, |name, entry| {
+        if name.is_built() {
+            return is_unused_for(entry, BUILT_IMAGE_RETENTION);
+        }
         // Keep an image that was imported without a tag: `name` is its only reference, and the image may exist nowhere
         // else.
         name.digest().is_some() && (is_replaced(name, entry) || !entry.is_from_archive())
@@ -156,7 +169,9 @@ struct MarkedContent {
 
 /// Marks all content that is reachable from a reference or from `keep`.
 fn mark(store: &StoreInner, keep: &HashSet<Digest>) -> Result<MarkedContent> {
-    let referenced = store.refs.all().into_iter().map(|(_, e)| e.manifest);
+    // An index is kept for other workers, which verify the manifest against the digest that a revision pins.
+    let entries = store.refs.all().into_iter().map(|(_, entry)| entry);
+    let referenced = entries.flat_map(|entry| [entry.repo_digest().clone(), entry.manifest]);
     let roots: HashSet<Digest> = referenced.chain(keep.iter().cloned()).collect();
     let mut marked = MarkedContent { blobs: roots.clone(), layers: keep.clone() };
     for root in &roots {

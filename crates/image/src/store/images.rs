@@ -1,12 +1,12 @@
 //! Assembles stored images from their manifest, configuration and layers.
 
-use std::fs::File;
 use std::sync::Arc;
 
 use crate::config::ConfigDocument;
 use crate::digest::Digest;
-use crate::error::{ImageError, IoContext, Result};
+use crate::error::{ImageError, Result};
 use crate::image::{Image, ImageSummary};
+use crate::import::archive_file::FileSection;
 use crate::manifest::{Descriptor, ManifestOrIndex, layers_with_diff_ids};
 use crate::reference::ImageReference;
 use crate::store::layers::StagedLayer;
@@ -179,7 +179,7 @@ impl StoreInner {
             if let Some(staged) = store.staged_layers.get(&diff_id) {
                 return Ok(staged);
             }
-            let reader = File::open(&path).io_context("opening", &path)?;
+            let reader = FileSection::open(&path)?;
             let layer = unpack::LayerInput { reader, name: format!("layer {blob}"), diff_id };
             store.stage_layer(layer, cancel).map_err(|error| {
                 if error.is_permanent() {

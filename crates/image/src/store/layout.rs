@@ -1,7 +1,9 @@
 //! The on-disk layout of the store, and the only operations that add files to it.
 //!
-//! - `blobs/sha256/<hex>`: manifests and configurations.
-//! - `layers/<diff-id hex>/{layer.json,fs/}`: unpacked layers, the only form in which layers are kept.
+//! - `blobs/sha256/<hex>`: indexes, manifests and configurations.
+//! - `layers/<diff-id hex>/{layer.json,fs/}`: unpacked layers.
+//! - `layers/<diff-id hex>/packed`: the layer's compressed archive, which other workers fetch. Packing `fs` again would
+//!   give another digest. Layers that releases before 0.4.0 stored lack this file.
 //! - `refs.json`: image references.
 //! - `partial/<hex>`: incomplete downloads.
 //! - `tmp/`: all content that is not committed yet.
@@ -25,6 +27,7 @@ use crate::error::{ImageError, IoContext, Result};
 use crate::image::StoreCapacity;
 use crate::limits::ImageLimits;
 
+pub(crate) const PACKED_FILE: &str = "packed";
 const PARTIAL_DOWNLOAD_TTL: Duration = Duration::from_secs(24 * 3600);
 const MAX_LAYER_RECORD_BYTES: u64 = 64 << 20;
 
@@ -102,6 +105,15 @@ impl StoreLayout {
         self.layer_dir(diff_id).join("fs")
     }
 
+    pub(crate) fn packed_path(&self, diff_id: &Digest) -> PathBuf {
+        self.layer_dir(diff_id).join(PACKED_FILE)
+    }
+
+    /// Returns whether the layer is stored in the form that other workers can fetch.
+    pub(crate) fn has_packed_layer(&self, diff_id: &Digest) -> bool {
+        self.packed_path(diff_id).exists()
+    }
+
     pub(crate) fn has_layer(&self, diff_id: &Digest) -> bool {
         self.layer_dir(diff_id).join("layer.json").exists()
     }
@@ -151,8 +163,11 @@ impl StoreLayout {
         for (diff_id, from) in layers {
             let to = self.layer_dir(diff_id);
             match fs::rename(from, &to) {
-                // A concurrent operation already committed the same layer.
-                Err(_) if self.has_layer(diff_id) => {}
+                // The layer is stored already, but may lack its packed form. A concurrent operation that shares the
+                // staged layer may also have moved it.
+                Err(_) if self.has_layer(diff_id) => {
+                    let _ = fs::rename(from.join(PACKED_FILE), self.packed_path(diff_id));
+                }
                 result => result.io_context("renaming into place", &to)?,
             }
             has_layers = true;

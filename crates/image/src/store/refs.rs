@@ -61,7 +61,7 @@ impl RefEntry {
 
     /// Returns the digest that is reported to managers: the index digest if there is one, so that nodes of every
     /// platform can use it.
-    fn repo_digest(&self) -> &Digest {
+    pub(crate) fn repo_digest(&self) -> &Digest {
         self.index_digest.as_ref().unwrap_or(&self.manifest)
     }
 

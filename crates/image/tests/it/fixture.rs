@@ -259,7 +259,7 @@ impl TestStore {
     }
 
     pub async fn import(&self, archive: Vec<u8>) -> Result<Vec<ImportedImage>, ImageError> {
-        self.store.import_from(Cursor::new(archive)).await
+        self.store.import_from(Cursor::new(archive), cluster_image::ArchiveKind::Complete).await
     }
 
     /// Asserts that the store has no blobs, layers, scratch files or references.

@@ -10,6 +10,7 @@ mod archive_layouts;
 mod archives;
 mod fixture;
 mod formats;
+mod peers;
 mod pulls;
 mod registry;
 mod registry_kinds;

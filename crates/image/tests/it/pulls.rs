@@ -79,7 +79,7 @@ async fn successful_pull_returns_image_and_reports_progress() {
     let pulled = pulled.await.unwrap();
     assert_eq!(pulled.manifest_digest, image.digest());
     assert_eq!(pulled.layers.len(), 2);
-    let final_progress = *progress_rx.borrow();
+    let final_progress = progress_rx.borrow().clone();
     assert_eq!(
         (final_progress.phase, final_progress.layers_done, final_progress.layers_total),
         (PullPhase::Done, 2, 2)

@@ -107,6 +107,7 @@ control! {
     log_targets::create_log_target(CreateLogTargetRequest) -> CreateLogTargetResponse;
     log_targets::list_log_targets(ListLogTargetsRequest) -> ListLogTargetsResponse;
     log_targets::remove_log_target(RemoveLogTargetRequest) -> RemoveLogTargetResponse;
+    images::list_missing_layers(ListMissingLayersRequest) -> ListMissingLayersResponse;
     images::list_images(ListImagesRequest) -> ListImagesResponse;
     images::inspect_image(InspectImageRequest) -> InspectImageResponse;
     images::resolve_image(ResolveImageRequest) -> ResolveImageResponse;

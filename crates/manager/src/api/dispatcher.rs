@@ -16,7 +16,7 @@ use super::control::docker::{self, DockerSockets};
 use super::control::hooks::call::{self, HookRateLimiter};
 use crate::access::node_of;
 use crate::context::ManagerContext;
-use crate::dispatch::{archives, session};
+use crate::dispatch::{archives, images, session};
 
 pub struct DispatcherService {
     context: ManagerContext,
@@ -72,6 +72,15 @@ impl Dispatcher for DispatcherService {
             )
             .await,
         ))
+    }
+
+    async fn find_image_peers(
+        &self,
+        request: Request<pb::FindImagePeersRequest>,
+    ) -> Result<Response<pb::FindImagePeersResponse>, Status> {
+        let requester = node_of(&request)?;
+        let state = self.context.raft.view().state;
+        Ok(Response::new(images::find_peers(&state, &request.get_ref().image, requester)))
     }
 
     async fn fetch_archive(

@@ -10,11 +10,12 @@ use std::time::Duration;
 use cluster_daemon::lock;
 use cluster_model::registry::{self, LoginCredentials};
 use cluster_model::spec::ContainerSpec;
-use cluster_model::{DesiredState, NodeId, NodeState, State, Task};
+use cluster_model::{DesiredState, Node, NodeId, NodeState, State, Task};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::peer::v1::{AskImagesRequest, ImageAnswer};
+use cluster_planner::image_copies;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
 use futures::StreamExt as _;
@@ -227,6 +228,18 @@ pub(super) fn logins_for_node(state: &State, node: NodeId, volumes: &VolumeIndex
     logins.sort_by(|a, b| a.registry.cmp(&b.registry));
     logins.dedup();
     pb::Logins { logins }
+}
+
+/// Returns the workers that `requester` should ask for an image.
+pub fn find_peers(state: &State, image: &str, requester: NodeId) -> pb::FindImagePeersResponse {
+    let to_pb = |node: &Node| pb::ImagePeer {
+        node_id: node.id.to_string(),
+        name: node.name.clone(),
+        address: node.description.address.clone(),
+        mesh_port: node.description.mesh_port.into(),
+    };
+    let peers = image_copies::likely_holders(state, image, requester, random_id());
+    pb::FindImagePeersResponse { peers: peers.into_iter().map(to_pb).collect() }
 }
 
 /// Returns all images that a retained service revision or a waiting queued change refers to.

@@ -45,6 +45,7 @@ warning_kinds! {
     NodeDiskAlmostFull: "node_disk_almost_full", "node ";
     NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";
     NodePanicked: "node_panicked", "node ";
+    ReplicasShareNode: "replicas_share_node", "service ";
     IngressFailed: "ingress_failed", "worker ";
     IngressOutdated: "ingress_outdated", "workers of an older release serve no routes";
     IngressConstraintsUnmet: "ingress_constraints_unmet", "no ready worker meets the constraints for serving routes";

@@ -16,6 +16,7 @@ mod faults;
 mod forecast;
 mod gates;
 mod global;
+mod image_copies;
 mod jobs;
 mod leader;
 mod liveness;

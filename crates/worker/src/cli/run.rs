@@ -32,7 +32,7 @@ use super::stop_request::{StopRequest, StopSignals};
 use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
 use crate::images::socket::ImageServer;
-use crate::images::{RegistryLogins, StoredImages, run_image_gc};
+use crate::images::{ManagerPeerFinder, RegistryLogins, StoredImages, run_image_gc};
 use crate::managers::join;
 use crate::managers::member::MemberRecord;
 use crate::managers::session::NodeRemovedError;
@@ -240,7 +240,8 @@ async fn start_worker(
     let drivers = NodeDrivers {
         runtime: Arc::new(open_runtime(args, &data)?),
         images: Arc::new(StoredImages {
-            store,
+            store: store.clone(),
+            disk_limit_percent: args.image_disk_limit,
             registry_options: registry_options(args),
             logins: RegistryLogins::default(),
         }),
@@ -264,26 +265,14 @@ async fn start_worker(
         ingress: Some(ingress),
         export_host_metrics: !args.no_node_metrics,
     };
-    let (name, rsync) = (config.member.name.clone(), Arc::new(RsyncSender::new(&config.tls)));
-    let (dialer, tls) = (Arc::new(MeshDialer::new(&config.tls)), config.tls.clone());
+    let (name, tls) = (config.member.name.clone(), config.tls.clone());
     let worker = worker::start(config, scope).await?;
-    let WorkerHandle { node, volumes, session, revision_images, .. } = &worker;
-    scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
-    let replication = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
-    let sender = Arc::new(replication.part_sender(rsync));
-    // Volume data and network traffic depend on the loops that are spawned with `OnError::Shutdown`. If such a loop
-    // panics, the worker exits, so that the service manager restarts it.
-    scope.spawn("copies", OnError::Shutdown, replication.clone().run());
-    scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), sender));
-    scope.spawn("backups", OnError::Shutdown, cluster_volume::backup::run(volumes.clone()));
+    let WorkerHandle { node, session, revision_images, .. } = &worker;
+    let replication = start_peer_services(&worker, &tls, store, scope);
     scope.spawn_cooperative("forwarding", OnError::Log, |stop| {
         worker.log_forwarder.clone().run(args.listen_address(advertise), stop)
     });
-    let peer_server =
-        volumes::serve_peers(volumes.clone(), replication.clone(), worker.logs.clone());
-    scope.spawn("data", OnError::Shutdown, peer_server);
-    let image_gc = run_image_gc(node.clone(), revision_images.clone(), args.image_disk_limit);
-    scope.spawn("images", OnError::Log, image_gc);
+    scope.spawn("images", OnError::Log, run_image_gc(node.clone(), revision_images.clone()));
     scope.spawn("measure", OnError::Log, worker.stats.clone().run());
     let host = node.clone();
     let watch_disk = async move { disk::watch(host.data.root(), &host.health).await };
@@ -300,6 +289,31 @@ async fn start_worker(
     scope.spawn("devices", OnError::Log, devices);
     tracing::info!(node_id, name, address = %advertise, "ready");
     Ok((worker, replication, is_first_start))
+}
+
+/// Starts the loops that exchange volume data, images and last log lines with other workers.
+fn start_peer_services(
+    worker: &WorkerHandle,
+    tls: &TlsIdentity,
+    store: ImageStore,
+    scope: &Scope,
+) -> Arc<ReplicationService> {
+    let WorkerHandle { node, volumes, .. } = worker;
+    let (rsync, dialer) = (Arc::new(RsyncSender::new(tls)), Arc::new(MeshDialer::new(tls)));
+    let manager = worker.manager_channel.clone();
+    store.set_peer_finder(Arc::new(ManagerPeerFinder { manager, dialer: dialer.clone() }));
+    scope.spawn("last lines", OnError::Log, worker.logs.clone().run(node.clone(), dialer.clone()));
+    let replication = ReplicationService::new(volumes.clone(), Arc::new(BtrfsTransport), dialer);
+    let sender = Arc::new(replication.part_sender(rsync));
+    // Volume data and network traffic depend on the loops that are spawned with `OnError::Shutdown`. If such a loop
+    // panics, the worker exits, so that the service manager restarts it.
+    scope.spawn("copies", OnError::Shutdown, replication.clone().run());
+    scope.spawn("volumes", OnError::Shutdown, cluster_volume::work::run(volumes.clone(), sender));
+    scope.spawn("backups", OnError::Shutdown, cluster_volume::backup::run(volumes.clone()));
+    let peer_server =
+        volumes::serve_peers(volumes.clone(), replication.clone(), worker.logs.clone(), store);
+    scope.spawn("data", OnError::Shutdown, peer_server);
+    replication
 }
 
 fn serve_metrics(

@@ -26,7 +26,7 @@ use super::{ExecError, UserSender, next_request};
 use crate::node::{Node, container_id};
 
 /// Maximum bytes of input that the command has not read yet.
-const INPUT_WINDOW_BYTES: usize = 256 * 1024;
+pub(super) const INPUT_WINDOW_BYTES: usize = 256 * 1024;
 /// Maximum size of one output message.
 const CHUNK_BYTES: usize = 32 * 1024;
 /// Maximum time for the runtime to start a command.
@@ -127,7 +127,7 @@ async fn run_in_container(
         (pin!(completion), pin!(write_stdin(stdin, queued, &unread, user)));
     let error = tokio::select! {
         ended = &mut completion => return ended,
-        error = handle_requests(requests, input, &unread, &controls) => error,
+        error = handle_requests(requests, input, &unread, Some(&controls)) => error,
         never = &mut stdin_writer => match never {},
     };
     if is_copy {
@@ -144,7 +144,7 @@ async fn run_in_container(
 }
 
 /// Handles for sending signals to the command and for resizing its terminal.
-struct ExecControls {
+pub(super) struct ExecControls {
     signals: mpsc::Sender<Signal>,
     terminal: Option<ExecTerminal>,
 }
@@ -208,7 +208,7 @@ fn exit_to_pb(exit: Result<ExecExit, RuntimeError>) -> ExecEnded {
     }
 }
 
-async fn forward_output(
+pub(super) async fn forward_output(
     mut output: impl AsyncRead + Unpin,
     user: &UserSender,
     wrap: fn(Vec<u8>) -> ToUser,
@@ -222,11 +222,11 @@ async fn forward_output(
 }
 
 /// Handles the user's messages until the stream ends or fails, and returns the reason.
-async fn handle_requests(
+pub(super) async fn handle_requests(
     requests: &mut Streaming<ExecRequest>,
     input: mpsc::UnboundedSender<Vec<u8>>,
     unread: &AtomicUsize,
-    controls: &ExecControls,
+    controls: Option<&ExecControls>,
 ) -> ExecError {
     let mut input = Some(input);
     loop {
@@ -242,13 +242,15 @@ async fn handle_requests(
             }
             Ok(Some(FromUser::EndOfInput(_))) => input = None,
             Ok(Some(FromUser::Signal(number))) => {
-                if let Some(signal) = u8::try_from(number).ok().and_then(Signal::new) {
+                if let Some((signal, controls)) =
+                    u8::try_from(number).ok().and_then(Signal::new).zip(controls)
+                {
                     // Drop the signal if the queue is full: with that many pending, one more makes no difference.
                     let _ = controls.signals.try_send(signal);
                 }
             }
             Ok(Some(FromUser::Resize(new_size))) => {
-                if let Some(terminal) = &controls.terminal {
+                if let Some(terminal) = controls.and_then(|controls| controls.terminal.as_ref()) {
                     // Ignore errors: the terminal may already be closed.
                     let _ = terminal.resize(terminal_size_from_pb(new_size));
                 }
@@ -261,7 +263,7 @@ async fn handle_requests(
 }
 
 /// Writes queued input to the command, and returns flow-control credit to the user for each written chunk.
-async fn write_stdin(
+pub(super) async fn write_stdin(
     stdin: Option<impl AsyncWrite + Unpin>,
     mut queued: mpsc::UnboundedReceiver<Vec<u8>>,
     unread: &AtomicUsize,

@@ -1,4 +1,4 @@
-//! Image garbage collection: removes unused images when the disk is nearly full.
+//! Image garbage collection: removes unused images when the disk is nearly full, and unused built images each hour.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::error_chain;
-use cluster_image::{Digest, KeepSet};
+use cluster_image::{BUILT_IMAGE_RETENTION, Digest, KeepSet, StoreCapacity};
 use cluster_pb::dispatcher::v1::KeptImages;
 use serde::Deserialize;
 use tokio::sync::{Notify, watch};
-use tokio::time::{MissedTickBehavior, timeout};
+use tokio::time::{Instant, MissedTickBehavior, timeout};
 
 use crate::node::data_dir::DataDir;
 use crate::node::{Node, StoreAccess};
@@ -18,62 +18,77 @@ use crate::node::{Node, StoreAccess};
 /// Interval between checks of the disk usage.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Percentage of the disk that is freed beyond the limit, so that the limit is not reached again immediately.
-const HEADROOM_PERCENT: u64 = 5;
+const HEADROOM_PERCENT: u8 = 5;
 /// Timeout for a manager to report which images the services need.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The images that service revisions refer to. The session requests them from its manager when the disk is nearly full.
+/// The images that service revisions refer to. The session requests them from its manager before each collection.
 #[derive(Default)]
 pub struct RevisionImages {
     pub refresh_requested: Notify,
     pub latest_list: watch::Sender<KeptImages>,
 }
 
-/// Removes unused images whenever the disk usage exceeds `limit_percent`. Never returns.
-pub async fn run_image_gc(
-    node: Arc<Node>,
-    revision_images: Arc<RevisionImages>,
-    limit_percent: u8,
-) {
+/// Removes unused images when they are due. Never returns.
+pub async fn run_image_gc(node: Arc<Node>, revision_images: Arc<RevisionImages>) {
     let Some(store_access) = node.drivers.images.store_access() else { return };
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut built_images_due_at = Instant::now() + BUILT_IMAGE_RETENTION;
     loop {
-        tick.tick().await;
+        let are_built_images_due = tick.tick().await >= built_images_due_at;
+        if are_built_images_due {
+            built_images_due_at = Instant::now() + BUILT_IMAGE_RETENTION;
+        }
         if let Err(error) =
-            collect_garbage(&node.data, &revision_images, store_access, limit_percent).await
+            collect_garbage(&node.data, &revision_images, store_access, are_built_images_due).await
         {
             tracing::warn!(error = error_chain(&error), "image garbage collection failed");
         }
     }
 }
 
+/// Returns whether the disk has room for a spare copy of an image. Spares cannot be evicted, so they stop short of the
+/// limit.
+pub fn has_room_for_spare(space: StoreCapacity, limit_percent: u8) -> bool {
+    limit_percent >= 100
+        || !is_above_disk_limit(space, limit_percent.saturating_sub(HEADROOM_PERCENT))
+}
+
+fn is_above_disk_limit(space: StoreCapacity, limit_percent: u8) -> bool {
+    limit_percent < 100
+        && space.free_bytes < space.total_bytes / 100 * u64::from(100 - limit_percent)
+}
+
 async fn collect_garbage(
     data: &DataDir,
     revision_images: &RevisionImages,
-    StoreAccess { store, .. }: StoreAccess<'_>,
-    limit_percent: u8,
+    StoreAccess { store, disk_limit_percent, .. }: StoreAccess<'_>,
+    are_built_images_due: bool,
 ) -> Result<(), cluster_image::ImageError> {
     let space = store.capacity().await?;
-    let percent = |percent: u64| space.total_bytes / 100 * percent;
-    let min_free_percent = 100 - u64::from(limit_percent.min(100));
-    if limit_percent >= 100 || space.free_bytes >= percent(min_free_percent) {
+    let is_nearly_full = is_above_disk_limit(space, disk_limit_percent);
+    if !(is_nearly_full || are_built_images_due && store.has_built_images()) {
         return Ok(());
     }
     let mut updates = revision_images.latest_list.subscribe();
     revision_images.refresh_requested.notify_one();
     if timeout(MANAGER_TIMEOUT, updates.changed()).await.is_err() {
-        tracing::warn!("disk is nearly full, but no manager reported which images to keep");
+        tracing::warn!(
+            "no unused images were removed, because no manager reported which images to keep"
+        );
         return Ok(());
     }
     let revision_list = updates.borrow().clone();
     let needed = super::images_to_keep(data, &revision_list).await;
-    // Keep all images that were loaded from archives: no registry may have them, so they could not be pulled again.
-    let needed = KeepSet { keep_loaded_images: true, ..needed };
-    let freed = store
-        .reclaim_space(needed, percent((min_free_percent + HEADROOM_PERCENT).min(100)))
-        .await?;
-    if freed.bytes > 0 {
+    let mut freed = vec![store.prune_built(needed.clone(), BUILT_IMAGE_RETENTION).await?];
+    if is_nearly_full {
+        // Keep all images that were loaded from archives: no registry may have them, so they could not be pulled again.
+        let needed = KeepSet { keep_loaded_images: true, ..needed };
+        let free_percent = u64::from(100 - disk_limit_percent + HEADROOM_PERCENT).min(100);
+        freed.push(store.reclaim_space(needed, space.total_bytes / 100 * free_percent).await?);
+    }
+    for freed in freed.iter().filter(|freed| freed.bytes > 0) {
         tracing::info!(
             images = freed.references,
             bytes = freed.bytes,

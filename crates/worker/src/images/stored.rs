@@ -19,6 +19,7 @@ pub struct StoredImages {
     pub store: ImageStore,
     pub registry_options: RegistryOptions,
     pub logins: RegistryLogins,
+    pub disk_limit_percent: u8,
 }
 
 #[async_trait]
@@ -41,7 +42,11 @@ impl ImageProvider for StoredImages {
     }
 
     fn store_access(&self) -> Option<StoreAccess<'_>> {
-        Some(StoreAccess { store: &self.store, registries: &self.registry_options })
+        Some(StoreAccess {
+            store: &self.store,
+            registries: &self.registry_options,
+            disk_limit_percent: self.disk_limit_percent,
+        })
     }
 
     fn set_registry_logins(&self, logins: pb::Logins) {

@@ -1,4 +1,4 @@
-//! Handles managers' requests about this node's images: resolve, list, load and remove. The same request type is also
+//! Handles managers' requests about this node's images: resolve, list, load, prefetch and remove. The same request type is also
 //! used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
 
 use std::io::{self, Read};
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::{OnError, Scope, error_chain};
-use cluster_image::{ImageReference, ImageStore};
+use cluster_image::{ArchiveKind, ImageReference, ImageStore, PullPolicy};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
@@ -17,11 +17,15 @@ use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc};
 use tonic::transport::Channel;
 
-use crate::images::{RegistryLogins, images_in_use, images_to_keep, short_pull_error};
+use crate::images::{
+    RegistryLogins, has_room_for_spare, images_in_use, images_to_keep, short_pull_error,
+};
 use crate::node::{Node, StoreAccess};
 
 /// Maximum number of requests handled concurrently; further requests wait.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
+/// Like [`MAX_CONCURRENT_REQUESTS`], for prefetches. They take long, and must not delay the requests of users.
+const MAX_CONCURRENT_PREFETCHES: usize = 2;
 /// Maximum number of replies queued for the session.
 const MAX_QUEUED_REPLIES: usize = 64;
 /// Timeout for resolving a tag at the registry. It is short because a user who creates a service is waiting.
@@ -46,6 +50,8 @@ enum RequestError {
     Manager(#[from] tonic::Status),
     #[error("this worker has no image store")]
     NoStore,
+    #[error("the disk is nearly full")]
+    DiskNearlyFull,
     #[error("{0} does not answer in time")]
     RegistryTimeout(String),
     #[error("{}", cluster_wire::legacy::image_absent_error(.0))]
@@ -65,6 +71,7 @@ pub struct ImageRequests {
     channel: Channel,
     scope: Scope,
     permits: Arc<Semaphore>,
+    prefetch_permits: Arc<Semaphore>,
     replies: mpsc::Sender<pb::ImageReply>,
     pub finished_replies: mpsc::Receiver<pb::ImageReply>,
 }
@@ -83,6 +90,7 @@ impl ImageRequests {
             channel,
             scope,
             permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            prefetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PREFETCHES)),
             replies,
             finished_replies,
         }
@@ -91,7 +99,9 @@ impl ImageRequests {
     pub fn start(&self, request: pb::ImageRequest) {
         let (node, volumes, channel) =
             (self.node.clone(), self.volumes.clone(), self.channel.clone());
-        let (permits, replies) = (self.permits.clone(), self.replies.clone());
+        let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_)));
+        let permits = if is_prefetch { &self.prefetch_permits } else { &self.permits };
+        let (permits, replies) = (permits.clone(), self.replies.clone());
         self.scope.spawn("image request", OnError::Log, async move {
             let Ok(_permit) = permits.acquire().await else { return };
             let request_id = request.request_id.clone();
@@ -124,14 +134,14 @@ async fn handle(
             Box::pin(backup::list(&volumes.node, repository)).await?;
         return Ok(pb::ImageReply { backups, foreign_backup_ids, ..pb::ImageReply::default() });
     }
-    let StoreAccess { store, registries } =
-        node.drivers.images.store_access().ok_or(RequestError::NoStore)?;
+    let access = node.drivers.images.store_access().ok_or(RequestError::NoStore)?;
+    let StoreAccess { store, registries, disk_limit_percent } = access;
+    let logins = RegistryLogins::default();
+    logins.replace_all(request.logins.unwrap_or_default());
     let mut reply = pb::ImageReply::default();
     match request.ask {
         Some(Ask::Resolve(image)) => {
             let reference: ImageReference = image.parse()?;
-            let logins = RegistryLogins::default();
-            logins.replace_all(request.logins.unwrap_or_default());
             let resolving =
                 store.resolve_digest(&reference, registries, logins.for_image(&reference));
             let resolved = tokio::time::timeout(RESOLVE_TIMEOUT, resolving).await;
@@ -183,33 +193,66 @@ async fn handle(
             }
         }
         Some(Ask::Load(archive_id)) => {
-            let request = pb::FetchArchiveRequest { archive_id };
-            let chunks = DispatcherClient::new(channel).fetch_archive(request).await;
-            let mut chunks = chunks?.into_inner();
-            let (sender, archive) = ArchiveReader::new();
-            let download = async move {
-                loop {
-                    let chunk = match chunks.message().await {
-                        Ok(Some(pb::ArchivePart { last: true, .. })) => return,
-                        Ok(Some(part)) => Ok(part.chunk),
-                        Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
-                        Err(status) => Err(io::Error::other(status.message().to_owned())),
-                    };
-                    let failed = chunk.is_err();
-                    if sender.send(chunk).await.is_err() || failed {
-                        return;
-                    }
-                }
-            };
-            let (loaded, ()) = tokio::join!(store.import_from(archive), download);
-            let names = loaded?.into_iter().flat_map(|image| image.names);
-            reply.names = names.map(|name| name.to_string()).collect();
+            let kind = if request.built { ArchiveKind::Built } else { ArchiveKind::Complete };
+            reply.names = load_archive(access, channel, archive_id, kind).await?;
+        }
+        Some(Ask::ServableLayers(pb::LayerList { mut diff_ids })) => {
+            diff_ids.retain(|diff_id| {
+                diff_id.parse().is_ok_and(|diff_id| store.can_serve_layer(&diff_id))
+            });
+            reply.names = diff_ids;
+        }
+        Some(Ask::Prefetch(image)) => {
+            let reference: ImageReference = image.parse()?;
+            let is_nearly_full = !has_room_for_spare(store.capacity().await?, disk_limit_percent);
+            if is_nearly_full && store.find_local(&reference).await?.is_none() {
+                return Err(RequestError::DiskNearlyFull);
+            }
+            let login = logins.for_image(&reference);
+            store.ensure_image(&reference, PullPolicy::Missing, registries, login, None).await?;
         }
         Some(Ask::Measure(_) | Ask::ListBackups(_)) | None => {
             return Err(RequestError::Unsupported);
         }
     }
     Ok(reply)
+}
+
+/// Downloads an archive from the manager and imports it. Returns the names of its images.
+async fn load_archive(
+    StoreAccess { store, registries, .. }: StoreAccess<'_>,
+    channel: Channel,
+    archive_id: String,
+    kind: ArchiveKind,
+) -> Result<Vec<String>, RequestError> {
+    let request = pb::FetchArchiveRequest { archive_id };
+    let mut chunks = DispatcherClient::new(channel).fetch_archive(request).await?.into_inner();
+    let (sender, archive) = ArchiveReader::new();
+    let download = async move {
+        loop {
+            let chunk = match chunks.message().await {
+                Ok(Some(pb::ArchivePart { last: true, .. })) => return,
+                Ok(Some(part)) => Ok(part.chunk),
+                Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
+                Err(status) => Err(io::Error::other(status.message().to_owned())),
+            };
+            let failed = chunk.is_err();
+            if sender.send(chunk).await.is_err() || failed {
+                return;
+            }
+        }
+    };
+    let (images, ()) = tokio::join!(store.import_from(archive, kind), download);
+    let mut names = Vec::new();
+    for image in images? {
+        if let Some(name) = image.names.first().filter(|_| kind == ArchiveKind::Built) {
+            // The pull fetches the layers that the archive left out from other workers.
+            let pinned = name.pinned(image.digest);
+            store.ensure_image(&pinned, PullPolicy::Always, registries, None, None).await?;
+        }
+        names.extend(image.names.iter().map(ToString::to_string));
+    }
+    Ok(names)
 }
 
 async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig, RequestError> {

@@ -47,6 +47,8 @@ pub trait ImageProvider: Send + Sync {
 pub struct StoreAccess<'a> {
     pub store: &'a ImageStore,
     pub registries: &'a RegistryOptions,
+    /// The disk usage above which unused images are removed, and none is fetched ahead of need.
+    pub disk_limit_percent: u8,
 }
 
 /// The result of attaching a container to a network.

@@ -356,6 +356,13 @@ impl pb::dispatcher_server::Dispatcher for MockService {
         Err(Status::unimplemented("this manager has no Docker API"))
     }
 
+    async fn find_image_peers(
+        &self,
+        _: Request<pb::FindImagePeersRequest>,
+    ) -> Result<Response<pb::FindImagePeersResponse>, Status> {
+        Ok(Response::new(pb::FindImagePeersResponse::default()))
+    }
+
     /// Echoes the request's fields in the response.
     async fn call_hook(
         &self,

@@ -149,6 +149,8 @@ async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()
     count!("ListVolumes", list_volumes(volumes).volumes >= services);
     count!("ListNodes", list_nodes(pb::ListNodesRequest::default()).nodes >= tenth);
     count!("ListImages", list_images(pb::ListImagesRequest::default()).nodes >= tenth);
+    let layers = pb::ListMissingLayersRequest { diff_ids: vec![format!("sha256:{:064}", 0)] };
+    count!("ListMissingLayers", list_missing_layers(layers).diff_ids >= 1);
     count!("ListNetworks", list_networks(pb::ListNetworksRequest::default()).networks >= tenth);
     count!(
         "ListQueuedChanges",

@@ -30,6 +30,11 @@ pub fn cargo_deny() -> Result<PathBuf> {
     ensure("cargo-deny", "cargo-deny ==0.19.0")
 }
 
+/// Installs the linter for the workflows in `.github`.
+pub fn actionlint() -> Result<PathBuf> {
+    ensure("actionlint", "actionlint 1.7.*")
+}
+
 /// Installs a package unless it is already installed, and returns the path of its binary.
 fn ensure(name: &str, package: &str) -> Result<PathBuf> {
     let dir = cargo::metadata()?.target_directory.join("tools").join(name);

@@ -16,11 +16,13 @@ pub struct RequiredTool {
 /// Debian 12. They leave Debian's revision open, because a security update removes the previous one from the mirrors.
 /// Their dependencies are not resolved, so the lists below name the libraries that a minimal system lacks.
 pub const UNPACKED: &[(&str, &str)] = &[
+    ("buildah", "1.28.2*"),
     ("busybox-static", "*"),
     ("containerd", "1.6.20*"),
     ("docker-registry", "2.8.2*"),
     ("docker.io", "20.10.24*"),
     ("openssh-server", "1:9.2p1*"),
+    ("podman", "4.3.1*"),
     ("prometheus", "2.42.0*"),
     ("prometheus-node-exporter", "1.5.0*"),
     ("rsyslog", "8.2302.0*"),
@@ -167,9 +169,35 @@ pub const DATA: &[RequiredTool] = &[
         package: "socat",
         purpose: "reaching SQLite and the S3 server",
     },
-    RequiredTool { program: "sshd", package: "openssh-server", purpose: "backups over SFTP" },
+];
+
+/// The SSH server and client.
+pub const SSH: &[RequiredTool] = &[
+    RequiredTool {
+        program: "sshd",
+        package: "openssh-server",
+        purpose: "SFTP backups and SSH contexts",
+    },
     RequiredTool { program: "", package: "libwrap0", purpose: "sshd" },
-    RequiredTool { program: "ssh", package: "openssh-client", purpose: "backups over SFTP" },
+    RequiredTool {
+        program: "ssh",
+        package: "openssh-client",
+        purpose: "SFTP backups and SSH contexts",
+    },
+];
+
+/// The image builders besides Docker.
+pub const BUILDERS: &[RequiredTool] = &[
+    RequiredTool { program: "podman", package: "podman", purpose: "building images" },
+    RequiredTool { program: "buildah", package: "buildah", purpose: "building images" },
+    RequiredTool { program: "conmon", package: "conmon", purpose: "podman" },
+    RequiredTool {
+        program: "",
+        package: "golang-github-containers-common",
+        purpose: "podman and buildah",
+    },
+    RequiredTool { program: "", package: "libgpgme11", purpose: "podman and buildah" },
+    RequiredTool { program: "", package: "libsubid4", purpose: "podman and buildah" },
 ];
 
 /// Programs that read and produce metrics.

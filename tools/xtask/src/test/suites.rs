@@ -87,6 +87,7 @@ const CLUSTER: TestSuite = TestSuite {
         "cluster-tests::it failures::",
         "cluster-tests::it data_dirs::",
         "cluster-tests::it init_and_join::",
+        "cluster-tests::it ssh::",
         "cluster-tests::it host_configs::",
         "cluster-tests::it managers::",
         "cluster-tests::it panics::",
@@ -97,7 +98,7 @@ const CLUSTER: TestSuite = TestSuite {
         "cluster-worker::it containers::task_is_fenced_when_heartbeats_go_unacknowledged",
         "cluster-worker::it containers::fencing_without_managers_is_reported_later",
     ],
-    tools: &[setup::REGISTRY, setup::WIREGUARD],
+    tools: &[setup::REGISTRY, setup::SSH, setup::WIREGUARD],
     prepare: |_| Ok(()),
     commands: &[],
 };
@@ -114,6 +115,9 @@ const SERVICES: TestSuite = TestSuite {
         "cluster-tests::it log_follow::",
         "cluster-tests::it health::",
         "cluster-tests::it images::",
+        "cluster-tests::it image_copies::",
+        "cluster-tests::it port_forward::",
+        "cluster-tests::it projects::",
         "cluster-tests::it logs::",
         "cluster-tests::it manual::",
         "cluster-tests::it modes::",
@@ -170,7 +174,7 @@ const DATA: TestSuite = TestSuite {
         "cluster-tests::software moves::",
         "cluster-worker::it backups::locks::",
     ],
-    tools: &[setup::DATA, python::TOOLS],
+    tools: &[setup::DATA, setup::SSH, python::TOOLS],
     prepare: |_| {
         python::moto()?;
         images::build(&["postgres", "guestbook", "mariadb", "redis", "sqlite"]).map(drop)
@@ -180,9 +184,16 @@ const DATA: TestSuite = TestSuite {
 
 const DOCKER: TestSuite = TestSuite {
     name: "docker",
-    description: "Docker's API with its real clients, and imports from dockerd",
+    description: "Docker's API with its real clients, imports from dockerd, and image builds",
     tests: &["cluster-tests::software docker::"],
-    tools: &[setup::DOCKER, setup::DATA, setup::PROMETHEUS, python::TOOLS],
+    tools: &[
+        setup::DOCKER,
+        setup::BUILDERS,
+        setup::DATA,
+        setup::SSH,
+        setup::PROMETHEUS,
+        python::TOOLS,
+    ],
     prepare: |_| {
         docker_clients::ensure()?;
         conda::traefik()?;
@@ -203,7 +214,7 @@ const MONITORING: TestSuite = TestSuite {
         "cluster-worker::cluster_worker forwarding::tests::real::",
         "cluster-worker::it measure::",
     ],
-    tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, python::TOOLS],
+    tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, setup::SSH, python::TOOLS],
     prepare: |_| python::moto().and_then(|_| python::otlp()).map(drop),
     commands: &[],
 };
@@ -220,7 +231,11 @@ const SOFTWARE: TestSuite = TestSuite {
 const RELEASE: TestSuite = TestSuite {
     name: "release",
     description: "Data and upgrades of earlier releases, packages, scripts and dependencies",
-    tests: &["cluster-tests::it releases::", "cluster-tests::promises "],
+    tests: &[
+        "cluster-tests::it install_script::",
+        "cluster-tests::it releases::",
+        "cluster-tests::promises ",
+    ],
     tools: &[setup::XZ, python::TOOLS],
     prepare: |_| Ok(()),
     commands: &[

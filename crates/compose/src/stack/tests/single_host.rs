@@ -229,10 +229,39 @@ networks: {back: {ipam: {config: [{subnet: 172.22.1.0/24}]}}}
 }
 
 #[test]
-fn service_with_unbuilt_image_is_still_parsed() {
-    let stack = stack("services:\n  Web: {build: ., ports: ['80:80']}\n").unwrap();
-    assert_eq!(container(stack.services[0].spec.clone()).image, "shop_web");
-    assert!(stack.missing_prerequisites[0].to_string().contains("push the image"));
+fn only_a_service_without_an_image_is_built_by_default() {
+    let stack = stack(
+        "services:
+  Web: {build: {context: ., target: release, no_cache: true}, platform: linux/arm64}
+  api: {build: ., image: api}
+",
+    )
+    .unwrap();
+    let build =
+        |key: &str| stack.services.iter().find(|service| service.key == key).unwrap().build.clone();
+    let web = build("Web").unwrap();
+    assert_eq!(web.platform.as_deref(), Some("linux/arm64"));
+    assert_eq!(web.options, [("--target", Some("release".to_owned())), ("--no-cache", None)]);
+    assert!(build("api").is_none() && stack.missing_prerequisites.is_empty());
+}
+
+#[test]
+fn schedule_makes_a_job_and_its_errors_name_the_key() {
+    let with_schedule = |schedule: &str| {
+        stack(&format!("services:\n  dump: {{image: a, x-schedule: {schedule}}}\n"))
+    };
+    for schedule in ["'30 2 * * *'", "{cron: '30 2 * * *', overlap: forbid}"] {
+        let service = with_schedule(schedule).unwrap().services.remove(0);
+        assert!(service.is_job());
+        assert_eq!(service.spec.job.unwrap().schedule.unwrap().cron, "30 2 * * *");
+    }
+    for (schedule, key) in [
+        ("{overlap: forbid}", "x-schedule"),
+        ("{cron: '@daily', overlap: no}", "x-schedule.overlap"),
+    ] {
+        let error = with_schedule(schedule).err().unwrap().to_string();
+        assert!(error.contains(key), "{error}");
+    }
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `cluster snapshot save|inspect|restore`
 
 mod inspect;
+#[cfg(target_os = "linux")]
 mod restore;
 mod save;
 #[cfg(test)]
@@ -24,6 +25,7 @@ pub enum SnapshotCommand {
     /// Check a snapshot file and show its content; needs no cluster
     Inspect(inspect::SnapshotInspectArgs),
     /// Create a new cluster from a snapshot file, on the machine of its first manager
+    #[cfg(target_os = "linux")]
     Restore(restore::SnapshotRestoreArgs),
 }
 
@@ -31,6 +33,7 @@ pub async fn run(verb: &SnapshotCommand, invocation: &mut Invocation) -> Result<
     match verb {
         SnapshotCommand::Save(args) => save::run(args, invocation).await,
         SnapshotCommand::Inspect(args) => inspect::run(args, invocation),
+        #[cfg(target_os = "linux")]
         SnapshotCommand::Restore(args) => restore::run(args, invocation),
     }
 }

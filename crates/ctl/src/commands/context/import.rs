@@ -4,8 +4,10 @@ use std::path::PathBuf;
 
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};
+use cluster_client::ssh::{SshAccess, parse_host};
 use cluster_identity::{Context, LeafCertificate};
 
+#[cfg(target_os = "linux")]
 use crate::commands::lab::context::local_manager_addresses;
 use crate::invocation::Invocation;
 
@@ -21,6 +23,10 @@ pub struct ContextImportArgs {
     /// Look for managers here first; may be repeated. Use it if the addresses in the file are out of date
     #[arg(long, value_name = "IP:PORT")]
     manager: Vec<String>,
+
+    /// Connect only through this SSH host, which must reach the managers; may be repeated, for failover
+    #[arg(long, value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
+    ssh: Vec<String>,
 
     /// Replace a context of the same name, even if it belongs to another cluster
     #[arg(long)]
@@ -41,6 +47,10 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
     let store = Store::of_user()?;
     let user_change = detect_user_change(&store, &context);
     store.save(&context, args.force)?;
+    if !args.ssh.is_empty() {
+        let ssh = SshAccess::new(args.ssh.clone(), false);
+        ssh.save(&store.path(&context.name), &context.cluster_id)?;
+    }
     if let Some((old_user, new_user)) = user_change {
         invocation.printer.message(&format!(
             "notice: `{}` was the context of {old_user}, and is that of {new_user} now; next time, --name keeps both",
@@ -49,6 +59,12 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
     }
     store.set_current(&context.name)?;
     invocation.printer.print_line(&context.name)
+}
+
+/// Only Linux can run a lab.
+#[cfg(not(target_os = "linux"))]
+fn local_manager_addresses(_cluster_id: &str) -> Option<Vec<String>> {
+    None
 }
 
 /// Returns the old and the new user if `context` would replace a stored context of another user.

@@ -1,7 +1,7 @@
 //! `context show [NAME]`
 
 use cluster_client::Error;
-use cluster_client::contexts::Store;
+use cluster_client::contexts::{self, Selection};
 use serde::Serialize;
 
 use crate::invocation::Invocation;
@@ -23,6 +23,8 @@ struct ContextView {
     name: String,
     cluster_id: String,
     managers: Vec<String>,
+    /// The SSH hosts through which the managers are reached.
+    ssh_hosts: Vec<String>,
     role: String,
     certificate_id: String,
     /// Empty if the certificate names no user, as in `admin.json`.
@@ -31,14 +33,17 @@ struct ContextView {
 }
 
 pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let context = match &args.name {
-        Some(name) => Store::of_user()?.load(name)?,
-        None => invocation.global.context_selection().load()?,
+    let selection = match &args.name {
+        Some(name) => Selection { name: Some(name.clone()), file: None },
+        None => invocation.global.context_selection(),
     };
+    let context = selection.load()?;
+    let ssh = contexts::ssh_access(&selection.path()?, &context)?;
     let identity = context.identity().map_err(|error| Error::caused(&error))?;
     let leaf = identity.leaf().map_err(|error| Error::caused(&error))?;
     let view = ContextView {
         managers: context.contacts(),
+        ssh_hosts: ssh.hosts,
         name: context.name,
         cluster_id: context.cluster_id,
         role: identity.role.to_string(),
@@ -49,7 +54,7 @@ pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Er
     if args.output == OutputFormat::Json {
         return invocation.printer.json(&view);
     }
-    let text = format_pairs(&[
+    let mut pairs = vec![
         ("name", view.name),
         ("cluster", view.cluster_id),
         ("managers", view.managers.join(", ")),
@@ -57,6 +62,10 @@ pub fn run(args: &ContextShowArgs, invocation: &mut Invocation) -> Result<(), Er
         ("certificate", view.certificate_id),
         ("user", if view.user.is_empty() { "that of admin.json".to_owned() } else { view.user }),
         ("expires", format_rfc3339(view.expires_at_ms)),
-    ]);
-    invocation.printer.write_stdout(text.as_bytes())
+    ];
+    if !view.ssh_hosts.is_empty() {
+        let condition = if ssh.tries_direct_first { " (if a direct connection fails)" } else { "" };
+        pairs.push(("through ssh", view.ssh_hosts.join(", ") + condition));
+    }
+    invocation.printer.write_stdout(format_pairs(&pairs).as_bytes())
 }

@@ -95,6 +95,21 @@ impl ExecStreams {
     }
 }
 
+/// Relays a local TCP connection over an exec that forwards a port, until the task closes its side.
+pub async fn relay_connection(
+    socket: tokio::net::TcpStream,
+    requests: mpsc::Sender<ExecRequest>,
+    responses: Streaming<ExecResponse>,
+) -> Result<ExecEnded, Error> {
+    let (credit, transferred_bytes) = (Semaphore::new(0), AtomicU64::new(0));
+    let (reader, writer) = socket.into_split();
+    let error_output = Box::new(tokio::io::sink());
+    tokio::select! {
+        ended = receive_output(responses, &credit, Box::new(writer), error_output, false, &transferred_bytes) => ended,
+        never = send_input(Some(Box::new(reader)), &credit, &requests, &transferred_bytes) => match never {},
+    }
+}
+
 async fn receive_output(
     mut responses: Streaming<ExecResponse>,
     credit: &Semaphore,

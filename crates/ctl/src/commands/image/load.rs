@@ -18,8 +18,10 @@ const CHUNK_BYTES: usize = 256 * 1024;
 const MAX_QUEUED_CHUNKS: usize = 8;
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Workers that join later do not have the image. If services should run on \
-                        them, push the image to a registry.")]
+#[command(
+    after_help = "A worker that is down or joins later fetches the image from another worker when a \
+                        task needs it."
+)]
 pub struct ImageLoadArgs {
     /// An archive of `docker save`, Podman, skopeo, BuildKit or Bazel, compressed or not; -:
     /// standard input; if there is no such file, an image of this machine's Docker or Podman
@@ -54,12 +56,23 @@ pub async fn load_on_workers(
     mut client: Client,
     archive: ArchiveReader,
     node: Option<&str>,
+    on_loaded: impl FnMut(&str),
+) -> Result<Vec<NodeImages>, Error> {
+    let options =
+        LoadImagesRequest { node: node.unwrap_or_default().to_owned(), ..Default::default() };
+    upload_archive(&mut client, archive, options, on_loaded).await
+}
+
+/// Like [`load_on_workers`], with the options of the request's first message.
+pub async fn upload_archive(
+    client: &mut Client,
+    archive: ArchiveReader,
+    options: LoadImagesRequest,
     mut on_loaded: impl FnMut(&str),
 ) -> Result<Vec<NodeImages>, Error> {
     let (sender, request_stream) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let node = node.unwrap_or_default().to_owned();
     // Use a dedicated thread, because reading from a pipe may block.
-    let reader_thread = std::thread::spawn(move || send_chunks(archive, node, &sender));
+    let reader_thread = std::thread::spawn(move || send_chunks(archive, options, &sender));
     let responses = client.load_images(request_stream).await;
     let mut responses = match (responses, reader_thread.is_finished()) {
         (Ok(responses), _) => responses,
@@ -93,16 +106,15 @@ pub fn image_names(nodes: &[NodeImages]) -> Vec<&str> {
 
 fn send_chunks(
     mut archive: ArchiveReader,
-    node: String,
+    mut options: LoadImagesRequest,
     sender: &mpsc::Sender<LoadImagesRequest>,
 ) -> Result<(), Error> {
-    let mut node = Some(node);
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         let read_result = archive.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
         read_result
             .map_err(|error| Error::refused("reading the archive").cause(error.to_string()))?;
-        let request = LoadImagesRequest { node: node.take().unwrap_or_default(), chunk };
+        let request = LoadImagesRequest { chunk, ..std::mem::take(&mut options) };
         // If the receiver is gone, the request has ended, and its error gives the reason.
         if request.chunk.is_empty() || sender.blocking_send(request).is_err() {
             return Ok(());

@@ -77,7 +77,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     }
     let deadline_ms = request.drain_deadline_ms;
     client.update_node(request).await?;
-    invocation.printer.print_line(&node.id)?;
+    invocation.printer.print_result(&node.id, &format!("node {} is draining", node.name))?;
     if let Some(deadline_ms) = deadline_ms {
         let (name, after) = (&node.name, duration::format_exact(deadline_ms));
         invocation.printer.message(&format!(

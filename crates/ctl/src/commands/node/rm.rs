@@ -3,6 +3,7 @@
 use cluster_client::Error;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{GetNodeRequest, RemoveNodeRequest};
+use cluster_wire::states::{HasState, NodeRole, NodeState};
 
 use crate::invocation::{Invocation, for_each};
 
@@ -23,6 +24,14 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
     for_each(invocation, &args.nodes, async |invocation, name| {
         let request = GetNodeRequest { node: name.clone(), stale: false };
         let node = client.get_node(request).await?.node.unwrap_or_default();
+        // A machine's name selects its worker. If the machine also has a manager, remove that first: a failure then
+        // leaves the name usable for a repeated command.
+        if node.name == *name && node.is(NodeRole::Worker) && (node.is(NodeState::Down) || args.force) {
+            let nodes = client.all_nodes(false).await?.into_iter();
+            for manager in nodes.filter(|other| other.name == *name && other.is(NodeRole::Manager)) {
+                client.remove_node(RemoveNodeRequest { node: manager.id, force: args.force }).await?;
+            }
+        }
         let request = RemoveNodeRequest { node: node.id, force: args.force };
         let removed = client.remove_node(request).await?;
         if !removed.certificates.is_empty() {
@@ -42,7 +51,7 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
                 one_line(&removed.set_aside.join(", "))
             ));
         }
-        invocation.printer.print_line(&removed.id)
+        invocation.printer.print_result(&removed.id, &format!("node {} is removed", node.name))
     })
     .await
 }

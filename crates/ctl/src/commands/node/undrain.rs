@@ -28,7 +28,7 @@ pub async fn run(args: &NodeUndrainArgs, invocation: &mut Invocation) -> Result<
             ..Default::default()
         };
         client.update_node(request).await?;
-        invocation.printer.print_line(&node.id)
+        invocation.printer.print_result(&node.id, &format!("node {} accepts tasks", node.name))
     })
     .await
 }

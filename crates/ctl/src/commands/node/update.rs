@@ -62,5 +62,5 @@ pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(
             ..Default::default()
         })
         .await?;
-    invocation.printer.print_line(&node.id)
+    invocation.printer.print_result(&node.id, &format!("node {} is updated", node.name))
 }

@@ -24,8 +24,8 @@ pub use self::goal::ConvergenceGoal;
 pub use self::ports::{PortBaseline, verify_ports};
 use super::image_hints;
 use crate::commands::route::announce::announce_routes;
-use crate::invocation::Invocation;
-use crate::output::Printer;
+use crate::invocation::{Invocation, for_each};
+use crate::output::{Printer, ServiceStage};
 use crate::progress::{ProgressTracker, ProgressVerdict, ProgressView, WaitLimits, render};
 use crate::text::{format_rfc3339, format_until};
 
@@ -146,14 +146,41 @@ pub async fn wait(
     goal: &ConvergenceGoal,
     wait_args: &WaitArgs,
 ) -> Result<(), Error> {
-    if wait_for_goal(invocation, client, goal, wait_args).await? == ConvergenceOutcome::Interrupted
-    {
+    wait_and_announce(invocation, client, goal, wait_args).await.map(drop)
+}
+
+async fn wait_and_announce(
+    invocation: &mut Invocation,
+    client: &mut Client,
+    goal: &ConvergenceGoal,
+    wait_args: &WaitArgs,
+) -> Result<ConvergenceOutcome, Error> {
+    let outcome = wait_for_goal(invocation, client, goal, wait_args).await?;
+    if outcome == ConvergenceOutcome::Interrupted {
         let line = format!("detached; see `clusterctl service ps {}`", goal.name);
         invocation.printer.message(&line);
     } else if goal.has_routes {
         announce_routes(&[&goal.id], client, &mut invocation.printer, wait_args).await;
     }
-    Ok(())
+    Ok(outcome)
+}
+
+/// Waits for each goal in turn, even after one has failed. Ctrl-C detaches from all of them.
+pub async fn wait_for_each(
+    invocation: &mut Invocation,
+    client: &mut Client,
+    goals: &[ConvergenceGoal],
+    wait_args: &WaitArgs,
+) -> Result<(), Error> {
+    let mut is_detached = false;
+    for_each(invocation, goals, async |invocation, goal| {
+        if !is_detached {
+            is_detached = wait_and_announce(invocation, client, goal, wait_args).await?
+                == ConvergenceOutcome::Interrupted;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Like [`wait`], but leaves it to the caller to handle an interruption and to print the routes.
@@ -181,7 +208,7 @@ async fn wait_and_report(
         report_next_launch(invocation, client, goal, wait_args).await?;
         return Ok(ConvergenceOutcome::Reached);
     }
-    let mut display = ProgressDisplay::new(wait_args.quiet);
+    let mut display = ProgressDisplay::new(&goal.name, wait_args.quiet);
     let printer = &mut invocation.printer;
     let outcome = tokio::select! {
         outcome = watch_with_retry(printer, &mut display, client, goal, wait_args) => outcome,
@@ -190,6 +217,7 @@ async fn wait_and_report(
     match outcome {
         Ok(outcome) => report_outcome(printer, &display, goal, wait_args, outcome),
         Err(error) => {
+            printer.update_board(&goal.name, |row| row.stage = ServiceStage::Failed);
             display.clear_failures(printer);
             if error.exit != Exit::Unreachable {
                 last_lines::print_last_lines(&goal.id, client, invocation).await;
@@ -225,7 +253,12 @@ fn report_outcome(
                 (true, false) => "completed",
                 (false, false) => "converged",
             };
-            format!("service {} {status}", goal.name)
+            let line = format!("service {} {status}", goal.name);
+            if !wait_args.quiet {
+                let status = if status == "converged" { "running" } else { status };
+                printer.service_status(&goal.name, ServiceStage::Done, status, &line);
+            }
+            return;
         }
         WatchOutcome::StillPaused(reason) => format!("service {} is changed; {reason}", goal.name),
         WatchOutcome::AwaitingPromotion => format!(
@@ -234,6 +267,7 @@ fn report_outcome(
             goal.name
         ),
     };
+    printer.update_board(&goal.name, |row| row.stage = ServiceStage::Waiting);
     display.print_unless_quiet(printer, &line);
 }
 
@@ -481,19 +515,26 @@ fn timeout_error(goal: &ConvergenceGoal, reason: &str) -> Error {
     Error::timed_out(format!("service {} did not converge in time: {reason}", goal.name))
 }
 
-/// Displays progress: redrawn in place on a terminal, and otherwise as one line for each change.
+/// Displays progress: on a deploy's board, redrawn in place on a terminal, or else as one line for each change.
 struct ProgressDisplay {
+    service: String,
     quiet: bool,
     last_view: ProgressView,
 }
 
 impl ProgressDisplay {
-    fn new(quiet: bool) -> Self {
-        Self { quiet, last_view: ProgressView::default() }
+    fn new(service: &str, quiet: bool) -> Self {
+        Self { service: service.to_owned(), quiet, last_view: ProgressView::default() }
     }
 
     fn show(&mut self, printer: &mut Printer, progress: ProgressView) {
-        if !self.quiet && progress != self.last_view {
+        let is_on_board = printer.update_board(&self.service, |row| {
+            row.counts =
+                format!("{}/{}", progress.completed.unwrap_or(progress.running), progress.desired);
+            (row.stage, row.status, row.is_watched) =
+                (ServiceStage::Changing, render::one_line_status(&progress), true);
+        });
+        if !is_on_board && !self.quiet && progress != self.last_view {
             if printer.can_redraw() {
                 printer.draw(&render::full_display(&progress, printer.max_live_lines()));
             } else {

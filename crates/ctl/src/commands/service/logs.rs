@@ -23,6 +23,7 @@ use tonic::Streaming;
 use self::flags::LogArgs;
 use self::sanitize::escape_control_chars;
 use super::ps;
+use crate::commands::stack::project::{StackNameArg, qualify_service};
 use crate::invocation::Invocation;
 use crate::local_time::parse_log_time;
 use crate::output::Printer;
@@ -47,7 +48,8 @@ pub struct ServiceLogsArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct StackLogsArgs {
-    stack: String,
+    #[command(flatten)]
+    stack: StackNameArg,
 
     #[command(flatten)]
     log_args: LogArgs,
@@ -84,19 +86,27 @@ pub async fn print_route_logs(
 /// Streams the raw output of a task until the task ends.
 pub async fn follow_task_logs(task: &str, invocation: &mut Invocation) -> Result<(), Error> {
     let log_args = LogArgs { follow: true, raw: true, ..LogArgs::default() };
-    run(&ServiceLogsArgs { object: task.to_owned(), log_args }, invocation).await
+    stream_logs(
+        &log_args,
+        LogsRequest { service: task.to_owned(), ..Default::default() },
+        invocation,
+    )
+    .await
 }
 
 pub async fn print_stack_logs(
     args: &StackLogsArgs,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let target = LogsRequest { stack: args.stack.clone(), ..Default::default() };
+    let target = LogsRequest { stack: args.stack.resolve()?, ..Default::default() };
     stream_logs(&args.log_args, target, invocation).await
 }
 
 pub async fn run(args: &ServiceLogsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let target = LogsRequest { service: args.object.clone(), ..Default::default() };
+    let target = LogsRequest {
+        service: qualify_service(&args.object, invocation).await,
+        ..Default::default()
+    };
     stream_logs(&args.log_args, target, invocation).await
 }
 

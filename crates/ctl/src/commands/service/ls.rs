@@ -3,12 +3,12 @@
 use cluster_client::Error;
 use cluster_client::view::{PortView, ServiceView};
 use cluster_pb::types::v1::Service;
-use cluster_wire::states::{HasState, JobOutcome};
+use cluster_wire::states::{HasState, JobOutcome, RolloutState};
 
 use crate::filter::{FilterKey, apply_filters, has_label};
 use crate::invocation::Invocation;
 use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table};
-use crate::text::format_until;
+use crate::text::{format_until, short_image_name};
 
 #[derive(Debug, clap::Args)]
 pub struct ServiceLsArgs {
@@ -56,7 +56,18 @@ impl ServiceLsArgs {
         for row in rows {
             let (mode, replicas, endpoints) =
                 (format_mode(&row), format_replicas(&row, now), format_endpoints(&row));
-            table.row([row.id, row.name, mode, replicas, row.image, endpoints]);
+            let paused = row.rollout.as_ref().filter(|rollout| {
+                printer.stdout_is_terminal()
+                    && rollout.is_any(&[RolloutState::Paused, RolloutState::PausedByUser])
+            });
+            let replicas = paused
+                .map_or(replicas.clone(), |rollout| format!("{replicas}, {} paused", rollout.kind));
+            let image = if printer.stdout_is_terminal() {
+                short_image_name(&row.image).to_owned()
+            } else {
+                row.image
+            };
+            table.row([row.id, row.name, mode, replicas, image, endpoints]);
         }
         printer.formatted_table(&table, self.list_args.format.as_ref())
     }

@@ -78,6 +78,10 @@ impl TaskListArgs {
         if self.output_args.output == OutputFormat::Json {
             return printer.json(&rows);
         }
+        if printer.stdout_is_terminal() {
+            rows.iter_mut()
+                .for_each(|row| row.image = crate::text::short_image_name(&row.image).to_owned());
+        }
         let table = task_table(&rows, self.no_trunc, invocation.clock.now_ms());
         let is_truncated =
             |row: &TaskView| !self.no_trunc && format_reason(row).chars().count() > REASON_WIDTH;
@@ -110,7 +114,7 @@ fn task_table(rows: &[TaskView], no_trunc: bool, now: u64) -> Table {
         "CURRENT STATE",
         "ERROR/REASON",
     ])
-    .optional_columns(&["IMAGE", "DESIRED STATE", "ID"])
+    .optional_columns(&["DESIRED STATE", "ID", "IMAGE"])
     .wrap_last_column();
     let mut previous: Option<&TaskView> = None;
     for row in rows {

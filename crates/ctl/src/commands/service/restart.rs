@@ -22,21 +22,28 @@ pub struct ServiceRestartArgs {
     wait: WaitArgs,
 }
 
-/// Sends all restart requests first, and then waits for each service.
 pub async fn run(args: &ServiceRestartArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    restart_all(&args.services, &args.wait, invocation).await
+}
+
+/// Sends all restart requests first, and then waits for each service.
+pub async fn restart_all(
+    services: &[String],
+    wait: &WaitArgs,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let mut client = invocation.client()?;
     let mut goals = Vec::new();
-    let request_result = for_each(invocation, &args.services, async |invocation, service| {
+    let request_result = for_each(invocation, services, async |invocation, service| {
         let goal = restart(&mut client, service).await?;
-        invocation.printer.print_line(&goal.id)?;
+        invocation
+            .printer
+            .print_result(&goal.id, &format!("service {} is restarting", goal.name))?;
         goals.push(goal);
         Ok(())
     })
     .await;
-    let wait_result = for_each(invocation, &goals, async |invocation, goal| {
-        converge::wait(invocation, &mut client, goal, &args.wait).await
-    })
-    .await;
+    let wait_result = converge::wait_for_each(invocation, &mut client, &goals, wait).await;
     request_result.and(wait_result)
 }
 

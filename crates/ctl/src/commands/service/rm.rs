@@ -25,7 +25,7 @@ pub async fn run(args: &ServiceRmArgs, invocation: &mut Invocation) -> Result<()
     for_each(invocation, &args.services, async |invocation, service| {
         let request = RemoveServiceRequest { service: service.clone(), version };
         let id = client.remove_service(request).await?.id;
-        invocation.printer.print_line(&id)
+        invocation.printer.print_result(&id, &format!("service {service} is removed"))
     })
     .await
 }

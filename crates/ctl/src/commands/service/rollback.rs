@@ -67,7 +67,9 @@ pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Res
         to: args.to.unwrap_or(0),
     };
     let response = client.roll_back_service(request).await?;
-    invocation.printer.print_line(&service.id)?;
+    invocation
+        .printer
+        .print_result(&service.id, &format!("service {} is rolling back", args.service))?;
     if !args.wait.is_quiet() {
         invocation.printer.message(&format!("rolling back to revision {}", response.revision));
     }

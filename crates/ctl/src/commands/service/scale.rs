@@ -64,7 +64,9 @@ pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result
     let request_result = for_each(invocation, &args.targets, async |invocation, target| {
         let (goal, scale_warnings) = scale(&mut client, target, args).await?;
         warnings::print_warnings(invocation, &scale_warnings);
-        invocation.printer.print_line(&goal.id)?;
+        invocation
+            .printer
+            .print_result(&goal.id, &format!("service {} is being scaled", goal.name))?;
         goals.push(goal);
         Ok(())
     })

@@ -167,6 +167,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
         file_data,
         after: Vec::new(),
         routing,
+        deploy_started_ms: 0,
     };
     let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
     if args.dry_run.dry_run {

@@ -11,6 +11,7 @@ use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, Stack, StackService,
     StoredFile,
 };
+use cluster_model::deploy_record::DeployRecord;
 use cluster_model::secrets::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
@@ -311,6 +312,9 @@ pub fn desired_spec(
         if let Some(previous) = previous.filter(|previous| keeps_version(previous)) {
             (file_use.version, file_use.file) = (previous.version, previous.file);
         }
+    }
+    if let Some(record) = DeployRecord::from_labels(&spec_before.labels) {
+        record.write_to(&mut spec.labels);
     }
     docker_socket::preserve_labels(&mut spec, spec_before);
     list_order::preserve_order(&mut spec, spec_before);

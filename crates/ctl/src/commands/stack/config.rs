@@ -1,6 +1,8 @@
 //! `stack config`: validates the Compose files and prints the merged result.
 
 use cluster_client::Error;
+use cluster_compose::stack::Stack;
+use cluster_compose::{YamlMap, YamlNode, YamlValue};
 
 use super::compare::validate_stack;
 use super::files::{ComposeFileArgs, fail_if_missing, warn_if_missing};
@@ -16,7 +18,7 @@ pub struct StackConfigArgs {
     #[command(flatten)]
     files: ComposeFileArgs,
 
-    /// Images without a name are built, as with `stack deploy --build`
+    /// Services that have both `build` and `image` are built, as with `stack deploy --build`
     #[arg(long)]
     build: bool,
 
@@ -29,6 +31,10 @@ pub struct StackConfigArgs {
     )]
     allow_missing: bool,
 
+    /// Replace `env_file` by its variables, which may contain passwords; this is the default on a terminal
+    #[arg(long)]
+    resolve_env_files: bool,
+
     /// Print only errors and notices
     #[arg(long, short)]
     quiet: bool,
@@ -40,13 +46,34 @@ pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Er
     let stack = project.to_stack_with_notices(invocation)?;
     validate_stack(&stack)?;
     if !args.quiet {
-        invocation
-            .printer
-            .write_stdout(cluster_compose::emit(&project.resolved_document(&stack)).as_bytes())?;
+        let mut document = project.resolved_document(&stack);
+        if args.resolve_env_files || invocation.printer.stdout_is_terminal() {
+            inline_env_files(&mut document, &stack);
+        }
+        invocation.printer.write_stdout(cluster_compose::emit(&document).as_bytes())?;
     }
     if args.allow_missing {
         warn_if_missing(&stack.missing_prerequisites, invocation);
         return Ok(());
     }
     fail_if_missing(&stack.missing_prerequisites)
+}
+
+/// Replaces each service's `env_file` and `environment` by the variables that its tasks get.
+fn inline_env_files(document: &mut YamlNode, stack: &Stack) {
+    let services = document.map_mut().and_then(|root| root.get_mut("services")?.map_mut());
+    let Some(services) = services else { return };
+    for member in &stack.services {
+        let Some(service) = services.get_mut(&member.key).and_then(YamlNode::map_mut) else {
+            continue;
+        };
+        let Some(env_file) = service.remove("env_file") else { continue };
+        let containers = member.spec.task.iter().flat_map(|task| &task.container);
+        let variables = containers.flat_map(|container| &container.env);
+        let mut environment = YamlMap::default();
+        for (name, value) in variables.filter_map(|variable| variable.split_once('=')) {
+            environment.insert(name, env_file.with_text(value));
+        }
+        service.insert("environment", env_file.with_value(YamlValue::YamlMap(environment)));
+    }
 }

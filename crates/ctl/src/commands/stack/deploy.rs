@@ -3,11 +3,13 @@
 //! *Flow.* The command first reads and validates all input. It then creates networks, secrets and configs, updates
 //! volumes, and finally deploys the services (see `steps`).
 
+mod board;
 mod order;
 mod revisions;
 mod steps;
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StoredFile};
@@ -24,13 +26,16 @@ use super::compare::{
 };
 use super::files::{ComposeFileArgs, fail_if_missing};
 use super::{build, forecast, protection, queue, routes, teardown};
-use crate::commands::service::converge::WaitArgs;
+use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 #[command(
+    before_help = "Examples:\n  clusterctl stack deploy                      # compose.yaml of this directory\n  \
+                   clusterctl stack deploy -c prod.yaml shop    # another file, and a name for the stack\n  \
+                   clusterctl stack deploy --dry-run            # show which tasks would start and stop",
     after_help = "Changes only what differs from the file: the same file again restarts nothing. The managers start and \
                   update services after those that they depend on; if one fails, its dependents stay as they were. \
                   Ctrl-C and --detach only end the wait; `clusterctl stack cancel` withdraws what has not begun. \
@@ -40,8 +45,8 @@ pub struct StackDeployArgs {
     #[command(flatten)]
     files: ComposeFileArgs,
 
-    /// Build the images that the file says how to build, with this machine's Docker or Podman, and hand them to the
-    /// workers
+    /// Also build the services that have both `build` and `image`; services with only `build` are always built, with
+    /// this machine's Docker, Podman or Buildah [env: CLUSTERCTL_BUILDER]
     #[arg(long)]
     build: bool,
 
@@ -75,6 +80,7 @@ pub struct StackDeployArgs {
 }
 
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let started = Instant::now();
     let mut project = args.files.load_project()?;
     project.builds_images = args.build;
     // Report errors in the file before contacting a manager.
@@ -102,6 +108,9 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
     protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
     if args.dry_run.dry_run {
+        build::assume_deployed_images(&mut stack, &cluster)
+            .iter()
+            .for_each(|line| invocation.printer.message(line));
         uncompared_secrets_notice(&stack, &cluster)
             .iter()
             .for_each(|line| invocation.printer.message(line));
@@ -119,7 +128,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     fail_if_missing(&stack.missing_prerequisites)?;
     dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
         .await?;
-    build::build_images(&mut stack, invocation).await?;
+    build::build_images(&mut stack, &mut client, invocation).await?;
     // This deploy supersedes any earlier one, so cancel the changes that are still queued. One of them may have been
     // applied since the services were read, so read the services again.
     let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
@@ -147,9 +156,27 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
     let mut deploy = StackDeployment::new(args, &stack, cluster, file_versions, client)?;
-    deploy.write_all(invocation).await?;
-    deploy.finish(invocation).await?;
-    invocation.printer.print_line(&stack.name)
+    let names = stack.services.iter().map(|member| member.spec.name.clone());
+    let shows_progress = !args.wait.is_detached() && !args.wait.is_quiet();
+    let board = shows_progress.then(|| invocation.printer.start_board(names)).flatten();
+    let poll_client = invocation.client()?;
+    let result = tokio::select! {
+        result = Box::pin(async {
+            deploy.write_all(invocation).await?;
+            deploy.finish(invocation).await
+        }) => result,
+        never = Box::pin(board::poll_services(board, poll_client)) => match never {},
+    };
+    invocation.printer.end_board();
+    let summary = match result? {
+        ConvergenceOutcome::Reached => {
+            format!("stack {}: finished in {:.0} s", stack.name, started.elapsed().as_secs_f64())
+        }
+        ConvergenceOutcome::Interrupted => {
+            format!("stack {}: the deploy continues in the cluster", stack.name)
+        }
+    };
+    invocation.printer.print_result(&stack.name, &summary)
 }
 
 async fn create_networks(

@@ -15,7 +15,7 @@ use super::compare::{
     validate_against_cluster,
 };
 use super::files::{ComposeFileArgs, warn_if_missing};
-use super::{protection, queue};
+use super::{build, protection, queue};
 use crate::commands::service::diff::{FieldDifference, differences, table_rows};
 use crate::commands::service::routing;
 use crate::invocation::Invocation;
@@ -29,6 +29,10 @@ use crate::output::{OutputFormat, Table};
 pub struct StackDiffArgs {
     #[command(flatten)]
     files: ComposeFileArgs,
+
+    /// As with `stack deploy --build`: services that have both `build` and `image` get a built image; nothing is built
+    #[arg(long)]
+    build: bool,
 
     /// As with `stack deploy --prune`: services that the file does not have any more are removed
     #[arg(long)]
@@ -59,6 +63,7 @@ struct ChangeView {
 
 pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
+    project.builds_images = args.build;
     warn_if_missing(&project.to_stack_without_cluster()?.missing_prerequisites, invocation);
     let mut client = invocation.client()?;
     let cluster = ClusterObjects::read(&mut client, false).await?;
@@ -69,6 +74,9 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     for member in &mut stack.services {
         add_role_constraint(member, &cluster);
     }
+    build::assume_deployed_images(&mut stack, &cluster)
+        .iter()
+        .for_each(|line| invocation.printer.message(line));
     let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));

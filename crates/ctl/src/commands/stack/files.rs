@@ -24,7 +24,7 @@ const DEFAULT_FILE_NAMES: [&str; 4] =
 const MAX_FILE_BYTES: u64 = 16 << 20;
 const PROJECT_NAME_VAR: &str = "COMPOSE_PROJECT_NAME";
 
-#[derive(Clone, Debug, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub struct ComposeFileArgs {
     /// Name of the stack (default: `name:` in the file, else the name of its folder)
     #[arg(value_name = "STACK")]
@@ -51,7 +51,7 @@ pub struct ComposeProject {
     dir: PathBuf,
     variables: BTreeMap<String, String>,
     profiles: Vec<String>,
-    /// Whether images with a `build` section are built (`--build`).
+    /// Whether services with both `build` and `image` are built (`--build`).
     pub builds_images: bool,
     /// Whether services that the file no longer defines are removed (`--prune`).
     pub prunes_orphans: bool,
@@ -64,6 +64,7 @@ pub struct ComposeProject {
 
 impl ComposeFileArgs {
     /// Returns the arguments that select the Compose files of an imported application.
+    #[cfg(target_os = "linux")]
     pub fn from_application(application: &cluster_import::Application) -> Self {
         Self {
             stack: Some(application.name.clone()),
@@ -308,12 +309,13 @@ fn has_writable_secret(spec: &ServiceSpec) -> bool {
 /// `common_command_set`, the feature version that all managers support, also covers a manager that is down, whose
 /// release a new leader does not know. Older managers do not report that field, only each manager's release.
 fn has_manager_before_0_4(response: &ListManagersResponse) -> bool {
-    let is_older =
-        |version: &str| ["0.1.", "0.2.", "0.3."].iter().any(|release| version.starts_with(release));
     // The range excludes values below `V0_2`, which mean unknown. A leader reports such a value for a few seconds while
     // a manager has not responded yet.
     (ClusterVersion::V0_2..ClusterVersion::V0_4).contains(&response.common_command_set.into())
-        || response.managers.iter().any(|manager| is_older(&manager.version))
+        || response
+            .managers
+            .iter()
+            .any(|manager| crate::hosts::is_release_before_0_4(&manager.version))
 }
 
 /// Fails if local inputs that a deploy needs are missing.

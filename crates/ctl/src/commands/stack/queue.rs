@@ -8,6 +8,7 @@ use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::control::v1::{Dependency, QueuedChange, WithdrawQueuedChangesRequest};
 
 use super::cluster_objects::{stack_not_found, stack_of};
+use super::project::StackNameArg;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -15,23 +16,25 @@ use crate::invocation::Invocation;
     after_help = "Services that still wait for others stay as they are, or are not created. Changes in progress continue."
 )]
 pub struct StackCancelArgs {
-    stack: String,
+    #[command(flatten)]
+    stack: StackNameArg,
 }
 
 pub async fn cancel(args: &StackCancelArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let stack = args.stack.resolve()?;
     let mut client = invocation.client()?;
-    let withdrawn = withdraw_all(&mut client, &args.stack).await?;
+    let withdrawn = withdraw_all(&mut client, &stack).await?;
     if withdrawn.is_empty() {
         let services = client.all_services(false).await?;
-        if services.iter().all(|service| stack_of(service) != Some(&args.stack)) {
-            return Err(stack_not_found(&args.stack));
+        if services.iter().all(|service| stack_of(service) != Some(&stack)) {
+            return Err(stack_not_found(&stack));
         }
-        invocation.printer.message(&format!("stack {} has no queued change", args.stack));
+        invocation.printer.message(&format!("stack {stack} has no queued change"));
     }
     for queued in withdrawn {
         invocation.printer.message(&describe_skipped(&queued.service, !queued.creates));
     }
-    invocation.printer.print_line(&args.stack)
+    invocation.printer.print_line(&stack)
 }
 
 pub async fn list_for_stack(

@@ -9,7 +9,8 @@ use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
 use super::cluster_objects::{ClusterObjects, belongs_to, stack_not_found, stack_of};
-use super::{queue, teardown};
+use super::{project, queue, teardown};
+use crate::confirmation::ConfirmArgs;
 use crate::invocation::{Invocation, for_each};
 
 /// Maximum time to wait until stopping tasks release a network. This exceeds the default stop grace period.
@@ -22,13 +23,25 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
                   `clusterctl volume rm` removes them."
 )]
 pub struct StackRmArgs {
-    #[arg(required = true, value_name = "STACK")]
+    /// Names of the stacks (default: the one that `stack deploy` would deploy from this directory, after confirmation)
+    #[arg(value_name = "STACK")]
     stacks: Vec<String>,
+
+    #[command(flatten)]
+    confirmation: ConfirmArgs,
 }
 
 pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    let mut stacks = args.stacks.clone();
+    // In a script, a missing name is more likely an empty variable than a request for the default.
+    if stacks.is_empty() {
+        let stack = project::default_stack()?;
+        args.confirmation
+            .confirm(&mut invocation.printer, &[format!("This removes the stack {stack}.")])?;
+        stacks.push(stack);
+    }
     let mut client = invocation.client()?;
-    for_each(invocation, &args.stacks, async |invocation, stack| {
+    for_each(invocation, &stacks, async |invocation, stack| {
         let volumes = remove(stack, &mut client, invocation).await?;
         if !volumes.is_empty() {
             let names = volumes.join(" ");
@@ -37,7 +50,7 @@ pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), 
             );
             invocation.printer.message(&line);
         }
-        invocation.printer.print_line(stack)
+        invocation.printer.print_result(stack, &format!("stack {stack} is removed"))
     })
     .await
 }

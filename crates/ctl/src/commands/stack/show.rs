@@ -6,10 +6,11 @@ use cluster_client::Error;
 use cluster_client::view::ServiceView;
 use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
-use cluster_wire::states::{HasState, JobOutcome};
+use cluster_wire::states::{HasState, JobOutcome, is_paused};
 use serde::Serialize;
 
 use super::cluster_objects::{ClusterObjects, belongs_to, stack_not_found, stack_of};
+use super::project::StackNameArg;
 use super::queue;
 use crate::commands::service::{TaskListArgs, ls, sort_tasks};
 use crate::filter::{FilterKey, apply_filters};
@@ -27,7 +28,8 @@ pub struct StackLsArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct StackServicesArgs {
-    stack: String,
+    #[command(flatten)]
+    stack: StackNameArg,
 
     #[command(flatten)]
     list: ls::ServiceLsArgs,
@@ -35,7 +37,8 @@ pub struct StackServicesArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct StackPsArgs {
-    stack: String,
+    #[command(flatten)]
+    stack: StackNameArg,
 
     #[command(flatten)]
     list: TaskListArgs,
@@ -43,7 +46,8 @@ pub struct StackPsArgs {
 
 #[derive(Debug, clap::Args)]
 pub struct StackInspectArgs {
-    stack: String,
+    #[command(flatten)]
+    stack: StackNameArg,
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table")]
@@ -62,6 +66,8 @@ struct StackView {
     running: usize,
     /// Number of queued changes that wait for other services.
     queued: usize,
+    /// Number of services whose update or rollback is paused.
+    paused: usize,
 }
 
 const FILTER_KEYS: &[FilterKey<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
@@ -78,11 +84,19 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     let pending = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
     for (name, is_service, is_running, is_queued) in existing.chain(pending) {
-        let empty = || StackView { name: name.to_owned(), services: 0, running: 0, queued: 0 };
+        let empty =
+            || StackView { name: name.to_owned(), services: 0, running: 0, queued: 0, paused: 0 };
         let stack = stacks.entry(name).or_insert_with(empty);
         stack.services += usize::from(is_service);
         stack.running += usize::from(is_running);
         stack.queued += usize::from(is_queued);
+    }
+    for service in services.iter().filter(|service| service.rollout.as_ref().is_some_and(is_paused))
+    {
+        stack_of(service)
+            .and_then(|name| stacks.get_mut(name))
+            .into_iter()
+            .for_each(|stack| stack.paused += 1);
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
     apply_filters(&mut rows, &args.list_args.filter, FILTER_KEYS)?;
@@ -98,7 +112,12 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
         table.row([
             row.name,
             row.services.to_string(),
-            row.running.to_string(),
+            match row.paused {
+                paused @ 1.. if printer.stdout_is_terminal() => {
+                    format!("{} ({paused} with a paused update)", row.running)
+                }
+                _ => row.running.to_string(),
+            },
             row.queued.to_string(),
         ]);
     }
@@ -129,13 +148,15 @@ async fn list_stack_services(
 
 pub async fn services(args: &StackServicesArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let services =
-        list_stack_services(&args.stack, args.list.output_args.stale, invocation).await?;
+        list_stack_services(&args.stack.resolve()?, args.list.output_args.stale, invocation)
+            .await?;
     args.list.print(services, invocation)
 }
 
 pub async fn ps(args: &StackPsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let services =
-        list_stack_services(&args.stack, args.list.output_args.stale, invocation).await?;
+        list_stack_services(&args.stack.resolve()?, args.list.output_args.stale, invocation)
+            .await?;
     let mut client = invocation.client()?;
     let mut rows = Vec::new();
     for service in services {
@@ -175,7 +196,8 @@ impl From<&QueuedChange> for QueuedChangeView {
 }
 
 pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let (mut client, stack) = (invocation.client()?, args.stack.as_str());
+    let stack = &args.stack.resolve()?;
+    let mut client = invocation.client()?;
     let cluster = ClusterObjects::read(&mut client, args.stale).await?;
     let queue = queue::list_for_stack(&mut client, stack, args.stale).await?;
     let services: Vec<&Service> = cluster.stack_services(stack).collect();

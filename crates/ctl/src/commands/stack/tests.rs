@@ -103,7 +103,6 @@ fn invalid_stack_changes_nothing() {
         (ManagerScript::default(), &too_many_replicas, "services.web: replicas"),
         (ManagerScript::default(), &missing_file, "there is no file ./nginx.conf"),
         (ManagerScript::default(), &relative_workdir, "compose.yaml:5: services.web.working_dir"),
-        (ManagerScript::default(), "services:\n  web:\n    build: .\n", "push the image"),
         (with_service(service("other", "blog", 80)), WEB, "service `other` has this port"),
         (with_service(service("shop_web", "blog", 81)), WEB, "of stack `blog`"),
     ] {
@@ -179,6 +178,23 @@ fn config_validates_without_contacting_the_cluster() {
         "{}",
         output.err
     );
+}
+
+#[test]
+fn config_prints_the_variables_of_env_files_only_on_request() {
+    let env_file = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&env_file, "PASSWORD=hunter\nMODE=file\n").unwrap();
+    let path = env_file.path().display();
+    let text = format!("{WEB}    env_file: {path}\n    environment: {{MODE: inline}}\n");
+    let config = |args: &[&str]| run(ManagerScript::default(), &text, args).0.out;
+    let unresolved = config(&["config"]);
+    assert!(unresolved.contains("env_file") && !unresolved.contains("hunter"), "{unresolved}");
+    let resolved = config(&["config", "--resolve-env-files"]);
+    assert!(
+        resolved.contains("PASSWORD: hunter") && resolved.contains("MODE: inline"),
+        "{resolved}"
+    );
+    assert!(!resolved.contains("env_file"), "{resolved}");
 }
 
 #[test]

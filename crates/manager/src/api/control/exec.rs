@@ -52,7 +52,10 @@ pub(super) async fn start(
         Some(toolbox) => ("toolbox.args", &toolbox.args),
         None => ("args", &start.args),
     };
-    let needs_no_args = start.copy.is_some() || start.own_command || is_inspection(&start);
+    let needs_no_args = start.copy.is_some()
+        || start.own_command
+        || start.forward_port != 0
+        || is_inspection(&start);
     if !needs_no_args && args.first().is_none_or(String::is_empty) {
         let problem = "names no program";
         return Err(ApiError::invalid_field(format!("start.{field}"), problem));
@@ -65,6 +68,9 @@ pub(super) async fn start(
         let message =
             format!("worker {} is of an older release, which lists no processes", old_worker.name);
         return Err(ApiError::new(Code::OlderWorker, message));
+    }
+    if start.forward_port != 0 {
+        check_port_forwarding(&view.state, task)?;
     }
     let permit = context.dispatch.execs.acquire_permit()?;
     let command = describe_command(&start);
@@ -101,6 +107,29 @@ pub(super) async fn start(
     Ok(ReceiverStream::new(receiver))
 }
 
+/// An older worker would ignore `forward_port` and run the container's command, and an older manager would drop the field
+/// when it relays the request.
+fn check_port_forwarding(state: &State, task: &Task) -> Result<(), ApiError> {
+    if state.version() < ClusterVersion::V0_4 {
+        return Err(ApiError::new(
+            Code::OlderManager,
+            "port forwarding needs all managers at 0.4.0 or later",
+        ));
+    }
+    match task
+        .node
+        .and_then(|id| state.node(id))
+        .filter(|node| !node.supports(ClusterVersion::V0_4))
+    {
+        Some(node) => {
+            let message =
+                format!("worker {} is of an older release, which forwards no ports", node.name);
+            Err(ApiError::new(Code::OlderWorker, message))
+        }
+        None => Ok(()),
+    }
+}
+
 /// Whether the request is a name lookup (`try_name`) or a process listing, which the worker handles itself, without
 /// running a process in the task.
 fn is_inspection(start: &pb::ExecStart) -> bool {
@@ -127,6 +156,9 @@ fn describe_command(start: &pb::ExecStart) -> String {
     }
     if start.list_processes {
         return "list the processes".to_owned();
+    }
+    if start.forward_port != 0 {
+        return format!("forward port {}", start.forward_port);
     }
     match (&start.copy, &start.toolbox) {
         (Some(copy), _) => describe_copy(copy),

@@ -133,10 +133,16 @@ fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String>
             RolloutState::Paused => "is paused: mend it, resume it or roll it back",
             RolloutState::Completed => "is over",
         };
-        remarks.push(format!(
-            "the move from revision {} to {} {progress} ({} of {} slots failed; {})",
-            rollout.from, rollout.to, rollout.failures, rollout.total, rollout.message
-        ));
+        let (from, to, failures, total) =
+            (rollout.from, rollout.to, rollout.failures, rollout.total);
+        let message = &rollout.message;
+        // The message of a rollout that paused itself describes the failures.
+        let detail = match rollout.state {
+            RolloutState::Paused => message.to_string(),
+            _ if message.is_empty() => format!("{failures} of {total} slots failed"),
+            _ => format!("{failures} of {total} slots failed; {message}"),
+        };
+        remarks.push(format!("the move from revision {from} to {to} {progress} ({detail})"));
     }
     if let Some(AutoscalePolicy { min_replicas, max_replicas, requests_per_replica }) =
         service.scaling()

@@ -1,6 +1,6 @@
 //! Handlers for images: resolving tags to digests, and managing the images that workers store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster_input::image_name::{self, ImageName};
@@ -8,8 +8,11 @@ use cluster_model::spec::ContainerSpec;
 use cluster_model::{NodeId, NodeState, Service, ServiceId, ServiceSpec, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
-use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, ListStored, Login, Logins, Prune};
+use cluster_pb::dispatcher::v1::{
+    ImageReply, ImageRequest, LayerList, ListStored, Login, Logins, Prune,
+};
 use cluster_pb::peer::v1::ImageAnswer;
+use cluster_planner::image_copies;
 use cluster_wire::{ApiError, Code};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc;
@@ -28,6 +31,9 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LOADED_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of workers that are queried for a loaded image. An archive is usually loaded on all workers.
 const QUERIED_WORKERS_MAX: usize = 200;
+/// Timeout for workers to report their layers. A layer of a worker that misses it is uploaded again.
+const LAYER_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const QUERIED_LAYERS_MAX: usize = 1024;
 /// Timeout for inspecting an image. Container listings in the Docker API wait for this.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -168,6 +174,32 @@ pub async fn list_images(
     Ok(pb::ListImagesResponse { nodes })
 }
 
+pub async fn list_missing_layers(
+    context: &ManagerContext,
+    request: pb::ListMissingLayersRequest,
+) -> Result<pb::ListMissingLayersResponse, ApiError> {
+    let mut diff_ids = request.diff_ids;
+    if diff_ids.len() > QUERIED_LAYERS_MAX {
+        return Err(ApiError::invalid_field(
+            "diff_ids",
+            format!("has more than {QUERIED_LAYERS_MAX} entries"),
+        ));
+    }
+    let state = context.raft.view().state;
+    let peers = state.nodes().filter(|node| image_copies::can_serve_images(node));
+    let peers: Vec<NodeId> = peers.map(|node| node.id).take(QUERIED_WORKERS_MAX).collect();
+    if !peers.is_empty() {
+        let ask = Some(Ask::ServableLayers(LayerList { diff_ids: diff_ids.clone() }));
+        let request = ImageRequest { ask, ..ImageRequest::default() };
+        let responses =
+            context.dispatch.images.query_workers(&peers, &request, LAYER_QUERY_TIMEOUT).await;
+        let replies = responses.into_iter().filter_map(|response| response.reply);
+        let servable: BTreeSet<String> = replies.flat_map(|reply| reply.names).collect();
+        diff_ids.retain(|diff_id| !servable.contains(diff_id));
+    }
+    Ok(pb::ListMissingLayersResponse { diff_ids })
+}
+
 pub async fn inspect_image(
     context: &ManagerContext,
     request: pb::InspectImageRequest,
@@ -230,8 +262,9 @@ pub async fn load_images(
     mut request: Streaming<pb::LoadImagesRequest>,
 ) -> Result<ReceiverStream<Result<pb::LoadImagesResponse, Status>>, ApiError> {
     let mut incoming = IncomingArchive::new()?;
-    let mut node = None;
+    let (mut node, mut built) = (None, false);
     while let Some(message) = request.message().await.map_err(upload_error)? {
+        built |= message.built;
         let node_name = node.get_or_insert(message.node);
         if incoming.received_bytes == 0 {
             // Reject an unknown node name before the archive is uploaded.
@@ -248,7 +281,9 @@ pub async fn load_images(
     let (sender, responses) = mpsc::channel(CONCURRENT_LOADS_MAX);
     let (scope, context) = (&context.dispatch.request_scope, context.clone());
     scope.spawn("load images", cluster_daemon::OnError::Log, async move {
-        load_on_nodes(&context, &archive.id, nodes, sender).await;
+        let request =
+            ImageRequest { ask: Some(Ask::Load(archive.id.clone())), built, ..Default::default() };
+        load_on_nodes(&context, &request, nodes, sender).await;
         drop(archive);
     });
     Ok(ReceiverStream::new(responses))
@@ -354,14 +389,12 @@ type NodeNames = BTreeMap<NodeId, String>;
 
 async fn load_on_nodes(
     context: &ManagerContext,
-    archive_id: &str,
+    request: &ImageRequest,
     nodes: NodeNames,
     sender: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
 ) {
     let load = |(id, name): (NodeId, String)| async move {
-        let operation = Some(Ask::Load(archive_id.to_owned()));
-        let request = ImageRequest { ask: operation, ..ImageRequest::default() };
-        let responses = context.dispatch.images.query_workers(&[id], &request, LOAD_TIMEOUT).await;
+        let responses = context.dispatch.images.query_workers(&[id], request, LOAD_TIMEOUT).await;
         responses_by_node([(id, name)].into(), responses)
     };
     let mut waiting = nodes.into_iter();

@@ -192,7 +192,18 @@ pub async fn remove_node(
 ) -> Result<pb::RemoveNodeResponse, Status> {
     let view = context.read(false).await?;
     let id = match lookup::any_node(&view.state, &request.node)? {
-        AnyNode::Worker(node) => node.id,
+        AnyNode::Worker(node) => {
+            if let Ok((manager_id, _)) = lookup::manager(&view.state, &request.node)
+                && node.name == request.node
+            {
+                let message = format!(
+                    "a manager and a worker are both called that: {manager_id}, {}",
+                    node.id
+                );
+                return Err(ApiError::new(Code::Ambiguous, message).into());
+            }
+            node.id
+        }
         AnyNode::Manager(id, manager) => {
             remove_manager(context, id, manager, request.force).await?;
             return Ok(pb::RemoveNodeResponse { id: id.to_string(), ..Default::default() });

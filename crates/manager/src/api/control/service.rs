@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use cluster_model::ClusterVersion;
 use cluster_model::command::{ServiceChange, ServiceWrite};
+use cluster_model::deploy_record::DeployRecord;
 use cluster_model::spec::{ContainerSpec, PortSpec, TransportProtocol};
 use cluster_model::{
     ApplyReply, Command, RolloutAction, Service, ServiceId, ServiceSpec, State, TaskId, validate,
@@ -87,6 +88,7 @@ pub async fn update_service(
     mut request: pb::UpdateServiceRequest,
 ) -> Result<pb::UpdateServiceResponse, ApiError> {
     let (resolve_tag, keep_tag) = (request.look_up_tag, request.keep_tag);
+    let deploy_started_ms = request.deploy_started_ms;
     let mut related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
     related.contents = secrets::contents_from_pb(std::mem::take(&mut request.file_data))?;
     let dependencies = dependencies_from_pb(std::mem::take(&mut request.after))?;
@@ -106,6 +108,13 @@ pub async fn update_service(
         )
         .await,
     );
+    if let Some(service) = context.raft.view().state.service(id)
+        && deploy_started_ms != 0
+        && service.spec.task != write.change.spec().task
+    {
+        let labels = &mut Arc::make_mut(write.change.spec_mut()).labels;
+        DeployRecord::for_update(deploy_started_ms, service).write_to(labels);
+    }
     if !dependencies.is_empty() {
         let version = related_objects::queue(context, write, related, dependencies).await?;
         return Ok(pb::UpdateServiceResponse { version, warnings });

@@ -48,6 +48,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeDiskAlmostFull
         | Kind::NodeCertificateNotRenewed
         | Kind::NodePanicked
+        | Kind::ReplicasShareNode
         | Kind::RoutePortClosed
         | Kind::RouteRedirectLoop
         | Kind::CertificateUnavailable

@@ -209,10 +209,14 @@ impl<'a> InboundHandler<'a> {
             }
             Some(FromWorker::KeptImagesWanted(_)) => {
                 live_nodes.record_seen(node);
-                let images_to_keep = images::images_to_keep(&self.dispatch.raft.view().state);
-                // If the queue is full, the worker repeats its request.
-                let item = Some(ToWorker::KeptImages(images_to_keep));
-                let _ = self.out.try_send(Ok(pb::ManagerMessage { item }));
+                let (raft, out) = (self.dispatch.raft.clone(), self.out.clone());
+                tokio::spawn(async move {
+                    // The worker deletes images that the list omits, so a stale list must not be sent.
+                    let Ok(view) = crate::store::read(&raft, false).await else { return };
+                    // If the queue is full, the worker repeats its request.
+                    let item = Some(ToWorker::KeptImages(images::images_to_keep(&view.state)));
+                    let _ = out.try_send(Ok(pb::ManagerMessage { item }));
+                });
             }
             Some(FromWorker::IngressStatus(status)) => {
                 self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());

@@ -138,6 +138,14 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 description.notices.push(NoticeKind::Unhealthy.notice("the disk is full"));
             })
         },
+        W::ReplicasShareNode => |f, on| {
+            (2..=5).for_each(|node| set_paused(f, NodeId(node), on));
+            f.update_web(|spec| spec.task.container.image = format!("web:{on}"));
+            if on {
+                f.run_for_seconds(120);
+                (2..=5).for_each(|node| set_paused(f, NodeId(node), false));
+            }
+        },
         W::NodeDiskAlmostFull => |f, on| f.usage().disk = disk_with_usage(if on { 90 } else { 84 }),
         W::NodeCertificateNotRenewed => {
             |f, on| f.usage().overdue_certificate_not_after = on.then_some(1)

@@ -105,7 +105,7 @@ impl TaskSupervisor {
                 result = &mut pull => return Some(result),
                 () = stop_requested(&mut desired) => return None,
                 _ = tick.tick() => {
-                    let progress = *progress.borrow();
+                    let progress = progress.borrow().clone();
                     if !is_retry || progress.phase != PullPhase::Resolving {
                         let message = StatusMessage::new(StatusReason::Pulling, describe_progress(image, &progress));
                         self.report_with_message(ObservedState::Preparing, ReportUrgency::Immediate, Some(message));
@@ -407,7 +407,11 @@ fn describe_progress(image: &str, progress: &PullProgress) -> String {
     match progress.phase {
         PullPhase::Resolving => format!("looking for image {image}"),
         PullPhase::Pulling | PullPhase::Done => format!(
-            "pulling {image}: {} of {} layers, {} of {} MiB",
+            "{}: {} of {} layers, {} of {} MiB",
+            match &progress.peer {
+                Some(peer) => format!("fetching {image} from {peer}"),
+                None => format!("pulling {image}"),
+            },
             progress.layers_done,
             progress.layers_total,
             mib(progress.bytes_done),

@@ -22,7 +22,7 @@ pub struct ConvergenceGoal {
     pub(super) min_index: u64,
     pub(super) baseline: ServiceBaseline,
     /// Whether the service launches jobs on a schedule, and has no tasks of its own.
-    pub(super) is_scheduled: bool,
+    pub is_scheduled: bool,
     pub(super) is_job: bool,
     pub(super) is_global: bool,
     /// Whether the service comes from a Compose file.

@@ -32,6 +32,7 @@ use crate::commands::service::converge::ConvergenceGoal;
 use crate::commands::stack::cluster_objects::{ClusterObjects, name_of};
 use crate::commands::stack::queue::describe_skipped;
 use crate::invocation::Invocation;
+use crate::output::ServiceStage;
 use crate::signals::SignalListener;
 
 /// The state of a deploy in progress. Services are identified by their keys in the Compose file.
@@ -43,6 +44,8 @@ pub struct StackDeployment<'a> {
     cluster: ClusterObjects,
     /// The versions of the secrets and configs that this deploy stored, by kind number and name.
     file_versions: BTreeMap<(i32, String), u32>,
+    /// The cluster's time at the start of the deploy, which identifies the deploy.
+    started_ms: u64,
     client: Client,
     signals: SignalListener,
     /// The goal of each service that the deploy has to wait for, and the time at which the goal was recorded.
@@ -85,6 +88,7 @@ impl<'a> StackDeployment<'a> {
                 .collect(),
             cluster,
             file_versions,
+            started_ms: client.clock().now_ms(),
             client,
             // From here on, signals are handled only between changes, so that no signal interrupts a write and each
             // write's result can be reported.
@@ -204,6 +208,9 @@ impl<'a> StackDeployment<'a> {
         } else {
             describe_skipped(name, self.cluster.service(name).is_some())
         };
+        invocation.printer.update_board(name, |row| {
+            (row.stage, row.status) = (ServiceStage::Waiting, "skipped".into())
+        });
         invocation.printer.message(&line);
         self.skipped.insert(member.key.clone());
     }

@@ -195,8 +195,8 @@ fn volume_conflict_is_rejected_before_any_change() {
 #[test]
 fn deploy_dry_run_and_config_reject_the_same_files() {
     let missing_config = format!("{WEB}    configs: [c]\nconfigs: {{c: {{file: ./nope}}}}\n");
-    let unbuilt = "services:\n  web:\n    build: .\n";
-    for text in [missing_config.as_str(), unbuilt] {
+    let unset_build_secret = "services:\n  web:\n    build: {secrets: [s]}\nsecrets: {s: {environment: NOT_SET_ANYWHERE}}\n";
+    for text in [missing_config.as_str(), unset_build_secret] {
         for args in [&["deploy"][..], &["deploy", "--dry-run"], &["config", "-q"], &["config"]] {
             let (output, _manager) = run(ManagerScript::default(), text, args);
             assert_eq!(
@@ -207,7 +207,8 @@ fn deploy_dry_run_and_config_reject_the_same_files() {
             );
         }
     }
-    let (output, _manager) = run(ManagerScript::default(), unbuilt, &["config", "-q", "--build"]);
+    let built = "services:\n  web:\n    build: .\n";
+    let (output, _manager) = run(ManagerScript::default(), built, &["config", "-q"]);
     assert_eq!(output.code, 0, "{}", output.err);
 }
 

@@ -14,6 +14,7 @@ use crate::commands::stack::deploy::order::to_condition;
 use crate::commands::stack::queue::describe_condition;
 use crate::commands::stack::service_status::unhealthy_message;
 use crate::invocation::Invocation;
+use crate::output::ServiceStage;
 
 impl StackDeployment<'_> {
     /// Waits for the service's dependencies, and returns whether all required ones are met. Only dependencies that this
@@ -80,7 +81,13 @@ impl StackDeployment<'_> {
         let Some((goal, _)) = self.goals.get(&dependency.service) else { return Ok(None) };
         let until = describe_condition(to_condition(dependency.condition));
         let status = format!("service {} waits until {} {until}", member.spec.name, goal.name);
-        invocation.printer.message(&status);
+        let board_status = format!("waiting until {} {until}", goal.name);
+        invocation.printer.service_status(
+            &member.spec.name,
+            ServiceStage::Waiting,
+            &board_status,
+            &status,
+        );
         let only_started = dependency.condition == DependencyCondition::Started;
         let check_time =
             self.health_check_timeouts.get(&dependency.service).copied().unwrap_or_default();
@@ -118,8 +125,11 @@ impl StackDeployment<'_> {
     }
 
     /// Waits for the remaining services to converge. Jobs that no other service waited for are left running without a
-    /// time limit.
-    pub async fn finish(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
+    /// time limit. `--detach` counts as an interruption.
+    pub async fn finish(
+        &mut self,
+        invocation: &mut Invocation,
+    ) -> Result<ConvergenceOutcome, Error> {
         let stack = self.stack;
         let hint = format!("see `clusterctl stack ps {}`", stack.name);
         let is_detached = self.args.wait.is_detached();
@@ -147,9 +157,17 @@ impl StackDeployment<'_> {
             if goal.is_job() {
                 goal.print_warnings(&mut invocation.printer, None);
                 if !self.wait_results.keys().any(|(key, _)| *key == member.key) {
-                    let line =
-                        format!("job {0} has begun; see `clusterctl service ps {0}`", goal.name);
-                    invocation.printer.message(&line);
+                    let name = &goal.name;
+                    let (stage, status, line) = if goal.is_scheduled {
+                        (ServiceStage::Done, "scheduled", format!("job {name} is scheduled"))
+                    } else {
+                        (
+                            ServiceStage::Changing,
+                            "started",
+                            format!("job {name} has begun; see `clusterctl service ps {name}`"),
+                        )
+                    };
+                    invocation.printer.service_status(name, stage, status, &line);
                 }
                 continue;
             }
@@ -183,7 +201,11 @@ impl StackDeployment<'_> {
         self.verify_ports_and_routes(invocation).await
     }
 
-    async fn verify_ports_and_routes(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
+    async fn verify_ports_and_routes(
+        &mut self,
+        invocation: &mut Invocation,
+    ) -> Result<ConvergenceOutcome, Error> {
+        invocation.printer.end_board();
         let stack = self.stack;
         let is_routed = |member: &&StackService| {
             !member.routing.routes.is_empty() && !self.skipped.contains(&member.key)
@@ -235,13 +257,21 @@ impl StackDeployment<'_> {
         &mut self,
         signal: Option<SignalKind>,
         invocation: &mut Invocation,
-    ) -> Result<(), Error> {
+    ) -> Result<ConvergenceOutcome, Error> {
         match signal.filter(|signal| *signal != SignalKind::interrupt()) {
             Some(signal) => {
                 let error = Error::interrupted(signal.as_raw_value());
                 Err(self.flush_first_error(error, invocation))
             }
-            None => self.first_error.take().map_or(Ok(()), Err),
+            None => {
+                let has_waited = signal.is_none() && !self.args.wait.is_detached();
+                let outcome = if has_waited {
+                    ConvergenceOutcome::Reached
+                } else {
+                    ConvergenceOutcome::Interrupted
+                };
+                self.first_error.take().map_or(Ok(outcome), Err)
+            }
         }
     }
 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Error, Exit};
 use cluster_compose::stack::{ResolvePolicy, StackService, StoredFile};
+use cluster_model::deploy_record::DeployRecord;
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
@@ -27,6 +28,7 @@ use crate::commands::stack::service_status::{
 };
 use crate::docker_config;
 use crate::invocation::Invocation;
+use crate::output::ServiceStage;
 
 /// Maximum number of write attempts when the service changes between the read and the write.
 const MAX_WRITE_ATTEMPTS: u32 = 5;
@@ -100,6 +102,16 @@ impl StackDeployment<'_> {
         })
     }
 
+    /// Returns when the managers look up the tag of the service's image.
+    fn resolve_policy(&self, member: &StackService) -> ResolvePolicy {
+        match (&member.build, member.resolve_policy, self.args.resolve_image) {
+            // A locally built image is in no registry, or its name refers to a different image there.
+            (Some(_), ..) => ResolvePolicy::Never,
+            (None, Some(from_file), ResolvePolicy::Always) => from_file,
+            (None, _, from_flag) => from_flag,
+        }
+    }
+
     async fn try_write(
         &mut self,
         member: &StackService,
@@ -108,18 +120,17 @@ impl StackDeployment<'_> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         let mut spec = self.desired_spec(member, existing.as_ref());
+        let before = existing.as_ref().and_then(|service| service.spec.as_ref());
+        let is_unedited = before.is_some_and(|before| check::is_equivalent(before, &spec));
         // Rerun a failed job, because its dependents must not start until it has succeeded.
-        if member.is_job() && existing.as_ref().is_some_and(is_failed_job) {
+        let is_rerun = member.is_job() && existing.as_ref().is_some_and(is_failed_job);
+        if is_rerun {
             spec.task.get_or_insert_default().force_update += 1;
         }
-        let before = existing.as_ref().and_then(|service| service.spec.as_ref());
-        let is_same_spec = before.is_some_and(|before| check::is_equivalent(before, &spec));
-        let resolve = match (&member.build, member.resolve_policy, self.args.resolve_image) {
-            // A locally built image is in no registry, or its name refers to a different image there.
-            (Some(_), ..) => ResolvePolicy::Never,
-            (None, Some(from_file), ResolvePolicy::Always) => from_file,
-            (None, _, from_flag) => from_flag,
-        };
+        // A rerun alone is a retry of the earlier deploy, which must remain the one that `stack rollback` undoes.
+        let deploy_started_ms = if is_rerun && is_unedited { 0 } else { self.started_ms };
+        let is_same_spec = is_unedited && !is_rerun;
+        let resolve = self.resolve_policy(member);
         // If the image's tag now resolves to a new image, a job runs again, but an ordinary service whose tasks have
         // completed does not.
         let is_done = existing.as_ref().is_some_and(has_finished);
@@ -152,7 +163,7 @@ impl StackDeployment<'_> {
         // as a failure. Recreating is safe, because no task is running.
         let is_replaced =
             |service: &pb::Service| !keeps_spec && (is_done || needs_recreate(service, &spec));
-        let mut change = match existing {
+        let change = match existing {
             Some(service) if !is_replaced(&service) => {
                 let request = control::UpdateServiceRequest {
                     id: service.id.clone(),
@@ -162,6 +173,7 @@ impl StackDeployment<'_> {
                     keep_tag,
                     after,
                     routing,
+                    deploy_started_ms,
                     ..Default::default()
                 };
                 let control::UpdateServiceResponse { version, warnings } =
@@ -176,9 +188,10 @@ impl StackDeployment<'_> {
                 }
             }
             old => {
-                let new_spec = Some(spec.clone());
+                DeployRecord { started_ms: self.started_ms, previous_revision: 0 }
+                    .write_to(&mut spec.labels);
                 let request = control::CreateServiceRequest {
-                    spec: new_spec,
+                    spec: Some(spec.clone()),
                     keep_tag,
                     after,
                     routing: routing::routing_if_changed(None, &member.routing),
@@ -203,16 +216,33 @@ impl StackDeployment<'_> {
         if !is_queued {
             return self.report_applied(member, change, invocation).await;
         }
-        invocation.printer.message(&format!("service {} is queued{until}", member.spec.name));
+        self.report_queued(member, change, &until, invocation);
+        Ok(())
+    }
+
+    /// Reports a change that waits for its dependencies, and records it.
+    fn report_queued(
+        &mut self,
+        member: &StackService,
+        mut change: AcceptedChange,
+        until: &str,
+        invocation: &mut Invocation,
+    ) {
+        let (name, status) = (&member.spec.name, format!("queued{until}"));
+        invocation.printer.service_status(
+            name,
+            ServiceStage::Waiting,
+            &status,
+            &format!("service {name} is {status}"),
+        );
         if self.args.wait.is_detached() {
             print_warnings(invocation, &std::mem::take(&mut change.warnings));
         }
         self.unfinished.insert(
             member.key.clone(),
-            UnfinishedService { write_version: change.version, is_queued },
+            UnfinishedService { write_version: change.version, is_queued: true },
         );
         self.queued.insert(member.key.clone(), change);
-        Ok(())
     }
 
     /// Reports a change that was applied, and records the goal to wait for.
@@ -226,7 +256,12 @@ impl StackDeployment<'_> {
         let name = &member.spec.name;
         let Some(before) = before else {
             self.revisions.record(name, &id, 1);
-            invocation.printer.message(&format!("service {name} is created"));
+            invocation.printer.service_status(
+                name,
+                ServiceStage::Changing,
+                "created",
+                &format!("service {name} is created"),
+            );
             let goal = ConvergenceGoal::for_create(id, &spec, version);
             let goal =
                 if let Some(old) = &replaced { goal.with_replaced_service(old) } else { goal };
@@ -246,7 +281,12 @@ impl StackDeployment<'_> {
             let current = pb::Service { version: before.version, ..current };
             return self.report_unchanged(member, &current, version, warnings, invocation).await;
         }
-        invocation.printer.message(&format!("service {name} is updated"));
+        invocation.printer.service_status(
+            name,
+            ServiceStage::Changing,
+            "updating",
+            &format!("service {name} is updated"),
+        );
         let goal = if current.revision == before.revision && is_paused_by_failure(&before) {
             self.resume_update(&before, version).await?
         } else {
@@ -306,7 +346,8 @@ impl StackDeployment<'_> {
         self.revisions.record(name, &service.id, service.revision);
         if is_stable(&mut self.client, service).await? {
             print_warnings(invocation, &warnings);
-            invocation.printer.message(&format!("service {name} is as it should be"));
+            let line = format!("service {name} is as it should be");
+            invocation.printer.service_status(name, ServiceStage::Unchanged, "unchanged", &line);
             return Ok(());
         }
         let (status, goal) = if is_paused_by_failure(service) {
@@ -318,7 +359,13 @@ impl StackDeployment<'_> {
                 .requiring_settle_time();
             ("not as it should be yet", goal)
         };
-        invocation.printer.message(&format!("service {name} is as in the file, but {status}"));
+        let line = format!("service {name} is as in the file, but {status}");
+        invocation.printer.service_status(
+            name,
+            ServiceStage::Changing,
+            "unchanged, but not running yet",
+            &line,
+        );
         let write_version = if version > service.version { version } else { 0 };
         self.add_goal(member, goal.with_warnings(warnings), write_version);
         Ok(())

@@ -1,0 +1,140 @@
+//! Gathers the facts about a machine that decide whether it can become a node. The packages' own preflight checks
+//! follow after the installation.
+
+use std::collections::BTreeMap;
+
+use cluster_client::Error;
+use cluster_input::quote::excerpt;
+
+use super::remote::SshSession;
+use super::{DaemonRole, Machine};
+
+/// Prints one `NAME=VALUE` line for each fact. A package whose installation was interrupted does not count as installed.
+/// The script needs no root, because a user who installs nothing may have sudo rules for the daemons only.
+const GATHER_SCRIPT: &str = r#"
+sudo="sudo -n"
+if [ "$(id -u)" = 0 ]; then sudo=; fi
+if $sudo true 2>/dev/null; then echo root=yes; fi
+echo "hostname=$(uname -n)"
+echo "system=$(uname -s) $(uname -m)"
+if command -v apt-get >/dev/null; then echo "architecture=$(dpkg --print-architecture)"; fi
+if [ -d /run/systemd/system ]; then echo systemd=yes; fi
+for program in cluster-manager cluster-worker clusterctl; do
+    case $(dpkg-query --show --showformat '${db:Status-Status}' $program 2>/dev/null) in
+    '' | installed | not-installed | config-files)
+        if command -v $program >/dev/null; then echo "program.$program=yes"; fi ;;
+    esac
+    if $sudo test -e /var/lib/$program/identity.json 2>/dev/null; then echo "identity.$program=yes"; fi
+done
+"#;
+
+#[derive(Debug, Default)]
+pub struct MachineFacts(BTreeMap<String, String>);
+
+impl MachineFacts {
+    pub async fn gather(ssh: &SshSession) -> Result<Self, Error> {
+        let output = ssh.run_as_user("inspecting the machine", GATHER_SCRIPT);
+        Ok(Self::parse(&output.await?.stdout))
+    }
+
+    /// Lines that are not facts are ignored, because a login script may print a greeting.
+    pub fn parse(output: &str) -> Self {
+        let pairs = output.lines().filter_map(|line| line.split_once('='));
+        Self(pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+    }
+
+    fn get(&self, name: &str) -> &str {
+        self.0.get(name).map_or("", String::as_str)
+    }
+
+    /// Returns the host name, which becomes the name of the node.
+    pub fn hostname(&self) -> &str {
+        self.get("hostname")
+    }
+
+    /// Returns Debian's name for the architecture, such as `amd64`. It is empty on a system without apt.
+    pub fn architecture(&self) -> &str {
+        self.get("architecture")
+    }
+
+    pub fn has_program(&self, program: &str) -> bool {
+        self.0.contains_key(&format!("program.{program}"))
+    }
+
+    /// Returns whether the daemon's default data directory has the certificate of a cluster.
+    pub fn is_member(&self, role: DaemonRole) -> bool {
+        self.0.contains_key(&format!("identity.{}", role.program()))
+    }
+}
+
+/// Checks that the packages can be installed on `machine`, and that no other of `all` machines has its host name.
+pub(super) fn check_installable(machine: &Machine, all: &[Machine]) -> Result<(), Error> {
+    let (host, facts) = (&machine.ssh.host, &machine.facts);
+    if facts.get("root").is_empty() {
+        return Err(Error::refused(format!("{host}: this user cannot become root"))
+            .hint("log in as root, or as a user for whom `sudo` needs no password"));
+    }
+    if facts.architecture().is_empty() {
+        let system = excerpt(facts.get("system"));
+        return Err(Error::refused(format!(
+            "{host} ({system}) has no apt to install the packages with"
+        ))
+        .hint("install them there as docs/install.md describes, then run the same command again"));
+    }
+    if facts.get("systemd").is_empty() {
+        return Err(Error::refused(format!(
+            "{host} does not run systemd, which starts the daemons"
+        ))
+        .hint("use a server or a virtual machine, not a container"));
+    }
+    let has_same_name =
+        |other: &&Machine| other.ssh.host != *host && other.facts.hostname() == facts.hostname();
+    match all.iter().find(has_same_name) {
+        Some(other) => Err(name_conflict(machine, &other.ssh.host)),
+        None => Ok(()),
+    }
+}
+
+/// Returns the error for a machine whose host name `other` has too.
+pub fn name_conflict(machine: &Machine, other: &str) -> Error {
+    let (host, name) = (&machine.ssh.host, excerpt(machine.facts.hostname()));
+    Error::refused(format!("{host} has the host name `{name}`, and so has {other}")).hint(format!(
+        "nodes are named after their machines; rename one, for example with `ssh {host} hostnamectl set-hostname NAME`"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn machine(host: &str, facts: &str) -> Machine {
+        let (ssh, roles) = (SshSession::new("ssh".as_ref(), host), vec![DaemonRole::Worker]);
+        Machine { ssh, facts: MachineFacts::parse(facts), roles }
+    }
+
+    #[test]
+    fn unsuitable_machines_are_refused() {
+        const DEBIAN: &str = "Welcome!\nroot=yes\nhostname=a\narchitecture=amd64\nsystemd=yes\n";
+        let check = |facts: &str, other: &str| {
+            let all = [machine("root@1", facts), machine("root@2", other)];
+            check_installable(&all[0], &all).map_err(|error| error.message)
+        };
+        assert_eq!(check(DEBIAN, "hostname=b"), Ok(()));
+        for (facts, other, expected) in [
+            (DEBIAN, DEBIAN, "host name `a`, and so has root@2"),
+            ("", "", "cannot become root"),
+            ("root=yes\nsystem=Darwin arm64", "", "(Darwin arm64) has no apt"),
+            ("root=yes\narchitecture=amd64", "", "does not run systemd"),
+        ] {
+            let message = check(facts, other).unwrap_err();
+            assert!(message.contains(expected), "{message}");
+        }
+    }
+
+    #[test]
+    fn client_is_installed_only_with_a_daemon() {
+        assert_eq!(machine("a", "").missing_packages(), ["cluster-worker", "clusterctl"]);
+        assert_eq!(machine("a", "program.clusterctl=yes").missing_packages(), ["cluster-worker"]);
+        assert!(machine("a", "program.cluster-worker=yes").missing_packages().is_empty());
+    }
+}

@@ -1,0 +1,175 @@
+//! Runs commands on another machine, with the user's `ssh` and its configuration.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::process::Stdio;
+use std::time::Duration;
+
+use cluster_client::{Error, Exit};
+use cluster_input::quote::{one_line, truncate_with_ellipsis};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+use super::RESUME_HINT;
+
+/// Timeout for one remote command. It allows for a slow upload, and for an installation that waits for a new server's
+/// automatic updates. A dead connection is detected sooner, by SSH keep-alives.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The exit code with which ssh reports its own failures.
+const SSH_FAILED: i32 = 255;
+/// Maximum number of lines of a command's output that are shown.
+const MAX_OUTPUT_LINES: usize = 40;
+/// Options that override the user's configuration. A terminal would corrupt uploads, and configured port forwardings
+/// would collide between concurrent sessions.
+const SSH_OPTIONS: [&str; 5] = [
+    "ConnectTimeout=15",
+    "ServerAliveInterval=15",
+    "RequestTTY=no",
+    "RemoteCommand=none",
+    "ClearAllForwardings=yes",
+];
+
+/// A machine that is reached with ssh.
+pub struct SshSession {
+    program: OsString,
+    pub host: String,
+}
+
+/// The standard input of a remote command.
+pub enum RemoteInput<'a> {
+    Text(&'a str),
+    File(File),
+}
+
+pub struct RemoteOutput {
+    pub stdout: String,
+    pub stderr: String,
+}
+
+/// Returns whether ssh itself failed, and not the remote command.
+pub fn is_ssh_failure(error: &Error) -> bool {
+    error.exit == Exit::Unreachable
+}
+
+/// Returns the last lines of a remote command's output, in a form that is safe for a terminal.
+pub fn printable_lines(output: &str) -> Vec<String> {
+    let lines: Vec<&str> = output.lines().filter(|line| !line.trim().is_empty()).collect();
+    let last_lines = &lines[lines.len().saturating_sub(MAX_OUTPUT_LINES)..];
+    last_lines.iter().map(|line| truncate_with_ellipsis(&one_line(line.trim_end()), 300)).collect()
+}
+
+impl SshSession {
+    pub fn new(program: &OsStr, host: &str) -> Self {
+        Self { program: program.to_owned(), host: host.to_owned() }
+    }
+
+    /// Logs in with the terminal attached, so that ssh can ask about an unknown host key. Returns whether that worked.
+    pub async fn log_in_interactively(&self) -> bool {
+        let status = self.command("BatchMode=no", "true").status().await;
+        status.is_ok_and(|status| status.success())
+    }
+
+    /// Runs a program as root.
+    pub async fn run(
+        &self,
+        argv: &[String],
+        input: RemoteInput<'_>,
+    ) -> Result<RemoteOutput, Error> {
+        let name: Vec<&str> = argv.iter().take(2).map(String::as_str).collect();
+        self.run_command(
+            &format!("`{}`", name.join(" ")),
+            &shell_command(AS_ROOT_SCRIPT, argv)?,
+            input,
+        )
+        .await
+    }
+
+    /// Runs a shell script as root, with `args` as its arguments. `action` describes the script in an error.
+    pub async fn run_script(
+        &self,
+        action: &str,
+        script: &str,
+        args: &[&str],
+        input: RemoteInput<'_>,
+    ) -> Result<RemoteOutput, Error> {
+        let argv = ["sh", "-euc", script, "sh"].into_iter().chain(args.iter().copied());
+        self.run_command(
+            action,
+            &shell_command(AS_ROOT_SCRIPT, &argv.map(str::to_owned).collect::<Vec<_>>())?,
+            input,
+        )
+        .await
+    }
+
+    /// Runs a shell script as the user who logs in.
+    pub async fn run_as_user(&self, action: &str, script: &str) -> Result<RemoteOutput, Error> {
+        self.run_command(action, &shell_command(script, &[])?, RemoteInput::Text("")).await
+    }
+
+    async fn run_command(
+        &self,
+        action: &str,
+        command_line: &str,
+        input: RemoteInput<'_>,
+    ) -> Result<RemoteOutput, Error> {
+        let host = &self.host;
+        let timed_out = |_| {
+            let minutes = COMMAND_TIMEOUT.as_secs() / 60;
+            Error::timed_out(format!("{host}: {action} did not finish within {minutes} minutes"))
+        };
+        let result = tokio::time::timeout(COMMAND_TIMEOUT, self.spawn(command_line, input)).await;
+        let output = result.map_err(timed_out)?.map_err(|error| {
+            Error::refused(format!("cannot run {}", self.program.to_string_lossy()))
+                .cause(error.to_string())
+                .hint("install the package openssh-client")
+        })?;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+        let error = match output.status.code().unwrap_or(SSH_FAILED) {
+            0 => return Ok(RemoteOutput { stdout, stderr }),
+            SSH_FAILED => Error::unreachable(format!("{host}: ssh failed")).hint(format!(
+                "`ssh {host} true` must work without a prompt: set up a key or an agent, and accept the host's key \
+                 once; then run the same command again"
+            )),
+            _ => Error::refused(format!("{host}: {action} failed")).hint(RESUME_HINT),
+        };
+        Err(Error { causes: printable_lines(&stderr), ..error })
+    }
+
+    async fn spawn(
+        &self,
+        script: &str,
+        input: RemoteInput<'_>,
+    ) -> std::io::Result<std::process::Output> {
+        let (stdin, text) = match input {
+            RemoteInput::Text(text) => (Stdio::piped(), text),
+            RemoteInput::File(file) => (file.into(), ""),
+        };
+        let mut command = self.command("BatchMode=yes", script);
+        let mut child =
+            command.stdin(stdin).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // If the command exits before reading its input, its output explains why.
+            let _ = stdin.write_all(text.as_bytes()).await;
+        }
+        child.wait_with_output().await
+    }
+
+    fn command(&self, batch_mode: &str, script: &str) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(SSH_OPTIONS.into_iter().chain([batch_mode]).flat_map(|option| ["-o", option]));
+        command.args(["--", &self.host, script]).kill_on_drop(true);
+        command
+    }
+}
+
+/// Runs its arguments as root.
+const AS_ROOT_SCRIPT: &str = r#"[ "$(id -u)" = 0 ] && exec "$@"; exec sudo -n "$@""#;
+
+/// Returns the command line that runs a script with `sh`, because the login shell may have another syntax.
+fn shell_command(script: &str, args: &[String]) -> Result<String, Error> {
+    // The sbin directories are not in every user's `PATH`.
+    let script = format!("PATH=$PATH:/usr/sbin:/sbin; {script}");
+    shlex::try_join(["sh", "-c", &script, "sh"].into_iter().chain(args.iter().map(String::as_str)))
+        .map_err(|error| Error::usage("an argument cannot be quoted").cause(error.to_string()))
+}

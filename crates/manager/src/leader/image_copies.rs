@@ -1,0 +1,140 @@
+//! Keeps the image of every current revision on two workers, so that a task can fail over while the registry is down, or
+//! if no registry has its image.
+//!
+//! *Flow:* the loop asks [`image_copies`] which worker should fetch which image, and sends the requests through the
+//! workers' sessions. *On failure* it tries the next worker after a back-off. Progress is only in memory: a new leader
+//! repeats the requests, which a worker that has the image confirms at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use cluster_model::{NodeId, State};
+use cluster_pb::dispatcher::v1::image_request::Ask;
+use cluster_pb::dispatcher::v1::{ImageRequest, Logins};
+use cluster_planner::image_copies::{self, CurrentImage};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::{Instant, MissedTickBehavior};
+
+use crate::context::ManagerContext;
+use crate::dispatch::images::login_for;
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of images for which one scan searches a worker.
+const MAX_SEARCHES_PER_SCAN: usize = 64;
+/// Maximum number of prefetches in the cluster at the same time.
+const MAX_PREFETCHES: usize = 64;
+const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// The delay after the first failure, or if no worker is suitable. It doubles with each further failure.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+const MAX_DOUBLINGS: u32 = 8;
+/// Interval at which copies are confirmed again, because a user may have removed them.
+const CONFIRMATION_INTERVAL: Duration = Duration::from_secs(3600);
+
+#[derive(Default)]
+struct ImageProgress {
+    /// The workers that have confirmed that they have the image, and when.
+    confirmed: BTreeMap<NodeId, Instant>,
+    /// The number of consecutive failures.
+    failures: u32,
+    retry_at: Option<Instant>,
+    is_fetching: bool,
+}
+
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let mut progress = BTreeMap::<String, ImageProgress>::new();
+    let mut prefetches = FuturesUnordered::new();
+    let mut tick = tokio::time::interval(SCAN_INTERVAL);
+    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    // A scan is repeated only if the state has changed, a prefetch has ended, or a delay has passed.
+    let (mut scanned_index, mut rescan_at) = (None, Instant::now());
+    loop {
+        tokio::select! {
+            now = tick.tick() => {
+                let view = context.raft.view();
+                if scanned_index.replace(view.applied_index) == Some(view.applied_index) && now < rescan_at {
+                    continue;
+                }
+                let capacity = MAX_PREFETCHES - prefetches.len();
+                let (requests, next_scan_at) = scan(&view.state, &mut progress, capacity);
+                prefetches.extend(requests.into_iter().map(|(image, node)| prefetch(&context, image, node)));
+                rescan_at = next_scan_at;
+            }
+            Some((image, node, result)) = prefetches.next() => {
+                record_result(progress.entry(image).or_default(), node, result);
+                scanned_index = None;
+            }
+        }
+    }
+}
+
+/// Returns up to `capacity` prefetches to start, and the time of the next scan if nothing changes.
+fn scan(
+    state: &State,
+    progress: &mut BTreeMap<String, ImageProgress>,
+    capacity: usize,
+) -> (Vec<(String, NodeId)>, Instant) {
+    let now = Instant::now();
+    let mut images = image_copies::current_images(state);
+    // The longest-waiting images come first, so that images without a suitable worker cannot use up every scan.
+    images.sort_by_cached_key(|image| {
+        progress.get(&image.name).and_then(|progress| progress.retry_at)
+    });
+    let names: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
+    progress.retain(|name, progress| progress.is_fetching || names.contains(name.as_str()));
+    let (mut requests, mut searches) = (Vec::new(), 0);
+    let mut next_scan_at = now + CONFIRMATION_INTERVAL;
+    for image @ CurrentImage { name, .. } in &images {
+        let progress = progress.entry(name.clone()).or_default();
+        progress.confirmed.retain(|_, at| now < *at + CONFIRMATION_INTERVAL);
+        let holders = image.holders(state, progress.confirmed.keys().copied());
+        if progress.is_fetching || !image.needs_copy(&holders) {
+            continue;
+        }
+        let is_due = progress.retry_at.is_none_or(|at| at <= now);
+        if is_due && searches < MAX_SEARCHES_PER_SCAN && requests.len() < capacity {
+            searches += 1;
+            match image.next_holder(state, &holders, progress.failures as usize) {
+                Some(node) => {
+                    progress.is_fetching = true;
+                    requests.push((name.clone(), node));
+                    continue;
+                }
+                None => progress.retry_at = Some(now + RETRY_DELAY),
+            }
+        }
+        next_scan_at = next_scan_at.min(progress.retry_at.unwrap_or(now));
+    }
+    (requests, next_scan_at)
+}
+
+/// Has a worker fetch an image. Returns the arguments, and whether the worker has the image now.
+async fn prefetch(context: &ManagerContext, image: String, node: NodeId) -> (String, NodeId, bool) {
+    let logins =
+        Logins { logins: login_for(&context.raft.view().state, &image).into_iter().collect() };
+    let request = ImageRequest {
+        ask: Some(Ask::Prefetch(image.clone())),
+        logins: Some(logins),
+        ..Default::default()
+    };
+    let mut responses =
+        context.dispatch.images.query_workers(&[node], &request, PREFETCH_TIMEOUT).await;
+    let reply = responses.pop().and_then(|response| response.reply);
+    let error = reply.map_or_else(|| "the worker did not respond".to_owned(), |reply| reply.error);
+    if !error.is_empty() {
+        tracing::info!(image, node_id = %node, error, "failed to store a further copy of an image");
+    }
+    (image, node, error.is_empty())
+}
+
+fn record_result(progress: &mut ImageProgress, node: NodeId, succeeded: bool) {
+    progress.is_fetching = false;
+    if succeeded {
+        progress.confirmed.insert(node, Instant::now());
+        (progress.failures, progress.retry_at) = (0, None);
+    } else {
+        progress.retry_at =
+            Some(Instant::now() + RETRY_DELAY * (1 << progress.failures.min(MAX_DOUBLINGS)));
+        progress.failures = progress.failures.wrapping_add(1);
+    }
+}

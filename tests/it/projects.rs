@@ -1,0 +1,134 @@
+//! The daily commands, run in a project directory that names the stack.
+
+use std::fs;
+use std::path::PathBuf;
+
+use cluster_lab::ExecTarget;
+use cluster_tests::{Cluster, CommandOutput, install};
+
+const COMPOSE: &str = r#"
+services:
+  web:
+    image: web:1
+    environment: {VERSION: "${WEB}"}
+  mail:
+    image: web:1
+    environment: {VERSION: "${MAIL}"}
+  report:
+    image: web:1
+    command: [check]
+    x-schedule: {cron: "30 2 1 1 *", timezone: Europe/Berlin}
+"#;
+
+struct Project {
+    cluster: Cluster,
+    dir: PathBuf,
+}
+
+impl Project {
+    fn new(lab_name: &str) -> Self {
+        let cluster = Cluster::up(lab_name, 1, 1);
+        let dir = cluster.lab().dir().join("shop");
+        fs::create_dir(&dir).expect("a directory");
+        fs::write(dir.join("compose.yaml"), COMPOSE).expect("a file");
+        Self { cluster, dir }
+    }
+
+    fn set_versions(&self, web: u32, mail: u32) {
+        fs::write(self.dir.join(".env"), format!("WEB={web}\nMAIL={mail}\n")).expect("a file");
+    }
+
+    /// Runs a shell script in the project directory.
+    fn shell(&self, script: &str) -> CommandOutput {
+        let (lab, bin_dir) = (self.cluster.lab(), install::bin_dir());
+        let script = format!(
+            "cd {} && export PATH={}:$PATH CLUSTERCTL_SETTLE=100ms CLUSTERCTL_CONTEXT_FILE={} TERM=xterm && unset NO_COLOR \
+             MAIL && {script}",
+            self.dir.display(),
+            bin_dir.display(),
+            lab.client_context_file().display()
+        );
+        lab.exec_output(ExecTarget::Client, &["sh", "-c", &script]).expect("sh starts").into()
+    }
+
+    fn ctl_ok(&self, args: &str) -> CommandOutput {
+        let output = self.shell(&format!("clusterctl {args}"));
+        assert_eq!(output.code, 0, "{args}: {output:?}");
+        output
+    }
+
+    /// Runs `clusterctl` on a terminal, types `input`, and returns everything that the terminal received.
+    fn on_terminal(&self, args: &str, input: &str) -> CommandOutput {
+        self.shell(&format!(
+            "echo {input} | script --quiet --return --command 'clusterctl {args}' /dev/null"
+        ))
+    }
+
+    fn versions(&self) -> [String; 2] {
+        ["shop_web", "shop_mail"].map(|service| {
+            let text = self.cluster.json(&["service", "inspect", service]).to_string();
+            text.split("VERSION=").nth(1).expect("the variable")[..1].to_owned()
+        })
+    }
+
+    fn task_ids(&self) -> [String; 2] {
+        ["shop_web", "shop_mail"].map(|service| self.cluster.running(service).remove(0).id)
+    }
+}
+
+#[test]
+fn rollback_undoes_only_the_latest_deploy() {
+    let project = Project::new("undo");
+    project.set_versions(1, 1);
+    assert_eq!(project.ctl_ok("stack deploy").stdout, "shop\n");
+    let first = project.shell("clusterctl stack rollback");
+    assert!(first.code == 1 && first.stderr.contains("only created services"), "{first:?}");
+    for (web, mail) in [(2, 2), (3, 2), (3, 2)] {
+        project.set_versions(web, mail);
+        project.ctl_ok("stack deploy");
+    }
+    assert!(project.ctl_ok("stack diff").stderr.contains("the cluster is as the file says"));
+    let before = project.task_ids();
+    project.ctl_ok("stack rollback");
+    let after = project.task_ids();
+    assert_eq!(project.versions(), ["2", "2"]);
+    assert!(
+        before[0] != after[0] && before[1] == after[1],
+        "only web was changed: {before:?}, {after:?}"
+    );
+    assert!(project.ctl_ok("stack rollback").stderr.contains("shop_web is rolled back already"));
+    assert_eq!(project.task_ids(), after);
+
+    project.ctl_ok("stack restart");
+    assert!(project.task_ids().iter().all(|id| !after.contains(id)));
+    assert_eq!(project.versions(), ["2", "2"]);
+}
+
+#[test]
+fn directory_names_the_stack_and_its_services() {
+    let project = Project::new("project");
+    project.set_versions(1, 1);
+    let deploy = project.on_terminal("deploy", "");
+    assert_eq!(deploy.code, 0, "{deploy:?}");
+    for expected in ["\x1b[32m✓ shop_web ", "scheduled", "stack shop: finished in "] {
+        assert!(deploy.stdout.contains(expected), "no {expected:?} in {:?}", deploy.stdout);
+    }
+    assert!(project.ctl_ok("stack services").stdout.contains("replicated-job (scheduled)"));
+    for args in ["stack ps", "stack inspect", "stack logs", "logs web", "logs web.1", "explain web"]
+    {
+        assert!(project.ctl_ok(args).stdout.contains("shop_web"), "{args}");
+    }
+    project.ctl_ok("exec web /web check");
+    assert_eq!(project.shell("clusterctl service rm web").code, 1, "changes need the full name");
+    assert_eq!(project.shell("cd .. && clusterctl stack ps").code, 2);
+
+    project.ctl_ok("volume create data");
+    assert_eq!(project.on_terminal("volume rm data", "n").code, 1);
+    assert_eq!(project.on_terminal("volume rm data", "y").code, 0);
+    assert_eq!(
+        project.shell("clusterctl stack rm").code,
+        2,
+        "a script must name the stack or confirm"
+    );
+    project.ctl_ok("stack rm --yes");
+}
