@@ -4,7 +4,7 @@
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use cluster_network::Router;
 use socket2::{Domain, Socket, Type};
@@ -82,23 +82,27 @@ fn missing_egress_hook_falls_back_to_slow_path() {
     });
 }
 
-/// Waits until host 1 uses the direct (untunnelled) path to host 2, or until it stops if `is_direct` is false.
+/// Waits until both hosts use the direct (untunnelled) path, or until both stop if `is_direct` is false. Each host
+/// probes on its own schedule, and these routers act on the result only during `apply`.
 async fn wait_for_direct(cluster: &RouterCluster, is_direct: bool) {
-    let router_netns = cluster.dir.join("r1");
-    for _ in 0..200 {
-        cluster.apply().await;
+    let uses_direct_path = |(host, peer): (u8, u8)| {
         let output = sh(&format!(
             "nsenter --net={} nft list map netdev shortcuts cl_direct_1 || true",
-            router_netns.display()
+            cluster.dir.join(format!("r{host}")).display()
         ));
-        if output.contains("192.0.2.2") == is_direct {
+        output.contains(&format!("192.0.2.{peer}"))
+    };
+    let started = Instant::now();
+    while started.elapsed() < HANG_TIMEOUT {
+        cluster.apply().await;
+        if [(1, 2), (2, 1)].map(uses_direct_path) == [is_direct; 2] {
             // Apply once more, because reachability may have changed between setting the routes and opening the fast
             // path.
             return cluster.apply().await;
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    panic!("direct path state not reached within 10 s: {is_direct}");
+    panic!("direct path state not reached: {is_direct}");
 }
 
 #[test]

@@ -100,14 +100,11 @@ fn file_system_is_repaired_or_reported_before_mounting() {
             (0..60).any(|_| device.wait_until_unused().expect("checked")),
             "the device stays in use"
         );
-        drop(device);
-        // `ssv state 2` marks the file system as having errors.
+        // Write through the device. A parallel `mkfs.btrfs` reads all devices, and their cache would hide a change to
+        // the image. `ssv state 2` marks the file system as having errors.
         for line in [debugfs_command, "ssv state 2"] {
-            run(
-                "debugfs",
-                &["-w".as_ref(), "-R".as_ref(), line.as_ref(), fixture.image().as_ref()],
-            )
-            .expect("corrupted");
+            run("debugfs", &["-w".as_ref(), "-R".as_ref(), line.as_ref(), device.path().as_ref()])
+                .expect("corrupted");
         }
     };
     corrupt("ssv state 2");
