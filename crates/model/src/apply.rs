@@ -245,11 +245,14 @@ impl ApplyContext<'_> {
 
     /// Stores a task and applies the side effects: bumps the endpoints version, records the index at which the task
     /// left load balancing, and deletes a finished task that is marked for removal.
-    fn write_task(&mut self, mut task: Task) {
-        let (was_serving, was_up) = self
-            .state
-            .task(task.id)
-            .map_or((false, false), |task| (task.is_serving(), task.is_up()));
+    fn write_task(&mut self, task: Task) {
+        let before = self.state.task(task.id).map(TaskAvailability::of).unwrap_or_default();
+        self.replace_task(before, task);
+    }
+
+    /// Like [`Self::write_task`], for a caller that has already looked up the stored task.
+    fn replace_task(&mut self, before: TaskAvailability, mut task: Task) {
+        let TaskAvailability { is_serving: was_serving, is_up: was_up } = before;
         task.version = self.index;
         if was_serving != task.is_serving() && self.is_load_balanced(&task) {
             self.state.tables.endpoints_version = self.index;
@@ -322,7 +325,7 @@ impl ApplyContext<'_> {
             if task.node != Some(*node) {
                 continue;
             }
-            let old_state = task.status.state;
+            let (old_state, before) = (task.status.state, TaskAvailability::of(task));
             // Updates within the same state: a running task may change its readiness, and any non-terminal task may
             // change its message. `readiness_seq` is the sequence number that orders these reports.
             let is_same_state_update = old_state == report.state
@@ -336,7 +339,7 @@ impl ApplyContext<'_> {
                     details.set_message(report.message.clone(), report.conditions.clone())
                 });
                 self.record_report_event(&task, report.at_ms);
-                self.write_task(task);
+                self.replace_task(before, task);
                 accepted += 1;
                 continue;
             }
@@ -366,13 +369,26 @@ impl ApplyContext<'_> {
             };
             self.record_report_event(&task, report.at_ms);
             self.mark_parts_written(&task, old_state);
-            self.write_task(task);
+            self.replace_task(before, task);
             accepted += 1;
         }
         ApplyReply::Counted {
             taken: accepted,
             refused: saturating_u32(reports.len()).saturating_sub(accepted),
         }
+    }
+}
+
+/// The properties of a task whose change affects load balancing and DNS.
+#[derive(Clone, Copy, Default)]
+struct TaskAvailability {
+    is_serving: bool,
+    is_up: bool,
+}
+
+impl TaskAvailability {
+    fn of(task: &Task) -> Self {
+        Self { is_serving: task.is_serving(), is_up: task.is_up() }
     }
 }
 

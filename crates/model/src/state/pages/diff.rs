@@ -20,23 +20,26 @@ impl<E: TableEntry> PagedTable<E> {
         let (old, new) = unshared_pages(&self.root, &new.root);
         let mut old = old.into_iter().flatten().peekable();
         let mut new = new.into_iter().flatten().peekable();
-        let next_diff = move || {
-            let order = match (old.peek(), new.peek()) {
-                (None, None) => return None,
-                (Some(old), Some(new)) => old.key().cmp(&new.key()),
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-            };
-            Some(match order {
-                Ordering::Less => old.next().map(EntryDiff::Removed),
-                Ordering::Greater => new.next().map(EntryDiff::Added),
-                Ordering::Equal => old
-                    .next()
-                    .zip(new.next())
-                    .and_then(|(old, new)| (old != new).then_some(EntryDiff::Changed { old, new })),
-            })
-        };
-        std::iter::from_fn(next_diff).flatten()
+        std::iter::from_fn(move || {
+            loop {
+                let order = match (old.peek(), new.peek()) {
+                    (None, None) => return None,
+                    (Some(old), Some(new)) => old.key().cmp(&new.key()),
+                    (Some(_), None) => Ordering::Less,
+                    (None, Some(_)) => Ordering::Greater,
+                };
+                match order {
+                    Ordering::Less => return old.next().map(EntryDiff::Removed),
+                    Ordering::Greater => return new.next().map(EntryDiff::Added),
+                    Ordering::Equal => {
+                        let (old, new) = old.next().zip(new.next())?;
+                        if old != new {
+                            return Some(EntryDiff::Changed { old, new });
+                        }
+                    }
+                }
+            }
+        })
     }
 }
 
