@@ -180,6 +180,7 @@ macro_rules! contract_tests {
             read_only_bind_mount_is_recursive, nested_mount_is_visible, volume_nested_in_read_only_volume_is_visible,
             unrunnable_executable_error_names_the_cause, mount_targets_follow_symlinks_in_image,
             later_host_mounts_do_not_propagate, host_dev_can_be_bind_mounted, workdir_is_created_inside_volume,
+            missing_dirs_are_created_with_their_owner,
             // options
             capabilities_are_added_and_dropped, ulimits_apply_to_command_and_execs, sysctls_apply_only_to_container,
             groups_shm_size_and_oom_score_apply, no_new_privileges_is_set_on_request,

@@ -40,8 +40,8 @@ pub use runtime::Runtime;
 pub use shim::{OciBackend, cdi::kinds as device_kinds};
 pub use simulated::{ScriptedExec, SimulatedRuntime, SimulationScript};
 pub use spec::{
-    ContainerId, ContainerLimits, ContainerSpec, ImageRoot, LogRotation, Mount, RuntimeOptions,
-    Signal, Ulimit,
+    ContainerId, ContainerLimits, ContainerSpec, ImageRoot, LogRotation, Mount, OwnedDir,
+    RuntimeOptions, Signal, Ulimit,
 };
 pub use status::{
     ContainerExit, ContainerState, ContainerStats, CreatedContainer, EventStream, ExitSource,

@@ -16,7 +16,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use options::unset;
-pub use options::{RuntimeOptions, Ulimit};
+pub use options::{OwnedDir, RuntimeOptions, Ulimit};
 pub use signal::Signal;
 
 /// Maximum length of a container ID. The ID is part of a socket path in the run directory, which must stay well below

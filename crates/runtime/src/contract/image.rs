@@ -9,7 +9,7 @@ use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::elf::{self, AF_ALG, CALL_BRK, CALL_BRK_32, EXIT_WITH_EUID, OPEN_RAW_SOCKET};
 use crate::contract::process::run_container;
 use crate::contract::{RuntimeFixture, case_list, within};
-use crate::spec::{ContainerSpec, Mount};
+use crate::spec::{ContainerSpec, Mount, OwnedDir};
 
 case_list! {
     |caps| caps.real_processes => [
@@ -19,6 +19,7 @@ case_list! {
         nested_mount_is_visible, volume_nested_in_read_only_volume_is_visible,
         unrunnable_executable_error_names_the_cause, mount_targets_follow_symlinks_in_image,
         later_host_mounts_do_not_propagate, host_dev_can_be_bind_mounted, workdir_is_created_inside_volume,
+        missing_dirs_are_created_with_their_owner,
     ],
     |caps| caps.exec_reaper => [binary_can_be_added_before_start],
 }
@@ -291,6 +292,30 @@ async fn mount_targets_follow_symlinks_in_image(bench: Arc<dyn RuntimeFixture>) 
         !Path::new("/cluster-test-nowhere").exists(),
         "the symlink is not followed on the host"
     );
+}
+
+/// An application must be able to write beside its config, but gains no existing directory and none on the host.
+async fn missing_dirs_are_created_with_their_owner(bench: Arc<dyn RuntimeFixture>) {
+    let script = "stat -c %u:%g /bin /new /new/dir /data/new; ls /host /read-only/";
+    let mut spec = shell_spec(&*bench, "owned", script);
+    let host_dir = bench.scratch_dir().join("host");
+    fs::create_dir(&host_dir).expect("mkdir");
+    let volume = |name: &str, ro| Mount::Volume {
+        host_path: bench.scratch_dir().join(name),
+        target: format!("/{name}").into(),
+        ro,
+        no_copy: false,
+    };
+    spec.mounts = vec![
+        volume("data", false),
+        volume("read-only", true),
+        Mount::Bind { source: host_dir, target: "/host".into(), ro: false },
+    ];
+    let paths = ["/bin", "/new/dir", "/data/new", "/host/new", "/read-only/new"];
+    spec.options.owned_dirs =
+        paths.map(|path| OwnedDir { path: path.into(), owner: (1000, 1001) }).into();
+    let expected = "0:0\n1000:1001\n1000:1001\n1000:1001\n/host:\n\n/read-only/:\n";
+    assert_eq!(run_container(&*bench, &spec).await.1, expected);
 }
 
 /// Tools that monitor a host's disks and sensors mount its `/dev`.

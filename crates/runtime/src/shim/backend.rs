@@ -248,10 +248,15 @@ impl ContainerHandle {
         let cwd = oci::working_dir(&self.spec);
         let action = format!("create the working directory {}", cwd.display());
         let resolved_cwd = resolver.resolve_path(&cwd).context(&action)?;
-        root.create_dir_all(&resolved_cwd).context(&action)?;
+        root.create_dir_all(&resolved_cwd, None).context(&action)?;
         root.create_mtab().context("create /etc/mtab")?;
         for mount in &mut mounts {
             resolver.resolve_mount(mount)?;
+        }
+        for dir in &options.owned_dirs {
+            let action = format!("create the directory {}", dir.path.display());
+            let path = resolver.resolve_path(&dir.path).context(&action)?;
+            root.create_owned_dir(&path, dir.owner, &mounts).context(&action)?;
         }
         let is_libcontainer = self.backend == OciBackend::Libcontainer;
         let has_custom_dev = is_libcontainer && mount_targets::stage_custom_dev(&mut mounts);

@@ -81,6 +81,7 @@ fn spec_with_options() -> ContainerSpec {
     }];
     let text = |text: &str| vec![text.to_owned()];
     spec.options = RuntimeOptions {
+        owned_dirs: Vec::new(),
         cap_add: text("NET_ADMIN"),
         cap_drop: text("ALL"),
         ulimits: vec![Ulimit { name: "nofile".into(), soft: Some(1024), hard: None }],

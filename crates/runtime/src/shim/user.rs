@@ -9,9 +9,10 @@ use std::path::{Component, Path, PathBuf};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::sys::stat::{Mode, mkdirat};
-use nix::unistd::symlinkat;
+use nix::unistd::{fchown, symlinkat};
 
 use super::error::{ErrorContext as _, ShimError};
+use crate::spec::Mount;
 
 /// Maximum number of bytes read from a passwd or group file. The rest is ignored.
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -63,8 +64,9 @@ impl RootFs {
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// Creates a directory and its parents, like `mkdir -p` inside the container.
-    pub fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+    /// Creates a directory and its parents, like `mkdir -p` inside the container. `owner` has the user and group
+    /// IDs of the new directories.
+    pub fn create_dir_all(&self, path: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
         let mut current = PathBuf::from(".");
         for component in path.components() {
             let Component::Normal(name) = component else { continue };
@@ -72,7 +74,20 @@ impl RootFs {
             current.push(name);
             match self.open_in_root(&current, OFlag::O_PATH | OFlag::O_DIRECTORY) {
                 Ok(_) => {}
-                Err(Errno::ENOENT) => mkdirat(&parent, name, Mode::from_bits_truncate(0o755))?,
+                Err(Errno::ENOENT) => {
+                    // Another task that shares a volume may create the directory at the same time.
+                    match mkdirat(&parent, name, Mode::from_bits_truncate(0o755)) {
+                        Err(Errno::EEXIST) if owner.is_some() => continue,
+                        result => result?,
+                    }
+                    if let Some((uid, gid)) = owner {
+                        let dir = self.open_in_root(
+                            &current,
+                            OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW,
+                        )?;
+                        fchown(dir, Some(uid.into()), Some(gid.into()))?;
+                    }
+                }
                 Err(errno) => {
                     return Err(io::Error::new(
                         io::Error::from(errno).kind(),
@@ -82,6 +97,26 @@ impl RootFs {
             }
         }
         Ok(())
+    }
+
+    /// Creates a directory with an owner, in this root or in the volume among `mounts` that contains it. Other mounts
+    /// are left unchanged. The symlinks in all paths must be resolved.
+    pub fn create_owned_dir(
+        &self,
+        path: &Path,
+        owner: (u32, u32),
+        mounts: &[Mount],
+    ) -> io::Result<()> {
+        let enclosing = mounts
+            .iter()
+            .filter_map(|mount| Some((mount, path.strip_prefix(mount.target()).ok()?)));
+        match enclosing.max_by_key(|(mount, _)| mount.target().components().count()) {
+            None => self.create_dir_all(path, Some(owner)),
+            Some((Mount::Volume { host_path, ro: false, .. }, relative)) => {
+                Self::open(host_path)?.create_dir_all(relative, Some(owner))
+            }
+            Some(_) => Ok(()),
+        }
     }
 
     /// Links `/etc/mtab` to `/proc/mounts` unless the image has that file, as Docker does. Some programs, such as older

@@ -74,6 +74,9 @@ pub struct RuntimeOptions {
     /// Environment variables whose values are read from host files when the container starts, and are never persisted.
     #[serde(skip_serializing_if = "unset")]
     pub secret_env: Vec<(String, PathBuf)>,
+    /// Directories that are created with an owner if they are missing, in the root file system or in a writable volume.
+    #[serde(skip_serializing_if = "unset")]
+    pub owned_dirs: Vec<OwnedDir>,
     /// Bind sources that were already validated. The mount fails if a component of such a path has become a symlink.
     #[serde(skip_serializing_if = "unset")]
     pub checked_binds: Vec<PathBuf>,
@@ -86,6 +89,15 @@ pub struct RuntimeOptions {
     /// containers that joined its namespaces.
     #[serde(skip_serializing_if = "unset")]
     pub lease: Option<Lease>,
+}
+
+/// A directory in the container, and the owner of the components of its path that must be created.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OwnedDir {
+    /// Absolute path in the container.
+    pub path: PathBuf,
+    /// The user ID and the group ID.
+    pub owner: (u32, u32),
 }
 
 /// A resource limit for `setrlimit`. `None` means unlimited.

@@ -7,9 +7,9 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt 
 use std::path::{Path, PathBuf};
 
 use cluster_model::TaskId;
-use cluster_model::secrets::FileReference;
+use cluster_model::secrets::{FileKind, FileReference};
 use cluster_model::spec::{ContainerSpec, Mount as SpecMount, MountKind};
-use cluster_runtime::Mount;
+use cluster_runtime::{Mount, OwnedDir};
 use nix::mount::{MsFlags, mount as mount_at};
 use nix::sys::statfs::statfs;
 use nix::sys::statvfs::FsFlags;
@@ -30,6 +30,8 @@ pub struct ContainerFiles {
     pub mounts: Vec<Mount>,
     /// Environment variable names, each with the file that contains its value.
     pub variables: Vec<(String, PathBuf)>,
+    /// The directories of configs that have an owner, who may want to write beside them.
+    pub owned_dirs: Vec<OwnedDir>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +69,12 @@ pub fn write(
             continue;
         }
         let target = PathBuf::from(&file_ref.target);
+        if file_ref.kind == FileKind::Config && file_ref.uid != 0 {
+            let owner = (file_ref.uid, file_ref.gid);
+            files
+                .owned_dirs
+                .extend(target.parent().map(|path| OwnedDir { path: path.to_owned(), owner }));
+        }
         files.mounts.push(Mount::Bind { source, target, ro: !file_ref.writable });
     }
     Ok(files)

@@ -139,6 +139,7 @@ pub fn build(
         spec.mounts.push(Mount::Bind { source, target: (&socket.target).into(), ro: false });
     }
     spec.options.secret_env = secret_files.variables;
+    spec.options.owned_dirs = secret_files.owned_dirs;
     spec.hostname = Some(hostname);
     Ok(spec)
 }
