@@ -125,7 +125,6 @@ impl Scope {
 
     /// Creates a child scope, for example "term 5" for one term of Raft leadership. The child is cancelled with this
     /// scope, and can also be cancelled on its own.
-    /// own.
     pub fn child(&self, name: &str) -> Self {
         let parent = &self.inner;
         Self {

@@ -50,6 +50,7 @@ pub fn mount(
         // Volume names contain no colon, so this name cannot collide with one.
         let mount_point =
             volumes.node.dirs.task_mounts_dir(task.id).join(format!("{name}:{index}"));
+        // A non-zero `file_mode` means that the subpath is a file. If it is missing, it is created with that mode.
         let mounted = match mount_options.file_mode {
             0 => {
                 let user = task.container.user.as_deref();
@@ -80,6 +81,7 @@ fn locate(
     let Some(assigned) = task.assigned.iter().find(|assigned| assigned.name == name) else {
         return Ok(VolumeLocation::Directory(volumes.node.dirs.local_volume(name)));
     };
+    // `copy` is the volume's data on this node. An external volume has none.
     let Some(copy) = &assigned.copy else {
         return Ok(VolumeLocation::Mounted(external::mount(&volumes.node, task.id, assigned)?));
     };

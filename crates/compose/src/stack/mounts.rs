@@ -25,8 +25,7 @@ const UNSUPPORTED_TYPES: [(&str, &str); 3] = [
     ("cluster", "write `type: volume`: the cluster's own volumes follow their tasks"),
     ("npipe", "there are no workers on Windows"),
 ];
-/// System paths that exist on every host, so that it makes no difference to an application on which node it mounts
-/// them.
+/// System paths that exist on every host. An application that mounts them can therefore run on any node.
 const SYSTEM_PATHS: [&str; 9] = [
     "/",
     "/dev",

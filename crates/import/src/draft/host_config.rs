@@ -7,7 +7,7 @@ use crate::fields::{JsonFields, json_array, json_keys, json_str, json_strings};
 use crate::tree::{YamlMapBuilder, yaml_map};
 use crate::{ApplicationMember, Severity};
 
-/// This table and the next three list, by value type, the fields that map directly to a Compose key.
+/// Fields that map directly to a Compose key. There is one table for each value type.
 const BOOL_FIELDS: [(&str, &str); 4] = [
     ("Init", "init"),
     ("OomKillDisable", "oom_kill_disable"),

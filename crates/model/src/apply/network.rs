@@ -57,7 +57,7 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    /// Decides, as soon as a node is ready, whether to encrypt the networks whose spec leaves encryption open. Such
+    /// Decides, as soon as a node is ready, whether to encrypt the networks whose spec does not set encryption. Such
     /// networks are encrypted if every ready node has kernel support.
     ///
     /// Workers of older releases do not report their support. The decision is permanent, so for the default network,
@@ -154,7 +154,7 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    /// Refuses a spec that names a network which does not exist, or has no address for the service.
+    /// Refuses a spec if one of its networks does not exist or has no free address for the service.
     pub(super) fn check_networks(
         &self,
         id: ServiceId,

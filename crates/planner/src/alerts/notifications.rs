@@ -25,6 +25,7 @@ use super::{
 
 /// Maximum number of detail lines below a title.
 const MAX_DETAIL_LINES: usize = 10;
+/// Maximum number of object names in a message: the alert's own object and the affected services.
 const MAX_OBJECTS: usize = 50;
 const FIRST_REMINDER_MS: u64 = HOUR_MS;
 const REMINDER_INTERVAL_MS: u64 = 24 * HOUR_MS;
@@ -96,13 +97,14 @@ impl<'a> Notifier<'a> {
         let mut affected = None;
         for (name, target) in state.monitoring().alerts.message_targets() {
             let was_notified = alert.notified_targets.contains(name);
-            // A cause that has resolved still covers its dependent alerts during their grace period.
+            // A dependent alert is suppressed for a target that was notified of its cause. If the cause has resolved,
+            // the alert stays suppressed during its grace period (`DEPENDENT_GRACE_MS`).
             let cause_was_notified = |cause: &String| {
                 open_alerts.get(cause).is_none_or(|parent| parent.notified_targets.contains(name))
             };
-            let is_covered =
+            let is_suppressed =
                 finding.is_muted || alert.cause.as_ref().is_some_and(cause_was_notified);
-            if was_notified && !is_reminder_due || !was_notified && is_covered {
+            if was_notified && !is_reminder_due || !was_notified && is_suppressed {
                 continue;
             }
             let affected =
@@ -143,7 +145,7 @@ impl<'a> Notifier<'a> {
         open_alerts: &OpenAlertMap,
     ) -> bool {
         let state = self.eval.state;
-        let is_down_from_finding = |service: &Service| {
+        let finding_caused_outage = |service: &Service| {
             let down = open_alerts.get(&AlertKind::ServiceDown.key(&service.spec.name));
             // A global service without nodes has no alert for being down, because it is not supposed to run anywhere.
             let runs_nowhere = || {
@@ -155,7 +157,7 @@ impl<'a> Notifier<'a> {
         };
         let is_relevant = |service: &Service| {
             matches_filters(&spec.only, service)
-                && (!spec.only_when_down || is_down_from_finding(service))
+                && (!spec.only_when_down || finding_caused_outage(service))
         };
         match finding.kind {
             AlertKind::TargetFails => finding.object != target_name,
@@ -279,7 +281,7 @@ impl<'a> Notifier<'a> {
                 limiters.insert(name.clone(), limiter);
             }
         }
-        // The outbox would drop the excess anyway, and the record must fit into a log entry.
+        // The outbox would drop the excess anyway, and the evaluation's result must fit into one Raft log entry.
         outbox.drain(..outbox.len().saturating_sub(MAX_OUTBOX_MESSAGES));
         let to_entry = |(message, targets)| OutboxEntry {
             message: Arc::new(AlertMessage { id: new_id(), ..message }),

@@ -36,7 +36,7 @@ pub(super) fn plan(
         .slots
         .iter()
         .filter(|status| status.outdated && !is_canary(view, status))
-        // After a cancelled drain, the replacement may still be in the slot.
+        // A slot may already have a replacement task, left over from a cancelled drain.
         .filter(|status| !status.must_leave_node(view) && status.slot.replacement().is_none())
         .filter_map(|status| Some((status.slot.active_task()?, status)))
         .collect();

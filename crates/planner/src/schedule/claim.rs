@@ -44,7 +44,8 @@ impl<'a> TaskPlacer<'a> {
     }
 }
 
-/// Returns the tasks on a node that are being preempted and whose priority is far enough below `priority`.
+/// Returns the tasks on a node that are being preempted and whose priority is at least `MIN_PRIORITY_GAP` below
+/// `priority`.
 fn preempted_tasks<'s>(
     state: &'s State,
     node: &Node,

@@ -7,7 +7,8 @@
 //! [`status`] is derived from rounds and heartbeats, and is reported to the managers when it changes. None of this
 //! needs a manager: the last work orders stay valid until new ones arrive.
 //!
-//! *On failure* of this worker only time is lost: both sides list their snapshots to find a common one.
+//! *On failure*: a crash of this worker only delays replication. To resume, both sides list their snapshots to find a
+//! common one.
 
 mod bases;
 mod consistency_group;
@@ -60,7 +61,8 @@ pub(crate) struct Primaries {
     dialer: Arc<dyn PeerDialer>,
     /// The active links, keyed by ticket.
     links: Mutex<BTreeMap<u64, Arc<ReplicationLink>>>,
-    /// Tickets of the copies that received a [`final_round`], or `None` until the final rounds are over.
+    /// Tickets of the copies that received a [`final_round`], which replicates the last writes after the tasks have
+    /// stopped. `None` until the final rounds are over.
     final_round_tickets: Mutex<Option<BTreeSet<u64>>>,
     bases: BaseRegistry,
     round_permits: Semaphore,
@@ -74,7 +76,7 @@ struct ReplicationLink {
     to: PartCopy,
     copy_dir: PathBuf,
     /// The latest work order from the managers.
-    item: Mutex<pb::ShipPart>,
+    order: Mutex<pb::ShipPart>,
     status: Mutex<ReplicationStatus>,
     schedule: Mutex<RoundSchedule>,
     /// When the newest heartbeat that the secondary acknowledged was sent.
@@ -88,13 +90,13 @@ struct RoundSchedule {
     /// When the next round is due, or `None` while a round is running.
     due: Option<Instant>,
     failures: u32,
-    /// Directories of all copies that the part's most recent container used.
+    /// The part's consistency group: the directories of all volume copies used by the last container that used it.
     group_dirs: BTreeSet<PathBuf>,
 }
 
 impl ReplicationLink {
     fn peer(&self) -> PeerWorker {
-        let pb::ShipPart { node_id, address, mesh_port, .. } = lock(&self.item).clone();
+        let pb::ShipPart { node_id, address, mesh_port, .. } = lock(&self.order).clone();
         PeerWorker { node_id, address, mesh_port }
     }
 
@@ -162,7 +164,7 @@ impl Primaries {
                 previous.get(&item.ticket).is_some_and(|old| old.from == from && old.to == to);
             let link = is_same.then(|| previous.remove(&item.ticket)).flatten();
             let link = link.unwrap_or_else(|| self.start_link(item, from, to, running));
-            lock(&link.item).clone_from(item);
+            lock(&link.order).clone_from(item);
             lock(&link.status).update_from_order(item);
             links.insert(item.ticket, link);
         }
@@ -185,7 +187,7 @@ impl Primaries {
             copy_dir: self.volumes.node.dirs.copy_dir(&from),
             from,
             to,
-            item: Mutex::new(item.clone()),
+            order: Mutex::new(item.clone()),
             status: Mutex::new(ReplicationStatus::new(item)),
             schedule: Mutex::new(RoundSchedule { due, failures: 0, group_dirs: BTreeSet::new() }),
             last_heartbeat: Mutex::default(),
@@ -217,8 +219,9 @@ impl Primaries {
         if self.missed_final_round(link) {
             lock(&link.status).mark_final_round_missed();
         }
+        // A link that needs no lease has nothing to enforce, so it counts as enforced.
         let is_lease_enforced =
-            !lock(&link.item).leased || self.volumes.leases.is_armed(&link.from);
+            !lock(&link.order).leased || self.volumes.leases.is_armed(&link.from);
         let report = lock(&link.status).report(link.ticket, is_lease_enforced);
         let mut statuses = lock(&self.volumes.replication.statuses);
         let Some(report) = report else { return drop(statuses.remove(&link.ticket)) };
@@ -285,7 +288,7 @@ impl Primaries {
             ticket: member.ticket,
             copy_dir: member.copy_dir.clone(),
             to: member.to.clone(),
-            size_bytes: lock(&member.item).size_bytes,
+            size_bytes: lock(&member.order).size_bytes,
             link: (!is_final_round).then(|| member.clone()),
         });
         let parts: Vec<OutgoingPart> = parts.collect();

@@ -23,6 +23,7 @@ fn or_field_error<T>(name: &str, result: Result<T, String>) -> Result<T, DockerE
 }
 
 impl SpecConverter<'_> {
+    /// Converts `sent`, the container spec in the Docker client's request, and stores the result in `task`.
     pub(super) fn convert_container(
         &mut self,
         sent: &Container,

@@ -49,7 +49,7 @@ impl Primaries {
         *lock(&self.final_round_tickets) = Some(synced.clone());
         let is_recorded = |link: &Arc<ReplicationLink>| {
             // `known` is the copy's status as the managers have recorded it.
-            let state = lock(&link.item).known.as_ref().map(|known| known.state());
+            let state = lock(&link.order).known.as_ref().map(|known| known.state());
             (state == Some(State::Current)) == synced.contains(&link.ticket)
         };
         if !wait_for_manager(|| self.leased_links().iter().all(is_recorded)).await {
@@ -59,13 +59,13 @@ impl Primaries {
 
     /// Returns whether the final rounds are over and this copy did not receive one.
     pub(super) fn missed_final_round(&self, link: &ReplicationLink) -> bool {
-        let is_leased = lock(&link.item).leased;
+        let is_leased = lock(&link.order).leased;
         let tickets = lock(&self.final_round_tickets);
         is_leased && tickets.as_ref().is_some_and(|tickets| !tickets.contains(&link.ticket))
     }
 
     pub(super) fn leased_links(&self) -> Vec<Arc<ReplicationLink>> {
-        self.all_links().into_iter().filter(|link| lock(&link.item).leased).collect()
+        self.all_links().into_iter().filter(|link| lock(&link.order).leased).collect()
     }
 
     /// Waits for the containers to exit, and runs the final rounds. Adds the ticket of each copy that has all changes
