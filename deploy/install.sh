@@ -26,6 +26,7 @@ main() {
     url=${CLUSTERCTL_RELEASE_URL:-$default_url}
     url=${url%/}
     case $url in
+    http://*@*) fail "$url is not an https address" ;;
     https://* | http://127.0.0.1:*) ;;
     '') fail "this copy belongs to no release: set CLUSTERCTL_RELEASE_URL to the address of one" ;;
     *) fail "$url is not an https address" ;;

@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cluster_lab::ExecTarget;
-use cluster_tests::{Cluster, CommandOutput, install};
+use cluster_tests::cluster::HANG_TIMEOUT;
+use cluster_tests::{Cluster, CommandOutput, install, until};
 
 const COMPOSE: &str = r#"
 services:
@@ -17,6 +19,8 @@ services:
   report:
     image: web:1
     command: [check]
+    depends_on: [web]
+    restart: "no"
     x-schedule: {cron: "30 2 1 1 *", timezone: Europe/Berlin}
 "#;
 
@@ -131,4 +135,33 @@ fn directory_names_the_stack_and_its_services() {
         "a script must name the stack or confirm"
     );
     project.ctl_ok("stack rm --yes");
+}
+
+#[test]
+fn job_can_lose_and_regain_its_schedule() {
+    let project = Project::new("schedule");
+    project.set_versions(1, 1);
+    let unscheduled = COMPOSE.replace("x-schedule", "x-unused");
+    for (compose, is_scheduled) in [(COMPOSE, true), (&unscheduled, false), (COMPOSE, true)] {
+        fs::write(project.dir.join("compose.yaml"), compose).expect("a file");
+        project.ctl_ok("stack deploy");
+        assert_eq!(project.ctl_ok("stack services").stdout.contains("(scheduled)"), is_scheduled);
+    }
+}
+
+#[test]
+fn prune_keeps_the_launches_of_a_schedule() {
+    let project = Project::new("prune");
+    let compose =
+        "services: {job: {image: 'web:1', x-schedule: '* * * * *', environment: {A: '${A:?}'}}}";
+    fs::write(project.dir.join("compose.yaml"), compose).expect("a file");
+    let deploy = || project.shell("A=1 clusterctl stack deploy --prune");
+    assert_eq!(deploy().code, 0);
+    // This command also works although the required variable is unset.
+    let task_ids = || project.ctl_ok("stack ps --quiet").stdout;
+    let launched = || Some(task_ids()).filter(|ids| !ids.is_empty()).ok_or("no task".to_owned());
+    let (before, _) = until("the first launch", HANG_TIMEOUT + Duration::from_secs(60), launched);
+    let output = deploy();
+    assert!(output.code == 0 && !output.stderr.contains("is removed"), "{output:?}");
+    assert_eq!(task_ids().matches(before.trim()).count(), 1);
 }

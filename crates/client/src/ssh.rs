@@ -55,7 +55,7 @@ struct StoredSshAccess {
 /// Validates an SSH destination. A leading dash is rejected, because ssh would read it as an option.
 pub fn parse_host(text: &str) -> Result<String, String> {
     if text.is_empty() {
-        return Err("a host is needed".to_owned());
+        return Err("the host must not be empty".to_owned());
     }
     if text.starts_with('-') || text.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return Err("use USER@HOST, or a host of your ssh configuration".to_owned());

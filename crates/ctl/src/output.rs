@@ -194,7 +194,7 @@ impl Printer {
         self.write_stdout(format!("{line}\n").as_bytes())
     }
 
-    /// Only output on a terminal may change between releases, because scripts read the other.
+    /// Returns whether stdout is a terminal. Piped output must not change between releases, because scripts read it.
     pub fn stdout_is_terminal(&self) -> bool {
         self.out.is_terminal
     }

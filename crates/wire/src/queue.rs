@@ -1,6 +1,7 @@
 //! Converts queued service changes and their dependencies to and from protobuf.
 
 use cluster_model::command::ServiceChange;
+use cluster_model::deploy_record::DeployRecord;
 use cluster_model::queue::{DependencyCondition, QueuedChange, ServiceDependency};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::dependency::Condition as PbCondition;
@@ -57,6 +58,8 @@ pub fn queued_change_to_pb<'a>(
         stack: queued.change.spec().stack_name().unwrap_or_default().to_owned(),
         waits_for: pending.map(dependency_to_pb).collect(),
         failure: queued.failure.as_deref().unwrap_or_default().to_owned(),
+        deploy_started_ms: DeployRecord::from_labels(&queued.change.spec().labels)
+            .map_or(0, |record| record.started_ms),
     }
 }
 

@@ -1,11 +1,12 @@
 //! `stack deploy` builds images with Docker, Podman and Buildah, and uploads only their new layers.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use cluster_test_programs::{require, search_path};
 use cluster_tests::cluster::HANG_TIMEOUT;
-use cluster_tests::{Cluster, CommandOutput, install, until};
+use cluster_tests::{Cluster, CommandOutput, eventually, install, until};
 
 use super::swarm::Dockerd;
 
@@ -197,4 +198,36 @@ fn late_worker_gets_old_layers_and_unused_builds_are_pruned() {
     cluster.ctl_ok(&["node", "drain", "worker-1"]);
     cluster.lab().kill("worker-1").unwrap();
     project.wait_for_page("worker-2", "two");
+}
+
+#[test]
+fn slow_build_does_not_overwrite_a_later_deploy() {
+    let cluster = Cluster::without_images("brace", 1, 2, |_| {});
+    let project = Project::new(&cluster, "buildah");
+    project.deploy("one");
+    // This builder exports the old page, and then waits until the later deploy has finished.
+    let gate = "#!/bin/sh\nif [ $1 = rmi ]; then touch built; until [ -e resume ]; do sleep 0.1; done; fi\nexec buildah \"$@\"\n";
+    project.write("buildah-gate", gate);
+    fs::set_permissions(project.dir.join("buildah-gate"), PermissionsExt::from_mode(0o755))
+        .unwrap();
+    let mut slow = Project {
+        cluster: &cluster,
+        dir: project.dir.clone(),
+        variables: project.variables.clone(),
+    };
+    slow.variables.push("CLUSTERCTL_BUILDER=./buildah-gate".to_owned());
+    project.write("page", "old");
+    let (later, earlier) = std::thread::scope(|scope| {
+        let earlier = scope.spawn(|| slow.ctl(&["stack", "deploy"]));
+        eventually("the first build has ended", HANG_TIMEOUT, || {
+            project.dir.join("built").exists()
+        });
+        project.write("page", "new");
+        let later = project.ctl(&["stack", "deploy"]);
+        project.write("resume", "");
+        (later, earlier.join().unwrap())
+    });
+    assert_eq!(later.code, 0, "{later:?}");
+    assert!(earlier.code == 1 && earlier.stderr.contains("another deploy"), "{earlier:?}");
+    project.wait_for_page("worker-1", "new");
 }

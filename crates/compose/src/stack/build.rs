@@ -60,10 +60,7 @@ pub fn read(
             "cache_from" => add("--cache-from", field.string_items()?),
             "cache_to" => add("--cache-to", field.string_items()?),
             "labels" => add("--label", assignments(&field)?),
-            "extra_hosts" => add(
-                "--add-host",
-                assignments(&field)?.iter().map(|host| host.replacen('=', ":", 1)).collect(),
-            ),
+            "extra_hosts" => add("--add-host", extra_hosts(&field)?),
             "ssh" => {
                 let with_local_path = |entry: &String| match entry.split_once('=') {
                     Some((id, path)) => format!("{id}={}", objects.local_path(path)),
@@ -82,7 +79,7 @@ pub fn read(
             "pull" => build.options.extend(field.parse_bool()?.then_some(("--pull", None))),
             "secrets" => {
                 for item in field.items()? {
-                    build.secrets.extend(read_secret(&item, objects)?);
+                    build.secrets.extend(read_secret(&item, objects, notices)?);
                 }
             }
             "platforms" => notices
@@ -102,6 +99,22 @@ fn assignments(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
         value.map_or(key.clone(), |value| format!("{key}={value}"))
     };
     Ok(field.string_pairs()?.into_iter().map(assign).collect())
+}
+
+/// Returns a `HOST:ADDRESS` item for each address. In a mapping, a host may have a list of addresses.
+fn extra_hosts(field: &YamlField<'_>) -> Result<Vec<String>, ComposeError> {
+    if field.node.map().is_none() {
+        return Ok(field.string_items()?.iter().map(|item| item.replacen('=', ":", 1)).collect());
+    }
+    let mut items = Vec::new();
+    for (host, addresses) in field.all_entries()? {
+        let addresses = addresses
+            .text()
+            .map(|one| vec![one.to_owned()])
+            .or_else(|_| addresses.string_items())?;
+        items.extend(addresses.iter().map(|address| format!("{host}:{address}")));
+    }
+    Ok(items)
 }
 
 fn additional_contexts(
@@ -124,10 +137,11 @@ fn additional_contexts(
     Ok(contexts)
 }
 
-/// Reads one item of `build.secrets`. Returns `None` if its variable is not set, which is recorded as a missing input.
+/// Reads one item of `build.secrets`. Returns `None` if its value is not available on this machine.
 fn read_secret(
     item: &YamlField<'_>,
     objects: &mut StackObjects<'_>,
+    notices: &mut Vec<StackNotice>,
 ) -> Result<Option<(String, BuildSecret)>, ComposeError> {
     let (mut source, mut target) = (item.text().unwrap_or_default(), None);
     if item.node.map().is_some() {
@@ -154,7 +168,10 @@ fn read_secret(
             value.map(BuildSecret::Value)
         }
         (None, None) => {
-            return Err(declared.error("is used by a build, so it needs `file:` or `environment:`"));
+            notices.push(item.notice(
+                "not passed on to the image builder, because it has no `file:` or `environment:`",
+            ));
+            None
         }
     };
     Ok(secret.map(|secret| (target.unwrap_or(source).to_owned(), secret)))

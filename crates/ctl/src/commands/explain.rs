@@ -37,7 +37,11 @@ pub struct ExplainArgs {
 }
 
 pub async fn run(args: &ExplainArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let object = qualify_service(&args.object, invocation).await;
+    let mut object = qualify_service(&args.object, invocation).await;
+    // If a service's key is also the name of its stack, the name means the stack.
+    if object == format!("{0}_{0}", args.object) {
+        object.clone_from(&args.object);
+    }
     let request = ExplainRequest { object: object.clone(), stale: args.stale };
     let mut client = invocation.client()?;
     let result = client.explain(request).await;

@@ -62,6 +62,9 @@ async fn show(
     rows.sort(options.sort);
     match options.output {
         OutputFormat::Json => printer.json(&rows.list)?,
+        OutputFormat::Table if printer.stdout_is_terminal() => {
+            printer.table(&rows.terminal_table(""))?
+        }
         OutputFormat::Table => printer.table(&rows.table(""))?,
     }
     rows.notices.iter().for_each(|notice| printer.message(notice));

@@ -52,6 +52,11 @@ impl Table {
         self
     }
 
+    /// Renames a column. Call this only for a terminal, because scripts read the titles of piped tables.
+    pub fn rename_column(&mut self, column: usize, title: &str) {
+        title.clone_into(&mut self.header[column]);
+    }
+
     pub fn row<const N: usize>(&mut self, cells: [String; N]) {
         self.push(cells.to_vec());
     }

@@ -19,6 +19,7 @@ echo "hostname=$(uname -n)"
 echo "system=$(uname -s) $(uname -m)"
 if command -v apt-get >/dev/null; then echo "architecture=$(dpkg --print-architecture)"; fi
 if [ -d /run/systemd/system ]; then echo systemd=yes; fi
+if [ -d /var/cache/clusterctl-packages ]; then echo installing=yes; fi
 for program in cluster-manager cluster-worker clusterctl; do
     case $(dpkg-query --show --showformat '${db:Status-Status}' $program 2>/dev/null) in
     '' | installed | not-installed | config-files)
@@ -61,6 +62,11 @@ impl MachineFacts {
         self.0.contains_key(&format!("program.{program}"))
     }
 
+    /// Returns whether an installation over SSH has begun and not finished, so that its upload directory still exists.
+    pub fn has_unfinished_installation(&self) -> bool {
+        self.0.contains_key("installing")
+    }
+
     /// Returns whether the daemon's default data directory has the certificate of a cluster.
     pub fn is_member(&self, role: DaemonRole) -> bool {
         self.0.contains_key(&format!("identity.{}", role.program()))
@@ -77,7 +83,7 @@ pub(super) fn check_installable(machine: &Machine, all: &[Machine]) -> Result<()
     if facts.architecture().is_empty() {
         let system = excerpt(facts.get("system"));
         return Err(Error::refused(format!(
-            "{host} ({system}) has no apt to install the packages with"
+            "{host} ({system}) does not have apt, which installs the packages"
         ))
         .hint("install them there as docs/install.md describes, then run the same command again"));
     }
@@ -123,7 +129,7 @@ mod tests {
         for (facts, other, expected) in [
             (DEBIAN, DEBIAN, "host name `a`, and so has root@2"),
             ("", "", "cannot become root"),
-            ("root=yes\nsystem=Darwin arm64", "", "(Darwin arm64) has no apt"),
+            ("root=yes\nsystem=Darwin arm64", "", "(Darwin arm64) does not have apt"),
             ("root=yes\narchitecture=amd64", "", "does not run systemd"),
         ] {
             let message = check(facts, other).unwrap_err();

@@ -1,6 +1,7 @@
 //! Finds the Debian packages in a directory or a release, and installs them on a machine.
 //!
-//! A release is downloaded to this machine first, so that both kinds of source take the same path to the servers.
+//! A release's packages are downloaded to this machine first, so that the same code uploads them to the servers
+//! whether they come from a directory or from a release.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -33,7 +34,7 @@ cat >"$file.$$"
 mv "$file.$$" "$file"
 "#;
 
-/// Installs package files from a directory, with their recommendations, which volumes and backups need.
+/// Installs package files from a directory, and the packages in their `Recommends`, which volumes and backups need.
 ///
 /// The output goes to a file, so that a broken connection does not interrupt dpkg. A new server may still be installing
 /// its automatic updates, and may have no package lists.
@@ -102,9 +103,7 @@ impl PackageSource {
                     release: None,
                 })
             }
-            Self::Release(url)
-                if !url.starts_with("https://") && !url.starts_with("http://127.0.0.1:") =>
-            {
+            Self::Release(url) if !url.starts_with("https://") && !is_loopback_url(&url) => {
                 Err(Error::usage(format!(
                     "--packages: {url} is not encrypted, so others could replace the packages"
                 ))
@@ -182,7 +181,13 @@ impl PackageCatalog {
     }
 }
 
-/// Parses the output of `sha256sum`. Names with a directory are left out, because they become local paths.
+/// Returns whether an address names this machine. With an `@`, the host is the part after it.
+fn is_loopback_url(url: &str) -> bool {
+    url.starts_with("http://127.0.0.1:") && !url.contains('@')
+}
+
+/// Parses the output of `sha256sum`. Names that contain `/` are skipped, because each name is joined to the download
+/// directory and must not point outside it.
 fn parse_checksums(text: &str) -> BTreeMap<String, Option<String>> {
     let entries = text.lines().filter_map(|line| {
         let (checksum, name) = line.split_once(' ')?;
@@ -237,7 +242,7 @@ pub async fn install(ssh: &SshSession, files: &[PackageFile]) -> Result<(), Erro
         let action = format!("uploading {name}");
         ssh.run_script(&action, UPLOAD_SCRIPT, &[UPLOAD_DIR, name, checksum], input).await?;
     }
-    // apt takes an argument for a file only if it has a directory.
+    // apt treats an argument as a file, not as a package name, only if it has a directory prefix such as `./`.
     let paths: Vec<String> = files.iter().map(|file| format!("./{}", file.name)).collect();
     let args: Vec<&str> =
         [UPLOAD_DIR].into_iter().chain(paths.iter().map(String::as_str)).collect();

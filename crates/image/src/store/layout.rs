@@ -71,7 +71,10 @@ impl StoreLayout {
         let stats = nix::sys::statvfs::statvfs(&self.root).io_context("inspecting", &self.root)?;
         let to_bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
         Ok(StoreCapacity {
-            total_bytes: to_bytes(stats.blocks()),
+            // As in `df`, the blocks that are reserved for root count neither as used nor as free.
+            total_bytes: to_bytes(
+                stats.blocks().saturating_sub(stats.blocks_free()) + stats.blocks_available(),
+            ),
             free_bytes: to_bytes(stats.blocks_available()),
         })
     }

@@ -108,7 +108,7 @@ fn scan(
     (requests, next_scan_at)
 }
 
-/// Has a worker fetch an image. Returns the arguments, and whether the worker has the image now.
+/// Asks a worker to fetch an image. Returns the arguments, and whether the worker has the image now.
 async fn prefetch(context: &ManagerContext, image: String, node: NodeId) -> (String, NodeId, bool) {
     let logins =
         Logins { logins: login_for(&context.raft.view().state, &image).into_iter().collect() };
@@ -122,7 +122,7 @@ async fn prefetch(context: &ManagerContext, image: String, node: NodeId) -> (Str
     let reply = responses.pop().and_then(|response| response.reply);
     let error = reply.map_or_else(|| "the worker did not respond".to_owned(), |reply| reply.error);
     if !error.is_empty() {
-        tracing::info!(image, node_id = %node, error, "failed to store a further copy of an image");
+        tracing::warn!(image, node_id = %node, error, "failed to prefetch a spare copy of an image");
     }
     (image, node, error.is_empty())
 }

@@ -89,11 +89,7 @@ async fn collect_garbage(
         freed.push(store.reclaim_space(needed, space.total_bytes / 100 * free_percent).await?);
     }
     for freed in freed.iter().filter(|freed| freed.bytes > 0) {
-        tracing::info!(
-            images = freed.references,
-            bytes = freed.bytes,
-            "removed unused images to free disk space"
-        );
+        tracing::info!(images = freed.references, bytes = freed.bytes, "removed unused images");
     }
     Ok(())
 }

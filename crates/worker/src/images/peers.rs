@@ -37,7 +37,7 @@ impl PeerFinder for ManagerPeerFinder {
         let Ok(Ok(response)) =
             tokio::time::timeout(MANAGER_TIMEOUT, client.find_image_peers(request)).await
         else {
-            tracing::debug!(%image, "the manager named no workers that may have the image");
+            tracing::debug!(%image, "failed to get image peers from the manager");
             return Vec::new();
         };
         let to_peer = |pb::ImagePeer { node_id, name, address, mesh_port }| {

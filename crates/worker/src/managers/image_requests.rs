@@ -1,5 +1,5 @@
-//! Handles managers' requests about this node's images: resolve, list, load, prefetch and remove. The same request type is also
-//! used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
+//! Handles managers' requests about this node's images: resolve, list, load, prefetch and remove. The same request type
+//! is also used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -50,7 +50,7 @@ enum RequestError {
     Manager(#[from] tonic::Status),
     #[error("this worker has no image store")]
     NoStore,
-    #[error("the disk is nearly full")]
+    #[error("the disk is too full for a spare copy; free space, or raise --image-disk-limit")]
     DiskNearlyFull,
     #[error("{0} does not answer in time")]
     RegistryTimeout(String),
@@ -246,7 +246,7 @@ async fn load_archive(
     let mut names = Vec::new();
     for image in images? {
         if let Some(name) = image.names.first().filter(|_| kind == ArchiveKind::Built) {
-            // The pull fetches the layers that the archive left out from other workers.
+            // The archive may omit layers. The pull fetches them from other workers.
             let pinned = name.pinned(image.digest);
             store.ensure_image(&pinned, PullPolicy::Always, registries, None, None).await?;
         }

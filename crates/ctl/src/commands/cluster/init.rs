@@ -106,7 +106,8 @@ fn assign_roles(args: &ClusterInitArgs, machine: &mut Machine, provisioner: &Pro
     // Up to 0.3.0, a call without `--workers` created managers alone, on machines that had only the manager's package.
     // Such a call must still succeed.
     let has_only_manager = machine.facts.has_program(DaemonRole::Manager.program())
-        && !machine.facts.has_program(DaemonRole::Worker.program());
+        && !machine.facts.has_program(DaemonRole::Worker.program())
+        && !machine.facts.has_unfinished_installation();
     if is_worker
         && args.workers.is_empty()
         && has_only_manager
@@ -138,7 +139,7 @@ fn check_new_cluster(
     // A manager with its own data directory is not detected as a member, so the name may be its own.
     if is_name_taken && !machines[0].facts.has_program(DaemonRole::Manager.program()) {
         let name = &args.cluster_name;
-        return Err(Error::refused(format!("there is a context `{name}` already, of another cluster")).hint(format!(
+        return Err(Error::refused(format!("the context `{name}` already exists and belongs to another cluster")).hint(format!(
             "choose another --cluster-name, or remove the old context with `clusterctl context rm {name}`"
         )));
     }

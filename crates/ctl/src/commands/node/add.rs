@@ -94,9 +94,11 @@ fn assign_roles(
         let is_manager = match choice {
             Some(choice) => choice != RoleChoice::Worker,
             // A repeated command must assign the same roles, although the cluster has more managers by then.
+            // Managers join first, so a machine that is only a worker was not meant to be a manager.
             None => {
                 machine.facts.is_member(DaemonRole::Manager)
-                    || manager_count < DEFAULT_MANAGER_COUNT
+                    || !machine.facts.is_member(DaemonRole::Worker)
+                        && manager_count < DEFAULT_MANAGER_COUNT
             }
         };
         manager_count += usize::from(is_manager && !is_listed_manager);
@@ -106,7 +108,7 @@ fn assign_roles(
         let is_listed_worker = nodes.iter().filter(is_named).any(|node| node.is(NodeRole::Worker));
         if machine.facts.is_member(DaemonRole::Worker) && !is_listed_worker && choice.is_none() {
             let message = format!(
-                "{} is a worker already, but this cluster has none of its name",
+                "{} is already a worker, but this cluster has no worker with its host name",
                 machine.ssh.host
             );
             return Err(Error::refused(message).hint(
@@ -172,6 +174,18 @@ mod tests {
     }
 
     #[test]
+    fn existing_worker_does_not_become_a_manager_by_default() {
+        let facts = MachineFacts::parse(
+            "hostname=b\nprogram.cluster-worker=yes\nidentity.cluster-worker=yes",
+        );
+        let mut machines =
+            [Machine { ssh: SshSession::new("ssh".as_ref(), "root@b"), facts, roles: Vec::new() }];
+        let worker = Node { name: "b".into(), role: "worker".into(), ..Default::default() };
+        assign_roles(None, &mut machines, &[worker]).unwrap();
+        assert_eq!(machines[0].roles, [DaemonRole::Worker]);
+    }
+
+    #[test]
     fn new_machine_with_the_name_of_a_node_is_refused() {
         let error = roles(None, &["a"], &["hostname=a"]).unwrap_err();
         assert!(error.hint.unwrap().contains("clusterctl node rm a"));
@@ -180,6 +194,6 @@ mod tests {
     #[test]
     fn worker_of_another_cluster_is_refused() {
         let error = roles(None, &["a"], &["hostname=b\nidentity.cluster-worker=yes"]).unwrap_err();
-        assert!(error.message.contains("is a worker already"), "{error}");
+        assert!(error.message.contains("is already a worker"), "{error}");
     }
 }

@@ -1,15 +1,16 @@
 //! `node rm [--force] NODE…`
 
-use cluster_client::Error;
+use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{GetNodeRequest, RemoveNodeRequest};
-use cluster_wire::states::{HasState, NodeRole, NodeState};
+use cluster_pb::types::v1::Node;
+use cluster_wire::states::{HasState, NodeRole};
 
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
 pub struct NodeRmArgs {
-    /// Names, ids or id prefixes
+    /// Names, ids or id prefixes; a machine's name selects both its worker and its manager
     #[arg(required = true, value_name = "NODE")]
     nodes: Vec<String>,
 
@@ -24,34 +25,44 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
     for_each(invocation, &args.nodes, async |invocation, name| {
         let request = GetNodeRequest { node: name.clone(), stale: false };
         let node = client.get_node(request).await?.node.unwrap_or_default();
-        // A machine's name selects its worker. If the machine also has a manager, remove that first: a failure then
-        // leaves the name usable for a repeated command.
-        if node.name == *name && node.is(NodeRole::Worker) && (node.is(NodeState::Down) || args.force) {
+        remove_node(&node, args.force, &mut client, invocation).await?;
+        // A machine's name selects its worker. The manager is removed second, because the worker's removal is refused if
+        // it has the only copy of a volume.
+        if node.name == *name && node.is(NodeRole::Worker) {
             let nodes = client.all_nodes(false).await?.into_iter();
-            for manager in nodes.filter(|other| other.name == *name && other.is(NodeRole::Manager)) {
-                client.remove_node(RemoveNodeRequest { node: manager.id, force: args.force }).await?;
+            for manager in nodes.filter(|other| other.name == *name && other.is(NodeRole::Manager))
+            {
+                remove_node(&manager, args.force, &mut client, invocation).await?;
             }
         }
-        let request = RemoveNodeRequest { node: node.id, force: args.force };
-        let removed = client.remove_node(request).await?;
-        if !removed.certificates.is_empty() {
-            invocation.printer.message(&format!(
+        Ok(())
+    })
+    .await
+}
+
+async fn remove_node(
+    node: &Node,
+    force: bool,
+    client: &mut Client,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let removed = client.remove_node(RemoveNodeRequest { node: node.id.clone(), force }).await?;
+    if !removed.certificates.is_empty() {
+        invocation.printer.message(&format!(
                 "notice: node {} had the private keys of {}; if others can read its disk, `clusterctl route retry \
                  --new-key HOST` replaces an issued one, and `route cert` an uploaded one",
                 node.name,
                 one_line(&removed.certificates.join(", "))
             ));
-        }
-        // Set-aside data is old volume data that was kept so that `volume restore` can bring it back.
-        if !removed.set_aside.is_empty() {
-            invocation.printer.message(&format!(
+    }
+    // Set-aside data is old volume data that was kept so that `volume restore` can bring it back.
+    if !removed.set_aside.is_empty() {
+        invocation.printer.message(&format!(
                 "notice: node {} had the set-aside data {}, which `clusterctl volume restore` can no longer bring \
                  back; keep its data folder if you may need that",
                 node.name,
                 one_line(&removed.set_aside.join(", "))
             ));
-        }
-        invocation.printer.print_result(&removed.id, &format!("node {} is removed", node.name))
-    })
-    .await
+    }
+    invocation.printer.print_result(&removed.id, &format!("{} {} is removed", node.role, node.name))
 }

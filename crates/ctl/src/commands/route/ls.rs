@@ -31,16 +31,20 @@ pub async fn run(args: &RouteLsArgs, invocation: &mut Invocation) -> Result<(), 
     }
     match args.output_args.output {
         OutputFormat::Json => printer.json(&rows)?,
-        OutputFormat::Table => printer.table(&to_table(rows, response.now_ms))?,
+        OutputFormat::Table => {
+            printer.table(&to_table(rows, response.now_ms, printer.stdout_is_terminal()))?
+        }
     }
     print_warnings(invocation, &response.warnings);
     Ok(())
 }
 
-fn to_table(rows: Vec<RouteStatusView>, now_ms: u64) -> Table {
+fn to_table(rows: Vec<RouteStatusView>, now_ms: u64, is_terminal: bool) -> Table {
+    // Scripts read the titles of a piped table.
+    let issuer_title = if is_terminal { "ISSUER" } else { "CERTIFICATE" };
     let mut table =
-        Table::new(["HOST", "PATH", "SERVICE", "READY", "CERTIFICATE", "EXPIRES", "PROBLEM"])
-            .optional_columns(&["CERTIFICATE"])
+        Table::new(["HOST", "PATH", "SERVICE", "READY", issuer_title, "EXPIRES", "PROBLEM"])
+            .optional_columns(&["ISSUER"])
             .wrap_last_column();
     for row in rows {
         let ready = match row.route.redirect.as_str() {

@@ -165,18 +165,20 @@ async fn wait_and_announce(
     Ok(outcome)
 }
 
-/// Waits for each goal in turn, even after one has failed. Ctrl-C detaches from all of them.
+/// Waits for each goal in turn, even after one has failed. They share one settle time. Ctrl-C detaches from all of them.
 pub async fn wait_for_each(
     invocation: &mut Invocation,
     client: &mut Client,
     goals: &[ConvergenceGoal],
     wait_args: &WaitArgs,
 ) -> Result<(), Error> {
-    let mut is_detached = false;
+    let (mut is_detached, started) = (false, Instant::now());
     for_each(invocation, goals, async |invocation, goal| {
         if !is_detached {
-            is_detached = wait_and_announce(invocation, client, goal, wait_args).await?
-                == ConvergenceOutcome::Interrupted;
+            is_detached =
+                wait_and_announce(invocation, client, goal, &wait_args.settling_since(started))
+                    .await?
+                    == ConvergenceOutcome::Interrupted;
         }
         Ok(())
     })

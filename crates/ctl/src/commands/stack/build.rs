@@ -27,7 +27,7 @@ const TAG_DIGITS: usize = 12;
 
 /// One image to build, for one or more services.
 struct PlannedBuild {
-    /// The key of the first service that uses the image.
+    /// The key of the service after which the image is named: the first that uses it and is not a job, if there is one.
     key: String,
     /// The name under which the builder keeps the image on this machine.
     local_name: String,
@@ -39,7 +39,9 @@ struct PlannedBuild {
 /// Groups the services by their `build` sections. A service without one joins the build that has its image name.
 fn plan_builds(stack: &Stack) -> Vec<PlannedBuild> {
     let mut builds: Vec<PlannedBuild> = Vec::new();
-    for (index, member) in stack.services.iter().enumerate() {
+    let mut members: Vec<_> = stack.services.iter().enumerate().collect();
+    members.sort_by_key(|(_, member)| member.is_job());
+    for (index, member) in members {
         let Some(config) = &member.build else { continue };
         match builds.iter_mut().find(|build| build.config == *config) {
             Some(build) => build.members.push(index),
@@ -99,7 +101,7 @@ pub async fn build_images(
     {
         let value = value.as_deref().unwrap_or_default();
         invocation.printer.message(&format!(
-            "notice: {} gets no `{option} {value}`: it takes only a repository there",
+            "notice: `{option} {value}` is ignored, because {} does not generally support it",
             builder.name()
         ));
     }
@@ -160,9 +162,9 @@ pub fn assume_deployed_images(stack: &mut Stack, cluster: &ClusterObjects) -> Ve
     for index in indexes {
         let member = &mut stack.services[index];
         notices.push(format!("notice: service {}: image: decided by the build", member.spec.name));
-        if let Some(deployed) =
-            cluster.service(&member.spec.name).and_then(|service| service.spec.as_ref())
-        {
+        let deployed = cluster.service(&member.spec.name).and_then(|service| service.spec.as_ref());
+        // A build certainly replaces an image that is not the result of a build.
+        if let Some(deployed) = deployed.filter(|spec| image_of(spec).starts_with(BUILT_REGISTRY)) {
             image_of(deployed).clone_into(&mut container_mut(member).image);
         }
     }
@@ -174,8 +176,12 @@ fn choose_platform(build: &PlannedBuild, workers: &[pb::Node]) -> Result<String,
     let key = &build.key;
     let architectures: Vec<&str> =
         BTreeSet::from_iter(workers.iter().map(worker_architecture)).into_iter().collect();
-    let requested = build.config.platform.as_ref().filter(|platform| platform.contains('/'));
-    match (requested, architectures.as_slice()) {
+    // A platform may be an operating system alone, or an architecture alone.
+    let requested = build.config.platform.as_ref().filter(|platform| *platform != "linux");
+    let requested = requested.map(|platform| {
+        if platform.contains('/') { platform.clone() } else { format!("linux/{platform}") }
+    });
+    match (requested.as_ref(), architectures.as_slice()) {
         (_, []) => Err(Error::refused(format!("no worker is ready to receive the image of {key}"))
             .hint("`clusterctl node ls` shows the nodes, and `clusterctl node add` adds one")),
         (Some(platform), _) if architectures.contains(&architecture_of(platform)) => {
@@ -247,6 +253,7 @@ mod tests {
         assert_eq!(choose(Some("linux/arm64/v8"), &["x86_64", "aarch64"]), "linux/arm64/v8");
         assert!(choose(None, &["x86_64", "aarch64"]).ends_with("the workers are amd64 and arm64"));
         assert!(choose(Some("linux/arm64"), &["x86_64"]).ends_with("the ready workers are amd64"));
+        assert!(choose(Some("arm64"), &["x86_64"]).ends_with("the ready workers are amd64"));
         assert!(choose(None, &[]).starts_with("no worker is ready"));
     }
 

@@ -375,6 +375,8 @@ pub fn orphaned_services<'a>(
         |service: &&pb::Service| name_of(service).starts_with(&format!("{}_", stack.name));
     cluster
         .stack_services(&stack.name)
+        // The launches of a schedule belong to their scheduled service.
+        .filter(|service| service.parent_id.is_empty())
         .filter(has_stack_prefix)
         .filter(move |service| !defined.contains(name_of(service)))
 }

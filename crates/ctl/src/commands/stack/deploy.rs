@@ -13,13 +13,16 @@ use std::time::Instant;
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StoredFile};
+use cluster_model::deploy_record::DeployRecord;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
 use self::steps::StackDeployment;
-use super::cluster_objects::{ClusterObjects, changed_configs, name_of, uncompared_secrets_notice};
+use super::cluster_objects::{
+    ClusterObjects, changed_configs, name_of, stack_of, uncompared_secrets_notice,
+};
 use super::compare::{
     add_role_constraint, notices, orphaned_services, reject_orphan_conflicts,
     validate_against_cluster,
@@ -79,6 +82,52 @@ pub struct StackDeployArgs {
     pub(super) wait: WaitArgs,
 }
 
+/// Cancels the changes that earlier deploys have queued. Fails if a later deploy has overtaken this one during its builds.
+async fn supersede_earlier_deploys(
+    stack: &Stack,
+    started_ms: u64,
+    cluster: &mut ClusterObjects,
+    client: &mut Client,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    if stack.services.iter().any(|member| member.build.is_some()) {
+        let queue = queue::list_for_stack(client, &stack.name, false).await?;
+        let services = client.all_services(false).await?;
+        let specs = services
+            .iter()
+            .filter(|service| stack_of(service) == Some(&stack.name))
+            .flat_map(|service| &service.spec);
+        let applied = specs
+            .filter_map(|spec| DeployRecord::from_labels(&spec.labels))
+            .map(|record| record.started_ms);
+        if applied
+            .chain(queue.iter().map(|queued| queued.deploy_started_ms))
+            .any(|other_ms| other_ms > started_ms)
+        {
+            return Err(revisions::superseded_error(
+                "this deploy has changed no service",
+                &stack.name,
+            ));
+        }
+        // An earlier deploy may have ended during the builds.
+        *cluster = ClusterObjects::read(client, false).await?;
+    }
+    let withdrawn = queue::withdraw_all(client, &stack.name).await?;
+    if !withdrawn.is_empty() {
+        // One of these changes may have been applied since the services were read.
+        cluster.reload_services(client).await?;
+    }
+    for queued in withdrawn.iter().filter(|queued| queued.failure.is_empty()) {
+        if stack.services.iter().all(|member| member.spec.name != queued.service) {
+            let status = queue::describe_skipped(&queued.service, !queued.creates);
+            invocation
+                .printer
+                .message(&format!("notice: {status}: only an earlier deploy had queued it"));
+        }
+    }
+    Ok(())
+}
+
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let started = Instant::now();
     let mut project = args.files.load_project()?;
@@ -90,6 +139,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     let mut client = invocation.client()?;
     let mut cluster = ClusterObjects::read(&mut client, false).await?;
+    let started_ms = client.clock().now_ms();
     crate::hosts::require_managers_of_0_3(&client, "`stack deploy`")?;
     project.prunes_orphans = args.prune;
     project.set_cluster_objects(&cluster);
@@ -129,20 +179,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
         .await?;
     build::build_images(&mut stack, &mut client, invocation).await?;
-    // This deploy supersedes any earlier one, so cancel the changes that are still queued. One of them may have been
-    // applied since the services were read, so read the services again.
-    let withdrawn = queue::withdraw_all(&mut client, &stack.name).await?;
-    if !withdrawn.is_empty() {
-        cluster.reload_services(&mut client).await?;
-    }
-    for queued in withdrawn.iter().filter(|queued| queued.failure.is_empty()) {
-        if stack.services.iter().all(|member| member.spec.name != queued.service) {
-            let status = queue::describe_skipped(&queued.service, !queued.creates);
-            invocation
-                .printer
-                .message(&format!("notice: {status}: only an earlier deploy had queued it"));
-        }
-    }
+    supersede_earlier_deploys(&stack, started_ms, &mut cluster, &mut client, invocation).await?;
     let orphans: Vec<&pb::Service> = orphaned_services(&stack, &cluster).collect();
     if args.prune {
         Box::pin(teardown::remove_services(orphans, &mut client, invocation)).await?;
@@ -155,7 +192,8 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
     let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
-    let mut deploy = StackDeployment::new(args, &stack, cluster, file_versions, client)?;
+    let mut deploy =
+        StackDeployment::new(args, &stack, cluster, file_versions, client, started_ms)?;
     let names = stack.services.iter().map(|member| member.spec.name.clone());
     let shows_progress = !args.wait.is_detached() && !args.wait.is_quiet();
     let board = shows_progress.then(|| invocation.printer.start_board(names)).flatten();

@@ -75,6 +75,22 @@ impl ComposeFileArgs {
     }
 
     pub fn load_project(&self) -> Result<ComposeProject, Error> {
+        self.load_with_placeholder(None)
+    }
+
+    /// Loads a project whose caller needs only the names of the stack and its services. Required variables may be unset,
+    /// unless the stack's name depends on them.
+    pub fn load_for_names(&self) -> Result<ComposeProject, Error> {
+        self.load_project().or_else(|error| {
+            match ["1", "2"].map(|value| self.load_with_placeholder(Some(value))) {
+                [Ok(project), Ok(other)] if project.name == other.name => Ok(project),
+                _ => Err(error),
+            }
+        })
+    }
+
+    /// `placeholder` is the value of every unset variable.
+    fn load_with_placeholder(&self, placeholder: Option<&str>) -> Result<ComposeProject, Error> {
         let files = match self.files.as_slice() {
             [] => self.default_files()?,
             files => files.to_vec(),
@@ -95,9 +111,16 @@ impl ComposeFileArgs {
             sources.push(ComposeSource { name, text });
         }
         let read_file = |path: &str| read_path(&dir.join(path));
-        let loaded =
-            load(&sources, &LoadContext { lookup_variable: &lookup, read_file: &read_file })
-                .map_err(usage_error)?;
+        let lookup_variable_or_placeholder =
+            |name: &str| lookup(name).or_else(|| placeholder.map(str::to_owned));
+        let loaded = load(
+            &sources,
+            &LoadContext {
+                lookup_variable: &lookup_variable_or_placeholder,
+                read_file: &read_file,
+            },
+        )
+        .map_err(usage_error)?;
         let name_in_file = loaded.root.map().and_then(|root| root.text("name")).map(str::to_owned);
         let name = self.stack.clone().or_else(|| lookup(PROJECT_NAME_VAR)).or(name_in_file);
         let name = name.map_or_else(|| name_from_dir(&dir), Ok)?;

@@ -157,9 +157,14 @@ pub fn network_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     existing_networks(stack, cluster).filter_map(differs).collect()
 }
 
-/// Returns whether the service must be recreated. The mode is immutable, so a service cannot become a job in place.
+/// Returns whether the service must be recreated. The mode is immutable, and so is the presence of a schedule.
 pub fn needs_recreate(existing: &pb::Service, spec: &pb::ServiceSpec) -> bool {
-    existing.spec.as_ref().is_some_and(|before| effective_mode(before) != effective_mode(spec))
+    let kind = |spec| (effective_mode(spec), is_scheduled(spec));
+    existing.spec.as_ref().is_some_and(|before| kind(before) != kind(spec))
+}
+
+pub fn is_scheduled(spec: &pb::ServiceSpec) -> bool {
+    spec.job.as_ref().is_some_and(|job| job.schedule.is_some())
 }
 
 /// Returns the mode with the default filled in, as the managers store it.
@@ -193,6 +198,7 @@ pub fn recreate_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> 
                     }
                     (false, true, None) => "becomes a job".to_owned(),
                     (true, false, _) => "is no job any more".to_owned(),
+                    (true, true, _) if is_scheduled(&member.spec) => "gets a schedule".to_owned(),
                     _ => "gets another mode".to_owned(),
                 };
             let downtime = if was_job { "" } else { ", and away meanwhile" };

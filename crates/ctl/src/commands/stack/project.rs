@@ -21,8 +21,8 @@ impl StackNameArg {
 }
 
 pub fn default_stack() -> Result<String, Error> {
-    let project = ComposeFileArgs::default().load_project().map_err(|error| {
-        Error::usage("no stack is named")
+    let project = ComposeFileArgs::default().load_for_names().map_err(|error| {
+        Error::usage("no stack name was given, and no Compose project could be loaded here")
             .cause(error.message)
             .hint("name one that `clusterctl stack ls` shows, or run the command in its project directory")
     })?;
@@ -34,7 +34,7 @@ pub fn default_stack() -> Result<String, Error> {
 ///
 /// Commands that change services do not use this, so that a script's `service rm web` cannot remove `shop_web`.
 pub async fn qualify_service(name: &str, invocation: &Invocation) -> String {
-    let Ok(project) = ComposeFileArgs::default().load_project() else { return name.to_owned() };
+    let Ok(project) = ComposeFileArgs::default().load_for_names() else { return name.to_owned() };
     let services = project.loaded.root.map().and_then(|root| root.get("services")?.map());
     let without_slot = name.rsplit_once('.').filter(|(_, slot)| slot.parse::<u32>().is_ok());
     let key = without_slot.map_or(name, |(key, _)| key);

@@ -33,7 +33,7 @@ pub async fn run(args: &StackRestartArgs, invocation: &mut Invocation) -> Result
         services.iter().filter(|service| !super::is_job(service) && !has_finished(service));
     let names: Vec<String> = long_running.map(|service| name_of(service).to_owned()).collect();
     if names.is_empty() {
-        return Err(Error::refused(format!("stack {stack} has only jobs"))
+        return Err(Error::refused(format!("stack {stack} has only jobs and finished services"))
             .hint("`clusterctl service restart NAME` runs a job again"));
     }
     restart_all(&names, &args.wait, invocation).await

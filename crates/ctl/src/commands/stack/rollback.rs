@@ -6,22 +6,19 @@ use cluster_pb::control::v1::RollBackServiceRequest;
 use cluster_pb::types::v1::Service;
 
 use super::cluster_objects::{name_of, stack_not_found, stack_of};
+use super::immutable::is_scheduled;
 use super::project::StackNameArg;
 use super::queue;
 use crate::commands::service::converge::{self, ConvergenceGoal, WaitArgs};
 use crate::invocation::{Invocation, for_each};
 use crate::text::format_rfc3339;
 
-/// A deploy sends all its changes at once. A change that was queued later than this after a deploy's start therefore
-/// belongs to another deploy.
-const MAX_SEND_TIME_MS: u64 = 15_000;
-
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Undoes the latest deploy that changed or created a service, and cancels its queued changes. Only the \
-                  tasks' image and settings are rolled back: replicas, ports, routes and the data of volumes stay, and \
-                  so do new services. Jobs, such as migrations, are not run again. Repeating the command changes \
-                  nothing more; for earlier revisions, use `clusterctl service rollback --to`."
+                  tasks' image and settings are rolled back: replicas, ports, routes, schedules and the data of volumes \
+                  stay, and so do new services. Jobs, such as migrations, are not run again. A deploy is undone only \
+                  once; for earlier revisions, use `clusterctl service rollback --to`."
 )]
 pub struct StackRollbackArgs {
     #[command(flatten)]
@@ -49,15 +46,13 @@ fn plan_rollback(services: &[Service]) -> Option<(u64, Vec<(&Service, RollbackSt
     let latest = records.clone().map(|(_, record)| record.started_ms).max()?;
     let steps =
         records.filter(|(_, record)| record.started_ms == latest).map(|(service, record)| {
-            let is_scheduled =
-                service.spec.iter().flat_map(|spec| &spec.job).any(|job| job.schedule.is_some());
+            let is_scheduled = service.spec.as_ref().is_some_and(is_scheduled);
             let step = match record.previous_revision {
                 0 => RollbackStep::Keep("was created by that deploy, and stays"),
                 _ if super::is_job(service) && !is_scheduled => {
                     RollbackStep::Keep("is a job, and is not run again")
                 }
                 revision if revision == service.revision => RollbackStep::Await,
-
                 revision => RollbackStep::ToRevision(revision),
             };
             (service, step)
@@ -83,12 +78,18 @@ pub async fn run(args: &StackRollbackArgs, invocation: &mut Invocation) -> Resul
         ))
         .hint("roll back each service with `clusterctl service rollback`"));
     };
-    if withdrawn.iter().any(|queued| queued.queued_at_ms > started_ms + MAX_SEND_TIME_MS) {
-        // The latest deploy had only queued changes. The records are of the deploy before it.
-        invocation.printer.message("the latest deploy had changed no service yet");
-        return Ok(());
+    if withdrawn.iter().any(|queued| queued.deploy_started_ms > started_ms) {
+        // The latest deploy had only queued changes. It may have been a retry of the recorded deploy, so the user decides.
+        let hint = format!(
+            "to undo the deploy of {} too, run the command again",
+            format_rfc3339(started_ms)
+        );
+        return Err(Error::refused(
+            "the queued changes are cancelled, but no service was rolled back",
+        )
+        .hint(hint));
     }
-    if steps.iter().all(|(_, step)| matches!(step, RollbackStep::Keep(_))) {
+    if withdrawn.is_empty() && steps.iter().all(|(_, step)| matches!(step, RollbackStep::Keep(_))) {
         return Err(Error::refused(format!("the latest deploy of stack {stack} only created services or ran jobs"))
             .hint("`clusterctl service rm` removes a new service, and `clusterctl service rollback` rolls back another"));
     }
@@ -113,8 +114,13 @@ pub async fn run(args: &StackRollbackArgs, invocation: &mut Invocation) -> Resul
         let request =
             RollBackServiceRequest { id: service.id.clone(), version: service.version, to };
         let response = client.roll_back_service(request).await;
-        let response = response
-            .map_err(|error| Error { message: format!("service {name}: {error}"), ..error })?;
+        let response = response.map_err(|error| {
+            let hint = error
+                .hint
+                .clone()
+                .unwrap_or_else(|| "run the command again, or deploy the earlier file".to_owned());
+            Error { message: format!("service {name}: {error}"), ..error }.hint(hint)
+        })?;
         invocation.printer.message(&format!("service {name} rolls back to revision {to}"));
         goals.push(ConvergenceGoal::for_rollback(service, response.version));
         Ok(())

@@ -1,6 +1,6 @@
 //! `stack ls|services|ps|inspect`
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_client::Error;
 use cluster_client::view::ServiceView;
@@ -78,8 +78,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     let mut queue = client.queued_changes(args.output_args.stale).await?;
     queue.retain(|queued| queued.failure.is_empty() && !queued.stack.is_empty());
     // Each item is a stack's name and three flags: whether it counts as a service, as running, and as queued.
-    let existing = services
-        .iter()
+    let existing = without_launches(&services)
         .filter_map(|service| Some((stack_of(service)?, true, has_converged(service), false)));
     let pending = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
@@ -124,6 +123,14 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     printer.formatted_table(&table, args.list_args.format.as_ref())
 }
 
+/// Leaves out the launches of the scheduled services among `services`.
+fn without_launches(services: &[Service]) -> impl Iterator<Item = &Service> {
+    let ids: BTreeSet<&str> = services.iter().map(|service| service.id.as_str()).collect();
+    services.iter().filter(move |service| {
+        service.parent_id == service.id || !ids.contains(service.parent_id.as_str())
+    })
+}
+
 /// Returns whether a job has succeeded, or a service has all its desired tasks and none of them is outdated.
 pub fn has_converged(service: &Service) -> bool {
     match &service.run {
@@ -159,7 +166,8 @@ pub async fn ps(args: &StackPsArgs, invocation: &mut Invocation) -> Result<(), E
             .await?;
     let mut client = invocation.client()?;
     let mut rows = Vec::new();
-    for service in services {
+    // The tasks of a scheduled service include the tasks of its launches.
+    for service in without_launches(&services) {
         let tasks = client.all_tasks(&service.id, "", args.list.output_args.stale).await?;
         rows.extend(sort_tasks(tasks));
     }

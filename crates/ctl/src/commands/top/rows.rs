@@ -127,6 +127,16 @@ impl UsageRows {
             _ => table.wrap_last_column(),
         }
     }
+
+    /// Like [`Self::table`], but the two columns `LIMIT` have titles of their own.
+    pub fn terminal_table(&self, filter: &str) -> Table {
+        let mut table = self.table(filter);
+        let limit_columns = (0..self.header.len()).filter(|column| self.header[*column] == "LIMIT");
+        limit_columns
+            .zip(["CPU LIMIT", "MEM LIMIT"])
+            .for_each(|(column, title)| table.rename_column(column, title));
+        table
+    }
 }
 
 impl UsageRow {

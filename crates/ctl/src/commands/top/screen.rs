@@ -25,8 +25,9 @@ use crate::signals::SignalListener;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for which values stay on the screen if no further response arrives.
 const STALE_AFTER: Duration = Duration::from_secs(7);
-/// Escape sequences that switch to the alternate screen, hide the cursor and disable line wrapping, and that undo this.
+/// Escape sequences that switch to the alternate screen, hide the cursor and disable line wrapping.
 const ENTER_SCREEN: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
+/// Escape sequences that undo [`ENTER_SCREEN`].
 const LEAVE_SCREEN: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
 pub async fn run(
@@ -133,7 +134,7 @@ pub fn render_lines(
     let (table, notices) = match content {
         Ok(rows) => {
             rows.sort(options.sort_column);
-            (rows.table(&options.filter).render_for_width(columns), &rows.notices[..])
+            (rows.terminal_table(&options.filter).render_for_width(columns), &rows.notices[..])
         }
         Err(message) => (one_line(message), &[][..]),
     };

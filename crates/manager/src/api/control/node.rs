@@ -197,7 +197,7 @@ pub async fn remove_node(
                 && node.name == request.node
             {
                 let message = format!(
-                    "a manager and a worker are both called that: {manager_id}, {}",
+                    "a manager and a worker both have this name: {manager_id}, {}",
                     node.id
                 );
                 return Err(ApiError::new(Code::Ambiguous, message).into());

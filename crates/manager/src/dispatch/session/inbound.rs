@@ -15,6 +15,7 @@ use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesOrdered;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
@@ -54,6 +55,8 @@ pub(super) struct InboundHandler<'a> {
     heartbeats: HeartbeatResponder<'a>,
     /// How far the worker's clock is behind the cluster's, estimated from the report that arrived fastest.
     clock_lag_ms: Option<i64>,
+    /// The task that answers a request for the images to keep. There is at most one, and it ends with the session.
+    kept_images_reply: JoinSet<()>,
 }
 
 impl<'a> InboundHandler<'a> {
@@ -78,7 +81,23 @@ impl<'a> InboundHandler<'a> {
             out,
             heartbeats,
             clock_lag_ms: None,
+            kept_images_reply: JoinSet::new(),
         }
+    }
+
+    fn send_kept_images(&mut self) {
+        self.kept_images_reply.try_join_next();
+        if !self.kept_images_reply.is_empty() {
+            return;
+        }
+        let (raft, out) = (self.dispatch.raft.clone(), self.out.clone());
+        self.kept_images_reply.spawn(async move {
+            // The worker deletes images that the list omits, so a stale list must not be sent.
+            let Ok(view) = crate::store::read(&raft, false).await else { return };
+            // If the queue is full, the worker repeats its request.
+            let item = Some(ToWorker::KeptImages(images::images_to_keep(&view.state)));
+            let _ = out.try_send(Ok(pb::ManagerMessage { item }));
+        });
     }
 
     pub async fn run(mut self, mut messages: Streaming<pb::WorkerMessage>) -> Result<(), ApiError> {
@@ -209,14 +228,7 @@ impl<'a> InboundHandler<'a> {
             }
             Some(FromWorker::KeptImagesWanted(_)) => {
                 live_nodes.record_seen(node);
-                let (raft, out) = (self.dispatch.raft.clone(), self.out.clone());
-                tokio::spawn(async move {
-                    // The worker deletes images that the list omits, so a stale list must not be sent.
-                    let Ok(view) = crate::store::read(&raft, false).await else { return };
-                    // If the queue is full, the worker repeats its request.
-                    let item = Some(ToWorker::KeptImages(images::images_to_keep(&view.state)));
-                    let _ = out.try_send(Ok(pb::ManagerMessage { item }));
-                });
+                self.send_kept_images();
             }
             Some(FromWorker::IngressStatus(status)) => {
                 self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());

@@ -118,12 +118,15 @@ impl ImageBuilder {
     }
 
     /// Returns whether the builder accepts an option. For caches, Podman and Buildah take only a repository's name, and
-    /// fail for a tag or for BuildKit's `type=…`.
+    /// fail for a tag or for BuildKit's `type=…`. Docker exports caches only in some versions and configurations.
     pub fn supports(&self, (option, value): &(&str, Option<String>)) -> bool {
         let value = value.as_deref().unwrap_or_default();
         let is_repository =
             !value.contains(['=', '@']) && !value.rsplit('/').next().unwrap_or(value).contains(':');
-        self.name().starts_with("docker") || !option.starts_with("--cache-") || is_repository
+        if self.name().starts_with("docker") {
+            return *option != "--cache-to";
+        }
+        !option.starts_with("--cache-") || is_repository
     }
 
     fn build_command(&self, tags: [&str; 2], config: &BuildConfig, platform: &str) -> Command {

@@ -76,13 +76,13 @@ pub async fn upload(
     let failures = failed.iter().map(|worker| format!("{}: {}", worker.node_name, worker.error));
     if loaded.len() < required {
         let message = format!(
-            "the image of {key} is on {}; no service was changed",
+            "the image of {key} reached {}, but needs {required}; no service was changed",
             count_noun(loaded.len(), "worker")
         );
         return Err(Error { causes: failures.collect(), ..Error::refused(message) });
     }
     failures.for_each(|failure| {
-        printer.message(&format!("warning: the image of {key} is not on {failure}"))
+        printer.message(&format!("warning: failed to load the image of {key} on {failure}"))
     });
     printer.message(&format!(
         "{key}: {} of {} {} new, {} sent; the image is on {}",

@@ -10,6 +10,7 @@ use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::types::v1 as pb;
 
 use crate::commands::stack::cluster_objects::ClusterObjects;
+use crate::commands::stack::immutable::is_scheduled;
 use crate::commands::stack::routes::conflicts_with;
 
 /// A service that the deploy has processed, but that has not converged yet.
@@ -32,6 +33,10 @@ pub fn dependencies<'a>(
     cluster: &ClusterObjects,
     unfinished: &BTreeMap<String, UnfinishedService>,
 ) -> Vec<Dependency> {
+    // A schedule launches its jobs by the clock, so the managers refuse to queue it behind other services.
+    if is_scheduled(&member.spec) {
+        return Vec::new();
+    }
     let to_dependency = |other: &StackService| {
         let UnfinishedService { write_version, is_queued } = *unfinished.get(&other.key)?;
         let declared =

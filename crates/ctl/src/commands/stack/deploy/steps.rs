@@ -76,6 +76,7 @@ impl<'a> StackDeployment<'a> {
         cluster: ClusterObjects,
         file_versions: BTreeMap<(i32, String), u32>,
         client: Client,
+        started_ms: u64,
     ) -> Result<Self, Error> {
         Ok(Self {
             args,
@@ -88,7 +89,7 @@ impl<'a> StackDeployment<'a> {
                 .collect(),
             cluster,
             file_versions,
-            started_ms: client.clock().now_ms(),
+            started_ms,
             client,
             // From here on, signals are handled only between changes, so that no signal interrupts a write and each
             // write's result can be reported.
