@@ -88,14 +88,18 @@ impl ImageRequests {
         let sent = mailbox.requests.try_send(ToWorker::ImageRequest(request));
         let result = match sent {
             Ok(()) => tokio::select! {
+                biased;
                 result = tokio::time::timeout(timeout, receiver) => Some(result),
+                // A worker replies only on the session that delivered the request.
+                () = mailbox.requests.closed() => None,
                 () = self.wait_for_node_loss(node, mailbox.boot) => None,
             },
             Err(_) => return Err(no_session()),
         };
         lock(&self.pending).remove(&id);
-        let result = result
-            .ok_or_else(|| ApiError::new(Code::Stopping, "the worker went down or restarted"))?;
+        let result = result.ok_or_else(|| {
+            ApiError::new(Code::Stopping, "the worker disconnected, went down or restarted")
+        })?;
         match result {
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) => Err(no_session()),
@@ -103,8 +107,8 @@ impl ImageRequests {
         }
     }
 
-    /// Resolves when the node is down or its worker has restarted, which raises its boot counter above `boot`. A worker
-    /// that only reconnects still replies, but a restarted worker has lost the request.
+    /// Resolves when the node is down or its worker has restarted, which raises its boot counter above `boot`. This
+    /// manager may notice the end of the session only later.
     async fn wait_for_node_loss(&self, node: NodeId, boot: u64) {
         let is_gone = || {
             let state = self.raft.view().state;

@@ -179,7 +179,7 @@ async fn large_image_lists_are_relayed_between_managers() {
 }
 
 #[tokio::test]
-async fn image_load_fails_if_worker_restarts() {
+async fn image_load_is_repeated_if_worker_reconnects_or_restarts() {
     let cluster = TestCluster::with_lease(1, std::time::Duration::from_secs(3600)).await;
     let mut worker = cluster.join_worker("worker-1").await;
     worker.supports_images = true;
@@ -187,12 +187,20 @@ async fn image_load_fails_if_worker_restarts() {
     let upload = control::LoadImagesRequest { chunk: b"archive".to_vec(), ..Default::default() };
     let loading = cluster.control(0).load_images(tokio_stream::iter([upload])).await;
     let mut results = loading.unwrap().into_inner();
-    session.wait_for("the request", |view| !view.image_requests.is_empty()).await;
-    worker.boot_number += 1;
-    let _restarted = worker.connect(&cluster.managers[0]).await;
+    for restarts in [0, 1] {
+        session.wait_for("the request", |view| !view.image_requests.is_empty()).await;
+        worker.boot_number += restarts;
+        session = worker.connect(&cluster.managers[0]).await;
+    }
+    session
+        .reply_to_image_request(pb::ImageReply {
+            names: vec!["web:1".into()],
+            ..Default::default()
+        })
+        .await;
     let result = tokio::time::timeout(crate::harness::hang_timeout(), results.message()).await;
     let node = result.expect("the load hangs").unwrap().unwrap().node.unwrap();
-    assert!(node.error.contains("restarted"), "{node:?}");
+    assert_eq!((node.error.as_str(), node.names), ("", vec!["web:1".to_owned()]));
 }
 
 /// A 0.1.0 client reads a service, changes it, and sends back only the fields that it knows.

@@ -16,6 +16,7 @@ use cluster_planner::image_copies;
 use cluster_wire::{ApiError, Code};
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -39,6 +40,8 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for loading an archive, long enough for large images on slow disks.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const MAX_LOAD_ATTEMPTS: u32 = 10;
+const LOAD_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that a warning names.
 const WARNING_NODES_MAX: usize = 5;
 /// Maximum number of workers that load an archive concurrently, because all of them read it from one manager.
@@ -387,6 +390,26 @@ fn digest_mismatch_warning(image: &str, nodes: &[&str]) -> String {
 
 type NodeNames = BTreeMap<NodeId, String>;
 
+/// Asks one worker to load the archive. A worker that reconnects has lost the request, so it is asked again.
+async fn load_on_node(
+    context: &ManagerContext,
+    request: &ImageRequest,
+    node: NodeId,
+) -> Vec<ImageAnswer> {
+    let deadline = Instant::now() + LOAD_TIMEOUT;
+    for _ in 0..MAX_LOAD_ATTEMPTS {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let responses = context.dispatch.images.query_workers(&[node], request, timeout).await;
+        let is_ready =
+            context.raft.view().state.node(node).is_some_and(|node| node.state == NodeState::Ready);
+        if !responses.is_empty() || !is_ready || Instant::now() >= deadline {
+            return responses;
+        }
+        tokio::time::sleep(LOAD_RETRY_DELAY).await;
+    }
+    Vec::new()
+}
+
 async fn load_on_nodes(
     context: &ManagerContext,
     request: &ImageRequest,
@@ -394,8 +417,7 @@ async fn load_on_nodes(
     sender: mpsc::Sender<Result<pb::LoadImagesResponse, Status>>,
 ) {
     let load = |(id, name): (NodeId, String)| async move {
-        let responses = context.dispatch.images.query_workers(&[id], request, LOAD_TIMEOUT).await;
-        responses_by_node([(id, name)].into(), responses)
+        responses_by_node([(id, name)].into(), load_on_node(context, request, id).await)
     };
     let mut waiting = nodes.into_iter();
     let mut loading: FuturesUnordered<_> =
