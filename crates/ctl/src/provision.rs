@@ -189,9 +189,7 @@ impl<'a> Provisioner<'a> {
         argv.extend(manager_addresses(client).await?);
         let join = async |machine: &Machine| {
             self.report(&format!("{}: joining as a {}", machine.ssh.host, role.name()));
-            let output = machine.ssh.run(&argv, RemoteInput::Text(&token)).await?;
-            self.report_warnings(machine, &output.stderr);
-            Ok(())
+            self.run_with_progress(machine, &argv, &token).await
         };
         if role == DaemonRole::Manager {
             // The Raft membership changes by one manager at a time.
@@ -204,11 +202,15 @@ impl<'a> Provisioner<'a> {
         self.collect_or_report(results.collect().await).map(drop)
     }
 
-    /// Prints the output of a successful `init` or `join`, which includes the findings of its preflight checks.
-    pub fn report_warnings(&self, machine: &Machine, stderr: &str) {
-        for line in remote::printable_lines(stderr) {
-            self.report(&format!("{}:   {line}", machine.ssh.host));
-        }
+    /// Runs a daemon's `init` or `join`, and prints its progress and the findings of its preflight checks.
+    pub async fn run_with_progress(
+        &self,
+        machine: &Machine,
+        argv: &[String],
+        input: &str,
+    ) -> Result<(), Error> {
+        let print = |line: &str| self.report(&format!("{}:   {line}", machine.ssh.host));
+        machine.ssh.run(argv, RemoteInput::Text(input), &print).await.map(drop)
     }
 
     /// Returns the values if all results are `Ok`. Otherwise prints all errors but the first, and returns that.

@@ -35,7 +35,7 @@ pub struct MachineFacts(BTreeMap<String, String>);
 impl MachineFacts {
     pub async fn gather(ssh: &SshSession) -> Result<Self, Error> {
         let output = ssh.run_as_user("inspecting the machine", GATHER_SCRIPT);
-        Ok(Self::parse(&output.await?.stdout))
+        Ok(Self::parse(&output.await?))
     }
 
     /// Lines that are not facts are ignored, because a login script may print a greeting.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use cluster_client::{Error, Exit};
 use cluster_input::quote::{one_line, truncate_with_ellipsis};
-use tokio::io::AsyncWriteExt as _;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
 
 use super::RESUME_HINT;
@@ -41,11 +41,6 @@ pub enum RemoteInput<'a> {
     File(File),
 }
 
-pub struct RemoteOutput {
-    pub stdout: String,
-    pub stderr: String,
-}
-
 /// Returns whether ssh itself failed, and not the remote command.
 pub fn is_ssh_failure(error: &Error) -> bool {
     error.exit == Exit::Unreachable
@@ -69,19 +64,17 @@ impl SshSession {
         status.is_ok_and(|status| status.success())
     }
 
-    /// Runs a program as root.
+    /// Runs a program as root, and returns its standard output. `on_message` receives each line of its standard error
+    /// at once.
     pub async fn run(
         &self,
         argv: &[String],
         input: RemoteInput<'_>,
-    ) -> Result<RemoteOutput, Error> {
+        on_message: &dyn Fn(&str),
+    ) -> Result<String, Error> {
         let name: Vec<&str> = argv.iter().take(2).map(String::as_str).collect();
-        self.run_command(
-            &format!("`{}`", name.join(" ")),
-            &shell_command(AS_ROOT_SCRIPT, argv)?,
-            input,
-        )
-        .await
+        let command_line = shell_command(AS_ROOT_SCRIPT, argv)?;
+        self.run_command(&format!("`{}`", name.join(" ")), &command_line, input, on_message).await
     }
 
     /// Runs a shell script as root, with `args` as its arguments. `action` describes the script in an error.
@@ -91,19 +84,20 @@ impl SshSession {
         script: &str,
         args: &[&str],
         input: RemoteInput<'_>,
-    ) -> Result<RemoteOutput, Error> {
+    ) -> Result<String, Error> {
         let argv = ["sh", "-euc", script, "sh"].into_iter().chain(args.iter().copied());
         self.run_command(
             action,
             &shell_command(AS_ROOT_SCRIPT, &argv.map(str::to_owned).collect::<Vec<_>>())?,
             input,
+            &|_| {},
         )
         .await
     }
 
     /// Runs a shell script as the user who logs in.
-    pub async fn run_as_user(&self, action: &str, script: &str) -> Result<RemoteOutput, Error> {
-        self.run_command(action, &shell_command(script, &[])?, RemoteInput::Text("")).await
+    pub async fn run_as_user(&self, action: &str, script: &str) -> Result<String, Error> {
+        self.run_command(action, &shell_command(script, &[])?, RemoteInput::Text(""), &|_| {}).await
     }
 
     async fn run_command(
@@ -111,13 +105,16 @@ impl SshSession {
         action: &str,
         command_line: &str,
         input: RemoteInput<'_>,
-    ) -> Result<RemoteOutput, Error> {
+        on_message: &dyn Fn(&str),
+    ) -> Result<String, Error> {
         let host = &self.host;
         let timed_out = |_| {
             let minutes = COMMAND_TIMEOUT.as_secs() / 60;
             Error::timed_out(format!("{host}: {action} did not finish within {minutes} minutes"))
         };
-        let result = tokio::time::timeout(COMMAND_TIMEOUT, self.spawn(command_line, input)).await;
+        let result =
+            tokio::time::timeout(COMMAND_TIMEOUT, self.spawn(command_line, input, on_message))
+                .await;
         let output = result.map_err(timed_out)?.map_err(|error| {
             Error::refused(format!("cannot run {}", self.program.to_string_lossy()))
                 .cause(error.to_string())
@@ -126,7 +123,7 @@ impl SshSession {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
         let error = match output.status.code().unwrap_or(SSH_FAILED) {
-            0 => return Ok(RemoteOutput { stdout, stderr }),
+            0 => return Ok(stdout),
             SSH_FAILED => Error::unreachable(format!("{host}: ssh failed")).hint(format!(
                 "`ssh {host} true` must work without a prompt: set up a key or an agent, and accept the host's key \
                  once; then run the same command again"
@@ -140,6 +137,7 @@ impl SshSession {
         &self,
         script: &str,
         input: RemoteInput<'_>,
+        on_message: &dyn Fn(&str),
     ) -> std::io::Result<std::process::Output> {
         let (stdin, text) = match input {
             RemoteInput::Text(text) => (Stdio::piped(), text),
@@ -152,7 +150,20 @@ impl SshSession {
             // If the command exits before reading its input, its output explains why.
             let _ = stdin.write_all(text.as_bytes()).await;
         }
-        child.wait_with_output().await
+        let mut messages =
+            BufReader::new(child.stderr.take().ok_or(std::io::ErrorKind::BrokenPipe)?).split(b'\n');
+        let read_messages = async {
+            let mut stderr = Vec::new();
+            while let Some(line) = messages.next_segment().await? {
+                printable_lines(&String::from_utf8_lossy(&line))
+                    .iter()
+                    .for_each(|line| on_message(line));
+                stderr.extend(line.into_iter().chain([b'\n']));
+            }
+            Ok(stderr)
+        };
+        let (output, stderr) = tokio::try_join!(child.wait_with_output(), read_messages)?;
+        Ok(std::process::Output { stderr, ..output })
     }
 
     fn command(&self, batch_mode: &str, script: &str) -> Command {

@@ -156,11 +156,9 @@ async fn bootstrap(
     provisioner.report(&format!("{}: creating the cluster", first.ssh.host));
     let mut argv = vec!["cluster-manager", "init", "--quiet", "--cluster-name", &args.cluster_name];
     argv.extend(args.advertise.iter().flat_map(|address| ["--advertise", address]));
-    let output =
-        first.ssh.run(&provisioner.with_preflight_options(&argv), RemoteInput::Text("")).await?;
-    provisioner.report_warnings(first, &output.stderr);
+    provisioner.run_with_progress(first, &provisioner.with_preflight_options(&argv), "").await?;
     let argv = ["cat", ADMIN_CONTEXT_PATH].map(str::to_owned);
-    let output = first.ssh.run(&argv, RemoteInput::Text("")).await?.stdout;
+    let output = first.ssh.run(&argv, RemoteInput::Text(""), &|_| {}).await?;
     // A login script may print a greeting before the file.
     let json = output.find("\n{\n").map_or(output.as_str(), |start| &output[start..]);
     let file = tempfile::NamedTempFile::new()
