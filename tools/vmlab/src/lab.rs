@@ -205,6 +205,11 @@ impl VmLab {
         self.dir.run_dir()
     }
 
+    /// Returns the OpenSSH configuration with which `ssh` reaches the machines by name.
+    pub fn ssh_config(&self) -> PathBuf {
+        self.dir.ssh_config()
+    }
+
     pub fn status(&self) -> Vec<MachineStatus> {
         let status = |machine: &VirtualMachine| MachineStatus {
             machine: machine.clone(),

@@ -8,6 +8,7 @@
 
 pub mod check;
 mod data;
+mod deploys;
 mod docker;
 mod idle;
 mod images;
@@ -66,6 +67,8 @@ enum BenchCommand {
     Lists(lists::ListBenchArgs),
     /// Measure loading and pulling images, compared with Docker.
     Images(images::ImageBenchArgs),
+    /// Measure the upload of a rebuilt image, a failover without the registry, and `image load`.
+    Deploys(deploys::DeployBenchArgs),
     /// Measure task-to-task traffic, published ports and DNS, compared with Docker and HAProxy.
     Network(network::NetworkBenchArgs),
     /// Measure the cost of routes, compared with nginx, HAProxy and Caddy.
@@ -82,6 +85,7 @@ pub fn run(args: &BenchArgs) -> Result<()> {
         Some(BenchCommand::Check(args)) => check::run(args),
         Some(BenchCommand::Lists(args)) => lists::run(args),
         Some(BenchCommand::Images(args)) => images::run(args),
+        Some(BenchCommand::Deploys(args)) => deploys::run(args),
         Some(BenchCommand::Network(args)) => network::run(args),
         Some(BenchCommand::Ingress(args)) => ingress::run(args),
         Some(BenchCommand::Data(args)) => data::run(args),

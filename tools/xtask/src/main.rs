@@ -2,6 +2,7 @@
 //! only cargo. A command that needs other tools either installs them (`test`) or reports that they are missing.
 
 mod bench;
+mod buildah;
 mod cargo;
 mod chaos;
 mod cluster;

@@ -14,11 +14,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use clap::Subcommand;
 use clap::builder::RangedU64ValueParser;
+use clap::{Parser as _, Subcommand};
 use cluster_vmlab::{GuestKernel, QemuAccelerator, VmLab, VmLabOptions};
 use nix::sys::signal::{SigSet, Signal};
 
+use self::drill::first_day::{self, FirstDayScenario};
 use crate::phases::PhaseTimer;
 use crate::{cargo, deb};
 
@@ -46,6 +47,15 @@ enum VmLabCommand {
         #[command(flatten)]
         test: drill::DrillArgs,
     },
+    /// Take three plain machines to the guest book over HTTPS with `cluster init` and `stack deploy`, and cut their power.
+    FirstDay {
+        /// The scenarios to run, each on new machines.
+        #[arg(value_enum, default_values = ["three", "grow"])]
+        scenarios: Vec<FirstDayScenario>,
+        /// Directory with the packages [default: build them].
+        #[arg(long)]
+        packages: Option<PathBuf>,
+    },
     /// Show the machines.
     Status,
     /// Run a command on a machine, or get a shell there.
@@ -71,7 +81,7 @@ enum VmLabCommand {
     },
 }
 
-#[derive(clap::Args)]
+#[derive(clap::Parser)]
 struct UpArgs {
     #[arg(long, default_value_t = 1, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     managers: usize,
@@ -136,6 +146,9 @@ pub fn run(args: &VmLabArgs) -> Result<()> {
         VmLabCommand::Run { up, test } => run_all(&dir, up, test),
         VmLabCommand::Test(args) => drill::run(&dir, args),
         VmLabCommand::CargoTest(args) => guest_tests::run(&dir, args),
+        VmLabCommand::FirstDay { scenarios, packages } => {
+            run_first_day(&dir, scenarios, packages.as_deref())
+        }
         VmLabCommand::Status => print_status(&dir),
         VmLabCommand::Ssh { machine, command } => {
             let script = (!command.is_empty()).then(|| command.join(" "));
@@ -162,18 +175,44 @@ fn run_all(dir: &Path, args: &UpArgs, test: &drill::DrillArgs) -> Result<()> {
     if args.plain {
         bail!("the drill needs a cluster: leave out --plain");
     }
+    let packages = prepare_new_lab(dir, args.packages.as_deref())?;
+    up(dir, args, Some(&packages))?;
+    let result = drill::run(dir, test);
+    result.and(down(dir, false))
+}
+
+/// Runs each scenario on new machines. After a failure, the machines stay for inspection.
+fn run_first_day(
+    dir: &Path,
+    scenarios: &[FirstDayScenario],
+    packages: Option<&Path>,
+) -> Result<()> {
+    let packages = absolute_path(&prepare_new_lab(dir, packages)?)?;
+    // On plain machines, the role decides only the host name.
+    let machines = UpArgs { plain: true, managers: 0, workers: 3, ..UpArgs::parse_from(["up"]) };
+    for scenario in scenarios {
+        let lab = up(dir, &machines, None)?;
+        first_day::run(&lab, &packages, *scenario)
+            .context("the scenario failed; `cargo xtask vm-lab down` removes its machines")?;
+        drop(lab);
+        down(dir, false)?;
+    }
+    Ok(())
+}
+
+/// Checks that no lab is up, and returns the directory with the packages. They are built unless `packages` is given.
+fn prepare_new_lab(dir: &Path, packages: Option<&Path>) -> Result<PathBuf> {
     if VmLab::open(dir).is_ok() {
         bail!(
             "a lab is up: use `cargo xtask vm-lab test`, or remove it with `cargo xtask vm-lab down`"
         );
     }
-    let package_dir = dir.join("packages");
-    if args.packages.is_none() {
-        PhaseTimer::new().run("packages", || deb::build_quick_packages(None, 1, &package_dir))?;
+    if let Some(packages) = packages {
+        return Ok(packages.to_owned());
     }
-    up(dir, args, Some(args.packages.as_deref().unwrap_or(&package_dir)))?;
-    let result = drill::run(dir, test);
-    result.and(down(dir, false))
+    let package_dir = dir.join("packages");
+    PhaseTimer::new().run("packages", || deb::build_quick_packages(None, 1, &package_dir))?;
+    Ok(package_dir)
 }
 
 fn up(dir: &Path, args: &UpArgs, packages: Option<&Path>) -> Result<VmLab> {

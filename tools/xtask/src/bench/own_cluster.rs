@@ -260,7 +260,10 @@ fn measure_leader_loss(cluster: &LabCluster, run: usize, report: &mut BenchRepor
 }
 
 /// Waits for a condition between measurements. The timeout aborts the benchmark if the cluster is stuck.
-fn wait_until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
+pub(super) fn wait_until(
+    description: &str,
+    mut condition: impl FnMut() -> Result<bool>,
+) -> Result<()> {
     let started = Instant::now();
     while !condition()? {
         ensure!(

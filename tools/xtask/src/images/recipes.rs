@@ -13,6 +13,7 @@ pub const RECIPES: &[&ImageRecipe] = &[
     &web::NGINX,
     &data::POSTGRES,
     &apps::GUESTBOOK,
+    &apps::PYTHON,
     &edge_cases::SCRATCH,
     &data::REDIS,
     &data::SQLITE,

@@ -264,7 +264,10 @@ pub const VM: TestSuite = TestSuite {
     tests: &[],
     tools: &[],
     prepare: |_| Ok(()),
-    commands: &[SuiteCommand { name: "drill", arguments: "vm-lab run" }],
+    commands: &[
+        SuiteCommand { name: "drill", arguments: "vm-lab run" },
+        SuiteCommand { name: "first-day", arguments: "vm-lab first-day" },
+    ],
 };
 
 /// Prefixes of the default tests that need root, or programs that only root can install.

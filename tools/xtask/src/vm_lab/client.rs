@@ -54,6 +54,11 @@ impl<'a> HttpClient<'a> {
         run_curl(&mut self.command(path)).with_context(|| self.to_string())
     }
 
+    /// Submits a URL-encoded form.
+    pub fn post(&self, path: &str, form: &str) -> Result<String> {
+        run_curl(self.command(path).args(["--data", form])).with_context(|| self.to_string())
+    }
+
     /// Passes the body to `read`, which must read all of it.
     pub fn stream<T>(
         &self,

@@ -11,6 +11,7 @@ mod connections;
 mod counter;
 mod disk;
 mod docker;
+pub mod first_day;
 mod health;
 mod memory;
 mod metrics;

@@ -261,7 +261,10 @@ fn export_client(lab: &VmLab, first: &VirtualMachine, packages: &PackageSet) -> 
     options.create(true).truncate(true).write(true).mode(0o600);
     let mut file = options.open(&path).with_context(|| format!("creating {}", path.display()))?;
     file.write_all(context.as_bytes()).with_context(|| format!("writing {}", path.display()))?;
+    extract_clusterctl(lab, packages)
+}
 
+pub fn extract_clusterctl(lab: &VmLab, packages: &PackageSet) -> Result<()> {
     let mut unpack = Command::new("dpkg-deb");
     unpack.arg("--extract").arg(packages.get("clusterctl")?).arg(tools_dir(lab));
     cargo::run(&mut unpack)
@@ -285,10 +288,33 @@ fn tools_dir(lab: &VmLab) -> PathBuf {
     lab.run_dir().join("tools")
 }
 
-/// Returns a command that runs the packaged clusterctl on the host.
+/// Returns the directory with the packaged clusterctl, which is also the first in that program's `PATH`.
+pub fn client_bin_dir(lab: &VmLab) -> PathBuf {
+    tools_dir(lab).join("usr/bin")
+}
+
+/// Gives the workers of a cluster that `cluster init` created the same lease as in a provisioned lab.
+pub fn extend_lease_under_emulation(lab: &VmLab) -> Result<()> {
+    if lab.accelerator() == QemuAccelerator::Emulation {
+        ctl_output(lab, &["cluster", "update", "--lease", EMULATED_LEASE])?;
+    }
+    Ok(())
+}
+
+/// Returns a command that runs the packaged clusterctl on the host. It uses the exported context file or, on plain
+/// machines, the context that `cluster init` has stored.
 pub fn ctl(lab: &VmLab) -> Command {
-    let mut command = lab.command(&tools_dir(lab).join("usr/bin/clusterctl"));
-    command.env("CLUSTERCTL_CONTEXT_FILE", context_file(lab));
+    let bin_dir = client_bin_dir(lab);
+    let mut command = lab.command(&bin_dir.join("clusterctl"));
+    command.env(
+        "PATH",
+        format!("{}:{}", bin_dir.display(), std::env::var("PATH").unwrap_or_default()),
+    );
+    command.env("CLUSTERCTL_CONFIG", tools_dir(lab).join("config"));
+    command.env_remove("CLUSTERCTL_CONTEXT").env_remove("CLUSTERCTL_CONTEXT_FILE");
+    if context_file(lab).exists() {
+        command.env("CLUSTERCTL_CONTEXT_FILE", context_file(lab));
+    }
     command
 }
 

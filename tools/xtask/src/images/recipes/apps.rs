@@ -34,6 +34,25 @@ pub const GUESTBOOK: ImageRecipe = ImageRecipe {
     ..DEFAULTS
 };
 
+/// The base image of `examples/guestbook`. It already has that example's dependencies, so that `pip install` needs no
+/// network during the build.
+pub const PYTHON: ImageRecipe = ImageRecipe {
+    name: "python",
+    tag: "3.11-slim",
+    from: BOOKWORM,
+    layers: &[
+        &[Apt(&["python3", "python3-pip"]), Run("rm /usr/lib/python3*/EXTERNALLY-MANAGED")],
+        &[
+            Pip(&["flask==3.1.*", "gunicorn==23.*", "psycopg[binary]==3.2.*"]),
+            Run("python3 -m compileall -q /usr/local/lib"),
+        ],
+    ],
+    env: &[("PATH", "/usr/local/bin:/usr/bin:/bin")],
+    command: &["python3"],
+    archive_format: ArchiveFormat::DockerSave,
+    ..DEFAULTS
+};
+
 /// WordPress in PHP under Apache, unpacked into its volume by the entrypoint.
 pub const WORDPRESS: ImageRecipe = ImageRecipe {
     name: "wordpress",

@@ -71,7 +71,7 @@ impl DrillContext<'_> {
     }
 
     /// Returns the tasks of a service whose desired and observed states are both `running`.
-    fn running_task_rows(&self, service: &str) -> Result<Vec<Value>> {
+    pub(super) fn running_task_rows(&self, service: &str) -> Result<Vec<Value>> {
         let mut tasks = self.ctl_list(&format!("service ps {service}"))?;
         tasks.retain(|task| {
             task["desired_state"] == "running" && task["observed_state"] == "running"
