@@ -146,7 +146,7 @@ fn build_large_image(project: &Path, builder: &Buildah) -> Result<Vec<u8>> {
     let (context, archive) = (project.join("context"), project.join("large.tar"));
     write_random(&context.join("base"), 188)?;
     builder.run(&["build", "--tag", "large:1", &context.to_string_lossy()])?;
-    builder.run(&["push", "large:1", &format!("docker-archive:{}:large:1", archive.display())])?;
+    builder.run(&["push", "large:1", &format!("oci-archive:{}:1", archive.display())])?;
     Ok(fs::read(archive)?)
 }
 
