@@ -76,6 +76,10 @@ pub struct Client {
     failed_managers: Vec<usize>,
     /// Whether the certificate was already checked for renewal.
     renewal_checked: bool,
+    /// Whether new connections are for bulk data; see [`ChannelOptions::TRANSFER_PING_TIMEOUT`].
+    ///
+    /// [`ChannelOptions::TRANSFER_PING_TIMEOUT`]: cluster_identity::ChannelOptions::TRANSFER_PING_TIMEOUT
+    is_transferring: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -111,6 +115,7 @@ impl Client {
             manager_version: None,
             failed_managers: Vec::new(),
             renewal_checked: false,
+            is_transferring: false,
         })
     }
 
@@ -161,6 +166,14 @@ impl Client {
         let control = ControlClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
         self.current = Some((index, control.clone()));
         Ok(control)
+    }
+
+    /// Makes all later requests use a connection for bulk data.
+    fn prepare_transfer(&mut self) {
+        if !std::mem::replace(&mut self.is_transferring, true) {
+            self.current = None;
+            self.manager_version = None;
+        }
     }
 
     /// Disconnects from the current manager, so that the next request goes to another one.
@@ -331,6 +344,9 @@ impl Client {
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }
+        if start.copy.is_some() {
+            self.prepare_transfer();
+        }
         let requirement = cluster_pb::min_version(&start);
         let result = Box::pin(self.call(CallKind::Write, requirement, start, send_start)).await;
         self.or_refusal(result).await
@@ -342,6 +358,7 @@ impl Client {
         &mut self,
         chunks: mpsc::Receiver<pb::LoadImagesRequest>,
     ) -> Result<Streaming<pb::LoadImagesResponse>, Error> {
+        self.prepare_transfer();
         let mut control = self.control_client().await?;
         let responses = control.load_images(ReceiverStream::new(chunks)).await;
         let responses = responses.map_err(|status| self.convert_status(CallKind::Write, &status));

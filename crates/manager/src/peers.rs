@@ -44,9 +44,13 @@ impl PeerClients {
 
     /// Returns a client with its own, lazily opened connection. Use it for streams that may stay unread for a long
     /// time.
-    pub fn dedicated_client(&self, address: &str) -> Result<PeerClient<Channel>, ApiError> {
+    pub fn dedicated_client(
+        &self,
+        address: &str,
+        options: &ChannelOptions,
+    ) -> Result<PeerClient<Channel>, ApiError> {
         let client = TlsClient::for_any_manager(&self.identity);
-        let channel = cluster_identity::connect_lazy(address, &client, &ChannelOptions::default());
+        let channel = cluster_identity::connect_lazy(address, &client, options);
         Ok(PeerClient::new(
             channel.map_err(|error| ApiError::new(Code::Internal, error_chain(&error)))?,
         ))

@@ -63,10 +63,13 @@ impl Client {
         if self.failed_managers.len() >= self.managers.len() {
             self.failed_managers.clear();
         }
-        let mut options = ChannelOptions {
-            connect_timeout: CONNECT_TIMEOUT.min(self.timeout),
-            ..ChannelOptions::default()
+        let defaults = if self.is_transferring {
+            ChannelOptions::for_transfer()
+        } else {
+            ChannelOptions::default()
         };
+        let mut options =
+            ChannelOptions { connect_timeout: CONNECT_TIMEOUT.min(self.timeout), ..defaults };
         if self.managers.len() == 1 {
             // There is no other manager to fail over to, so a busy manager gets the whole timeout.
             options.keep_alive_timeout =

@@ -360,6 +360,15 @@ impl Default for ChannelOptions {
 }
 
 impl ChannelOptions {
+    /// Ping timeout of a connection that carries bulk data. A ping is queued behind that data, which takes many seconds
+    /// on a slow link, and a transfer cannot continue on another connection.
+    pub const TRANSFER_PING_TIMEOUT: Duration = Duration::from_secs(60);
+
+    /// Returns the options of a connection that carries bulk data.
+    pub fn for_transfer() -> Self {
+        Self { keep_alive_timeout: Self::TRANSFER_PING_TIMEOUT, ..Self::default() }
+    }
+
     fn endpoint(&self, address: &str) -> Result<Endpoint, ConnectError> {
         let bad_address =
             || ConnectError::BadAddress { address: address.chars().take(80).collect() };

@@ -128,7 +128,8 @@ impl ArchiveStore {
         }
         let state = self.raft.view().state;
         for manager in self.peers.other_managers(&state) {
-            let mut peer = self.peers.dedicated_client(&manager.address)?;
+            let options = cluster_identity::ChannelOptions::for_transfer();
+            let mut peer = self.peers.dedicated_client(&manager.address, &options)?;
             let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
             if let Ok(response) = peer.fetch_archive(request).await {
                 return Ok(response.into_inner().boxed());

@@ -190,7 +190,10 @@ impl ExecRequests {
         start: control::ExecStart,
     ) -> Result<ExecChannel, Option<ApiError>> {
         let no_response = || Some(ApiError::new(Code::NoLeader, "it did not answer"));
-        let mut peer = self.peers.dedicated_client(address).map_err(Some)?;
+        let mut peer = self
+            .peers
+            .dedicated_client(address, &cluster_identity::ChannelOptions::default())
+            .map_err(Some)?;
         let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         // The queue is empty, so this cannot fail.
         let _ = requests.try_send(control::ExecRequest { item: Some(FromUser::Start(start)) });

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::PathBuf;
 
-use cluster_client::{Client, Error};
+use cluster_client::{Client, Error, Exit};
 use cluster_pb::control::v1::{LoadImagesRequest, NodeImages};
 use tokio::sync::mpsc;
 
@@ -83,7 +83,11 @@ pub async fn upload_archive(
     let mut nodes = Vec::new();
     loop {
         let response = responses.message().await.map_err(|status| Error::from_status(&status));
-        let Some(response) = client.or_refusal(response).await? else { break };
+        let response = client.or_refusal(response).await.map_err(|error| match error.exit {
+            Exit::Unreachable => error.hint("some workers may lack the image; repeat the command"),
+            _ => error,
+        });
+        let Some(response) = response? else { break };
         let Some(node) = response.node else { continue };
         if node.error.is_empty() {
             on_loaded(&node.node_name);

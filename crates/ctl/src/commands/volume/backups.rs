@@ -27,7 +27,7 @@ use crate::text::{format_bytes, format_time_ago};
 
 /// Extra timeout for listing backups. A worker reads the list from the repository, which takes longer than requests
 /// that a manager serves itself.
-const LIST_EXTRA_TIMEOUT: Duration = Duration::from_secs(25);
+const LIST_EXTRA_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Restore throughput of restic, measured on two busy cores.
 const RESTORE_BYTES_PER_SEC: u64 = 16_000_000;
 

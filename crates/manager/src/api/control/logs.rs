@@ -151,7 +151,10 @@ async fn open_peer_stream(
     address: &str,
     request: &CollectLogsRequest,
 ) -> Option<Response<Streaming<pb::LogsResponse>>> {
-    let mut peer = context.peers.dedicated_client(address).ok()?;
+    let mut peer = context
+        .peers
+        .dedicated_client(address, &cluster_identity::ChannelOptions::default())
+        .ok()?;
     timeout(PEER_TIMEOUT, peer.collect_logs(request.clone())).await.ok()?.ok()
 }
 

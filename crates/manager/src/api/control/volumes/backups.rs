@@ -28,8 +28,9 @@ use crate::dispatch::volumes::repository;
 use crate::ids::{self, random_id};
 use crate::leader::state_backup::{backup_credentials, temporary_directory};
 
-/// Timeout for listing the backups of a repository on a worker, or for adding a password to a repository.
-const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(25);
+/// Upper bound for listing the backups of a repository on a worker, or for adding a password to a repository. The
+/// caller's timeout usually applies first, and restic is stopped earlier if it makes no progress.
+const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 pub async fn get_data_settings(
     context: &ManagerContext,
@@ -211,7 +212,7 @@ pub async fn list_backups(
         let responses =
             context.dispatch.images.query_workers(&nodes, &list_request, REPOSITORY_TIMEOUT).await;
         let reply = responses.into_iter().find_map(|response| response.reply);
-        reply.ok_or_else(|| failed("the worker did not answer in time"))
+        reply.ok_or_else(|| failed("the worker disconnected or did not answer; repeat the command"))
     };
     let mut reply = Box::pin(list()).await?;
     if !reply.error.is_empty() && Box::pin(add_worker_password(&state, &address)).await {
