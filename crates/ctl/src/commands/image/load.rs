@@ -1,8 +1,10 @@
 //! `image load FILE|-|IMAGE`
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::io::Read as _;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use cluster_client::{Client, Error, Exit};
 use cluster_pb::control::v1::{LoadImagesRequest, NodeImages};
@@ -16,6 +18,7 @@ use crate::invocation::Invocation;
 const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum number of chunks that are queued for sending.
 const MAX_QUEUED_CHUNKS: usize = 8;
+const SLOW_LOAD_NOTICE_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -40,11 +43,19 @@ pub struct ImageLoadArgs {
 pub async fn run(args: &ImageLoadArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let archive = source::open_archive(args.input.as_ref().unwrap_or(&args.archive))?;
     let client = invocation.client()?;
-    let printer = &mut invocation.printer;
-    let nodes = load_on_workers(client, archive, args.node.as_deref(), |node| {
-        printer.message(&format!("{node}: loaded"));
+    let printer = RefCell::new(&mut invocation.printer);
+    let report = |line: &str| printer.borrow_mut().message(line);
+    let loading = load_on_workers(client, archive, args.node.as_deref(), |node| {
+        report(&format!("{node}: loaded"))
     });
-    let nodes = nodes.await?;
+    let reminder = async {
+        tokio::time::sleep(SLOW_LOAD_NOTICE_DELAY).await;
+        report(
+            "the archive is still being uploaded or unpacked; each worker is listed when it is done",
+        );
+        std::future::pending().await
+    };
+    let nodes = tokio::select! { nodes = loading => nodes?, never = reminder => never };
     image_names(&nodes).iter().try_for_each(|name| invocation.printer.print_line(name))?;
     report_skipped_workers(invocation, args.node.as_deref()).await;
     check_node_errors("load the archive", &nodes)

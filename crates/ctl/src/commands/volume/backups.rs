@@ -13,6 +13,7 @@ use cluster_pb::control::v1::{
     BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, ListManagersRequest,
     Volume, VolumePart,
 };
+use cluster_wire::Code;
 use cluster_wire::backups::SET_ASIDE_METHOD;
 use serde::Serialize;
 
@@ -230,7 +231,10 @@ pub async fn fetch_backups(
     let timeout = invocation.global.timeout.saturating_add(LIST_EXTRA_TIMEOUT);
     let client = Client::open(&invocation.global.context_selection(), timeout)?;
     let request = ListBackupsRequest { volume, part };
-    let listing = client.with_clock(&invocation.clock).list_backups(request).await?;
+    let listing = client.with_clock(&invocation.clock).list_backups(request).await.map_err(|error| match error.code {
+        Some(Code::NotNow) => error.hint("nothing was changed; check the target that `clusterctl cluster info` shows, and repeat the command"),
+        _ => error,
+    })?;
     missing_backup_warning(&listing, volumes)
         .iter()
         .for_each(|line| invocation.printer.message(line));
