@@ -58,6 +58,9 @@ const UNKNOWN_OUTCOME_HINT: &str =
 ///
 /// A request that certainly had no effect is retried on another manager. A write whose outcome is unknown is never
 /// retried: it returns an [`Error`] whose hint explains this.
+///
+/// A clone shares the current connection, so that requests can run concurrently. Each clone fails over by itself.
+#[derive(Clone)]
 pub struct Client {
     tls: TlsClient,
     context: Context,
@@ -123,6 +126,12 @@ impl Client {
     #[must_use]
     pub fn with_clock(self, clock: &Clock) -> Self {
         Self { clock: clock.clone(), ..self }
+    }
+
+    /// Changes the timeout for finding a manager, and for each response.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
     }
 
     /// Makes the client reach the managers through SSH.

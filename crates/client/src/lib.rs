@@ -13,6 +13,9 @@
 mod client;
 mod clock;
 pub mod contexts;
+#[doc(hidden)] // These texts are shared by `clusterctl` and its console, and may change in any release.
+#[allow(missing_docs)]
+pub mod describe;
 mod error;
 pub mod ssh;
 #[cfg(any(test, feature = "testing"))]

@@ -5,6 +5,7 @@ mod alerts;
 mod data;
 mod event;
 mod history;
+mod loss;
 mod node;
 mod policy;
 mod route;
@@ -16,6 +17,7 @@ pub use self::alerts::{AlertTargetView, AlertsView, MailView, TroubleView};
 pub use self::data::DataView;
 pub use self::event::ClusterEventView;
 pub use self::history::{EventView, ExplainView, RevisionView, RolloutView, RunView, SlotView};
+pub use self::loss::LossView;
 pub use self::node::{ClusterView, GenericView, ManagerView, NodeView};
 pub use self::policy::{
     AffinityView, DisconnectView, HealthView, ProbeView, ScheduleView, UpdateView,

@@ -105,7 +105,8 @@ async fn fetch_names(kind: CompletionKind) -> Result<Vec<String>, Error> {
                 hosts.collect::<BTreeSet<_>>().into_iter().collect()
             }
             CompletionKind::VolumePart => {
-                let request = ListVolumesRequest { stale: true, measured: false };
+                let request =
+                    ListVolumesRequest { stale: true, measured: false, only_sized: false };
                 let volumes = client.list_volumes(request).await?.volumes;
                 let parts = volumes.iter().flat_map(|volume| {
                     volume.parts.iter().map(|part| format!("{}/{}", volume.name, part.name))

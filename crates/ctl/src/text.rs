@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::time::UNIX_EPOCH;
 
+pub use cluster_client::describe::{format_bytes, short_image_name};
 pub use cluster_wire::time::format_time_ago;
 
 /// Capitalizes a word as Docker does for states: `Running`.
@@ -39,35 +40,10 @@ pub fn format_rfc3339_nanos(nanos: u64) -> String {
     humantime::format_rfc3339_nanos(at).to_string()
 }
 
-/// Formats a byte count with a binary unit, rounded down to one decimal. Whole multiples of the unit are exact.
-pub fn format_bytes(count: u64) -> String {
-    let units = [("GiB", 30), ("MiB", 20), ("KiB", 10)];
-    for (unit, shift) in units {
-        let unit_size = 1u64 << shift;
-        if count >= unit_size {
-            let (whole, tenth) = (count / unit_size, count % unit_size * 10 / unit_size);
-            return if tenth == 0 {
-                format!("{whole}{unit}")
-            } else {
-                format!("{whole}.{tenth}{unit}")
-            };
-        }
-    }
-    format!("{count}B")
-}
-
 /// Formats nano-CPUs as a decimal number of cores.
 pub fn format_cores(nanos: u64) -> String {
     let text = format!("{}.{:09}", nanos / 1_000_000_000, nanos % 1_000_000_000);
     text.trim_end_matches('0').trim_end_matches('.').to_owned()
-}
-
-/// Shortens the name of a built image to `STACK/SERVICE:ID`, for tables on a terminal.
-pub fn short_image_name(image: &str) -> &str {
-    let path = image
-        .strip_prefix(cluster_input::image_name::BUILT_REGISTRY)
-        .and_then(|path| path.strip_prefix('/'));
-    path.and_then(|path| path.split('@').next()).unwrap_or(image)
 }
 
 /// Formats a count with a noun whose plural ends in `s`.

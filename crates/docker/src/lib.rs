@@ -47,6 +47,5 @@ mod volumes;
 
 pub use access::{AccessGrant, AccessScope, GrantSource, TaskConnection, TaskSocket};
 pub use control::{Control, RpcStream};
-pub use logs::LogDeduplicator;
 pub use server::{CallerContext, DockerEngine};
 pub use spec::{AS_SENT_LABEL, PREVIOUS_LABEL};

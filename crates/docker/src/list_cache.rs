@@ -71,7 +71,7 @@ impl ListCache {
         }
         let cached = usages.entry(service_id.to_owned()).or_default().clone();
         drop(usages);
-        let request = pb::GetUsageRequest { service: service_id.to_owned(), nodes: false };
+        let request = pb::GetUsageRequest { service: service_id.to_owned(), ..Default::default() };
         cached.get(self.control.get_usage(request)).await
     }
 

@@ -2,7 +2,6 @@
 //!
 //! *On failure*: if lines may be missing, the stream ends with an error that gives the reason, as in Swarm.
 
-mod dedup;
 mod lines;
 
 use std::collections::HashMap;
@@ -22,8 +21,6 @@ use crate::reply::{self, Reply};
 use crate::route::routes;
 use crate::time::NANOS_PER_MS;
 use crate::{ids, tasks};
-
-pub use dedup::LogDeduplicator;
 
 routes! {
     GET "/services/{}/logs" View => service_logs;

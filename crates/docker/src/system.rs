@@ -117,7 +117,7 @@ async fn list_plugins(_: RequestContext) -> Result<Reply, DockerError> {
 
 /// Handles `docker system df`, for which the workers measure their volumes.
 async fn disk_usage(ctx: RequestContext) -> Result<Reply, DockerError> {
-    let request = pb::ListVolumesRequest { stale: false, measured: true };
+    let request = pb::ListVolumesRequest { stale: false, measured: true, only_sized: false };
     let (images, volumes) =
         tokio::join!(images::visible_images(&ctx), ctx.control.list_volumes(request));
     let (images, volumes, objects) = (images?, volumes?.volumes, ctx.objects().await?);

@@ -19,6 +19,7 @@ use crate::dispatch::DispatchState;
 use crate::health::HealthTracker;
 use crate::peers::PeerClients;
 use crate::store;
+use crate::usage::history::UsageHistory;
 
 /// Handles to the shared components of a manager. Cheap to clone.
 #[derive(Clone)]
@@ -31,6 +32,7 @@ pub struct ManagerContext {
     pub dispatch: Arc<DispatchState>,
     pub health: Arc<HealthTracker>,
     pub computations: Arc<ComputeLimits>,
+    pub usage_history: Arc<UsageHistory>,
     /// The metrics that this manager records itself.
     pub metrics: MetricsRegistry,
     /// The executor on which plans are computed.

@@ -36,7 +36,7 @@ use crate::credentials::keys::KeyStore;
 use crate::dispatch::{DispatchState, reports, router};
 use crate::managers::{address, disk, handover, membership_check, scheduled_snapshots};
 use crate::peers::PeerClients;
-use crate::{leader, scraping, server};
+use crate::{leader, scraping, server, usage};
 
 pub use crate::managers::membership_check::ManagerRemovedError;
 
@@ -184,6 +184,7 @@ impl RunningManager {
             dispatch,
             health: Arc::default(),
             computations: Arc::default(),
+            usage_history: Arc::default(),
             metrics: Default::default(),
             background_executor: host.background_executor(),
             audit: Arc::default(),
@@ -279,6 +280,14 @@ impl RunningManager {
                 let (context, keys) = (context.clone(), keys.clone());
                 let data_dir = cli.data_dir.clone();
                 move || certificates::run(context.clone(), keys.clone(), data_dir.clone())
+            },
+        );
+        scope.spawn_restarting(
+            "usage history",
+            Backoff::new(MIN_RESTART_DELAY, MAX_RESTART_DELAY),
+            {
+                let context = context.clone();
+                move || usage::history::run(context.clone())
             },
         );
         let (node_id, address) = (context.node_id, cli.advertised());

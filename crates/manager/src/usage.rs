@@ -8,6 +8,7 @@
 
 pub mod aggregate;
 pub mod failures;
+pub mod history;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

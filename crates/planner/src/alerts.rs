@@ -256,6 +256,44 @@ pub fn list_open_alerts(state: &State, warnings: &[ClusterWarning], now: PlanTim
     open_alerts
 }
 
+/// Returns the alert conditions that hold at this instant, causes first, without warnings. The start time is 0 unless
+/// the condition is also a recorded alert.
+pub fn list_instant_alerts(state: &State, now: PlanTime) -> Vec<Alert> {
+    let (eval, mut evaluator) =
+        (AlertEvaluation { state, now, uptime_ms: 0 }, AlertEvaluator::default());
+    let mut findings = evaluator.collect_findings(eval, &[]);
+    // An evaluator reports a task that is not ready only after it has watched that task for a while.
+    evaluator.has_evaluated = true;
+    let later = AlertEvaluation { uptime_ms: degraded::NOT_READY_GRACE_MS, ..eval };
+    for (key, finding) in evaluator.collect_findings(later, &[]) {
+        findings.entry(key).or_insert(finding);
+    }
+    let recorded = &state.monitoring().alerts.troubles;
+    let is_trouble = |key: &&String| {
+        let finding = &findings[*key];
+        let age_ms = |task: &cluster_model::Task| {
+            now.ms.saturating_sub(now.corrected_ms(task.created_at_ms))
+        };
+        let is_overdue = finding
+            .task
+            .and_then(|id| state.task(id))
+            .is_some_and(|task| age_ms(task) >= services::STARTUP_GRACE_MS);
+        !finding.is_expected || is_overdue || recorded.contains_key(*key)
+    };
+    let mut alerts = OpenAlertMap::new();
+    for key in keys_by_kind(&findings).filter(is_trouble) {
+        try_open_alert(eval, key, &findings[key], &mut alerts, 0);
+    }
+    let with_start = |(key, alert): (String, Alert)| {
+        let began_ms = recorded.get(&key).map_or(0, |open| now.corrected_ms(open.began_ms));
+        Alert { began_ms, ..alert }
+    };
+    let mut alerts: Vec<Alert> = alerts.into_iter().map(with_start).collect();
+    alerts.retain(|alert| !matches!(alert.kind, AlertKind::Warning | AlertKind::ManagerSilent));
+    alerts.sort_by_key(|alert| alert.kind);
+    alerts
+}
+
 fn keys_by_kind(findings: &FindingMap) -> impl Iterator<Item = &String> {
     let mut keys: Vec<_> = findings.iter().map(|(key, finding)| (finding.kind, key)).collect();
     keys.sort_unstable();

@@ -12,6 +12,7 @@ pub mod error;
 pub mod event;
 pub mod ingress;
 pub mod legacy;
+pub mod log_resume;
 pub mod log_target;
 pub mod object;
 pub mod queue;

@@ -37,6 +37,7 @@ calls! {
     Read list_services: ListServicesRequest -> pb::ListServicesResponse;
     Read list_tasks: ListTasksRequest -> pb::ListTasksResponse;
     Read get_usage: GetUsageRequest -> pb::GetUsageResponse;
+    Read get_history: GetHistoryRequest -> pb::GetHistoryResponse;
     Read watch_service: WatchServiceRequest -> Streaming<pb::WatchServiceResponse>;
     Read watch: WatchRequest -> Streaming<pb::WatchResponse>;
     Read list_nodes: ListNodesRequest -> pb::ListNodesResponse;

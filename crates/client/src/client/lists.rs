@@ -63,6 +63,12 @@ impl Client {
         self.may_support(ClusterVersion::V0_4)
     }
 
+    /// Returns false if the current manager is known to be too old for `GetHistory`, for `WatchRequest.changes`, and for
+    /// forecasts of rollbacks, rollout actions and volume moves.
+    pub fn supports_console(&self) -> bool {
+        self.may_support(ClusterVersion::V0_4)
+    }
+
     /// Returns false if the current manager is known to be too old to serve the Docker API.
     pub fn serves_docker(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)

@@ -39,11 +39,11 @@ pub struct TopDisplayArgs {
 
 pub async fn run(args: &TopArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let service = args.service.clone().unwrap_or_default();
-    show(GetUsageRequest { service, nodes: false }, &args.options, invocation).await
+    show(GetUsageRequest { service, ..Default::default() }, &args.options, invocation).await
 }
 
 pub async fn run_nodes(options: &TopDisplayArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    show(GetUsageRequest { service: String::new(), nodes: true }, options, invocation).await
+    show(GetUsageRequest { nodes: true, ..Default::default() }, options, invocation).await
 }
 
 async fn show(

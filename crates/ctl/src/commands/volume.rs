@@ -19,7 +19,6 @@ pub mod watch;
 
 use clap::Subcommand;
 use cluster_client::Error;
-use cluster_model::volume::restore::ASIDE_RETENTION_MS;
 use cluster_pb::control::v1::{
     ListVolumesRequest, RemoveVolumeRequest, ResetVolumeRequest, Volume, VolumePart,
 };
@@ -27,8 +26,6 @@ use cluster_pb::control::v1::{
 use self::backups::BackupOperation;
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::{Invocation, for_each};
-
-const SET_ASIDE_DAYS: u64 = ASIDE_RETENTION_MS / (24 * 60 * 60 * 1000);
 
 #[derive(Debug, Subcommand)]
 pub enum VolumeCommand {
@@ -142,7 +139,7 @@ async fn fetch_volumes(
     measured: bool,
     invocation: &mut Invocation,
 ) -> Result<Vec<Volume>, Error> {
-    let request = ListVolumesRequest { stale, measured };
+    let request = ListVolumesRequest { stale, measured, only_sized: false };
     Ok(invocation.client()?.list_volumes(request).await?.volumes)
 }
 

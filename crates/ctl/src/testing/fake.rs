@@ -457,6 +457,7 @@ impl_control! {
         script.networks.retain(|network| network.name != request.network);
         pb::RemoveNetworkResponse {}
     };
+    get_history(GetHistoryRequest) -> GetHistoryResponse: |_, _| Default::default();
     get_usage(GetUsageRequest) -> GetUsageResponse: |_, _| Default::default();
     list_routes(ListRoutesRequest) -> ListRoutesResponse: |_, _| Default::default();
     pause_host(PauseHostRequest) -> PauseHostResponse: |_, _| pb::PauseHostResponse {};

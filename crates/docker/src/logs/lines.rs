@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{LogLine, LogsRequest, LogsResponse};
+use cluster_wire::log_resume::LogDeduplicator;
 use cluster_wire::{ApiError, Code};
 use futures::TryStreamExt;
 
-use super::LogDeduplicator;
 use crate::control::{Control, RpcStream};
 use crate::retry::RetryState;
 use crate::time::now_ms;

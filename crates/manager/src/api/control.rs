@@ -88,6 +88,7 @@ control! {
     queue::withdraw_queued_changes(WithdrawQueuedChangesRequest) -> WithdrawQueuedChangesResponse;
     task::list_tasks(ListTasksRequest) -> ListTasksResponse;
     usage::get_usage(GetUsageRequest) -> GetUsageResponse;
+    usage::get_history(GetHistoryRequest) -> GetHistoryResponse;
     node::list_nodes(ListNodesRequest) -> ListNodesResponse;
     node::get_node(GetNodeRequest) -> GetNodeResponse;
     node::update_node(UpdateNodeRequest) -> UpdateNodeResponse;

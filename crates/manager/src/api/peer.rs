@@ -130,6 +130,14 @@ impl Peer for PeerService {
         Ok(Response::new(self.context.dispatch.usage.collect(request.get_ref()).await))
     }
 
+    async fn copy_history(
+        &self,
+        request: Request<pb::CopyHistoryRequest>,
+    ) -> Result<Response<pb::CopyHistoryResponse>, Status> {
+        let series = self.context.usage_history.export_page(request.get_ref().first_id);
+        Ok(Response::new(pb::CopyHistoryResponse { series }))
+    }
+
     async fn fetch_archive(
         &self,
         request: Request<FetchArchiveRequest>,

@@ -76,6 +76,8 @@ impl ImageRequests {
         let (sender, receiver) = oneshot::channel();
         {
             let mut pending = lock(&self.pending);
+            // A request whose caller has given up leaves its entry behind.
+            pending.retain(|_, (_, sender)| !sender.is_closed());
             if pending.len() >= MAX_PENDING_REQUESTS {
                 return Err(ApiError::new(
                     Code::Busy,

@@ -23,7 +23,7 @@ fn usage_report(service: &str, memory_bytes: u64, age_ms: u64) -> ToManager {
 }
 
 async fn get_usage(cluster: &TestCluster, manager: usize, service: &str) -> GetUsageResponse {
-    let request = GetUsageRequest { service: service.into(), nodes: false };
+    let request = GetUsageRequest { service: service.into(), ..Default::default() };
     cluster.control(manager).get_usage(request).await.unwrap().into_inner()
 }
 

@@ -10,7 +10,7 @@ use super::{AlertEvaluation, MINUTE_MS, SECOND_MS};
 use crate::slots::ServiceSlots;
 
 /// Duration for which a task that was ready may be not ready before that counts as a failure.
-const NOT_READY_GRACE_MS: u64 = MINUTE_MS;
+pub(super) const NOT_READY_GRACE_MS: u64 = MINUTE_MS;
 /// A task that is older than this is assumed to have existed at the previous evaluation.
 const MAX_NEW_TASK_AGE_MS: u64 = 10 * SECOND_MS;
 

@@ -18,7 +18,7 @@ pub struct AlertLsArgs {
 }
 
 pub async fn run(args: &AlertLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = ListAlertsRequest { stale: args.output_args.stale };
+    let request = ListAlertsRequest { stale: args.output_args.stale, instant: false };
     let response = invocation.client()?.list_alerts(request).await?;
     let view = AlertsView::from(response.clone());
     let (printer, now_ms) = (&mut invocation.printer, invocation.clock.now_ms());

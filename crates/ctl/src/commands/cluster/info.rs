@@ -118,7 +118,10 @@ async fn add_volume_settings(
     client: &mut Client,
 ) -> Result<(), Error> {
     let settings = client.get_data_settings(GetDataSettingsRequest { stale }).await?;
-    let volumes = client.list_volumes(ListVolumesRequest { stale, measured: false }).await?.volumes;
+    let volumes = client
+        .list_volumes(ListVolumesRequest { stale, measured: false, only_sized: false })
+        .await?
+        .volumes;
     let now_ms = client.clock().now_ms();
     view.warnings.extend(
         warnings::backup_settings_warning(&settings, &volumes, now_ms).map(|warning| warning.text),

@@ -11,13 +11,13 @@ use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
-use cluster_docker::LogDeduplicator;
 use cluster_input::quote::one_line;
 use cluster_pb::control::v1::logs_response::Item;
 use cluster_pb::control::v1::{LogLine, LogsRequest, LogsResponse};
 use cluster_values::amount::{LogTail, tail};
 use cluster_values::timestamp::PointInTime;
 use cluster_wire::Code;
+use cluster_wire::log_resume::LogDeduplicator;
 use tonic::Streaming;
 
 use self::flags::LogArgs;

@@ -1,7 +1,6 @@
 //! `service scale SERVICE=N…`
 
-pub mod empty_volumes;
-
+use cluster_client::describe::empty_volumes;
 use cluster_client::view::task_name;
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;

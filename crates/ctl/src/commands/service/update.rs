@@ -6,6 +6,7 @@ mod lists;
 use std::path::PathBuf;
 
 use cluster_client::Error;
+use cluster_client::describe::empty_volumes;
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{FileData, UpdateServiceRequest};
@@ -22,7 +23,7 @@ use super::rollout_action::{self, RolloutAction};
 use super::routing::{self, RouteLists};
 use super::settings::{GROUPS, ServiceSettingsArgs};
 use super::version::Expected;
-use super::{check, list_order, scale, warnings};
+use super::{check, list_order, warnings};
 use crate::flags::read_secret_content;
 use crate::hosts::check_role_constraint;
 use crate::invocation::Invocation;
@@ -152,7 +153,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     warnings::print_warnings(invocation, &super::docker_socket::warnings(&before, &spec));
     warnings::print_warnings(
         invocation,
-        &scale::empty_volumes::new_slot_warnings(&mut client, &before, &spec).await,
+        &empty_volumes::new_slot_warnings(&mut client, &before, &spec).await,
     );
     // Always send the options, even if they are empty: an absent field would leave the stored options unchanged.
     let container = spec.task.get_or_insert_default().container.get_or_insert_default();

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use cluster_client::Error;
+use cluster_client::describe::diff::{FieldDifference, differences, table_rows};
 use cluster_client::view::ServiceView;
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
@@ -16,7 +17,6 @@ use super::compare::{
 };
 use super::files::{ComposeFileArgs, warn_if_missing};
 use super::{build, protection, queue};
-use crate::commands::service::diff::{FieldDifference, differences, table_rows};
 use crate::commands::service::routing;
 use crate::invocation::Invocation;
 use crate::output::{OutputFormat, Table};

@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use super::cluster_objects::ClusterObjects;
 use crate::commands::service::converge::WaitArgs;
-use crate::commands::volume::protection::{ProtectionImpact, ProtectionView};
+use crate::commands::volume::protection::{ProtectionImpact, ProtectionView, key_values};
 use crate::commands::volume::update::conversion_progress;
 use crate::commands::volume::watch::VolumeWatcher;
 use crate::invocation::Invocation;
@@ -70,8 +70,7 @@ impl VolumeUpdate {
     pub fn changes(&self) -> Vec<VolumeChange> {
         let fields = |spec: Option<&VolumeSpec>| {
             let size = spec.map(|spec| spec.size_bytes).filter(|size| *size > 0);
-            ProtectionView::from_spec(spec)
-                .key_values()
+            key_values(&ProtectionView::from_spec(spec))
                 .chain([("size", size.map(format_bytes).unwrap_or_default())])
         };
         let pairs = fields(self.existing.spec.as_ref()).zip(fields(Some(&self.spec)));

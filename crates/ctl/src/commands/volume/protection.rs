@@ -1,24 +1,15 @@
-//! Flags for a volume's data protection (second copy, snapshots, backups), and the impact of changing them.
+//! Flags for a volume's data protection (second copy, snapshots, backups).
 //!
 //! A *part* is one node-local instance of a volume, and its *second copy* is its replica on another node.
 
+pub use cluster_client::describe::protection::{ProtectionImpact, ProtectionView, is_btrfs};
 use cluster_input::duration;
-use cluster_model::volume::backups::BackupRetention;
-use cluster_model::volume::copies::LEASE_STOP_MS;
-use cluster_model::volume::protection::{
-    BTRFS_SIZE_MIN, DEFAULT_MAX_LOSS_MS, SNAPSHOTS_WITH_COPIES,
-};
-use cluster_pb::control::v1::{Volume, VolumePart};
-use cluster_pb::types::v1::{VolumeProtection, VolumeSpec};
 use cluster_values::duration::millis_or_off;
 use cluster_values::protection::{
     PROTECTION_KEYS, ProtectionChange, backup_keep, copies, max_loss, snapshots,
 };
-use serde::Serialize;
 
-use super::none_if_empty;
 use crate::flags::bool_parser;
-use crate::text::format_bytes;
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Protection")]
@@ -84,157 +75,16 @@ impl ProtectionArgs {
     }
 }
 
-/// A volume's protection settings, with the defaults filled in.
-#[derive(Debug, PartialEq, Eq, Serialize)]
-pub struct ProtectionView {
-    pub copies: u32,
-    pub max_loss_ms: u64,
-    pub snapshots: u32,
-    /// Null if backups run only on request.
-    pub backup_every_ms: Option<u64>,
-    pub backup_keep: String,
-    pub backup_command: Option<String>,
-    pub restore_command: Option<String>,
-    pub backup_stop: bool,
-}
-
-impl ProtectionView {
-    pub fn from_spec(spec: Option<&VolumeSpec>) -> Self {
-        spec.and_then(|spec| spec.protection.clone()).unwrap_or_default().into()
-    }
-
-    pub fn needs_btrfs(&self) -> bool {
-        self.copies > 1 || self.snapshots > 0
-    }
-
-    fn stops_for_backups(&self) -> bool {
-        self.backup_stop && self.backup_command.is_none() && !self.needs_btrfs()
-    }
-
-    /// Returns the settings as key-value pairs, in the syntax that users write.
-    pub fn key_values(&self) -> impl Iterator<Item = (&'static str, String)> + use<> {
-        PROTECTION_KEYS.into_iter().zip([
-            self.copies.to_string(),
-            duration::format_exact(self.max_loss_ms),
-            self.snapshots.to_string(),
-            self.backup_every_ms.map_or("off".to_owned(), duration::format_exact),
-            self.backup_keep.clone(),
-            self.backup_command.clone().unwrap_or_default(),
-            self.restore_command.clone().unwrap_or_default(),
-            self.backup_stop.to_string(),
-        ])
-    }
-}
-
-impl From<VolumeProtection> for ProtectionView {
-    fn from(protection: VolumeProtection) -> Self {
-        let default_snapshots = if protection.copies > 1 { SNAPSHOTS_WITH_COPIES } else { 0 };
-        Self {
-            copies: protection.copies.max(1),
-            max_loss_ms: if protection.max_loss_ms == 0 {
-                DEFAULT_MAX_LOSS_MS
-            } else {
-                protection.max_loss_ms
-            },
-            snapshots: protection.snapshots.unwrap_or(default_snapshots),
-            backup_every_ms: Some(protection.backup_every_ms).filter(|ms| *ms > 0),
-            backup_keep: none_if_empty(protection.backup_keep)
-                .unwrap_or_else(|| BackupRetention::DEFAULT.to_string()),
-            backup_command: none_if_empty(protection.backup_command),
-            restore_command: none_if_empty(protection.restore_command),
-            backup_stop: protection.backup_stop,
-        }
-    }
-}
-
-/// The effects of applying a new volume spec, as sentences for the user.
-#[derive(Default)]
-pub struct ProtectionImpact {
-    pub lines: Vec<String>,
-    /// Whether the change stops tasks or discards data.
-    pub needs_confirmation: bool,
-}
-
-impl ProtectionImpact {
-    pub fn new(volume: &Volume, spec: &VolumeSpec) -> Self {
-        let (before, after) = (
-            ProtectionView::from_spec(volume.spec.as_ref()),
-            ProtectionView::from_spec(Some(spec)),
-        );
-        let mut impact = Self::default();
-        let image_size = match spec.size_bytes {
-            0 => "twice the size of the largest part, unless a size is given".to_owned(),
-            size => format_bytes(size.max(BTRFS_SIZE_MIN)),
-        };
-        for part in &volume.parts {
-            let full_name = format!("{}/{}", volume.name, part.name);
-            if after.needs_btrfs() && !is_btrfs(part) && !part.converting {
-                impact.push_disruptive(describe_conversion(&full_name, part, &image_size));
-            }
-            if let Some(second_copy) = part.second.as_ref().filter(|_| after.copies == 1) {
-                impact.push_disruptive(format!(
-                    "The second copy of {full_name} on {} is removed.",
-                    second_copy.node
-                ));
-            }
-            let limit = usize::try_from(after.snapshots).unwrap_or(usize::MAX);
-            if part.snapshots.len() > limit && after.snapshots < before.snapshots {
-                let count = part.snapshots.len();
-                impact.push_disruptive(format!(
-                    "{full_name} keeps {limit} of its {count} snapshots."
-                ));
-            }
-        }
-        if after.copies > before.copies {
-            impact.lines.push(format!(
-                "Each part of {} takes its size on a second node too. A task stops when its node has reached neither \
-                 that one nor a manager for {}.",
-                volume.name,
-                duration::format_exact(LEASE_STOP_MS)
-            ));
-        }
-        let has_backup =
-            |part: &VolumePart| part.backups.iter().any(|backups| backups.last.is_some());
-        if reduces_retention(&before, &after) && volume.parts.iter().any(has_backup) {
-            impact.push_disruptive(format!(
-                "The next backup of {} removes the backups that --backup-keep {} does not keep (the present value is {}).",
-                volume.name, after.backup_keep, before.backup_keep
-            ));
-        }
-        if after.stops_for_backups() && !before.stops_for_backups() {
-            impact.lines.push(format!("The tasks of {} stop for each backup.", volume.name));
-        }
-        impact
-    }
-
-    /// Adds an effect that the user must confirm.
-    fn push_disruptive(&mut self, line: String) {
-        self.lines.push(line);
-        self.needs_confirmation = true;
-    }
-}
-
-pub fn is_btrfs(part: &VolumePart) -> bool {
-    part.stored_as == "btrfs"
-}
-
-fn describe_conversion(full_name: &str, part: &VolumePart, image_size: &str) -> String {
-    let used = part.used_bytes.map(|used| format!(" ({})", format_bytes(used))).unwrap_or_default();
-    let stop_note = match part.tasks {
-        0 => "",
-        _ => " Its tasks run meanwhile, and stop for a short time at the end.",
-    };
-    format!(
-        "{full_name}{used} is converted to btrfs: it is copied into an image of {image_size}, and {} needs room for both.{stop_note}",
-        part.node
-    )
-}
-
-fn reduces_retention(before: &ProtectionView, after: &ProtectionView) -> bool {
-    let counts = |view: &ProtectionView| {
-        let BackupRetention { last, hourly, daily, weekly, monthly, yearly } =
-            view.backup_keep.parse::<BackupRetention>().unwrap_or_default().with_default_last();
-        [last, hourly, daily, weekly, monthly, yearly]
-    };
-    counts(before).into_iter().zip(counts(after)).any(|(before, after)| after < before)
+/// Returns the settings as key-value pairs, in the syntax that users write.
+pub fn key_values(view: &ProtectionView) -> impl Iterator<Item = (&'static str, String)> + use<> {
+    PROTECTION_KEYS.into_iter().zip([
+        view.copies.to_string(),
+        duration::format_exact(view.max_loss_ms),
+        view.snapshots.to_string(),
+        view.backup_every_ms.map_or("off".to_owned(), duration::format_exact),
+        view.backup_keep.clone(),
+        view.backup_command.clone().unwrap_or_default(),
+        view.restore_command.clone().unwrap_or_default(),
+        view.backup_stop.to_string(),
+    ])
 }

@@ -135,7 +135,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
     let volumes = fetch_volumes(args.output_args.stale, !args.output_args.quiet, invocation)
         .await?
         .into_iter()
-        .map(VolumeView::from);
+        .map(|volume| VolumeView::new(volume, invocation.clock.now_ms()));
     let matching = volumes.filter(|volume| !args.unused || volume.services.is_empty());
     let volumes: Vec<VolumeView> = matching.collect();
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
@@ -196,7 +196,10 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
 
 pub async fn inspect(args: &VolumeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let volumes = fetch_volumes(args.output_args.stale, true, invocation).await?;
-    let volumes: Vec<VolumeView> = volumes.into_iter().map(VolumeView::from).collect();
+    let volumes: Vec<VolumeView> = volumes
+        .into_iter()
+        .map(|volume| VolumeView::new(volume, invocation.clock.now_ms()))
+        .collect();
     for_each(invocation, &args.names, async |invocation, name| {
         let found = volumes
             .iter()

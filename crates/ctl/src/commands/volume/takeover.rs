@@ -4,15 +4,13 @@
 //! replica on another node. A *takeover* is a failover to the second copy. A *late* copy is a replica that is lagging.
 
 use cluster_client::Error;
-use cluster_input::duration;
-use cluster_model::volume::copies::LEASE_EXPIRY_MS;
+use cluster_client::describe::recovery::{describe_age, describe_takeover};
 use cluster_pb::control::v1::{SecondCopy, TakeOverVolumeRequest, Volume, VolumePart};
 use cluster_wire::states::{CopyStatus, HasState};
 use serde::Serialize;
 
-use super::protection::ProtectionView;
 use super::watch::{self, OperationProgress, VolumeWatcher};
-use super::{SET_ASIDE_DAYS, fetch_volume_with_usage, select_part, split_part_name};
+use super::{fetch_volume_with_usage, select_part, split_part_name};
 use crate::commands::service::converge::WaitArgs;
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
@@ -66,7 +64,7 @@ pub async fn run(args: &VolumeTakeoverArgs, invocation: &mut Invocation) -> Resu
     let second = usable_copy(args, &full_name, part)?;
     args.confirm_args.confirm(
         &mut invocation.printer,
-        &describe_impact(args, &full_name, &volume, part, second),
+        &describe_takeover(&full_name, &volume, part, second, args.home_is_off),
     )?;
     let request = TakeOverVolumeRequest {
         volume: volume_name,
@@ -132,45 +130,6 @@ fn usable_copy<'a>(
         }
         Some(second) => Ok(second),
     }
-}
-
-fn describe_age(second: &SecondCopy) -> String {
-    second.age_ms.map_or("its age is unknown".to_owned(), |ms| {
-        format!("it is {} old", duration::format_rounded(ms))
-    })
-}
-
-fn describe_impact(
-    args: &VolumeTakeoverArgs,
-    full_name: &str,
-    volume: &Volume,
-    part: &VolumePart,
-    second: &SecondCopy,
-) -> Vec<String> {
-    let (home, new_home) = (if part.lost { "its home" } else { &part.node }, &second.node);
-    let data_loss = match second.typed() {
-        Some(CopyStatus::Current) => {
-            let max_loss =
-                duration::format_exact(ProtectionView::from_spec(volume.spec.as_ref()).max_loss_ms);
-            format!("It lacks at most the last {max_loss} before {home} lost contact.")
-        }
-        _ => format!("It is late: {}, and lacks all that was written since.", describe_age(second)),
-    };
-    let mut lines = vec![format!("The second copy on {new_home} becomes {full_name}. {data_loss}")];
-    if !part.lost {
-        lines.push(format!(
-            "If {home} returns, those writes are set aside there for {SET_ASIDE_DAYS} days."
-        ));
-    }
-    lines.push(if args.home_is_off {
-        format!("Nobody waits for {home}: if a task still runs there, two of them write at once.")
-    } else {
-        format!(
-            "It waits until the task on {home} has surely stopped, which takes about {}.",
-            duration::format_exact(LEASE_EXPIRY_MS)
-        )
-    });
-    lines
 }
 
 fn takeover_progress(

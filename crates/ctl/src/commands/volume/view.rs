@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_client::view::LossView;
 use cluster_pb::control::v1::{self as pb, Volume, VolumePart};
 use serde::Serialize;
 
@@ -73,6 +74,8 @@ pub struct PartView {
     pub restoring: bool,
     /// The outcome of the last restore or rollback.
     pub restored: Option<OutcomeView>,
+    /// The data that would be lost if the part's home failed now.
+    pub loss: LossView,
 }
 
 #[derive(Debug, Serialize)]
@@ -146,8 +149,8 @@ pub struct OutcomeView {
     pub error: Option<String>,
 }
 
-impl From<Volume> for VolumeView {
-    fn from(volume: Volume) -> Self {
+impl VolumeView {
+    pub fn new(volume: Volume, now_ms: u64) -> Self {
         let protection = ProtectionView::from_spec(volume.spec.as_ref());
         let spec = volume.spec.unwrap_or_default();
         let per = match (spec.per.as_str(), spec.options.is_empty(), volume.plain) {
@@ -157,7 +160,11 @@ impl From<Volume> for VolumeView {
             (per, ..) => Some(per.to_owned()),
         };
         Self {
-            parts: volume.parts.into_iter().map(|part| PartView::new(&volume.name, part)).collect(),
+            parts: volume
+                .parts
+                .into_iter()
+                .map(|part| PartView::new(&volume.name, part, now_ms))
+                .collect(),
             name: volume.name,
             per,
             options: spec.options,
@@ -172,8 +179,9 @@ impl From<Volume> for VolumeView {
 }
 
 impl PartView {
-    fn new(volume: &str, part: VolumePart) -> Self {
+    fn new(volume: &str, part: VolumePart, now_ms: u64) -> Self {
         let full_name = format!("{volume}/{}", part.name);
+        let loss = LossView::new(&part, now_ms);
         let backups = part.backups.unwrap_or_default();
         Self {
             name: part.name,
@@ -208,6 +216,7 @@ impl PartView {
             },
             restoring: part.restoring,
             restored: part.restored.map(Into::into),
+            loss,
         }
     }
 }

@@ -13,7 +13,7 @@ use cluster_model::alerts::{
 };
 use cluster_model::cluster::Secret;
 use cluster_pb::control::v1 as pb;
-use cluster_planner::alerts::list_open_alerts;
+use cluster_planner::alerts::{list_instant_alerts, list_open_alerts};
 use cluster_wire::{ApiError, Code};
 use tokio::time::timeout;
 
@@ -34,11 +34,16 @@ pub async fn list_alerts(
 ) -> Result<pb::ListAlertsResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let (state, now) = (view.state.clone(), planner_now(context));
-    let warnings =
-        warnings::gather(context, &WorkerMeasurements::collect(context).await, request.stale)
-            .await?;
-    let evaluation =
-        context.background_executor.run(move || list_open_alerts(&state, &warnings, now));
+    let warnings = if request.instant {
+        None
+    } else {
+        let measurements = WorkerMeasurements::collect(context).await;
+        Some(warnings::gather(context, &measurements, request.stale).await?)
+    };
+    let evaluation = context.background_executor.run(move || match warnings {
+        Some(warnings) => list_open_alerts(&state, &warnings, now),
+        None => list_instant_alerts(&state, now),
+    });
     let open_alerts =
         evaluation.await.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
     let open_alerts = open_alerts.into_iter().map(|alert| {

@@ -7,9 +7,8 @@ use cluster_pb::control::v1::forecast_request::Change;
 use cluster_planner::forecast::{Forecast, SlotEffect, forecast};
 use cluster_wire::ApiError;
 
-use super::node;
-use super::service;
 use super::service::related_objects::{self, RelatedObjects};
+use super::{node, service, volumes};
 use crate::context::ManagerContext;
 use crate::ids::random_id;
 use crate::lookup;
@@ -34,16 +33,14 @@ pub async fn run(
     let changes = std::iter::once(change).chain(then.into_iter().map(|next| next.change));
     let changes: Option<Vec<Change>> = changes.collect();
     let changes = changes.ok_or_else(|| ApiError::invalid_field("change", "is missing"))?;
-    let service_names: Vec<String> = changes.iter().map(service_name).collect();
-    let mut commands = Vec::new();
+    let change_count = u32::try_from(changes.len()).unwrap_or(u32::MAX);
+    let (mut commands, mut service_names) = (Vec::new(), Vec::new());
     for change in changes {
-        let command = build_command(context, change).await;
-        commands.push(
-            command
-                .map_err(|failure| with_service_name(&service_names, commands.len(), failure))?,
-        );
+        let name = if change_count > 1 { service_name(&change) } else { String::new() };
+        let built = Box::pin(build_commands(context, change)).await;
+        commands.extend(built.map_err(|failure| with_service_name(&name, failure))?);
+        service_names.resize(commands.len(), name);
     }
-    let change_count = u32::try_from(commands.len()).unwrap_or(u32::MAX);
     let view = context.read(false).await?;
     let now_ms = context.clock.now_ms();
     let (state, index) = (view.state.clone(), view.applied_index);
@@ -51,7 +48,7 @@ pub async fn run(
     let planned = context.computations.dry_runs.run(move || {
         let result =
             forecast(&state, &commands, now_ms, random_id()).map_err(|(position, rejection)| {
-                with_service_name(&service_names, position, rejection.into())
+                with_service_name(&service_names[position], rejection.into())
             })?;
         Ok::<_, ApiError>(forecast_to_pb(&state, &result))
     });
@@ -61,7 +58,10 @@ pub async fn run(
     Ok(response)
 }
 
-async fn build_command(context: &ManagerContext, change: Change) -> Result<Command, ApiError> {
+async fn build_commands(
+    context: &ManagerContext,
+    change: Change,
+) -> Result<Vec<Command>, ApiError> {
     let (related, command) = match change {
         Change::Create(mut create) => (
             RelatedObjects::from_request(create.spec.as_ref(), create.routing.take())?,
@@ -73,33 +73,42 @@ async fn build_command(context: &ManagerContext, change: Change) -> Result<Comma
         ),
         Change::Node(update) => {
             let view = context.read(false).await?;
-            return Ok(node::update_command(context, update, &view.state)?.1);
+            return Ok(vec![node::update_command(context, update, &view.state)?.1]);
         }
         Change::Remove(remove) => {
             let view = context.read(false).await?;
             let id = lookup::service(&view.state, &remove.service)?.id;
             let (at_ms, version) = (context.clock.now_ms(), remove.version);
-            return Ok(Command::RemoveService { id, at_ms, version });
+            return Ok(vec![Command::RemoveService { id, at_ms, version }]);
+        }
+        Change::RollBack(request) => {
+            return Ok(vec![service::rollback_command(context, request).await?.1]);
+        }
+        Change::Steer(request) => {
+            return Ok(vec![service::steer_command(context, &request).await?.1]);
+        }
+        Change::MoveVolume(request) => {
+            return Ok(volumes::move_commands(context, request).await?.1);
         }
     };
     let view = context.raft.view();
-    Ok(related_objects::with_related_objects(&view.state, command, related).into())
+    Ok(vec![related_objects::with_related_objects(&view.state, command, related).into()])
 }
 
 fn service_name(change: &Change) -> String {
     let spec = match change {
         Change::Create(create) => create.spec.as_ref(),
         Change::Update(update) => update.spec.as_ref(),
-        Change::Node(_) | Change::Remove(_) => None,
+        _ => None,
     };
     spec.map(|spec| spec.name.clone()).unwrap_or_default()
 }
 
-/// Adds the name of the rejected service to the failure, if the request has several changes.
-fn with_service_name(service_names: &[String], position: usize, failure: ApiError) -> ApiError {
-    match service_names.get(position).filter(|name| service_names.len() > 1 && !name.is_empty()) {
-        Some(name) => ApiError::new(failure.code, format!("service {name}: {}", failure.message)),
-        None => failure,
+/// Adds the name of the rejected service to the failure, unless the name is empty.
+fn with_service_name(name: &str, failure: ApiError) -> ApiError {
+    match name {
+        "" => failure,
+        _ => ApiError::new(failure.code, format!("service {name}: {}", failure.message)),
     }
 }
 

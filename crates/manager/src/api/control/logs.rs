@@ -50,7 +50,7 @@ pub async fn run(
         cluster_wire::search::compile_pattern(search)?;
         request.follow &= search.until_ms == 0 || search.until_ms > context.clock.wall_clock_ms();
     }
-    let view = context.read(false).await?;
+    let view = context.read(request.stale).await?;
     let state = &view.state;
     let mut notices = Vec::new();
     let subject = match request.task.as_str() {

@@ -213,11 +213,7 @@ pub async fn roll_back_service(
     context: &ManagerContext,
     request: pb::RollBackServiceRequest,
 ) -> Result<pb::RollBackServiceResponse, ApiError> {
-    let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
-    let at_ms = context.clock.now_ms();
-    let to = (request.to != 0).then_some(request.to);
-    related_objects::reject_removed_volumes(&context.read(false).await?.state, id, to)?;
-    let command = Command::RollBackService { id, version: request.version, to, at_ms };
+    let (id, command) = rollback_command(context, request).await?;
     let (index, _) = context.propose(command).await.map_err(ApiError::about_service)?;
     let view = context.raft.view();
     let revision = view.state.service(id).map_or(0, |service| service.revision);
@@ -225,10 +221,32 @@ pub async fn roll_back_service(
     Ok(pb::RollBackServiceResponse { version: index, revision })
 }
 
+pub async fn rollback_command(
+    context: &ManagerContext,
+    request: pb::RollBackServiceRequest,
+) -> Result<(ServiceId, Command), ApiError> {
+    let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
+    let at_ms = context.clock.now_ms();
+    let to = (request.to != 0).then_some(request.to);
+    related_objects::reject_removed_volumes(&context.read(false).await?.state, id, to)?;
+    Ok((id, Command::RollBackService { id, version: request.version, to, at_ms }))
+}
+
 pub async fn steer_rollout(
     context: &ManagerContext,
     request: pb::SteerRolloutRequest,
 ) -> Result<pb::SteerRolloutResponse, ApiError> {
+    let (response, command) = steer_command(context, &request).await?;
+    context.propose(command).await.map_err(ApiError::about_service)?;
+    tracing::info!(service_id = response.id, steer = request.steer, "rollout action applied");
+    Ok(response)
+}
+
+/// Returns the command, and the response for the case that it is applied.
+pub async fn steer_command(
+    context: &ManagerContext,
+    request: &pb::SteerRolloutRequest,
+) -> Result<(pb::SteerRolloutResponse, Command), ApiError> {
     let action = match request.steer.as_str() {
         "pause" => RolloutAction::Pause,
         "resume" => RolloutAction::Resume,
@@ -241,13 +259,8 @@ pub async fn steer_rollout(
     let view = context.read(false).await?;
     let service = lookup::service(&view.state, &request.service)?;
     let (id, version) = (service.id, service.version);
-    let at_ms = context.clock.now_ms();
-    context
-        .propose(Command::SteerRollout { id, steer: action, at_ms })
-        .await
-        .map_err(ApiError::about_service)?;
-    tracing::info!(service_id = %id, steer = request.steer, "rollout action applied");
-    Ok(pb::SteerRolloutResponse { id: id.to_string(), version })
+    let command = Command::SteerRollout { id, steer: action, at_ms: context.clock.now_ms() };
+    Ok((pb::SteerRolloutResponse { id: id.to_string(), version }, command))
 }
 
 pub async fn get_service(

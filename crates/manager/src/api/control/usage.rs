@@ -1,4 +1,4 @@
-//! `GetUsage`: the resource usage of services, tasks and nodes.
+//! `GetUsage` and `GetHistory`: the resource usage of services, tasks and nodes.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use crate::context::ManagerContext;
 use crate::lookup;
 use crate::usage::aggregate::{running_node, tasks_with_launches, top_level_services};
 use crate::usage::failures::failures_in_last_hour;
-use crate::usage::{ClusterUsage, gather, reports_usage};
+use crate::usage::{ClusterUsage, gather, history, reports_usage};
 
 /// Timeout for a consistent read, after which the local state is used: users need these numbers most during an outage.
 const LEADER_READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -27,6 +27,9 @@ pub async fn get_usage(
 ) -> Result<pb::GetUsageResponse, ApiError> {
     if request.nodes && !request.service.is_empty() {
         return Err(ApiError::invalid_field("nodes", "leave it out with `service`"));
+    }
+    if request.passive && !request.service.is_empty() {
+        return Err(ApiError::invalid_field("passive", "leave it out with `service`"));
     }
     let consistent_view = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
     let consistent_view = consistent_view.ok().and_then(Result::ok);
@@ -46,7 +49,7 @@ pub async fn get_usage(
     let nodes: Vec<&Node> = state.nodes().filter(is_relevant).collect();
     let usage_request = CollectUsageRequest {
         node_ids: nodes.iter().filter(|node| reports_usage(node)).map(|node| node.id.0).collect(),
-        watch: true,
+        watch: !request.passive,
         services: service.is_none() && !request.nodes,
         task_ids,
     };
@@ -69,6 +72,20 @@ pub async fn get_usage(
         response
     };
     context.computations.usage_queries.run(build_response).await
+}
+
+pub async fn get_history(
+    context: &ManagerContext,
+    request: pb::GetHistoryRequest,
+) -> Result<pb::GetHistoryResponse, ApiError> {
+    let state = context.raft.view().state;
+    let id = match (request.service.as_str(), request.node.as_str()) {
+        ("", "") => history::CLUSTER_SERIES,
+        (service, "") => lookup::service(&state, service)?.id.0,
+        ("", node) => lookup::node(&state, node)?.id.0,
+        _ => return Err(ApiError::invalid_field("node", "leave it out with `service`")),
+    };
+    Ok(context.usage_history.read(id, request.day, context.clock.now_ms()))
 }
 
 fn service_rows(state: &State, cluster_usage: &ClusterUsage, now_ms: u64) -> Vec<pb::ServiceUsage> {

@@ -29,7 +29,7 @@ use cluster_wire::spec::{volume_spec_from_pb, volume_spec_to_pb};
 use cluster_wire::{ApiError, Code};
 
 use crate::context::ManagerContext;
-use crate::dispatch::volumes::{PartMeasurements, measure_parts};
+use crate::dispatch::volumes::{PartMeasurements, measure_parts, measure_size_limited_parts};
 use crate::ids::random_id;
 use crate::lookup::{self, AnyNode};
 
@@ -42,7 +42,9 @@ pub async fn list_volumes(
 ) -> Result<pb::ListVolumesResponse, ApiError> {
     let view = context.read(request.stale).await?;
     let state = &view.state;
-    let measurements = if request.measured {
+    let measurements = if request.measured && request.only_sized {
+        measure_size_limited_parts(&context.dispatch.images, state).await
+    } else if request.measured {
         measure_parts(&context.dispatch.images, state).await
     } else {
         BTreeMap::new()
@@ -185,6 +187,20 @@ pub async fn move_volume(
     context: &ManagerContext,
     request: pb::MoveVolumeRequest,
 ) -> Result<pb::MoveVolumeResponse, ApiError> {
+    let node = request.node.clone();
+    let (response, commands) = move_commands(context, request).await?;
+    for command in commands {
+        context.propose(command).await?;
+    }
+    tracing::info!(part = response.part, node, "volume move requested");
+    Ok(response)
+}
+
+/// Returns the commands that move a part and its companions, and the response for the case that they are applied.
+pub async fn move_commands(
+    context: &ManagerContext,
+    request: pb::MoveVolumeRequest,
+) -> Result<(pb::MoveVolumeResponse, Vec<Command>), ApiError> {
     let pb::MoveVolumeRequest { volume, part, node } = request;
     reject_plain_volume(context, &volume).await?;
     let state = context.read(false).await?.state;
@@ -232,11 +248,7 @@ pub async fn move_volume(
         companions.push(format!("{}/{}", other.volume, part_name(&state, other.part)));
     }
     let home = node_name(&state, stored_part.home);
-    for command in commands {
-        context.propose(command).await?;
-    }
-    tracing::info!(part = part_label, node, "volume move requested");
-    Ok(pb::MoveVolumeResponse { part: part_label, companions, home })
+    Ok((pb::MoveVolumeResponse { part: part_label, companions, home }, commands))
 }
 
 /// Whether the part is already on `to` or moving there. `to` is `None` in a request to cancel a move, and the result is

@@ -36,9 +36,9 @@ pub async fn run(
     context: &ManagerContext,
     request: WatchRequest,
 ) -> Result<ReceiverStream<Result<WatchResponse, Status>>, ApiError> {
-    let WatchRequest { events, objects, follow, stale, revisions } = request;
+    let WatchRequest { events, objects, follow, stale, revisions, changes } = request;
     let filter = events.map(EventFilter::new).transpose()?;
-    if filter.is_none() && !objects {
+    if filter.is_none() && !objects && !changes {
         return Err(ApiError::invalid_field("events", "set it, or `objects`"));
     }
     let view = context.read(stale).await?;
@@ -55,6 +55,7 @@ pub async fn run(
         cursor,
         last_state,
         with_revisions: revisions,
+        sent_index: changes.then_some(0),
     };
     context.dispatch.request_scope.spawn("watch", OnError::Log, async move {
         let is_connected = watcher.send_updates(&view, true).await.is_some();
@@ -93,6 +94,8 @@ struct ClusterWatcher {
     /// The state that was last sent, or `None` if the client requested no objects.
     last_state: Option<State>,
     with_revisions: bool,
+    /// The log index of the last response, or `None` if the client did not ask for every change of the index.
+    sent_index: Option<u64>,
 }
 
 impl ClusterWatcher {
@@ -127,17 +130,19 @@ impl ClusterWatcher {
         let mut objects =
             objects::changed_object_pages(last_state, &view.state, self.with_revisions, now_ms)
                 .peekable();
-        let mut has_sent = false;
+        let sent_index =
+            self.sent_index.as_mut().map(|sent| std::mem::replace(sent, view.applied_index));
+        let mut must_send = is_first || sent_index.is_some_and(|sent| sent != view.applied_index);
         loop {
             let mut response = objects.next().unwrap_or_default();
             let has_objects = response != WatchResponse::default();
             let has_more_events = self.add_events(&view.state, &mut response);
             // `current` marks the response after which the client is up to date.
             let current = !has_more_events && objects.peek().is_none();
-            if is_first || has_sent || has_objects || response.gap || !response.events.is_empty() {
+            if must_send || has_objects || response.gap || !response.events.is_empty() {
                 let response = WatchResponse { index: view.applied_index, current, ..response };
                 self.sender.send(Ok(response)).await.ok()?;
-                has_sent = true;
+                must_send = true;
             }
             if current {
                 return Some(());

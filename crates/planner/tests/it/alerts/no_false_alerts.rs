@@ -3,7 +3,7 @@
 use cluster_model::alerts::AlertChange;
 use cluster_model::spec::{ATTACHED_LABEL, RestartCondition, ServiceMode, UpdateOrder};
 use cluster_model::{Command, NodeAvailability, NodeId, ObservedState, RolloutAction};
-use cluster_planner::alerts::list_open_alerts;
+use cluster_planner::alerts::{list_instant_alerts, list_open_alerts};
 
 use super::{AlertWorld, HOUR, MINUTE, OPS};
 use crate::world::{CRASH_IMAGE, MIB, spec};
@@ -125,6 +125,26 @@ fn clock_jumps_raise_no_alerts() {
     }
     world.run_seconds(MINUTE);
     world.assert_no_messages();
+}
+
+#[test]
+fn instant_alerts_report_tasks_that_never_become_ready() {
+    let mut world = AlertWorld::new(2);
+    world.change_alerts(AlertChange::Remove { name: OPS.into() });
+    world.deploy("healthy", 1, "web:1");
+    world.run_seconds(MINUTE);
+    world.workers_stalled = true;
+    world.deploy("stuck", 1, "web:1");
+    world.run_seconds(MINUTE);
+    let keys = |world: &AlertWorld| -> Vec<String> {
+        list_instant_alerts(&world.state, world.now())
+            .iter()
+            .map(|alert| alert.kind.key(&alert.object))
+            .collect()
+    };
+    assert_eq!(keys(&world), [""; 0], "a task may take a while to start");
+    world.run_seconds(10 * MINUTE);
+    assert_eq!(keys(&world), ["service_down/stuck"]);
 }
 
 #[test]

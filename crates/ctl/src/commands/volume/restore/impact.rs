@@ -5,21 +5,15 @@
 //! replaced by a restore, rollback or takeover, and is kept for a limited time.
 
 use cluster_client::Error;
-use cluster_pb::control::v1::VolumePart;
+use cluster_client::describe::recovery::{DISCONNECT_NOTICE, describe_current_data};
 use cluster_wire::states::{CopyStatus, HasState};
 
 use super::VolumeRestoreArgs;
 use super::source::{RestoreSource, RestoreTarget};
-use crate::commands::volume::SET_ASIDE_DAYS;
 use crate::commands::volume::backups::format_restore_time;
-use crate::commands::volume::protection::is_btrfs;
 use crate::commands::volume::view::BackupView;
 use crate::local_time::UserTimeZone;
 use crate::text::format_time_ago;
-
-const DISCONNECT_NOTICE: &str = "Its clients are disconnected meanwhile. That does not work with --network host, without \
-                              nftables, or before release 0.4.0. In those cases, stop the clients first, or their \
-                              writes may be lost.";
 
 /// Returns the lines to show before the confirmation prompt. Fails if the restore needs different flags, so that the
 /// user does not confirm a request that would be rejected.
@@ -54,7 +48,13 @@ pub fn describe(
         lines.extend(command.map(|command| format!("`{command}` reads it in the task.")));
         lines.extend(is_dump.then(|| DISCONNECT_NOTICE.to_owned()));
         lines.extend(describe_unavailable_home(args, target)?);
-        lines.extend(describe_current_data(args, target, source));
+        lines.extend(describe_current_data(
+            full_name,
+            target.volume,
+            target.part,
+            backup,
+            args.node.as_deref(),
+        ));
     }
     if let Some(backup) = backup.filter(|backup| backup.bytes > 0) {
         let suffix = if is_dump { ", and what the command needs" } else { "" };
@@ -142,49 +142,4 @@ fn describe_unavailable_home(
         )
     }));
     Ok(lines)
-}
-
-/// Describes the effect on the part's current data and on its tasks.
-fn describe_current_data(
-    args: &VolumeRestoreArgs,
-    target: &RestoreTarget,
-    source: &RestoreSource,
-) -> Vec<String> {
-    let Some(part) = target.part.filter(|part| !part.lost) else {
-        return vec!["It has no data now, so nothing is set aside.".to_owned()];
-    };
-    let VolumePart { node: home, node_down, .. } = part;
-    let restores_in_task = source.is_dump() && !node_down;
-    if restores_in_task && !is_btrfs(part) {
-        return vec![match target.protection().backup_command {
-            Some(_) => "What it overwrites is dumped first; `clusterctl volume backups` lists that as set-aside.".to_owned(),
-            None => format!(
-                "What it overwrites is not set aside, and is lost: `clusterctl volume backup {}` saves it first.",
-                target.full_name
-            ),
-        }];
-    }
-    let mut lines = Vec::new();
-    if let Some(volume) =
-        target.volume.filter(|_| part.tasks > 0 && !restores_in_task && !node_down)
-    {
-        lines.push(format!(
-            "The tasks of {} that use it stop meanwhile.",
-            volume.services.join(", ")
-        ));
-    }
-    let is_replaced = matches!(source, RestoreSource::Backup(_)) && !restores_in_task;
-    let stays_on_home =
-        is_replaced && !node_down && args.node.as_ref().is_none_or(|node| node == home);
-    let space_note = if stays_on_home { ", so there must be room for both" } else { "" };
-    lines.push(format!(
-        "What it holds now is set aside on {home} for {SET_ASIDE_DAYS} days{space_note}."
-    ));
-    if is_replaced && !part.snapshots.is_empty() {
-        lines.push("Its snapshots from before updates are not kept.".to_owned());
-    }
-    if part.second.is_some() && !node_down {
-        lines.push("Its second copy is filled again, and cannot take over until then.".to_owned());
-    }
-    lines
 }

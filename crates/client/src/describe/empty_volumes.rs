@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use cluster_client::Client;
 use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::control::v1::{ListVolumesRequest, Volume};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::service_spec::Mode;
+
+use crate::Client;
 
 /// Maximum length of the list of slots in a warning, in characters.
 const MAX_SLOT_LIST_CHARS: usize = 60;
@@ -26,7 +27,9 @@ pub async fn new_slot_warnings(
         return Vec::new();
     }
     // If the request fails, the warnings are skipped: the update request that follows reports the error.
-    let response = client.list_volumes(ListVolumesRequest { stale: false, measured: false }).await;
+    let response = client
+        .list_volumes(ListVolumesRequest { stale: false, measured: false, only_sized: false })
+        .await;
     response.map_or_else(|_| Vec::new(), |response| warnings(spec, &response.volumes))
 }
 

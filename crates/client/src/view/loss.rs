@@ -1,0 +1,88 @@
+//! The data that would be lost if the node of a volume's part failed now. A part is one node-local instance of a volume.
+
+use cluster_pb::control::v1::VolumePart;
+use cluster_wire::states::{CopyStatus, HasState};
+use serde::Serialize;
+
+/// The source from which a part would be recovered, and the age of that source. Snapshots do not count, because they
+/// are on the same node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum LossView {
+    /// The writes of the last `age_ms` are lost. With `automatic`, the second copy takes over without a user's command.
+    SecondCopy {
+        age_ms: u64,
+        automatic: bool,
+    },
+    /// The writes since the last successful backup are lost.
+    Backup {
+        age_ms: u64,
+    },
+    /// The age of the second copy is unknown.
+    Unknown,
+    Everything,
+}
+
+impl LossView {
+    pub fn new(part: &VolumePart, now_ms: u64) -> Self {
+        let usable_copy =
+            part.second.as_ref().filter(|copy| !copy.node_down && !copy.is(CopyStatus::Filling));
+        if let Some(copy) = usable_copy {
+            let automatic = copy.is(CopyStatus::Current) && part.uncopied_companions.is_empty();
+            return copy
+                .age_ms
+                .map_or(Self::Unknown, |age_ms| Self::SecondCopy { age_ms, automatic });
+        }
+        let last_backup = part.backups.as_ref().and_then(|backups| backups.last.as_ref());
+        last_backup.map_or(Self::Everything, |backup| Self::Backup {
+            age_ms: now_ms.saturating_sub(backup.at_ms),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::control::v1::{Backup, PartBackups, SecondCopy, VolumeSnapshot};
+
+    use super::*;
+
+    fn part(state: &str, age_ms: Option<u64>, node_down: bool) -> VolumePart {
+        let last = Some(Backup { at_ms: 1_000, ..Default::default() });
+        VolumePart {
+            second: Some(SecondCopy {
+                state: state.into(),
+                age_ms,
+                node_down,
+                ..Default::default()
+            }),
+            backups: Some(PartBackups { last, ..Default::default() }),
+            ..Default::default()
+        }
+    }
+
+    fn loss(part: &VolumePart) -> LossView {
+        LossView::new(part, 61_000)
+    }
+
+    #[test]
+    fn only_a_complete_copy_on_a_running_node_counts() {
+        let copy = |automatic| LossView::SecondCopy { age_ms: 8, automatic };
+        assert_eq!(loss(&part("current", Some(8), false)), copy(true));
+        assert_eq!(loss(&part("late", Some(8), false)), copy(false));
+        let uncopied_companions = vec!["logs/1".to_owned()];
+        assert_eq!(
+            loss(&VolumePart { uncopied_companions, ..part("current", Some(8), false) }),
+            copy(false)
+        );
+        assert_eq!(loss(&part("filling", Some(8), false)), LossView::Backup { age_ms: 60_000 });
+        assert_eq!(loss(&part("current", Some(8), true)), LossView::Backup { age_ms: 60_000 });
+    }
+
+    #[test]
+    fn unknown_ages_and_snapshots_are_never_safe() {
+        assert_eq!(loss(&part("current", None, false)), LossView::Unknown);
+        let snapshots = vec![VolumeSnapshot::default()];
+        assert_eq!(loss(&VolumePart { snapshots, ..Default::default() }), LossView::Everything);
+    }
+}
