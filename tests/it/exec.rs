@@ -12,7 +12,7 @@ use cluster_tests::{Cluster, eventually};
 use serde_json::Value;
 
 /// Builds an image archive with busybox and symlinks for its common applets.
-fn busybox_image(dir: &tempfile::TempDir) -> PathBuf {
+pub fn busybox_image(dir: &tempfile::TempDir) -> PathBuf {
     let program = std::fs::read(cluster_test_programs::require("busybox")).expect("busybox");
     let mut layer = tar::Builder::new(Vec::new());
     let header = |kind, mode, size: usize| {

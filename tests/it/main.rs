@@ -5,6 +5,7 @@ mod bad_clients;
 mod bad_input;
 mod certificates;
 mod consensus;
+mod console;
 mod data_dirs;
 mod events;
 mod exec;

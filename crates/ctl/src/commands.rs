@@ -3,6 +3,7 @@
 pub mod alert;
 pub mod cluster;
 pub mod completions;
+pub mod console;
 pub mod context;
 pub mod cp;
 pub mod docker_api;
@@ -138,6 +139,8 @@ pub enum Command {
     /// 100% is one core. LIMIT is the share of its limit that the fullest task uses. `-` was not
     /// measured, and `+` marks a sum that lacks tasks.
     Top(top::TopArgs),
+    /// Open the web console in a browser
+    Console(console::ConsoleArgs),
     /// Explain why a task runs where it does, or why it waits
     Explain(explain::ExplainArgs),
     Events(Box<events::EventsArgs>),
@@ -176,7 +179,7 @@ pub fn run(command: &Command, invocation: &mut Invocation) -> Result<i32, Error>
     let code = dispatch(command, invocation)?;
     // These commands need no cluster or manage contexts themselves, so they do not warn of an expiring certificate.
     let skips_warning = match command {
-        Command::Context(_) | Command::Completions(_) => true,
+        Command::Context(_) | Command::Completions(_) | Command::Console(_) => true,
         #[cfg(target_os = "linux")]
         Command::Lab(_) | Command::Doctor(_) => true,
         _ => false,
@@ -215,6 +218,7 @@ fn dispatch(command: &Command, invocation: &mut Invocation) -> Result<i32, Error
         Command::Events(args) => block_on(events::run(args, invocation)).map(|()| 0),
         Command::DockerApi(args) => block_on(docker_api::run(args, invocation)).map(|()| 0),
         Command::Top(args) => block_on(top::run(args, invocation)).map(|()| 0),
+        Command::Console(args) => block_on(console::run(args, invocation)).map(|()| 0),
         Command::Explain(args) => block_on(explain::run(args, invocation)).map(|()| 0),
         Command::Context(verb) => block_on(context::run(verb, invocation)).map(|()| 0),
         #[cfg(target_os = "linux")]

@@ -96,6 +96,10 @@ impl UserTimeZone {
         zone.map(Self)
     }
 
+    pub fn into_inner(self) -> TimeZone {
+        self.0
+    }
+
     /// Formats a timestamp as `2026-12-01 14:00:00 CET`.
     pub fn format(&self, at_ms: u64) -> String {
         self.format_with(at_ms, "%Y-%m-%d %H:%M:%S %Z")

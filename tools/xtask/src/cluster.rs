@@ -49,7 +49,7 @@ pub struct WebReplica {
 /// A running lab and its `clusterctl`.
 pub struct LabCluster {
     pub lab: Lab,
-    ctl: PathBuf,
+    pub ctl: PathBuf,
 }
 
 impl LabCluster {

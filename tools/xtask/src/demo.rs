@@ -91,6 +91,12 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         // The registry stops when this process exits, so the workers need their own copy of the image.
         cluster.lab.load_image(&archive).context("loading the image")?;
         println!("\nThe lab is still up: `clusterctl lab status --name {LAB_NAME}`.");
+        let (clusterctl, context) = (&cluster.ctl, cluster.lab.context_file());
+        println!(
+            "Open its console with:\n\n    {} --context-file {} console",
+            clusterctl.display(),
+            context.display()
+        );
         return Ok(());
     }
     print_heading("Everything is removed again.");

@@ -55,7 +55,11 @@ pub struct TestArgs {
 /// Runs the tests of the manual with `UPDATE` set, which makes them rewrite the pages instead of failing.
 pub fn update_manual() -> Result<()> {
     let mut command = Command::new(std::env::current_exe().context("finding xtask")?);
-    cargo::run(command.args(["test", "generated_pages_", "manual::pages_run::"]).env("UPDATE", "1"))
+    cargo::run(
+        command
+            .args(["test", "generated_pages_", "manual::pages_run::", "console::appearance::"])
+            .env("UPDATE", "1"),
+    )
 }
 
 fn suite_names() -> PossibleValuesParser {

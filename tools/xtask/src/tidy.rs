@@ -1,13 +1,14 @@
 //! `cargo xtask tidy`: checks the project conventions that no lint covers.
 //!
 //! `layers` checks the dependencies between our crates and the forbidden dependencies of the pure crates, `files`
-//! checks the source files, `vocabulary` their comments, and `links` the manual. `verify` and `test` also run these
-//! checks. The layer and link checks are unit tests of this crate too, so a violation fails any test run.
+//! checks the source files, `vocabulary` their comments, `links` the manual, and `web` the console. `verify` and `test`
+//! also run these checks. The layer and link checks are unit tests of this crate too, so a violation fails any test run.
 
 mod files;
 mod layers;
 mod links;
 mod vocabulary;
+mod web;
 
 use anyhow::{Result, bail};
 
@@ -36,6 +37,7 @@ fn check(print_warnings: bool) -> Result<()> {
     files::check(&metadata, &mut findings)?;
     links::check(&metadata, &mut findings)?;
     vocabulary::check(&metadata, &mut findings)?;
+    web::check(&metadata, &mut findings)?;
     for warning in findings.warnings.iter().filter(|_| print_warnings) {
         eprintln!("warning: {warning}");
     }

@@ -35,6 +35,7 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
     (
         "Troubleshooting",
         &[
+            ("console", "Open the web console, which shows what is wrong and why"),
             ("explain", "Explain why a task runs where it does, or why it waits"),
             ("exec", "Run a program in a running task"),
             ("port-forward", "Reach a port of a task from this machine"),

@@ -159,6 +159,17 @@ pub const ROUTE_CLIENTS: &[RequiredTool] = &[
     RequiredTool { program: "", package: "python3-grpcio", purpose: "gRPC through routes" },
 ];
 
+/// A browser, its WebDriver server, and a font for code.
+pub const BROWSER: &[RequiredTool] = &[
+    RequiredTool { program: "chromium", package: "chromium", purpose: "the console" },
+    RequiredTool { program: "chromedriver", package: "chromium-driver", purpose: "the console" },
+    RequiredTool {
+        program: "",
+        package: "fonts-jetbrains-mono",
+        purpose: "the console's screenshots",
+    },
+];
+
 /// Clients of databases, and the servers that receive backups.
 pub const DATA: &[RequiredTool] = &[
     RequiredTool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },

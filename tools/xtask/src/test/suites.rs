@@ -41,6 +41,7 @@ pub const SUITES: &[&TestSuite] = &[
     &DATA,
     &DOCKER,
     &MONITORING,
+    &CONSOLE,
     &SOFTWARE,
     &RELEASE,
     &SIM,
@@ -215,6 +216,15 @@ const MONITORING: TestSuite = TestSuite {
     ],
     tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, setup::SSH, python::TOOLS],
     prepare: |_| python::moto().and_then(|_| python::otlp()).map(drop),
+    commands: &[],
+};
+
+const CONSOLE: TestSuite = TestSuite {
+    name: "console",
+    description: "The web console in Chromium",
+    tests: &["cluster-tests::it console::"],
+    tools: &[setup::BROWSER],
+    prepare: |_| Ok(()),
     commands: &[],
 };
 

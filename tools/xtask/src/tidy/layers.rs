@@ -47,6 +47,18 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-docker",
         &["cluster-input", "cluster-model", "cluster-pb", "cluster-values", "cluster-wire"],
     ),
+    // The web console, which calls the API through the client.
+    (
+        "cluster-console",
+        &[
+            "cluster-client",
+            "cluster-input",
+            "cluster-model",
+            "cluster-pb",
+            "cluster-values",
+            "cluster-wire",
+        ],
+    ),
     // What runs on Docker in, Compose files out; moving it into a cluster and back.
     (
         "cluster-import",
@@ -143,6 +155,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-compose",
             "cluster-import",
             "cluster-client",
+            "cluster-console",
             "cluster-docker",
         ],
     ),

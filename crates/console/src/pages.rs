@@ -1,0 +1,92 @@
+//! Selects the page for an address below `/c/CLUSTER`.
+
+pub mod clusters;
+mod events;
+mod find;
+mod logs;
+mod map;
+mod nodes;
+mod overview;
+mod routes;
+mod service;
+mod services;
+mod task;
+pub mod volume;
+mod volumes;
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use maud::{Markup, html};
+
+use crate::actions::{self, Action};
+use crate::context::PageContext;
+use crate::html;
+use crate::location::Url;
+
+pub struct Page {
+    pub title: String,
+    pub content: Markup,
+    pub is_found: bool,
+}
+
+impl Page {
+    fn new(title: &str, content: Markup) -> Self {
+        Self { title: title.to_owned(), content, is_found: true }
+    }
+
+    fn not_found(kind: &str, name: &str) -> Self {
+        let content = html::title(
+            &format!("There is no {kind} {}", crate::format::shorten(name)),
+            "It is not in the list that was read last.",
+        );
+        Self { is_found: false, ..Self::new("Not found", content) }
+    }
+}
+
+/// Returns whether the page's content is rendered again after a change. The other pages have their own stream or
+/// dialog, or are slow to render.
+pub fn is_live(url: &Url) -> bool {
+    !matches!(
+        url.segments().get(2..).unwrap_or_default(),
+        ["action" | "find" | "logs" | "shell", ..]
+            | ["services", _, "logs"]
+            | ["volumes", _, "backups", _]
+    )
+}
+
+pub fn render(context: &PageContext) -> BoxFuture<'_, Page> {
+    async move {
+        let segments = context.url.segments();
+        let path = segments.get(2..).unwrap_or_default();
+        if context.snapshot.objects.is_none() {
+            return Page::new("Connecting", html! { h1 { (context.cluster.name) } });
+        }
+        match path {
+            [] => overview::render(context).boxed().await,
+            ["services"] => services::render(context),
+            ["services", name] => service::render(context, name, "").boxed().await,
+            ["services", name, tab] => service::render(context, name, tab).boxed().await,
+            ["tasks", id] => task::render(context, id).boxed().await,
+            ["shell", target] => task::render_shell(context, target),
+            ["logs"] => logs::render(context).boxed().await,
+            ["routes"] => routes::render(context),
+            ["volumes"] => volumes::render(context).boxed().await,
+            ["volumes", name] => volume::render(context, name),
+            ["volumes", name, "backups", part] => {
+                volume::render_backups(context, name, part).boxed().await
+            }
+            ["nodes"] => nodes::render_list(context),
+            ["nodes", name] => nodes::render_node(context, name).boxed().await,
+            ["events"] => events::render(context),
+            ["find"] => find::render(context),
+            ["action"] => match Action::from_query(&context.url) {
+                Some(action) => {
+                    Page::new(&action.target, actions::render_sheet(context, &action).boxed().await)
+                }
+                None => Page::not_found("action", context.url.get("do")),
+            },
+            _ => Page::not_found("page", &path.join("/")),
+        }
+    }
+    .boxed()
+}

@@ -1,0 +1,386 @@
+//! The list of volumes, and the data that the loss of each node would cost.
+//!
+//! A *part* is one node-local instance of a volume. Its *home* is the node that stores it, and its *second copy* is its
+//! replica on another node.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use cluster_client::view::LossView;
+use cluster_pb::control::v1::{ListTasksRequest, Volume, VolumePart};
+use cluster_pb::types::v1::Service;
+use cluster_pb::types::v1::mount::Kind;
+use cluster_wire::states::{CopyStatus, HasState as _};
+use futures::future::join_all;
+use maud::{Markup, html};
+
+use super::{Page, overview};
+use crate::actions::{self, Action, ActionKind};
+use crate::context::PageContext;
+use crate::html::{self, Icon, Status, Tone};
+use crate::layout::Section;
+use crate::snapshot::{ServiceExt as _, part_name};
+use crate::{format, status};
+
+/// Rows have several links and a bar, so fewer of them fit into the size of a page.
+const ROWS_PER_PAGE: usize = 50;
+const MAX_NODES: usize = 10;
+/// Maximum number of services with bind mounts whose nodes are looked up.
+const MAX_BIND_SERVICES: usize = 20;
+
+pub struct PartLoss<'a> {
+    pub volume: &'a Volume,
+    pub part: &'a VolumePart,
+    pub loss: LossView,
+}
+
+impl<'a> PartLoss<'a> {
+    pub fn new(context: &PageContext, volume: &'a Volume, part: &'a VolumePart) -> Self {
+        let mut measured = part.clone();
+        if let Some(copy) = &mut measured.second {
+            let until = context
+                .snapshot
+                .copied_until
+                .get(&part_name(volume, part))
+                .filter(|(node, _)| *node == copy.node);
+            copy.age_ms = until.map(|(_, until_ms)| context.now_ms.saturating_sub(*until_ms));
+        }
+        Self { volume, part, loss: LossView::new(&measured, context.now_ms) }
+    }
+
+    /// Sorts the largest loss first. An unknown loss may be complete.
+    fn severity(&self) -> Reverse<u64> {
+        Reverse(match self.loss {
+            LossView::SecondCopy { age_ms, .. } | LossView::Backup { age_ms } => age_ms,
+            LossView::Everything => u64::MAX,
+            _ => u64::MAX - 1,
+        })
+    }
+
+    fn has_backup_problem(&self) -> bool {
+        self.part.backups.as_ref().is_some_and(|backups| {
+            backups.overdue || backups.backed_up.as_ref().is_some_and(|last| !last.error.is_empty())
+        })
+    }
+
+    /// Returns the amount of the loss, and the way of recovery.
+    pub fn describe(&self) -> (Status, &'static str) {
+        let age = |tone, age_ms| Status::new(tone, format::duration_rounded_up(age_ms));
+        match self.loss {
+            LossView::SecondCopy { age_ms, automatic: true } => {
+                (age(Tone::Good, age_ms), "its second copy takes over by itself")
+            }
+            LossView::SecondCopy { age_ms, .. } => {
+                (age(Tone::Warn, age_ms), "its second copy does not take over by itself")
+            }
+            LossView::Backup { age_ms } if self.has_backup_problem() => {
+                (age(Tone::Warn, age_ms), "its backups are behind")
+            }
+            LossView::Backup { age_ms } => {
+                (age(Tone::Plain, age_ms).with_icon(Icon::Back), "it waits until you restore it")
+            }
+            LossView::Everything => {
+                (Status::new(Tone::Bad, "Everything"), "it has neither a copy nor a backup")
+            }
+            _ => (Status::new(Tone::Warn, "Unknown"), "the age of its copy is unknown"),
+        }
+    }
+}
+
+fn all_parts(context: &PageContext) -> impl Iterator<Item = PartLoss<'_>> {
+    context.objects.volumes.iter().flat_map(move |volume| {
+        volume.parts.iter().map(move |part| PartLoss::new(context, volume, part))
+    })
+}
+
+/// Returns the loss that the failure of each running node would cause, for each part. If the home is already down, the
+/// node of the second copy has the only data.
+fn losses_by_node(context: &PageContext) -> impl Iterator<Item = (&str, PartLoss<'_>)> {
+    all_parts(context).filter_map(|loss| {
+        if !loss.part.node_down && !loss.part.lost {
+            return Some((loss.part.node.as_str(), loss));
+        }
+        let copy = loss.part.second.as_ref().filter(|copy| !copy.node_down)?;
+        let without_copy = VolumePart { second: None, ..loss.part.clone() };
+        Some((
+            copy.node.as_str(),
+            PartLoss { loss: LossView::new(&without_copy, context.now_ms), ..loss },
+        ))
+    })
+}
+
+/// A volume with mount options, such as an NFS share, has no parts.
+pub fn is_external(volume: &Volume) -> bool {
+    volume.spec.as_ref().is_some_and(|spec| !spec.options.is_empty())
+}
+
+/// Returns whether the service writes to a bind mount or to an external volume, whose protection is unknown.
+pub fn writes_to_bind(context: &PageContext, service: &Service) -> bool {
+    let volumes = &context.objects.volumes;
+    let is_external = |name: &String| {
+        volumes
+            .binary_search_by(|volume| volume.name.cmp(name))
+            .is_ok_and(|index| is_external(&volumes[index]))
+    };
+    let mut writable = service
+        .container()
+        .into_iter()
+        .flat_map(|container| &container.mounts)
+        .filter(|mount| !mount.read_only);
+    writable.any(|mount| {
+        mount.kind() == Kind::Bind || mount.kind() == Kind::Volume && is_external(&mount.source)
+    })
+}
+
+/// Returns the worst loss among a node's data, or `None` if it has no data. `bind_user` is a service that writes to a
+/// bind mount there.
+pub fn worst_loss(
+    context: &PageContext,
+    node: &str,
+    bind_user: Option<&Service>,
+) -> Option<(Status, String)> {
+    describe_worst(
+        losses_by_node(context)
+            .filter(|(holder, _)| *holder == node)
+            .map(|(_, loss)| loss)
+            .min_by_key(PartLoss::severity)
+            .as_ref(),
+        bind_user,
+    )
+}
+
+fn describe_worst(
+    worst: Option<&PartLoss<'_>>,
+    bind_user: Option<&Service>,
+) -> Option<(Status, String)> {
+    match bind_user.filter(|_| worst.is_none_or(|worst| worst.loss != LossView::Everything)) {
+        Some(service) => Some((
+            Status::new(Tone::Warn, "Unknown"),
+            format!("{} writes to storage that the cluster does not manage.", service.name()),
+        )),
+        None => worst.map(|worst| {
+            let (status, text) = worst.describe();
+            (status, format!("{}: {text}.", part_name(worst.volume, worst.part)))
+        }),
+    }
+}
+
+/// Returns the nodes on which a service writes to a bind mount, and whether all such services were looked up.
+async fn bind_users(context: &PageContext) -> (BTreeMap<String, &Service>, bool) {
+    let services: Vec<&Service> = context
+        .objects
+        .services
+        .iter()
+        .filter(|service| writes_to_bind(context, service))
+        .collect();
+    let requests: Vec<_> = services
+        .iter()
+        .take(MAX_BIND_SERVICES)
+        .map(|service| {
+            let request =
+                ListTasksRequest { service: service.id.clone(), stale: true, ..Default::default() };
+            context.request(|mut client| async move { client.list_tasks(request).await })
+        })
+        .collect();
+    let (mut nodes, mut is_complete) = (BTreeMap::new(), services.len() <= MAX_BIND_SERVICES);
+    for (service, response) in services.iter().zip(join_all(requests).await) {
+        is_complete &= response.as_ref().is_ok_and(|response| response.next.is_empty());
+        let tasks = response
+            .unwrap_or_default()
+            .tasks
+            .into_iter()
+            .filter(|task| status::is_current(task) && !task.node_name.is_empty());
+        nodes.extend(tasks.map(|task| (task.node_name, *service)));
+    }
+    (nodes, is_complete)
+}
+
+pub async fn render(context: &PageContext) -> Page {
+    context.cluster.monitor.get().request_disk_usage();
+    let (bind_users, has_all_binds) = bind_users(context).await;
+    let mut parts: Vec<PartLoss<'_>> = all_parts(context).collect();
+    parts.sort_by_key(PartLoss::severity);
+    let node_losses = render_node_losses(context, &bind_users, has_all_binds);
+    let volumes = &context.objects.volumes;
+    let count = |has: fn(&PartLoss<'_>) -> bool| {
+        parts
+            .iter()
+            .filter(|loss| has(loss))
+            .map(|loss| &loss.volume.name)
+            .collect::<std::collections::HashSet<_>>()
+            .len()
+    };
+    let heading = match (
+        count(|loss| loss.loss == LossView::Everything),
+        count(|loss| loss.loss == LossView::Unknown)
+            + volumes.iter().filter(|volume| is_external(volume)).count(),
+    ) {
+        _ if volumes.is_empty() => context.unless_incomplete("No volumes yet"),
+        (0, 0) if parts.is_empty() => context.unless_incomplete("No volume has data yet"),
+        (0, 0) => context.unless_incomplete("All volumes survive the loss of a node"),
+        (0, unknown) => {
+            format!("The protection of {} is unknown", format::count(unknown, "volume"))
+        }
+        (lost, _) => format::agree(
+            lost,
+            "volume would be lost with its node",
+            "volumes would be lost with their nodes",
+        ),
+    };
+    let (copied, backed_up) = (
+        count(|loss| loss.part.second.is_some()),
+        count(|loss| loss.part.backups.as_ref().is_some_and(|backups| backups.last.is_some())),
+    );
+    let details = format!(
+        "{}: {copied} with a second copy, {backed_up} with a backup.",
+        format::count(volumes.len(), "volume")
+    );
+    parts.retain(|loss| html::matches_search(&context.url, &[&loss.volume.name, &loss.part.node]));
+    let (parts, footer) = html::paginate(&context.url, &parts, ROWS_PER_PAGE);
+    let unused: Vec<&str> = volumes
+        .iter()
+        .filter(|volume| volume.parts.is_empty() && !is_external(volume))
+        .map(|volume| volume.name.as_str())
+        .collect();
+    let content = html! {
+        (html::title(&heading, &details))
+        (overview::render_troubles(context, |trouble| trouble.section == Section::Volumes))
+        (node_losses)
+        @if volumes.is_empty() {
+            (html::empty_list(context, "The volumes of a Compose file are created when you deploy it:", &["stack", "deploy"]))
+        } @else {
+            (html::card("Least protected first", html::search_form(&context.url, "Filter volumes"), html! { (render_table(context, parts)) (footer) }))
+        }
+        @if !unused.is_empty() { p.soft { "Without data on a node: " (format::names(unused)) "." } }
+        @if volumes.iter().any(is_external) {
+            p.soft { "On storage that the cluster does not manage: " (format::names(volumes.iter().filter(|volume| is_external(volume)).map(|volume| &volume.name))) "." }
+        }
+        (render_state_backup(context))
+    };
+    Page::new("Volumes", content)
+}
+
+fn render_node_losses(
+    context: &PageContext,
+    bind_users: &BTreeMap<String, &Service>,
+    has_all_binds: bool,
+) -> Markup {
+    let mut losses: Vec<_> = losses_by_node(context).collect();
+    losses.sort_by_key(|(_, loss)| loss.severity());
+    let mut worst: BTreeMap<&str, Option<&PartLoss<'_>>> =
+        bind_users.keys().map(|node| (node.as_str(), None)).collect();
+    for (node, loss) in &losses {
+        worst.entry(node).or_default().get_or_insert(loss);
+    }
+    let describe = |(node, loss): (&&str, &Option<&PartLoss<'_>>)| {
+        Some(((*node).to_owned(), describe_worst(*loss, bind_users.get(*node).copied())?))
+    };
+    let mut nodes: Vec<(String, (Status, String))> = worst.iter().filter_map(describe).collect();
+    if nodes.len() > MAX_NODES {
+        nodes.sort_by_key(|(_, (status, _))| status.tone);
+    }
+    let note = match (nodes.len() > MAX_NODES, has_all_binds) {
+        (_, false) => "Bind mounts are not all included; their loss is unknown",
+        (true, _) => "The nodes with the worst case",
+        _ => "The worst case among the data of each node",
+    };
+    html! {
+        @if !nodes.is_empty() {
+            (html::card("If a node dies now, you lose", html! { small { (note) } }, html! {
+                ul.losses {
+                    @for (node, (status, text)) in nodes.iter().take(MAX_NODES) {
+                        li.(status.tone.class()) { a.state href=(context.link(&["nodes", node])) { (status.icon) (node) } b { (status.label) } small { (text) } }
+                    }
+                }
+            }))
+        }
+    }
+}
+
+pub fn render_table(context: &PageContext, parts: &[PartLoss<'_>]) -> Markup {
+    let rows = html! { @for loss in parts { (render_row(context, loss)) } };
+    html::table(
+        &["Part and service", "Used", "Home and second copy", "Last backup", "Would lose", ""],
+        rows,
+    )
+}
+
+fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
+    let (volume, part, name) = (loss.volume, loss.part, part_name(loss.volume, loss.part));
+    let used = context.snapshot.used_bytes.get(&name).copied();
+    let size = volume.spec.as_ref().map_or(0, |spec| spec.size_bytes);
+    let node = |name: &str, is_down: bool| html! { a.node.bad[is_down] href=(context.link(&["nodes", name])) { (name) @if is_down { " is down" } } };
+    let copies = html! {
+        div.copies {
+            @if part.lost { span.node.bad { "removed" } } @else { (node(&part.node, part.node_down)) }
+            (Icon::Arrow)
+            @if let Some(copy) = &part.second { (node(&copy.node, copy.node_down)) } @else { span.node.none { "no copy" } }
+        }
+        @if part.restoring { small { "is being restored" } }
+        @else if !part.moves_to.is_empty() { small { "moves to " (part.moves_to) } }
+        @else if let Some(copy) = part.second.as_ref().filter(|copy| !copy.is(CopyStatus::Current)) { small { "the copy is " (copy.state) } }
+    };
+    let backups = part.backups.clone().unwrap_or_default();
+    let backup = html! {
+        @if let Some(last) = &backups.last { (context.ago(last.at_ms)) } @else { span.soft { "None" } }
+        @if !backups.running.is_empty() { small { "a " (backups.running) " is running" } }
+        @else if loss.has_backup_problem() { small { span.warn.toned { "failed or overdue" } } }
+    };
+    let (status, recovery) = loss.describe();
+    let can_take_over =
+        part.second.as_ref().is_some_and(|copy| !copy.takes_over && !copy.is(CopyStatus::Filling));
+    let action = match loss.loss {
+        _ if (part.node_down || part.lost) && can_take_over => {
+            Some(("Take over", Action::new(ActionKind::TakeOver, &name, "")))
+        }
+        _ if part.node_down || part.lost || volume.plain => None,
+        _ if loss.has_backup_problem() => {
+            Some(("Back up", Action::new(ActionKind::BackUp, &name, "")))
+        }
+        LossView::Everything if part.second.is_none() => {
+            Some(("Protect", Action::new(ActionKind::Protect, &volume.name, "copy")))
+        }
+        _ => None,
+    };
+    html! {
+        tr {
+            th scope="row" { a href=(context.link(&["volumes", &volume.name])) { (name) } small { (format::names(&volume.services)) } }
+            td {
+                (used.map_or("–".to_owned(), format::bytes))
+                @if size > 0 { span.soft { " of " (format::bytes(size)) } (html::meter(html::percent(used.unwrap_or(0), size), 0)) }
+            }
+            (html::cell("Copies", copies))
+            (html::cell("Last backup", backup))
+            (html::cell("Would lose", html! { (status) small { (recovery) } }))
+            td.end { @if let Some((label, action)) = action { (actions::button(context, label, &action, false)) } }
+        }
+    }
+}
+
+fn render_state_backup(context: &PageContext) -> Markup {
+    let data = &context.objects.data_settings;
+    let target = data.settings.as_ref().map_or("", |settings| settings.backup_to.as_str());
+    let (tone, heading, text) = match data.state_backup_at_ms {
+        _ if target.is_empty() => (
+            Tone::Plain,
+            "Backups are off".to_owned(),
+            "Name a place for them with clusterctl cluster update --backup-to.".to_owned(),
+        ),
+        _ if !data.state_backup_error.is_empty() => (
+            Tone::Warn,
+            "The backup of the cluster's own state failed".to_owned(),
+            format::sentence(&data.state_backup_error),
+        ),
+        0 => (
+            Tone::Info,
+            "The cluster's own state has no backup yet".to_owned(),
+            format!("Backups go to {target}."),
+        ),
+        at_ms => (
+            Tone::Good,
+            format!("The cluster's own state was backed up {}", context.ago(at_ms)),
+            format!("Backups go to {target}."),
+        ),
+    };
+    html::message(tone, &heading, html! { (text) })
+}

@@ -1,0 +1,183 @@
+//! Routes HTTP requests to pages, actions and WebSockets.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{FromRequestParts as _, Request, State, WebSocketUpgrade};
+use axum::http::{Method, StatusCode, header};
+use axum::response::{Html, IntoResponse as _, Redirect, Response};
+use maud::{Markup, html};
+
+use crate::context::PageContext;
+use crate::location::Url;
+use crate::{
+    Cluster, Console, actions, assets, format, guard, layout, live, log_stream, pages, shell,
+};
+
+const MAX_FORM_BYTES: usize = 16 << 10;
+const MAX_SOCKET_MESSAGE_BYTES: usize = 1 << 20;
+/// A page waits this long for a cluster's first response. It is then sent empty, and filled by a live update.
+const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn handle(State(console): State<Arc<Console>>, request: Request) -> Response {
+    let mut response = if console.guard.is_own_request(request.method(), request.headers()) {
+        Box::pin(route(console, request)).await
+    } else {
+        (StatusCode::FORBIDDEN, "This request is for another host, or comes from another site.\n")
+            .into_response()
+    };
+    guard::add_headers(response.headers_mut());
+    response
+}
+
+async fn route(console: Arc<Console>, request: Request) -> Response {
+    let (mut parts, body) = request.into_parts();
+    let url = Url::parse(parts.uri.path(), parts.uri.query().unwrap_or_default().as_bytes());
+    let (segments, is_post) = (url.segments(), parts.method == Method::POST);
+    match segments.as_slice() {
+        _ if !is_post && !matches!(parts.method, Method::GET | Method::HEAD) => {
+            return StatusCode::METHOD_NOT_ALLOWED.into_response();
+        }
+        ["assets", _, name] => return assets::response(name).unwrap_or_else(not_found),
+        ["sign-in"] if is_post => return sign_in(&console, &read_form(body).await),
+        _ if !console.guard.is_signed_in(&parts.headers) => return sign_in_page(false),
+        _ => {}
+    }
+    let cluster = match segments.as_slice() {
+        [] => None,
+        ["c", name, ..] => match console.clusters.iter().find(|cluster| cluster.name == *name) {
+            Some(cluster) => Some(cluster.clone()),
+            None => return not_found(),
+        },
+        _ => return not_found(),
+    };
+    if parts.headers.contains_key(header::UPGRADE) {
+        return match WebSocketUpgrade::from_request_parts(&mut parts, &()).await {
+            Ok(upgrade) => open_socket(console, cluster, url, upgrade),
+            Err(rejection) => rejection.into_response(),
+        };
+    }
+    let Some(cluster) = cluster else {
+        return match console.clusters.as_slice() {
+            [only] => Redirect::to(&only.url().to_string()).into_response(),
+            _ => plain_page(
+                StatusCode::OK,
+                "Clusters",
+                html! { main data-live { (pages::clusters::render(&console).await) } },
+            ),
+        };
+    };
+    let snapshot = cluster.monitor.get().snapshot(FIRST_RESPONSE_TIMEOUT).await;
+    let context = PageContext::new(cluster, url.clone(), snapshot, console.time_zone.clone());
+    match (is_post, &segments[2..]) {
+        (true, ["action"]) => {
+            // The action has its own task, so that its outcome is recorded even if the browser leaves the page.
+            let next_page = tokio::spawn(actions::submit(context, read_form(body).await)).await;
+            next_page.map_or_else(
+                |_| StatusCode::INTERNAL_SERVER_ERROR.into_response(),
+                |url| Redirect::to(&url.to_string()).into_response(),
+            )
+        }
+        (true, _) => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+        (false, ["logs", "download"]) => log_stream::download(&context).await,
+        (false, _) => cluster_page(&console, &context).await,
+    }
+}
+
+fn open_socket(
+    console: Arc<Console>,
+    cluster: Option<Arc<Cluster>>,
+    url: Url,
+    upgrade: WebSocketUpgrade,
+) -> Response {
+    let Ok(permit) = console.sockets.clone().try_acquire_owned() else {
+        return (StatusCode::SERVICE_UNAVAILABLE, "Too many tabs are open.\n").into_response();
+    };
+    upgrade.max_message_size(MAX_SOCKET_MESSAGE_BYTES).on_upgrade(move |socket| async move {
+        let segments = url.segments();
+        match (cluster, segments.get(2..).unwrap_or_default()) {
+            (None, _) => Box::pin(live::update_cluster_list(&console, socket)).await,
+            (Some(cluster), ["shell", target, "terminal"]) => {
+                Box::pin(shell::relay(&cluster, target, socket)).await
+            }
+            (Some(cluster), _) => {
+                Box::pin(live::update_page(&console, cluster, &url, socket)).await
+            }
+        }
+        drop(permit);
+    })
+}
+
+async fn cluster_page(console: &Console, context: &PageContext) -> Response {
+    let page = pages::render(context).await;
+    let (segments, is_empty) = (context.url.segments(), context.snapshot.objects.is_none());
+    let is_shell = segments.get(2) == Some(&"shell") && !is_empty;
+    // A page without live content is loaded again once the banner no longer has one of these classes.
+    let reload_after = match segments.get(2) {
+        _ if pages::is_live(&context.url) => None,
+        _ if is_empty => Some(".info, .offline"),
+        Some(&("action" | "volumes")) if !context.has_leader() => Some(".banner"),
+        _ => None,
+    };
+    let head = html! {
+        @if is_shell {
+            link rel="stylesheet" href=(assets::url("xterm.css"));
+            script type="module" src=(assets::url("shell.js")) {}
+        }
+    };
+    let body = html! {
+        (layout::navigation(context, console.clusters.len()))
+        main data-live data-reload-after=[reload_after] data-logs[log_stream::LogSelection::from_url(&context.url).is_some()] {
+            (layout::banner(context))
+            (actions::outcome_message(context))
+            (layout::content(context, &page.content))
+        }
+    };
+    let document =
+        layout::document(&format!("{} · {}", page.title, context.cluster.name), head, body);
+    let status = if page.is_found { StatusCode::OK } else { StatusCode::NOT_FOUND };
+    let policy =
+        is_shell.then(|| [(header::CONTENT_SECURITY_POLICY, guard::shell_content_policy())]);
+    (status, policy, Html(format::finish(document))).into_response()
+}
+
+/// Returns the fields of a form as a query. A body that is too large yields no fields.
+async fn read_form(body: Body) -> Url {
+    Url::parse("", &axum::body::to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default())
+}
+
+fn sign_in(console: &Console, form: &Url) -> Response {
+    let key = form.get("key").trim().rsplit('#').next().unwrap_or_default();
+    match console.guard.sign_in(key) {
+        Some(cookie) => ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response(),
+        None => sign_in_page(true),
+    }
+}
+
+fn sign_in_page(was_refused: bool) -> Response {
+    let content = html! {
+        main.narrow {
+            (layout::logo())
+            h1 { "Sign in" }
+            p #refused .toned.bad hidden[!was_refused] { "This link was already used, or has expired." }
+            p.soft { "Press Enter in the terminal where " code { "clusterctl console" } " runs, and open or paste the new link." }
+            form.field #sign-in method="post" action="/sign-in" {
+                input name="key" aria-label="Link" placeholder="Link" autocomplete="off" required;
+                button.button.first { "Sign in" }
+            }
+        }
+    };
+    plain_page(StatusCode::UNAUTHORIZED, "Sign in", content)
+}
+
+fn not_found() -> Response {
+    let content = html! { main.narrow { h1 { "There is no such page" } p { a href="/" { "Go to the start page" } } } };
+    plain_page(StatusCode::NOT_FOUND, "Not found", content)
+}
+
+/// Returns a page without the navigation of a cluster.
+fn plain_page(status: StatusCode, title: &str, content: Markup) -> Response {
+    let document = layout::document(&format!("{title} · clusterctl"), html! {}, content);
+    (status, Html(format::finish(document))).into_response()
+}
