@@ -84,8 +84,8 @@ let latestLoad = 0;
 // Returns null if a later load has started meanwhile.
 async function loadDialogContent(url) {
   const load = ++latestLoad;
-  const html = await fetch(url).then((response) => response.text(), () => "");
-  if (load !== latestLoad) return null;
+  const html = await fetch(url).then((response) => response.text(), showDisconnected);
+  if (load !== latestLoad || !html) return null;
   const content = new DOMParser().parseFromString(html, "text/html").getElementById("dialog-content");
   content?.querySelector("noscript")?.remove();
   if (!content) location.assign(url);

@@ -22,6 +22,7 @@ use maud::{Markup, html};
 use tokio::sync::OnceCell;
 
 pub(crate) use self::sheet::{button, render_inline_sheet, render_sheet};
+pub(crate) use self::volume::HOME_IS_OFF;
 use crate::context::PageContext;
 use crate::format;
 use crate::html::{self, Icon, Tone};

@@ -204,7 +204,8 @@ pub async fn follow(
         let last_notice = match Box::pin(read).await {
             Err(error) if matches!(error.exit, Exit::Unreachable | Exit::TimedOut) => None,
             Err(error) => Some(format::finish(
-                html! { div #lines data-append { div.notice { (html::error_text(&error)) } } },
+                // If the first request fails, the page already has the same error.
+                html! { div #lines data-append=(if started_at_ms.is_none() { "replace" } else { "" }) { div.notice { (html::error_text(&error)) } } },
             )),
             Ok(()) => Some(format::finish(
                 html! { div #lines data-append { div.notice { "The log has ended." } } },
@@ -231,7 +232,14 @@ pub async fn download(context: &PageContext) -> Response {
     let stream = match context.request(|mut client| async move { client.logs(request).await }).await
     {
         Ok(stream) => stream,
-        Err(error) => return (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+        Err(error) => {
+            let status = if error.exit == Exit::Refused {
+                StatusCode::BAD_REQUEST
+            } else {
+                StatusCode::BAD_GATEWAY
+            };
+            return (status, format!("{error}\n")).into_response();
+        }
     };
     let to_bytes = |response: LogsResponse| match response.item {
         Some(Item::Line(line)) => {

@@ -300,7 +300,12 @@ async fn node_shows_the_loss_of_its_worst_data() {
     );
     assert!(page(vec![volume("c", copy())]).await.contains("worker-0000</a><b>Unknown"));
     volumes[0].parts[0].node_down = true;
-    assert!(page(volumes).await.contains("worker-0001</a><b>Everything</b><small>a/1"));
+    let html = page(volumes).await;
+    assert!(
+        html.contains("worker-0001</a><b>Everything</b><small>a/1")
+            && html.contains("1 volume is unavailable"),
+        "{html}"
+    );
     let spec = Some(types::VolumeSpec {
         options: [("type".into(), "nfs".into())].into(),
         ..Default::default()
@@ -310,4 +315,24 @@ async fn node_shows_the_loss_of_its_worst_data() {
             .await
             .contains("The protection of 1 volume is unknown")
     );
+}
+
+#[tokio::test]
+async fn service_that_waits_for_its_node_needs_a_manual_takeover() {
+    let mut service = service("db");
+    service.spec.as_mut().unwrap().disconnect =
+        Some(types::Disconnect { policy: types::disconnect::Policy::Wait.into(), after_ms: 0 });
+    let mut volume =
+        volume("data", Some(pb::SecondCopy { state: "current".into(), ..Default::default() }));
+    (volume.services, volume.parts[0].node_down) = (vec!["db".into()], true);
+    let html = render(
+        &snapshot(ClusterObjects {
+            services: vec![service],
+            volumes: vec![volume],
+            ..Default::default()
+        }),
+        "volumes",
+    )
+    .await;
+    assert!(html.contains("value=off") && !html.contains("takes over by itself"), "{html}");
 }

@@ -112,10 +112,9 @@ fn from_alert(objects: &ClusterObjects, alert: &pb::Trouble) -> Trouble {
         Some(AlertKind::JobFailed) => {
             of_service(Status::new(Tone::Bad, "Failed"), format!("The job {name} failed"))
         }
-        Some(AlertKind::ServiceFails) if service.is_some_and(status::is_fully_ready) => of_service(
-            Status::new(Tone::Warn, "Failed recently"),
-            format!("{name} failed recently"),
-        ),
+        Some(AlertKind::ServiceFails) if service.is_some_and(status::is_fully_ready) => {
+            of_service(Status::new(Tone::Warn, "Has failures"), format!("{name} has failures"))
+        }
         Some(AlertKind::ServiceFails) => {
             of_service(Status::new(Tone::Bad, "Failing"), format!("{name} is failing"))
         }
@@ -147,7 +146,7 @@ fn from_rollout(service: &Service) -> Option<Trouble> {
             ("Awaits promotion", format!("The {kind} of {name} waits for your promotion"))
         }
         RolloutState::PausedByUser => {
-            ("Paused", format!("The {kind} of {name} was paused by a user"))
+            ("Paused", format!("The {kind} of {name} is paused on request"))
         }
         _ => return None,
     };

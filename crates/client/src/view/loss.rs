@@ -10,10 +10,9 @@ use serde::Serialize;
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum LossView {
-    /// The writes of the last `age_ms` are lost. With `automatic`, the second copy takes over without a user's command.
+    /// The writes of the last `age_ms` are lost.
     SecondCopy {
         age_ms: u64,
-        automatic: bool,
     },
     /// The writes since the last successful backup are lost.
     Backup {
@@ -29,10 +28,7 @@ impl LossView {
         let usable_copy =
             part.second.as_ref().filter(|copy| !copy.node_down && !copy.is(CopyStatus::Filling));
         if let Some(copy) = usable_copy {
-            let automatic = copy.is(CopyStatus::Current) && part.uncopied_companions.is_empty();
-            return copy
-                .age_ms
-                .map_or(Self::Unknown, |age_ms| Self::SecondCopy { age_ms, automatic });
+            return copy.age_ms.map_or(Self::Unknown, |age_ms| Self::SecondCopy { age_ms });
         }
         let last_backup = part.backups.as_ref().and_then(|backups| backups.last.as_ref());
         last_backup.map_or(Self::Everything, |backup| Self::Backup {
@@ -67,14 +63,8 @@ mod tests {
 
     #[test]
     fn only_a_complete_copy_on_a_running_node_counts() {
-        let copy = |automatic| LossView::SecondCopy { age_ms: 8, automatic };
-        assert_eq!(loss(&part("current", Some(8), false)), copy(true));
-        assert_eq!(loss(&part("late", Some(8), false)), copy(false));
-        let uncopied_companions = vec!["logs/1".to_owned()];
-        assert_eq!(
-            loss(&VolumePart { uncopied_companions, ..part("current", Some(8), false) }),
-            copy(false)
-        );
+        assert_eq!(loss(&part("current", Some(8), false)), LossView::SecondCopy { age_ms: 8 });
+        assert_eq!(loss(&part("late", Some(8), false)), LossView::SecondCopy { age_ms: 8 });
         assert_eq!(loss(&part("filling", Some(8), false)), LossView::Backup { age_ms: 60_000 });
         assert_eq!(loss(&part("current", Some(8), true)), LossView::Backup { age_ms: 60_000 });
     }

@@ -135,7 +135,7 @@ fn deploy_tag(service: &Service, tag: &str) -> Result<ActionPlan, Error> {
     let plan = ActionPlan::new(
         ActionRequest::UpdateService(request),
         &arguments,
-        format!("Deploy {tag} to {name}"),
+        format!("Deploy tag {tag} to {name}"),
         service.version,
     );
     Ok(if image == service.image() {
@@ -145,7 +145,7 @@ fn deploy_tag(service: &Service, tag: &str) -> Result<ActionPlan, Error> {
             "If it names another image by now, all tasks are replaced.",
         )
     } else {
-        plan.with_effect(Tone::Warn, "The new revision has never run", ASSUMPTION)
+        plan.with_effect(Tone::Warn, "This image may never have run here", ASSUMPTION)
     })
 }
 

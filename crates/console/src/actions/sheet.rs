@@ -144,6 +144,12 @@ fn render_input(context: &PageContext, action: &Action) -> Markup {
                 @for (choice, label) in volume::PROTECTIONS { option value=(choice) selected[choice == value] { (label) } }
             } }
         },
+        ActionKind::TakeOver => html! {
+            label { "The old task" select name="value" {
+                option value="" selected[value.is_empty()] { "Wait until it has surely stopped" }
+                option value=(volume::HOME_IS_OFF) selected[value == volume::HOME_IS_OFF] { "Do not wait: I confirm that its node is off" }
+            } }
+        },
         _ => return html! {},
     };
     html! {
@@ -165,7 +171,8 @@ fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview,
     let is_about_service = context.objects.service(&action.target).is_some();
     let mut waiting =
         context.objects.alerts.iter().filter(|alert| alert.kind == AlertKind::ServiceWaits.name());
-    let has_waiting_tasks = waiting.any(|alert| !is_about_service || alert.object == action.target);
+    let has_waiting_tasks = action.kind != ActionKind::RemoveService
+        && waiting.any(|alert| !is_about_service || alert.object == action.target);
     let forecast =
         forecast.as_ref().map(|forecast| forecast::describe(forecast, has_waiting_tasks));
     let token = context.form_token.to_string();

@@ -22,6 +22,8 @@ use crate::snapshot::part_name;
 /// The values of the action `Protect`, each with its label.
 pub const PROTECTIONS: [(&str, &str); 2] =
     [(SECOND_COPY, "A second copy on another node"), ("backups", "A backup every day")];
+/// The value of the action `TakeOver` with which the user confirms that no task runs on the home.
+pub const HOME_IS_OFF: &str = "off";
 const SECOND_COPY: &str = "copy";
 const DAY_MS: u64 = 86_400_000;
 
@@ -54,7 +56,7 @@ pub async fn plan(action: &Action, client: &mut Client) -> Result<ActionPlan, Er
             &action.value,
             client.clock().now_ms(),
         )?,
-        ActionKind::TakeOver => take_over(volume, part)?,
+        ActionKind::TakeOver => take_over(volume, part, action.value == HOME_IS_OFF)?,
         ActionKind::MoveVolume if action.value.is_empty() => {
             return Err(Error::usage("no other node is ready"));
         }
@@ -161,7 +163,11 @@ fn protect(volume: &pb::Volume, adds_copy: bool) -> ActionPlan {
     )
 }
 
-fn take_over(volume: &pb::Volume, part: &pb::VolumePart) -> Result<ActionPlan, Error> {
+fn take_over(
+    volume: &pb::Volume,
+    part: &pb::VolumePart,
+    home_is_off: bool,
+) -> Result<ActionPlan, Error> {
     let full_name = part_name(volume, part);
     let copy = part.second.as_ref().filter(|copy| !copy.is(CopyStatus::Filling));
     let copy =
@@ -171,10 +177,11 @@ fn take_over(volume: &pb::Volume, part: &pb::VolumePart) -> Result<ActionPlan, E
         volume: volume.name.clone(),
         part: part.name.clone(),
         accept_loss,
-        home_is_off: false,
+        home_is_off,
     };
     let mut arguments = vec!["volume", "takeover", &full_name];
     arguments.extend(accept_loss.then_some("--accept-loss"));
+    arguments.extend(home_is_off.then_some("--home-is-off"));
     let label = format!("Take {full_name} over on {}", copy.node);
     let plan = ActionPlan {
         needs_name: true,
@@ -186,7 +193,9 @@ fn take_over(volume: &pb::Volume, part: &pb::VolumePart) -> Result<ActionPlan, E
     Ok(with_lines(
         plan,
         Tone::Warn,
-        describe_takeover(&full_name, volume, part, copy, false).into_iter().chain([companions]),
+        describe_takeover(&full_name, volume, part, copy, home_is_off)
+            .into_iter()
+            .chain([companions]),
     ))
 }
 

@@ -8,7 +8,7 @@ use cluster_client::describe::short_image_name;
 use cluster_pb::control::v1::GetHistoryResponse;
 use cluster_pb::types::v1::Service;
 use cluster_pb::types::v1::service_spec::Mode;
-use cluster_wire::states::{HasState, RolloutKind, RolloutState};
+use cluster_wire::states::{HasState, JobOutcome, RolloutKind, RolloutState};
 use maud::{Markup, html};
 
 use super::{Page, events, logs, overview, routes, services};
@@ -107,7 +107,7 @@ async fn render_now(context: &PageContext, service: &Service) -> Markup {
         }
     };
     let explained = async {
-        let explanation = slots::explain(context, &service.id).await;
+        let explanation = slots::explain(context, &with_tasks(context, service).id).await;
         let cause = match (&explanation, context.trouble_of(name)) {
             (Ok(explanation), Some(trouble)) => {
                 Box::pin(cause::render(context, service, explanation, trouble)).await
@@ -135,6 +135,21 @@ async fn render_now(context: &PageContext, service: &Service) -> Markup {
         }
         (graph::timeline(context, "Timeline", history, |history| graphs(service, history), |event| event.service == name))
     }
+}
+
+/// Returns the service whose tasks are shown. A scheduled job has none of its own, so that is its last run, or its last
+/// failed run while it has a trouble.
+fn with_tasks<'a>(context: &'a PageContext, service: &'a Service) -> &'a Service {
+    let has_trouble = context.trouble_of(service.name()).is_some();
+    let has_failed = |job: &Service| {
+        job.run.as_ref().is_some_and(|run| run.is_any(&[JobOutcome::Failed, JobOutcome::TimedOut]))
+    };
+    let runs = context
+        .objects
+        .services
+        .iter()
+        .filter(|job| status::is_scheduled(service) && job.parent_id == service.id);
+    runs.max_by_key(|job| (has_trouble && has_failed(job), job.created_at_ms)).unwrap_or(service)
 }
 
 /// Returns the revision before the last update, if the service has had a trouble since that update.

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use cluster_client::view::LossView;
 use cluster_pb::control::v1::{ListTasksRequest, Volume, VolumePart};
 use cluster_pb::types::v1::Service;
+use cluster_pb::types::v1::disconnect::Policy;
 use cluster_pb::types::v1::mount::Kind;
 use cluster_wire::states::{CopyStatus, HasState as _};
 use futures::future::join_all;
@@ -32,6 +33,8 @@ pub struct PartLoss<'a> {
     pub volume: &'a Volume,
     pub part: &'a VolumePart,
     pub loss: LossView,
+    /// Whether a service that uses the volume has `--on-disconnect wait`, which rules out an automatic takeover.
+    waits_for_home: bool,
 }
 
 impl<'a> PartLoss<'a> {
@@ -45,16 +48,34 @@ impl<'a> PartLoss<'a> {
                 .filter(|(node, _)| *node == copy.node);
             copy.age_ms = until.map(|(_, until_ms)| context.now_ms.saturating_sub(*until_ms));
         }
-        Self { volume, part, loss: LossView::new(&measured, context.now_ms) }
+        let mut specs =
+            volume.services.iter().filter_map(|name| context.objects.service(name)?.spec.as_ref());
+        let waits_for_home = specs.any(|spec| {
+            spec.disconnect.is_some_and(|disconnect| disconnect.policy() == Policy::Wait)
+        });
+        Self { volume, part, loss: LossView::new(&measured, context.now_ms), waits_for_home }
     }
 
     /// Sorts the largest loss first. An unknown loss may be complete.
     fn severity(&self) -> Reverse<u64> {
         Reverse(match self.loss {
-            LossView::SecondCopy { age_ms, .. } | LossView::Backup { age_ms } => age_ms,
+            LossView::SecondCopy { age_ms } | LossView::Backup { age_ms } => age_ms,
             LossView::Everything => u64::MAX,
             _ => u64::MAX - 1,
         })
+    }
+
+    fn is_unavailable(&self) -> bool {
+        self.part.node_down || self.part.lost
+    }
+
+    fn takes_over_by_itself(&self) -> bool {
+        let is_current = self
+            .part
+            .second
+            .as_ref()
+            .is_some_and(|copy| copy.is(CopyStatus::Current) && !copy.node_down);
+        is_current && self.part.uncopied_companions.is_empty() && !self.waits_for_home
     }
 
     fn has_backup_problem(&self) -> bool {
@@ -67,10 +88,10 @@ impl<'a> PartLoss<'a> {
     pub fn describe(&self) -> (Status, &'static str) {
         let age = |tone, age_ms| Status::new(tone, format::duration_rounded_up(age_ms));
         match self.loss {
-            LossView::SecondCopy { age_ms, automatic: true } => {
+            LossView::SecondCopy { age_ms } if self.takes_over_by_itself() => {
                 (age(Tone::Good, age_ms), "its second copy takes over by itself")
             }
-            LossView::SecondCopy { age_ms, .. } => {
+            LossView::SecondCopy { age_ms } => {
                 (age(Tone::Warn, age_ms), "its second copy does not take over by itself")
             }
             LossView::Backup { age_ms } if self.has_backup_problem() => {
@@ -97,7 +118,7 @@ fn all_parts(context: &PageContext) -> impl Iterator<Item = PartLoss<'_>> {
 /// node of the second copy has the only data.
 fn losses_by_node(context: &PageContext) -> impl Iterator<Item = (&str, PartLoss<'_>)> {
     all_parts(context).filter_map(|loss| {
-        if !loss.part.node_down && !loss.part.lost {
+        if !loss.is_unavailable() {
             return Some((loss.part.node.as_str(), loss));
         }
         let copy = loss.part.second.as_ref().filter(|copy| !copy.node_down)?;
@@ -210,11 +231,18 @@ pub async fn render(context: &PageContext) -> Page {
             .collect::<std::collections::HashSet<_>>()
             .len()
     };
+    let unavailable = count(|loss| loss.is_unavailable());
+    let problems =
+        context.troubles.iter().filter(|trouble| trouble.section == Section::Volumes).count();
     let heading = match (
         count(|loss| loss.loss == LossView::Everything),
         count(|loss| loss.loss == LossView::Unknown)
             + volumes.iter().filter(|volume| is_external(volume)).count(),
     ) {
+        _ if unavailable > 0 => {
+            format::agree(unavailable, "volume is unavailable", "volumes are unavailable")
+        }
+        (0, _) if problems > 0 => format::agree(problems, "problem needs you", "problems need you"),
         _ if volumes.is_empty() => context.unless_incomplete("No volumes yet"),
         (0, 0) if parts.is_empty() => context.unless_incomplete("No volume has data yet"),
         (0, 0) => context.unless_incomplete("All volumes survive the loss of a node"),
@@ -318,7 +346,7 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
         }
         @if part.restoring { small { "is being restored" } }
         @else if !part.moves_to.is_empty() { small { "moves to " (part.moves_to) } }
-        @else if let Some(copy) = part.second.as_ref().filter(|copy| !copy.is(CopyStatus::Current)) { small { "the copy is " (copy.state) } }
+        @else if let Some(copy) = part.second.as_ref().filter(|copy| !copy.is(CopyStatus::Current) && !copy.node_down) { small { "the copy is " (copy.state) } }
     };
     let backups = part.backups.clone().unwrap_or_default();
     let backup = html! {
@@ -326,14 +354,22 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
         @if !backups.running.is_empty() { small { "a " (backups.running) " is running" } }
         @else if loss.has_backup_problem() { small { span.warn.toned { "failed or overdue" } } }
     };
-    let (status, recovery) = loss.describe();
+    let (status, recovery) = match loss.describe() {
+        // The age of the copy keeps growing although nothing is written, so it is not shown.
+        _ if loss.is_unavailable() && loss.takes_over_by_itself() => {
+            (Status::new(Tone::Bad, "Unavailable"), "its second copy takes over by itself")
+        }
+        (_, recovery) if loss.is_unavailable() => (Status::new(Tone::Bad, "Unavailable"), recovery),
+        description => description,
+    };
     let can_take_over =
         part.second.as_ref().is_some_and(|copy| !copy.takes_over && !copy.is(CopyStatus::Filling));
     let action = match loss.loss {
-        _ if (part.node_down || part.lost) && can_take_over => {
-            Some(("Take over", Action::new(ActionKind::TakeOver, &name, "")))
+        _ if loss.is_unavailable() && can_take_over => {
+            let value = if loss.waits_for_home { actions::HOME_IS_OFF } else { "" };
+            Some(("Take over", Action::new(ActionKind::TakeOver, &name, value)))
         }
-        _ if part.node_down || part.lost || volume.plain => None,
+        _ if loss.is_unavailable() || volume.plain => None,
         _ if loss.has_backup_problem() => {
             Some(("Back up", Action::new(ActionKind::BackUp, &name, "")))
         }
@@ -352,7 +388,13 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
             (html::cell("Copies", copies))
             (html::cell("Last backup", backup))
             (html::cell("Would lose", html! { (status) small { (recovery) } }))
-            td.end { @if let Some((label, action)) = action { (actions::button(context, label, &action, false)) } }
+            td.end {
+                @if let Some((label, action)) = action {
+                    (actions::button(context, label, &action, false))
+                } @else if loss.is_unavailable() && backups.last.is_some() {
+                    a.button href=(context.link(&["volumes", &volume.name, "backups", &part.name])) { "Restore" }
+                }
+            }
         }
     }
 }

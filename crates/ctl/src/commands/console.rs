@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use super::stack::project::qualify_service;
 use crate::invocation::{GlobalArgs, Invocation};
 use crate::local_time::UserTimeZone;
+use crate::signals::SignalListener;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -81,15 +82,16 @@ pub async fn run(args: &ConsoleArgs, invocation: &mut Invocation) -> Result<(), 
         )
     };
 
+    let mut signals = SignalListener::listen()?;
     let (printer, link) = (&mut invocation.printer, new_link());
     printer.print_line(&link)?;
-    let redirect_page = if args.no_browser { None } else { open_browser(&link) };
-    if !args.no_browser && redirect_page.is_none() {
+    let redirect_page = (!args.no_browser).then(|| open_browser(&link));
+    if let Some(Err(reason)) = &redirect_page {
         let (port, ip) = (
             local.port(),
             if local.is_ipv6() { "[::1]".to_owned() } else { local.ip().to_string() },
         );
-        printer.message(&format!("no browser was opened; to use one on your own computer, run there: ssh -L {port}:{ip}:{port} USER@HOST"));
+        printer.message(&format!("no browser was opened ({reason}); to use one on your own computer, run there: ssh -L {port}:{ip}:{port} USER@HOST"));
     }
     printer.message(
         "the link works once, for a minute; Enter prints another, and Ctrl-C ends the console",
@@ -108,7 +110,7 @@ pub async fn run(args: &ConsoleArgs, invocation: &mut Invocation) -> Result<(), 
         tokio::select! {
             () = &mut delete_page => {}
             Some(()) = enter_presses.recv() => printer.print_line(&new_link())?,
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+            _ = signals.next() => return Ok(()),
             _ = &mut servers => return Err(Error::refused("the console's server has stopped")),
         }
     }
@@ -190,28 +192,42 @@ async fn listen(args: &ConsoleArgs) -> Result<Vec<TcpListener>, Error> {
 /// Starts a browser with a private file that redirects to the link, and returns that file. The link itself is not an
 /// argument, because other users of the machine can read arguments. The file is in the home directory, because browsers
 /// in a snap cannot read `/tmp`.
-fn open_browser(link: &str) -> Option<NamedTempFile> {
+fn open_browser(link: &str) -> Result<NamedTempFile, String> {
     let has_display =
         ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some());
     let program = match std::env::var("BROWSER") {
         Ok(browser) if !browser.is_empty() => browser,
         _ if cfg!(target_os = "macos") => "open".to_owned(),
         _ if has_display => "xdg-open".to_owned(),
-        _ => return None,
+        _ => return Err("there is no display".to_owned()),
     };
     let directory = std::env::home_dir().unwrap_or_else(std::env::temp_dir);
-    let mut page = tempfile::Builder::new()
-        .prefix("clusterctl-console-")
-        .suffix(".html")
-        .tempfile_in(directory)
-        .ok()?;
-    write!(page, "<!doctype html><meta http-equiv=refresh content=\"0;url={link}\"><a href=\"{link}\">Open the console</a>").ok()?;
-    let mut command = Command::new(program);
-    command.arg(page.path()).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let write_page = || {
+        let mut page = tempfile::Builder::new()
+            .prefix("clusterctl-console-")
+            .suffix(".html")
+            .tempfile_in(&directory)?;
+        write!(
+            page,
+            "<!doctype html><meta http-equiv=refresh content=\"0;url={link}\"><a href=\"{link}\">Open the console</a>"
+        )?;
+        Ok(page)
+    };
+    let page = write_page()
+        .map_err(|error: std::io::Error| format!("{}: {error}", directory.display()))?;
+    let mut words = shlex::split(&program).unwrap_or_default().into_iter();
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command
+        .args(words)
+        .arg(page.path())
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     // In its own process group, a browser that this starts survives Ctrl-C.
-    let mut child = command.process_group(0).spawn().ok()?;
+    let mut child =
+        command.process_group(0).spawn().map_err(|error| format!("{program}: {error}"))?;
     std::thread::spawn(move || child.wait());
-    Some(page)
+    Ok(page)
 }
 
 /// Reads standard input on a thread. A background job does not read its terminal, because that would stop it.

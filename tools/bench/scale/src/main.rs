@@ -193,7 +193,14 @@ async fn measure(cli: &ScaleArgs, workers: &Handle) -> Result<BenchReport> {
             busy * 100.0
         );
     }
-    let mut bench = BenchRun { managers, fleet, report, scale: cli.scale, timeout };
+    let mut bench = BenchRun {
+        managers,
+        fleet,
+        report,
+        bin_dir: cli.bin_dir.clone(),
+        scale: cli.scale,
+        timeout,
+    };
     // Reset the lag, so that the joins do not count towards the shape.
     bench.fleet.take_lag();
     bench.run(cli.shape).await?;

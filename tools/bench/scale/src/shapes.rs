@@ -2,6 +2,7 @@
 
 mod burst;
 mod churn;
+mod console;
 mod create;
 mod idle;
 mod million;
@@ -63,6 +64,8 @@ pub enum LoadShape {
     Overload,
     /// 100,000 tasks are created and removed twice, to check that memory is released.
     Burst,
+    /// The web console, with 1,000 services of 10 replicas.
+    Console,
 }
 
 const SHAPE_NAMES: &[(&str, LoadShape)] = &[
@@ -82,6 +85,7 @@ const SHAPE_NAMES: &[(&str, LoadShape)] = &[
     ("writes", LoadShape::Writes),
     ("overload", LoadShape::Overload),
     ("burst", LoadShape::Burst),
+    ("console", LoadShape::Console),
 ];
 
 pub fn parse(text: &str) -> Result<LoadShape, String> {
@@ -115,6 +119,7 @@ pub struct BenchRun {
     pub managers: ManagerGroup,
     pub fleet: WorkerFleet,
     pub report: BenchReport,
+    pub bin_dir: std::path::PathBuf,
     pub scale: f64,
     pub timeout: Duration,
 }
@@ -146,6 +151,7 @@ impl BenchRun {
             LoadShape::Writes => self.writes().await,
             LoadShape::Overload => self.overload().await,
             LoadShape::Burst => self.burst().await,
+            LoadShape::Console => Box::pin(self.console()).await,
         }?;
         self.managers.ensure_running()
     }

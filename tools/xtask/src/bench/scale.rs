@@ -33,6 +33,7 @@ pub(super) fn run(args: &ScaleBenchArgs) -> Result<()> {
 fn build() -> Result<PathBuf> {
     let mut command = cargo::cargo(["build", "--release", "--quiet"]);
     command.args(["--package", "cluster-manager", "--bin", "cluster-manager"]);
+    command.args(["--package", "cluster-ctl", "--bin", "clusterctl"]);
     command.args(["--package", "cluster-scale", "--bin", "cluster-scale"]);
     cargo::run(&mut command)?;
     Ok(cargo::metadata()?.target_directory.join("release"))

@@ -176,7 +176,8 @@ fn shown_command_makes_the_same_request_as_the_button() {
             PauseHost | ResumeHost => ("*.example.com", &[""], &[]),
             Protect => ("db", &["copy", "backups"], &["--yes", "--detach"]),
             BackUp | MoveVolume => ("db/1", &["worker-2"], &["--detach"]),
-            Restore | TakeOver => ("db/1", &[BACKUP_ID], &["--yes", "--detach"]),
+            Restore => ("db/1", &[BACKUP_ID], &["--yes", "--detach"]),
+            TakeOver => ("db/1", &["", "off"], &["--yes", "--detach"]),
         };
         for value in values {
             let (manager, context) = start_manager(script());
