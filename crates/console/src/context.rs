@@ -1,9 +1,11 @@
 //! Everything that rendering one page of one cluster needs.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
+use cluster_pb::control::v1::InUse;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
@@ -26,8 +28,8 @@ pub struct PageContext {
     /// The cluster's time.
     pub now_ms: u64,
     pub time_zone: TimeZone,
-    /// Whether the page is rendered for a live update. Only then may it wait for new measurements.
-    pub is_update: bool,
+    /// The usage of the tasks of the page's service, keyed by id. Only live updates have it.
+    pub task_usage: HashMap<String, InUse>,
     /// Identifies the forms of this page, so that each is executed at most once.
     pub form_token: u64,
 }
@@ -46,7 +48,7 @@ impl PageContext {
             troubles,
             now_ms: clock.now_ms(),
             time_zone,
-            is_update: false,
+            task_usage: HashMap::new(),
             form_token: rand::random(),
         }
     }

@@ -3,19 +3,23 @@
 //! Each message is one HTML element. The script merges it into the element with the same id, or appends its children
 //! if it has the attribute `data-append`. The browser sends nothing.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::ws::{Message, WebSocket};
+use cluster_pb::control::v1::{GetUsageRequest, InUse};
 use futures::{SinkExt as _, StreamExt as _, future};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::context::PageContext;
 use crate::location::Url;
 use crate::log_stream::{self, LogSelection};
-use crate::monitor::pause_after;
+use crate::monitor::{Monitor, pause_after};
 use crate::{Cluster, Console, format, layout, pages};
+
+const TASK_USAGE_INTERVAL: Duration = Duration::from_secs(3);
 
 pub type RegionSender = mpsc::Sender<String>;
 
@@ -53,6 +57,8 @@ pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, so
                 log_stream::follow(&monitor, &selection, &console.time_zone, &sender).await;
             }
         };
+        let (usage_sender, mut task_usage) = watch::channel(HashMap::new());
+        let usage = poll_task_usage(&monitor, url, &usage_sender);
         let regions = async {
             let (mut snapshots, form_token) = (monitor.subscribe(), rand::random());
             let [mut navigation, mut banner, mut content] = [const { String::new() }; 3];
@@ -64,7 +70,11 @@ pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, so
                     snapshot,
                     console.time_zone.clone(),
                 );
-                let context = PageContext { is_update: true, form_token, ..context };
+                let context = PageContext {
+                    task_usage: task_usage.borrow_and_update().clone(),
+                    form_token,
+                    ..context
+                };
                 send_if_changed(
                     &sender,
                     &mut navigation,
@@ -85,14 +95,37 @@ pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, so
                     }
                 }
                 sleep(pause_after(started.elapsed())).await;
-                if snapshots.changed().await.is_err() {
-                    return;
+                tokio::select! {
+                    Ok(()) = snapshots.changed() => {}
+                    Ok(()) = task_usage.changed() => {}
+                    else => return,
                 }
             }
         };
-        future::join(logs, regions).await
+        future::join3(logs, usage, regions).await
     })
     .await;
+}
+
+/// Polls the usage of a service's tasks, if the address is that of a service's first tab. The request makes their workers
+/// measure more often and may wait for them, so it is not part of rendering.
+async fn poll_task_usage(
+    monitor: &Monitor,
+    url: &Url,
+    usage: &watch::Sender<HashMap<String, InUse>>,
+) {
+    let ["c", _, "services", service] = url.segments()[..] else { return };
+    loop {
+        let client = monitor.subscribe().borrow().client.clone();
+        if let Some(mut client) = client {
+            let response = client
+                .get_usage(GetUsageRequest { service: service.to_owned(), ..Default::default() })
+                .await;
+            let tasks = response.unwrap_or_default().tasks.into_iter();
+            usage.send_replace(tasks.filter_map(|task| Some((task.id, task.in_use?))).collect());
+        }
+        sleep(TASK_USAGE_INTERVAL).await;
+    }
 }
 
 pub async fn update_cluster_list(console: &Console, socket: WebSocket) {

@@ -285,7 +285,10 @@ impl MonitorState {
                 Ok(Vec::new())
             };
             if !warnings.as_ref().is_err_and(|error| error.exit == Exit::Unreachable) {
-                self.update(|snapshot| snapshot.warnings = Some(Arc::new(warnings)));
+                let warnings = Some(Arc::new(warnings));
+                self.snapshot.send_if_modified(|snapshot| {
+                    std::mem::replace(&mut snapshot.warnings, warnings.clone()) != warnings
+                });
             }
             sleep(2 * PROBE_INTERVAL).await;
             let _ = timeout(USAGE_INTERVAL, self.objects_changed.notified()).await;
@@ -308,7 +311,11 @@ impl MonitorState {
                     response.nodes.into_iter().filter_map(|row| Some((row.id, row.in_use?))),
                 );
             }
-            self.update(|snapshot| snapshot.usage = Arc::new(usage));
+            // New numbers appear with the next refresh. Tabs are woken only if more or fewer objects have numbers.
+            self.snapshot.send_if_modified(|snapshot| {
+                std::mem::replace(&mut snapshot.usage, Arc::new(usage)).len()
+                    != snapshot.usage.len()
+            });
             sleep(USAGE_INTERVAL).await;
         }
     }
@@ -325,8 +332,10 @@ impl MonitorState {
                 let request =
                     pb::ListVolumesRequest { stale: true, measured: true, only_sized: !is_full };
                 let volumes = client.list_volumes(request).await.unwrap_or_default().volumes;
-                self.update(|snapshot| {
-                    store_measurements(snapshot, &volumes, requested_at_ms, is_full)
+                self.snapshot.send_if_modified(|snapshot| {
+                    let known_copies = snapshot.copied_until.len();
+                    store_measurements(snapshot, &volumes, requested_at_ms, is_full);
+                    is_full || known_copies != snapshot.copied_until.len()
                 });
             }
             if is_full {

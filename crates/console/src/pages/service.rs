@@ -119,18 +119,14 @@ async fn render_now(context: &PageContext, service: &Service) -> Markup {
         };
         (explanation, cause)
     };
-    let ((explanation, cause), rollback, usage, history) = futures::join!(
-        explained,
-        rollback,
-        slots::task_usage(context, service),
-        graph::fetch(context, name, "")
-    );
+    let ((explanation, cause), rollback, history) =
+        futures::join!(explained, rollback, graph::fetch(context, name, ""));
     html! {
         @if rollback.0.is_empty() || cause.0.is_empty() { (cause) (rollback) } @else { div.split { (cause) (rollback) } }
         (services::render_queue(context, context.objects.queued_changes.iter().filter(|change| change.service == name)))
         (overview::render_troubles(context, |trouble| trouble.section == Section::Services && trouble.service.is_none() && trouble.object == name))
         @match &explanation {
-            Ok(explanation) => (slots::render(context, service, explanation, &usage)),
+            Ok(explanation) => (slots::render(context, service, explanation)),
             Err(error) => (html::failed_region("the tasks", error)),
         }
         (graph::timeline(context, "Timeline", history, |history| graphs(service, history), |event| event.service == name))

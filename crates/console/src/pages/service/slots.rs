@@ -1,11 +1,9 @@
 //! The slots of a service. A *slot* is the position of one replica, which successive tasks fill.
 
-use std::collections::HashMap;
-
 use cluster_client::Error;
 use cluster_client::view::task_name;
 use cluster_input::duration::format_rounded;
-use cluster_pb::control::v1::{ExplainRequest, ExplainResponse, GetUsageRequest, InUse};
+use cluster_pb::control::v1::{ExplainRequest, ExplainResponse, InUse};
 use cluster_pb::types::v1::{Service, Task};
 use maud::{Markup, html};
 
@@ -23,23 +21,6 @@ pub async fn explain(
     context.request(|mut client| async move { client.explain(request).await }).await
 }
 
-/// Returns the usage of the service's tasks, keyed by id. The request makes their workers measure more often, and may
-/// wait for that, so only live updates send it.
-pub async fn task_usage(context: &PageContext, service: &Service) -> HashMap<String, InUse> {
-    if !context.is_update || service.running == 0 {
-        return HashMap::new();
-    }
-    let request = GetUsageRequest { service: service.id.clone(), ..Default::default() };
-    let response =
-        context.request(|mut client| async move { client.get_usage(request).await }).await;
-    response
-        .unwrap_or_default()
-        .tasks
-        .into_iter()
-        .filter_map(|task| Some((task.id, task.in_use?)))
-        .collect()
-}
-
 pub fn memory_limit(service: &Service) -> u64 {
     service
         .spec
@@ -48,12 +29,7 @@ pub fn memory_limit(service: &Service) -> u64 {
         .map_or(0, |limits| limits.memory_bytes)
 }
 
-pub fn render(
-    context: &PageContext,
-    service: &Service,
-    explanation: &ExplainResponse,
-    usage: &HashMap<String, InUse>,
-) -> Markup {
+pub fn render(context: &PageContext, service: &Service, explanation: &ExplainResponse) -> Markup {
     let tasks = explanation.slots.iter().filter_map(|slot| slot.task.as_ref());
     // A slot that was scaled away still has its finished tasks.
     let is_shown = |task: &&Task| {
@@ -69,7 +45,7 @@ pub fn render(
         }
         @if !tasks.is_empty() {
             ul.slots aria-label="Slots" {
-                @for (task, status) in tasks.iter().take(MAX_SLOTS) { (render_slot(context, task, status, usage.get(&task.id))) }
+                @for (task, status) in tasks.iter().take(MAX_SLOTS) { (render_slot(context, task, status, context.task_usage.get(&task.id))) }
             }
         }
         @if hidden > 0 { p.soft { (format::agree(hidden, "more slot is", "more slots are")) " not shown. Slots with a problem come first." } }
