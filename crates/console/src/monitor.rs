@@ -257,13 +257,13 @@ impl MonitorState {
             stream.message().await.map_err(|status| Error::from_status(&status))?
         {
             *cursor = response.cursor;
-            // Tabs are not woken here: the refresh of the objects follows, and both then appear together.
             self.snapshot.send_if_modified(|snapshot| {
-                response
-                    .events
-                    .into_iter()
-                    .for_each(|event| add_event(Arc::make_mut(&mut snapshot.events), event));
-                false
+                let is_changed = !snapshot.has_read_events || !response.events.is_empty();
+                snapshot.has_read_events = true;
+                for event in response.events {
+                    add_event(Arc::make_mut(&mut snapshot.events), event);
+                }
+                is_changed
             });
             self.index_advanced.notify_one();
         }

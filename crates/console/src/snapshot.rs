@@ -43,6 +43,7 @@ pub struct Snapshot {
     pub copied_until: Arc<HashMap<String, (String, u64)>>,
     /// The retained events, oldest first.
     pub events: Arc<VecDeque<Arc<pb::ClusterEvent>>>,
+    pub has_read_events: bool,
     pub events_error: Option<Error>,
 }
 

@@ -72,7 +72,7 @@ pub fn render_list<'a>(
 ) -> Markup {
     let mut events = events.peekable();
     html! {
-        @if events.peek().is_none() { div.body { p.soft { @match &context.snapshot.events_error { Some(error) => (html::error_text(error)), None => "Nothing has happened in the last day.", } } } }
+        @if events.peek().is_none() { div.body { p.soft { @match &context.snapshot.events_error { Some(error) => (html::error_text(error)), None if !context.snapshot.has_read_events => "Loading…", None => "Nothing has happened in the last day.", } } } }
         ol.events {
             @for event in events {
                 li.(tone(event).class()) {
