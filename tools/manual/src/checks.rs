@@ -17,8 +17,8 @@ const SECTIONS: [&str; 4] = ["start", "guides", "concepts", "reference"];
 /// Options of other programs that the manual mentions in its prose.
 const FOREIGN_OPTIONS: &str = "--clean --data-urlencode --destination --disabled-password --gateway --git \
                                --http-socket --http11-socket --locked --mkpath --nodes --path --platform \
-                               --providers --reflink --remove-orphans --runs --seconds --shape --size-mb --tar-path \
-                               --tarball";
+                               --providers --reflink --remove-orphans --runs --scale --seconds --shape --size-mb \
+                               --tar-path --tarball";
 
 pub(crate) fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
