@@ -14,7 +14,7 @@ mod client;
 mod clock;
 pub mod contexts;
 #[doc(hidden)] // These texts are shared by `clusterctl` and its console, and may change in any release.
-#[allow(missing_docs)]
+#[allow(missing_docs)] // The module is not part of the documented API.
 pub mod describe;
 mod error;
 pub mod ssh;
