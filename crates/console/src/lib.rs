@@ -12,6 +12,7 @@
 pub mod actions;
 mod assets;
 mod context;
+mod data_loss;
 mod format;
 mod graph;
 mod guard;

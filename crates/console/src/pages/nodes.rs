@@ -5,9 +5,10 @@ use cluster_pb::types::v1::{Node, Task};
 use cluster_wire::states::{HasState as _, NodeAvailability, NodeState};
 use maud::{Markup, html};
 
-use super::{Page, map, overview, volumes};
+use super::{Page, map, overview};
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
+use crate::data_loss;
 use crate::graph::{self, Graph};
 use crate::html::{self, Status, Tone};
 use crate::layout::Section;
@@ -127,9 +128,9 @@ pub async fn render_node(context: &PageContext, name: &str) -> Page {
         context
             .objects
             .service(&task.service_name)
-            .filter(|service| volumes::writes_to_bind(context, service))
+            .filter(|service| data_loss::writes_to_bind(context, service))
     });
-    let loss = volumes::worst_loss(context, name, bind_user);
+    let loss = data_loss::worst_loss(context, name, bind_user);
     let content = html! {
         (html::object_title(path, name, Some(&status::of_node(node)), details, buttons))
         (overview::render_troubles(context, |trouble| trouble.section == Section::Nodes && trouble.object == name))

@@ -9,10 +9,11 @@ use cluster_pb::control::v1::{ListBackupsRequest, ListBackupsResponse, Volume, V
 use cluster_wire::states::{CopyStatus, HasState as _, NodeAvailability, NodeState};
 use maud::{Markup, html};
 
-use super::volumes::{self, PartLoss};
+use super::volumes;
 use super::{Page, overview};
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
+use crate::data_loss::{self, PartLoss};
 use crate::format;
 use crate::html::{self, ROWS_PER_PAGE};
 use crate::layout::Section;
@@ -50,7 +51,7 @@ pub fn render(context: &PageContext, name: &str) -> Page {
         protection.backup_every_ms.is_none().then_some("backups")
     };
     let buttons = html! {
-        @if let Some(value) = missing.filter(|_| !volume.plain && !volumes::is_external(volume)) { (actions::button(context, "Protect", &Action::new(ActionKind::Protect, name, value), false)) }
+        @if let Some(value) = missing.filter(|_| !volume.plain && !data_loss::is_external(volume)) { (actions::button(context, "Protect", &Action::new(ActionKind::Protect, name, value), false)) }
     };
     let (parts, footer) = html::paginate(&context.url, &volume.parts, PARTS_PER_PAGE);
     let losses: Vec<PartLoss<'_>> =

@@ -1,0 +1,76 @@
+//! The requests that read a cluster's objects for its snapshot.
+
+use cluster_client::{Client, Error};
+use cluster_pb::control::v1 as pb;
+use cluster_wire::states::{HasState as _, NodeRole};
+use tokio::time::timeout;
+
+use super::PROBE_INTERVAL;
+use crate::snapshot::ClusterObjects;
+
+/// Returns a client of a manager that has a leader, because the manager in use may be the only one without.
+pub async fn find_leader(mut client: Client) -> Option<Client> {
+    client.leave_manager();
+    read_settings(&mut client, false).await.ok().map(|_| client)
+}
+
+/// This is the cheapest read that returns the log index.
+pub async fn read_settings(
+    client: &mut Client,
+    stale: bool,
+) -> Result<pb::GetDataSettingsResponse, Error> {
+    client.get_data_settings(pb::GetDataSettingsRequest { stale }).await
+}
+
+/// Prefers the leader's list of managers, because only that has their versions and their load.
+async fn read_cluster(
+    client: &mut Client,
+    has_leader: bool,
+) -> Result<pb::GetClusterResponse, Error> {
+    let request = |stale| pb::GetClusterRequest { stale, ..Default::default() };
+    if has_leader
+        && let Ok(Ok(cluster)) = timeout(PROBE_INTERVAL, client.get_cluster(request(false))).await
+    {
+        return Ok(cluster);
+    }
+    client.get_cluster(request(true)).await
+}
+
+/// Reads the manager's own state, which is current after a linearizable read.
+pub async fn read_objects(
+    client: &Client,
+    data_settings: pb::GetDataSettingsResponse,
+    has_leader: bool,
+) -> ClusterObjects {
+    let [mut c1, mut c2, mut c3, mut c4, mut c5, mut c6, mut c7] =
+        std::array::from_fn(|_| client.clone());
+    let (cluster, services, nodes, queued_changes, routes, volumes, alerts) = futures::join!(
+        read_cluster(&mut c1, has_leader),
+        c2.all_services(true),
+        c3.all_nodes(true),
+        c4.queued_changes(true),
+        c5.all_routes("", true),
+        c6.list_volumes(pb::ListVolumesRequest { stale: true, measured: false, only_sized: false }),
+        c7.list_alerts(pb::ListAlertsRequest { stale: true, instant: true }),
+    );
+    fn or_empty<T: Default>(
+        name: &'static str,
+        list: Result<T, Error>,
+        errors: &mut Vec<(&'static str, Error)>,
+    ) -> T {
+        list.map_err(|error| errors.push((name, error))).unwrap_or_default()
+    }
+    let mut errors = Vec::new();
+    let nodes = or_empty("nodes", nodes, &mut errors);
+    ClusterObjects {
+        cluster: or_empty("managers", cluster, &mut errors),
+        services: or_empty("services", services, &mut errors),
+        workers: nodes.into_iter().filter(|node| node.is(NodeRole::Worker)).collect(),
+        queued_changes: or_empty("queued changes", queued_changes, &mut errors),
+        routes: or_empty("routes", routes, &mut errors).routes,
+        volumes: or_empty("volumes", volumes, &mut errors).volumes,
+        alerts: or_empty("alerts", alerts, &mut errors).troubles,
+        data_settings,
+        errors,
+    }
+}
