@@ -226,7 +226,12 @@ fn open_browser(link: &str) -> Result<NamedTempFile, String> {
     // In its own process group, a browser that this starts survives Ctrl-C.
     let mut child =
         command.process_group(0).spawn().map_err(|error| format!("{program}: {error}"))?;
-    std::thread::spawn(move || child.wait());
+    std::thread::spawn(move || {
+        if let Some(status) = child.wait().ok().filter(|status| !status.success()) {
+            let message = format!("{program} failed ({status}); open the link above in a browser");
+            drop(writeln!(std::io::stderr(), "{message}"));
+        }
+    });
     Ok(page)
 }
 
