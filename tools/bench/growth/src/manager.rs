@@ -164,6 +164,7 @@ async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()
     count!("ListManagers", list_managers(pb::ListManagersRequest::default()).managers >= 1);
     count!("GetCluster", get_cluster(pb::GetClusterRequest::default()).managers >= 1);
     count!("GetUsage", get_usage(pb::GetUsageRequest::default()).services >= services);
+    count!("GetHistory", get_history(pb::GetHistoryRequest::default()).points >= 1);
     cluster.control.list_warnings(pb::ListWarningsRequest::default()).await?;
     end_case("ListWarnings");
     let metrics = cluster_manager::metrics::render(cluster.manager.context()).await;

@@ -1,7 +1,7 @@
 //! A simulated worker, with a real session and fake containers.
 //!
 //! It follows the protocol of `cluster-worker` (hello, heartbeats, status reports that are resent until acknowledged,
-//! endpoint acknowledgements, failover to the next manager) and accepts the same messages. It persists nothing, and
+//! endpoint acknowledgements, usage, failover to the next manager) and accepts the same messages. It persists nothing, and
 //! only counts endpoint updates.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -13,10 +13,11 @@ use cluster_identity::{
 };
 use cluster_model::ClusterVersion;
 use cluster_model::{ObservedState, StatusReport, TaskId};
+use cluster_pb::control::v1::InUse;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
-use cluster_pb::dispatcher::v1::manager_message::Item as Heard;
-use cluster_pb::dispatcher::v1::worker_message::Item as Said;
+use cluster_pb::dispatcher::v1::manager_message::Item as FromManager;
+use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::dispatch::report_to_pb;
@@ -42,6 +43,7 @@ const PING_PERIOD: Duration = Duration::from_millis(1100);
 const PING_TIMEOUT: Duration = Duration::from_millis(600);
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1500);
 const HEARTBEAT_PERIOD: Duration = Duration::from_secs(1);
+const USAGE_PERIOD: Duration = Duration::from_secs(10);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const REPORTS_IN_FLIGHT_MAX: usize = 4;
@@ -176,7 +178,8 @@ impl SimulatedWorker {
             lacks_btrfs: false,
             metrics_port: None,
         };
-        out.try_send(pb::WorkerMessage { item: Some(Said::Hello(hello)) }).map_err(|_| false)?;
+        out.try_send(pb::WorkerMessage { item: Some(ToManager::Hello(hello)) })
+            .map_err(|_| false)?;
         let mut client =
             DispatcherClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let opened = client.session(ReceiverStream::new(receiver));
@@ -200,11 +203,12 @@ impl SimulatedWorker {
         let mut heartbeats = 0;
         let mut period = HEARTBEAT_PERIOD;
         let mut next_heartbeat = Instant::now() + period.mul_f64(self.rng.random_range(0.0..1.0));
+        let mut next_usage = next_heartbeat;
         loop {
             let send = |item| out.try_send(pb::WorkerMessage { item: Some(item) }).is_ok();
             while !self.unreported.is_empty() && self.in_flight.len() < REPORTS_IN_FLIGHT_MAX {
                 reports += 1;
-                if !send(Said::Report(self.build_report(reports))) {
+                if !send(ToManager::Report(self.build_report(reports))) {
                     return false;
                 }
             }
@@ -215,14 +219,14 @@ impl SimulatedWorker {
                     self.last_received = Instant::now();
                     self.shared.timeline.record_message(message_kind(&message));
                     match message.item {
-                        Some(Heard::Welcome(welcome)) => {
+                        Some(FromManager::Welcome(welcome)) => {
                             period = Duration::from_millis(welcome.heartbeat_period_ms.max(50));
                         }
-                        Some(Heard::Assignments(message)) => self.apply_assignments(message),
-                        Some(Heard::Reported(reported)) => self.on_acknowledged(reported.sequence),
-                        Some(Heard::Endpoints(message)) if !message.more => {
+                        Some(FromManager::Assignments(message)) => self.apply_assignments(message),
+                        Some(FromManager::Reported(reported)) => self.on_acknowledged(reported.sequence),
+                        Some(FromManager::Endpoints(message)) if !message.more => {
                             let endpoints_version = message.version;
-                            if !send(Said::Acknowledge(pb::Acknowledge { endpoints_version })) {
+                            if !send(ToManager::Acknowledge(pb::Acknowledge { endpoints_version })) {
                                 return false;
                             }
                         }
@@ -241,13 +245,36 @@ impl SimulatedWorker {
                 () = tokio::time::sleep_until(next_heartbeat) => {
                     heartbeats += 1;
                     let heartbeat = pb::Heartbeat { trouble: String::new(), sequence: heartbeats };
-                    if !send(Said::Heartbeat(heartbeat)) {
+                    if !send(ToManager::Heartbeat(heartbeat)) {
                         return false;
+                    }
+                    if next_usage <= next_heartbeat {
+                        next_usage = next_heartbeat + USAGE_PERIOD;
+                        if !send(ToManager::Usage(self.measure_usage())) {
+                            return false;
+                        }
                     }
                     next_heartbeat = Instant::now() + period.mul_f64(self.rng.random_range(0.9..=1.0));
                 }
             }
         }
+    }
+
+    /// Returns random figures for the host and for each service with a running task.
+    fn measure_usage(&mut self) -> pb::Usage {
+        let mut counts = BTreeMap::new();
+        for task in self.tasks.values().filter(|task| task.state == ObservedState::Running) {
+            *counts.entry(task.assignment.service.0).or_default() += 1;
+        }
+        let mut sample = || {
+            let cpu_microcores = self.rng.random_range(0..1_000_000);
+            Some(InUse { cpu_microcores, memory_bytes: 64 << 20, ..Default::default() })
+        };
+        let services = counts
+            .into_iter()
+            .map(|(id, count)| pb::UsageSum { id, count, in_use: sample() })
+            .collect();
+        pb::Usage { services, machine: sample(), ..Default::default() }
     }
 
     fn apply_assignments(&mut self, message: pb::Assignments) {
@@ -373,11 +400,11 @@ impl SimulatedWorker {
 /// Returns the index of the message's kind in [`crate::timeline::MESSAGE_METRICS`].
 fn message_kind(message: &pb::ManagerMessage) -> usize {
     match message.item {
-        Some(Heard::Assignments(_)) => 0,
-        Some(Heard::Reported(_)) => 1,
-        Some(Heard::Endpoints(_)) => 2,
-        Some(Heard::Withdrawn(_)) => 3,
-        Some(Heard::Heard(_)) => 4,
+        Some(FromManager::Assignments(_)) => 0,
+        Some(FromManager::Reported(_)) => 1,
+        Some(FromManager::Endpoints(_)) => 2,
+        Some(FromManager::Withdrawn(_)) => 3,
+        Some(FromManager::Heard(_)) => 4,
         _ => 5,
     }
 }

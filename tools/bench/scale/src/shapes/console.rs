@@ -148,7 +148,23 @@ impl BenchRun {
         }
         self.report.put("change_visible_s", median(delays), "s");
         drop(tab);
-        self.measure_idle_tabs(&session).await
+        self.measure_idle_tabs(&session).await?;
+        if self.managers.addresses().len() > 2 {
+            self.measure_failover(&session).await?;
+        }
+        Ok(())
+    }
+
+    /// Measures from the leader's death until a tab shows a change that was made afterwards.
+    async fn measure_failover(&mut self, session: &ConsoleSession) -> Result<()> {
+        let mut tab = session.open_tab("/services/app-1").await?;
+        let leader = self.managers.leader_index().await?;
+        let started = Instant::now();
+        self.managers.kill(leader)?;
+        self.managers.api.update("app-1", |spec| spec.replicas = 11).await?;
+        wait_for_text(&mut tab, " of 11 ready").await?;
+        self.report.put("live_after_failover_s", started.elapsed().as_secs_f64(), "s");
+        Ok(())
     }
 
     async fn measure_pages(&mut self, session: &ConsoleSession) -> Result<()> {
