@@ -19,11 +19,13 @@ use std::time::{Duration, Instant};
 
 use cluster_identity::{Context, TlsClient, TlsIdentity, find_connect_error};
 use cluster_model::ClusterVersion;
+use cluster_model::rights::Rights;
 use cluster_pb::VersionRequirement;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::exec_request::Item;
 use cluster_wire::error::code_of;
+use cluster_wire::rights::rights_from_pb;
 use cluster_wire::{Code, contacts, time, version};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
@@ -336,6 +338,21 @@ impl Client {
         let outcome = tokio::time::timeout(REVOCATION_CHECK_TIMEOUT, probe).await;
         let probe_error = outcome.ok().and_then(Result::err);
         Err(probe_error.filter(|error| error.code == Some(Code::Revoked)).unwrap_or(original))
+    }
+
+    /// Returns the user's name and rights. Managers before 0.4.0 have only admins, and do not report the name.
+    #[doc(hidden)]
+    pub async fn caller(&mut self) -> Result<(String, Rights), Error> {
+        if self.manager_version.is_some_and(|version| version < ClusterVersion::V0_4) {
+            return Ok((String::new(), Rights::ADMIN));
+        }
+        match self.get_caller(pb::GetCallerRequest {}).await {
+            Ok(pb::GetCallerResponse { name, rights: Some(rights) }) => {
+                Ok((name, rights_from_pb(rights).map_err(|error| Error::caused(&error))?))
+            }
+            Err(error) if error.code != Some(Code::OlderManager) => Err(error),
+            _ => Ok((String::new(), Rights::ADMIN)),
+        }
     }
 
     /// Starts a program in a task, and returns its input and output streams. The streams do not fail over to another

@@ -2,6 +2,8 @@
 // and pages can be read without this script.
 
 const MAX_LOG_LINES = 5000;
+// The server sends a heartbeat every 4 s.
+const MAX_SILENCE_MS = 12000;
 const RECONNECT_DELAY_MS = 1000;
 const TYPING_DELAY_MS = 150;
 
@@ -18,6 +20,12 @@ function merge(element, content) {
 async function signIn(key) {
   // A link from another site arrives without the cookie, but a request from this page has it.
   const isSignedIn = async () => (await fetch(location.pathname, { method: "HEAD" })).status !== 401;
+  const form = document.getElementById("sign-in");
+  if (key && "needsClick" in form.dataset) {
+    form.elements.key.value = key;
+    form.querySelector("button").focus();
+    return;
+  }
   if (key) await fetch("/sign-in", { method: "POST", body: new URLSearchParams({ key }), redirect: "manual" });
   if (await isSignedIn()) location.replace(location.href);
   else if (key) document.getElementById("refused").hidden = false;
@@ -47,7 +55,9 @@ function applyUpdate(html) {
 function showDisconnected() {
   const message = document.createElement("p");
   message.className = "banner bad offline";
-  message.textContent = "The console does not answer. Is clusterctl console still running?";
+  // Only the shared console uses HTTPS.
+  const advice = location.protocol === "https:" ? "If you were signed out, reload the page." : "Is clusterctl console still running?";
+  message.textContent = `The console does not answer. ${advice}`;
   (document.getElementById("banner") ?? document.getElementById("content"))?.replaceChildren(message);
   document.getElementById("connection")?.replaceChildren();
 }
@@ -59,9 +69,15 @@ function keepLive() {
   function update() {
     if (isNeeded() && !socket) {
       const opened = (socket = new WebSocket(location.href.replace(/^http/, "ws")));
-      opened.onmessage = (event) => applyUpdate(event.data);
+      let silence = setTimeout(() => opened.onclose(), MAX_SILENCE_MS);
+      opened.onmessage = (event) => {
+        clearTimeout(silence);
+        silence = setTimeout(opened.onclose, MAX_SILENCE_MS);
+        if (event.data) applyUpdate(event.data);
+      };
       opened.onclose = () => {
         if (socket !== opened) return;
+        opened.close();
         socket = null;
         setTimeout(() => (socket?.readyState === WebSocket.OPEN ? null : showDisconnected()), 2 * RECONNECT_DELAY_MS);
         setTimeout(update, RECONNECT_DELAY_MS);

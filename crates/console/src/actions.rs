@@ -8,6 +8,7 @@
 
 mod forecast;
 mod node_and_host;
+mod proposal;
 mod service;
 mod sheet;
 mod volume;
@@ -64,12 +65,14 @@ action_kinds! {
     MoveVolume: "move",
     Restore: "restore",
     TakeOver: "takeover",
+    Approve: "approve",
+    Reject: "reject",
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Action {
     pub kind: ActionKind,
-    /// The name of a service, node, host or volume, or `VOLUME/PART`.
+    /// The name of a service, node, host or volume, `VOLUME/PART`, or the number of a proposal.
     pub target: String,
     /// The argument, such as a number of replicas, a tag, a revision, a node or a backup's id.
     pub value: String,
@@ -104,6 +107,7 @@ pub enum ActionRequest {
     MoveVolume(pb::MoveVolumeRequest),
     Restore(Box<pb::RestoreVolumeRequest>),
     TakeOver(pb::TakeOverVolumeRequest),
+    Decide(pb::DecideProposalRequest),
 }
 
 /// One line of a sheet.
@@ -174,6 +178,7 @@ impl Action {
     fn object_url(&self, context: &PageContext) -> Url {
         match self.kind {
             ActionKind::RemoveService => context.link(&["services"]),
+            ActionKind::Approve | ActionKind::Reject => context.link(&["proposals", &self.target]),
             ActionKind::Drain | ActionKind::Undrain => context.link(&["nodes", &self.target]),
             ActionKind::PauseHost | ActionKind::ResumeHost => context.link(&["routes"]),
             ActionKind::Protect
@@ -201,6 +206,9 @@ impl Action {
             | ActionKind::MoveVolume
             | ActionKind::Restore
             | ActionKind::TakeOver => Box::pin(volume::plan(self, client)).await,
+            ActionKind::Approve | ActionKind::Reject => {
+                Box::pin(proposal::plan(self, client)).await
+            }
             _ => Box::pin(service::plan(self, client)).await,
         }
     }
@@ -221,6 +229,7 @@ impl ActionRequest {
             | Self::UpdateVolume(_)
             | Self::BackUp(_)
             | Self::Restore(_)
+            | Self::Decide(_)
             | Self::TakeOver(_) => return None,
         })
     }
@@ -240,6 +249,7 @@ impl ActionRequest {
             Self::BackUp(request) => client.back_up_volume(request).await.map(drop),
             Self::MoveVolume(request) => client.move_volume(request).await.map(drop),
             Self::Restore(request) => client.restore_volume(*request).await.map(drop),
+            Self::Decide(request) => client.decide_proposal(request).await.map(drop),
             Self::TakeOver(request) => client.take_over_volume(request).await.map(drop),
         }
         .map(|()| Vec::new())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
+use cluster_model::rights::UserRole;
 use cluster_pb::control::v1::InUse;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -73,6 +74,10 @@ impl PageContext {
 
     pub fn has_leader(&self) -> bool {
         self.snapshot.connection == Connection::Live
+    }
+
+    pub fn is_read_only(&self) -> bool {
+        self.objects.role.is_some_and(|role| role < UserRole::Operator)
     }
 
     /// Returns a reassuring heading only if everything has been read, because a list that failed looks empty.

@@ -56,18 +56,28 @@ impl Guard {
     }
 
     pub fn is_signed_in(&self, headers: &HeaderMap) -> bool {
-        let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
-        lines.flat_map(|line| line.split(';')).any(|cookie| is_equal(&self.cookie, cookie.trim()))
+        cookies(headers).any(|cookie| is_equal(&self.cookie, cookie))
     }
 
-    /// Returns whether the request is for our host and, unless it only reads, comes from one of our pages.
     pub fn is_own_request(&self, method: &Method, headers: &HeaderMap) -> bool {
-        let has =
-            |name: HeaderName, value: &str| headers.get(name).is_some_and(|actual| actual == value);
-        let only_reads =
-            matches!(*method, Method::GET | Method::HEAD) && !headers.contains_key(header::UPGRADE);
-        has(header::HOST, &self.authority) && (only_reads || has(header::ORIGIN, &self.origin()))
+        is_own_request("http", &self.authority, method, headers)
     }
+}
+
+/// Returns the cookies of a request, each as `NAME=VALUE`.
+pub fn cookies(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let lines = headers.get_all(header::COOKIE).iter().filter_map(|line| line.to_str().ok());
+    lines.flat_map(|line| line.split(';')).map(str::trim)
+}
+
+/// Returns whether the request is for `authority` and, unless it only reads, comes from one of its pages.
+pub fn is_own_request(scheme: &str, authority: &str, method: &Method, headers: &HeaderMap) -> bool {
+    let has =
+        |name: HeaderName, value: &str| headers.get(name).is_some_and(|actual| actual == value);
+    let only_reads =
+        matches!(*method, Method::GET | Method::HEAD) && !headers.contains_key(header::UPGRADE);
+    has(header::HOST, authority)
+        && (only_reads || has(header::ORIGIN, &format!("{scheme}://{authority}")))
 }
 
 /// Adds the security headers, unless the handler has set them.

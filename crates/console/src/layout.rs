@@ -17,16 +17,18 @@ pub enum Section {
     Volumes,
     Nodes,
     Events,
+    Proposals,
 }
 
 impl Section {
-    const ALL: [(Self, Icon); 6] = [
+    const ALL: [(Self, Icon); 7] = [
         (Self::Overview, Icon::Home),
         (Self::Services, Icon::Box),
         (Self::Routes, Icon::Globe),
         (Self::Volumes, Icon::Disk),
         (Self::Nodes, Icon::Server),
         (Self::Events, Icon::Pulse),
+        (Self::Proposals, Icon::Tick),
     ];
 
     pub fn path(self) -> &'static str {
@@ -37,6 +39,7 @@ impl Section {
             Self::Volumes => "volumes",
             Self::Nodes => "nodes",
             Self::Events => "events",
+            Self::Proposals => "proposals",
         }
     }
 
@@ -80,6 +83,9 @@ pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
         "tasks" | "logs" | "shell" => Section::Services.path(),
         path => path,
     };
+    let has_entry = |(section, _): &(Section, Icon)| {
+        *section != Section::Proposals || !context.objects.proposals.is_empty()
+    };
     let name = html! {
         (logo())
         span {
@@ -96,11 +102,12 @@ pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
             }
             a.find href=(context.link(&["find"])) data-dialog { (Icon::Search) span { "Go to…" } kbd { "/" } }
             nav aria-label="Pages" {
-                @for (section, icon) in Section::ALL {
+                @for (section, icon) in Section::ALL.into_iter().filter(has_entry) {
                     a href=(context.link(&[section.path()])) aria-current=[(section.path() == current).then_some("page")] {
                         (icon) (section.label()) (trouble_count(context, section))
                     }
                 }
+                @if let Some(account) = &context.cluster.account { a href="/account" { (Icon::User) span.name { (account.name) } } }
             }
             div.me {
                 small { (context.objects.cluster.version) }

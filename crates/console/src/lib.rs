@@ -4,6 +4,7 @@
 //! cluster. It opens no socket either: the caller passes a listener to [`serve`].
 //!
 //! - `guard` signs browsers in and rejects the requests of other sites, and `server` routes the remaining requests.
+//! - `shared` does the same for the shared console, which managers serve to several users.
 //! - `monitor` keeps one `snapshot` of each cluster up to date, which all open tabs share.
 //! - `pages` renders a `location`, with the components of `html` and `graph`, inside the frame of `layout`.
 //! - `actions` turns a button into a request, its forecast and the equivalent command.
@@ -24,6 +25,7 @@ mod log_stream;
 mod monitor;
 mod pages;
 mod server;
+pub mod shared;
 mod shell;
 mod snapshot;
 mod status;
@@ -59,6 +61,8 @@ pub struct Cluster {
     command_flags: Vec<String>,
     monitor: SharedMonitor,
     actions: ActionLog,
+    /// The signed-in user, in the shared console.
+    account: Option<shared::Account>,
 }
 
 impl Cluster {
@@ -69,6 +73,7 @@ impl Cluster {
             command_flags,
             monitor: SharedMonitor::new(open_client),
             actions: ActionLog::default(),
+            account: None,
         }
     }
 
@@ -77,22 +82,35 @@ impl Cluster {
     }
 }
 
-/// A console for one user.
-pub struct Console {
+/// The pages of one user.
+struct Site {
     clusters: Vec<Arc<Cluster>>,
     time_zone: TimeZone,
-    guard: Guard,
     sockets: Arc<Semaphore>,
+}
+
+impl Site {
+    fn new(clusters: Vec<Cluster>, time_zone: TimeZone, max_sockets: usize) -> Arc<Self> {
+        Arc::new(Self {
+            clusters: clusters.into_iter().map(Arc::new).collect(),
+            time_zone,
+            sockets: Arc::new(Semaphore::new(max_sockets)),
+        })
+    }
+}
+
+/// The local console, for one user.
+pub struct Console {
+    site: Arc<Site>,
+    guard: Guard,
 }
 
 impl Console {
     /// `authority` is the host and port under which browsers reach the console. Requests for other hosts are rejected.
     pub fn new(authority: String, clusters: Vec<Cluster>, time_zone: TimeZone) -> Arc<Self> {
         Arc::new(Self {
-            clusters: clusters.into_iter().map(Arc::new).collect(),
-            time_zone,
+            site: Site::new(clusters, time_zone, MAX_SOCKETS),
             guard: Guard::new(authority),
-            sockets: Arc::new(Semaphore::new(MAX_SOCKETS)),
         })
     }
 

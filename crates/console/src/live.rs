@@ -1,7 +1,7 @@
 //! Live updates. A visible tab opens a WebSocket to its own address, and receives the regions that have changed.
 //!
 //! Each message is one HTML element. The script merges it into the element with the same id, or appends its children
-//! if it has the attribute `data-append`. The browser sends nothing.
+//! if it has the attribute `data-append`. An empty message is a heartbeat. The browser sends nothing.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,15 +11,17 @@ use axum::extract::ws::{Message, WebSocket};
 use cluster_pb::control::v1::{GetUsageRequest, InUse};
 use futures::{SinkExt as _, StreamExt as _, future};
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::context::PageContext;
 use crate::location::Url;
 use crate::log_stream::{self, LogSelection};
 use crate::monitor::{Monitor, pause_after};
-use crate::{Cluster, Console, format, layout, pages};
+use crate::{Cluster, Site, format, layout, pages};
 
 const TASK_USAGE_INTERVAL: Duration = Duration::from_secs(3);
+/// Scripts cannot see pings. Without heartbeats, a page whose worker has died would show old data as live.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 
 pub type RegionSender = mpsc::Sender<String>;
 
@@ -28,7 +30,9 @@ async fn serve<F: Future>(socket: WebSocket, produce: impl FnOnce(RegionSender) 
     let (mut sink, mut incoming) = socket.split();
     let (sender, mut receiver) = mpsc::channel::<String>(1);
     let send = async {
-        while let Some(html) = receiver.recv().await {
+        while let Some(html) =
+            timeout(HEARTBEAT_INTERVAL, receiver.recv()).await.unwrap_or(Some(String::new()))
+        {
             sink.send(Message::text(html)).await.ok()?;
         }
         Some(())
@@ -49,12 +53,12 @@ async fn send_if_changed(sender: &RegionSender, last: &mut String, region: maud:
     }
 }
 
-pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, socket: WebSocket) {
+pub async fn update_page(site: &Site, cluster: Arc<Cluster>, url: &Url, socket: WebSocket) {
     let monitor = cluster.monitor.get();
     serve(socket, |sender| async move {
         let logs = async {
             if let Some(selection) = LogSelection::from_url(url) {
-                log_stream::follow(&monitor, &selection, &console.time_zone, &sender).await;
+                log_stream::follow(&monitor, &selection, &site.time_zone, &sender).await;
             }
         };
         let (usage_sender, mut task_usage) = watch::channel(HashMap::new());
@@ -68,7 +72,7 @@ pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, so
                     cluster.clone(),
                     url.clone(),
                     snapshot,
-                    console.time_zone.clone(),
+                    site.time_zone.clone(),
                 );
                 let context = PageContext {
                     task_usage: task_usage.borrow_and_update().clone(),
@@ -78,7 +82,7 @@ pub async fn update_page(console: &Console, cluster: Arc<Cluster>, url: &Url, so
                 send_if_changed(
                     &sender,
                     &mut navigation,
-                    layout::navigation(&context, console.clusters.len()),
+                    layout::navigation(&context, site.clusters.len()),
                 )
                 .await;
                 send_if_changed(&sender, &mut banner, layout::banner(&context)).await;
@@ -128,11 +132,11 @@ async fn poll_task_usage(
     }
 }
 
-pub async fn update_cluster_list(console: &Console, socket: WebSocket) {
+pub async fn update_cluster_list(site: &Site, socket: WebSocket) {
     serve(socket, |sender| async move {
         let mut content = String::new();
         while !sender.is_closed() {
-            send_if_changed(&sender, &mut content, pages::clusters::render(console).await).await;
+            send_if_changed(&sender, &mut content, pages::clusters::render(site).await).await;
             sleep(Duration::from_millis(500)).await;
         }
     })

@@ -7,6 +7,7 @@ mod logs;
 mod map;
 mod nodes;
 mod overview;
+mod proposals;
 mod routes;
 mod service;
 mod services;
@@ -50,6 +51,7 @@ pub fn is_live(url: &Url) -> bool {
         url.segments().get(2..).unwrap_or_default(),
         ["action" | "find" | "logs" | "shell", ..]
             | ["services", _, "logs"]
+            | ["proposals", _]
             | ["volumes", _, "backups", _]
     )
 }
@@ -78,6 +80,8 @@ pub fn render(context: &PageContext) -> BoxFuture<'_, Page> {
             ["nodes"] => nodes::render_list(context),
             ["nodes", name] => nodes::render_node(context, name).boxed().await,
             ["events"] => events::render(context),
+            ["proposals"] => proposals::render_list(context),
+            ["proposals", number] => proposals::render_proposal(context, number).boxed().await,
             ["find"] => find::render(context),
             ["action"] => match Action::from_query(&context.url) {
                 Some(action) => {

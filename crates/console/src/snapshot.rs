@@ -6,6 +6,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use cluster_client::{Client, Error};
+use cluster_model::rights::UserRole;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::{ContainerSpec, Node, Service};
 use cluster_values::stack::STACK_LABEL;
@@ -58,6 +59,9 @@ pub struct ClusterObjects {
     pub volumes: Vec<pb::Volume>,
     pub data_settings: pb::GetDataSettingsResponse,
     pub alerts: Vec<pb::Trouble>,
+    pub proposals: Vec<pb::Proposal>,
+    /// The user's role, or `None` if it could not be read.
+    pub role: Option<UserRole>,
     /// The lists that could not be read and are therefore empty, each with its error.
     pub errors: Vec<(&'static str, Error)>,
 }

@@ -74,7 +74,7 @@ async fn link_works_once_for_a_minute_and_until_the_next_link() {
 }
 
 #[tokio::test]
-async fn strangers_and_other_sites_are_refused() {
+async fn unauthenticated_and_other_sites_are_refused() {
     let console = console();
     let cookie = sign_in(&console, &console.sign_in_link(None)).await.unwrap();
     let cookie = ("cookie", cookie.split(';').next().unwrap());

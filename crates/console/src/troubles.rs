@@ -5,6 +5,7 @@ use std::collections::HashSet;
 
 use cluster_client::Error;
 use cluster_model::alerts::{AlertKind, WarningKind};
+use cluster_model::proposal::ProposalStatus;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::Service;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
@@ -48,7 +49,18 @@ pub fn list(
             )
         },
     ));
-    let warnings = warnings.into_iter().flatten().flatten();
+    troubles.extend(
+        objects
+            .proposals
+            .iter()
+            .filter(|proposal| proposal.status == ProposalStatus::Open.name())
+            .map(from_proposal),
+    );
+    let warnings = warnings
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|warning| warning.kind != WarningKind::ProposalWaits.name());
     troubles.extend(
         warnings.map(|warning| from_warning(&warning.kind, &warning.object, &warning.text)),
     );
@@ -59,6 +71,19 @@ pub fn list(
         trouble.service.as_ref().is_none_or(|service| seen.insert(service.clone()))
     });
     troubles
+}
+
+fn from_proposal(proposal: &pb::Proposal) -> Trouble {
+    Trouble {
+        status: Status::new(Tone::Info, "Waits for approval"),
+        section: Section::Proposals,
+        service: None,
+        object: proposal.number.to_string(),
+        heading: format!("Proposal {} of {} waits for approval", proposal.number, proposal.author),
+        text: format::names(&proposal.summary),
+        since_ms: proposal.created_at_ms,
+        alert_kind: None,
+    }
 }
 
 fn about_service(name: &str, status: Status, heading: String, text: &str) -> Trouble {

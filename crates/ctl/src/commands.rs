@@ -20,10 +20,12 @@ pub mod inspect;
 pub mod lab;
 pub mod log_target;
 pub mod manager;
+pub mod mcp;
 pub mod metrics;
 pub mod network;
 pub mod node;
 pub mod port_forward;
+pub mod proposal;
 pub mod ps;
 pub mod registry;
 pub mod route;
@@ -32,6 +34,7 @@ pub mod secrets;
 pub mod service;
 pub mod stack;
 pub mod top;
+pub mod user;
 pub mod version;
 pub mod volume;
 
@@ -148,6 +151,25 @@ pub enum Command {
     /// Manage contexts: the clusters that you connect to
     #[command(subcommand)]
     Context(context::ContextCommand),
+    /// Manage users: the people and programs that may use the cluster, and their rights
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl user create ada --role viewer\n  \
+                       clusterctl user create pipeline --role deployer --stack shop --allow-current\n  \
+                       clusterctl user invite support --role operator --stack shop"
+    )]
+    User(user::UserCommand),
+    /// Approve or reject changes that other users have proposed
+    #[command(
+        subcommand,
+        before_help = "Examples:\n  \
+                       clusterctl service rollback --propose 'revision 14 fails' shop_api\n  \
+                       clusterctl proposal ls\n  \
+                       clusterctl proposal approve 17"
+    )]
+    Proposal(proposal::ProposalCommand),
+    Mcp(mcp::McpArgs),
     /// Run a test cluster on this machine
     #[cfg(target_os = "linux")]
     #[command(subcommand)]
@@ -220,6 +242,9 @@ fn dispatch(command: &Command, invocation: &mut Invocation) -> Result<i32, Error
         Command::Top(args) => block_on(top::run(args, invocation)).map(|()| 0),
         Command::Console(args) => block_on(console::run(args, invocation)).map(|()| 0),
         Command::Explain(args) => block_on(explain::run(args, invocation)).map(|()| 0),
+        Command::User(verb) => block_on(user::run(verb, invocation)).map(|()| 0),
+        Command::Proposal(verb) => block_on(proposal::run(verb, invocation)).map(|()| 0),
+        Command::Mcp(_) => block_on(mcp::run(invocation)).map(|()| 0),
         Command::Context(verb) => block_on(context::run(verb, invocation)).map(|()| 0),
         #[cfg(target_os = "linux")]
         Command::Lab(verb) => lab::run(verb, invocation),

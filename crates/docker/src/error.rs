@@ -48,7 +48,9 @@ impl From<ApiError> for DockerError {
                 return Self::new(StatusCode::CONFLICT, message);
             }
             Code::NotFound => StatusCode::NOT_FOUND,
-            Code::WrongRole | Code::Revoked | Code::NoCertificate => StatusCode::FORBIDDEN,
+            Code::WrongRole | Code::NotPermitted | Code::Revoked | Code::NoCertificate => {
+                StatusCode::FORBIDDEN
+            }
             Code::NoLeader | Code::Stopping | Code::Busy => StatusCode::SERVICE_UNAVAILABLE,
             Code::NotUnderstood | Code::OlderManager | Code::OlderWorker => {
                 StatusCode::NOT_IMPLEMENTED

@@ -105,6 +105,7 @@ async fn to_json(
         let request = pb::ReadConfigRequest { name: file.name.clone(), version: 0 };
         match ctx.control.read_config(request).await {
             Err(failure) if failure.code == Code::NotFound => return Ok(None),
+            Err(failure) if failure.code == Code::NotPermitted => {}
             response => data = Some(STANDARD.encode(response?.content)),
         }
     }

@@ -20,6 +20,9 @@ mod types;
 use cluster_input::image_name;
 use cluster_model::network::AddressRange;
 use cluster_model::spec::DOCKER_API_LABEL;
+pub use cluster_model::spec::{
+    DOCKER_AS_SENT_LABEL as AS_SENT_LABEL, DOCKER_PREVIOUS_LABEL as PREVIOUS_LABEL,
+};
 use cluster_pb::control::v1::{Network, StoredFile};
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
@@ -32,11 +35,6 @@ use self::types::{Labels, Task};
 pub use self::types::{Port, Spec};
 use crate::access::{AccessScope, CallerRights};
 
-/// Service label that records where the spec that a client sent differs from the spec that we derive.
-pub const AS_SENT_LABEL: &str = "cluster.docker-as-sent";
-/// Service label that records which fields outside the task spec were changed by the last update through the Docker
-/// API.
-pub const PREVIOUS_LABEL: &str = "cluster.docker-previous";
 /// `docker stack deploy` records the Compose file's image in this label, and keeps the service's current image as long
 /// as the file matches the label.
 const STACK_IMAGE_LABEL: &str = "com.docker.stack.image";

@@ -1,17 +1,24 @@
 //! Authorization of RPCs. One table, keyed by the RPC's path, lists the allowed roles and is enforced for every request
 //! before its handler runs. A test compares the table with the protobuf descriptors and fails if an RPC has no row.
 //!
+//! A user's role must also reach the row's role. Further checks depend on the objects: `refusals` checks writes,
+//! `visibility` hides the objects of other stacks, and `masks` hides values.
+//!
 //! This layer also limits the number of concurrent user requests. Excess requests are rejected immediately and may be
 //! retried. The limit never applies to worker sessions or to requests between managers.
 
+pub mod masks;
+pub mod refusals;
+mod table;
 pub mod users;
+mod visibility;
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use cluster_identity::{PeerInfo, Role, TlsIdentity, TlsPeer};
 use cluster_model::NodeId;
-use cluster_raft::RaftNode;
+use cluster_model::rights::{Denial, Rights, UserRole};
 use cluster_wire::error::unknown_rpc;
 use cluster_wire::{ApiError, Code};
 use futures::future::{BoxFuture, Either, FutureExt as _, Ready, ready};
@@ -22,7 +29,9 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 use tracing::Instrument as _;
 
+pub use self::table::{ACCESS_TABLE, AccessRule};
 use self::users::{UserAuthorizer, user_name};
+use crate::context::ManagerContext;
 
 /// Maximum number of user requests in flight on one manager. A request takes a few milliseconds without load. With a
 /// higher limit, clients would give up on the additional requests before they are processed.
@@ -30,158 +39,21 @@ pub const USER_REQUESTS_MAX: usize = 512;
 /// Path prefix of the RPCs that users call.
 pub const CONTROL_API_PREFIX: &str = "/cluster.control.v1.Control/";
 
-/// The callers that may use an RPC.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AccessRule {
-    /// No certificate is required, because the request carries its own credentials.
-    Anyone,
-    Roles(&'static [Role]),
-}
-
-const ADMIN: AccessRule = AccessRule::Roles(&[Role::Admin]);
-const WORKER: AccessRule = AccessRule::Roles(&[Role::Worker]);
-const MANAGER: AccessRule = AccessRule::Roles(&[Role::Manager]);
-const NODE: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager]);
-const NODE_OR_ADMIN: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager, Role::Admin]);
-
-/// The access rule of every RPC that the manager serves.
-pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
-    ("/cluster.ca.v1.Ca/ConfirmTrust", NODE),
-    ("/cluster.ca.v1.Ca/Join", AccessRule::Anyone),
-    ("/cluster.ca.v1.Ca/Recover", AccessRule::Anyone),
-    ("/cluster.ca.v1.Ca/Renew", NODE_OR_ADMIN),
-    ("/cluster.control.v1.Control/ChangeManager", ADMIN),
-    ("/cluster.control.v1.Control/CreateFile", ADMIN),
-    ("/cluster.control.v1.Control/CreateNetwork", ADMIN),
-    ("/cluster.control.v1.Control/CreateService", ADMIN),
-    ("/cluster.control.v1.Control/CreateUser", ADMIN),
-    ("/cluster.control.v1.Control/Exec", ADMIN),
-    ("/cluster.control.v1.Control/Explain", ADMIN),
-    ("/cluster.control.v1.Control/Forecast", ADMIN),
-    ("/cluster.control.v1.Control/GetCluster", ADMIN),
-    ("/cluster.control.v1.Control/GetNode", ADMIN),
-    ("/cluster.control.v1.Control/GetSecurity", ADMIN),
-    ("/cluster.control.v1.Control/GetService", ADMIN),
-    ("/cluster.control.v1.Control/GetToken", ADMIN),
-    ("/cluster.control.v1.Control/GetUnlockKey", ADMIN),
-    ("/cluster.control.v1.Control/GetUsage", ADMIN),
-    ("/cluster.control.v1.Control/GetHistory", ADMIN),
-    ("/cluster.control.v1.Control/ListVolumes", ADMIN),
-    ("/cluster.control.v1.Control/CreateVolume", ADMIN),
-    ("/cluster.control.v1.Control/UpdateVolume", ADMIN),
-    ("/cluster.control.v1.Control/RemoveVolume", ADMIN),
-    ("/cluster.control.v1.Control/MoveVolume", ADMIN),
-    ("/cluster.control.v1.Control/ResetVolume", ADMIN),
-    ("/cluster.control.v1.Control/FinishVolume", ADMIN),
-    ("/cluster.control.v1.Control/BackUpVolume", ADMIN),
-    ("/cluster.control.v1.Control/ListBackups", ADMIN),
-    ("/cluster.control.v1.Control/RestoreVolume", ADMIN),
-    ("/cluster.control.v1.Control/CancelRestore", ADMIN),
-    ("/cluster.control.v1.Control/RemoveSetAside", ADMIN),
-    ("/cluster.control.v1.Control/TakeOverVolume", ADMIN),
-    ("/cluster.control.v1.Control/RollBackData", ADMIN),
-    ("/cluster.control.v1.Control/GetDataSettings", ADMIN),
-    ("/cluster.control.v1.Control/UpdateDataSettings", ADMIN),
-    ("/cluster.control.v1.Control/GetBackupKey", ADMIN),
-    ("/cluster.control.v1.Control/GetScraping", ADMIN),
-    ("/cluster.control.v1.Control/UpdateScraping", ADMIN),
-    ("/cluster.control.v1.Control/ListAlerts", ADMIN),
-    ("/cluster.control.v1.Control/ListWarnings", ADMIN),
-    ("/cluster.control.v1.Control/CreateAlertTarget", ADMIN),
-    ("/cluster.control.v1.Control/RemoveAlertTarget", ADMIN),
-    ("/cluster.control.v1.Control/TestAlertTarget", ADMIN),
-    ("/cluster.control.v1.Control/UpdateMailSettings", ADMIN),
-    ("/cluster.control.v1.Control/ListFiles", ADMIN),
-    ("/cluster.control.v1.Control/ListImages", ADMIN),
-    ("/cluster.control.v1.Control/InspectImage", ADMIN),
-    ("/cluster.control.v1.Control/LabelFile", ADMIN),
-    ("/cluster.control.v1.Control/ResolveImage", ADMIN),
-    ("/cluster.control.v1.Control/ListLogins", ADMIN),
-    ("/cluster.control.v1.Control/ListLogTargets", ADMIN),
-    ("/cluster.control.v1.Control/CreateLogTarget", ADMIN),
-    ("/cluster.control.v1.Control/RemoveLogTarget", ADMIN),
-    ("/cluster.control.v1.Control/ListManagers", ADMIN),
-    ("/cluster.control.v1.Control/ListNetworks", ADMIN),
-    ("/cluster.control.v1.Control/ListNodes", ADMIN),
-    ("/cluster.control.v1.Control/ListRevisions", ADMIN),
-    ("/cluster.control.v1.Control/ListServices", ADMIN),
-    ("/cluster.control.v1.Control/ListTasks", ADMIN),
-    ("/cluster.control.v1.Control/ListUsers", ADMIN),
-    ("/cluster.control.v1.Control/LoadImages", ADMIN),
-    ("/cluster.control.v1.Control/ListMissingLayers", ADMIN),
-    ("/cluster.control.v1.Control/Logs", ADMIN),
-    ("/cluster.control.v1.Control/ReadConfig", ADMIN),
-    ("/cluster.control.v1.Control/RemoveFile", ADMIN),
-    ("/cluster.control.v1.Control/RemoveImages", ADMIN),
-    ("/cluster.control.v1.Control/RemoveNetwork", ADMIN),
-    ("/cluster.control.v1.Control/RemoveNode", ADMIN),
-    ("/cluster.control.v1.Control/RemoveService", ADMIN),
-    ("/cluster.control.v1.Control/ListQueuedChanges", ADMIN),
-    ("/cluster.control.v1.Control/WithdrawQueuedChanges", ADMIN),
-    ("/cluster.control.v1.Control/RevokeUser", ADMIN),
-    ("/cluster.control.v1.Control/RollBackService", ADMIN),
-    ("/cluster.control.v1.Control/RotateCa", ADMIN),
-    ("/cluster.control.v1.Control/SaveSnapshot", ADMIN),
-    ("/cluster.control.v1.Control/SetLogin", ADMIN),
-    ("/cluster.control.v1.Control/SteerRollout", ADMIN),
-    ("/cluster.control.v1.Control/UpdateCluster", ADMIN),
-    ("/cluster.control.v1.Control/UpdateFile", ADMIN),
-    ("/cluster.control.v1.Control/UpdateNetwork", ADMIN),
-    ("/cluster.control.v1.Control/UpdateNode", ADMIN),
-    ("/cluster.control.v1.Control/UpdateSecurity", ADMIN),
-    ("/cluster.control.v1.Control/UpdateService", ADMIN),
-    ("/cluster.control.v1.Control/Watch", ADMIN),
-    ("/cluster.control.v1.Control/WatchService", ADMIN),
-    ("/cluster.control.v1.Control/ListRoutes", ADMIN),
-    ("/cluster.control.v1.Control/PauseHost", ADMIN),
-    ("/cluster.control.v1.Control/SetRouteCertificate", ADMIN),
-    ("/cluster.control.v1.Control/RetryRouteCertificate", ADMIN),
-    ("/cluster.control.v1.Control/GetRouteCa", ADMIN),
-    ("/cluster.control.v1.Control/RotateRouteCa", ADMIN),
-    ("/cluster.control.v1.Control/RotateAcmeKeys", ADMIN),
-    ("/cluster.control.v1.Control/GetIngressSettings", ADMIN),
-    ("/cluster.control.v1.Control/UpdateIngressSettings", ADMIN),
-    ("/cluster.control.v1.Control/SetHook", ADMIN),
-    ("/cluster.dispatcher.v1.Dispatcher/CallHook", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/FindImagePeers", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/FetchArchive", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/PublishLogs", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/ServeDocker", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/ServeExec", WORKER),
-    ("/cluster.dispatcher.v1.Dispatcher/Session", WORKER),
-    ("/cluster.peer.v1.Peer/AskImages", MANAGER),
-    ("/cluster.peer.v1.Peer/GatherLogReports", MANAGER),
-    ("/cluster.peer.v1.Peer/CollectLogs", MANAGER),
-    ("/cluster.peer.v1.Peer/CollectUsage", MANAGER),
-    ("/cluster.peer.v1.Peer/CopyHistory", MANAGER),
-    ("/cluster.peer.v1.Peer/Exec", MANAGER),
-    ("/cluster.peer.v1.Peer/FetchArchive", MANAGER),
-    ("/cluster.peer.v1.Peer/Hear", MANAGER),
-    ("/cluster.peer.v1.Peer/JoinGroup", MANAGER),
-    ("/cluster.peer.v1.Peer/Standing", MANAGER),
-    ("/cluster.peer.v1.Peer/SteerManager", MANAGER),
-    ("/cluster.peer.v1.Peer/SurveyManagers", MANAGER),
-    ("/cluster.raft.v1.Raft/AddManager", MANAGER),
-    ("/cluster.raft.v1.Raft/Append", MANAGER),
-    ("/cluster.raft.v1.Raft/Propose", MANAGER),
-    ("/cluster.raft.v1.Raft/ReadIndex", MANAGER),
-    ("/cluster.raft.v1.Raft/Recall", MANAGER),
-    ("/cluster.raft.v1.Raft/RemoveManager", MANAGER),
-    ("/cluster.raft.v1.Raft/Snapshot", MANAGER),
-    ("/cluster.raft.v1.Raft/TransferLeader", MANAGER),
-    ("/cluster.raft.v1.Raft/Vote", MANAGER),
-];
-
-/// Rejects a caller whose role `ACCESS_TABLE` does not allow for `path`, or whose node was removed.
+/// Rejects a caller whose role `ACCESS_TABLE` does not allow for `path`, or whose node was removed. Returns the
+/// lowest role that a user needs.
 fn authorize(
     path: &str,
     info: Option<&PeerInfo>,
     is_removed: impl FnOnce(&str) -> bool,
-) -> Result<(), ApiError> {
+) -> Result<UserRole, ApiError> {
     let Some((_, rule)) = ACCESS_TABLE.iter().find(|(rpc_path, _)| *rpc_path == path) else {
         return Err(unknown_rpc(path));
     };
-    let AccessRule::Roles(roles) = rule else { return Ok(()) };
+    let (roles, user_role) = match *rule {
+        AccessRule::Anyone => return Ok(UserRole::Viewer),
+        AccessRule::Roles(roles) => (roles, UserRole::Viewer),
+        AccessRule::User(role) => (&[Role::Admin][..], role),
+    };
     let Some(peer) = info.and_then(|info| info.peer.as_ref()) else {
         let message = "this call needs a client certificate of the cluster";
         return Err(ApiError::new(Code::NoCertificate, message));
@@ -191,7 +63,7 @@ fn authorize(
         return Err(ApiError::new(Code::Removed, message));
     }
     if roles.contains(&peer.role) {
-        return Ok(());
+        return Ok(user_role);
     }
     let allowed: Vec<String> = roles.iter().map(ToString::to_string).collect();
     let message = format!(
@@ -225,15 +97,37 @@ pub struct AccessLayer {
     /// Holds the deny list of removed nodes.
     identity: TlsIdentity,
     users: UserAuthorizer,
-    raft: RaftNode,
+    context: Arc<ManagerContext>,
     /// Limits the number of concurrent user requests.
     permits: Arc<Semaphore>,
 }
 
 impl AccessLayer {
-    pub fn new(identity: &TlsIdentity, users: &UserAuthorizer, raft: &RaftNode) -> Self {
+    pub fn new(identity: &TlsIdentity, users: &UserAuthorizer, context: &ManagerContext) -> Self {
         let permits = Arc::new(Semaphore::new(USER_REQUESTS_MAX));
-        Self { identity: identity.clone(), users: users.clone(), raft: raft.clone(), permits }
+        Self {
+            identity: identity.clone(),
+            users: users.clone(),
+            context: Arc::new(context.clone()),
+            permits,
+        }
+    }
+
+    /// Catches up with the leader, and then checks the user's role. The user or the role may be new.
+    async fn authorize_linearizable(
+        &self,
+        user: &TlsPeer,
+        path: &str,
+        role: UserRole,
+    ) -> Result<Arc<Rights>, ApiError> {
+        self.context.read(false).await?;
+        let rights = self.users.rights(user).ok_or_else(|| users::revoked_error(user))?;
+        if rights.role < role {
+            let action = format!("the call {}", path.trim_start_matches(CONTROL_API_PREFIX));
+            let context = self.context.for_user(user_name(user), rights.clone());
+            context.refuse([Denial::NeedsRole { action, role }].into())?;
+        }
+        Ok(rights)
     }
 }
 
@@ -288,15 +182,16 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<B>) -> Self::Future {
+    fn call(&mut self, mut request: Request<B>) -> Self::Future {
         let path = request.uri().path();
-        let AccessLayer { identity, users, raft, permits } = &self.layer;
+        let AccessLayer { identity, users, permits, .. } = &self.layer;
         let info = request.extensions().get::<PeerInfo>();
         let authorized = authorize(path, info, |node| identity.is_denied(node));
-        let permit = match authorized.and_then(|()| acquire_permit(path, permits)) {
-            Ok(permit) => permit,
-            Err(failure) => return Either::Right(ready(Ok(error_response(path, failure)))),
-        };
+        let (role, permit) =
+            match authorized.and_then(|role| Ok((role, acquire_permit(path, permits)?))) {
+                Ok(admitted) => admitted,
+                Err(failure) => return Either::Right(ready(Ok(error_response(path, failure)))),
+            };
         let peer = info.and_then(|info| info.peer.as_ref());
         let Some(user) = peer.filter(|peer| peer.role == Role::Admin).cloned() else {
             let response = self.inner.call(request);
@@ -304,18 +199,21 @@ where
         };
         // The span adds the caller's name to the handler's log lines.
         let span = tracing::info_span!("call", by = user_name(&user));
-        if users.is_authorized(&user) {
+        if let Some(rights) = users.rights(&user).filter(|rights| rights.role >= role) {
+            request.extensions_mut().insert(rights);
             let response = self.inner.call(request).instrument(span);
             return Either::Left(response.inspect(move |_| drop(permit)).boxed());
         }
-        // The user may be new and this manager's state stale, so catch up with the leader before rejecting.
-        let (users, raft, path) = (users.clone(), raft.clone(), path.to_owned());
+        let (layer, path) = (self.layer.clone(), path.to_owned());
         let replacement = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, replacement);
         let response = async move {
             let _permit = permit;
-            match users.authorize_linearizable(&raft, &user).await {
-                Ok(()) => inner.call(request).await,
+            match layer.authorize_linearizable(&user, &path, role).await {
+                Ok(rights) => {
+                    request.extensions_mut().insert(rights);
+                    inner.call(request).await
+                }
                 Err(failure) => Ok(error_response(&path, failure)),
             }
         };
@@ -387,8 +285,10 @@ mod tests {
         for (path, rule) in ACCESS_TABLE {
             let anonymous = authorize(path, None, |_| false).map_err(|failure| failure.code);
             match rule {
-                AccessRule::Anyone => assert_eq!(anonymous, Ok(())),
-                AccessRule::Roles(_) => assert_eq!(anonymous, Err(Code::NoCertificate)),
+                AccessRule::Anyone => assert!(anonymous.is_ok()),
+                AccessRule::Roles(_) | AccessRule::User(_) => {
+                    assert_eq!(anonymous, Err(Code::NoCertificate))
+                }
             }
         }
     }

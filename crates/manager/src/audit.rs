@@ -4,7 +4,8 @@
 //! Events are written at most once a second. A user action never waits for its event, so that an exec also works while
 //! the cluster has no leader. An action whose event cannot be written appears only in this manager's log.
 
-use std::sync::Mutex;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::{OnError, lock};
@@ -15,20 +16,25 @@ use crate::context::ManagerContext;
 use crate::store;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
+const REFUSAL_INTERVAL_MS: u64 = 60_000;
 const QUEUED_EVENTS_MAX: usize = 1000;
 /// Number of attempts to write a batch, enough to outlast a leader election.
 const WRITE_ATTEMPTS: u32 = 3;
 
-/// Audit events that wait to be written. The queue is `None` while no writer task is running.
+/// Audit events that wait to be written. `events` is `None` while no writer task is running.
 #[derive(Default)]
-pub struct AuditQueue(Mutex<Option<Vec<Event>>>);
+pub struct AuditQueue {
+    events: Mutex<Option<Vec<Event>>>,
+    /// The time of each user's last recorded refusal, within the last [`REFUSAL_INTERVAL_MS`].
+    refusals: Mutex<BTreeMap<Arc<str>, u64>>,
+}
 
 impl ManagerContext {
     pub fn record_access(&self, event: Event) {
         if self.raft.view().state.events().is_none() {
             return;
         }
-        let mut queue = lock(&self.audit.0);
+        let mut queue = lock(&self.audit.events);
         if queue.is_none() {
             self.dispatch.request_scope.spawn("accesses", OnError::Log, flush_events(self.clone()));
         }
@@ -36,6 +42,28 @@ impl ManagerContext {
         if queue.len() < QUEUED_EVENTS_MAX {
             queue.push(Event { user: self.user.to_string(), ..event });
         }
+    }
+
+    /// Records that the user lacked rights, at most once a minute.
+    pub fn record_refusal(&self, reason: &str) {
+        let now_ms = self.clock.now_ms();
+        let mut refusals = lock(&self.audit.refusals);
+        refusals.retain(|_, at_ms| now_ms < *at_ms + REFUSAL_INTERVAL_MS);
+        if !refusals.contains_key(&self.user) {
+            refusals.insert(self.user.clone(), now_ms);
+            self.record_access(Event::new(
+                now_ms,
+                EventKind::Access,
+                &*self.user,
+                EventDetail::Refused { why: reason.into() },
+            ));
+        }
+    }
+
+    /// Records a change that is not a command, such as the loading of images.
+    pub fn record_action(&self, object: &str, text: &str) {
+        let detail = EventDetail::Noted { text: text.into() };
+        self.record_access(Event::new(self.clock.now_ms(), EventKind::Access, object, detail));
     }
 
     /// Records that the user read a token or a key.
@@ -68,7 +96,7 @@ async fn flush_events(context: ManagerContext) {
 impl AuditQueue {
     /// Takes the queued events. Returns `None` if there are none, and the writer task must then exit.
     fn take_batch(&self) -> Option<Vec<Event>> {
-        let mut queue = lock(&self.0);
+        let mut queue = lock(&self.events);
         let events = queue.take().filter(|events| !events.is_empty())?;
         *queue = Some(Vec::new());
         Some(events)

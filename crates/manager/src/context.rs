@@ -6,6 +6,7 @@ use std::sync::Arc;
 use cluster_daemon::BackgroundExecutor;
 use cluster_daemon::metrics::MetricsRegistry;
 use cluster_identity::{TlsIdentity, now_unix};
+use cluster_model::rights::Rights;
 use cluster_model::volume::change::DataChange;
 use cluster_model::{ApplyReply, Command, Envelope, NodeId};
 use cluster_pb::peer::v1::ManagerWellbeing;
@@ -41,11 +42,17 @@ pub struct ManagerContext {
     /// The caller. Events that result from commands proposed through this context are attributed to this user. Empty if
     /// no user is involved.
     pub user: Arc<str>,
+    /// The rights of the calling user. Callers that are not users, such as hooks and the managers themselves, have their
+    /// own checks, and act as admins.
+    pub rights: Arc<Rights>,
 }
 
 impl ManagerContext {
     /// Proposes a command and waits until this manager has applied it. Returns its index and its reply.
     pub async fn propose(&self, command: Command) -> Result<(u64, ApplyReply), ApiError> {
+        if !self.rights.is_admin() {
+            Box::pin(self.authorize_command(&command)).await?;
+        }
         // The command's events take their time from the envelope's `at_ms`. That field is omitted only for a command
         // that has no user and carries its own timestamp, which the events then use.
         let at_ms =
@@ -72,9 +79,14 @@ impl ManagerContext {
         }
     }
 
-    /// Returns a copy of the context that acts on behalf of `user`.
+    /// Returns a copy of the context whose events are attributed to `user`.
     pub fn with_user(&self, user: &str) -> Self {
         Self { user: user.into(), ..self.clone() }
+    }
+
+    /// Returns a copy of the context that acts on behalf of a user, and within that user's rights.
+    pub fn for_user(&self, user: &str, rights: Arc<Rights>) -> Self {
+        Self { user: user.into(), rights, ..self.clone() }
     }
 
     /// Returns a view that includes every write acknowledged before the call. With `stale`, the view may be older.

@@ -189,6 +189,7 @@ impl RunningManager {
             background_executor: host.background_executor(),
             audit: Arc::default(),
             user: Arc::default(),
+            rights: Arc::new(cluster_model::rights::Rights::ADMIN),
         };
         if let Some(recovery) = recovery {
             // Complete the recovery before serving, because the state still lists the old managers.

@@ -1,6 +1,8 @@
-//! Resolves the object references that users type: a full ID, an exact name, or a unique ID prefix.
+//! Resolves the object references that users type: a full ID, an exact name, or a unique ID prefix. Services and
+//! tasks outside the caller's stacks are not found.
 
 use cluster_model::queue::QueuedChange;
+use cluster_model::rights::Rights;
 use cluster_model::{Cluster, ManagerMember, Node, NodeId, Service, State, Task};
 use cluster_wire::{ApiError, Code};
 
@@ -14,14 +16,21 @@ pub fn cluster(state: &State) -> Result<&Cluster, ApiError> {
         .ok_or_else(|| ApiError::new(Code::Bootstrapped, "the cluster is not bootstrapped yet"))
 }
 
-pub fn service<'a>(state: &'a State, reference: &str) -> Result<&'a Service, ApiError> {
-    if let Some(service) = service_exact(state, reference) {
+pub fn service<'a>(
+    state: &'a State,
+    rights: &Rights,
+    reference: &str,
+) -> Result<&'a Service, ApiError> {
+    if let Some(service) = service_exact(state, rights, reference) {
         return Ok(service);
     }
-    if let Some(queued) = state.queued_change(reference) {
+    if let Some(queued) = state
+        .queued_change(reference)
+        .filter(|queued| rights.covers_labels(&queued.change.spec().labels))
+    {
         return Err(not_created_error(state, queued));
     }
-    let is_live = |service: &&Service| !service.removed;
+    let is_live = |service: &&Service| !service.removed && rights.covers_service(service);
     find_by_prefix("service", reference, state.services().filter(is_live), |service| {
         service.id.to_string()
     })
@@ -46,9 +55,13 @@ fn not_created_error(state: &State, queued: &QueuedChange) -> ApiError {
 }
 
 /// Returns the normalized host name if a route has exactly this host.
-pub fn exact_route_host(state: &State, requested_host: &str) -> Result<String, ApiError> {
-    let first_service_route = || service_exact(state, requested_host)?.routes().first();
-    let hint = match (matching_route_host(state, requested_host), first_service_route()) {
+pub fn exact_route_host(
+    state: &State,
+    rights: &Rights,
+    requested_host: &str,
+) -> Result<String, ApiError> {
+    let first_service_route = || service_exact(state, rights, requested_host)?.routes().first();
+    let hint = match (matching_route_host(state, rights, requested_host), first_service_route()) {
         (Some(host), _) if host == normalize_host(requested_host) => return Ok(host),
         (Some(wildcard), _) => format!("; the name belongs to `{wildcard}`"),
         (None, Some(route)) => format!("; give a host of that service, such as `{}`", route.host),
@@ -60,13 +73,13 @@ pub fn exact_route_host(state: &State, requested_host: &str) -> Result<String, A
 }
 
 /// Returns the route host that matches a name: the name itself, or else the wildcard that covers it.
-pub fn matching_route_host(state: &State, requested_host: &str) -> Option<String> {
+pub fn matching_route_host(state: &State, rights: &Rights, requested_host: &str) -> Option<String> {
     let name = normalize_host(requested_host);
     let wildcard = name.split_once('.').map(|(_, parent)| format!("*.{parent}"));
     [Some(name), wildcard]
         .into_iter()
         .flatten()
-        .find(|host| state.routes_of_host(host).next().is_some())
+        .find(|host| state.routes_of_host(host).any(|(_, service)| rights.covers_service(service)))
 }
 
 fn normalize_host(host: &str) -> String {
@@ -74,10 +87,15 @@ fn normalize_host(host: &str) -> String {
 }
 
 /// Finds a service by its full ID or exact name, without prefix matching.
-pub fn service_exact<'a>(state: &'a State, reference: &str) -> Option<&'a Service> {
+pub fn service_exact<'a>(
+    state: &'a State,
+    rights: &Rights,
+    reference: &str,
+) -> Option<&'a Service> {
     let is_live = |service: &&Service| !service.removed;
     let by_id = reference.parse().ok().and_then(|id| state.service(id)).filter(is_live);
-    by_id.or_else(|| state.service_named(reference).and_then(|id| state.service(id)))
+    let found = by_id.or_else(|| state.service_named(reference).and_then(|id| state.service(id)));
+    found.filter(|service| rights.covers_service(service))
 }
 
 pub fn node<'a>(state: &'a State, reference: &str) -> Result<&'a Node, ApiError> {
@@ -138,13 +156,19 @@ pub fn manager(state: &State, reference: &str) -> Result<(NodeId, String), ApiEr
     Ok((*entry.0, entry.1.name.clone()))
 }
 
-pub fn task<'a>(state: &'a State, reference: &str) -> Result<&'a Task, ApiError> {
-    if let Some(task) = reference.parse().ok().and_then(|id| state.task(id)) {
+pub fn task<'a>(state: &'a State, rights: &Rights, reference: &str) -> Result<&'a Task, ApiError> {
+    let is_visible = |task: &&Task| {
+        rights.covers_stack(state.service(task.service).and_then(Service::stack_name))
+    };
+    if let Some(task) = reference.parse().ok().and_then(|id| state.task(id)).filter(is_visible) {
         return Ok(task);
     }
-    find_by_prefix("task", reference, state.tasks_with_id_prefix(reference), |task| {
-        task.id.to_string()
-    })
+    find_by_prefix(
+        "task",
+        reference,
+        state.tasks_with_id_prefix(reference).filter(is_visible),
+        |task| task.id.to_string(),
+    )
 }
 
 /// Finds the only object whose ID starts with `text`. `kind` names the type of object in error messages.

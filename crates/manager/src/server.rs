@@ -91,7 +91,7 @@ pub fn run(
         .with_handshake_runtime(host.handshake_runtime.clone());
     let incoming = serve_tls_until(listener, server, stop_accepting.cancelled_owned());
     let (authorizer, authorizer_sync) = UserAuthorizer::from_raft(&context.raft);
-    let access_layer = AccessLayer::new(tls, &authorizer, &context.raft);
+    let access_layer = AccessLayer::new(tls, &authorizer, &context);
     // Cancelled when the user and worker servers have finished. Managers are served until then, because the pending
     // requests of users and workers need consensus.
     let clients_drained = CancellationToken::new();

@@ -43,7 +43,7 @@ use cluster_wire::{ApiError, Code, warnings};
 
 use self::observations::WarningInputs;
 pub use self::observations::WorkerMeasurements;
-use crate::api::control::routes;
+use crate::api::control::{proposals, routes};
 use crate::context::ManagerContext;
 use crate::managers::member_status::list_managers;
 
@@ -76,6 +76,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
     );
     active.extend(replicas::warnings(state));
     active.extend(routes::warnings(state));
+    active.extend(proposals::warnings(state, now.ms));
     active.extend(acme::typed_warnings(state, now.wall_ms));
     active.extend(warnings::backup_settings_warning(settings, volumes, now.ms));
     // While a state backup fails, only the failure warning is produced. Carry over an open overdue warning, so that its

@@ -15,6 +15,7 @@ mod monitoring;
 mod network;
 mod nodes;
 mod plan;
+mod proposals;
 mod queue;
 mod registry;
 mod rollout;
@@ -44,6 +45,9 @@ use crate::task::{DesiredState, ObservedState, StatusDetails, Task, TaskStatus};
 
 pub use job::MAX_SCHEDULED_NAME_LEN;
 pub use users::check_new_user as check_user;
+
+/// The first log index for commands that are tried on a copy of the state. No real log reaches it.
+pub const TRIAL_INDEX: u64 = 1 << 62;
 
 /// The result of applying a command. To find the changed objects, compare two states with `State::changes`.
 #[derive(Debug, PartialEq, Eq)]
@@ -92,6 +96,7 @@ impl ApplyContext<'_> {
         let event = self.command_event(command);
         let reply = self.dispatch_command(command)?;
         event.into_iter().for_each(|event| self.record_event(event));
+        self.audit_unrecorded_command(command);
         Ok(reply)
     }
 
@@ -130,7 +135,7 @@ impl ApplyContext<'_> {
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
             Command::Recover { version, id, manager } => {
-                self.recover_quorum(*version, *id, manager)
+                self.recover_quorum(*version, *id, manager).inspect(|_| self.sign_out_all_users())
             }
             Command::Secure(change) => self.change_security(change),
             Command::CreateNetwork { id, spec, pool, at_ms } => {
@@ -175,6 +180,7 @@ impl ApplyContext<'_> {
                 self.set_registry_login(scope, credentials.as_ref(), *at_ms)
             }
             Command::ChangeUsers(change) => self.change_users(change),
+            Command::ChangeProposals { change, at_ms } => self.change_proposals(change, *at_ms),
             Command::WithdrawChanges { changes } => Ok(self.withdraw_queued_changes(changes)),
             Command::ChangeIngress(change) => self.change_ingress(change),
             Command::ChangeCertificates(change) => self.change_certificates(change),

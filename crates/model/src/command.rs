@@ -25,6 +25,7 @@ use crate::ingress::certificates::CertificateChange;
 use crate::monitoring::MonitoringChange;
 use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{NodeDescription, NodeSpec};
+use crate::proposal::ProposalChange;
 use crate::registry::LoginCredentials;
 use crate::secrets::{FileContent, FileKind};
 use crate::security::SecurityCommand;
@@ -223,7 +224,7 @@ pub enum Command {
         discarded: Vec<PartCopy>,
         at_ms: u64,
     },
-    /// Changes the users, who administer the cluster with their own certificates.
+    /// Changes the users, their rights and their sign-ins.
     ChangeUsers(UserChange),
     /// Removes queued changes, each identified by its service name and version. Changes that no longer exist count as
     /// refused.
@@ -259,6 +260,10 @@ pub enum Command {
     SetLease {
         version: u64,
         lease_ms: u64,
+    },
+    ChangeProposals {
+        change: ProposalChange,
+        at_ms: u64,
     },
 }
 

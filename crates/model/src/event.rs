@@ -2,6 +2,7 @@
 //!
 //! Events contain names instead of ids, because they outlive their objects. They are stored by field name.
 
+mod audit;
 mod history;
 mod text;
 
@@ -16,6 +17,7 @@ use crate::node::NodeAvailability;
 use crate::service::{JobOutcome, RolloutKind, RolloutState, Service};
 use crate::task::RescheduleCause;
 
+pub use audit::{AUDIT_RETENTION_MS, AuditTrail};
 pub(crate) use history::StoredHistory;
 pub use history::{EVENT_RETENTION_MS, EventHistory, EventTopic, MAX_EVENTS, MAX_HISTORY_BYTES};
 
@@ -49,6 +51,9 @@ pub struct Event {
     pub caused_by: Option<EventCursor>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeats: Option<EventRepeats>,
+    /// The names of the fields that a user changed. Only the audit trail has them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<String>,
 }
 
 /// The number of consecutive occurrences of an event, including this occurrence, and the time of the first.
@@ -177,6 +182,10 @@ pub enum EventDetail {
     Exec,
     /// A user copied files from or to a task.
     Copied,
+    /// A user's request was refused for lack of rights. Only the audit trail has such events.
+    Refused {
+        why: Arc<str>,
+    },
 }
 
 impl Event {
@@ -193,6 +202,7 @@ impl Event {
             user: String::new(),
             caused_by: None,
             repeats: None,
+            fields: Vec::new(),
         }
     }
 

@@ -15,6 +15,8 @@ pub use settings::{AcmeBinding, AcmeSettings, IngressSettings, IngressSettingsCh
 
 /// The ports that every worker opens once the cluster has a route.
 pub const PORTS: [u16; 2] = [80, 443];
+/// The id under which the route of the shared console is listed, in place of a service's id.
+pub const CONSOLE_ID: ServiceId = ServiceId(u64::MAX - 1);
 /// Maximum number of routes in a cluster.
 pub const MAX_ROUTES: usize = 20_000;
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::id::ServiceId;
-use crate::ingress::{AutoscalePolicy, Route, RoutingState};
+use crate::ingress::{AutoscalePolicy, Route, RoutingSpec, RoutingState};
 use crate::legacy::messages;
 use crate::node::Node;
 use crate::spec::{DisconnectPolicy, PortSpec, ServiceMode, ServiceSpec, TaskSpec, UpdatePolicy};
@@ -68,6 +68,30 @@ pub struct Revision {
 }
 
 impl Service {
+    /// Creates a service with its first revision, at the log index `version`.
+    pub(crate) fn new(id: ServiceId, spec: &Arc<ServiceSpec>, version: u64, at_ms: u64) -> Self {
+        let first_revision = Revision { task: Arc::new(spec.task.clone()), created_at_ms: at_ms };
+        Self {
+            id,
+            version,
+            created_at_ms: at_ms,
+            updated_at_ms: at_ms,
+            spec: spec.clone(),
+            revision: 1,
+            revisions: BTreeMap::from([(1, first_revision)]),
+            previous: None,
+            rollout: None,
+            ports: Vec::new(),
+            removed: false,
+            parent: None,
+            run: JobRun { started_at_ms: at_ms, ..JobRun::default() },
+            last_launch_ms: at_ms,
+            events: Vec::new(),
+            previous_disconnect: None,
+            routed: None,
+        }
+    }
+
     /// Returns the service's stack. Within a stack, short service names are resolved first.
     pub fn stack_name(&self) -> Option<&str> {
         self.spec.stack_name()
@@ -75,6 +99,10 @@ impl Service {
 
     pub fn routes(&self) -> &[Route] {
         self.routed.as_ref().map_or(&[], |routed| &routed.routing.routes)
+    }
+
+    pub fn routing(&self) -> RoutingSpec {
+        self.routed.as_ref().map(|routed| routed.routing.clone()).unwrap_or_default()
     }
 
     /// Returns the container ports that the routes forward to. 0 stands for the port that the image exposes.

@@ -39,8 +39,17 @@ pub const DOCKER_API_LABEL: &str = "cluster.docker-api";
 /// The values of [`DOCKER_API_LABEL`], from the least to the most privileged.
 pub const DOCKER_API_SCOPES: [&str; 3] = ["discover", "view", "manage"];
 
-/// The label that names the stack of a service.
-const STACK_NAME_LABEL: &str = "com.docker.stack.namespace";
+/// The label that names the stack of an object.
+pub const STACK_NAME_LABEL: &str = "com.docker.stack.namespace";
+/// Docker's API records in this service label where the spec that a client sent differs from the stored spec.
+pub const DOCKER_AS_SENT_LABEL: &str = "cluster.docker-as-sent";
+/// Docker's API records in this service label which fields outside the task spec its last update changed.
+pub const DOCKER_PREVIOUS_LABEL: &str = "cluster.docker-previous";
+
+/// Returns the stack to which an object with these labels belongs.
+pub fn stack_label(labels: &BTreeMap<String, String>) -> Option<&str> {
+    labels.get(STACK_NAME_LABEL).map(String::as_str)
+}
 
 /// The priority of a service that does not specify one.
 pub const PRIORITY_DEFAULT: u8 = 50;
@@ -117,7 +126,7 @@ impl ServiceMode {
 impl ServiceSpec {
     /// Returns the stack that the service belongs to.
     pub fn stack_name(&self) -> Option<&str> {
-        self.labels.get(STACK_NAME_LABEL).map(String::as_str)
+        stack_label(&self.labels)
     }
 
     /// Returns the desired number of slots, or the number of completions of a job. Returns 0 for global modes, where

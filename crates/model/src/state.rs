@@ -24,11 +24,13 @@ use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::event::AuditTrail;
 use crate::fit::node_state_obstacle;
 use crate::format::rows;
 use crate::id::{NodeId, ServiceId, TaskId};
 use crate::network::NetworkTable;
 use crate::node::{Node, NodeState};
+use crate::proposal::ProposalTable;
 use crate::queue::QueuedChange;
 use crate::registry::StoredLogin;
 use crate::secrets::{FileKind, StoredFile};
@@ -127,6 +129,10 @@ pub(crate) struct Tables {
     pub data_settings: Option<Arc<DataSettings>>,
     /// `None` until the leader has started the event history.
     pub monitoring: Option<MonitoringTables>,
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub audit: AuditTrail,
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub proposals: ProposalTable,
 }
 
 /// The resources that the non-terminal tasks of a node hold.
@@ -175,6 +181,7 @@ impl From<Tables> for State {
             state.index_service(service);
             state.update_routing_index(service.id, service.routed.as_ref());
         }
+        state.index_console_route();
         state.index_all_tasks();
         // Nodes are indexed after tasks, because `by_load` depends on their usage.
         for node in stored.nodes.values() {

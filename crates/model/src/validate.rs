@@ -23,7 +23,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use admission::admission;
-pub use ingress::{host, ingress_settings, pause_message, route, routing};
+pub use ingress::{console_route, host, ingress_settings, pause_message, route, routing};
 pub use options::CAPABILITIES;
 pub use placement::CONSTRAINT_BYTES_MAX;
 pub use volume::{VOLUME_SIZE_MIN, data_settings, volume};

@@ -22,7 +22,7 @@ use super::log::record::{self, LogRecord, RecordLocation, ScanEnd};
 use super::log::segment::{self, Segment};
 use super::snapshot::SnapshotStore;
 use super::types::{
-    ApplyResponse, Membership, Proposal, SnapshotMeta, StreamAppendResult, Types, Vote,
+    ApplyResponse, EncodedCommand, Membership, SnapshotMeta, StreamAppendResult, Types, Vote,
 };
 use super::vote_request::WireVoteRequest;
 
@@ -144,7 +144,7 @@ pub fn envelope(bytes: &[u8]) {
         6 => check_round_trip::<SnapshotResponse<Types>>(bytes),
         7 => check_round_trip::<ApplyResponse>(bytes),
         8 => check_round_trip::<Membership>(bytes),
-        _ => check_round_trip::<Proposal>(bytes),
+        _ => check_round_trip::<EncodedCommand>(bytes),
     }
 }
 

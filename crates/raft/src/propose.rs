@@ -23,7 +23,7 @@ use super::codec;
 use super::node::RaftNode;
 use super::peer_versions::VersionConflict;
 use super::peers::TrafficClass;
-use super::types::{ApplyResponse, Proposal, Types};
+use super::types::{ApplyResponse, EncodedCommand, Types};
 
 /// Maximum size of an encoded command.
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
@@ -295,7 +295,7 @@ impl RaftNode {
                 AttemptError::NotLeader(None)
             }
         })?;
-        let writing = self.raft().client_write(Proposal(body));
+        let writing = self.raft().client_write(EncodedCommand(body));
         match tokio::time::timeout(timeout.min(self.timing().quorum_timeout), writing).await {
             Ok(Ok(response)) => Ok((response.log_id.index, response.data)),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {

@@ -20,7 +20,7 @@ use super::error::StorageError;
 use super::recent_commands::RecentCommands;
 use super::snapshot::{SnapshotFile, SnapshotStore};
 use super::types::{
-    ApplyResponse, LogId, Proposal, Snapshot, SnapshotMeta, StoredMembership, Types,
+    ApplyResponse, EncodedCommand, LogId, Snapshot, SnapshotMeta, StoredMembership, Types,
 };
 
 /// Number of applied entries after which a view is published even in the middle of a batch.
@@ -122,7 +122,7 @@ impl StateMachine {
     fn apply_command(
         &mut self,
         index: u64,
-        proposal: &Proposal,
+        proposal: &EncodedCommand,
     ) -> Result<ApplyResponse, StorageError> {
         let command = self.decode(index, proposal)?;
         // A panic in apply must stop this manager rather than leave it running with an inconsistent state.
@@ -143,7 +143,7 @@ impl StateMachine {
 
     /// Decodes a command. A command of a newer version is an error, because skipping it would make the state diverge
     /// from that of the other managers.
-    fn decode(&self, index: u64, proposal: &Proposal) -> Result<Envelope, StorageError> {
+    fn decode(&self, index: u64, proposal: &EncodedCommand) -> Result<Envelope, StorageError> {
         let (found, supported) = (format::version_of(&proposal.0), self.supported_version);
         if found > supported {
             return Err(StorageError::NewerCommand { index, found, known: supported });

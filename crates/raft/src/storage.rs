@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::codec;
 use super::error::StorageError;
 use super::log::{DoneCallback, EntryKind, LogEntry, RaftLog};
-use super::types::{self, Entry, LogId, Membership, Payload, Proposal, Types, Vote};
+use super::types::{self, EncodedCommand, Entry, LogId, Membership, Payload, Types, Vote};
 
 /// Maximum bytes of entries that are sent to a follower in one message.
 const MAX_APPEND_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ impl LogStore {
 fn decode(entry: LogEntry) -> Result<Entry, StorageError> {
     let payload = match entry.kind {
         EntryKind::Blank => EntryPayload::Blank,
-        EntryKind::Command => EntryPayload::Normal(Proposal(entry.payload)),
+        EntryKind::Command => EntryPayload::Normal(EncodedCommand(entry.payload)),
         EntryKind::Membership => {
             let members: Membership =
                 codec::decode(&entry.payload).map_err(|source| StorageError::InvalidPayload {
@@ -55,7 +55,7 @@ fn encode(entry: Entry) -> Result<LogEntry, StorageError> {
     let position = types::to_log_position(entry.log_id());
     let (kind, payload) = match entry.payload {
         Payload::Blank => (EntryKind::Blank, Default::default()),
-        Payload::Normal(Proposal(bytes)) => (EntryKind::Command, bytes),
+        Payload::Normal(EncodedCommand(bytes)) => (EntryKind::Command, bytes),
         Payload::Membership(members) => {
             let bytes = codec::encode(&members).map_err(|source| StorageError::InvalidPayload {
                 detail: "the members",

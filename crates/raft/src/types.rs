@@ -13,7 +13,7 @@ use super::log::{LogPosition, StoredVote};
 openraft::declare_raft_types!(
     /// The openraft type configuration: one leader for each term, and commands as encoded bytes.
     pub Types:
-        D = Proposal,
+        D = EncodedCommand,
         R = ApplyResponse,
         NodeId = u64,
         Node = openraft::impls::BasicNode,
@@ -46,7 +46,7 @@ pub(crate) type StreamAppendResult = openraft::raft::StreamAppendResult<Types>;
 /// An encoded command, as it is sent and stored. The proposer encodes it once, and each manager decodes it once to
 /// apply it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Proposal(#[serde(with = "raw")] pub(crate) Bytes);
+pub struct EncodedCommand(#[serde(with = "raw")] pub(crate) Bytes);
 
 /// Serializes `Bytes` as one byte string instead of a sequence of numbers.
 mod raw {
@@ -87,13 +87,13 @@ mod raw {
 }
 
 // Print only the size: commands contain secrets, and openraft logs its entries.
-impl fmt::Debug for Proposal {
+impl fmt::Debug for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "command of {} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Proposal {
+impl fmt::Display for EncodedCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }

@@ -111,7 +111,10 @@ codes! {
     /// The node's certificate expired more than 30 days ago. Joining again ends the node's containers.
     TooLate = "E0208", PermissionDenied, false, "keep the data folder, because it holds the node's volumes: move it aside, remove the node, join again with an empty data folder and a token, and import the data with `clusterctl volume create --from`";
     /// This user or `admin.json` was revoked.
-    Revoked = "E0209", PermissionDenied, false, "ask another administrator for a new context (`clusterctl context create`), or import a manager's admin.json";
+    Revoked = "E0209", PermissionDenied, false, "ask an administrator for a new context (`clusterctl user create`), or import a manager's admin.json";
+    /// The user's role, stacks or allowances do not permit this. The message lists what is missing, and the command that
+    /// grants it.
+    NotPermitted = "E0210", PermissionDenied, false, "`clusterctl cluster info` shows your rights";
     /// The managers have no leader, because no majority of them is connected.
     NoLeader = "E0301", Unavailable, true, "the managers have no leader: more than half of them must run and reach each other";
     /// The managers did not confirm the change in time.
@@ -129,19 +132,20 @@ codes! {
 }
 
 /// The command that lists each kind of object, keyed by the name that error messages use for the kind.
-pub const LIST_COMMANDS: [(&str, &str); 13] = [
+pub const LIST_COMMANDS: [(&str, &str); 14] = [
     ("config", "clusterctl config ls"),
     ("manager", "clusterctl manager ls"),
     ("network", "clusterctl network ls"),
     ("node", "clusterctl node ls"),
     ("part of a volume", "clusterctl volume ls"),
+    ("proposal", "clusterctl proposal ls"),
     ("registry login", "clusterctl registry ls"),
     ("route", "clusterctl route ls"),
     ("secret", "clusterctl secret ls"),
     ("service", "clusterctl service ls"),
     ("service or task", "clusterctl service ls"),
     ("task", "clusterctl service ps SERVICE"),
-    ("user", "clusterctl context users"),
+    ("user", "clusterctl user ls"),
     ("volume", "clusterctl volume ls"),
 ];
 

@@ -49,6 +49,7 @@ impl EventFilter {
             ("stacks", &query.stacks),
             ("nodes", &query.nodes),
             ("kinds", &query.kinds),
+            ("users", &query.users),
         ];
         if let Some((field, _)) = lists.iter().find(|(_, values)| values.len() > MAX_FILTER_VALUES)
         {
@@ -63,9 +64,13 @@ impl EventFilter {
         })
     }
 
+    pub fn reads_audit_trail(&self) -> bool {
+        self.query.audit
+    }
+
     /// Returns whether the event meets every condition of the query. The cursor `after` is not checked here.
     pub fn matches(&self, event: &Event) -> bool {
-        let pb::EventQuery { since_ms, until_ms, services, stacks, nodes, .. } = &self.query;
+        let pb::EventQuery { since_ms, until_ms, services, stacks, nodes, users, .. } = &self.query;
         let involves_node = |node: &String| match &event.detail {
             _ if *node == event.node => true,
             EventDetail::Moved { to, .. } => to.contains(node),
@@ -77,6 +82,7 @@ impl EventFilter {
             && (services.is_empty() || services.contains(&event.service))
             && (stacks.is_empty() || stacks.contains(&event.stack))
             && (nodes.is_empty() || nodes.iter().any(involves_node))
+            && (users.is_empty() || users.contains(&event.user))
             && (self.kinds.is_empty() || self.kinds.contains(&event.kind))
     }
 }

@@ -16,6 +16,7 @@ pub mod log_resume;
 pub mod log_target;
 pub mod object;
 pub mod queue;
+pub mod rights;
 pub mod search;
 pub mod spec;
 pub mod states;

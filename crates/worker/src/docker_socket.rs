@@ -25,8 +25,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::proxy::DockerProxy;
-pub use self::proxy::SessionManager;
+pub use self::proxy::{ManagerProxy, ProxyTarget, SessionManager};
 use crate::node::Node;
 use crate::node::atomic_file::{self, io_context};
 use crate::node::data_dir::DataDir;
@@ -59,8 +58,10 @@ pub fn listen(
     let listener = unix::listen_for_uid(&path, owner).map_err(io_context("listening at", &path))?;
     fs::set_permissions(&path, Permissions::from_mode(0o666))
         .map_err(io_context("setting the mode of", &path))?;
-    let accept_task =
-        tokio::spawn(accept_loop(listener, Arc::new(DockerProxy::new(task, manager))));
+    let accept_task = tokio::spawn(accept_loop(
+        listener,
+        Arc::new(ManagerProxy::new(ProxyTarget::DockerApi(task), manager)),
+    ));
     Ok(DockerSocketGuard { _accept_task: AbortOnDropHandle::new(accept_task) })
 }
 
@@ -85,7 +86,7 @@ pub fn remove_sockets(data: &DataDir, task: TaskId) {
     }
 }
 
-async fn accept_loop(listener: UnixListener, proxy: Arc<DockerProxy>) {
+pub async fn accept_loop(listener: UnixListener, proxy: Arc<ManagerProxy>) {
     let mut connections = JoinSet::new();
     loop {
         tokio::select! {

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! client ─── ingress ── tasks.sock ── traffic process ── task
-//!             │   └──── hooks.sock ──┐
+//!             │   └──── hooks.sock, console.sock
+//!             │                      │
 //!             └─ ingress.sock ───── worker
 //! ```
 //!
@@ -40,6 +41,7 @@ use tokio::sync::watch;
 use tonic::transport::Channel;
 
 use crate::companion;
+use crate::docker_socket::SessionManager;
 use crate::node::Node;
 use crate::node::data_dir::DataDir;
 use messages::IngressKind;
@@ -49,6 +51,9 @@ pub use user::IngressUser;
 /// These paths are relative to the root directory of the ingress process.
 const TASKS_SOCKET: &str = "tasks.sock";
 const HOOKS_SOCKET: &str = "hooks.sock";
+const CONSOLE_SOCKET: &str = "console.sock";
+/// Ingress treats the shared console as a service with one local task, which has this id.
+const CONSOLE_TASK: &str = "console";
 const LOG_DIR: &str = "log";
 /// Maximum time to wait for ingress to apply an update. It is shorter than the time that managers wait for a worker, so
 /// that a hung ingress does not delay unrelated tasks.
@@ -86,6 +91,8 @@ pub struct IngressHandle {
     pub in_flight_requests: watch::Sender<BTreeMap<String, u32>>,
     /// The channel to the manager of the open session, for deploy hooks (HTTP requests that trigger a service update).
     pub manager_channel: watch::Sender<Option<Channel>>,
+    /// The manager of the latest session, for the connections of the shared console.
+    pub console_manager: watch::Sender<Option<SessionManager>>,
 }
 
 impl IngressHandle {

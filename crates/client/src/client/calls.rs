@@ -63,6 +63,14 @@ calls! {
     Write create_user: CreateUserRequest -> pb::CreateUserResponse;
     Read list_users: ListUsersRequest -> pb::ListUsersResponse;
     Write revoke_user: RevokeUserRequest -> pb::RevokeUserResponse;
+    Write update_user: UpdateUserRequest -> pb::UpdateUserResponse;
+    Write invite_user: InviteUserRequest -> pb::InviteUserResponse;
+    Read get_caller: GetCallerRequest -> pb::GetCallerResponse;
+    Read check_changes: ChangeSet -> pb::CheckChangesResponse;
+    Write create_proposal: CreateProposalRequest -> pb::CreateProposalResponse;
+    Read list_proposals: ListProposalsRequest -> pb::ListProposalsResponse;
+    Read get_proposal: GetProposalRequest -> pb::GetProposalResponse;
+    Write decide_proposal: DecideProposalRequest -> pb::DecideProposalResponse;
     Read list_logins: ListLoginsRequest -> pb::ListLoginsResponse;
     Write set_login: SetLoginRequest -> pb::SetLoginResponse;
     Write create_log_target: CreateLogTargetRequest -> pb::CreateLogTargetResponse;

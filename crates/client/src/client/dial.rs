@@ -146,7 +146,7 @@ impl Client {
                 "the certificate of the context `{context}` expired at {expired}"
             ))
             .hint(
-                "import a new one: another administrator makes it with `clusterctl context create`, and managers \
+                "import a new one: another administrator makes it with `clusterctl user create`, and managers \
                  have admin.json in their data folders",
             );
         }
@@ -202,7 +202,7 @@ fn connect_hint(error: &ConnectError) -> Option<&'static str> {
         | ConnectError::WrongPeer { .. }
         | ConnectError::LocalCertIssuerRejected { .. } => Some(
             "`clusterctl context ls` lists all contexts; if this cluster's CA was replaced, another administrator \
-             makes a new one with `clusterctl context create`, and managers have admin.json in their data folders",
+             makes a new one with `clusterctl user create`, and managers have admin.json in their data folders",
         ),
         ConnectError::NotTls { .. } | ConnectError::WrongProtocol { .. } => {
             Some("check the managers' addresses in the context (`clusterctl context show`)")

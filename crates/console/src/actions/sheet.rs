@@ -20,10 +20,12 @@ pub const FAILED: &str = "failed";
 const MAX_SUGGESTED_NODES: usize = 100;
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Renders the button that opens an action's sheet. It is disabled while the cluster has no leader.
+/// Renders the button that opens an action's sheet. It is disabled while the cluster has no leader, and absent for
+/// users who can change nothing. The managers decide the rest.
 pub fn button(context: &PageContext, label: &str, action: &Action, is_primary: bool) -> Markup {
     html! {
-        @if context.has_leader() {
+        @if context.is_read_only() {
+        } @else if context.has_leader() {
             a.button.first[is_primary] href=(action.sheet_url(context)) data-dialog { (label) "…" }
         } @else {
             button.button disabled { (label) "…" }
@@ -49,7 +51,7 @@ async fn preview(action: &Action, mut client: Client) -> Result<Preview, Error> 
 
 /// Renders a sheet as part of a live page, or nothing while actions are off.
 pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &Action) -> Markup {
-    if !context.has_leader() {
+    if !context.has_leader() || context.is_read_only() {
         return html! {};
     }
     let version = context.objects.service(&action.target).map_or(0, |service| service.version);
@@ -117,6 +119,8 @@ fn heading(action: &Action) -> String {
         ActionKind::MoveVolume => "Move",
         ActionKind::Restore => "Restore",
         ActionKind::TakeOver => "Take over",
+        ActionKind::Approve => "Approve proposal",
+        ActionKind::Reject => "Reject proposal",
     };
     format!("{verb} {}", action.target)
 }

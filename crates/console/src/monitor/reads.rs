@@ -36,15 +36,22 @@ async fn read_cluster(
     client.get_cluster(request(true)).await
 }
 
+async fn read_proposals(client: &mut Client) -> Result<Vec<pb::Proposal>, Error> {
+    if !client.supports_console() {
+        return Ok(Vec::new());
+    }
+    Ok(client.list_proposals(pb::ListProposalsRequest { stale: true }).await?.proposals)
+}
+
 /// Reads the manager's own state, which is current after a linearizable read.
 pub async fn read_objects(
     client: &Client,
     data_settings: pb::GetDataSettingsResponse,
     has_leader: bool,
 ) -> ClusterObjects {
-    let [mut c1, mut c2, mut c3, mut c4, mut c5, mut c6, mut c7] =
+    let [mut c1, mut c2, mut c3, mut c4, mut c5, mut c6, mut c7, mut c8, mut c9] =
         std::array::from_fn(|_| client.clone());
-    let (cluster, services, nodes, queued_changes, routes, volumes, alerts) = futures::join!(
+    let (cluster, services, nodes, queued_changes, routes, volumes, alerts, proposals, caller) = futures::join!(
         read_cluster(&mut c1, has_leader),
         c2.all_services(true),
         c3.all_nodes(true),
@@ -52,6 +59,8 @@ pub async fn read_objects(
         c5.all_routes("", true),
         c6.list_volumes(pb::ListVolumesRequest { stale: true, measured: false, only_sized: false }),
         c7.list_alerts(pb::ListAlertsRequest { stale: true, instant: true }),
+        read_proposals(&mut c8),
+        c9.caller(),
     );
     fn or_empty<T: Default>(
         name: &'static str,
@@ -70,6 +79,8 @@ pub async fn read_objects(
         routes: or_empty("routes", routes, &mut errors).routes,
         volumes: or_empty("volumes", volumes, &mut errors).volumes,
         alerts: or_empty("alerts", alerts, &mut errors).troubles,
+        proposals: or_empty("proposals", proposals, &mut errors),
+        role: caller.ok().map(|(_, rights)| rights.role),
         data_settings,
         errors,
     }

@@ -9,15 +9,15 @@ use super::overview;
 use crate::context::PageContext;
 use crate::html::{self, Tone};
 use crate::snapshot::Connection;
-use crate::{Console, layout};
+use crate::{Site, layout};
 
 /// A cluster that has not responded within this time is listed as connecting, so that it does not delay the others.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(150);
 
-pub async fn render(console: &Console) -> Markup {
-    let contexts = console.clusters.iter().map(|cluster| async move {
+pub async fn render(site: &Site) -> Markup {
+    let contexts = site.clusters.iter().map(|cluster| async move {
         let snapshot = cluster.monitor.get().snapshot(RESPONSE_TIMEOUT).await;
-        PageContext::new(cluster.clone(), cluster.url(), snapshot, console.time_zone.clone())
+        PageContext::new(cluster.clone(), cluster.url(), snapshot, site.time_zone.clone())
     });
     let contexts = join_all(contexts).await;
     html! {

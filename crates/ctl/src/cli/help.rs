@@ -11,7 +11,7 @@ const EXAMPLES: [(&str, &str); 3] = [
 ];
 
 /// Each group's title, and its commands with their descriptions.
-const GROUPS: [(&str, &[(&str, &str)]); 6] = [
+const GROUPS: [(&str, &[(&str, &str)]); 7] = [
     (
         "Applications",
         &[
@@ -58,8 +58,16 @@ const GROUPS: [(&str, &[(&str, &str)]); 6] = [
             ("cluster", "Create the cluster; its settings, certificates and snapshots"),
             ("node", "Add, list, drain and remove machines"),
             ("manager", "The managers, which hold the cluster's state"),
-            ("context", "Choose the cluster to connect to, and give others access"),
+            ("context", "Choose the cluster to connect to"),
             ("doctor", "Check whether this machine can be a manager or a worker"),
+        ],
+    ),
+    (
+        "Teams",
+        &[
+            ("user", "Give people and pipelines access, with roles"),
+            ("proposal", "Approve or reject changes that others have proposed"),
+            ("mcp", "Let an AI tool diagnose problems and propose changes"),
         ],
     ),
     (
@@ -127,7 +135,7 @@ mod tests {
         collect_examples(&Cli::command(), &mut examples);
         assert!(examples.len() > 20);
         for example in examples {
-            Cli::parse_args(example.split_whitespace())
+            Cli::parse_args(shlex::split(&example).unwrap())
                 .unwrap_or_else(|error| panic!("{example}: {error}"));
         }
     }

@@ -1,21 +1,21 @@
-//! `context ls|use|show|import|update|renew|rm` manage local contexts; `context create|revoke|users` manage the contexts of
-//! other users.
+//! `context ls|use|show|import|update|renew|rm` manage local contexts; `context create|revoke|users` are the earlier names
+//! of `user create|rm|ls`.
 
-mod create;
 pub mod expiry;
 mod import;
 mod ls;
 pub(super) mod renew;
-pub(super) mod revoke;
 mod rm;
 mod select;
 mod show;
 mod update;
-mod users;
 
 use clap::Subcommand;
 use cluster_client::Error;
 
+use cluster_model::rights::UserRole;
+
+use super::user;
 use crate::invocation::Invocation;
 
 #[derive(Debug, Subcommand)]
@@ -34,18 +34,12 @@ pub enum ContextCommand {
     Renew(renew::ContextRenewArgs),
     /// Remove contexts
     Rm(rm::ContextRmArgs),
-    /// Create a context file for another person or a program
-    ///
-    /// Its owner becomes a user of the cluster with a certificate of their own, which can be revoked.
-    /// Logs name the user.
-    Create(create::ContextCreateArgs),
-    /// List the users: who has a certificate, since when, by whom and until when
-    Users(users::ContextUsersArgs),
-    /// Revoke contexts of users: their certificates stop working at once, on every manager
-    ///
-    /// `admin.json` stands for the context file that the first manager wrote, which may have many copies. Managers
-    /// replace it in their data directories, and all copies stop working.
-    Revoke(revoke::ContextRevokeArgs),
+    /// Like `user create`, but the role is admin unless --role is given
+    Create(user::create::UserCreateArgs),
+    /// Like `user ls`
+    Users(user::ls::UserLsArgs),
+    /// Like `user rm`
+    Revoke(user::rm::UserRmArgs),
 }
 
 pub async fn run(verb: &ContextCommand, invocation: &mut Invocation) -> Result<(), Error> {
@@ -57,8 +51,10 @@ pub async fn run(verb: &ContextCommand, invocation: &mut Invocation) -> Result<(
         ContextCommand::Update(args) => update::run(args, invocation),
         ContextCommand::Renew(args) => renew::run(args, invocation).await,
         ContextCommand::Rm(args) => rm::run(args, invocation),
-        ContextCommand::Create(args) => create::run(args, invocation).await,
-        ContextCommand::Users(args) => users::run(args, invocation).await,
-        ContextCommand::Revoke(args) => revoke::run(args, invocation).await,
+        ContextCommand::Create(args) => {
+            user::create::run(args, Some(UserRole::Admin), invocation).await
+        }
+        ContextCommand::Users(args) => user::ls::run(args, invocation).await,
+        ContextCommand::Revoke(args) => user::rm::run(args, invocation).await,
     }
 }

@@ -59,6 +59,14 @@ pub struct EventsArgs {
     #[arg(long, value_name = "NAME")]
     node: Vec<String>,
 
+    /// Read the audit trail instead: the changes that users made in the last 90 days
+    #[arg(long)]
+    audit: bool,
+
+    /// Only the changes of this user; implies --audit
+    #[arg(long, value_name = "NAME")]
+    user: Vec<String>,
+
     /// Only of this kind
     #[arg(long, value_delimiter = ',', value_parser = PossibleValuesParser::new(EventKind::ALL.map(EventKind::as_str)))]
     kind: Vec<String>,
@@ -141,6 +149,8 @@ async fn build_query(args: &EventsArgs, client: &mut Client) -> Result<EventQuer
         stacks: args.stack.clone(),
         nodes: args.node.clone(),
         kinds: args.kind.clone(),
+        audit: args.audit || !args.user.is_empty(),
+        users: args.user.clone(),
     })
 }
 
@@ -201,7 +211,7 @@ impl EventReader<'_> {
                     })?)?;
             }
         } else {
-            if is_first {
+            if is_first && kept_since_ms > 0 {
                 printer.message(&format!("Events are kept since {kept_since}."));
             }
             let log_line_count = if current { self.args.lines } else { 0 };

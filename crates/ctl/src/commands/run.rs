@@ -109,7 +109,13 @@ pub async fn run(args: &RunArgs, invocation: &mut Invocation) -> Result<i32, Err
         None => pb::ServiceSpec::default(),
     };
     let mut input_warnings = Vec::new();
-    let spec = build_spec(args, base_spec, &mut input_warnings)?;
+    let mut spec = build_spec(args, base_spec, &mut input_warnings)?;
+    if let Some(stack) = spec.labels.get(STACK_LABEL).filter(|_| args.name.is_none())
+        && client.caller().await?.1.is_limited_to_stacks()
+    {
+        spec.name =
+            format!("{}{}", name_prefix(stack), spec.name.rsplit('-').next().unwrap_or_default());
+    }
     warnings::print_warnings(invocation, &input_warnings);
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
     let name = spec.name.clone();
@@ -136,6 +142,11 @@ pub async fn run(args: &RunArgs, invocation: &mut Invocation) -> Result<i32, Err
             Err(Error::refused(format!("{name} did not complete")).cause(reason))
         }
     }
+}
+
+/// Returns the beginning of the names of a deployer's jobs, which must begin with the name of their stack.
+pub fn name_prefix(stack: &str) -> String {
+    format!("{stack}_run--")
 }
 
 /// The result of running the program.

@@ -400,6 +400,16 @@ impl_control! {
     create_user(CreateUserRequest) -> CreateUserResponse: |_, _| pb::CreateUserResponse::default();
     list_users(ListUsersRequest) -> ListUsersResponse: |_, _| pb::ListUsersResponse::default();
     revoke_user(RevokeUserRequest) -> RevokeUserResponse: |_, _| pb::RevokeUserResponse {};
+    update_user(UpdateUserRequest) -> UpdateUserResponse: |_, _| Default::default();
+    invite_user(InviteUserRequest) -> InviteUserResponse: |_, _| Default::default();
+    get_caller(GetCallerRequest) -> GetCallerResponse: |_, _| Default::default();
+    check_changes(ChangeSet) -> CheckChangesResponse: |_, _| Default::default();
+    create_proposal(CreateProposalRequest) -> CreateProposalResponse: |_, _| Default::default();
+    list_proposals(ListProposalsRequest) -> ListProposalsResponse: |_, _| Default::default();
+    get_proposal(GetProposalRequest) -> GetProposalResponse: |script, _| {
+        pb::GetProposalResponse { forecast: Some(script.forecast.clone()), disruptions: vec!["web.2 stops".into()], ..Default::default() }
+    };
+    decide_proposal(DecideProposalRequest) -> DecideProposalResponse: |_, _| Default::default();
     list_logins(ListLoginsRequest) -> ListLoginsResponse: |script, _| {
         pb::ListLoginsResponse { logins: script.logins.clone(), index: 1 }
     };

@@ -1,6 +1,9 @@
 //! Prepares the spec to store for a client's create, update or rollback request.
 
+use std::collections::BTreeSet;
+
 use cluster_input::image_name;
+use cluster_model::rights::{Reach, spec_reaches};
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::ApiError;
@@ -100,6 +103,7 @@ fn merge_update(
     let (base, old_warnings) =
         from_docker::convert_service(&super::to_docker_spec(service, refs.networks), refs)
             .unwrap_or_default();
+    reject_forged_label(&spec, &base, refs)?;
     warnings.retain(|warning| !old_warnings.contains(warning));
     // The tag is resolved again if the client sent the same image without its stored digest.
     let resolve_tag = container(&spec).zip(container(&new)).is_some_and(|(existing, new)| {
@@ -119,6 +123,32 @@ fn merge_update(
     let task = spec.task.get_or_insert_default();
     task.container.get_or_insert_default().options.get_or_insert_default();
     Ok(PreparedSpec { spec, warnings, resolve_tag })
+}
+
+/// Users with limited rights can write [`AS_SENT_LABEL`]. With a forged patch, an admin's client would read a capability
+/// or a mount that the service does not have, and would store it with its next change of that list.
+fn reject_forged_label(
+    stored: &pb::ServiceSpec,
+    base: &pb::ServiceSpec,
+    refs: &ReferencedObjects<'_>,
+) -> Result<(), DockerError> {
+    let reaches =
+        |spec: pb::ServiceSpec| service_spec_from_pb(spec).map(|spec| spec_reaches(&spec));
+    if !stored.labels.contains_key(AS_SENT_LABEL) || *base == pb::ServiceSpec::default() {
+        return Ok(());
+    }
+    let unpatched =
+        from_docker::convert_service(&derive_docker_spec(stored, refs), refs).unwrap_or_default().0;
+    let genuine: BTreeSet<Reach> =
+        [stored.clone(), unpatched].into_iter().flat_map(reaches).flatten().collect();
+    let shown = reaches(base.clone()).map_err(|error| to_docker_error(error.into()))?;
+    let Some(forged) = shown.difference(&genuine).next() else { return Ok(()) };
+    let problem = format!(
+        "{AS_SENT_LABEL} adds {forged}, which the service does not have; remove the label with \
+         `clusterctl service update --label-rm {AS_SENT_LABEL} {}`",
+        stored.name
+    );
+    Err(ApiError::invalid_field("labels", problem).into())
 }
 
 fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {

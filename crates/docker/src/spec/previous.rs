@@ -7,7 +7,7 @@
 //! A label therefore records the changes that the last Docker API update made outside the task spec. The record becomes
 //! invalid when `clusterctl` changes the service.
 
-use cluster_model::spec::DOCKER_API_LABEL;
+use cluster_model::spec::{DOCKER_API_LABEL, STACK_NAME_LABEL};
 use cluster_pb::types::v1 as pb;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -43,15 +43,14 @@ fn service_fields(spec: &Spec) -> Value {
     })
 }
 
-/// Returns `spec` with the service-level fields of `other`, except for `DOCKER_API_LABEL`.
+/// Returns `spec` with the service-level fields of `other`. The Docker socket's label and the stack are kept, because
+/// only admins may change them, whereas other users can write the record.
 pub fn with_service_fields_of(spec: Spec, other: Spec) -> Spec {
     let Spec { mut labels, mode, update_config, rollback_config, endpoint_spec, .. } = other;
-    labels.remove(DOCKER_API_LABEL);
-    labels.extend(
-        spec.labels
-            .get_key_value(DOCKER_API_LABEL)
-            .map(|(key, value)| (key.clone(), value.clone())),
-    );
+    for key in [DOCKER_API_LABEL, STACK_NAME_LABEL] {
+        labels.remove(key);
+        labels.extend(spec.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+    }
     Spec { labels, mode, update_config, rollback_config, endpoint_spec, ..spec }
 }
 

@@ -1,16 +1,16 @@
-//! Authorization of administrators: a certificate is accepted only if the cluster state lists its user.
+//! Authentication of users: a certificate is accepted only if the cluster state lists its user.
 //!
-//! *Guarantees*: each manager rejects a revoked user as soon as it has applied the revocation, and closes the user's
-//! open connections at that time.
+//! *Guarantees*: each manager enforces a revocation or a change of rights as soon as it has applied it. If the user loses
+//! any right, the user's open connections are closed at that time.
 
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_daemon::error_chain;
 use cluster_identity::{Role, TlsPeer};
 use cluster_model::State;
+use cluster_model::rights::Rights;
 use cluster_model::user::SHARED_ADMIN_NAME;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
@@ -19,10 +19,12 @@ use tokio::sync::watch;
 /// Time that a lagging manager gets to learn of a new user before the user's connection is closed.
 const NEW_USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Checks administrators against the cluster state. Cheap to clone.
+type RightsLookup = dyn Fn(&TlsPeer) -> Option<Arc<Rights>> + Send + Sync;
+
+/// Checks users against the cluster state. Cheap to clone.
 #[derive(Clone)]
 pub struct UserAuthorizer {
-    is_allowed: Arc<dyn Fn(&TlsPeer) -> bool + Send + Sync>,
+    find_rights: Arc<RightsLookup>,
     /// Holds the log index of the last change to the list of users.
     changed: watch::Receiver<u64>,
 }
@@ -33,13 +35,13 @@ impl UserAuthorizer {
     pub fn from_raft(raft: &RaftNode) -> (Self, impl Future<Output = Infallible> + use<>) {
         let (version_sender, changed) = watch::channel(0);
         let reader = raft.clone();
-        let is_allowed = move |peer: &TlsPeer| {
-            // A manager whose state has no cluster yet accepts no user.
-            let lists_user = |state: &State| {
-                state.cluster().is_some()
-                    && state.is_valid_admin(peer.user.as_deref(), &peer.node_id)
-            };
-            reader.with_view(|view| lists_user(&view.state))
+        let find_rights = move |peer: &TlsPeer| {
+            reader.with_view(|view| {
+                // A manager whose state has no cluster yet accepts no user.
+                let is_valid = view.state.cluster().is_some()
+                    && view.state.is_valid_admin(peer.user.as_deref(), &peer.node_id);
+                rights_of(&view.state, user_name(peer)).filter(|_| is_valid)
+            })
         };
         let raft = raft.clone();
         let watcher = async move {
@@ -51,7 +53,7 @@ impl UserAuthorizer {
             }
             pending().await
         };
-        (Self { is_allowed: Arc::new(is_allowed), changed }, watcher)
+        (Self { find_rights: Arc::new(find_rights), changed }, watcher)
     }
 
     /// Returns an authorizer that accepts all callers until `revoked` holds a nonzero value, and then rejects only
@@ -59,57 +61,61 @@ impl UserAuthorizer {
     #[cfg(test)]
     pub fn denying(revoked: watch::Receiver<u64>, id: &'static str) -> Self {
         let current = revoked.clone();
-        let is_allowed = move |peer: &TlsPeer| *current.borrow() == 0 || peer.node_id != id;
-        Self { is_allowed: Arc::new(is_allowed), changed: revoked }
+        let find_rights = move |peer: &TlsPeer| {
+            (*current.borrow() == 0 || peer.node_id != id).then(|| Arc::new(Rights::ADMIN))
+        };
+        Self { find_rights: Arc::new(find_rights), changed: revoked }
     }
 
-    /// Whether this manager's state, which may be stale, accepts an administrator. Nodes always pass this check.
+    /// Whether this manager's state, which may be stale, accepts a user. Nodes always pass this check.
     pub fn is_authorized(&self, peer: &TlsPeer) -> bool {
-        peer.role != Role::Admin || (self.is_allowed)(peer)
+        peer.role != Role::Admin || self.rights(peer).is_some()
     }
 
-    /// Catches up with the leader, and then checks the administrator.
-    pub async fn authorize_linearizable(
-        &self,
-        raft: &RaftNode,
-        peer: &TlsPeer,
-    ) -> Result<(), ApiError> {
-        let read = raft.linearizable_read().await;
-        read.map_err(|error| ApiError::new(Code::NoLeader, error_chain(&error)))?;
-        if self.is_authorized(peer) { Ok(()) } else { Err(revoked_error(peer)) }
+    /// Returns the user's rights in this manager's state, or `None` if the certificate is not accepted.
+    pub fn rights(&self, peer: &TlsPeer) -> Option<Arc<Rights>> {
+        (self.find_rights)(peer)
     }
 
-    /// Returns a future that completes when the administrator is no longer authorized.
+    /// Returns a future that completes when the user is revoked or loses a right.
     pub fn wait_until_revoked(&self, peer: TlsPeer) -> impl Future<Output = ()> + Send + use<> {
         let mut users = self.clone();
         // Check now, not on the future's first poll. A user who is revoked before that poll would be mistaken for a new
         // user, and would keep the connection until `NEW_USER_TIMEOUT`.
-        let is_known = self.is_authorized(&peer);
+        let mut rights = self.rights(&peer);
         async move {
-            let is_known = is_known
-                || tokio::time::timeout(
-                    NEW_USER_TIMEOUT,
-                    users.wait_for_authorization(&peer, true),
-                )
-                .await
-                .is_ok();
-            if is_known {
-                users.wait_for_authorization(&peer, false).await;
+            let learn_of_user = async {
+                while rights.is_none() {
+                    users.wait_for_change().await;
+                    rights = users.rights(&peer);
+                }
+            };
+            drop(tokio::time::timeout(NEW_USER_TIMEOUT, learn_of_user).await);
+            while let Some(earlier) = rights {
+                rights = users.rights(&peer).filter(|current| current.includes(&earlier));
+                if rights.is_some() {
+                    users.wait_for_change().await;
+                }
             }
         }
     }
 
-    async fn wait_for_authorization(&mut self, peer: &TlsPeer, expected: bool) {
-        while self.is_authorized(peer) != expected {
-            if self.changed.changed().await.is_err() {
-                // The server is shutting down.
-                pending::<()>().await;
-            }
+    async fn wait_for_change(&mut self) {
+        if self.changed.changed().await.is_err() {
+            // The server is shutting down.
+            pending::<()>().await;
         }
     }
 }
 
-/// Returns the name of an administrator as listings and logs show it.
+/// Returns the rights of the user with this name.
+pub fn rights_of(state: &State, name: &str) -> Option<Arc<Rights>> {
+    let limited =
+        if name == SHARED_ADMIN_NAME { None } else { state.user(name)?.limited_rights.clone() };
+    Some(limited.unwrap_or_else(|| Arc::new(Rights::ADMIN)))
+}
+
+/// Returns the name of a user as listings and logs show it.
 pub fn user_name(peer: &TlsPeer) -> &str {
     peer.user.as_deref().unwrap_or(SHARED_ADMIN_NAME)
 }

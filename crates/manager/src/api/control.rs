@@ -2,7 +2,9 @@
 //! its object (`node::remove_node`), or by `run` if the module is named after the RPC (`forecast::run`).
 
 mod alerts;
+mod changes;
 mod cluster;
+pub(super) mod console;
 pub(super) mod docker;
 mod exec;
 mod explain;
@@ -17,6 +19,7 @@ mod managers;
 mod networks;
 mod node;
 mod pagination;
+pub(crate) mod proposals;
 mod queue;
 mod route_certificates;
 pub(crate) mod routes;
@@ -32,6 +35,9 @@ pub(crate) mod volumes;
 mod warnings;
 mod watch;
 
+use std::sync::Arc;
+
+use cluster_model::rights::Rights;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_server::Control;
 use futures::stream::BoxStream;
@@ -47,9 +53,11 @@ pub struct ControlService {
 }
 
 impl ControlService {
-    /// Returns a context that attributes proposed commands to the request's user.
+    /// Returns a context that acts for the request's user, with the rights that the access layer has found.
     fn context_of<T>(&self, request: &Request<T>) -> Result<ManagerContext, Status> {
-        Ok(self.context.with_user(user_name(&peer_of(request)?)))
+        let rights = request.extensions().get::<Arc<Rights>>().cloned();
+        let rights = rights.ok_or_else(|| Status::internal("the request has no rights"))?;
+        Ok(self.context.for_user(user_name(&peer_of(request)?), rights))
     }
 }
 
@@ -102,6 +110,16 @@ control! {
     security::update_security(UpdateSecurityRequest) -> UpdateSecurityResponse;
     security::get_unlock_key(GetUnlockKeyRequest) -> GetUnlockKeyResponse;
     security::rotate_ca(RotateCaRequest) -> RotateCaResponse;
+    users::create_user(CreateUserRequest) -> CreateUserResponse;
+    users::update_user(UpdateUserRequest) -> UpdateUserResponse;
+    users::invite_user(InviteUserRequest) -> InviteUserResponse;
+    users::revoke_user(RevokeUserRequest) -> RevokeUserResponse;
+    users::get_caller(GetCallerRequest) -> GetCallerResponse;
+    changes::check_changes(ChangeSet) -> CheckChangesResponse;
+    proposals::create_proposal(CreateProposalRequest) -> CreateProposalResponse;
+    proposals::list_proposals(ListProposalsRequest) -> ListProposalsResponse;
+    proposals::get_proposal(GetProposalRequest) -> GetProposalResponse;
+    proposals::decide_proposal(DecideProposalRequest) -> DecideProposalResponse;
     users::list_users(ListUsersRequest) -> ListUsersResponse;
     logins::list_logins(ListLoginsRequest) -> ListLoginsResponse;
     logins::set_login(SetLoginRequest) -> SetLoginResponse;
@@ -171,37 +189,21 @@ control! {
             &self,
             request: Request<pb::ExplainRequest>,
         ) -> Result<Response<pb::ExplainResponse>, Status> {
-            Ok(Response::new(explain::run(&self.context, request.into_inner()).await?))
+            Ok(Response::new(explain::run(&self.context_of(&request)?, request.into_inner()).await?))
         }
 
         async fn forecast(
             &self,
             request: Request<pb::ForecastRequest>,
         ) -> Result<Response<pb::ForecastResponse>, Status> {
-            Ok(Response::new(forecast::run(&self.context, request.into_inner()).await?))
-        }
-
-        async fn create_user(
-            &self,
-            request: Request<pb::CreateUserRequest>,
-        ) -> Result<Response<pb::CreateUserResponse>, Status> {
-            let (context, caller) = (self.context_of(&request)?, peer_of(&request)?);
-            Ok(Response::new(users::create_user(&context, &caller, request.into_inner()).await?))
-        }
-
-        async fn revoke_user(
-            &self,
-            request: Request<pb::RevokeUserRequest>,
-        ) -> Result<Response<pb::RevokeUserResponse>, Status> {
-            let (context, caller) = (self.context_of(&request)?, peer_of(&request)?);
-            Ok(Response::new(users::revoke_user(&context, &caller, request.into_inner()).await?))
+            Ok(Response::new(forecast::run(&self.context_of(&request)?, request.into_inner()).await?))
         }
 
         async fn watch_service(
             &self,
             request: Request<pb::WatchServiceRequest>,
         ) -> Result<Response<Self::WatchServiceStream>, Status> {
-            let stream = watch::watch_service(&self.context, request.into_inner()).await?;
+            let stream = watch::watch_service(&self.context_of(&request)?, request.into_inner()).await?;
             Ok(Response::new(Box::pin(stream)))
         }
 
@@ -209,14 +211,14 @@ control! {
             &self,
             request: Request<pb::WatchRequest>,
         ) -> Result<Response<Self::WatchStream>, Status> {
-            Ok(Response::new(Box::pin(watch::run(&self.context, request.into_inner()).await?)))
+            Ok(Response::new(Box::pin(watch::run(&self.context_of(&request)?, request.into_inner()).await?)))
         }
 
         async fn logs(
             &self,
             request: Request<pb::LogsRequest>,
         ) -> Result<Response<Self::LogsStream>, Status> {
-            let stream = logs::run(&self.context, request.into_inner()).await?;
+            let stream = logs::run(&self.context_of(&request)?, request.into_inner()).await?;
             Ok(Response::new(Box::pin(stream)))
         }
 
@@ -234,7 +236,7 @@ control! {
             &self,
             request: Request<Streaming<pb::LoadImagesRequest>>,
         ) -> Result<Response<Self::LoadImagesStream>, Status> {
-            let stream = images::load_images(&self.context, request.into_inner()).await?;
+            let stream = images::load_images(&self.context_of(&request)?, request.into_inner()).await?;
             Ok(Response::new(Box::pin(stream)))
         }
 

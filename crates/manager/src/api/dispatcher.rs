@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::control::console::ConsoleServer;
 use super::control::docker::{self, DockerSockets};
 use super::control::hooks::call::{self, HookRateLimiter};
 use crate::access::node_of;
@@ -22,13 +23,15 @@ pub struct DispatcherService {
     context: ManagerContext,
     hook_limiter: HookRateLimiter,
     docker: DockerSockets,
+    console: ConsoleServer,
 }
 
 impl DispatcherService {
     /// `user_runtime` is the Tokio runtime that serves user requests, if the manager has a separate runtime for them.
     pub fn new(context: ManagerContext, user_runtime: Option<Handle>) -> Self {
+        let console = ConsoleServer::new(&context, user_runtime.clone());
         let docker = DockerSockets::new(&context, user_runtime);
-        Self { context, hook_limiter: HookRateLimiter::default(), docker }
+        Self { context, hook_limiter: HookRateLimiter::default(), docker, console }
     }
 }
 
@@ -37,6 +40,7 @@ impl Dispatcher for DispatcherService {
     type SessionStream = Pin<Box<dyn Stream<Item = Result<pb::ManagerMessage, Status>> + Send>>;
     type FetchArchiveStream = archives::ArchiveStream;
     type ServeExecStream = Pin<Box<dyn Stream<Item = Result<ExecRequest, Status>> + Send>>;
+    type ServeConsoleStream = docker::DockerResponseStream;
     type ServeDockerStream = docker::DockerResponseStream;
 
     async fn session(
@@ -64,14 +68,7 @@ impl Dispatcher for DispatcherService {
         &self,
         request: Request<pb::CallHookRequest>,
     ) -> Result<Response<pb::CallHookResponse>, Status> {
-        Ok(Response::new(
-            call::run(
-                &self.context.with_user("the deploy hook"),
-                &self.hook_limiter,
-                request.into_inner(),
-            )
-            .await,
-        ))
+        Ok(Response::new(call::run(&self.context, &self.hook_limiter, request.into_inner()).await))
     }
 
     async fn find_image_peers(
@@ -99,6 +96,14 @@ impl Dispatcher for DispatcherService {
         let requests =
             self.context.dispatch.execs.accept_worker_stream(node, request.into_inner()).await?;
         Ok(Response::new(Box::pin(ReceiverStream::new(requests).map(Ok))))
+    }
+
+    async fn serve_console(
+        &self,
+        request: Request<Streaming<pb::ServeDockerRequest>>,
+    ) -> Result<Response<Self::ServeConsoleStream>, Status> {
+        let node = node_of(&request)?;
+        Ok(Response::new(self.console.serve(node, request.into_inner())?))
     }
 
     async fn serve_docker(

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::ingress::certificates::TlsCertificate;
-use cluster_model::ingress::{Route, RouteTls};
+use cluster_model::ingress::{CONSOLE_ID, Route, RouteTls};
 use cluster_model::{Service, ServiceId, State, StateDiff};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::ingress::route_to_pb;
@@ -25,6 +25,14 @@ pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::In
 fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<pb::Ingress> {
     let mut chunks = IngressChunks::default();
     let mut hosts = Vec::new();
+    let console_routes = [old, new].map(|state| state.ingress_settings().console.as_ref());
+    if console_routes[0] != console_routes[1] {
+        hosts.extend(console_routes.iter().flatten().map(|route| route.host.as_str()));
+        match console_routes[1] {
+            Some(route) => chunks.add(console_to_pb(route), |chunk| &mut chunk.services),
+            None => chunks.add(CONSOLE_ID.to_string(), |chunk| &mut chunk.services_gone),
+        }
+    }
     for id in ids {
         let services = [old, new].into_iter().filter_map(|state| state.service(id));
         hosts.extend(services.flat_map(Service::routes).map(|route| route.host.as_str()));
@@ -65,17 +73,28 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
     chunks.messages
 }
 
+fn encode_route(route: &Route) -> cluster_pb::types::v1::Route {
+    let tls = if route.is_https() { RouteTls::Auto } else { RouteTls::Off };
+    route_to_pb(&Route { tls, ..route.clone() })
+}
+
+/// Workers know the shared console by its reserved service id. To older workers, it is a service without tasks.
+fn console_to_pb(route: &Route) -> pb::RoutedService {
+    pb::RoutedService {
+        service_id: CONSOLE_ID.to_string(),
+        service_name: "console".to_owned(),
+        routes: vec![encode_route(route)],
+        ..Default::default()
+    }
+}
+
 fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedService> {
     let service: &Service = state.service(id).filter(|service| !service.removed)?;
     let routed = service.routed.as_ref()?;
-    let encode = |route: &Route| {
-        let tls = if route.is_https() { RouteTls::Auto } else { RouteTls::Off };
-        route_to_pb(&Route { tls, ..route.clone() })
-    };
     Some(pb::RoutedService {
         service_id: id.to_string(),
         service_name: service.spec.name.clone(),
-        routes: service.routes().iter().map(encode).collect(),
+        routes: service.routes().iter().map(encode_route).collect(),
         drain_timeout_ms: service.spec.task.drain_timeout_ms,
         hook_digest: routed.hook_digest.clone().unwrap_or_default(),
         reports_load: routed.routing.scaling.is_some(),

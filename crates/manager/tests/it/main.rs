@@ -19,6 +19,7 @@ mod images;
 mod leases;
 mod log_targets;
 mod logs;
+mod roles;
 mod route_certificates;
 mod routes;
 mod sessions;

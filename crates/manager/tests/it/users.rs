@@ -14,7 +14,7 @@ use crate::harness::{TestCluster, channel, eventually, expect_error, hang_timeou
 async fn create_user(cluster: &TestCluster, caller: &TlsIdentity, name: &str) -> TlsIdentity {
     let key = KeyAndCsr::generate().unwrap();
     let csr_der = key.csr_pem.clone().into_bytes();
-    let request = control::CreateUserRequest { name: name.into(), csr_der, cert_validity_s: None };
+    let request = control::CreateUserRequest { name: name.into(), csr_der, ..Default::default() };
     let mut client = ControlClient::new(channel(&cluster.managers[0].address, caller));
     let response = client.create_user(request).await.unwrap().into_inner();
     TlsIdentity::new(Identity::new(response.chain, key.key_pem, response.ca).unwrap()).unwrap()

@@ -84,6 +84,7 @@ warning_kinds! {
     LogTargetFails: "log_target_fails", "log target ";
     LogLinesLost: "log_lines_lost", "log target ";
     LogForwardingOutdated: "log_forwarding_outdated", "log forwarding";
+    ProposalWaits: "proposal_waits", "proposal ";
 }
 
 impl WarningKind {

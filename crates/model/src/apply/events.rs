@@ -3,6 +3,7 @@
 //!
 //! Events are written directly into the state, so a command that reverts its writes also reverts its events.
 
+mod audit;
 mod commands;
 mod services;
 mod tasks;
@@ -14,9 +15,12 @@ use crate::node::{Node, NodeState};
 impl ApplyContext<'_> {
     pub(super) fn record_event(&mut self, event: Event) {
         let user = if event.user.is_empty() { self.user.to_owned() } else { event.user };
-        if let Some(history) = self.state.events_mut() {
+        let event = Event { user, ..event };
+        self.add_to_audit_trail(&event);
+        let is_audit_only = matches!(event.detail, EventDetail::Refused { .. });
+        if let Some(history) = self.state.events_mut().filter(|_| !is_audit_only) {
             history.evict_expired(self.at_ms);
-            history.add(self.index, Event { user, ..event });
+            history.add(self.index, Event { fields: Vec::new(), ..event });
         }
     }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply, NewContent, NewVolume, ServiceChange};
-use crate::event::{EventDetail, EventKind};
+use crate::event::{Event, EventDetail, EventKind};
 use crate::id::{NodeId, ServiceId};
-use crate::ingress::{self, IngressChange, MAX_ROUTES, Route, RoutingSpec, RoutingState};
+use crate::ingress::{
+    self, CONSOLE_ID, IngressChange, MAX_ROUTES, Route, RoutingSpec, RoutingState,
+};
 use crate::queue::ServiceDependency;
 use crate::service::Service;
 use crate::spec::{NodePort, ServiceMode, ServiceSpec};
@@ -105,6 +107,14 @@ impl ApplyContext<'_> {
                 EventDetail::Noted { text: "routes changed".into() },
             );
         }
+        if old.is_some_and(|old| old.scaling() != service.scaling()) {
+            let event = self.service_event(&service, EventKind::Service, EventDetail::Changed);
+            self.add_to_audit_trail(&Event {
+                user: self.user.to_owned(),
+                fields: vec!["scaling".into()],
+                ..event
+            });
+        }
         if old.is_none_or(|old| has_routing_changed(old, &service)) {
             self.state.tables.endpoints_version = self.index;
         }
@@ -126,7 +136,7 @@ impl ApplyContext<'_> {
         for (index, new) in routes.iter().enumerate() {
             for (existing, owner) in self.state.routes_of_host(&new.host) {
                 let service = owner.spec.name.clone();
-                if existing.path == new.path {
+                if existing.path == new.path || owner.id == CONSOLE_ID {
                     return Err(ApplyError::RouteTaken { route: new.to_string(), service });
                 }
                 // A host has one certificate, and one redirect from HTTP.
@@ -145,6 +155,19 @@ impl ApplyContext<'_> {
             return Err(ApplyError::Invalid(ValidationError { field: "routes".into(), problem }));
         }
         Ok(())
+    }
+
+    /// The console needs a host of its own, because a service on the same host could read its pages and act for its users.
+    fn check_console_route(&self, route: &Route) -> Result<(), ApplyError> {
+        validate::console_route(route).map_err(ApplyError::Invalid)?;
+        match self.state.routes_of_host(&route.host).next() {
+            Some((_, owner)) if owner.id == CONSOLE_ID => Ok(()),
+            Some((existing, owner)) => Err(ApplyError::RouteTaken {
+                route: existing.to_string(),
+                service: owner.spec.name.clone(),
+            }),
+            None => self.check_routes(std::slice::from_ref(route)),
+        }
     }
 
     /// Checks that a spec is compatible with the service's routes, and valid at the autoscaler's maximum replica count.
@@ -212,7 +235,11 @@ impl ApplyContext<'_> {
             IngressChange::Settings(change) => {
                 let settings = self.state.ingress_settings().with_change(change);
                 validate::ingress_settings(&settings).map_err(ApplyError::Invalid)?;
-                self.state.edit_ingress(|tables| tables.settings = Arc::new(settings));
+                if let Some(route) = settings.console.as_ref().filter(|_| change.console.is_some())
+                {
+                    self.check_console_route(route)?;
+                }
+                self.state.set_ingress_settings(settings);
                 self.state.tables.endpoints_version = self.index;
             }
             IngressChange::Pause { host, message } => {

@@ -4,6 +4,7 @@ use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply};
 use crate::log_target::{self, LogTarget, LogTargetChange, LogTargetSpec, TARGETS_MAX};
 use crate::secrets::{FileContent, FileKind};
+use crate::state::State;
 use crate::validate;
 
 const TARGET_KIND: &str = "log target";
@@ -71,10 +72,12 @@ impl ApplyContext<'_> {
         let missing = || ApplyError::NotFound { kind: "secret".into(), id: name.to_owned() };
         check_headers("header_secret", name, content.ok_or_else(missing)?)
     }
+}
 
+impl State {
     /// Returns the log and alert targets that read their headers from this file, formatted for error messages.
     pub(super) fn targets_using_file(&self, kind: FileKind, name: &str) -> Vec<String> {
-        let monitoring = self.state.monitoring();
+        let monitoring = self.monitoring();
         let logs = monitoring
             .log_targets
             .iter()
@@ -88,6 +91,20 @@ impl ApplyContext<'_> {
         .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
         .map(|(kind, target, _)| format!("{kind} {target}"))
         .collect()
+    }
+
+    /// Returns the cluster's own settings that read this file, formatted for error messages.
+    pub fn settings_using_file(&self, kind: FileKind, name: &str) -> Vec<String> {
+        let settings = [
+            (&self.data_settings().backup_credentials, "the cluster's backups"),
+            (&self.monitoring().alerts.mail.login, "the cluster's mail server"),
+        ];
+        let using =
+            settings.into_iter().filter(|(secret, _)| kind == FileKind::Secret && *secret == name);
+        using
+            .map(|(_, setting)| setting.to_owned())
+            .chain(self.targets_using_file(kind, name))
+            .collect()
     }
 }
 

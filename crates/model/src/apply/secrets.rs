@@ -54,7 +54,7 @@ impl ApplyContext<'_> {
             return Ok(ApplyReply::Done);
         }
         self.check_content(kind, current.template, content)?;
-        if !self.targets_using_file(kind, name).is_empty() {
+        if !self.state.targets_using_file(kind, name).is_empty() {
             check_headers("content", name, content)?;
         }
         let mut file = self.existing_file(kind, name)?.clone();
@@ -171,14 +171,8 @@ impl ApplyContext<'_> {
         let queued_users = self.state.queue().filter(will_use_file).map(QueuedChange::name);
         let mut users: Vec<&str> = users.chain(queued_users).take(MAX_LISTED_SERVICES).collect();
         users.dedup();
-        if kind == FileKind::Secret && self.state.data_settings().backup_credentials == name {
-            users.push("the cluster's backups");
-        }
-        let targets = self.targets_using_file(kind, name);
-        users.extend(targets.iter().map(String::as_str));
-        if kind == FileKind::Secret && self.state.monitoring().alerts.mail.login == name {
-            users.push("the cluster's mail server");
-        }
+        let settings = self.state.settings_using_file(kind, name);
+        users.extend(settings.iter().map(String::as_str));
         if !users.is_empty() {
             return Err(ApplyError::FileInUse {
                 kind: kind.name().to_owned(),

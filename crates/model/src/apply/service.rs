@@ -10,7 +10,7 @@ use super::{ApplyContext, job};
 use crate::command::{ApplyError, ApplyReply};
 use crate::event::{EventDetail, EventKind};
 use crate::id::{ServiceId, TaskId};
-use crate::service::{JobRun, REVISIONS_KEPT, Revision, RolloutKind, Service};
+use crate::service::{REVISIONS_KEPT, Revision, RolloutKind, Service};
 use crate::spec::{NodePort, PortSpec, ServiceSpec, TransportProtocol};
 use crate::task::{DesiredState, Task, TaskReason};
 use crate::validate;
@@ -61,26 +61,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NameTaken { kind: "service".into(), name: spec.name.clone() });
         }
         let ports = self.allocate_ports(id, spec, &[])?;
-        let first_revision = Revision { task: Arc::new(spec.task.clone()), created_at_ms: at_ms };
-        let mut service = Service {
-            id,
-            version: self.index,
-            created_at_ms: at_ms,
-            updated_at_ms: at_ms,
-            spec: spec.clone(),
-            revision: 1,
-            revisions: BTreeMap::from([(1, first_revision)]),
-            previous: None,
-            rollout: None,
-            ports,
-            removed: false,
-            parent,
-            run: JobRun { started_at_ms: at_ms, ..JobRun::default() },
-            last_launch_ms: at_ms,
-            events: Vec::new(),
-            previous_disconnect: None,
-            routed: None,
-        };
+        let mut service = Service { ports, parent, ..Service::new(id, spec, self.index, at_ms) };
         service.record_event(at_ms, "created");
         self.write_service(service);
         Ok(())

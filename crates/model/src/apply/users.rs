@@ -4,7 +4,10 @@ use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply};
 use crate::id::NodeId;
 use crate::security::{CERT_VALIDITY_MAX_S, CERT_VALIDITY_MIN_S};
-use crate::user::{SHARED_ADMIN_NAME, SharedAdmin, USERS_MAX, User, UserChange};
+use crate::user::{
+    ConsoleKey, SESSION_LIFETIME_MS, SESSIONS_MAX, SHARED_ADMIN_NAME, SharedAdmin, USERS_MAX, User,
+    UserChange,
+};
 use crate::validate::{self, ValidationError};
 
 impl ApplyContext<'_> {
@@ -16,6 +19,36 @@ impl ApplyContext<'_> {
             UserChange::Create { name, user } => self.create_user(name, user),
             UserChange::Renew { name, id, not_after } => self.renew_user(name, *id, *not_after),
             UserChange::Revoke { name } => self.revoke_user(name),
+            UserChange::SetRights { name, id, before, after } => {
+                let user = self.existing_user(name, Some(*id))?;
+                after.validate().map_err(ApplyError::Invalid)?;
+                if user.rights() != &**before {
+                    return Err(ApplyError::NotNow(format!(
+                        "the rights of {name} have just changed; repeat the command"
+                    )));
+                }
+                self.store_user(name, user.with_rights((**after).clone()))
+            }
+            UserChange::Invite { name, id, invitation } => {
+                let mut user = User {
+                    invitation: Some(invitation.clone()),
+                    ..self.existing_user(name, Some(*id))?
+                };
+                // The session that made the link may have ended in the meantime.
+                user.end_sessions(|_| false);
+                self.store_user(name, user)
+            }
+            UserChange::SignIn { name, invitation, session, address: _, at_ms } => {
+                self.sign_in(name, invitation, session, *at_ms)
+            }
+            UserChange::SignOut { name, session } => {
+                let mut user = self.existing_user(name, None)?;
+                user.invitation.take_if(|_| session.is_none());
+                user.end_sessions(|key| {
+                    session.as_ref().is_none_or(|digest| key.digest == *digest)
+                });
+                self.store_user(name, user)
+            }
             UserChange::ReplaceShared { id, at_ms } => {
                 let shared = SharedAdmin { id: *id, since_ms: *at_ms };
                 self.state.edit_users(self.index, |users| users.shared = Some(shared));
@@ -27,8 +60,67 @@ impl ApplyContext<'_> {
         }
     }
 
+    fn existing_user(&self, name: &str, id: Option<NodeId>) -> Result<User, ApplyError> {
+        let user = self.state.user(name).filter(|user| id.is_none_or(|id| user.id == id));
+        user.cloned().ok_or_else(|| user_not_found(name))
+    }
+
+    #[expect(clippy::unnecessary_wraps, reason = "this is the last step of each change")]
+    fn store_user(&mut self, name: &str, user: User) -> Result<ApplyReply, ApplyError> {
+        self.state.put_user(self.index, name, user);
+        Ok(ApplyReply::Done)
+    }
+
+    fn sign_in(
+        &mut self,
+        name: &str,
+        invitation: &str,
+        session: &str,
+        at_ms: u64,
+    ) -> Result<ApplyReply, ApplyError> {
+        let mut user = self.existing_user(name, None)?;
+        if !user.is_invited_with(invitation, at_ms) {
+            return Err(ApplyError::NotNow("the link was already used, or has expired".into()));
+        }
+        let parent = user.invitation.take().and_then(|invitation| invitation.parent);
+        let parent_expiry_ms = parent
+            .as_ref()
+            .and_then(|parent| user.session(parent, at_ms))
+            .map(|parent| parent.expires_at_ms);
+        let expires_at_ms = parent_expiry_ms.unwrap_or(at_ms.saturating_add(SESSION_LIFETIME_MS));
+        user.sessions.push(ConsoleKey { digest: session.to_owned(), expires_at_ms, parent });
+        user.end_sessions(|key| key.expires_at_ms <= at_ms);
+        if user.sessions.len() > SESSIONS_MAX {
+            // Ending a parent would end its children too. If each older session is a parent, the new one ends.
+            let is_parent = |key: &ConsoleKey| {
+                user.sessions.iter().any(|other| other.parent.as_ref() == Some(&key.digest))
+            };
+            let oldest = user.sessions.iter().find(|key| !is_parent(key)).cloned();
+            user.end_sessions(|key| Some(key) == oldest.as_ref());
+        }
+        self.store_user(name, user)
+    }
+
+    /// Ends all sign-ins after a recovery, because the recovered state may have sessions that ended since.
+    pub(super) fn sign_out_all_users(&mut self) {
+        let signed_in = self
+            .state
+            .users()
+            .filter(|(_, user)| user.invitation.is_some() || !user.sessions.is_empty());
+        let signed_in: Vec<(String, User)> =
+            signed_in.map(|(name, user)| (name.to_owned(), user.clone())).collect();
+        for (name, user) in signed_in {
+            self.state.put_user(
+                self.index,
+                &name,
+                User { invitation: None, sessions: Vec::new(), ..user },
+            );
+        }
+    }
+
     fn create_user(&mut self, name: &str, user: &User) -> Result<ApplyReply, ApplyError> {
         check_new_user(name, user.cert_validity_s).map_err(ApplyError::Invalid)?;
+        user.rights().validate().map_err(ApplyError::Invalid)?;
         if self.state.user(name).is_some() {
             return Err(ApplyError::NameTaken { kind: "user".into(), name: name.to_owned() });
         }
@@ -46,8 +138,7 @@ impl ApplyContext<'_> {
         id: NodeId,
         not_after: u64,
     ) -> Result<ApplyReply, ApplyError> {
-        let user = self.state.user(name).filter(|user| user.id == id).cloned();
-        let mut user = user.ok_or_else(|| user_not_found(name))?;
+        let mut user = self.existing_user(name, Some(id))?;
         // Renewals may be applied out of order.
         user.not_after = user.not_after.max(not_after);
         self.state.put_user(self.index, name, user);
@@ -95,13 +186,7 @@ mod tests {
     }
 
     fn create_user_change(name: &str, id: u64) -> UserChange {
-        let user = User {
-            id: NodeId(id),
-            created_at_ms: 5,
-            created_by: SHARED_ADMIN_NAME.into(),
-            not_after: 100,
-            cert_validity_s: None,
-        };
+        let user = User { not_after: 100, ..User::new(NodeId(id), 5, SHARED_ADMIN_NAME) };
         UserChange::Create { name: name.into(), user }
     }
 

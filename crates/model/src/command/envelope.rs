@@ -50,6 +50,7 @@ impl Command {
                 IngressChange::Hook { at_ms, .. } | IngressChange::Scale { at_ms, .. },
             )
             | Command::ChangeData { at_ms, .. }
+            | Command::ChangeProposals { at_ms, .. }
             | Command::ChangeMonitoring { at_ms, .. }
             | Command::RecordEvents { at_ms, .. } => Some(*at_ms),
             Command::Recover { manager, .. } => Some(manager.joined_at_ms),

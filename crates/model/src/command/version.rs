@@ -5,9 +5,11 @@
 
 use super::Command;
 use crate::alerts::AlertChange;
+use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::legacy::requirements::{alert_target_needs_0_4, spec_needs_0_4};
 use crate::monitoring::MonitoringChange;
+use crate::user::UserChange;
 use crate::version::ClusterVersion;
 use crate::volume::change::{DataChange, PartChange};
 
@@ -24,7 +26,20 @@ impl Command {
                 change: MonitoringChange::Alerts(AlertChange::Create { spec, .. }),
                 ..
             } if alert_target_needs_0_4(spec) => ClusterVersion::V0_4,
+            Command::ChangeUsers(UserChange::Create { user, .. }) if user.needs_0_4() => {
+                ClusterVersion::V0_4
+            }
+            Command::ChangeIngress(IngressChange::Settings(change)) if change.console.is_some() => {
+                ClusterVersion::V0_4
+            }
             Command::SetLease { .. }
+            | Command::ChangeProposals { .. }
+            | Command::ChangeUsers(
+                UserChange::SetRights { .. }
+                | UserChange::Invite { .. }
+                | UserChange::SignIn { .. }
+                | UserChange::SignOut { .. },
+            )
             | Command::ChangeCertificates(
                 CertificateChange::BeginCaRotation(_)
                 | CertificateChange::FinishCaRotation { .. }

@@ -123,14 +123,25 @@ impl Event {
         collapsed.map_or(self.at_ms, |repeats| repeats.first_at_ms)
     }
 
-    fn size_bytes(&self) -> usize {
+    pub(super) fn truncate_text(&mut self) {
+        if let Some(text) = self.detail.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
+            let text_end = (0..=MAX_TEXT_BYTES)
+                .rfind(|text_end| text.is_char_boundary(*text_end))
+                .unwrap_or(0);
+            *text = format!("{}…", &text[..text_end]).into();
+        }
+    }
+
+    pub(super) fn size_bytes(&self) -> usize {
         let names = [&self.name, &self.service, &self.stack, &self.node, &self.user];
         let detail_bytes = match &self.detail {
             EventDetail::Moved { to, .. } => to.iter().map(String::len).sum(),
             EventDetail::DataMoved { to } => to.len(),
             other => other.text().map_or(0, |text| text.len()),
         };
-        EVENT_OVERHEAD_BYTES + names.iter().map(|name| name.len()).sum::<usize>() + detail_bytes
+        EVENT_OVERHEAD_BYTES
+            + names.into_iter().chain(&self.fields).map(String::len).sum::<usize>()
+            + detail_bytes
     }
 }
 
@@ -153,6 +164,7 @@ impl EventDetail {
             | Self::Killed { why }
             | Self::Waits { why, .. }
             | Self::Down { why }
+            | Self::Refused { why }
             | Self::NotIssued { why } => Some(why),
             _ => None,
         }
@@ -246,12 +258,7 @@ impl EventHistory {
     }
 
     pub(crate) fn add(&mut self, index: u64, mut event: Event) {
-        if let Some(text) = event.detail.text_mut().filter(|text| text.len() > MAX_TEXT_BYTES) {
-            let text_end = (0..=MAX_TEXT_BYTES)
-                .rfind(|text_end| text.is_char_boundary(*text_end))
-                .unwrap_or(0);
-            *text = format!("{}…", &text[..text_end]).into();
-        }
+        event.truncate_text();
         if let EventDetail::Leads { term } = event.detail {
             // A deposed leader's event may reach the log through its successor.
             if term <= self.stored.leader_term {

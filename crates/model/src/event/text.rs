@@ -52,6 +52,7 @@ impl EventDetail {
             Self::Read => "read",
             Self::Exec => "exec",
             Self::Copied => "copied",
+            Self::Refused { .. } => "refused",
         }
     }
 }
@@ -59,6 +60,9 @@ impl EventDetail {
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.sentence())?;
+        if !self.fields.is_empty() {
+            write!(f, " ({})", self.fields.join(", "))?;
+        }
         let Some(EventRepeats { count, first_at_ms }) = self.repeats else { return Ok(()) };
         let period = match self.at_ms.saturating_sub(first_at_ms).div_ceil(1000).max(1) {
             seconds @ ..120 => format!("{seconds} s"),
@@ -151,6 +155,9 @@ impl Event {
             EventDetail::Issued => format!("{} was issued", self.object_label()),
             EventDetail::NotIssued { why } => {
                 format!("{} cannot be issued: {why}", self.object_label())
+            }
+            EventDetail::Refused { why } => {
+                format!("a request of {} was refused: {why}", self.actor())
             }
             EventDetail::Exec => format!("{} ran a program in {name}{on_node}", self.actor()),
             EventDetail::Copied => {

@@ -3,6 +3,7 @@
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::Route;
 use crate::cluster::Secret;
 use crate::constraint::Constraint;
 
@@ -19,6 +20,9 @@ pub struct IngressSettings {
     /// Constraints that select the workers that serve routes and receive their private keys.
     pub nodes: Vec<Constraint>,
     pub acme: AcmeSettings,
+    /// The route of the shared console, which is off without one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub console: Option<Route>,
 }
 
 /// Settings of the ACME client. An empty field means its default.
@@ -67,6 +71,9 @@ pub struct IngressSettingsChange {
     pub acme_ca_pem: Option<String>,
     /// A binding with an empty key id removes the current binding.
     pub acme_binding: Option<AcmeBinding>,
+    /// A route with an empty host turns the shared console off.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub console: Option<Route>,
 }
 
 impl IngressSettings {
@@ -76,6 +83,7 @@ impl IngressSettings {
             trusted_proxies: new.trusted_proxies.unwrap_or(old.trusted_proxies),
             proxy_protocol: new.proxy_protocol.unwrap_or(old.proxy_protocol),
             nodes: new.nodes.unwrap_or(old.nodes),
+            console: new.console.or(old.console).filter(|route| !route.host.is_empty()),
             acme: AcmeSettings {
                 directory: new.acme_directory.unwrap_or(old.acme.directory),
                 email: new.acme_email.unwrap_or(old.acme.email),

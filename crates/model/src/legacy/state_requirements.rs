@@ -24,6 +24,9 @@ fn task_specs(state: &State) -> impl Iterator<Item = &TaskSpec> {
 pub(super) fn state_needs_0_4(state: &State) -> bool {
     let (data, certificates) = (state.data_settings(), state.certificates());
     task_specs(state).any(spec_needs_0_4)
+        // 0.3.0 would read a limited user as an administrator.
+        || state.users().any(|(_, user)| user.needs_0_4())
+        || state.ingress_settings().console.is_some()
         || data.separate_passwords
         || !data.recoveries_ms.is_empty()
         || state

@@ -1,7 +1,7 @@
 //! Routes, certificates and their settings in the state.
 
 use std::ops::Bound;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
@@ -12,9 +12,21 @@ use crate::ClusterVersion;
 use crate::format::rows;
 use crate::id::{NodeId, ServiceId};
 use crate::ingress::certificates::CertificateStore;
-use crate::ingress::{IngressSettings, Route, RoutingSpec, RoutingState};
+use crate::ingress::{CONSOLE_ID, IngressSettings, Route, RoutingSpec, RoutingState};
 use crate::node::Node;
 use crate::service::Service;
+use crate::spec::{ServiceMode, ServiceSpec};
+
+/// Stands in for the service of the shared console's route, so that certificates, conflicts and access logs treat that
+/// route like any other. No real service can have this name.
+static CONSOLE_OWNER: LazyLock<Service> = LazyLock::new(|| {
+    let spec = ServiceSpec {
+        name: "(console)".into(),
+        mode: ServiceMode::Replicated { replicas: 0 },
+        ..ServiceSpec::default()
+    };
+    Service::new(CONSOLE_ID, &Arc::new(spec), 0, 0)
+});
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -60,6 +72,9 @@ impl State {
     ) -> impl Iterator<Item = (&'a Route, &'a Service)> + use<'a> {
         let after = (Bound::Excluded((host.to_owned(), path.to_owned())), Bound::Unbounded);
         self.route_owners.range(after).filter_map(|(_, (id, index))| {
+            if *id == CONSOLE_ID {
+                return Some((self.ingress_settings().console.as_ref()?, &*CONSOLE_OWNER));
+            }
             let service = self.service(*id)?;
             Some((service.routes().get(*index)?, service))
         })
@@ -131,6 +146,20 @@ impl State {
 
     pub(crate) fn edit_ingress<T>(&mut self, edit: impl FnOnce(&mut IngressTables) -> T) -> T {
         edit(Arc::make_mut(&mut self.tables_mut_marking_volumes().ingress))
+    }
+
+    pub(crate) fn set_ingress_settings(&mut self, settings: IngressSettings) {
+        if let Some(old) = self.ingress_settings().console.clone() {
+            self.route_owners.remove(&(old.host, old.path));
+        }
+        self.edit_ingress(|tables| tables.settings = Arc::new(settings));
+        self.index_console_route();
+    }
+
+    pub(super) fn index_console_route(&mut self) {
+        if let Some(route) = self.ingress_settings().console.clone() {
+            self.route_owners.insert((route.host, route.path), (CONSOLE_ID, 0));
+        }
     }
 
     pub(crate) fn edit_certificates<T>(

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::event::{EventCursor, EventHistory};
+use crate::event::{AuditTrail, EventCursor, EventHistory};
 use crate::monitoring::MonitoringSettings;
 
 static DEFAULT_SETTINGS: LazyLock<MonitoringSettings> = LazyLock::new(MonitoringSettings::default);
@@ -23,6 +23,10 @@ impl State {
     /// Returns `None` until the leader has started the event history.
     pub fn events(&self) -> Option<&EventHistory> {
         self.tables.monitoring.as_ref().map(|tables| &tables.events)
+    }
+
+    pub fn audit_trail(&self) -> &AuditTrail {
+        &self.tables.audit
     }
 
     pub(crate) fn events_mut(&mut self) -> Option<&mut EventHistory> {

@@ -68,6 +68,26 @@ pub fn routing(spec: &ServiceSpec, routing: &RoutingSpec) -> Result<(), Validati
     routing.scaling.map_or(Ok(()), |autoscaling| check_autoscaling(spec, routes, autoscaling))
 }
 
+/// Validates the route of the shared console.
+pub fn console_route(console: &Route) -> Result<(), ValidationError> {
+    route(console).or_else(|error| invalid(format!("console.{}", error.field), error.problem))?;
+    if console.host.starts_with('*') || !console.host.contains('.') || !console.is_https() {
+        return invalid(
+            "console",
+            "needs HTTPS and one host name, such as console.example.com; `none` turns it off",
+        );
+    }
+    if *console
+        != (Route { tls: console.tls, allow: console.allow.clone(), ..Route::new(&console.host) })
+    {
+        return invalid(
+            "console",
+            "takes no path or port, and only the keys tls=internal and allow=",
+        );
+    }
+    Ok(())
+}
+
 fn estimated_size(route: &Route) -> usize {
     let headers = route.request_headers.iter().chain(&route.response_headers);
     let texts = headers.flat_map(|(name, value)| [name, value]).chain(&route.auth);
@@ -234,7 +254,7 @@ pub fn pause_message(message: &str) -> Result<(), ValidationError> {
 }
 
 pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationError> {
-    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme } = settings;
+    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme, console: _ } = settings;
     for (field, length) in [("trusted_proxies", trusted_proxies.len()), ("nodes", nodes.len())] {
         if length > LIST_MAX {
             return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));

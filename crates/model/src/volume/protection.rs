@@ -106,6 +106,24 @@ impl ProtectionSpec {
     }
 }
 
+impl Volume {
+    /// Whether `new` would drop or weaken a second copy, snapshots or backups.
+    pub fn would_lose_protection(&self, new: &ProtectionSpec) -> bool {
+        let old = &self.spec.protection;
+        let has_backups =
+            old.backup_every_ms > 0 || self.parts.values().any(|part| part.backups.last.is_some());
+        let is_as_frequent =
+            old.backup_every_ms == 0 || (1..=old.backup_every_ms).contains(&new.backup_every_ms);
+        let keeps_backups = is_as_frequent
+            && (old.backup_keep == new.backup_keep && old.backup_stop <= new.backup_stop)
+            && (&old.backup_command, &old.restore_command)
+                == (&new.backup_command, &new.restore_command);
+        old.second_copy && (!new.second_copy || new.max_loss_ms() > old.max_loss_ms())
+            || new.snapshots_kept() < old.snapshots_kept()
+            || has_backups && !keeps_backups
+    }
+}
+
 /// The options with which workers create btrfs images, and with which `doctor` tests that they can.
 pub const MKFS_BTRFS_OPTIONS: [&str; 7] = [
     "--quiet",

@@ -114,7 +114,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     }
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     let newer = newer.chain(routes::commands()).chain(certificates::commands());
-    let newer = newer.chain(certificates::rotation_commands());
+    let newer = newer.chain(certificates::rotation_commands()).chain(users::team_commands());
     let newer =
         newer.chain(data::commands()).chain(monitoring::commands()).chain(docker::commands());
     all.extend(newer.map(|(name, command)| (name.to_owned(), command)));

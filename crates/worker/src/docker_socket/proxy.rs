@@ -1,4 +1,5 @@
-//! Proxies a task's connection, as a `ServeDocker` stream, to the manager that has this worker's session.
+//! Proxies a task's connection, as a `ServeDocker` stream, to the manager that has this worker's session. The
+//! connections of ingress to the shared console take the same path, as `ServeConsole` streams.
 //!
 //! The streams of one task share a dedicated connection to the manager, so a client that stops reading blocks neither
 //! the session nor other tasks.
@@ -45,9 +46,17 @@ pub struct SessionManager {
     pub tls: TlsClient,
 }
 
-/// Proxies the Docker API connections of one task to a manager.
-pub struct DockerProxy {
-    task: TaskId,
+/// The server on the managers that a proxy connects to.
+#[derive(Clone, Copy)]
+pub enum ProxyTarget {
+    /// Docker's API, with the rights of this task.
+    DockerApi(TaskId),
+    Console,
+}
+
+/// Proxies the connections of one task, or of ingress, to a manager.
+pub struct ManagerProxy {
+    target: ProxyTarget,
     manager: watch::Receiver<Option<SessionManager>>,
     /// The cached gRPC channel, with the address of its manager.
     channel: Mutex<Option<(String, Channel)>>,
@@ -72,9 +81,9 @@ enum OpenError {
     Manager(#[from] tonic::Status),
 }
 
-impl DockerProxy {
-    pub fn new(task: TaskId, manager: watch::Receiver<Option<SessionManager>>) -> Self {
-        Self { task, manager, channel: Mutex::default() }
+impl ManagerProxy {
+    pub fn new(target: ProxyTarget, manager: watch::Receiver<Option<SessionManager>>) -> Self {
+        Self { target, manager, channel: Mutex::default() }
     }
 
     pub async fn serve(self: Arc<Self>, mut client: UnixStream) {
@@ -96,9 +105,11 @@ impl DockerProxy {
                     _ = manager.wait_for(has_changed) => {}
                 }
             }
-            Err(error) => {
-                drop(writer.write_all(unavailable_response(&error.to_string()).as_bytes()).await)
-            }
+            Err(error) => drop(
+                writer
+                    .write_all(unavailable_response(self.target, &error.to_string()).as_bytes())
+                    .await,
+            ),
         }
         // Drain the input. Closing a socket with unread input would give the client an error instead of the end of the
         // response.
@@ -125,10 +136,17 @@ impl DockerProxy {
     async fn open(&self) -> Result<ManagerStream, OpenError> {
         let (address, channel) = self.channel()?;
         let (input, requests) = mpsc::channel(1);
-        // The channel is still empty, so there is capacity for this message.
-        let _ = input.try_send(ServeDockerRequest { task_id: self.task.to_string(), data: vec![] });
-        let opened =
-            DispatcherClient::new(channel).serve_docker(ReceiverStream::new(requests)).await;
+        let (mut client, requests) =
+            (DispatcherClient::new(channel), ReceiverStream::new(requests));
+        let opened = match self.target {
+            ProxyTarget::DockerApi(task) => {
+                // The channel is still empty, so there is capacity for this message.
+                let _ =
+                    input.try_send(ServeDockerRequest { task_id: task.to_string(), data: vec![] });
+                client.serve_docker(requests).await
+            }
+            ProxyTarget::Console => client.serve_console(requests).await,
+        };
         let output = opened?.into_inner();
         Ok(ManagerStream { address, input, output })
     }
@@ -187,8 +205,14 @@ async fn forward_responses(mut output: Streaming<ServeDockerResponse>, writer: &
     }
 }
 
-fn unavailable_response(reason: &str) -> String {
-    let message = format!("no manager answers this task's socket: {reason}; try again");
+fn unavailable_response(target: ProxyTarget, reason: &str) -> String {
+    let message = match target {
+        ProxyTarget::DockerApi(_) => {
+            format!("no manager answers this task's socket: {reason}; try again")
+        }
+        // The reason can name addresses of managers, and the visitor may be unauthenticated.
+        ProxyTarget::Console => "no manager answers; try again".to_owned(),
+    };
     let body = serde_json::json!({ "message": message }).to_string();
     format!(
         "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\
@@ -207,7 +231,9 @@ mod tests {
         let (mut client, accepted) = UnixStream::pair().unwrap();
         client.write_all(b"GET /_ping HTTP/1.1\r\n\r\n").await.unwrap();
         accepted.readable().await.unwrap();
-        Arc::new(DockerProxy::new(TaskId(1), manager)).serve(accepted).await;
+        Arc::new(ManagerProxy::new(ProxyTarget::DockerApi(TaskId(1)), manager))
+            .serve(accepted)
+            .await;
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         let (head, body) = response.split_once("\r\n\r\n").unwrap();

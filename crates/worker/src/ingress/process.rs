@@ -23,7 +23,10 @@ use tokio::runtime::Builder;
 use super::messages::{
     ConfigChange, IngressKind, IngressReply, IngressRequest, IngressSettings, ServedConfig,
 };
-use super::{HOOKS_SOCKET, LOG_DIR, TASKS_SOCKET, hooks, load, metrics, sandbox};
+use super::{
+    CONSOLE_SOCKET, CONSOLE_TASK, HOOKS_SOCKET, LOG_DIR, TASKS_SOCKET, hooks, load, metrics,
+    sandbox,
+};
 use crate::companion::serve::{self, CompanionService, ControlSocket};
 
 /// How long a replaced process waits for its in-flight requests.
@@ -188,7 +191,7 @@ impl IngressService {
     }
 }
 
-/// Reaches tasks and deploy hooks through the two Unix sockets in the process's root directory.
+/// Reaches tasks, deploy hooks and the shared console through the Unix sockets in the process's root directory.
 struct SocketBackends;
 
 #[async_trait]
@@ -200,6 +203,9 @@ impl ProxyBackends for SocketBackends {
         port: u16,
         _client: SocketAddr,
     ) -> io::Result<Box<dyn ByteStream>> {
+        if task == CONSOLE_TASK {
+            return Ok(Box::new(tokio::net::UnixStream::connect(CONSOLE_SOCKET).await?));
+        }
         Ok(Box::new(TaskStream::connect(Path::new(TASKS_SOCKET), task, port).await?))
     }
 

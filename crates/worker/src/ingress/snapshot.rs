@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use cluster_ingress::{ServiceConfig, TaskConfig};
+use cluster_model::ingress::CONSOLE_ID;
 use cluster_network::Endpoints;
 
 use super::messages::{ConfigChange, ServedConfig, batch_certificates};
@@ -20,7 +21,8 @@ pub(super) struct IngressSnapshot {
 
 impl IngressSnapshot {
     pub fn new(node_id: &str, endpoints: &Endpoints, routes: Arc<IngressRoutes>) -> Self {
-        let mut tasks = HashMap::new();
+        let console = TaskConfig { id: super::CONSOLE_TASK.to_owned(), is_local: true };
+        let mut tasks = HashMap::from([(CONSOLE_ID.to_string(), vec![console])]);
         // All ports of a service have the same tasks.
         for port in &endpoints.routed {
             let backends = port.backends.iter();

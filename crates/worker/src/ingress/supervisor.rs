@@ -25,9 +25,11 @@ use super::process::DRAIN_TIMEOUT;
 use super::routes::IngressRoutes;
 use super::snapshot::IngressSnapshot;
 use super::{
-    DesiredIngress, HOOKS_SOCKET, IngressHandle, IngressOptions, LOG_DIR, hooks, load, store,
+    CONSOLE_SOCKET, DesiredIngress, HOOKS_SOCKET, IngressHandle, IngressOptions, LOG_DIR, hooks,
+    load, store,
 };
 use crate::companion::{self, Companion};
+use crate::docker_socket::{self, ManagerProxy, ProxyTarget};
 use crate::node::{Node, description};
 
 /// Interval between retries if a port is in use or the process fails to start.
@@ -58,7 +60,7 @@ pub(super) struct IngressSupervisor {
     is_stopped: bool,
     /// Number of consecutive exits of the process soon after its start.
     early_exits: u32,
-    hook_server: Option<AbortOnDropHandle<()>>,
+    socket_servers: Option<AbortOnDropHandle<()>>,
 }
 
 impl IngressSupervisor {
@@ -74,7 +76,7 @@ impl IngressSupervisor {
             routes_from_manager: false,
             is_stopped: false,
             early_exits: 0,
-            hook_server: None,
+            socket_servers: None,
         }
     }
 
@@ -162,7 +164,7 @@ impl IngressSupervisor {
             return;
         }
         self.ports.drop_listeners();
-        (self.hook_server, self.early_exits) = (None, 0);
+        (self.socket_servers, self.early_exits) = (None, 0);
         super::stop_and_clean_up(&self.options.run_dir, &self.options.cgroup_parent).await;
         super::remove_files(&self.node.data);
         load::publish_load(&self.shared, BTreeMap::new());
@@ -293,7 +295,7 @@ impl IngressSupervisor {
         Ok(process)
     }
 
-    /// Prepares the process's root directory and the hooks socket. Ingress may write only to its log directory.
+    /// Prepares the process's root directory and its sockets to the worker. Ingress may write only to its log directory.
     fn prepare_root(&mut self) -> std::io::Result<()> {
         let (root, user) = (self.node.data.ingress_dir(), self.options.user);
         let log = root.join(LOG_DIR);
@@ -306,11 +308,19 @@ impl IngressSupervisor {
             chown(dir, uid, Some(user.gid))?;
             fs::set_permissions(dir, fs::Permissions::from_mode(mode))?;
         }
-        if self.hook_server.is_none() {
+        if self.socket_servers.is_none() {
             let listener =
                 cluster_daemon::unix::listen_for_uid(&root.join(HOOKS_SOCKET), user.uid)?;
-            let serving = hooks::serve(listener, user.uid, self.shared.manager_channel.subscribe());
-            self.hook_server = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
+            let hooks = hooks::serve(listener, user.uid, self.shared.manager_channel.subscribe());
+            let listener =
+                cluster_daemon::unix::listen_for_uid(&root.join(CONSOLE_SOCKET), user.uid)?;
+            let proxy =
+                ManagerProxy::new(ProxyTarget::Console, self.shared.console_manager.subscribe());
+            let console = docker_socket::accept_loop(listener, Arc::new(proxy));
+            let serving = async {
+                tokio::join!(hooks, console);
+            };
+            self.socket_servers = Some(AbortOnDropHandle::new(tokio::spawn(serving)));
         }
         Ok(())
     }

@@ -225,6 +225,7 @@ impl WorkerAgent {
         *failures = 0;
         self.endpoints.ingress.manager_channel.send_replace(Some(channel.clone()));
         let manager = SessionManager { address: address.to_owned(), tls: tls.clone() };
+        self.endpoints.ingress.console_manager.send_replace(Some(manager.clone()));
         self.supervision.manager.send_replace(Some(manager));
         let scope = self.scope.child("session");
         let images_scope = scope.child("images");

@@ -356,6 +356,15 @@ impl pb::dispatcher_server::Dispatcher for MockService {
         Err(Status::unimplemented("this manager has no Docker API"))
     }
 
+    type ServeConsoleStream = Self::ServeDockerStream;
+
+    async fn serve_console(
+        &self,
+        _request: Request<tonic::Streaming<pb::ServeDockerRequest>>,
+    ) -> Result<Response<Self::ServeConsoleStream>, Status> {
+        Err(Status::unimplemented("this manager has no console"))
+    }
+
     async fn find_image_peers(
         &self,
         _: Request<pb::FindImagePeersRequest>,

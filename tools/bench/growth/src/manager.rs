@@ -13,6 +13,9 @@ mod sessions;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use cluster_model::rights::{Allowance, Rights, UserRole, check_command};
+use cluster_model::spec::STACK_NAME_LABEL;
+use cluster_model::{Command, ServiceId, ServiceSpec, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::FileKind;
 use cluster_sim::os;
@@ -97,6 +100,30 @@ async fn run(mut cluster: BenchCluster, services: u64) -> Result<()> {
         cluster.control.remove_service(request).await?;
     }
     end_case("RemoveService");
+    measure_rights_check(services)
+}
+
+/// Checks a deployer's creation of a service, in a stack that has all the services.
+fn measure_rights_check(services: u64) -> Result<()> {
+    let create = |number| {
+        let labels = [(STACK_NAME_LABEL.to_owned(), "shop".to_owned())].into();
+        let mut spec =
+            ServiceSpec { name: format!("shop_{number}"), labels, ..ServiceSpec::default() };
+        spec.task.container.image = "web:1".into();
+        Command::create_service(ServiceId(number), spec.into(), 1)
+    };
+    let mut state = State::default();
+    for number in 1..=services {
+        cluster_model::apply(&mut state, number, &create(number)).reply?;
+    }
+    let allowed = [Allowance::Network("default".into())].into();
+    let (rights, command) = (
+        Rights { role: UserRole::Deployer, stacks: ["shop".to_owned()].into(), allowed },
+        create(0),
+    );
+    end_case("setup");
+    ensure!(check_command(&state, &rights, &command).is_empty(), "the deployer was refused");
+    end_case("rights-check");
     Ok(())
 }
 
@@ -165,6 +192,18 @@ async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()
     count!("GetCluster", get_cluster(pb::GetClusterRequest::default()).managers >= 1);
     count!("GetUsage", get_usage(pb::GetUsageRequest::default()).services >= services);
     count!("GetHistory", get_history(pb::GetHistoryRequest::default()).points >= 1);
+    let remove = pb::RemoveServiceRequest { service: cluster::name(0), version: None };
+    let change = pb::ForecastRequest {
+        change: Some(pb::forecast_request::Change::Remove(remove)),
+        then: Vec::new(),
+    };
+    let changes = Some(pb::ChangeSet { changes: vec![change], ..Default::default() });
+    cluster
+        .control
+        .create_proposal(pb::CreateProposalRequest { changes, reason: "unused".into() })
+        .await?;
+    end_case("CreateProposal");
+    count!("ListProposals", list_proposals(pb::ListProposalsRequest::default()).proposals >= 1);
     cluster.control.list_warnings(pb::ListWarningsRequest::default()).await?;
     end_case("ListWarnings");
     let metrics = cluster_manager::metrics::render(cluster.manager.context()).await;

@@ -118,6 +118,8 @@ const LAYERS: &[(&str, &[&str])] = &[
             "cluster-scrape",
             "cluster-input",
             "cluster-docker",
+            "cluster-client",
+            "cluster-console",
         ],
     ),
     (

@@ -18,7 +18,7 @@ pub enum CaCommand {
     /// every node has a certificate from the new CA, the old CA is removed, and join tokens and contexts that refer to
     /// it stop working. This command renews the context that it uses, and names the users who have to run `clusterctl
     /// context renew` during the rotation, which usually takes less than a minute. A user who misses it needs a new
-    /// context: `clusterctl context revoke NAME`, then `context create NAME`. Import copies of admin.json again from a
+    /// context: `clusterctl user rm NAME`, then `user create NAME`. Import copies of admin.json again from a
     /// manager's data directory.
     ///
     /// The rotation continues if this command is stopped; `clusterctl cluster ca info` shows its progress.

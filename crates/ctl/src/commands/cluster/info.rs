@@ -6,10 +6,12 @@ use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
 use cluster_input::duration;
 use cluster_input::quote::one_line;
+use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::{
     GetClusterRequest, GetDataSettingsRequest, GetIngressSettingsRequest, ListVolumesRequest,
     ListWarningsRequest,
 };
+use cluster_wire::rights::rights_to_pb;
 use cluster_wire::{Code, warnings};
 use serde_json::{Value, json};
 
@@ -34,6 +36,8 @@ struct ClusterInfo {
     view: ClusterView,
     /// The warnings with their kinds and objects. It is empty if the managers are older than 0.4.0.
     warning_details: Vec<Value>,
+    /// The caller. The name is empty if the managers are older than 0.4.0.
+    user: Value,
 }
 
 pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -46,9 +50,12 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     }
     // Skip the requests that older managers do not support. This command must also work with older managers, because
     // users run it to find out the managers' version.
+    let mut console = None;
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.output_args.stale };
-        view.ingress = client.get_ingress_settings(request).await?.into();
+        let mut settings = client.get_ingress_settings(request).await?;
+        console = settings.console.take();
+        view.ingress = settings.into();
         add_volume_settings(&mut view, args.output_args.stale, &mut client).await?;
     }
     let mut warning_details = Vec::new();
@@ -67,14 +74,22 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if let Some(format) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::info_object(&view), format);
     }
+    let (user_name, rights) = client.caller().await?;
     if args.output_args.output == OutputFormat::Json {
-        return invocation.printer.json(&ClusterInfo { view, warning_details });
+        let pb::Rights { role, stacks, allow } = rights_to_pb(&rights);
+        let user = json!({"name": user_name, "role": role, "stacks": stacks, "allow": allow});
+        return invocation.printer.json(&ClusterInfo { view, warning_details, user });
     }
     let rows = [
         ("id", view.id.clone()),
         ("name", view.name.clone()),
         ("created", format_rfc3339(view.created_at_ms)),
         ("version", view.version.clone()),
+        (
+            "you",
+            if user_name.is_empty() { String::new() } else { format!("{user_name}: {rights}") },
+        ),
+        ("console", console.map(|route| format!("https://{}", route.host)).unwrap_or_default()),
         ("storm", view.storm.clone()),
         ("placement", view.strategy.clone()),
         ("services", view.services.to_string()),

@@ -157,6 +157,7 @@ fn writes(manager: &FakeManager) -> Vec<String> {
         of::<pb::MoveVolumeRequest>,
         of::<pb::RestoreVolumeRequest>,
         of::<pb::TakeOverVolumeRequest>,
+        of::<pb::DecideProposalRequest>,
     ];
     kinds.iter().flat_map(|of| of(manager)).collect()
 }
@@ -170,6 +171,8 @@ fn shown_command_makes_the_same_request_as_the_button() {
         let (target, values, flags): (&str, &[&str], &[&str]) = match kind {
             Scale | DeployTag | RollBack => ("web", &["3"], &["--detach"]),
             Restart | PauseRollout | ResumeRollout | Promote => ("web", &[""], &["--detach"]),
+            Approve => ("17", &[""], &["--yes", "--detach"]),
+            Reject => ("17", &[""], &[]),
             RemoveService => ("web", &[""], &[]),
             Drain => ("worker-1", &[""], &["--detach"]),
             Undrain => ("worker-1", &[""], &[]),

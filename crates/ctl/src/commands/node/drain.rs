@@ -18,6 +18,7 @@ use cluster_values::duration::milliseconds;
 use cluster_wire::states::{HasState, NodeAvailability, StateName};
 
 use super::require_worker;
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::commands::service::{DryRun, show_forecast};
 use crate::invocation::Invocation;
 use crate::output::Printer;
@@ -50,6 +51,9 @@ pub struct NodeDrainArgs {
     detach: bool,
 
     #[command(flatten)]
+    propose: ProposeArgs,
+
+    #[command(flatten)]
     dry_run: DryRun,
 }
 
@@ -76,7 +80,19 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             .for_each(|line| invocation.printer.message(line));
     }
     let deadline_ms = request.drain_deadline_ms;
-    client.update_node(request).await?;
+    if args.propose.is_set() {
+        let changes = change_set([Change::Node(request)]);
+        if args
+            .propose
+            .submit_and_await_decision(invocation, &mut client, changes, args.detach, None)
+            .await?
+            .is_none()
+        {
+            return Ok(());
+        }
+    } else {
+        client.update_node(request).await?;
+    }
     invocation.printer.print_result(&node.id, &format!("node {} is draining", node.name))?;
     if let Some(deadline_ms) = deadline_ms {
         let (name, after) = (&node.name, duration::format_exact(deadline_ms));

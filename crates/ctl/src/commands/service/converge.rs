@@ -81,6 +81,10 @@ impl WaitArgs {
         self.quiet
     }
 
+    pub fn explicit_timeout(&self) -> Option<Duration> {
+        self.wait_timeout
+    }
+
     pub fn wait_timeout(&self) -> Duration {
         self.wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT)
     }

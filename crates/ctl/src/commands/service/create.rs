@@ -22,6 +22,7 @@ use super::registry::RegistryArgs;
 use super::routing::{self, CreateRouteArgs};
 use super::settings::{self, ServiceSettingsArgs};
 use super::{check, warnings};
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::flags;
 use crate::hosts::check_role_constraint;
 use crate::invocation::Invocation;
@@ -101,6 +102,9 @@ pub struct ServiceCreateArgs {
     registry: RegistryArgs,
 
     #[command(flatten)]
+    propose: ProposeArgs,
+
+    #[command(flatten)]
     dry_run: DryRun,
 
     #[command(flatten)]
@@ -176,6 +180,14 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
         let plan =
             DryRunPlan { changes: vec![Change::Create(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
+            .await
+            .map_err(name_flag);
+    }
+    if args.propose.is_set() {
+        args.propose.reject_flag("--with-registry-auth", args.registry.with_registry_auth)?;
+        return args
+            .propose
+            .submit(invocation, &mut client, change_set([Change::Create(request)]), &args.wait)
             .await
             .map_err(name_flag);
     }

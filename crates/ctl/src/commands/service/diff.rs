@@ -3,6 +3,7 @@
 use cluster_client::Error;
 use cluster_client::describe::diff::{FieldDifference, differences, table_rows, task_spec};
 use cluster_pb::types::v1::Revision;
+use cluster_wire::rights::MASK;
 use serde::Serialize;
 
 use super::history::list_revisions;
@@ -53,8 +54,20 @@ pub async fn run(args: &ServiceDiffArgs, invocation: &mut Invocation) -> Result<
         return printer.json(&view);
     }
     printer.message(&format!("from revision {} to revision {}", view.from, view.to));
+    let container = to.task.as_ref().and_then(|task| task.container.as_ref());
+    let is_masked =
+        container.is_some_and(|container| container.env.iter().any(|pair| pair.ends_with(MASK)));
+    if is_masked {
+        printer.message(
+            "notice: your role cannot read the values of variables, so they are not compared",
+        );
+    }
     if view.differences.is_empty() {
-        printer.message("both run the same");
+        printer.message(if is_masked {
+            "all other settings are equal"
+        } else {
+            "both run the same"
+        });
         return Ok(());
     }
     let mut table = Table::new(["FIELD", "FROM", "TO"]);

@@ -35,7 +35,7 @@ pub struct DryRunPlan {
 }
 
 #[derive(Serialize)]
-struct ForecastView {
+pub struct ForecastView {
     started: u32,
     stopped: u32,
     /// Number of tasks that are replaced on the same node.
@@ -168,7 +168,7 @@ pub async fn show_plan(
     if args.output == OutputFormat::Json {
         return printer.json(&view);
     }
-    let totals = format_totals(&view);
+    let totals = view.totals();
     let mut table = Table::new(["ACTION", "TASK", "NODE", "FROM", "REASON"]);
     for step in view.steps {
         table.row([step.action, step.task, step.node, step.from, step.reason]);
@@ -201,12 +201,15 @@ pub async fn show_plan(
     Ok(())
 }
 
-fn format_totals(view: &ForecastView) -> String {
-    let ForecastView { started, stopped, replaced, moved, preempted, pending, truncated, .. } =
-        view;
-    let suffix = if *truncated { " (the beginning only: the change is large)" } else { "" };
-    format!(
-        "{started} to start, {stopped} to stop, {replaced} to replace, {moved} to move, \
+impl ForecastView {
+    pub fn totals(&self) -> String {
+        let ForecastView {
+            started, stopped, replaced, moved, preempted, pending, truncated, ..
+        } = self;
+        let suffix = if *truncated { " (the beginning only: the change is large)" } else { "" };
+        format!(
+            "{started} to start, {stopped} to stop, {replaced} to replace, {moved} to move, \
          {preempted} to preempt, {pending} without a node{suffix}"
-    )
+        )
+    }
 }

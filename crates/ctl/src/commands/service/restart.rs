@@ -3,9 +3,12 @@
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
+use cluster_pb::control::v1::forecast_request::Change;
+use cluster_pb::types::v1::Service;
 
 use super::check;
 use super::converge::{self, ConvergenceGoal, WaitArgs};
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
@@ -19,11 +22,23 @@ pub struct ServiceRestartArgs {
     services: Vec<String>,
 
     #[command(flatten)]
+    propose: ProposeArgs,
+
+    #[command(flatten)]
     wait: WaitArgs,
 }
 
 pub async fn run(args: &ServiceRestartArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    restart_all(&args.services, &args.wait, invocation).await
+    if !args.propose.is_set() {
+        return restart_all(&args.services, &args.wait, invocation).await;
+    }
+    let (mut client, mut changes) = (invocation.client()?, Vec::new());
+    for name in &args.services {
+        changes.push(Change::Update(restart_request(
+            &converge::get_service(&mut client, name).await?,
+        )?));
+    }
+    args.propose.submit(invocation, &mut client, change_set(changes), &args.wait).await
 }
 
 /// Sends all restart requests first, and then waits for each service.
@@ -49,6 +64,14 @@ pub async fn restart_all(
 
 async fn restart(client: &mut Client, name: &str) -> Result<ConvergenceGoal, Error> {
     let service = converge::get_service(client, name).await?;
+    let request = restart_request(&service)?;
+    let spec = request.spec.clone().unwrap_or_default();
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let version = client.update_service(request).await.map_err(name_flag)?.version;
+    Ok(ConvergenceGoal::for_update(&service, version))
+}
+
+pub fn restart_request(service: &Service) -> Result<UpdateServiceRequest, Error> {
     let mut spec = service.spec.clone().unwrap_or_default();
     if spec.job.as_ref().is_some_and(|job| job.schedule.is_some()) {
         let message = format!(
@@ -60,14 +83,10 @@ async fn restart(client: &mut Client, name: &str) -> Result<ConvergenceGoal, Err
         ));
     }
     spec.task.get_or_insert_default().force_update += 1;
-    let request = UpdateServiceRequest {
+    Ok(UpdateServiceRequest {
         id: service.id.clone(),
         version: service.version,
-        spec: Some(spec.clone()),
-        remove_tasks: Vec::new(),
+        spec: Some(spec),
         ..Default::default()
-    };
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(name_flag)?.version;
-    Ok(ConvergenceGoal::for_update(&service, version))
+    })
 }

@@ -4,10 +4,12 @@ mod with_data;
 
 use cluster_client::Error;
 use cluster_pb::control::v1::RollBackServiceRequest;
+use cluster_pb::control::v1::forecast_request::Change;
 use cluster_values::parse_digits;
 
 use super::converge::{self, ConvergenceGoal, WaitArgs};
 use super::version::Expected;
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
 use crate::output::OutputFormat;
@@ -43,6 +45,9 @@ pub struct ServiceRollbackArgs {
     expected_version: Expected,
 
     #[command(flatten)]
+    propose: ProposeArgs,
+
+    #[command(flatten)]
     wait: WaitArgs,
 }
 
@@ -55,6 +60,7 @@ pub fn parse_revision(text: &str) -> Result<u32, String> {
 }
 
 pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    args.propose.reject_flag("--with-data", args.with_data)?;
     let mut client = invocation.client()?;
     let service = converge::get_service(&mut client, &args.service).await?;
     args.expected_version.check(&service)?;
@@ -66,6 +72,12 @@ pub async fn run(args: &ServiceRollbackArgs, invocation: &mut Invocation) -> Res
         version: service.version,
         to: args.to.unwrap_or(0),
     };
+    if args.propose.is_set() {
+        return args
+            .propose
+            .submit(invocation, &mut client, change_set([Change::RollBack(request)]), &args.wait)
+            .await;
+    }
     let response = client.roll_back_service(request).await?;
     invocation
         .printer

@@ -4,6 +4,7 @@ use cluster_client::describe::empty_volumes;
 use cluster_client::view::task_name;
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::UpdateServiceRequest;
+use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::replicas;
 use cluster_wire::states::{DesiredState, HasState, is_terminal};
@@ -12,6 +13,7 @@ use super::converge::{self, ConvergenceGoal, WaitArgs};
 use super::settings::is_global;
 use super::version::Expected;
 use super::{check, warnings};
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
@@ -27,6 +29,9 @@ pub struct ServiceScaleArgs {
 
     #[command(flatten)]
     expected_version: Expected,
+
+    #[command(flatten)]
+    propose: ProposeArgs,
 
     #[command(flatten)]
     wait: WaitArgs,
@@ -59,6 +64,15 @@ pub async fn run(args: &ServiceScaleArgs, invocation: &mut Invocation) -> Result
         return Err(Error::usage(format!("{flag}: is for one service at a time")));
     }
     let mut client = invocation.client()?;
+    if args.propose.is_set() {
+        let mut changes = Vec::new();
+        for target in &args.targets {
+            let (_, request, scale_warnings) = scale_request(&mut client, target, args).await?;
+            warnings::print_warnings(invocation, &scale_warnings);
+            changes.push(Change::Update(request));
+        }
+        return args.propose.submit(invocation, &mut client, change_set(changes), &args.wait).await;
+    }
     let mut goals = Vec::new();
     let request_result = for_each(invocation, &args.targets, async |invocation, target| {
         let (goal, scale_warnings) = scale(&mut client, target, args).await?;
@@ -83,6 +97,18 @@ async fn scale(
     target: &ScaleTarget,
     args: &ServiceScaleArgs,
 ) -> Result<(ConvergenceGoal, Vec<String>), Error> {
+    let (service, request, scale_warnings) = scale_request(client, target, args).await?;
+    let spec = request.spec.clone().unwrap_or_default();
+    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let version = client.update_service(request).await.map_err(name_flag)?.version;
+    Ok((ConvergenceGoal::for_update(&service, version), scale_warnings))
+}
+
+async fn scale_request(
+    client: &mut Client,
+    target: &ScaleTarget,
+    args: &ServiceScaleArgs,
+) -> Result<(pb::Service, UpdateServiceRequest, Vec<String>), Error> {
     let service = converge::get_service(client, &target.service).await?;
     args.expected_version.check(&service)?;
     let mut spec = service.spec.clone().unwrap_or_default();
@@ -113,13 +139,11 @@ async fn scale(
     let request = UpdateServiceRequest {
         id: service.id.clone(),
         version: service.version,
-        spec: Some(spec.clone()),
+        spec: Some(spec),
         remove_tasks,
         ..Default::default()
     };
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(name_flag)?.version;
-    Ok((ConvergenceGoal::for_update(&service, version), scale_warnings))
+    Ok((service, request, scale_warnings))
 }
 
 /// Checks a replica count against the service's autoscaling range. Rejects a count that would have no effect, and

@@ -24,6 +24,7 @@ use super::routing::{self, RouteLists};
 use super::settings::{GROUPS, ServiceSettingsArgs};
 use super::version::Expected;
 use super::{check, list_order, warnings};
+use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::flags::read_secret_content;
 use crate::hosts::check_role_constraint;
 use crate::invocation::Invocation;
@@ -63,6 +64,9 @@ pub struct ServiceUpdateArgs {
 
     #[command(flatten)]
     registry: RegistryArgs,
+
+    #[command(flatten)]
+    propose: ProposeArgs,
 
     #[command(flatten)]
     dry_run: DryRun,
@@ -117,6 +121,9 @@ struct PauseResumeArgs {
 }
 
 pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    args.propose
+        .reject_flag("--pause or --resume", args.pause_resume.pause || args.pause_resume.resume)?;
+    args.propose.reject_flag("--with-registry-auth", args.registry.with_registry_auth)?;
     if args.pause_resume.pause {
         return rollout_action::run(invocation, &args.service, RolloutAction::Pause, &args.wait)
             .await;
@@ -141,7 +148,7 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
     // `--image` always counts as a change, because the same tag may now resolve to a different image.
     let is_noop =
         args.content.image.is_none() && routing.is_none() && check::is_equivalent(&before, &spec);
-    if is_noop && is_paused(&service) && !args.dry_run.dry_run {
+    if is_noop && is_paused(&service) && !args.dry_run.dry_run && !args.propose.is_set() {
         let notice = "notice: the paused update was resumed; nothing else was changed";
         invocation.printer.message(notice);
         return rollout_action::run(invocation, &args.service, RolloutAction::Resume, &args.wait)
@@ -176,6 +183,13 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
         let plan =
             DryRunPlan { changes: vec![Change::Update(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
+            .await
+            .map_err(name_flag);
+    }
+    if args.propose.is_set() {
+        return args
+            .propose
+            .submit(invocation, &mut client, change_set([Change::Update(request)]), &args.wait)
             .await
             .map_err(name_flag);
     }

@@ -16,6 +16,10 @@ use cluster_pb::control::v1::{
 use cluster_pb::types::v1::Service;
 use cluster_values::secrets::file_kind_number;
 pub use cluster_values::stack::{name_of, stack_of};
+use cluster_wire::Code;
+use cluster_wire::rights::MASK;
+
+use crate::output::Printer;
 
 use super::route_index::RouteConflictIndex;
 use crate::hosts::WorkerHosts;
@@ -113,16 +117,32 @@ pub async fn changed_configs(
     stack: &Stack,
     cluster: &ClusterObjects,
     client: &mut Client,
+    printer: &mut Printer,
 ) -> Result<Vec<(i32, String)>, Error> {
     let mut changed = Vec::new();
+    let stored = stack.services.iter().filter_map(|member| cluster.service(&member.spec.name));
+    let mut containers =
+        stored.filter_map(|service| service.spec.as_ref()?.task.as_ref()?.container.as_ref());
+    let mut is_masked =
+        containers.any(|container| container.env.iter().any(|pair| pair.ends_with(MASK)));
     for file in stack.files.iter().filter(|file| file.kind == FileKind::Config) {
         if cluster.secret_or_config(file.kind, &file.name).is_none() {
             continue;
         }
         let request = ReadConfigRequest { name: file.name.clone(), version: 0 };
-        if client.read_config(request).await?.content != file.content {
+        let is_changed = match client.read_config(request).await {
+            Err(error) if error.code == Some(Code::NotPermitted) => {
+                is_masked = true;
+                true
+            }
+            stored => stored?.content != file.content,
+        };
+        if is_changed {
             changed.push((file_kind_number(file.kind), file.name.clone()));
         }
+    }
+    if is_masked {
+        printer.message("notice: your role cannot read configs or the values of variables, so they may count as changed");
     }
     Ok(changed)
 }

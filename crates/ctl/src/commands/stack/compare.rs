@@ -370,9 +370,17 @@ pub fn orphaned_services<'a>(
     let names =
         stack.services.iter().map(|member| &member.spec.name).chain(&stack.disabled_services);
     let defined: BTreeSet<&str> = names.map(String::as_str).collect();
-    // Jobs that `clusterctl run` started in the stack lack the stack's name prefix, and finish on their own.
-    let has_stack_prefix =
-        |service: &&pb::Service| name_of(service).starts_with(&format!("{}_", stack.name));
+    // Jobs that `clusterctl run` started in the stack finish on their own. They lack the stack's name prefix or, if a
+    // deployer started them, have a longer one.
+    let (prefix, run_prefix) =
+        (format!("{}_", stack.name), crate::commands::run::name_prefix(&stack.name));
+    let has_stack_prefix = move |service: &&pb::Service| {
+        let is_from_file = || {
+            service.spec.as_ref().is_some_and(|spec| spec.labels.contains_key(COMPOSE_RULES_LABEL))
+        };
+        name_of(service).starts_with(&prefix)
+            && (!name_of(service).starts_with(&run_prefix) || is_from_file())
+    };
     cluster
         .stack_services(&stack.name)
         // The launches of a schedule belong to their scheduled service.

@@ -4,6 +4,7 @@
 //! volumes, and finally deploys the services (see `steps`).
 
 mod board;
+mod change_set;
 mod order;
 mod revisions;
 mod steps;
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StoredFile};
+use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StackService, StoredFile};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
@@ -29,6 +30,7 @@ use super::compare::{
 };
 use super::files::{ComposeFileArgs, fail_if_missing};
 use super::{build, forecast, protection, queue, routes, teardown};
+use crate::commands::proposal::ProposeArgs;
 use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::flags;
@@ -74,6 +76,9 @@ pub struct StackDeployArgs {
         value_parser = clap::builder::FalseyValueParser::new()
     )]
     wait_queued: bool,
+
+    #[command(flatten)]
+    propose: ProposeArgs,
 
     #[command(flatten)]
     dry_run: DryRun,
@@ -130,6 +135,7 @@ async fn supersede_earlier_deploys(
 
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let started = Instant::now();
+    args.propose.reject_flag("--with-registry-auth", args.with_registry_auth)?;
     let mut project = args.files.load_project()?;
     project.builds_images = args.build;
     // Report errors in the file before contacting a manager.
@@ -151,6 +157,8 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         }
     }
     let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
+    Box::pin(change_set::check_rights(args, &stack, &cluster, &volume_updates, &mut client))
+        .await?;
     validate_against_cluster(&stack, &cluster)?;
     if !args.prune {
         reject_orphan_conflicts(&stack, &cluster)?;
@@ -158,20 +166,15 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
     protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
     if args.dry_run.dry_run {
-        build::assume_deployed_images(&mut stack, &cluster)
-            .iter()
-            .for_each(|line| invocation.printer.message(line));
-        uncompared_secrets_notice(&stack, &cluster)
-            .iter()
-            .for_each(|line| invocation.printer.message(line));
-        queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
-        let changed = changed_configs(&stack, &cluster, &mut client).await?;
-        let changes = forecast::all_changes(&stack, &cluster, &changed, args.prune);
-        let routes = routes::changes(&stack, &cluster, args.prune);
-        let volumes = volume_updates.iter().flat_map(|update| update.changes()).collect();
-        let plan = dry_run::DryRunPlan { changes, routes, volumes };
-        dry_run::show_plan(invocation, &mut client, &args.dry_run, plan).await?;
-        return fail_if_missing(&stack.missing_prerequisites);
+        return Box::pin(show_dry_run(
+            args,
+            stack,
+            &cluster,
+            &volume_updates,
+            &mut client,
+            invocation,
+        ))
+        .await;
     }
     // Check the local files again. The first conversion to a stack, without the cluster's objects, may have replaced a
     // Traefik service by routes. This conversion may keep that service, which then needs its local files.
@@ -179,6 +182,10 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
         .await?;
     build::build_images(&mut stack, &mut client, invocation).await?;
+    if args.propose.is_set() {
+        let changes = change_set::build(args, &stack, &cluster, &volume_updates, started_ms);
+        return Box::pin(args.propose.submit(invocation, &mut client, changes, &args.wait)).await;
+    }
     supersede_earlier_deploys(&stack, started_ms, &mut cluster, &mut client, invocation).await?;
     let orphans: Vec<&pb::Service> = orphaned_services(&stack, &cluster).collect();
     if args.prune {
@@ -215,6 +222,40 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         }
     };
     invocation.printer.print_result(&stack.name, &summary)
+}
+
+async fn show_dry_run(
+    args: &StackDeployArgs,
+    mut stack: Stack,
+    cluster: &ClusterObjects,
+    volume_updates: &[protection::VolumeUpdate],
+    client: &mut Client,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    build::assume_deployed_images(&mut stack, cluster)
+        .iter()
+        .for_each(|line| invocation.printer.message(line));
+    uncompared_secrets_notice(&stack, cluster)
+        .iter()
+        .for_each(|line| invocation.printer.message(line));
+    queue::warn_about_queued(client, &stack.name, invocation).await?;
+    let changed = changed_configs(&stack, cluster, client, &mut invocation.printer).await?;
+    let changes = forecast::all_changes(&stack, cluster, &changed, args.prune);
+    let routes = routes::changes(&stack, cluster, args.prune);
+    let volumes = volume_updates.iter().flat_map(|update| update.changes()).collect();
+    let plan = dry_run::DryRunPlan { changes, routes, volumes };
+    dry_run::show_plan(invocation, client, &args.dry_run, plan).await?;
+    fail_if_missing(&stack.missing_prerequisites)
+}
+
+/// Returns when the managers look up the tag of a service's image.
+fn resolve_policy(args: &StackDeployArgs, member: &StackService) -> ResolvePolicy {
+    match (&member.build, member.resolve_policy, args.resolve_image) {
+        // A locally built image is in no registry, or its name refers to a different image there.
+        (Some(_), ..) => ResolvePolicy::Never,
+        (None, Some(from_file), ResolvePolicy::Always) => from_file,
+        (None, _, from_flag) => from_flag,
+    }
 }
 
 async fn create_networks(

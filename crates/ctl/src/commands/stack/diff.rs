@@ -96,7 +96,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
             record(file.kind.name(), &file.name, "create", Vec::new());
         }
     }
-    let changed = changed_configs(&stack, &cluster, &mut client).await?;
+    let changed = changed_configs(&stack, &cluster, &mut client, &mut invocation.printer).await?;
     for (_, name) in &changed {
         record(FileKind::Config.name(), name, "update", Vec::new());
     }

@@ -35,7 +35,7 @@ pub fn all_changes(
     plan(stack, cluster, changed_configs, Some(removals))
 }
 
-fn removal_change(service: &pb::Service) -> Change {
+pub fn removal_change(service: &pb::Service) -> Change {
     let (service, version) = (service.id.clone(), Some(service.version));
     Change::Remove(control::RemoveServiceRequest { service, version })
 }

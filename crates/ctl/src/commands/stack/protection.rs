@@ -67,6 +67,10 @@ impl VolumeUpdate {
         &self.existing.name
     }
 
+    pub fn request(&self) -> UpdateVolumeRequest {
+        UpdateVolumeRequest { name: self.name().to_owned(), spec: Some(self.spec.clone()) }
+    }
+
     pub fn changes(&self) -> Vec<VolumeChange> {
         let fields = |spec: Option<&VolumeSpec>| {
             let size = spec.map(|spec| spec.size_bytes).filter(|size| *size > 0);
@@ -100,11 +104,9 @@ pub async fn apply(
 ) -> Result<(), Error> {
     for update in updates {
         let name = update.name();
-        let request =
-            UpdateVolumeRequest { name: name.to_owned(), spec: Some(update.spec.clone()) };
         let add_context =
             |error: Error| Error { message: format!("volume {name}: {error}"), ..error };
-        client.update_volume(request).await.map_err(add_context)?;
+        client.update_volume(update.request()).await.map_err(add_context)?;
         let changes =
             update.changes().into_iter().map(|change| format!("{}={}", change.field, change.to));
         let changes = changes.collect::<Vec<_>>().join(", ");

@@ -1,4 +1,4 @@
-//! `context create NAME [FILE|-]`
+//! `user create NAME [FILE|-]`
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,10 +8,13 @@ use cluster_identity::{Context, Identity, KeyAndCsr};
 use cluster_pb::control::v1::CreateUserRequest;
 use cluster_values::duration::duration;
 
+use cluster_model::rights::UserRole;
+
+use super::{RightsArgs, report_rights};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
-pub struct ContextCreateArgs {
+pub struct UserCreateArgs {
     /// Name of the person or program, as shown in lists and logs
     name: String,
 
@@ -26,9 +29,22 @@ pub struct ContextCreateArgs {
     /// Replace the file if it exists
     #[arg(long, short)]
     force: bool,
+
+    #[command(flatten)]
+    rights: RightsArgs,
 }
 
-pub async fn run(args: &ContextCreateArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(
+    args: &UserCreateArgs,
+    default_role: Option<UserRole>,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let Some(role) = args.rights.role.or(default_role) else {
+        return Err(Error::usage("--role is missing")
+            .hint("use viewer, proposer, operator, deployer or admin; --help explains them"));
+    };
+    // An admin needs no rights in the request, so that older managers accept it.
+    let rights = args.rights.to_rights()?.filter(|_| role != UserRole::Admin);
     let name = &args.name;
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.json").into());
     let to_stdout = path.as_os_str() == "-";
@@ -43,17 +59,20 @@ pub async fn run(args: &ContextCreateArgs, invocation: &mut Invocation) -> Resul
         name: name.clone(),
         csr_der: key.csr_pem.into_bytes(),
         cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
+        rights,
+        allow_current: args.rights.allow_current,
     };
     let response = client.create_user(request).await?;
     // The user now exists, even if writing the file fails.
     let with_revoke_hint = |error: Error| {
-        error.hint(format!("`clusterctl context revoke {name}` removes the user; then repeat"))
+        error.hint(format!("`clusterctl user rm {name}` removes the user; then repeat"))
     };
     let identity = Identity::new(response.chain, key.key_pem, response.ca)
         .map_err(|error| with_revoke_hint(Error::caused(&error)))?;
     let context = Context::new(&response.cluster_name, client.context().contacts(), &identity)
         .map_err(|error| with_revoke_hint(Error::caused(&error)))?;
     let printer = &mut invocation.printer;
+    report_rights(printer, name, response.rights, &response.warnings);
     if to_stdout {
         let text = context.encode().map_err(|error| with_revoke_hint(Error::caused(&error)))?;
         return printer.write_stdout(&text);
@@ -87,7 +106,7 @@ mod tests {
             let chain =
                 signer.sign_for_user(&request.csr_der, &subject, user, now_unix(), validity);
             let (chain, ca) = (chain.unwrap(), signer.cert_pem().to_owned());
-            Ok(CreateUserResponse { chain, ca, cluster_name: "prod".into() })
+            Ok(CreateUserResponse { chain, ca, cluster_name: "prod".into(), ..Default::default() })
         });
         let manager = FakeManager::start(&authority, script);
         let admin = context(&authority, "mine", vec![manager.address.to_string()]);

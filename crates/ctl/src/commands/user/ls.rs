@@ -1,7 +1,10 @@
-//! `context users`
+//! `user ls`
 
 use cluster_client::Error;
+use cluster_client::contexts::ADMIN_FILE;
+use cluster_model::rights::Rights;
 use cluster_pb::control::v1::{ListUsersRequest, User};
+use cluster_wire::rights::rights_to_pb;
 use serde::Serialize;
 
 use crate::invocation::Invocation;
@@ -9,7 +12,7 @@ use crate::output::{OutputArgs, OutputFormat, Table};
 use crate::text::{format_rfc3339, format_time_ago};
 
 #[derive(Debug, clap::Args)]
-pub struct ContextUsersArgs {
+pub struct UserLsArgs {
     #[command(flatten)]
     output_args: OutputArgs,
 }
@@ -19,11 +22,16 @@ struct UserView {
     name: String,
     created_at_ms: u64,
     created_by: String,
-    /// 0 if the managers renew the certificate themselves.
+    /// 0 if the managers renew the certificate themselves, or if the user has only the shared console.
     expires_at_ms: u64,
+    role: String,
+    stacks: Vec<String>,
+    allow: Vec<String>,
+    /// Number of browsers that are signed in to the shared console.
+    sessions: u32,
 }
 
-pub async fn run(args: &ContextUsersArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &UserLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListUsersRequest { stale: args.output_args.stale };
     let users = invocation.client()?.list_users(request).await?.users;
     let rows: Vec<UserView> = users.into_iter().map(to_view).collect();
@@ -35,20 +43,34 @@ pub async fn run(args: &ContextUsersArgs, invocation: &mut Invocation) -> Result
         return printer.json(&rows);
     }
     let now = invocation.clock.now_ms();
-    let mut table = Table::new(["NAME", "CREATED", "BY", "EXPIRES"]);
+    let mut table = Table::new(["NAME", "CREATED", "BY", "EXPIRES", "ROLE", "STACKS", "ALLOW"]);
     for row in rows {
         let expires = match row.expires_at_ms {
-            0 => "renewed by managers".to_owned(),
+            0 if row.name == ADMIN_FILE => "renewed by managers".to_owned(),
+            0 => "console only".to_owned(),
             at_ms if at_ms < now => format!("expired {}", format_time_ago(at_ms, now)),
             at_ms => format_rfc3339(at_ms),
         };
-        table.row([row.name, format_time_ago(row.created_at_ms, now), row.created_by, expires]);
+        table.row([
+            row.name,
+            format_time_ago(row.created_at_ms, now),
+            row.created_by,
+            expires,
+            row.role,
+            row.stacks.join(","),
+            row.allow.join(" "),
+        ]);
     }
     printer.table(&table)
 }
 
 fn to_view(user: User) -> UserView {
+    let rights = user.rights.unwrap_or_else(|| rights_to_pb(&Rights::ADMIN));
     UserView {
+        role: rights.role,
+        stacks: rights.stacks,
+        allow: rights.allow,
+        sessions: user.sessions,
         name: user.name,
         created_at_ms: user.created_at_ms,
         created_by: user.created_by,
@@ -71,6 +93,7 @@ mod tests {
             created_at_ms: 1,
             created_by: created_by.into(),
             not_after,
+            ..User::default()
         };
         let users = vec![
             user("admin.json", "", 0),
@@ -82,8 +105,11 @@ mod tests {
         });
         let (output, _manager) = run(script, &["context", "users"]);
         let lines: Vec<&str> = output.out.lines().collect();
-        assert!(lines[1].ends_with("renewed by managers"), "{output:?}");
-        assert!(lines[2].contains("admin.json") && lines[2].ends_with("2096-10-02T07:06:40.000Z"));
+        assert!(
+            lines[1].contains("renewed by managers") && lines[1].ends_with("admin"),
+            "{output:?}"
+        );
+        assert!(lines[2].contains("admin.json") && lines[2].contains("2096-10-02T07:06:40.000Z"));
         assert!(lines[3].contains("expired"), "{output:?}");
     }
 

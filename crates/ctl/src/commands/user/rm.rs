@@ -1,4 +1,4 @@
-//! `context revoke NAME…`
+//! `user rm NAME…`
 
 use cluster_client::Error;
 use cluster_client::contexts::ADMIN_FILE;
@@ -7,13 +7,13 @@ use cluster_pb::control::v1::RevokeUserRequest;
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
-pub struct ContextRevokeArgs {
-    /// Users, as shown by `context users`
+pub struct UserRmArgs {
+    /// Users, as shown by `user ls`
     #[arg(required = true, value_name = "NAME")]
     users: Vec<String>,
 }
 
-pub async fn run(args: &ContextRevokeArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &UserRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
     for_each(invocation, &args.users, async |invocation, name| {
         let request = RevokeUserRequest { name: name.clone() };
         invocation.client()?.revoke_user(request).await?;

@@ -225,3 +225,17 @@ fn stack_image_label_names_running_image_after_rollback() {
     service.rollout = Some(pb::Rollout { kind: "rollback".into(), ..Default::default() });
     assert_eq!(inspect(&service)["Labels"][STACK_IMAGE_LABEL], "web:1");
 }
+
+#[test]
+fn forged_label_cannot_add_a_capability_to_another_users_update() {
+    let mut service = create_service(&web_spec(json!({})));
+    let hash = as_sent::short_hash(&Value::Null);
+    let record = json!({ "fields": { "c.CapabilityAdd": [hash, ["CAP_SYS_ADMIN"]] } });
+    service.spec.as_mut().unwrap().labels.insert(AS_SENT_LABEL.into(), record.to_string());
+    let mut sent = inspect(&service);
+    let capabilities =
+        sent["TaskTemplate"]["ContainerSpec"]["CapabilityAdd"].as_array_mut().unwrap();
+    capabilities.push(json!("CAP_NET_ADMIN"));
+    let error = try_update(&service, &sent, API_VERSION).err().unwrap();
+    assert!(format!("{error:?}").contains("cap=SYS_ADMIN"), "{error:?}");
+}

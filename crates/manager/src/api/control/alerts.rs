@@ -40,9 +40,16 @@ pub async fn list_alerts(
         let measurements = WorkerMeasurements::collect(context).await;
         Some(warnings::gather(context, &measurements, request.stale).await?)
     };
-    let evaluation = context.background_executor.run(move || match warnings {
-        Some(warnings) => list_open_alerts(&state, &warnings, now),
-        None => list_instant_alerts(&state, now),
+    let caller = context.clone();
+    let evaluation = context.background_executor.run(move || {
+        let mut alerts = match &warnings {
+            Some(warnings) => list_open_alerts(&state, warnings, now),
+            None => list_instant_alerts(&state, now),
+        };
+        alerts.retain(|alert| {
+            caller.sees_alert(&state, alert, warnings.as_deref().unwrap_or_default())
+        });
+        alerts
     });
     let open_alerts =
         evaluation.await.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?;
@@ -58,7 +65,8 @@ pub async fn list_alerts(
             cause: alert.cause.unwrap_or_default(),
         }
     });
-    let alerts = &view.state.monitoring().alerts;
+    let unset = AlertState::default();
+    let alerts = if context.rights.is_admin() { &view.state.monitoring().alerts } else { &unset };
     let mail = pb::MailSettings {
         server: alerts.mail.server.clone(),
         from: alerts.mail.from.clone(),

@@ -29,6 +29,11 @@ pub async fn get_cluster(
         list_managers(context, pb::ListManagersRequest { stale: request.stale }).await?;
     let state_hash =
         if request.state_hash { state_hash(context, &view).await? } else { String::new() };
+    let certificate_warnings = if context.rights.is_limited_to_stacks() {
+        Vec::new()
+    } else {
+        route_certificates::warnings(state, context.clock.wall_clock_ms())
+    };
     let to_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     Ok(pb::GetClusterResponse {
         id: cluster.id.to_string(),
@@ -57,7 +62,7 @@ pub async fn get_cluster(
         warnings: [
             manager_list.warnings,
             routes::ingress_node_warnings(state),
-            route_certificates::warnings(state, context.clock.wall_clock_ms()),
+            certificate_warnings,
         ]
         .concat(),
     })

@@ -35,7 +35,7 @@ const TASK_CONNECTIONS_MAX: usize = 768;
 /// such as log collectors, then cannot lock out a proxy that only discovers services.
 const RESERVED_CONNECTIONS: usize = 2048;
 const LIGHT_TASK_CONNECTIONS: usize = 8;
-const CHUNK_BYTES: usize = 32 << 10;
+pub const CHUNK_BYTES: usize = 32 << 10;
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type DockerResponseStream = ReceiverStream<Result<ServeDockerResponse, Status>>;
@@ -139,7 +139,7 @@ fn busy_error(limit: usize) -> ApiError {
 }
 
 /// Forwards the worker's bytes to the engine. Returns when the worker's stream fails.
-async fn forward_requests(
+pub async fn forward_requests(
     mut data: Vec<u8>,
     mut requests: Streaming<ServeDockerRequest>,
     mut writer: impl AsyncWrite + Unpin,
@@ -157,7 +157,7 @@ async fn forward_requests(
     std::future::pending().await
 }
 
-async fn forward_responses(
+pub async fn forward_responses(
     mut reader: impl AsyncRead + Unpin,
     sender: &mpsc::Sender<Result<ServeDockerResponse, Status>>,
 ) {

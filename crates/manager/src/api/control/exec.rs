@@ -12,6 +12,7 @@ use cluster_daemon::OnError;
 use cluster_identity::{Role, TlsPeer};
 use cluster_model::ClusterVersion;
 use cluster_model::event::{Event, EventDetail, EventKind};
+use cluster_model::rights::{Rights, check_exec};
 use cluster_model::{ObservedState, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
@@ -62,9 +63,28 @@ pub(super) async fn start(
     }
     let consistent_read = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
     let view = consistent_read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
-    let task = find_task(&view.state, &start.target)?;
+    let task = find_task(&view.state, &context.rights, &start.target)?;
+    let task_service = view
+        .state
+        .service(task.service)
+        .ok_or_else(|| ApiError::not_found("task", &start.target))?;
+    // Every role waits for rollouts, which includes this check. An older worker would list the processes instead.
+    let is_port_check = is_port_check(&start);
+    if !is_port_check {
+        context.refuse(check_exec(
+            &view.state,
+            &context.rights,
+            task_service,
+            start.toolbox.is_some(),
+        ))?;
+    }
+    let needed = if is_port_check && !context.rights.is_admin() {
+        ClusterVersion::V0_4
+    } else {
+        ClusterVersion::V0_3
+    };
     let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
-    if let Some(old_worker) = node.filter(|node| !node.supports(ClusterVersion::V0_3)) {
+    if let Some(old_worker) = node.filter(|node| !node.supports(needed)) {
         let message =
             format!("worker {} is of an older release, which lists no processes", old_worker.name);
         return Err(ApiError::new(Code::OlderWorker, message));
@@ -75,13 +95,12 @@ pub(super) async fn start(
     let permit = context.dispatch.execs.acquire_permit()?;
     let command = describe_command(&start);
     let command: String = command.chars().take(LOGGED_COMMAND_CHARS_MAX).collect();
-    let service = view.state.service(task.service).map(|service| service.spec.name.clone());
     let span = tracing::info_span!(
         "exec",
         caller,
         %role,
         task_id = %task.id,
-        service = service.unwrap_or_default(),
+        service = task_service.spec.name,
         slot = task.slot,
         node_id = task.node.map(|node| node.to_string()).unwrap_or_default(),
         user = start.user,
@@ -130,6 +149,13 @@ fn check_port_forwarding(state: &State, task: &Task) -> Result<(), ApiError> {
     }
 }
 
+fn is_port_check(start: &pb::ExecStart) -> bool {
+    let (target, check_ports) = (start.target.clone(), start.check_ports.clone());
+    !check_ports.is_empty()
+        && *start
+            == pb::ExecStart { target, check_ports, list_processes: true, ..Default::default() }
+}
+
 /// Whether the request is a name lookup (`try_name`) or a process listing, which the worker handles itself, without
 /// running a process in the task.
 fn is_inspection(start: &pb::ExecStart) -> bool {
@@ -142,6 +168,9 @@ fn audit_detail(start: &pb::ExecStart) -> Option<EventDetail> {
     match start.copy.as_ref().map(|copy| &copy.action) {
         Some(Some(Action::Pack(_) | Action::Unpack(_))) => Some(EventDetail::Copied),
         Some(_) => None,
+        None if start.forward_port != 0 && !is_inspection(start) => Some(EventDetail::Noted {
+            text: format!("port {} was forwarded", start.forward_port).into(),
+        }),
         None => (!is_inspection(start)).then_some(EventDetail::Exec),
     }
 }
@@ -178,20 +207,25 @@ fn describe_copy(copy: &pb::CopyFiles) -> String {
 }
 
 /// Resolves a service, `SERVICE.SLOT` or a task id to a task.
-fn find_task<'a>(state: &'a State, target: &str) -> Result<&'a Task, ApiError> {
+fn find_task<'a>(state: &'a State, rights: &Rights, target: &str) -> Result<&'a Task, ApiError> {
     let parse_slot = || {
         let (name, slot) = target.rsplit_once('.')?;
-        let service = lookup::service_exact(state, name)?;
+        let service = lookup::service_exact(state, rights, name)?;
         Some((service, slot.parse::<u32>().ok()?))
     };
-    let tasks: Vec<&Task> = match lookup::service(state, target) {
+    let tasks: Vec<&Task> = match lookup::service(state, rights, target) {
         Ok(service) => state.tasks_of_service(service.id).collect(),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         Err(_) => match parse_slot() {
             Some((service, slot)) => state.tasks_of_slot(service.id, slot).collect(),
             // Logs name tasks in the form SERVICE.SLOT.ID.
             None => {
-                return find_task_by_id(state, target.rsplit('.').next().unwrap_or(target), target);
+                return find_task_by_id(
+                    state,
+                    rights,
+                    target.rsplit('.').next().unwrap_or(target),
+                    target,
+                );
             }
         },
     };
@@ -205,8 +239,13 @@ fn find_task<'a>(state: &'a State, target: &str) -> Result<&'a Task, ApiError> {
     best.copied().ok_or_else(not_running)
 }
 
-fn find_task_by_id<'a>(state: &'a State, id: &str, target: &str) -> Result<&'a Task, ApiError> {
-    let task = lookup::task(state, id).map_err(|failure| match failure.code {
+fn find_task_by_id<'a>(
+    state: &'a State,
+    rights: &Rights,
+    id: &str,
+    target: &str,
+) -> Result<&'a Task, ApiError> {
+    let task = lookup::task(state, rights, id).map_err(|failure| match failure.code {
         Code::NotFound => ApiError::not_found("service or task", target),
         _ => failure,
     })?;

@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 
 use cluster_model::ingress::AutoscalePolicy;
+use cluster_model::rights::Rights;
 use cluster_model::{JobOutcome, RolloutState, Service, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::explain::{self, TaskExplanation};
@@ -26,16 +27,18 @@ pub async fn run(
     let now_ms = context.clock.now_ms();
     // Inspecting every node for each of many slots must not block other requests.
     let queue = &context.computations.explanations;
-    queue.run(move || build_response(&view, &request.object, now_ms)).await?
+    let rights = context.rights.clone();
+    queue.run(move || build_response(&view, &rights, &request.object, now_ms)).await?
 }
 
 fn build_response(
     view: &StateView,
+    rights: &Rights,
     object: &str,
     now_ms: u64,
 ) -> Result<pb::ExplainResponse, ApiError> {
     let state = &view.state;
-    let (service, only_slot) = find_service_and_slot(state, object)?;
+    let (service, only_slot) = find_service_and_slot(state, rights, object)?;
     let mut tasks: Vec<&Task> = state.tasks_of_service(service.id).collect();
     tasks.retain(|task| only_slot.is_none_or(|slot| task.slot == slot));
     let mut slots: Vec<Vec<&Task>> =
@@ -66,21 +69,23 @@ fn build_response(
 /// Resolves `reference` to a service, and also to a slot if it names a slot or a task.
 fn find_service_and_slot<'a>(
     state: &'a State,
+    rights: &Rights,
     reference: &str,
 ) -> Result<(&'a Service, Option<u32>), ApiError> {
-    let not_found = match lookup::service(state, reference) {
+    let not_found = match lookup::service(state, rights, reference) {
         Ok(service) => return Ok((service, None)),
         Err(failure) if failure.code != Code::NotFound => return Err(failure),
         Err(failure) => failure,
     };
     if let Some((name, slot)) = reference.rsplit_once('.')
         && let (Some(service), Ok(slot)) = (state.service_named(name), slot.parse::<u32>())
-        && let Some(service) = state.service(service)
+        && let Some(service) =
+            state.service(service).filter(|service| rights.covers_service(service))
         && state.tasks_of_slot(service.id, slot).next().is_some()
     {
         return Ok((service, Some(slot)));
     }
-    match lookup::task(state, reference) {
+    match lookup::task(state, rights, reference) {
         Ok(task) => {
             let service = state.service(task.service).ok_or(not_found)?;
             Ok((service, Some(task.slot)))

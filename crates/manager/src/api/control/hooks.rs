@@ -17,7 +17,7 @@ pub async fn set_hook(
     request: pb::SetHookRequest,
 ) -> Result<pb::SetHookResponse, ApiError> {
     let view = context.read(false).await?;
-    let service = lookup::service(&view.state, &request.service)?;
+    let service = lookup::service(&view.state, &context.rights, &request.service)?;
     let name = &service.spec.name;
     let old_digest = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
     let reject = |message: String| Err(ApiError::new(Code::NotNow, message).about_service());
@@ -61,6 +61,6 @@ fn hook_base_url(service: &Service) -> Option<String> {
     })
 }
 
-fn key_digest(key: &str) -> String {
+pub fn key_digest(key: &str) -> String {
     hex::encode(digest(&SHA256, key.as_bytes()))
 }

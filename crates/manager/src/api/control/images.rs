@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster_input::image_name::{self, ImageName};
+use cluster_model::rights::{Denial, UserRole};
 use cluster_model::spec::ContainerSpec;
-use cluster_model::{NodeId, NodeState, Service, State};
+use cluster_model::{ClusterVersion, NodeId, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, LayerList, ListStored, Prune};
@@ -21,6 +22,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 pub use self::digests::{pin_digest, pin_digest_on_update, resolve_image, try_pin_digest};
+use crate::access::masks::mask_image;
 use crate::context::ManagerContext;
 use crate::dispatch::archives::IncomingArchive;
 use crate::dispatch::images::images_to_keep;
@@ -85,7 +87,10 @@ pub async fn inspect_image(
     let mut responses =
         context.dispatch.images.query_workers(&[node], &request, INSPECT_TIMEOUT).await;
     Ok(match responses.pop().and_then(|response| response.reply) {
-        Some(reply) => pb::InspectImageResponse { config: reply.config, error: reply.error },
+        Some(reply) => {
+            let config = reply.config.map(|config| mask_image(&context.rights, config));
+            pb::InspectImageResponse { config, error: reply.error }
+        }
         None => {
             pb::InspectImageResponse { config: None, error: "the worker did not answer".into() }
         }
@@ -112,6 +117,13 @@ pub async fn remove_images(
         }
     };
     let nodes = query_nodes(context, &request.node, operation, RESPONSE_TIMEOUT).await?;
+    context.record_action(
+        "images",
+        &format!(
+            "{} removed",
+            if request.image.is_empty() { "unused images" } else { &request.image }
+        ),
+    );
     Ok(pb::RemoveImagesResponse { nodes })
 }
 
@@ -143,6 +155,7 @@ pub async fn load_images(
         built |= message.built;
         let node_name = node.get_or_insert(message.node);
         if incoming.received_bytes == 0 {
+            authorize_load(context, built)?;
             // Reject an unknown node name before the archive is uploaded.
             target_nodes(&context.raft.view().state, node_name)?;
         }
@@ -153,7 +166,12 @@ pub async fn load_images(
     }
     let view = context.read(false).await?;
     let nodes = target_nodes(&view.state, &node.unwrap_or_default())?;
+    authorize_load(context, built)?;
     let archive = context.dispatch.archives.register(incoming)?;
+    context.record_action(
+        "images",
+        if built { "a built image was uploaded" } else { "an archive was loaded" },
+    );
     let (sender, responses) = mpsc::channel(CONCURRENT_LOADS_MAX);
     let (scope, context) = (&context.dispatch.request_scope, context.clone());
     scope.spawn("load images", cluster_daemon::OnError::Log, async move {
@@ -163,6 +181,24 @@ pub async fn load_images(
         drop(archive);
     });
     Ok(ReceiverStream::new(responses))
+}
+
+/// A loaded image replaces its name for all stacks, so a deployer may upload only built images. Workers store these under
+/// a reserved registry, and services name them by digest. A worker before 0.4.0 would accept any name.
+fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiError> {
+    let state = context.raft.view().state;
+    let action = match state
+        .nodes()
+        .find(|node| !node.supports(ClusterVersion::V0_4) && node.state == NodeState::Ready)
+    {
+        _ if context.rights.is_admin() => return Ok(()),
+        _ if !is_built => "loading images".to_owned(),
+        Some(node) => {
+            format!("uploading built images while worker {} runs an older release", node.name)
+        }
+        None => return Ok(()),
+    };
+    context.refuse([Denial::NeedsRole { action, role: UserRole::Admin }].into())
 }
 
 /// Rejects the removal of an image that a service needs. An image that was loaded from an archive cannot be pulled

@@ -7,7 +7,7 @@ use cluster_model::constraint::Constraint;
 use cluster_model::ingress::{AcmeBinding, IngressChange, IngressSettingsChange};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::ApiError;
-use cluster_wire::ingress::ip_ranges_from_pb;
+use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb, route_to_pb};
 
 use super::routes;
 use crate::context::ManagerContext;
@@ -25,6 +25,7 @@ pub async fn get_ingress_settings(
     Ok(pb::GetIngressSettingsResponse {
         trusted_proxies: settings.trusted_proxies.iter().map(ToString::to_string).collect(),
         proxy_protocol: settings.proxy_protocol,
+        console: settings.console.as_ref().map(route_to_pb),
         nodes: settings.nodes.iter().map(ToString::to_string).collect(),
         acme_directory: acme.directory.clone(),
         acme_email: acme.email.clone(),
@@ -42,6 +43,10 @@ pub async fn update_ingress_settings(
     context: &ManagerContext,
     request: pb::UpdateIngressSettingsRequest,
 ) -> Result<pb::UpdateIngressSettingsResponse, ApiError> {
+    // `stack deploy` of 0.3.0 sends an empty request to learn whether the managers support routes.
+    if !context.rights.is_admin() && request == pb::UpdateIngressSettingsRequest::default() {
+        return Ok(pb::UpdateIngressSettingsResponse::default());
+    }
     let change = settings_change_from_pb(request)?;
     let trusts_all = change.trusted_proxies.iter().flatten().any(|range| range.prefix_len() == 0);
     context.propose(Command::ChangeIngress(IngressChange::Settings(Box::new(change)))).await?;
@@ -95,6 +100,7 @@ fn settings_change_from_pb(
         acme_email: request.acme_email,
         acme_profile: request.acme_profile,
         acme_ca_pem: request.acme_ca,
+        console: request.console.map(route_from_pb).transpose()?,
         acme_binding: request.acme_eab.map(binding_from_pb),
     })
 }

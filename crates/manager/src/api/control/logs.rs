@@ -13,6 +13,7 @@ mod reorder;
 use std::time::Duration;
 
 use cluster_daemon::OnError;
+use cluster_model::rights::Denial;
 use cluster_model::{NodeState, Service, ServiceId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::CollectLogsRequest;
@@ -55,27 +56,38 @@ pub async fn run(
     let mut notices = Vec::new();
     let subject = match request.task.as_str() {
         _ if !request.route.is_empty() => {
-            request.route = lookup::exact_route_host(state, &request.route)?;
+            request.route = lookup::exact_route_host(state, &context.rights, &request.route)?;
+            if !context.sees_host(state, &request.route) {
+                let reason =
+                    format!("the log of {} also has the requests of other stacks", request.route);
+                context.refuse([Denial::OutsideStacks(reason)].into())?;
+            }
             notices.extend(down_ingress_notices(state));
             LogSubject::Route
         }
         _ if !request.stack.is_empty() => Some(LogSubject::Stack(request.stack.clone()))
-            .filter(|stack| !stack.is_finished(state))
+            .filter(|stack| {
+                context.rights.covers_stack(Some(&request.stack)) && !stack.is_finished(state)
+            })
             .ok_or_else(|| ApiError::not_found("stack", &request.stack))?,
         "" => {
-            let (service, note) =
-                resolve_logged_service(state, lookup::service(state, &request.service)?);
+            let (service, note) = resolve_logged_service(
+                state,
+                lookup::service(state, &context.rights, &request.service)?,
+            );
             notices.extend(note);
             LogSubject::Service(service)
         }
-        task_id => LogSubject::Task(lookup::task(state, task_id)?.id),
+        task_id => LogSubject::Task(lookup::task(state, &context.rights, task_id)?.id),
     };
-    // The other managers expect ids, not names.
-    match subject {
-        LogSubject::Service(id) => request.service = id.to_string(),
-        LogSubject::Task(id) => request.task = id.to_string(),
-        LogSubject::Stack(_) | LogSubject::Route => {}
-    }
+    // The other managers expect ids, not names. They get only the subject that was authorized.
+    let (service, task, stack) = match &subject {
+        LogSubject::Service(id) => (id.to_string(), String::new(), String::new()),
+        LogSubject::Task(id) => (String::new(), id.to_string(), String::new()),
+        LogSubject::Stack(stack) => (String::new(), String::new(), stack.clone()),
+        LogSubject::Route => Default::default(),
+    };
+    let request = pb::LogsRequest { service, task, stack, ..request };
     let (line_sender, live_lines) = LogSources::new(request.follow);
     notices.into_iter().for_each(|text| line_sender.send_notice(text));
     let local_workers = context.dispatch.logs.local_workers(&subject).into_iter().collect();

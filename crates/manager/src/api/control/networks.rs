@@ -1,6 +1,7 @@
 //! Handlers for the networks that services share.
 
 use cluster_model::network::{AddressRange, Network, NetworkSpec};
+use cluster_model::rights::Allowance;
 use cluster_model::{Command, NetworkId, State};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::{ApiError, Code};
@@ -13,7 +14,13 @@ pub async fn list_networks(
     request: pb::ListNetworksRequest,
 ) -> Result<pb::ListNetworksResponse, ApiError> {
     let view = context.read(request.stale).await?;
-    let networks = view.state.networks().map(|network| network_to_pb(&view.state, network));
+    let is_visible = |network: &&Network| {
+        context
+            .rights
+            .sees_object(&network.spec.labels, || Allowance::Network(network.spec.name.clone()))
+    };
+    let networks =
+        view.state.networks().filter(is_visible).map(|network| network_to_pb(&view.state, network));
     Ok(pb::ListNetworksResponse { networks: networks.collect(), index: view.applied_index })
 }
 
@@ -21,18 +28,9 @@ pub async fn create_network(
     context: &ManagerContext,
     request: pb::CreateNetworkRequest,
 ) -> Result<pb::CreateNetworkResponse, ApiError> {
-    let pb::CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 } = request;
-    let subnets = parse_subnets(&subnets)?;
-    let state = context.read(false).await?.state;
-    // The address pool is set with the first network, which the leader creates.
-    let pool = state.network_pool().ok_or_else(|| {
-        let text = "not before all managers run this release: then the cluster has networks";
-        ApiError::new(Code::NotNow, text)
-    })?;
-    let (id, at_ms) = (NetworkId(random_id()), context.clock.now_ms());
-    let spec = NetworkSpec { name: name.clone(), labels, internal, subnets, encrypted, ipv6 };
-    cluster_model::validate::network(&spec)?;
-    context.propose(Command::CreateNetwork { id, spec, pool, at_ms }).await?;
+    let name = request.name.clone();
+    let (id, command) = create_command(context, &context.read(false).await?.state, request)?;
+    context.propose(command).await?;
     let view = context.raft.view();
     let encrypted = view.state.network_named(&name).and_then(Network::encrypted);
     tracing::info!(network = name, encrypted, "network created");
@@ -42,13 +40,31 @@ pub async fn create_network(
     Ok(pb::CreateNetworkResponse { id: id.to_string(), encrypted, warnings })
 }
 
+pub fn create_command(
+    context: &ManagerContext,
+    state: &State,
+    request: pb::CreateNetworkRequest,
+) -> Result<(NetworkId, Command), ApiError> {
+    let pb::CreateNetworkRequest { name, labels, internal, subnets, encrypted, ipv6 } = request;
+    let subnets = parse_subnets(&subnets)?;
+    // The address pool is set with the first network, which the leader creates.
+    let pool = state.network_pool().ok_or_else(|| {
+        let text = "not before all managers run this release: then the cluster has networks";
+        ApiError::new(Code::NotNow, text)
+    })?;
+    let (id, at_ms) = (NetworkId(random_id()), context.clock.now_ms());
+    let spec = NetworkSpec { name, labels, internal, subnets, encrypted, ipv6 };
+    cluster_model::validate::network(&spec)?;
+    Ok((id, Command::CreateNetwork { id, spec, pool, at_ms }))
+}
+
 pub async fn update_network(
     context: &ManagerContext,
     request: pb::UpdateNetworkRequest,
 ) -> Result<pb::UpdateNetworkResponse, ApiError> {
     let subnets = parse_subnets(&request.add_subnets)?;
     let state = context.read(false).await?.state;
-    let existing = find_network(&state, &request.network)?;
+    let existing = find_network(context, &state, &request.network)?;
     context.propose(Command::ExtendNetwork { id: existing.id, subnets }).await?;
     tracing::info!(network = existing.spec.name, "subnets added to network");
     Ok(pb::UpdateNetworkResponse {})
@@ -59,7 +75,7 @@ pub async fn remove_network(
     request: pb::RemoveNetworkRequest,
 ) -> Result<pb::RemoveNetworkResponse, ApiError> {
     let state = context.read(false).await?.state;
-    let existing = find_network(&state, &request.network)?;
+    let existing = find_network(context, &state, &request.network)?;
     reject_if_queued(&state, &existing.spec.name)?;
     context.propose(Command::RemoveNetwork { id: existing.id }).await?;
     tracing::info!(network = existing.spec.name, "network removed");
@@ -107,11 +123,19 @@ fn parse_subnets(subnets: &[String]) -> Result<Vec<AddressRange>, ApiError> {
 }
 
 /// Finds a network by name or id.
-fn find_network<'a>(state: &'a State, name_or_id: &str) -> Result<&'a Network, ApiError> {
+fn find_network<'a>(
+    context: &ManagerContext,
+    state: &'a State,
+    name_or_id: &str,
+) -> Result<&'a Network, ApiError> {
     let is_match = |network: &&Network| {
         network.spec.name == name_or_id || network.id.to_string() == name_or_id
     };
-    state.networks().find(is_match).ok_or_else(|| ApiError::not_found("network", name_or_id))
+    let network = state
+        .networks()
+        .find(is_match)
+        .filter(|network| context.rights.covers_labels(&network.spec.labels));
+    network.ok_or_else(|| ApiError::not_found("network", name_or_id))
 }
 
 fn network_to_pb(state: &State, network: &Network) -> pb::Network {

@@ -18,7 +18,7 @@ use super::pagination::{page_limit, take_page};
 use crate::context::ManagerContext;
 use crate::dispatch::ingress;
 use crate::lookup::{self, AnyNode};
-use crate::managers::{change, member_status};
+use crate::managers::member_status;
 
 /// Maximum number of tasks that are listed as blocking a drain.
 const DRAIN_BLOCKERS_MAX: usize = 100;
@@ -62,7 +62,9 @@ async fn find_node(
     match lookup::any_node(&view.state, name_or_id)? {
         AnyNode::Worker(node) => {
             let mut node_pb = object::node(&view.state, node);
-            if node.spec.availability == NodeAvailability::Drain {
+            if node.spec.availability == NodeAvailability::Drain
+                && !context.rights.is_limited_to_stacks()
+            {
                 let now_ms = context.clock.now_ms();
                 // `drain_waits` has one message for each task that blocks the drain.
                 node_pb.drain_waits = explain::drain(&view.state, node.id, now_ms);
@@ -283,5 +285,5 @@ async fn remove_manager(
     }
     let (manager, change) = (id.to_string(), "remove".to_owned());
     let request = pb::ChangeManagerRequest { manager, change, force: true };
-    change::submit(context, request).await.map(drop)
+    super::managers::change_manager(context, request).await.map(drop)
 }

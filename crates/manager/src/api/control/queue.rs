@@ -18,6 +18,7 @@ pub async fn list_queued_changes(
     let state = &view.state;
     let changes = state
         .queue()
+        .filter(|queued| context.rights.covers_labels(&queued.change.spec().labels))
         .map(|queued| queued_change_to_pb(queued, pending_dependencies(state, queued)));
     Ok(pb::ListQueuedChangesResponse { changes: changes.collect(), index: view.applied_index })
 }
@@ -51,9 +52,10 @@ pub async fn withdraw_creation(
     version: Option<u64>,
 ) -> Result<Option<ServiceId>, ApiError> {
     let state = context.read(false).await?.state;
-    let queued = state
-        .queued_change(name)
-        .filter(|entry| matches!(entry.change, ServiceChange::Create { .. }));
+    let queued = state.queued_change(name).filter(|entry| {
+        matches!(entry.change, ServiceChange::Create { .. })
+            && context.rights.covers_labels(&entry.change.spec().labels)
+    });
     let Some(queued) = queued.filter(|_| state.service_named(name).is_none()) else {
         return Ok(None);
     };

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
-use cluster_model::ingress::{IngressChange, Route};
+use cluster_model::ingress::{CONSOLE_ID, IngressChange, Route};
 use cluster_model::{Command, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::acme::serving_nodes;
@@ -16,6 +16,7 @@ use cluster_wire::object::{self, TaskCounts};
 
 use super::pagination::{page_limit, take_page};
 use super::route_certificates;
+use crate::access::masks;
 use crate::context::ManagerContext;
 use crate::lookup;
 use crate::warnings::carry_over_warning;
@@ -34,21 +35,28 @@ pub async fn list_routes(
     let state = &view.state;
     let (only_service, only_host) = match request.service.as_str() {
         "" => (None, None),
-        name => match lookup::service(state, name) {
+        name => match lookup::service(state, &context.rights, name) {
             Ok(service) => (Some(service.id), None),
-            Err(failure) => (None, Some(lookup::matching_route_host(state, name).ok_or(failure)?)),
+            Err(failure) => (
+                None,
+                Some(lookup::matching_route_host(state, &context.rights, name).ok_or(failure)?),
+            ),
         },
     };
     let (host, path) = request.after.split_at(request.after.find('/').unwrap_or(0));
     let matching = state.routes_after(host, path).filter(|(route, service)| {
         only_service.is_none_or(|id| id == service.id)
+            && context.rights.covers_service(service)
             && only_host.as_ref().is_none_or(|host| *host == route.host)
     });
     let (now_ms, has_ingress_worker) =
         (context.clock.wall_clock_ms(), serving_nodes(state).next().is_some());
     let mut counts = context.dispatch.task_counts.reader(state);
     let routes = matching.map(|(route, service)| {
-        route_status(state, route, service, counts.get(service), has_ingress_worker, now_ms)
+        let mut status =
+            route_status(state, route, service, counts.get(service), has_ingress_worker, now_ms);
+        status.route.iter_mut().for_each(|route| masks::mask_route(&context.rights, route));
+        status
     });
     let (routes, more) = take_page(routes, page_limit(request.limit));
     counts.commit();
@@ -57,8 +65,8 @@ pub async fn list_routes(
     let mut warnings = Vec::new();
     if request.after.is_empty() {
         warnings = ingress_node_warnings(state);
-        warnings
-            .extend(request.service.is_empty().then(|| unused_uploads_warning(state)).flatten());
+        let lists_all = request.service.is_empty() && !context.rights.is_limited_to_stacks();
+        warnings.extend(lists_all.then(|| unused_uploads_warning(state)).flatten());
     }
     Ok(pb::ListRoutesResponse { routes, index: view.applied_index, next, warnings, now_ms })
 }
@@ -72,7 +80,12 @@ fn route_status(
     now_ms: u64,
 ) -> pb::RouteStatus {
     let name = &service.spec.name;
-    let (ready, desired) = (counts.running, object::desired_task_count(state, service, counts));
+    // The managers serve the console, and one of them is answering this request.
+    let (ready, desired) = if service.id == CONSOLE_ID {
+        (1, 1)
+    } else {
+        (counts.running, object::desired_task_count(state, service, counts))
+    };
     let paused = state.paused_hosts().contains_key(&route.host);
     let tls = route_certificates::tls_status(state, route, now_ms);
     let lacks_ready_task = ready == 0 && route.redirect.is_none();
@@ -227,7 +240,11 @@ pub async fn pause_host(
     context: &ManagerContext,
     request: pb::PauseHostRequest,
 ) -> Result<pb::PauseHostResponse, ApiError> {
-    let host = lookup::exact_route_host(&context.read(false).await?.state, &request.host)?;
+    let host = lookup::exact_route_host(
+        &context.read(false).await?.state,
+        &context.rights,
+        &request.host,
+    )?;
     let message =
         if request.message.is_empty() { DEFAULT_PAUSE_MESSAGE.to_owned() } else { request.message };
     let message = request.paused.then_some(message);

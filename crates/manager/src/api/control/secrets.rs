@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use crate::context::ManagerContext;
 use cluster_model::command::NewContent;
+use cluster_model::rights::Allowance;
 use cluster_model::secrets::{FileContent, FileKind, FileReference, StoredFile};
 use cluster_model::{Command, Service, State};
 use cluster_pb::control::v1 as pb;
@@ -19,7 +20,12 @@ pub async fn list_files(
 ) -> Result<pb::ListFilesResponse, ApiError> {
     let requested_kind = parse_kind(request.kind)?;
     let view = context.read(request.stale).await?;
-    let files = view.state.files().filter(|(kind, ..)| *kind == requested_kind);
+    let files = view.state.files().filter(|(kind, name, file)| {
+        *kind == requested_kind
+            && context
+                .rights
+                .sees_object(&file.labels, || Allowance::File(*kind, (*name).to_owned()))
+    });
     let files = files.map(|(_, name, file)| file_to_pb(&view.state, name, file)).collect();
     Ok(pb::ListFilesResponse { files, index: view.applied_index })
 }
@@ -73,7 +79,8 @@ pub async fn label_file(
     let pb::LabelFileRequest { kind, name, labels, content } = request;
     let kind = parse_kind(kind)?;
     let state = context.read(false).await?.state;
-    let file = state.file(kind, &name).ok_or_else(|| ApiError::not_found(kind.name(), &name))?;
+    let file = state.file(kind, &name).filter(|file| context.rights.covers_labels(&file.labels));
+    let file = file.ok_or_else(|| ApiError::not_found(kind.name(), &name))?;
     let newest = file.contents.get(&file.newest_version());
     if content.map(FileContent::new).is_some_and(|content| Some(&content) != newest) {
         let message = format!("{} `{name}` has another content", kind.name());
@@ -108,7 +115,10 @@ pub async fn read_config(
 ) -> Result<pb::ReadConfigResponse, ApiError> {
     let pb::ReadConfigRequest { name, version } = request;
     let state = context.read(false).await?.state;
-    let file = state.file(FileKind::Config, &name);
+    let allowance = || Allowance::File(FileKind::Config, name.clone());
+    let file = state
+        .file(FileKind::Config, &name)
+        .filter(|file| context.rights.sees_object(&file.labels, allowance));
     let content = file.and_then(|file| {
         let version = if version == 0 { file.newest_version() } else { version };
         file.contents.get(&version)
@@ -141,7 +151,7 @@ pub fn contents_from_pb(data: Vec<pb::FileData>) -> Result<Vec<NewContent>, ApiE
     data.into_iter().map(decode).collect()
 }
 
-fn parse_kind(kind: i32) -> Result<FileKind, ApiError> {
+pub fn parse_kind(kind: i32) -> Result<FileKind, ApiError> {
     let unknown = || ApiError::invalid_field("kind", "use secret or config");
     file_kind_from_pb(kind).ok_or_else(unknown)
 }

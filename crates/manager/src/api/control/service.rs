@@ -1,5 +1,6 @@
-//! Handlers for creating, updating, removing and reading services.
+//! Handlers for creating, updating and removing services.
 
+mod reads;
 pub mod related_objects;
 mod roles;
 
@@ -10,7 +11,8 @@ use cluster_model::command::{ServiceChange, ServiceWrite};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_model::spec::{ContainerSpec, PortSpec, TransportProtocol};
 use cluster_model::{
-    ApplyReply, Command, RolloutAction, Service, ServiceId, ServiceSpec, State, TaskId, validate,
+    ApplyError, ApplyReply, Command, RolloutAction, Service, ServiceId, ServiceSpec, State, TaskId,
+    validate,
 };
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
@@ -18,10 +20,11 @@ use cluster_planner::cron;
 use cluster_wire::queue::dependencies_from_pb;
 use cluster_wire::{ApiError, Code, object, spec};
 
+pub use self::reads::{get_service, list_revisions, list_services};
 use self::related_objects::RelatedObjects;
 pub(super) use self::related_objects::reject_removed_volumes;
-use super::pagination::{page_limit, take_page};
 use super::{images, queue, secrets};
+use crate::access::masks;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
 use crate::lookup;
@@ -87,8 +90,8 @@ pub async fn update_service(
     context: &ManagerContext,
     mut request: pb::UpdateServiceRequest,
 ) -> Result<pb::UpdateServiceResponse, ApiError> {
-    let (resolve_tag, keep_tag) = (request.look_up_tag, request.keep_tag);
-    let deploy_started_ms = request.deploy_started_ms;
+    admit_update(context, &mut request).await?;
+    let options = UpdateOptions::from_request(&request);
     let mut related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
     related.contents = secrets::contents_from_pb(std::mem::take(&mut request.file_data))?;
     let dependencies = dependencies_from_pb(std::mem::take(&mut request.after))?;
@@ -98,23 +101,7 @@ pub async fn update_service(
     }
     let mut write = update_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
-    warnings.extend(
-        images::pin_digest_on_update(
-            context,
-            id,
-            Arc::make_mut(write.change.spec_mut()),
-            resolve_tag,
-            keep_tag,
-        )
-        .await,
-    );
-    if let Some(service) = context.raft.view().state.service(id)
-        && deploy_started_ms != 0
-        && service.spec.task != write.change.spec().task
-    {
-        let labels = &mut Arc::make_mut(write.change.spec_mut()).labels;
-        DeployRecord::for_update(deploy_started_ms, service).write_to(labels);
-    }
+    warnings.extend(options.apply(context, &mut write).await);
     if !dependencies.is_empty() {
         let version = related_objects::queue(context, write, related, dependencies).await?;
         return Ok(pb::UpdateServiceResponse { version, warnings });
@@ -127,6 +114,75 @@ pub async fn update_service(
         _ => index,
     };
     Ok(pb::UpdateServiceResponse { version, warnings })
+}
+
+/// The fields of an update request with which the managers complete the spec.
+pub struct UpdateOptions {
+    resolve_tag: bool,
+    keep_tag: bool,
+    deploy_started_ms: u64,
+}
+
+impl UpdateOptions {
+    pub fn from_request(request: &pb::UpdateServiceRequest) -> Self {
+        Self {
+            resolve_tag: request.look_up_tag,
+            keep_tag: request.keep_tag,
+            deploy_started_ms: request.deploy_started_ms,
+        }
+    }
+
+    /// Pins the image's digest and records the deploy. Returns a warning if the digest was not found.
+    pub async fn apply(self, context: &ManagerContext, write: &mut ServiceWrite) -> Option<String> {
+        let id = write.change.id();
+        let spec = Arc::make_mut(write.change.spec_mut());
+        let warning =
+            images::pin_digest_on_update(context, id, spec, self.resolve_tag, self.keep_tag).await;
+        if let Some(service) = context.raft.view().state.service(id)
+            && self.deploy_started_ms != 0
+            && service.spec.task != spec.task
+        {
+            DeployRecord::for_update(self.deploy_started_ms, service).write_to(&mut spec.labels);
+        }
+        warning
+    }
+}
+
+/// Hides the services of other stacks before any error could describe them, and restores masked values.
+pub async fn admit_update(
+    context: &ManagerContext,
+    request: &mut pb::UpdateServiceRequest,
+) -> Result<(), ApiError> {
+    if context.rights.is_admin() {
+        return Ok(());
+    }
+    let state = context.read(false).await?.state;
+    let service = service_with_id(context, &state, &request.id)?;
+    if service.version != request.version {
+        return Err(ApplyError::VersionMoved {
+            kind: "service".into(),
+            read: request.version,
+            current: service.version,
+        }
+        .into());
+    }
+    if context.rights.sees_values() {
+        Ok(())
+    } else {
+        masks::restore_masked_values(request, service)
+    }
+}
+
+fn service_with_id<'a>(
+    context: &ManagerContext,
+    state: &'a State,
+    id: &str,
+) -> Result<&'a Service, ApiError> {
+    let parsed: ServiceId = id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
+    let service = state.service(parsed).filter(|service| context.rights.covers_service(service));
+    service.ok_or_else(|| {
+        ApplyError::NotFound { kind: "service".into(), id: parsed.to_string() }.into()
+    })
 }
 
 /// Decodes and validates an update request. Dry runs use this too.
@@ -181,12 +237,14 @@ async fn find_and_remove(
     request: &pb::RemoveServiceRequest,
 ) -> Result<ServiceId, ApiError> {
     let name = &request.service;
-    let exact_match = |state: &State| lookup::service_exact(state, name).map(|service| service.id);
+    let exact_match = |state: &State| {
+        lookup::service_exact(state, &context.rights, name).map(|service| service.id)
+    };
     let Some(local_id) = context.raft.with_view(|view| exact_match(&view.state)) else {
         if let Some(id) = queue::withdraw_creation(context, name, request.version).await? {
             return Ok(id);
         }
-        let id = lookup::service(&context.raft.view().state, name)?.id;
+        let id = lookup::service(&context.raft.view().state, &context.rights, name)?.id;
         return propose_removal(context, id, request.version).await;
     };
     match propose_removal(context, local_id, request.version).await {
@@ -225,10 +283,11 @@ pub async fn rollback_command(
     context: &ManagerContext,
     request: pb::RollBackServiceRequest,
 ) -> Result<(ServiceId, Command), ApiError> {
-    let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
+    let state = context.read(false).await?.state;
+    let id = service_with_id(context, &state, &request.id)?.id;
     let at_ms = context.clock.now_ms();
     let to = (request.to != 0).then_some(request.to);
-    related_objects::reject_removed_volumes(&context.read(false).await?.state, id, to)?;
+    related_objects::reject_removed_volumes(&state, id, to)?;
     Ok((id, Command::RollBackService { id, version: request.version, to, at_ms }))
 }
 
@@ -257,72 +316,10 @@ pub async fn steer_command(
         }
     };
     let view = context.read(false).await?;
-    let service = lookup::service(&view.state, &request.service)?;
+    let service = lookup::service(&view.state, &context.rights, &request.service)?;
     let (id, version) = (service.id, service.version);
     let command = Command::SteerRollout { id, steer: action, at_ms: context.clock.now_ms() };
     Ok((pb::SteerRolloutResponse { id: id.to_string(), version }, command))
-}
-
-pub async fn get_service(
-    context: &ManagerContext,
-    request: pb::GetServiceRequest,
-) -> Result<pb::GetServiceResponse, ApiError> {
-    let view = context.read(request.stale).await?;
-    let service = lookup::service(&view.state, &request.service)?;
-    let service = Some(service_to_pb(
-        context,
-        &view.state,
-        service,
-        object::count_tasks(&view.state, service),
-    ));
-    Ok(pb::GetServiceResponse { service, index: view.applied_index })
-}
-
-pub async fn list_services(
-    context: &ManagerContext,
-    request: pb::ListServicesRequest,
-) -> Result<pb::ListServicesResponse, ApiError> {
-    let view = context.read(request.stale).await?;
-    let limit = page_limit(request.limit);
-    let matching = view.state.services_after_name(&request.after);
-    let mut counts = context.dispatch.task_counts.reader(&view.state);
-    let services =
-        matching.map(|service| service_to_pb(context, &view.state, service, counts.get(service)));
-    let (services, more) = take_page(services, limit);
-    let counted = counts.commit();
-    tracing::debug!(counted, shown = services.len(), "listed services");
-    let last = services.last().filter(|_| more);
-    let next = last.and_then(|last| last.spec.as_ref()).map(|spec| spec.name.clone());
-    let next = next.unwrap_or_default();
-    Ok(pb::ListServicesResponse { services, index: view.applied_index, next })
-}
-
-pub async fn list_revisions(
-    context: &ManagerContext,
-    request: pb::ListRevisionsRequest,
-) -> Result<pb::ListRevisionsResponse, ApiError> {
-    let view = context.read(request.stale).await?;
-    let service = lookup::service(&view.state, &request.service)?;
-    Ok(pb::ListRevisionsResponse {
-        service_id: service.id.to_string(),
-        revisions: object::revisions_to_pb(&view.state, service),
-        index: view.applied_index,
-    })
-}
-
-/// Encodes a service for users, including the time of its next scheduled launch.
-fn service_to_pb(
-    context: &ManagerContext,
-    state: &State,
-    service: &Service,
-    counts: object::TaskCounts,
-) -> types::Service {
-    let mut service_pb = object::service_with_counts(state, service, counts);
-    if let Some(schedule) = &service.spec.job.schedule {
-        let after_ms = context.clock.wall_clock_ms().max(service.last_launch_ms);
-        service_pb.next_launch_ms = cron::next_after(schedule, after_ms).unwrap_or(0);
-    }
-    service_pb
 }
 
 /// Rejects a newly published port that workers use for the mesh, their node-to-node proxy, because the service would be

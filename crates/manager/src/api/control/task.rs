@@ -30,7 +30,7 @@ pub async fn list_tasks(
         ("", None) => Box::new(state.tasks_after(after)),
         ("", Some(node)) => Box::new(state.tasks_of_node_from(node, after)),
         (name_or_id, _) => {
-            let service = lookup::service(state, name_or_id)?.id;
+            let service = lookup::service(state, &context.rights, name_or_id)?.id;
             let launched_job_tasks =
                 state.launched_jobs(service).flat_map(|job| state.tasks_of_service(job.id));
             let own_tasks = state.tasks_of_service(service);
@@ -40,7 +40,8 @@ pub async fn list_tasks(
         }
     };
     let on_node = |task: &&Task| node.is_none_or(|node| task.node == Some(node));
-    let matching = tasks.filter(on_node).filter(|task| task.id > after);
+    let matching =
+        tasks.filter(on_node).filter(|task| task.id > after && context.sees_task(state, task));
     let limit = page_limit(request.limit);
     let encoder = TaskEncoder::new(state, context.clock.now_ms());
     let (tasks, more) = take_page(matching.map(|task| encoder.encode(task)), limit);

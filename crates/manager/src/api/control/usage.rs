@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster_model::rights::Rights;
 use cluster_model::{Node, NodeId, Service, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::CollectUsageRequest;
@@ -38,7 +39,7 @@ pub async fn get_usage(
     let state = consistent_view.unwrap_or_else(|| context.raft.view()).state;
     let service = match request.service.as_str() {
         "" => None,
-        name_or_id => Some(lookup::service(&state, name_or_id)?.clone()),
+        name_or_id => Some(lookup::service(&state, &context.rights, name_or_id)?.clone()),
     };
     let running_tasks = || {
         let tasks = service.iter().flat_map(|service| tasks_with_launches(&state, service));
@@ -55,13 +56,13 @@ pub async fn get_usage(
     };
     let cluster_usage = gather(context, &state, &usage_request).await;
     notices.extend(cluster_usage.missing_report_notices(&nodes));
-    let now_ms = context.clock.now_ms();
+    let (now_ms, rights) = (context.clock.now_ms(), context.rights.clone());
     let build_response = move || {
         let mut response = pb::GetUsageResponse { notices, ..Default::default() };
         match &service {
             Some(service) => response.tasks = task_rows(&state, service, &cluster_usage, now_ms),
             None if request.nodes => response.nodes = node_rows(&state, &cluster_usage),
-            None => response.services = service_rows(&state, &cluster_usage, now_ms),
+            None => response.services = service_rows(&state, &rights, &cluster_usage, now_ms),
         }
         if response.tasks.len() > TASKS_MAX {
             response.tasks.truncate(TASKS_MAX);
@@ -81,14 +82,19 @@ pub async fn get_history(
     let state = context.raft.view().state;
     let id = match (request.service.as_str(), request.node.as_str()) {
         ("", "") => history::CLUSTER_SERIES,
-        (service, "") => lookup::service(&state, service)?.id.0,
+        (service, "") => lookup::service(&state, &context.rights, service)?.id.0,
         ("", node) => lookup::node(&state, node)?.id.0,
         _ => return Err(ApiError::invalid_field("node", "leave it out with `service`")),
     };
     Ok(context.usage_history.read(id, request.day, context.clock.now_ms()))
 }
 
-fn service_rows(state: &State, cluster_usage: &ClusterUsage, now_ms: u64) -> Vec<pb::ServiceUsage> {
+fn service_rows(
+    state: &State,
+    rights: &Rights,
+    cluster_usage: &ClusterUsage,
+    now_ms: u64,
+) -> Vec<pb::ServiceUsage> {
     let row = |service: &Service| {
         let (counts, usage) =
             (object::count_tasks(state, service), cluster_usage.for_service(state, service));
@@ -108,7 +114,7 @@ fn service_rows(state: &State, cluster_usage: &ClusterUsage, now_ms: u64) -> Vec
             )),
         }
     };
-    top_level_services(state).map(row).collect()
+    top_level_services(state).filter(|service| rights.covers_service(service)).map(row).collect()
 }
 
 /// Returns a row for each task that runs or should run, so that a slot in a crash loop is also listed between two

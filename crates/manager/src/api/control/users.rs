@@ -1,14 +1,16 @@
-//! Handlers for users: the administrators who have their own certificate.
+//! Handlers for users, their rights and their invitations to the shared console.
 
 use cluster_daemon::error_chain;
-use cluster_identity::{LeafCertificate, Role, Subject, TlsPeer};
+use cluster_identity::{LeafCertificate, Role, Subject};
 use cluster_model::apply::check_user;
+use cluster_model::rights::{Denial, Reach, Rights, UserRole, stack_reaches};
 use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
+use cluster_wire::rights::{allowances_from_pb, rights_from_pb, rights_to_pb};
 use cluster_wire::{ApiError, Code};
 
-use crate::access::users::user_name;
+use super::console;
 use crate::context::ManagerContext;
 use crate::credentials::certificates::sign_with_validity;
 use crate::ids::random_id;
@@ -16,13 +18,14 @@ use crate::lookup;
 
 pub async fn create_user(
     context: &ManagerContext,
-    caller: &TlsPeer,
     request: pb::CreateUserRequest,
 ) -> Result<pb::CreateUserResponse, ApiError> {
-    let pb::CreateUserRequest { name, csr_der, cert_validity_s } = request;
+    let pb::CreateUserRequest { name, csr_der, cert_validity_s, rights, allow_current } = request;
     check_user(&name, cert_validity_s)?;
     let view = context.read(false).await?;
     let state = &view.state;
+    let mut rights = rights.map_or(Ok(Rights::ADMIN), rights_from_pb)?;
+    let warnings = complete_rights(state, &mut rights, None, allow_current)?;
     let cluster = lookup::cluster(state)?;
     let id = NodeId(random_id());
     let subject =
@@ -30,16 +33,212 @@ pub async fn create_user(
     let validity_s = cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
     let chain = sign_with_validity(state, &csr_der, &subject, Some(&name), validity_s)?;
     let user = User {
-        id,
-        created_at_ms: context.clock.now_ms(),
-        created_by: user_name(caller).to_owned(),
         not_after: expiry_of(&chain)?,
         cert_validity_s,
+        ..User::new(id, context.clock.now_ms(), &context.user)
     };
-    propose_change(context, UserChange::Create { name: name.clone(), user }).await?;
-    tracing::info!(name, "created a user");
+    propose_change(
+        context,
+        UserChange::Create { name: name.clone(), user: user.with_rights(rights.clone()) },
+    )
+    .await?;
+    tracing::info!(name, %rights, "created a user");
     let (ca, cluster_name) = (state.trusted_cas(), cluster.name.clone());
-    Ok(pb::CreateUserResponse { chain, ca, cluster_name })
+    Ok(pb::CreateUserResponse {
+        chain,
+        ca,
+        cluster_name,
+        rights: Some(rights_to_pb(&rights)),
+        warnings,
+    })
+}
+
+/// Adds the stacks' present reaches if `allow_current` is set, and validates the result. Returns warnings for the admin.
+fn complete_rights(
+    state: &State,
+    rights: &mut Rights,
+    before: Option<&Rights>,
+    allow_current: bool,
+) -> Result<Vec<String>, ApiError> {
+    if allow_current && !rights.is_limited_to_stacks() {
+        return Err(ApiError::invalid_field(
+            "allow_current",
+            "needs a stack, such as --stack shop",
+        ));
+    }
+    let mut warnings = Vec::new();
+    for stack in rights.stacks.clone() {
+        if allow_current && state.services().all(|service| service.stack_name() != Some(&stack)) {
+            warnings.push(format!(
+                "there is no stack {stack}, so --allow-current allows nothing for it"
+            ));
+        }
+        let mut missing = Vec::new();
+        for (reach, service) in stack_reaches(state, &stack) {
+            match reach {
+                Reach::Allowable(allowance) if allow_current => {
+                    rights.allowed.insert(allowance);
+                }
+                _ if rights.allows(&reach) => {}
+                _ => missing.push(format!("{reach} ({service})")),
+            }
+        }
+        if rights.role == UserRole::Deployer && !missing.is_empty() {
+            warnings.push(format!(
+                "the user cannot deploy {stack}, because this is not allowed: {}",
+                missing.join(", ")
+            ));
+        }
+    }
+    rights.validate()?;
+    let added = rights
+        .allowed
+        .iter()
+        .filter(|allowance| before.is_none_or(|before| !before.allowed.contains(allowance)));
+    warnings.extend(
+        added
+            .filter(|allowance| allowance.can_equal_root())
+            .map(|allowance| format!("{allowance} can equal root on the nodes")),
+    );
+    Ok(warnings)
+}
+
+pub async fn update_user(
+    context: &ManagerContext,
+    request: pb::UpdateUserRequest,
+) -> Result<pb::UpdateUserResponse, ApiError> {
+    let (state, name) = (context.read(false).await?.state, request.name.clone());
+    if name == SHARED_ADMIN_NAME {
+        return Err(ApiError::invalid_field(
+            "name",
+            format!("{name} is always an admin; create a user instead"),
+        ));
+    }
+    let user = state.user(&name).ok_or_else(|| ApiError::not_found("user", &name))?;
+    let mut rights = edited_rights(user.rights(), &request)?;
+    let warnings =
+        complete_rights(&state, &mut rights, Some(user.rights()), request.allow_current)?;
+    if rights != *user.rights() {
+        if name == *context.user {
+            return Err(ApiError::invalid_field(
+                "name",
+                "you cannot change your own rights; ask another admin",
+            ));
+        }
+        let (before, after) = (Box::new(user.rights().clone()), Box::new(rights.clone()));
+        propose_change(
+            context,
+            UserChange::SetRights { name: name.clone(), id: user.id, before, after },
+        )
+        .await?;
+        tracing::info!(name, %rights, "changed the rights of a user");
+    }
+    if request.sign_out {
+        propose_change(context, UserChange::SignOut { name, session: None }).await?;
+    }
+    Ok(pb::UpdateUserResponse { rights: Some(rights_to_pb(&rights)), warnings })
+}
+
+fn edited_rights(before: &Rights, request: &pb::UpdateUserRequest) -> Result<Rights, ApiError> {
+    let mut rights = before.clone();
+    if !request.role.is_empty() {
+        rights.role =
+            request.role.parse().map_err(|problem| ApiError::invalid_field("role", problem))?;
+    }
+    if request.all_stacks || rights.is_admin() {
+        rights = Rights::unlimited(rights.role);
+    }
+    // A mistyped name must not look as if the right had been taken away.
+    let lacks = |field, value: String| {
+        ApiError::invalid_field(
+            field,
+            format!("the user does not have {value}; the rights are: {before}"),
+        )
+    };
+    for stack in request.remove_stacks.iter().filter(|stack| !rights.stacks.remove(*stack)) {
+        if !before.stacks.contains(stack) {
+            return Err(lacks("stack", stack.clone()));
+        }
+    }
+    for allowance in allowances_from_pb(&request.remove_allow)? {
+        if !rights.allowed.remove(&allowance) && !before.allowed.contains(&allowance) {
+            return Err(lacks("allow", allowance.to_string()));
+        }
+    }
+    rights.stacks.extend(request.add_stacks.iter().cloned());
+    rights.allowed.extend(allowances_from_pb(&request.add_allow)?);
+    if before.is_limited_to_stacks()
+        && !rights.is_limited_to_stacks()
+        && !request.all_stacks
+        && !rights.is_admin()
+    {
+        let problem = "without a stack, the role would apply to the whole cluster; use --all-stacks for that, or remove the user";
+        return Err(ApiError::invalid_field("stack", problem));
+    }
+    Ok(rights)
+}
+
+pub async fn invite_user(
+    context: &ManagerContext,
+    request: pb::InviteUserRequest,
+) -> Result<pb::InviteUserResponse, ApiError> {
+    let pb::InviteUserRequest { name, rights, allow_current } = request;
+    if !context.rights.is_admin() && name != *context.user {
+        context.refuse(
+            [Denial::NeedsRole { action: "inviting another user".into(), role: UserRole::Admin }]
+                .into(),
+        )?;
+    }
+    check_user(&name, None)?;
+    let (state, now_ms) = (context.read(false).await?.state, context.clock.now_ms());
+    let (link, invitation) = console::new_invitation(&state, &name, None, now_ms)?;
+    let (expires_at_ms, mut warnings) = (invitation.expires_at_ms, Vec::new());
+    let mut rights = rights.map(rights_from_pb).transpose()?;
+    if let Some(rights) = rights.as_mut().filter(|_| context.rights.is_admin()) {
+        warnings = complete_rights(&state, rights, None, allow_current)?;
+    }
+    let (change, rights) = match (state.user(&name), rights) {
+        (Some(user), Some(rights)) if rights != *user.rights() => {
+            let problem = format!(
+                "{name} exists as {}; leave the role out, or change it with `clusterctl user update`",
+                user.rights()
+            );
+            return Err(ApiError::invalid_field("role", problem));
+        }
+        (Some(user), _) => {
+            (UserChange::Invite { name, id: user.id, invitation }, user.rights().clone())
+        }
+        (None, None) => {
+            return Err(ApiError::invalid_field(
+                "role",
+                format!("there is no user {name} yet; add one, such as --role viewer"),
+            ));
+        }
+        (None, Some(rights)) => {
+            let user = User {
+                invitation: Some(invitation),
+                ..User::new(NodeId(random_id()), now_ms, &context.user)
+            };
+            (UserChange::Create { name, user: user.with_rights(rights.clone()) }, rights)
+        }
+    };
+    propose_change(context, change).await?;
+    Ok(pb::InviteUserResponse {
+        link,
+        expires_at_ms,
+        rights: Some(rights_to_pb(&rights)),
+        warnings,
+    })
+}
+
+pub async fn get_caller(
+    context: &ManagerContext,
+    _: pb::GetCallerRequest,
+) -> Result<pb::GetCallerResponse, ApiError> {
+    Ok(pb::GetCallerResponse {
+        name: context.user.to_string(),
+        rights: Some(rights_to_pb(&context.rights)),
+    })
 }
 
 pub async fn list_users(
@@ -52,13 +251,21 @@ pub async fn list_users(
     let shared_admin = pb::User {
         name: SHARED_ADMIN_NAME.to_owned(),
         created_at_ms: replaced_at_ms.unwrap_or(cluster_created_at_ms),
+        rights: Some(rights_to_pb(&Rights::ADMIN)),
         ..Default::default()
     };
+    let now_ms = context.clock.now_ms();
     let users = view.state.users().map(|(name, user)| pb::User {
         name: name.to_owned(),
         created_at_ms: user.created_at_ms,
         created_by: user.created_by.clone(),
         not_after: user.not_after,
+        rights: Some(rights_to_pb(user.rights())),
+        sessions: user
+            .sessions
+            .iter()
+            .map(|session| u32::from(now_ms < session.expires_at_ms))
+            .sum(),
     });
     let users = [shared_admin].into_iter().chain(users).collect();
     Ok(pb::ListUsersResponse { users, index: view.applied_index })
@@ -66,14 +273,13 @@ pub async fn list_users(
 
 pub async fn revoke_user(
     context: &ManagerContext,
-    caller: &TlsPeer,
     request: pb::RevokeUserRequest,
 ) -> Result<pb::RevokeUserResponse, ApiError> {
     let name = request.name;
-    if name == user_name(caller) {
+    if name == *context.user {
         let problem = format!(
             "you use the context of `{name}` yourself, and would be shut out; make another \
-             with `clusterctl context create NAME`, import it, and repeat"
+             with `clusterctl user create NAME --role admin`, import it, and repeat"
         );
         return Err(ApiError::invalid_field("name", problem));
     }
@@ -106,7 +312,10 @@ pub async fn renew_user(
 }
 
 /// Proposes a change of the users.
-async fn propose_change(context: &ManagerContext, change: UserChange) -> Result<(), ApiError> {
+pub(super) async fn propose_change(
+    context: &ManagerContext,
+    change: UserChange,
+) -> Result<(), ApiError> {
     context.propose(Command::ChangeUsers(change)).await.map(drop)
 }
 

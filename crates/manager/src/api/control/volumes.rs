@@ -28,6 +28,7 @@ use cluster_planner::transfers;
 use cluster_wire::spec::{volume_spec_from_pb, volume_spec_to_pb};
 use cluster_wire::{ApiError, Code};
 
+use crate::access::masks;
 use crate::context::ManagerContext;
 use crate::dispatch::volumes::{PartMeasurements, measure_parts, measure_size_limited_parts};
 use crate::ids::random_id;
@@ -55,6 +56,11 @@ pub async fn list_volumes(
         |(name, volume)| volume_to_pb(state, name, volume, &measurements, &unreplicated, now_ms);
     let mut volumes: Vec<pb::Volume> = state.volumes().map(to_pb).collect();
     volumes.extend(plain_volumes(state));
+    volumes.retain(|volume| context.sees_volume(state, &volume.name));
+    volumes
+        .iter_mut()
+        .flat_map(|volume| &mut volume.spec)
+        .for_each(|spec| masks::mask_volume(&context.rights, spec));
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(pb::ListVolumesResponse { volumes, index: view.applied_index })
 }
@@ -126,11 +132,20 @@ pub async fn update_volume(
     context: &ManagerContext,
     request: pb::UpdateVolumeRequest,
 ) -> Result<pb::UpdateVolumeResponse, ApiError> {
+    context.propose(update_command(context, request).await?).await?;
+    Ok(pb::UpdateVolumeResponse {})
+}
+
+pub async fn update_command(
+    context: &ManagerContext,
+    request: pb::UpdateVolumeRequest,
+) -> Result<Command, ApiError> {
     let pb::UpdateVolumeRequest { name, spec } = request;
     let spec = spec.unwrap_or_default();
     let requested = spec.protection.as_ref().map(|requested| requested.copies);
     let mut spec = volume_spec_from_pb(spec)?;
     let state = context.read(false).await?.state;
+    context.require_own_volume(&state, &name)?;
     if let Some(volume) = state.volume(&name) {
         let current = &volume.spec.protection;
         match requested {
@@ -142,9 +157,7 @@ pub async fn update_volume(
         btrfs::check_volume(&state, &name, &spec)?;
         spec = protection::with_conversion_size(context, &state, &name, volume, spec).await?;
     }
-    drop(state);
-    context.propose(Command::UpdateVolume { name, spec }).await?;
-    Ok(pb::UpdateVolumeResponse {})
+    Ok(Command::UpdateVolume { name, spec })
 }
 
 pub async fn finish_volume(
@@ -176,7 +189,7 @@ pub async fn remove_volume(
     request: pb::RemoveVolumeRequest,
 ) -> Result<pb::RemoveVolumeResponse, ApiError> {
     let (name, at_ms) = (request.name, context.clock.now_ms());
-    reject_plain_volume(context, &name).await?;
+    require_usable_volume(context, &name).await?;
     context.raft.with_view(|view| super::queue::reject_if_mounted(&view.state, &name))?;
     context.propose(Command::RemoveVolume { name: name.clone(), at_ms }).await?;
     tracing::info!(name, "volume removed with its data");
@@ -202,7 +215,7 @@ pub async fn move_commands(
     request: pb::MoveVolumeRequest,
 ) -> Result<(pb::MoveVolumeResponse, Vec<Command>), ApiError> {
     let pb::MoveVolumeRequest { volume, part, node } = request;
-    reject_plain_volume(context, &volume).await?;
+    require_usable_volume(context, &volume).await?;
     let state = context.read(false).await?.state;
     let part = find_part(&state, &volume, &part)?;
     let to = match node.as_str() {
@@ -276,7 +289,7 @@ pub async fn reset_volume(
     request: pb::ResetVolumeRequest,
 ) -> Result<pb::ResetVolumeResponse, ApiError> {
     let pb::ResetVolumeRequest { volume, part } = request;
-    reject_plain_volume(context, &volume).await?;
+    require_usable_volume(context, &volume).await?;
     let state = context.read(false).await?.state;
     let part = find_part(&state, &volume, &part)?;
     let part_label = format!("{volume}/{}", part_name(&state, part));
@@ -286,8 +299,10 @@ pub async fn reset_volume(
     Ok(pb::ResetVolumeResponse { part: part_label })
 }
 
-async fn reject_plain_volume(context: &ManagerContext, name: &str) -> Result<(), ApiError> {
+/// Rejects a legacy volume, and a volume outside the caller's stacks.
+async fn require_usable_volume(context: &ManagerContext, name: &str) -> Result<(), ApiError> {
     let state = context.read(false).await?.state;
+    context.require_own_volume(&state, name)?;
     if !state.is_legacy_volume(name) {
         return Ok(());
     }

@@ -18,9 +18,10 @@ pub async fn list_warnings(
     context: &ManagerContext,
     request: pb::ListWarningsRequest,
 ) -> Result<pb::ListWarningsResponse, ApiError> {
-    context.read(request.stale).await?;
+    let state = context.read(request.stale).await?.state;
     let mut all =
         gather(context, &WorkerMeasurements::collect(context).await, request.stale).await?;
+    all.retain(|warning| context.sees_warning(&state, warning));
     all.sort_by_key(|warning| warning.kind);
     all.iter_mut().for_each(|warning| warning.services.truncate(LISTED_MAX));
     let (mut warnings, mut additional_texts) = (Vec::new(), Vec::new());
@@ -58,6 +59,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::VolumeMoveFailed
         | Kind::LogTargetFails
         | Kind::LogLinesLost
+        | Kind::ProposalWaits
         | Kind::LogForwardingOutdated => true,
         Kind::ManagerSilent
         | Kind::ManagerLeaving

@@ -9,8 +9,8 @@ mod service;
 use std::time::Duration;
 
 use cluster_daemon::OnError;
-use cluster_model::State;
 use cluster_model::event::EventCursor;
+use cluster_model::{ClusterVersion, State};
 use cluster_pb::control::v1::{WatchRequest, WatchResponse};
 use cluster_raft::StateView;
 use cluster_wire::event::{self, EventFilter};
@@ -75,6 +75,12 @@ fn validate_filter(view: &StateView, filter: &EventFilter, stale: bool) -> Resul
                        `clusterctl manager ls` shows which do";
         return Err(ApiError::new(Code::NotUnderstood, message));
     }
+    if filter.reads_audit_trail() && view.state.version() < ClusterVersion::V0_4 {
+        return Err(ApiError::new(
+            Code::NotUnderstood,
+            "the audit trail begins once every manager runs this release",
+        ));
+    }
     match filter.after {
         Some(after) if after.0 > view.applied_index && !stale => {
             let problem = format!("this cluster never had the cursor {after}");
@@ -127,9 +133,15 @@ impl ClusterWatcher {
             .map(|last_state| std::mem::replace(last_state, view.state.clone()));
         let now_ms = self.context.clock.now_ms();
         let last_state = last_state.as_ref().unwrap_or(&view.state);
-        let mut objects =
-            objects::changed_object_pages(last_state, &view.state, self.with_revisions, now_ms)
-                .peekable();
+        let rights = self.context.rights.clone();
+        let mut objects = objects::changed_object_pages(
+            last_state,
+            &view.state,
+            &rights,
+            self.with_revisions,
+            now_ms,
+        )
+        .peekable();
         let sent_index =
             self.sent_index.as_mut().map(|sent| std::mem::replace(sent, view.applied_index));
         let mut must_send = is_first || sent_index.is_some_and(|sent| sent != view.applied_index);
@@ -155,16 +167,35 @@ impl ClusterWatcher {
         let Some((filter, history)) = self.filter.as_ref().zip(state.events()) else {
             return false;
         };
-        response.gap = self.cursor.is_some_and(|cursor| cursor < history.last_evicted());
-        let from = self.cursor.unwrap_or_default();
-        let matching = history.after(from).filter(|(_, event)| filter.matches(event));
+        let (from, audit) = (self.cursor.unwrap_or_default(), state.audit_trail());
+        let (events, last_evicted, end, since_ms): (Box<dyn Iterator<Item = _>>, _, _, _) =
+            if filter.reads_audit_trail() {
+                (
+                    Box::new(audit.after(from)),
+                    audit.last_evicted(),
+                    audit.end_cursor(),
+                    audit.since_ms(),
+                )
+            } else {
+                (
+                    Box::new(history.after(from)),
+                    history.last_evicted(),
+                    history.end_cursor(),
+                    history.since_ms(),
+                )
+            };
+        // The audit trail evicts from its middle, so a cursor of this stream's own pages can precede an evicted event.
+        response.gap = self.cursor.is_some_and(|cursor| cursor < last_evicted)
+            && (!filter.reads_audit_trail() || self.cursor == filter.after);
+        let matching =
+            events.filter(|(_, event)| filter.matches(event) && self.context.sees_event(event));
         let page: Vec<_> = matching.take(EVENTS_PER_RESPONSE_MAX).collect();
         let full_page_end = page.get(EVENTS_PER_RESPONSE_MAX - 1).map(|(cursor, _)| *cursor);
-        let cursor = full_page_end.unwrap_or(history.end_cursor().max(from));
+        let cursor = full_page_end.unwrap_or(end.max(from));
         response.events =
             page.into_iter().map(|(cursor, entry)| event::event(cursor, entry)).collect();
         response.cursor = cursor.to_string();
-        response.kept_since_ms = history.since_ms();
+        response.kept_since_ms = since_ms;
         self.cursor = Some(cursor);
         full_page_end.is_some()
     }

@@ -12,6 +12,7 @@ use cluster_model::ingress::certificates::{
 };
 use cluster_model::ingress::{IngressChange, IngressSettingsChange, Route};
 use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::proposal::{Proposal, ProposalChange};
 use cluster_model::spec::{OverlapPolicy, ServiceMode};
 use cluster_model::{
     Command, NodeAvailability, NodeId, NodeSpec, ObservedState, ServiceId, StatusReport, Task,
@@ -121,6 +122,20 @@ fn cases_for_kind(kind: AlertKind) -> Vec<(Option<W>, ProblemToggle)> {
 pub fn warning_toggle(kind: W) -> ProblemToggle {
     match kind {
         W::ManagerSilent => |f, on| (f.manager().heard, f.manager().silent_ms) = (!on, 5000),
+        W::ProposalWaits => |f, on| {
+            let at_ms = f.now_ms();
+            let proposal = Proposal {
+                author: "assistant".into(),
+                created_at_ms: at_ms,
+                ..Proposal::default()
+            };
+            let change = if on {
+                ProposalChange::Create(Box::new(proposal))
+            } else {
+                ProposalChange::Close { number: 1 }
+            };
+            f.apply(Command::ChangeProposals { change, at_ms });
+        },
         W::ManagerLeaving => |f, on| f.manager().role = text_if(on, "leaving"),
         W::ManagerOverloaded => |f, on| f.manager().busy = on,
         W::ManagerSnapshotFailed => |f, on| f.manager().snapshot_failure = text_if(on, "read-only"),

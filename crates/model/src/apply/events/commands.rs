@@ -76,14 +76,7 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
             let detail = if credentials.is_some() { Changed } else { Removed };
             (EventKind::Access, format!("the login for {scope}"), detail)
         }
-        Command::ChangeUsers(change) => match change {
-            UserChange::Create { name, .. } => (EventKind::Access, format!("user {name}"), Created),
-            UserChange::Revoke { name } => (EventKind::Access, format!("user {name}"), Removed),
-            UserChange::ReplaceShared { .. } => {
-                (EventKind::Access, SHARED_ADMIN_NAME.into(), Rotated)
-            }
-            UserChange::Renew { .. } => return None,
-        },
+        Command::ChangeUsers(change) => return summarize_user_change(change),
         Command::Secure(security) => match security {
             SecurityCommand::RotateCa(_) => {
                 (EventKind::Certificate, "the cluster's CA".into(), Rotated)
@@ -120,6 +113,9 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
             let text =
                 if message.is_some() { "its routes are paused" } else { "its routes answer again" };
             (EventKind::Cluster, host.clone(), EventDetail::Noted { text: text.into() })
+        }
+        Command::ChangeIngress(IngressChange::Settings(change)) if change.console.is_some() => {
+            setting_changed("the shared console")
         }
         Command::ChangeIngress(IngressChange::Settings(_)) => {
             setting_changed("the set-up of routes")
@@ -191,6 +187,29 @@ fn summarize_monitoring(change: &MonitoringChange) -> Option<EventSummary> {
             ScrapingChange::ManagerPort { .. } => return None,
         },
     })
+}
+
+fn summarize_user_change(change: &UserChange) -> Option<EventSummary> {
+    use EventDetail::{Created, Removed, Rotated};
+    Some(match change {
+        UserChange::Create { name, user } => match &user.limited_rights {
+            None => (EventKind::Access, format!("user {name}"), Created),
+            Some(rights) => user_note(name, format!("was created as {rights}")),
+        },
+        UserChange::SetRights { name, after, .. } => user_note(name, format!("is now {after}")),
+        UserChange::Invite { name, .. } => user_note(name, "was invited to the console".into()),
+        UserChange::SignIn { name, address, .. } => {
+            user_note(name, format!("signed in from {address}"))
+        }
+        UserChange::SignOut { name, .. } => user_note(name, "was signed out".into()),
+        UserChange::Revoke { name } => (EventKind::Access, format!("user {name}"), Removed),
+        UserChange::ReplaceShared { .. } => (EventKind::Access, SHARED_ADMIN_NAME.into(), Rotated),
+        UserChange::Renew { .. } => return None,
+    })
+}
+
+fn user_note(name: &str, text: String) -> EventSummary {
+    (EventKind::Access, format!("user {name}"), EventDetail::Noted { text: text.into() })
 }
 
 fn setting_changed(name: &str) -> EventSummary {

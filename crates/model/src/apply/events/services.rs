@@ -1,5 +1,6 @@
 //! Events of services and their rollouts.
 
+use super::audit::changed_fields;
 use crate::apply::ApplyContext;
 use crate::event::{Event, EventDetail, EventKind};
 use crate::service::{JobOutcome, Rollout, RolloutKind, RolloutState, Service};
@@ -18,8 +19,14 @@ impl ApplyContext<'_> {
             None if new.parent.is_some() => Vec::new(),
             None => vec![(EventKind::Service, EventDetail::Created)],
         };
-        for (kind, detail) in events {
-            self.record_service_event(new, kind, detail);
+        let old = self.state.service(new.id).filter(|_| self.is_audited(self.user));
+        let mut fields = old.map(|old| changed_fields(&old.spec, &new.spec)).unwrap_or_default();
+        let last =
+            events.iter().rposition(|(_, detail)| !matches!(detail, EventDetail::Rollout { .. }));
+        for (position, (kind, detail)) in events.into_iter().enumerate() {
+            let fields =
+                if Some(position) == last { std::mem::take(&mut fields) } else { Vec::new() };
+            self.record_event(Event { fields, ..self.service_event(new, kind, detail) });
         }
     }
 
@@ -29,10 +36,19 @@ impl ApplyContext<'_> {
         kind: EventKind,
         detail: EventDetail,
     ) {
+        self.record_event(self.service_event(service, kind, detail));
+    }
+
+    pub(in crate::apply) fn service_event(
+        &self,
+        service: &Service,
+        kind: EventKind,
+        detail: EventDetail,
+    ) -> Event {
         // A query for a scheduled service includes the jobs that it launched.
         let parent = service.parent.and_then(|parent| self.state.service(parent));
         let event = Event::for_service(self.at_ms, kind, parent.unwrap_or(service), detail);
-        self.record_event(Event { name: service.spec.name.clone(), ..event });
+        Event { name: service.spec.name.clone(), ..event }
     }
 
     /// Records an event about a queued change, which waits for the services that it depends on. The leader applies the

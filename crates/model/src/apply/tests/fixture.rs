@@ -34,6 +34,12 @@ pub fn new_task(slot: u32, desired: DesiredState) -> NewTask {
 }
 
 impl ApplyFixture {
+    pub fn bootstrapped() -> Self {
+        let mut fixture = Self::default();
+        fixture.apply(Command::Bootstrap(Box::new(testing::cluster(1)))).expect("founded");
+        fixture
+    }
+
     /// Returns a cluster of two nodes with capacity for two tasks each, and the service `web` on port 80.
     pub fn with_web_service() -> Self {
         let mut fixture = Self::default();

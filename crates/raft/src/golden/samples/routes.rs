@@ -57,6 +57,7 @@ fn create_routed_service(
 fn settings() -> IngressSettingsChange {
     IngressSettingsChange {
         trusted_proxies: Some(vec!["10.0.0.0/8".parse().unwrap()]),
+        console: None,
         proxy_protocol: Some(true),
         nodes: Some(vec!["node.labels.edge==true".parse().unwrap()]),
         acme_directory: Some("https://ca.example.com/directory".into()),

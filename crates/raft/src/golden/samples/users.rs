@@ -1,7 +1,9 @@
 //! Samples of user commands.
 
 use cluster_model::command::Command;
-use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
+use cluster_model::proposal::{Proposal, ProposalChange, ProposalStep};
+use cluster_model::rights::{Rights, UserRole};
+use cluster_model::user::{ConsoleKey, SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{NodeId, State};
 
 use super::AT_MS;
@@ -11,11 +13,9 @@ const USER_ID: NodeId = NodeId(500);
 pub fn commands() -> Vec<(&'static str, Command)> {
     let name = || String::from("anna");
     let user = User {
-        id: USER_ID,
-        created_at_ms: AT_MS,
-        created_by: SHARED_ADMIN_NAME.into(),
         not_after: 1_700_000_100,
         cert_validity_s: Some(86_400),
+        ..User::new(USER_ID, AT_MS, SHARED_ADMIN_NAME)
     };
     let changes = [
         ("create-user", UserChange::Create { name: name(), user }),
@@ -24,6 +24,63 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("revoke-user", UserChange::Revoke { name: name() }),
     ];
     changes.map(|(name, change)| (name, Command::ChangeUsers(change))).into()
+}
+
+/// Returns the commands for rights, console sessions and proposals.
+pub fn team_commands() -> Vec<(&'static str, Command)> {
+    let (name, id) = (|| String::from("pipeline"), USER_ID);
+    let allowed = "route=shop.example.com/api port=80 network=default secret=key config=conf volume=data bind=/srv \
+                   cap=NET_ADMIN device=/dev/fuse priority=70";
+    let rights = Rights {
+        role: UserRole::Deployer,
+        stacks: ["shop".to_owned()].into(),
+        allowed: allowed.split(' ').map(|text| text.parse().unwrap()).collect(),
+    };
+    let user = User::new(id, AT_MS, SHARED_ADMIN_NAME).with_rights(rights.clone());
+    let (before, after) = (Box::new(rights), Box::new(Rights::unlimited(UserRole::Viewer)));
+    let invitation =
+        ConsoleKey { digest: "aa".into(), expires_at_ms: AT_MS, parent: Some("bb".into()) };
+    let (session, address) = ("cc".into(), "192.0.2.7".into());
+    let users = [
+        ("create-limited-user", UserChange::Create { name: name(), user }),
+        ("set-rights", UserChange::SetRights { name: name(), id, before, after }),
+        ("invite", UserChange::Invite { name: name(), id, invitation }),
+        (
+            "sign-in",
+            UserChange::SignIn {
+                name: name(),
+                invitation: "aa".into(),
+                session,
+                address,
+                at_ms: AT_MS,
+            },
+        ),
+        ("sign-out", UserChange::SignOut { name: name(), session: Some("cc".into()) }),
+    ];
+    let remove = Command::RemoveService { id: super::SERVICE, at_ms: AT_MS, version: None };
+    let proposal = Proposal {
+        id: 7,
+        author: name(),
+        author_id: Some(id),
+        reason: "unused".into(),
+        created_at_ms: AT_MS,
+        stacks: [None, Some("shop".to_owned())].into(),
+        summary: vec!["remove service web".into()],
+        steps: vec![ProposalStep::new(&super::state(), remove.clone())],
+        ..Proposal::default()
+    };
+    let proposals = [
+        ("create-proposal", ProposalChange::Create(Box::new(proposal))),
+        ("approve-proposal", ProposalChange::Approve { number: 1, commands: vec![remove] }),
+        ("close-proposal", ProposalChange::Close { number: 1 }),
+    ];
+    let proposals =
+        proposals.map(|(name, change)| (name, Command::ChangeProposals { change, at_ms: AT_MS }));
+    users
+        .map(|(name, change)| (name, Command::ChangeUsers(change)))
+        .into_iter()
+        .chain(proposals)
+        .collect()
 }
 
 /// Extends the state of the volume samples (snapshot format 4) with a user, and replaces the certificate that

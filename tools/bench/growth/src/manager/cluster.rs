@@ -130,7 +130,7 @@ impl BenchCluster {
             let user = pb::CreateUserRequest {
                 name: name(number),
                 csr_der: csr_der.clone(),
-                cert_validity_s: None,
+                ..Default::default()
             };
             self.control.create_user(user).await?;
             let credentials = Some(pb::Credentials {

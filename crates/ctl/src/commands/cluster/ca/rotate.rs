@@ -65,8 +65,8 @@ pub async fn run(args: &CaRotateArgs, invocation: &mut Invocation) -> Result<(),
     if !args.quiet && !args.detach {
         invocation.printer.message(
             "done: the old CA is no longer valid. There are new join tokens (`clusterctl cluster \
-             token`). Users who did not renew need a new context: `clusterctl context revoke NAME`, then \
-             `context create NAME`; import copies of admin.json again from a manager's folder",
+             token`). Users who did not renew need a new context: `clusterctl user rm NAME`, then \
+             `user create NAME --role ROLE`; import copies of admin.json again from a manager's folder",
         );
     }
     invocation.printer.print_line(&digest)

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use cluster_client::Error;
 use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
+use cluster_pb::types::v1::Route;
 use cluster_values::constraint::constraint;
-use cluster_values::route::ip_range;
+use cluster_values::route::{ip_range, route};
 use cluster_wire::error::split_field_error;
 
 use crate::flags::{bool_parser, read_pem, read_text_file};
@@ -34,6 +35,10 @@ pub struct IngressSettingsArgs {
     /// Only workers that match serve routes and get their keys; may be repeated, and replaces the list
     #[arg(long, value_name = "CONSTRAINT|none", value_parser = |text: &str| parse_or_none(text, constraint))]
     ingress_nodes: Vec<String>,
+
+    /// Serve the shared console under this host name; it takes the keys tls=internal and allow= of routes
+    #[arg(long, value_name = "HOST|none", value_parser = |text: &str| if text == NONE { Ok(Route::default()) } else { route(text) })]
+    console: Option<Route>,
 
     /// ACME server that issues certificates; staging and production (the default) are Let's Encrypt's servers
     #[arg(long, value_name = "URL|staging|production")]
@@ -83,6 +88,7 @@ impl IngressSettingsArgs {
             acme_profile: empty_if(&self.acme_profile, NONE),
             acme_ca: acme_ca.transpose()?,
             acme_eab: acme_eab.transpose()?,
+            console: self.console.clone(),
         };
         Ok((request != UpdateIngressSettingsRequest::default()).then_some(request))
     }

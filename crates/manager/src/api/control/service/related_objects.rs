@@ -61,12 +61,22 @@ pub async fn propose(
     write: ServiceWrite,
     related: RelatedObjects,
 ) -> Result<(u64, ApplyReply), ApiError> {
-    let write = context.raft.with_view(|view| {
-        reject_volume_mismatch(&view.state, &related.volumes)?;
-        let write = with_related_objects(&view.state, write, related);
-        admit_new_volumes(&view.state, &write.volumes).map(|()| write)
-    })?;
+    let write = context.raft.with_view(|view| admit(context, &view.state, write, related))?;
     context.propose(write.into()).await
+}
+
+/// Checks the volumes of a request, and adds the related objects to its write.
+pub fn admit(
+    context: &ManagerContext,
+    state: &State,
+    write: ServiceWrite,
+    related: RelatedObjects,
+) -> Result<ServiceWrite, ApiError> {
+    // A mismatch would describe a volume that the caller may not see. The check of rights refuses such a volume.
+    let visible = related.volumes.iter().filter(|(name, _)| context.sees_volume(state, name));
+    reject_volume_mismatch(state, visible)?;
+    let write = with_related_objects(state, write, related);
+    admit_new_volumes(state, &write.volumes).map(|()| write)
 }
 
 /// Queues a service together with the volumes that it needs. Returns the version of the queued change.
@@ -124,7 +134,10 @@ fn admit_new_volumes(state: &State, volumes: &[NewVolume]) -> Result<(), ApiErro
 }
 
 /// Rejects a mount whose volume spec conflicts with the existing volume.
-fn reject_volume_mismatch(state: &State, requested: &VolumeSpecs) -> Result<(), ApiError> {
+fn reject_volume_mismatch<'a>(
+    state: &State,
+    requested: impl Iterator<Item = (&'a String, &'a (VolumeSpec, bool))>,
+) -> Result<(), ApiError> {
     for (name, (spec, _)) in requested {
         let message = match state.volume(name) {
             None if state.is_legacy_volume(name) => "was made by an earlier release".to_owned(),

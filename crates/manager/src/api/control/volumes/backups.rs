@@ -21,7 +21,9 @@ use cluster_restic::{InvalidTarget, RepositoryTarget};
 use cluster_wire::backups::is_dump;
 use cluster_wire::{ApiError, Code};
 
-use super::{btrfs, find_part, find_worker, locate_part, propose_data_change, reject_plain_volume};
+use super::{
+    btrfs, find_part, find_worker, locate_part, propose_data_change, require_usable_volume,
+};
 use crate::backup_passwords;
 use crate::context::ManagerContext;
 use crate::dispatch::volumes::repository;
@@ -255,7 +257,7 @@ pub async fn restore_volume(
     context: &ManagerContext,
     request: pb::RestoreVolumeRequest,
 ) -> Result<pb::RestoreVolumeResponse, ApiError> {
-    reject_plain_volume(context, &request.volume).await?;
+    require_usable_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
     let (from, ticket) = (restore_source(&state, &request)?, random_id());
     let node =
@@ -385,7 +387,7 @@ fn parse_backup_part(state: &State, volume: &str, part: &str) -> Result<PartName
 }
 
 async fn read_state_for_backups(context: &ManagerContext, volume: &str) -> Result<State, ApiError> {
-    reject_plain_volume(context, volume).await?;
+    require_usable_volume(context, volume).await?;
     let state = context.read(false).await?.state;
     if state.data_settings().backup_to.is_empty() { Err(no_target_error()) } else { Ok(state) }
 }

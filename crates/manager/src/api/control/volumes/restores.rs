@@ -6,14 +6,14 @@ use cluster_pb::control::v1 as pb;
 use cluster_planner::data::group::PartGroups;
 use cluster_wire::{ApiError, Code};
 
-use super::{locate_part, propose_data_change, reject_plain_volume};
+use super::{locate_part, propose_data_change, require_usable_volume};
 use crate::context::ManagerContext;
 
 pub async fn cancel_restore(
     context: &ManagerContext,
     request: pb::CancelRestoreRequest,
 ) -> Result<pb::CancelRestoreResponse, ApiError> {
-    reject_plain_volume(context, &request.volume).await?;
+    require_usable_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
     let (requested, part) = locate_part(&state, &request.volume, &request.part)?;
     if part.restore.is_none() {
@@ -46,7 +46,7 @@ pub async fn remove_set_aside(
     request: pb::RemoveSetAsideRequest,
 ) -> Result<pb::RemoveSetAsideResponse, ApiError> {
     let pb::RemoveSetAsideRequest { volume, part, number } = request;
-    reject_plain_volume(context, &volume).await?;
+    require_usable_volume(context, &volume).await?;
     let state = context.read(false).await?.state;
     let (at, _) = locate_part(&state, &volume, &part)?;
     let name = format!("{at}~{number}");

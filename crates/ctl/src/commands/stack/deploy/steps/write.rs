@@ -20,6 +20,7 @@ use crate::commands::service::{check, routing};
 use crate::commands::stack::cluster_objects::{ClusterObjects, name_of, stack_of};
 use crate::commands::stack::compare::desired_spec;
 use crate::commands::stack::deploy::order::UnfinishedService;
+use crate::commands::stack::deploy::resolve_policy;
 use crate::commands::stack::deploy::revisions::superseded_error;
 use crate::commands::stack::immutable::needs_recreate;
 use crate::commands::stack::queue::until_clause;
@@ -102,16 +103,6 @@ impl StackDeployment<'_> {
         })
     }
 
-    /// Returns when the managers look up the tag of the service's image.
-    fn resolve_policy(&self, member: &StackService) -> ResolvePolicy {
-        match (&member.build, member.resolve_policy, self.args.resolve_image) {
-            // A locally built image is in no registry, or its name refers to a different image there.
-            (Some(_), ..) => ResolvePolicy::Never,
-            (None, Some(from_file), ResolvePolicy::Always) => from_file,
-            (None, _, from_flag) => from_flag,
-        }
-    }
-
     async fn try_write(
         &mut self,
         member: &StackService,
@@ -130,7 +121,7 @@ impl StackDeployment<'_> {
         // A rerun alone is a retry of the earlier deploy, which must remain the one that `stack rollback` undoes.
         let deploy_started_ms = if is_rerun && is_unedited { 0 } else { self.started_ms };
         let is_same_spec = is_unedited && !is_rerun;
-        let resolve = self.resolve_policy(member);
+        let resolve = resolve_policy(self.args, member);
         // If the image's tag now resolves to a new image, a job runs again, but an ordinary service whose tasks have
         // completed does not.
         let is_done = existing.as_ref().is_some_and(has_finished);

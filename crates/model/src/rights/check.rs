@@ -1,0 +1,530 @@
+//! Decides whether a user may propose a command, or run a program in a task.
+//!
+//! Commands are matched without a wildcard, so a new command does not compile until its rights are decided here.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::ownership::{has_prefix, longer_stack};
+use super::reach::{change_reaches, mounts_storage};
+use super::{Allowance, Reach, Rights, UserRole, new_reaches, stack_reaches};
+use crate::apply::{TRIAL_INDEX, apply};
+use crate::command::{Command, ServiceChange, ServiceWrite};
+use crate::id::ServiceId;
+use crate::ingress::IngressChange;
+use crate::node::NodeSpec;
+use crate::proposal::ProposalChange;
+use crate::secrets::{FileContent, FileKind, StoredFile};
+use crate::service::Service;
+use crate::spec::{
+    DOCKER_AS_SENT_LABEL, DOCKER_PREVIOUS_LABEL, STACK_NAME_LABEL, ServiceSpec, stack_label,
+};
+use crate::state::State;
+use crate::user::UserChange;
+use crate::volume::change::{DataChange, PartChange};
+use crate::volume::{Volume, VolumeSpec};
+
+/// The capability that a debug container has in addition to the task's.
+const DEBUG_CAPABILITY: &str = "SYS_PTRACE";
+
+type Labels = BTreeMap<String, String>;
+
+/// One reason why a user may not do something.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Denial {
+    /// The object does not exist, or it belongs to another stack. The user cannot distinguish the two.
+    NotFound {
+        kind: &'static str,
+        name: String,
+    },
+    /// The change would affect something outside the user's stacks. The text explains how.
+    OutsideStacks(String),
+    /// `action` is a phrase such as "changing service web".
+    NeedsRole {
+        action: String,
+        role: UserRole,
+    },
+    NotAllowed {
+        service: String,
+        reach: Reach,
+    },
+}
+
+/// Returns all reasons why the user may not propose the command.
+pub fn check_command(state: &State, rights: &Rights, command: &Command) -> BTreeSet<Denial> {
+    check_commands(state, rights, std::slice::from_ref(command))
+}
+
+/// Returns all reasons why the user may not propose the commands, in this order. A command that `apply` would refuse is
+/// checked too, so that a refusal can name everything that is missing.
+pub fn check_commands(state: &State, rights: &Rights, commands: &[Command]) -> BTreeSet<Denial> {
+    let mut denials = BTreeSet::new();
+    if rights.is_admin() {
+        return denials;
+    }
+    let (mut state, mut checked_stacks) = (state.clone(), BTreeSet::new());
+    for (position, command) in commands.iter().enumerate() {
+        let mut checker = Checker {
+            state: &state,
+            rights,
+            denials: &mut denials,
+            checked_stacks: &mut checked_stacks,
+        };
+        checker.check(command);
+        if position + 1 < commands.len() {
+            apply(&mut state, TRIAL_INDEX + position as u64, command);
+        }
+    }
+    denials
+}
+
+/// Returns all reasons why the user may not run a program in a task of the service.
+pub fn check_exec(
+    state: &State,
+    rights: &Rights,
+    service: &Service,
+    is_debug_container: bool,
+) -> BTreeSet<Denial> {
+    let mut denials = BTreeSet::new();
+    if !rights.is_admin() {
+        let mut checker =
+            Checker { state, rights, denials: &mut denials, checked_stacks: &mut BTreeSet::new() };
+        if let Some(service) = checker.service(service.id) {
+            checker.change_stack(service.stack_name(), || {
+                format!("running a program in {}", service.spec.name)
+            });
+            let capability = is_debug_container
+                .then(|| Reach::Allowable(Allowance::capability(DEBUG_CAPABILITY)));
+            checker.require_allowed(&service.spec.name, capability);
+        }
+    }
+    denials
+}
+
+struct Checker<'a> {
+    state: &'a State,
+    rights: &'a Rights,
+    denials: &'a mut BTreeSet<Denial>,
+    /// The stacks whose present reaches were checked.
+    checked_stacks: &'a mut BTreeSet<String>,
+}
+
+impl<'a> Checker<'a> {
+    #[expect(clippy::too_many_lines, reason = "it is a table with a row for each command")]
+    fn check(&mut self, command: &Command) {
+        match command {
+            Command::WriteService(write) => self.write_service(write),
+            Command::RemoveService { id, .. } => {
+                if let Some(service) = self.service(*id) {
+                    self.change_stack(service.stack_name(), || {
+                        format!("removing service {}", service.spec.name)
+                    });
+                }
+            }
+            Command::RollBackService { id, .. } | Command::SteerRollout { id, .. } => {
+                if let Some(service) = self.service(*id) {
+                    self.require_role(UserRole::Operator, || {
+                        format!("steering the updates of {}", service.spec.name)
+                    });
+                    self.require_allowed(&service.spec.name, new_reaches(self.state, command));
+                }
+            }
+            Command::WithdrawChanges { changes } => {
+                for queued in changes.iter().filter_map(|(name, _)| self.state.queued_change(name))
+                {
+                    self.visible("service", queued.name(), Some(queued), |queued| {
+                        &queued.change.spec().labels
+                    });
+                    self.require_role(UserRole::Operator, || "cancelling a deploy".into());
+                }
+            }
+            Command::UpdateNode { id, spec, .. } => {
+                self.update_node(self.state.node(*id).map(|node| &node.spec), spec)
+            }
+            Command::CreateNetwork { spec, .. } => {
+                self.create("network", &spec.name, &spec.labels);
+                if !spec.subnets.is_empty() {
+                    self.require_role(UserRole::Admin, || {
+                        format!("choosing the subnets of {}", spec.name)
+                    });
+                }
+            }
+            Command::RemoveNetwork { id } => {
+                let network = self.state.networks().find(|network| network.id == *id);
+                if let Some(network) =
+                    self.visible("network", &id.to_string(), network, |network| {
+                        &network.spec.labels
+                    })
+                {
+                    self.change_stack(stack_label(&network.spec.labels), || {
+                        format!("removing network {}", network.spec.name)
+                    });
+                }
+            }
+            Command::CreateFile { kind, name, labels, .. } => {
+                self.create(kind.name(), name, labels)
+            }
+            Command::UpdateFile { kind, name, content, .. } => {
+                self.change_file(*kind, name, Some(content));
+            }
+            Command::RemoveFile { kind, name } | Command::RemoveVersion { kind, name, .. } => {
+                self.change_file(*kind, name, None);
+            }
+            Command::LabelFile { kind, name, labels, .. } => {
+                if let Some(file) = self.change_file(*kind, name, None) {
+                    self.keep_stack(name, &file.labels, labels);
+                }
+            }
+            Command::CreateVolume { name, spec, from, .. } => {
+                self.create_volume(name, spec, from.is_some())
+            }
+            Command::UpdateVolume { name, spec } => self.update_volume(name, spec),
+            Command::MovePart { volume, .. } => self.operate_volume(volume),
+            Command::ChangeData { change, .. } => self.change_data(change),
+            Command::ChangeIngress(IngressChange::Pause { host, .. }) => self.pause_host(host),
+            // The handlers of these commands check that the user acts on their own record or their own proposal.
+            Command::ChangeUsers(UserChange::Invite { .. })
+            | Command::ChangeProposals {
+                change: ProposalChange::Create(_) | ProposalChange::Close { .. },
+                ..
+            } => {}
+            Command::ChangeProposals {
+                change: ProposalChange::Approve { commands, .. }, ..
+            } => {
+                self.denials.extend(check_commands(self.state, self.rights, commands));
+            }
+            Command::ChangeUsers(_)
+            | Command::ChangeIngress(_)
+            | Command::Bootstrap(_)
+            | Command::RaiseVersion
+            | Command::UpdateCluster { .. }
+            | Command::RegisterNode { .. }
+            | Command::NodeReady { .. }
+            | Command::RemoveNode { .. }
+            | Command::PutManager { .. }
+            | Command::RemoveManager { .. }
+            | Command::SetWorkerToken(_)
+            | Command::SetManagerToken(_)
+            | Command::Plan { .. }
+            | Command::RecordStatus { .. }
+            | Command::UpdateUpkeep { .. }
+            | Command::Recover { .. }
+            | Command::Secure(_)
+            | Command::SetLogin { .. }
+            | Command::ExtendNetwork { .. }
+            | Command::RemoveVolume { .. }
+            | Command::ResetPart { .. }
+            | Command::RecordVolumes { .. }
+            | Command::ChangeCertificates(_)
+            | Command::ChangeMonitoring { .. }
+            | Command::RecordEvents { .. }
+            | Command::SetLease { .. } => {
+                self.require_role(UserRole::Admin, || "this change".into())
+            }
+        }
+    }
+
+    fn require_role(&mut self, role: UserRole, action: impl FnOnce() -> String) {
+        if self.rights.role < role {
+            self.denials.insert(Denial::NeedsRole { action: action(), role });
+        }
+    }
+
+    fn require_allowed(&mut self, service: &str, reaches: impl IntoIterator<Item = Reach>) {
+        let missing = reaches.into_iter().filter(|reach| !self.rights.allows(reach));
+        self.denials
+            .extend(missing.map(|reach| Denial::NotAllowed { service: service.to_owned(), reach }));
+    }
+
+    fn deny_outside(&mut self, reason: String) {
+        self.denials.insert(Denial::OutsideStacks(reason));
+    }
+
+    /// Returns the object if it is in one of the user's stacks, and otherwise records a denial.
+    fn visible<T>(
+        &mut self,
+        kind: &'static str,
+        name: &str,
+        object: Option<&'a T>,
+        labels: fn(&T) -> &Labels,
+    ) -> Option<&'a T> {
+        let object = object.filter(|object| self.rights.covers_labels(labels(object)));
+        if object.is_none() {
+            self.denials.insert(Denial::NotFound { kind, name: name.to_owned() });
+        }
+        object
+    }
+
+    fn service(&mut self, id: ServiceId) -> Option<&'a Service> {
+        self.visible("service", &id.to_string(), self.state.service(id), |service| {
+            &service.spec.labels
+        })
+    }
+
+    fn volume(&mut self, name: &str) -> Option<&'a Volume> {
+        self.visible("volume", name, self.state.volume(name), |volume| &volume.spec.labels)
+    }
+
+    /// Checks a deployer's change of a stack. All reaches of the stack must be allowed, because a config or a volume of
+    /// one service can control another service.
+    fn change_stack(&mut self, stack: Option<&str>, action: impl FnOnce() -> String) {
+        self.require_role(UserRole::Deployer, action);
+        let stack = stack.filter(|_| self.rights.role == UserRole::Deployer);
+        if let Some(stack) = stack.filter(|stack| self.checked_stacks.insert((*stack).to_owned())) {
+            for (reach, service) in stack_reaches(self.state, stack) {
+                self.require_allowed(service, [reach]);
+            }
+        }
+    }
+
+    fn create(&mut self, kind: &str, name: &str, labels: &Labels) {
+        let stack = stack_label(labels).filter(|stack| self.rights.covers_stack(Some(stack)));
+        self.change_stack(stack, || format!("creating {kind} {name}"));
+        let Some(first_stack) = self.rights.stacks.first() else { return };
+        match stack {
+            None => {
+                let own = self
+                    .rights
+                    .stacks
+                    .iter()
+                    .rfind(|stack| has_prefix(name, stack))
+                    .unwrap_or(first_stack);
+                let alternative = if kind == "service" { ", or use `run --like`" } else { "" };
+                self.deny_outside(format!(
+                    "{kind} {name} is not in a stack of yours (create it with `--label {STACK_NAME_LABEL}={own}`{alternative})"
+                ));
+            }
+            Some(stack) if !has_prefix(name, stack) => {
+                self.deny_outside(format!(
+                    "the name of {kind} {name} does not begin with {stack}_"
+                ));
+            }
+            Some(stack) => {
+                if let Some(other) = longer_stack(self.state, stack, name) {
+                    self.deny_outside(format!(
+                        "the name of {kind} {name} belongs to the stack {other}"
+                    ));
+                }
+            }
+        }
+    }
+
+    fn keep_stack(&mut self, name: &str, old: &Labels, new: &Labels) {
+        if stack_label(old) != stack_label(new) {
+            self.require_role(UserRole::Admin, || format!("moving {name} to another stack"));
+        }
+    }
+
+    fn write_service(&mut self, write: &ServiceWrite) {
+        let ServiceWrite { change, volumes, contents, routing, after, at_ms: _ } = write;
+        let (state, spec) = (self.state, change.spec());
+        let name = &spec.name;
+        match change {
+            ServiceChange::Create { .. } => self.create("service", name, &spec.labels),
+            ServiceChange::Update { id, .. } | ServiceChange::Replace { old: id, .. } => {
+                let Some(old) = self.service(*id) else { return };
+                if is_scale_or_restart(old, write) {
+                    return self.require_role(UserRole::Operator, || {
+                        format!("scaling or restarting {name}")
+                    });
+                }
+                self.keep_stack(name, &old.spec.labels, &spec.labels);
+                self.change_stack(old.stack_name(), || format!("changing service {name}"));
+                if old.spec.name != *name {
+                    self.create("service", name, &spec.labels);
+                }
+            }
+        }
+        // A queued change replaces an earlier one of the same name, and reports the failures of its dependencies.
+        let dependencies = after.iter().flatten().map(|dependency| &dependency.service);
+        for other in dependencies.chain([name]) {
+            let existing = state
+                .service_named(other)
+                .and_then(|id| state.service(id))
+                .map(|service| &service.spec);
+            let queued = state.queued_change(other).map(|queued| queued.change.spec());
+            if existing
+                .into_iter()
+                .chain(queued)
+                .any(|spec| !self.rights.covers_labels(&spec.labels))
+            {
+                self.deny_outside(format!("service {other} is outside your stacks"));
+            }
+        }
+        for new in volumes
+            .iter()
+            .filter(|new| state.volume(&new.name).is_none() && !state.is_legacy_volume(&new.name))
+        {
+            self.create_volume(&new.name, &new.spec, false);
+        }
+        for new in contents {
+            self.change_file(new.kind, &new.name, Some(&new.content));
+        }
+        if self.rights.role == UserRole::Deployer {
+            self.require_allowed(name, change_reaches(state, spec, routing.as_ref(), &[]));
+        }
+    }
+
+    /// Checks a change of a secret or config, which with `content` is a new version.
+    fn change_file(
+        &mut self,
+        kind: FileKind,
+        name: &str,
+        content: Option<&FileContent>,
+    ) -> Option<&'a StoredFile> {
+        let file =
+            self.visible(kind.name(), name, self.state.file(kind, name), |file| &file.labels)?;
+        self.change_stack(stack_label(&file.labels), || format!("changing {} {name}", kind.name()));
+        if content.is_none() || content != file.contents.get(&file.newest_version()) {
+            if let Some(setting) = self.state.settings_using_file(kind, name).first() {
+                self.deny_outside(format!("{} {name} is also used by {setting}", kind.name()));
+            }
+            let uses_file = |spec: &&ServiceSpec| {
+                spec.task.container.options.files.iter().any(|used| used.file == file.id)
+            };
+            self.deny_shared(
+                kind.name(),
+                name,
+                self.specs_with(self.state.services_with_file(file.id)).filter(uses_file),
+            );
+        }
+        Some(file)
+    }
+
+    /// Returns the specs of those services that are not removed, and of all queued changes.
+    fn specs_with<I: Iterator<Item = &'a Service>>(
+        &self,
+        services: I,
+    ) -> impl Iterator<Item = &'a ServiceSpec> + use<'a, I> {
+        let queued = self
+            .state
+            .queue()
+            .filter(|queued| queued.is_waiting())
+            .map(|queued| &**queued.change.spec());
+        services.filter(|service| !service.removed).map(|service| &*service.spec).chain(queued)
+    }
+
+    fn deny_shared<'s>(
+        &mut self,
+        kind: &str,
+        name: &str,
+        mut users: impl Iterator<Item = &'s ServiceSpec>,
+    ) {
+        if let Some(other) = users.find(|spec| !self.rights.covers_labels(&spec.labels)) {
+            self.deny_outside(format!(
+                "{kind} {name} is also used by {}, which is outside your stacks",
+                other.name
+            ));
+        }
+    }
+
+    fn create_volume(&mut self, name: &str, spec: &VolumeSpec, is_import: bool) {
+        self.create("volume", name, &spec.labels);
+        if is_import || mounts_storage(spec) {
+            self.require_role(UserRole::Admin, || {
+                format!("creating volume {name} from a directory or with mount options")
+            });
+        }
+    }
+
+    fn update_volume(&mut self, name: &str, spec: &VolumeSpec) {
+        let Some(volume) = self.volume(name) else { return };
+        self.change_stack(stack_label(&volume.spec.labels), || format!("changing volume {name}"));
+        self.keep_stack(name, &volume.spec.labels, &spec.labels);
+        self.deny_shared_volume(name);
+        if volume.would_lose_protection(&spec.protection) {
+            self.require_role(UserRole::Admin, || {
+                format!("reducing the protection of volume {name}")
+            });
+        }
+    }
+
+    fn deny_shared_volume(&mut self, name: &str) {
+        let mounts = |spec: &&ServiceSpec| spec.task.volumes().any(|mounted| mounted == name);
+        self.deny_shared(
+            "volume",
+            name,
+            self.specs_with(self.state.services_with_volume(name)).filter(mounts),
+        );
+    }
+
+    /// Checks a move or a backup, both of which can stop the tasks that use the volume.
+    fn operate_volume(&mut self, name: &str) {
+        if self.volume(name).is_some() {
+            self.require_role(UserRole::Operator, || format!("moving or backing up volume {name}"));
+            self.deny_shared_volume(name);
+        }
+    }
+
+    fn change_data(&mut self, change: &DataChange) {
+        match change {
+            DataChange::BeginBackups { runs } => {
+                runs.iter().for_each(|(at, ..)| self.operate_volume(&at.volume))
+            }
+            DataChange::Part { at, change: PartChange::BeginRun { .. } } => {
+                self.operate_volume(&at.volume)
+            }
+            _ => self.require_role(UserRole::Admin, || {
+                "importing, restoring or replacing the data of a volume".into()
+            }),
+        }
+    }
+
+    fn update_node(&mut self, old: Option<&NodeSpec>, new: &NodeSpec) {
+        let NodeSpec { availability: _, drain: _, labels } = new;
+        if self.rights.is_limited_to_stacks() {
+            self.deny_outside("a node runs the tasks of all stacks".into());
+        }
+        self.require_role(UserRole::Operator, || "draining a node".into());
+        if old.is_some_and(|old| old.labels != *labels) {
+            self.require_role(UserRole::Admin, || "changing the labels of a node".into());
+        }
+    }
+
+    fn pause_host(&mut self, host: &str) {
+        self.require_role(UserRole::Operator, || format!("pausing or resuming {host}"));
+        if self.state.ingress_settings().console.as_ref().is_some_and(|route| route.host == host) {
+            self.require_role(UserRole::Admin, || "pausing the console".into());
+        }
+        self.deny_shared(
+            "host",
+            host,
+            self.state.routes_of_host(host).map(|(_, service)| &*service.spec),
+        );
+    }
+}
+
+/// Whether a write changes only the number of replicas, the restart counter, and the notes of Docker's API.
+fn is_scale_or_restart(old: &Service, write: &ServiceWrite) -> bool {
+    let ServiceWrite {
+        change: ServiceChange::Update { spec, .. },
+        volumes: _,
+        contents,
+        routing,
+        after: None,
+        at_ms: _,
+    } = write
+    else {
+        return false;
+    };
+    let mut reverted = ServiceSpec { mode: old.spec.mode, ..ServiceSpec::clone(spec) };
+    reverted.task.force_update = old.spec.task.force_update;
+    for key in [DOCKER_AS_SENT_LABEL, DOCKER_PREVIOUS_LABEL] {
+        reverted.labels.remove(key);
+        reverted
+            .labels
+            .extend(old.spec.labels.get(key).map(|value| (key.to_owned(), value.clone())));
+    }
+    // A new run of a job asks for the newest versions of its unpinned files.
+    let files = reverted
+        .task
+        .container
+        .options
+        .files
+        .iter_mut()
+        .zip(&old.spec.task.container.options.files);
+    for (new, old) in files.filter(|(new, old)| new.version == 0 && !old.pinned) {
+        new.version = old.version;
+    }
+    let keeps_routing = routing.as_ref().is_none_or(|routing| *routing == old.routing());
+    reverted == *old.spec && contents.is_empty() && keeps_routing
+}
