@@ -6,12 +6,13 @@ use cluster_client::view::{ClusterView, DataView, IngressView};
 use cluster_client::{Client, Error};
 use cluster_input::duration;
 use cluster_input::quote::one_line;
+use cluster_model::rights::Rights;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::{
     GetClusterRequest, GetDataSettingsRequest, GetIngressSettingsRequest, ListVolumesRequest,
     ListWarningsRequest,
 };
-use cluster_wire::rights::rights_to_pb;
+use cluster_wire::rights::{rights_from_pb, rights_to_pb};
 use cluster_wire::{Code, warnings};
 use serde_json::{Value, json};
 
@@ -58,8 +59,12 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         view.ingress = settings.into();
         add_volume_settings(&mut view, args.output_args.stale, &mut client).await?;
     }
-    let mut warning_details = Vec::new();
+    let (mut warning_details, mut caller) = (Vec::new(), pb::GetCallerResponse::default());
     if client.lists_warnings() {
+        caller = match client.get_caller(pb::GetCallerRequest {}).await {
+            Err(error) if error.code == Some(Code::OlderManager) => caller,
+            response => response?,
+        };
         match client.list_warnings(ListWarningsRequest { stale: args.output_args.stale }).await {
             Ok(response) => {
                 view.warnings.extend(response.additional_texts);
@@ -74,12 +79,15 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if let Some(format) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::info_object(&view), format);
     }
-    let (user_name, rights) = client.caller().await?;
+    let (user_name, rights) =
+        (caller.name, caller.rights.unwrap_or_else(|| rights_to_pb(&Rights::ADMIN)));
     if args.output_args.output == OutputFormat::Json {
-        let pb::Rights { role, stacks, allow } = rights_to_pb(&rights);
+        let pb::Rights { role, stacks, allow } = rights;
         let user = json!({"name": user_name, "role": role, "stacks": stacks, "allow": allow});
         return invocation.printer.json(&ClusterInfo { view, warning_details, user });
     }
+    // A later release may have rights that this one cannot parse.
+    let rights = rights_from_pb(rights.clone()).map_or(rights.role, |parsed| parsed.to_string());
     let rows = [
         ("id", view.id.clone()),
         ("name", view.name.clone()),

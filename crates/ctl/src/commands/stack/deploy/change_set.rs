@@ -33,11 +33,13 @@ pub async fn check_rights(
     volume_updates: &[VolumeUpdate],
     client: &mut Client,
 ) -> Result<(), Error> {
-    let (name, rights) = client.caller().await?;
-    if rights.is_admin()
-        || args.propose.is_set()
-        || args.dry_run.dry_run && rights.role < UserRole::Deployer
-    {
+    let caller = client.caller().await;
+    let is_deployer = caller.as_ref().is_ok_and(|(_, rights)| rights.role == UserRole::Deployer);
+    if args.propose.is_set() || args.dry_run.dry_run && !is_deployer {
+        return Ok(());
+    }
+    let (name, rights) = caller?;
+    if rights.is_admin() {
         return Ok(());
     }
     let refuse = |action: &str, hint: &str| {
