@@ -4,6 +4,7 @@
 
 mod appearance;
 mod browser;
+mod shared;
 
 use std::time::{Duration, Instant};
 

@@ -32,6 +32,7 @@ mod projects;
 mod published_ports;
 mod recovery;
 mod releases;
+mod roles;
 mod rollouts;
 mod routes;
 mod scraping;

@@ -30,6 +30,7 @@ macro_rules! page_tests {
 page_tests! {
     start_try: "docs/start/try.md",
     start_from_compose: "docs/start/from-compose.md",
+    guides_approvals: "docs/guides/approvals.md",
     guides_backups: "docs/guides/backups.md",
     guides_ci: "docs/guides/ci.md",
     guides_databases: "docs/guides/databases.md",

@@ -46,6 +46,41 @@ fn change_lease(cluster: &Cluster, manager: &str) -> CommandOutput {
     cluster.ctl_with(ExecTarget::Client, &context, &["cluster", "update", "--lease", "30s"])
 }
 
+/// Managers of 0.3.0 would ignore the role, and create an admin.
+fn create_viewer(cluster: &Cluster, context: &Path) -> CommandOutput {
+    let file = cluster.lab().dir().join("guest.json").display().to_string();
+    cluster.ctl_with(
+        ExecTarget::Client,
+        context,
+        &["user", "create", "guest", &file, "--role", "viewer"],
+    )
+}
+
+fn old_client_has_the_rights_of_its_user(cluster: &Cluster, old: &Path) {
+    assert_eq!(create_viewer(cluster, &cluster.lab().client_context_file()).code, 0);
+    let context = cluster.lab().dir().join("guest.json");
+    let run = |args: &[&str]| cluster.ctl_of_build(old, ExecTarget::Client, &context, args);
+    assert!(run(&["service", "ls"]).stdout.contains("web"));
+    for args in [
+        &["service", "scale", "web=1"][..],
+        &["context", "create", "other", "-"],
+        &["cluster", "token", "--role", "worker"],
+    ] {
+        let output = run(args);
+        assert!(output.code == 1 && output.stderr.contains("may not"), "{args:?}: {output:?}");
+    }
+    // The old release must not be able to decode the state, because its restore would turn the viewer into an admin.
+    let file = cluster.lab().dir().join("limited.snapshot").display().to_string();
+    let admin = cluster.lab().client_context_file();
+    let output = cluster.ctl_of_build(
+        old,
+        ExecTarget::Client,
+        &admin,
+        &["cluster", "snapshot", "save", &file],
+    );
+    assert!(output.code == 0 && output.stderr.contains("a newer clusterctl"), "{output:?}");
+}
+
 #[test]
 fn upgrades_from_0_1_0_under_load() {
     check_upgrade("0.1.0");
@@ -69,6 +104,11 @@ fn upgrade_managers_one_by_one(cluster: &Cluster, managers: &[String]) {
         let is_refused =
             ["error[E0312]", "error[E0310]"].iter().any(|code| output.stderr.contains(code));
         assert!(output.code == 1 && is_refused, "{output:?}");
+        for receiver in managers {
+            let output = create_viewer(cluster, &context_of_one_manager(cluster, receiver));
+            assert!(output.code == 1 && output.stderr.contains("error[E031"), "{output:?}");
+        }
+        assert!(!cluster.ctl_ok(&["user", "ls"]).contains("guest"));
         restart_daemon(cluster, manager, "cluster-manager");
         wait_for_healthy_nodes(cluster, NODES);
         if managers.last() != Some(manager) {
@@ -218,6 +258,9 @@ fn check_upgrade(release: &str) {
     cluster.wait_running("web", 5, SHORT_TIMEOUT);
     if release != "0.1.0" {
         old_client_saves_snapshots(&cluster, release, &old);
+    }
+    if is_previous_release {
+        old_client_has_the_rights_of_its_user(&cluster, &old);
     }
 }
 

@@ -22,7 +22,7 @@ const API_SCRIPT: &str = "if [ $PRICE_CACHE = eager ]; then echo loading all pri
     echo serving; while :; do busybox seq $((RANDOM * 2)) >/dev/null; sleep 1; done";
 
 /// Returns the problems of the current page on all screens.
-fn check(browser: &Browser, name: &str) -> Vec<String> {
+pub fn check(browser: &Browser, name: &str) -> Vec<String> {
     browser.run(AXE);
     let mut problems = Vec::new();
     for (width, scheme) in [(1280, "light"), (1280, "dark"), (360, "light"), (360, "dark")] {

@@ -1,6 +1,7 @@
 //! Starts `clusterctl console` for a lab, and drives headless Chromium through the WebDriver protocol.
 
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -24,10 +25,11 @@ pub struct Browser {
     /// The link with which the browser signed in.
     pub link: String,
     /// The address of the page to which that link led.
-    base: String,
-    console: ProcessGroupGuard,
+    pub base: String,
+    /// The local console, and the directory with its contexts.
+    console: Option<(ProcessGroupGuard, tempfile::TempDir)>,
     _driver: ProcessGroupGuard,
-    _directories: [tempfile::TempDir; 2],
+    _profile: tempfile::TempDir,
 }
 
 impl Browser {
@@ -42,7 +44,21 @@ impl Browser {
         let mut console = clusterctl(config.path());
         console.args(["console", "--no-browser"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut console = ProcessGroupGuard::spawn(&mut console).unwrap();
-        let link = read_link(&mut console);
+        let mut browser = Self::launch(read_link(&mut console), "EXCLUDE *.localhost");
+        browser.console = Some((console, config));
+        browser.wait_for_start_page();
+        browser
+    }
+
+    /// Signs in to the shared console. The browser reaches all hosts below `internal` at `ingress`.
+    pub fn open_shared(link: &str, ingress: SocketAddr) -> Self {
+        let mut browser = Self::launch(link.to_owned(), &format!("MAP *.internal {ingress}"));
+        browser.click("Sign in");
+        browser.wait_for_start_page();
+        browser
+    }
+
+    fn launch(link: String, resolver_rule: &str) -> Self {
         let profile = tempfile::tempdir().unwrap();
         let driver_log = profile.path().join("driver.log");
         let mut driver = Command::new(require("chromedriver"));
@@ -65,35 +81,39 @@ impl Browser {
             "--disable-dev-shm-usage",
             "--no-proxy-server",
             "--hide-scrollbars",
-            "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE *.localhost",
+            &format!("--host-resolver-rules={resolver_rule}, MAP * ~NOTFOUND"),
             "--window-size=1280,900",
         ];
-        let options = json!({"goog:chromeOptions": {"binary": require("chromium"), "args": args}, "goog:loggingPrefs": {"browser": "SEVERE"}, "timeouts": {"script": 120_000}});
+        let options = json!({"acceptInsecureCerts": true, "goog:chromeOptions": {"binary": require("chromium"), "args": args}, "goog:loggingPrefs": {"browser": "SEVERE"}, "timeouts": {"script": 120_000}});
         let sessions = format!("http://127.0.0.1:{port}/session");
         let session =
             request("POST", &sessions, &json!({"capabilities": {"alwaysMatch": options}})).unwrap();
         let session = format!("{sessions}/{}", session["sessionId"].as_str().unwrap());
         let origin = link.split_once("/#").unwrap().0.to_owned();
-        let mut browser = Self {
+        let browser = Self {
             session,
             origin,
             link,
             base: String::new(),
-            console,
+            console: None,
             _driver: driver,
-            _directories: [config, profile],
+            _profile: profile,
         };
         browser.navigate(&browser.link);
-        browser.wait_for_script("return document.querySelector('main[data-live]') !== null");
-        browser.base =
-            browser.run("return location.href").as_str().unwrap().trim_end_matches('/').to_owned();
         browser
+    }
+
+    fn wait_for_start_page(&mut self) {
+        self.wait_for_script("return document.querySelector('main[data-live]') !== null");
+        self.base =
+            self.run("return location.href").as_str().unwrap().trim_end_matches('/').to_owned();
     }
 
     /// Presses Enter in the console's terminal, and returns the link that it prints.
     pub fn new_link(&mut self) -> String {
-        self.console.0.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
-        read_link(&mut self.console)
+        let (console, _) = self.console.as_mut().unwrap();
+        console.0.stdin.as_mut().unwrap().write_all(b"\n").unwrap();
+        read_link(console)
     }
 
     pub fn send(&self, path: &str, body: &Value) -> Result<Value, String> {

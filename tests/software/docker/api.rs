@@ -20,11 +20,14 @@ pub struct DockerApi {
 
 impl DockerApi {
     pub fn start(cluster: &Cluster) -> Self {
+        Self::start_with(cluster, &cluster.lab().client_context_file())
+    }
+
+    pub fn start_with(cluster: &Cluster, context: &Path) -> Self {
         let dir = tempfile::tempdir_in(install::lab_base()).unwrap();
         let socket = dir.path().join("cluster.sock");
-        let (program, context) =
-            (install::bin_dir().join("clusterctl"), cluster.lab().client_context_file());
-        let argv = [&program, Path::new("--context-file"), &context, Path::new("docker-api")];
+        let program = install::bin_dir().join("clusterctl");
+        let argv = [&program, Path::new("--context-file"), context, Path::new("docker-api")];
         let argv = argv.into_iter().chain([Path::new("--socket"), &socket]);
         let argv: Vec<String> = argv.map(|arg| arg.display().to_string()).collect();
         let mut server = cluster.lab().command(ExecTarget::Client, &argv).unwrap();

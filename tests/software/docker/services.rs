@@ -198,3 +198,56 @@ fn private_registry_redeploy_keeps_tasks_and_native_settings() {
     docker("stack rm shop");
     assert_eq!(api.get("/services"), json!([]));
 }
+
+#[test]
+fn docker_cli_has_the_rights_of_its_user() {
+    let cluster = Cluster::up("docker-roles", 1, 1);
+    cluster.serve_web(1);
+    let connect = |role: &str| {
+        let context = cluster.lab().dir().join(format!("{role}.json"));
+        cluster.ctl_ok(&split_args(&format!(
+            "user create {role} {} --role {role} --stack shop",
+            context.display()
+        )));
+        DockerApi::start_with(&cluster, &context)
+    };
+    let (deployer, operator) = (connect("deployer"), connect("operator"));
+    let compose = cluster.lab().dir().join("shop.yaml");
+    std::fs::write(
+        &compose,
+        "version: '3.8'\nservices:\n  web:\n    image: web:1\n    environment: [KEY=hidden]\n",
+    )
+    .unwrap();
+    deployer.docker_ok(&["stack", "deploy", "-c", compose.to_str().unwrap(), "shop"]);
+    assert_eq!(deployer.docker_ok(&split_args("service ls --format {{.Name}}")), "shop_web");
+
+    let version = || cluster.json(&split_args("service inspect shop_web"))["spec"].clone();
+    let before = version();
+    let refused = [
+        (&deployer, "--mount-add type=bind,src=/,dst=/host", "bind=/"),
+        (&deployer, "--mount-add type=bind,src=/var/run/docker.sock,dst=/s", "may not"),
+        (
+            &deployer,
+            "--mount-add type=volume,src=shop_x,dst=/x,volume-opt=o=bind,volume-opt=type=none,volume-opt=device=/",
+            "may not",
+        ),
+        (&deployer, "--cap-add SYS_ADMIN", "cap=SYS_ADMIN"),
+        (&deployer, "--publish-add 81:80", "port=81"),
+        (&deployer, "--label-rm com.docker.stack.namespace", "another stack"),
+        (&operator, "--env-add A=1", "role deployer"),
+    ];
+    for (api, options, text) in refused {
+        let output =
+            api.docker(&split_args(&format!("service update --detach {options} shop_web")));
+        assert!(output.code != 0 && output.stderr.contains(text), "{options}: {output:?}");
+    }
+    assert_eq!(request(&operator.socket(), "DELETE", "/services/shop_web", None).0, 403);
+    assert_eq!(request(&deployer.socket(), "DELETE", "/services/web", None).0, 404);
+    assert_eq!(version(), before);
+
+    assert!(!operator.docker_ok(&split_args("service inspect shop_web")).contains("hidden"));
+    operator.docker_ok(&split_args("service scale --detach shop_web=2"));
+    operator.docker_ok(&split_args("service update --detach --force shop_web"));
+    assert!(version().to_string().contains("KEY=hidden"));
+    cluster.wait_running("shop_web", 2, SHORT_TIMEOUT);
+}

@@ -25,6 +25,11 @@ pub fn otlp() -> Result<PathBuf> {
     ensure("otlp", include_str!("python/otlp.txt"))
 }
 
+/// Installs the official client of the Model Context Protocol.
+pub fn mcp() -> Result<PathBuf> {
+    ensure("mcp", include_str!("python/mcp.txt"))
+}
+
 /// Installs the packages of a requirements file unless they are already installed, and returns the path of the
 /// environment's Python interpreter.
 pub(super) fn ensure(name: &str, requirements: &str) -> Result<PathBuf> {

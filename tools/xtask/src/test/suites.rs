@@ -221,10 +221,10 @@ const MONITORING: TestSuite = TestSuite {
 
 const CONSOLE: TestSuite = TestSuite {
     name: "console",
-    description: "The web console in Chromium",
-    tests: &["cluster-tests::it console::"],
-    tools: &[setup::BROWSER],
-    prepare: |_| Ok(()),
+    description: "The web console in Chromium, roles, proposals and MCP",
+    tests: &["cluster-tests::it console::", "cluster-tests::it roles::"],
+    tools: &[setup::BROWSER, python::TOOLS],
+    prepare: |_| python::mcp().map(drop),
     commands: &[],
 };
 
