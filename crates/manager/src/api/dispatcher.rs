@@ -68,7 +68,9 @@ impl Dispatcher for DispatcherService {
         &self,
         request: Request<pb::CallHookRequest>,
     ) -> Result<Response<pb::CallHookResponse>, Status> {
-        Ok(Response::new(call::run(&self.context, &self.hook_limiter, request.into_inner()).await))
+        // Scripts can select events by this name, so it must not change.
+        let context = self.context.with_user("the deploy hook");
+        Ok(Response::new(call::run(&context, &self.hook_limiter, request.into_inner()).await))
     }
 
     async fn find_image_peers(

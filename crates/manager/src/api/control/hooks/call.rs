@@ -104,7 +104,6 @@ async fn deploy(
     let mut revision = service.revision;
     if is_changed {
         let (version, spec, at_ms) = (service.version, Arc::new(spec), context.clock.now_ms());
-        let context = context.with_user(&format!("the hook of {}", spec.name));
         context.propose(Command::update_service(id, version, spec, at_ms)).await?;
         revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
         tracing::info!(service_id = %id, revision, "service updated by its hook");
