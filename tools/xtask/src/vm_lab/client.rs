@@ -78,7 +78,8 @@ impl<'a> HttpClient<'a> {
         value.context("reading from curl")
     }
 
-    fn command(&self, path: &str) -> Command {
+    /// Returns the curl command that requests `path`.
+    pub fn command(&self, path: &str) -> Command {
         let mut curl = curl_command(self.lab);
         if let Some(ca) = &self.ca {
             curl.arg("--cacert").arg(ca.path());

@@ -8,6 +8,7 @@ mod backup;
 mod cluster;
 mod confinement;
 mod connections;
+mod console;
 mod counter;
 mod disk;
 mod docker;

@@ -3,8 +3,8 @@
 use anyhow::Result;
 
 use super::{
-    DrillContext, backup, confinement, connections, disk, docker, memory, metrics, networks,
-    postgres, power, tour, upgrade, volumes,
+    DrillContext, backup, confinement, connections, console, disk, docker, memory, metrics,
+    networks, postgres, power, tour, upgrade, volumes,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -29,6 +29,8 @@ pub(super) enum DrillStep {
     Btrfs,
     /// Docker's command line in a task, with the scope `view`.
     Docker,
+    /// A user signs in to the shared console, and is removed.
+    Console,
     /// A volume is backed up over SFTP and restored; the manager stores its state there too.
     Backup,
     /// The manager stores its state in a directory, which may be missing when it starts.
@@ -60,7 +62,7 @@ pub(super) enum DrillStep {
 
 impl DrillStep {
     /// The steps of `--quick`. They depend most on the kernel, and need no reboot.
-    pub(super) const QUICK: [Self; 10] = [
+    pub(super) const QUICK: [Self; 11] = [
         Self::Replicas,
         Self::Tour,
         Self::Confinement,
@@ -71,6 +73,7 @@ impl DrillStep {
         Self::Memory,
         Self::Btrfs,
         Self::Docker,
+        Self::Console,
     ];
 
     /// Returns the name that `--step` accepts, and the function that runs the step.
@@ -86,6 +89,7 @@ impl DrillStep {
             Self::Memory => ("memory", memory::oom_kill),
             Self::Btrfs => ("btrfs", memory::btrfs_page_cache),
             Self::Docker => ("docker", docker::run),
+            Self::Console => ("console", console::run),
             Self::Backup => ("backup", backup::backup_over_sftp),
             Self::StateBackup => ("state-backup", backup::state_backup_to_directory),
             Self::Move => ("move", volumes::move_then_power_loss),
