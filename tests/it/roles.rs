@@ -154,6 +154,33 @@ fn deployer_cannot_reach_beyond_its_stack() {
     assert!(!audit.contains("A=1") && !audit.contains("blog_web"), "{audit}");
 }
 
+/// Workers supply these data, so the managers' own tests of other stacks' data do not cover them.
+#[test]
+fn logs_usage_and_backups_of_other_stacks_are_hidden() {
+    let cluster = Cluster::up("roles-reads", 1, 1);
+    for stack in ["shop", "blog"] {
+        let compose = format!(
+            "{SHOP}    x-routes: ['{stack}.test,tls=off']\n    volumes: ['data:/data']\nvolumes:\n  data:\n"
+        );
+        cluster.ctl_ok(&words(&deploy_command(&cluster, stack, &compose)));
+    }
+    let viewer = TestUser::create(&cluster, "anna", "--role viewer --stack shop");
+    let usage = viewer.succeeds("top --once");
+    assert!(usage.contains("shop_web") && !usage.contains("blog"), "{usage}");
+    for line in
+        ["service logs shop_web", "stack logs shop", "route logs shop.test", "top --once shop_web"]
+    {
+        let (own, other) = (viewer.run(line), viewer.run(&line.replace("shop", "blog")));
+        assert!(own.code == 0 && other.code != 0 && other.stdout.is_empty(), "{own:?} {other:?}");
+    }
+    let task = cluster.running("blog_web").remove(0).id;
+    viewer.is_refused(&format!("service logs {task}"), &["E0102"]);
+    // The cluster has no backup target, but only the user's own volume gets far enough for that error.
+    let [own, other] =
+        ["shop", "blog"].map(|stack| viewer.run(&format!("volume backups {stack}_data")));
+    assert!(!own.stderr.contains("E0102") && other.stderr.contains("E0102"), "{own:?} {other:?}");
+}
+
 #[test]
 fn proposed_deploy_waits_for_the_approval_of_another_user() {
     let cluster = Cluster::up("roles-proposal", 1, 1);

@@ -164,6 +164,23 @@ fn buildah_builds_and_an_unchanged_project_restarts_nothing() {
 }
 
 #[test]
+fn deployer_builds_only_for_its_own_stack() {
+    let cluster = Cluster::without_images("bdeployer", 1, 1, |_| {});
+    let mut project = Project::new(&cluster, "buildah");
+    let context = cluster.lab().dir().join("pipeline.json").display().to_string();
+    let rights = ["--role=deployer", "--stack=shop", "--allow=port=80"];
+    cluster.ctl_ok(&[&["user", "create", "pipeline", &context], &rights[..]].concat());
+    project.variables.push(format!("CLUSTERCTL_CONTEXT_FILE={context}"));
+    project.deploy("one");
+    project.deploy("two");
+
+    let refused = project.ctl(&["stack", "deploy", "blog"]);
+    assert!(refused.code != 0 && refused.stderr.contains("E0210"), "{refused:?}");
+    let images = cluster.ctl_ok(&["image", "ls"]);
+    assert!(images.contains("shop") && !images.contains("blog"), "{images}");
+}
+
+#[test]
 fn late_worker_gets_old_layers_and_unused_builds_are_pruned() {
     let cluster = Cluster::without_images("blate", 1, 2, |_| {});
     let project = Project::new(&cluster, "buildah");

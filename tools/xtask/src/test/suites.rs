@@ -222,7 +222,11 @@ const MONITORING: TestSuite = TestSuite {
 const CONSOLE: TestSuite = TestSuite {
     name: "console",
     description: "The web console in Chromium, roles, proposals and MCP",
-    tests: &["cluster-tests::it console::", "cluster-tests::it roles::"],
+    tests: &[
+        "cluster-tests::it console::",
+        "cluster-tests::it roles::",
+        "cluster-manager::it roles::proposals::random_series_",
+    ],
     tools: &[setup::BROWSER, python::TOOLS],
     prepare: |_| python::mcp().map(drop),
     commands: &[],

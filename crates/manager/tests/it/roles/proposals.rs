@@ -1,5 +1,7 @@
 //! Tests that a proposer changes nothing alone, and that an approval does only the changes that were shown.
 
+use std::collections::BTreeMap;
+
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::decide_proposal_request::Decision;
@@ -69,78 +71,98 @@ fn config(content: &str) -> control::CreateFileRequest {
     }
 }
 
-/// Returns the stored objects as text, without the fields that change by themselves.
-async fn stored_objects(admin: &mut Client) -> String {
-    let services = admin
-        .list_services(control::ListServicesRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .services;
-    let services: Vec<_> =
-        services.into_iter().map(|service| (service.spec, service.routing)).collect();
+/// Returns the stored objects as text, without the fields that change by themselves. The keys are the names that the
+/// differences of a proposal use.
+async fn stored_objects(admin: &mut Client) -> BTreeMap<String, String> {
+    let mut objects = BTreeMap::new();
+    let services = admin.list_services(control::ListServicesRequest::default()).await.unwrap();
+    for service in services.into_inner().services {
+        let spec = service.spec.unwrap();
+        objects.insert(format!("service {}", spec.name), format!("{spec:?} {:?}", service.routing));
+    }
     let files = control::ListFilesRequest { kind: types::FileKind::Config.into(), stale: false };
-    let files = admin.list_files(files).await.unwrap().into_inner().files;
-    let volumes = admin
-        .list_volumes(control::ListVolumesRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .volumes;
-    let networks = admin
-        .list_networks(control::ListNetworksRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .networks;
-    format!("{services:?} {files:?} {volumes:?} {networks:?}")
+    for file in admin.list_files(files).await.unwrap().into_inner().files {
+        objects.insert(format!("config {}", file.name), format!("{file:?}"));
+    }
+    let volumes = admin.list_volumes(control::ListVolumesRequest::default()).await.unwrap();
+    objects.insert("volumes".into(), format!("{:?}", volumes.into_inner().volumes));
+    let networks = admin.list_networks(control::ListNetworksRequest::default()).await.unwrap();
+    let networks = networks.into_inner().networks.into_iter().map(|network| network.name);
+    objects.insert("networks".into(), networks.collect());
+    objects
+}
+
+/// Sends a random request as the proposer. Returns the number of the proposal that it created, if any.
+async fn send_random_request(
+    proposer: &mut Client,
+    random: &mut StdRng,
+    newest: u64,
+) -> Option<u64> {
+    let mut update = current_update(proposer, "shop_web").await;
+    update.spec.as_mut().unwrap().replicas = random.random_range(0..4);
+    let remove = control::RemoveServiceRequest { service: "shop_new".into(), version: None };
+    let roll_back =
+        control::RollBackServiceRequest { id: update.id.clone(), version: update.version, to: 0 };
+    let kinds = [
+        Change::Update(update.clone()),
+        Change::Remove(remove),
+        Change::RollBack(roll_back),
+        create("shop_new", |_| ()),
+    ];
+    let changes = (0..random.random_range(1..4))
+        .map(|_| kinds[random.random_range(0..kinds.len())].clone())
+        .collect();
+    let number = random.random_range(newest.max(10) - 9..=newest);
+    let result = match random.random_range(0..7) {
+        0 | 1 => propose(proposer, changes).await,
+        2 => {
+            let files = vec![config(&format!("content {}", random.random_range(0..3)))];
+            propose_set(proposer, control::ChangeSet { files, ..Default::default() }).await
+        }
+        3 | 4 => decide(proposer, number, Decision::Withdraw, &[]).await.map(|()| None),
+        5 => Err(decide(proposer, number, Decision::Approve, &[]).await.unwrap_err()),
+        _ => Err(proposer.update_service(update).await.unwrap_err()),
+    };
+    result.ok().flatten()
 }
 
 #[tokio::test]
-async fn random_requests_of_a_proposer_change_nothing() {
+async fn random_series_of_a_proposer_change_only_what_an_approver_saw() {
     let cluster = TestCluster::new().await;
     create_stack(&cluster, "shop", "text", "value").await;
     let (mut admin, mut proposer) =
         (cluster.control(0), connect_as(&cluster, "proposer", &[]).await);
-    let (before, unchanged) =
-        (stored_objects(&mut admin).await, current_update(&mut proposer, "shop_web").await);
     let (mut random, mut newest) = (StdRng::seed_from_u64(1), 1);
+    let (mut before, mut approved) = (stored_objects(&mut admin).await, 0);
     for _ in 0..1_000 {
-        let mut update = unchanged.clone();
-        update.spec.as_mut().unwrap().replicas = random.random_range(0..4);
-        let remove = control::RemoveServiceRequest { service: "shop_web".into(), version: None };
-        let roll_back = control::RollBackServiceRequest {
-            id: update.id.clone(),
-            version: update.version,
-            to: 0,
-        };
-        let kinds = [
-            Change::Update(update.clone()),
-            Change::Remove(remove),
-            Change::RollBack(roll_back),
-            create("shop_new", |_| ()),
-        ];
-        let changes = (0..random.random_range(1..4))
-            .map(|_| kinds[random.random_range(0..kinds.len())].clone())
-            .collect();
-        let number = random.random_range(newest.max(10) - 9..=newest);
-        let result = match random.random_range(0..7) {
-            0 | 1 => propose(&mut proposer, changes).await,
-            2 => {
-                propose_set(
-                    &mut proposer,
-                    control::ChangeSet { files: vec![config("new")], ..Default::default() },
-                )
+        for _ in 0..random.random_range(1..4) {
+            newest = Box::pin(send_random_request(&mut proposer, &mut random, newest))
                 .await
-            }
-            3 | 4 => decide(&mut proposer, number, Decision::Withdraw, &[]).await.map(|()| None),
-            5 => Err(decide(&mut proposer, number, Decision::Approve, &[]).await.unwrap_err()),
-            _ => Err(proposer.update_service(update).await.unwrap_err()),
+                .unwrap_or(newest);
+        }
+        assert_eq!(stored_objects(&mut admin).await, before);
+
+        // The proposal may be missing, closed, or outdated by an earlier approval.
+        let number = random.random_range(newest.max(4) - 3..=newest);
+        let Ok(shown) = admin.get_proposal(control::GetProposalRequest { number }).await else {
+            continue;
         };
-        newest = result.ok().flatten().unwrap_or(newest);
+        let shown = shown.into_inner();
+        let is_approved =
+            decide(&mut admin, number, Decision::Approve, &shown.disruptions).await.is_ok();
+        let after = stored_objects(&mut admin).await;
+        for object in before
+            .keys()
+            .chain(after.keys())
+            .filter(|object| before.get(*object) != after.get(*object))
+        {
+            let was_shown = shown.differences.iter().any(|difference| difference.object == *object);
+            assert!(is_approved && was_shown, "{object} has changed: {shown:?}");
+        }
+        approved += u32::from(after != before);
+        before = after;
     }
-    assert!(newest > 50, "only {newest} proposals were made");
-    assert_eq!(stored_objects(&mut admin).await, before);
+    assert!(approved > 50, "only {approved} proposals were carried out");
 }
 
 #[tokio::test]
