@@ -8,4 +8,5 @@ pub mod netfilter;
 pub mod netlink;
 pub mod netns;
 pub mod nft;
+pub mod sock_diag;
 pub mod wireguard;

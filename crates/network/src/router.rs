@@ -14,8 +14,8 @@
 //!    the addresses of its tasks.
 //! 3. Call [`create_task_netns`] for each new task, before its container is created.
 //! 4. Call [`Router::apply`] with the complete desired state after every change. The state is in effect when the call
-//!    returns. Only then start the container, or send a stop signal to a task that was just removed from
-//!    [`DesiredRouterState::services`].
+//!    returns. Only then start the container. Call [`Router::flush_udp_flows`] too before sending a stop signal to a
+//!    task that was just removed from [`DesiredRouterState::services`].
 //! 5. Call [`release_task_netns`] for a terminated task, after removing it from [`DesiredRouterState::task_addresses`].
 //!
 //! | event | change in [`DesiredRouterState`] | effect on tasks |
@@ -86,6 +86,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 pub use desired_state::{
     DesiredRouterState, RouterNetwork, RouterNode, RouterStateError, RouterTask,
@@ -103,6 +104,7 @@ use crate::kernel::changes::ChangeSubscription;
 use crate::kernel::netfilter::generation::GenerationReader;
 use crate::kernel::netlink::{Link, Netlink};
 use crate::kernel::netns;
+pub use crate::kernel::netns::mount_pin_dir;
 pub use crate::kernel::wireguard::{ParseKeyError, PrivateKey, PublicKey, WireguardBackend};
 use crate::{BridgeConfig, NetworkNotice, Subnet};
 use direct::ProbeRunner;
@@ -147,8 +149,10 @@ const DNAT_MARK: u32 = 0x7a5c_0003;
 /// the host are often irrelevant.
 const ROUTER_DEBOUNCE: Duration = Duration::from_millis(100);
 const HOST_DEBOUNCE: Duration = Duration::from_millis(800);
-/// Delay before the fast path is updated after a change, so that task starts take priority.
-const FAST_PATH_DELAY: Duration = Duration::from_millis(200);
+/// Updating the fast path blocks other changes, so it waits until they have paused for the first duration, and at most
+/// for the second.
+const FAST_PATH_DEBOUNCE: Duration = Duration::from_millis(200);
+const MAX_FAST_PATH_DELAY: Duration = Duration::from_secs(2);
 /// Interval of a full resync without any change, in case a notification was lost.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// Delay before a failed resync is retried.
@@ -238,6 +242,8 @@ struct RouterInner {
     router: RouterNetns,
     sockets: RouterSockets,
     state: tokio::sync::Mutex<ReconcilerState>,
+    /// Held during a flush of UDP flows. It is locked before `state`.
+    udp_flush: tokio::sync::Mutex<()>,
     /// Detects which peers are reachable without a tunnel.
     probes: ProbeRunner,
     /// Signals that the fast path needs an update.
@@ -280,11 +286,13 @@ impl Router {
             router,
             probes,
             state: tokio::sync::Mutex::default(),
+            udp_flush: tokio::sync::Mutex::default(),
             fast_path_wakeup: tokio::sync::Notify::new(),
         })))
     }
 
-    /// Applies the desired state. An invalid state is rejected as a whole.
+    /// Applies the desired state, except to existing UDP flows (see [`Router::flush_udp_flows`]). An invalid state is
+    /// rejected as a whole.
     pub async fn apply(
         &self,
         desired: DesiredRouterState,
@@ -297,6 +305,12 @@ impl Router {
         }
         state.set_desired(desired);
         self.0.reconcile(&mut state).await
+    }
+
+    /// Moves existing UDP flows away from the tasks that have left their services. [`Router::maintain`] does this too,
+    /// shortly after each change.
+    pub async fn flush_udp_flows(&self) {
+        self.0.flush_udp_flows().await;
     }
 
     /// Compares the entire desired state with the kernel, and repairs any differences.
@@ -320,16 +334,24 @@ impl Router {
 
     async fn maintain_fast_path(&self) {
         let mut reachable = self.0.probes.watch_reachable();
+        let (mut open_at, mut first_change_at) = (Instant::now() + RESYNC_INTERVAL, None);
         loop {
             tokio::select! {
-                () = self.0.fast_path_wakeup.notified() => tokio::time::sleep(FAST_PATH_DELAY).await,
+                () = self.0.fast_path_wakeup.notified() => {
+                    let now = Instant::now();
+                    let latest = *first_change_at.get_or_insert(now) + MAX_FAST_PATH_DELAY;
+                    open_at = latest.min(now + FAST_PATH_DEBOUNCE);
+                    continue;
+                }
                 // Reconcile without delay, because traffic to a peer that is no longer directly reachable is lost until
                 // its route is updated.
                 _ = reachable.changed() => {
                     log_outcome(self.0.reconcile(&mut *self.0.state.lock().await).await);
                 }
-                () = tokio::time::sleep(RESYNC_INTERVAL) => {}
+                () = tokio::time::sleep_until(open_at) => {}
             }
+            (open_at, first_change_at) = (Instant::now() + RESYNC_INTERVAL, None);
+            self.flush_udp_flows().await;
             if let Err(error) = self.open_fast_path().await {
                 let error = error.format_with_cause();
                 tracing::debug!(error, "failed to open the fast path; using the slow path");

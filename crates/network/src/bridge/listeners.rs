@@ -6,8 +6,10 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::kernel::netns;
+use crate::kernel::sock_diag::{LISTENING, SockDiag};
 
 /// A container's listening ports, grouped by whether they are reachable from outside the container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -29,22 +31,50 @@ const TCP_LISTEN: &str = "0A";
 /// The maximum number of open ports that an [`UnreachablePort`] lists.
 const MAX_LISTED_PORTS: usize = 8;
 
+static LACKS_SOCK_DIAG: AtomicBool = AtomicBool::new(false);
+
 impl ListeningPorts {
     /// Reads the listening ports of the namespace pinned to `path`. Returns `None` if there is no such namespace.
     pub async fn from_netns(path: &Path) -> io::Result<Option<Self>> {
-        netns::run_in_pinned(path, || {
-            let mut ports = ListeningPorts::default();
-            for table in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
-                match File::open(table) {
-                    Ok(table) => ports.add_socket_table(BufReader::new(table))?,
-                    // The file is missing on a kernel without IPv6.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error) => return Err(error),
+        if !LACKS_SOCK_DIAG.load(Ordering::Relaxed) {
+            match netns::run_in_pinned(path, Self::from_sock_diag).await {
+                // Remember this error, because each further attempt would make the kernel run `modprobe`.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    LACKS_SOCK_DIAG.store(true, Ordering::Relaxed)
                 }
+                Err(error) => tracing::debug!(%error, "failed to list sockets through sock_diag"),
+                result => return result,
             }
-            Ok(ports)
-        })
-        .await
+        }
+        netns::run_in_pinned(path, Self::from_proc).await
+    }
+
+    fn from_sock_diag() -> io::Result<Self> {
+        let mut ports = Self::default();
+        for socket in SockDiag::open()?.list(LISTENING)? {
+            ports.add(socket.local.ip(), socket.local.port());
+        }
+        Ok(ports)
+    }
+
+    /// The fallback for kernels without `sock_diag`. It takes milliseconds, because the kernel walks the table of all
+    /// connections on the host.
+    fn from_proc() -> io::Result<Self> {
+        let mut ports = Self::default();
+        for table in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
+            match File::open(table) {
+                Ok(table) => ports.add_socket_table(BufReader::new(table))?,
+                // The file is missing on a kernel without IPv6.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(ports)
+    }
+
+    fn add(&mut self, address: IpAddr, port: u16) {
+        let ports = if address.is_loopback() { &mut self.loopback } else { &mut self.reachable };
+        ports.insert(port);
     }
 
     fn add_socket_table(&mut self, table: impl BufRead) -> io::Result<()> {
@@ -55,12 +85,9 @@ impl ListeningPorts {
             if state != Some(TCP_LISTEN) {
                 break;
             }
-            let Some((address, port)) = local.and_then(parse_socket_address) else { continue };
-            if address.is_loopback() {
-                self.loopback.insert(port)
-            } else {
-                self.reachable.insert(port)
-            };
+            if let Some((address, port)) = local.and_then(parse_socket_address) {
+                self.add(address, port);
+            }
         }
         Ok(())
     }
@@ -153,7 +180,22 @@ fn parse_socket_address(text: &str) -> Option<(IpAddr, u16)> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::TcpListener;
+
     use super::*;
+
+    #[test]
+    fn sock_diag_and_proc_both_find_listeners_of_each_kind() {
+        let bind = |address| TcpListener::bind(address).unwrap();
+        let listeners = ["0.0.0.0:0", "[::]:0", "127.0.0.1:0", "[::ffff:127.0.0.1]:0"].map(bind);
+        let [any4, any6, loopback4, mapped] =
+            listeners.each_ref().map(|listener| listener.local_addr().unwrap().port());
+        for ports in [ListeningPorts::from_sock_diag(), ListeningPorts::from_proc()] {
+            let ListeningPorts { reachable, loopback } = ports.unwrap();
+            assert!(reachable.is_superset(&[any4, any6].into()), "{reachable:?}");
+            assert!(loopback.is_superset(&[loopback4, mapped].into()), "{loopback:?}");
+        }
+    }
 
     #[test]
     fn closed_port_description_lists_requested_open_ports() {

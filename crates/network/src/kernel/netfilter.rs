@@ -7,10 +7,15 @@ pub mod generation;
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Mutex;
 
+use cluster_daemon::lock;
+use nix::sys::socket::sockopt::ReceiveTimeout;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, sendto, socket,
+    AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto,
+    setsockopt, socket,
 };
+use nix::sys::time::{TimeVal, TimeValLike};
 
 /// Flags and message types that all netlink protocols share.
 pub(super) const NLM_F_REQUEST: u16 = 1;
@@ -26,10 +31,64 @@ const NLMSG_HDRLEN: usize = 16;
 pub(super) const FAMILY_HEADER_LEN: usize = 4;
 pub(super) const NLA_F_NESTED: u16 = 0x8000;
 
+/// Receive timeout. The kernel normally responds immediately.
+const RECV_TIMEOUT_SECS: i64 = 5;
+
+/// A netfilter socket that stays open between requests. Closing any netfilter socket shortly after a deletion from the
+/// ruleset waits for an RCU grace period, which takes over 10 ms, and blocks all transactions meanwhile.
+#[derive(Debug, Default)]
+pub struct CachedSocket(Mutex<Option<OwnedFd>>);
+
+impl CachedSocket {
+    /// Runs `work` with the socket. The calling thread must always be in the same namespace, because the socket is
+    /// opened on demand. It is closed after an error, which may have left responses unread.
+    fn with<T>(&self, work: impl FnOnce(&OwnedFd) -> io::Result<T>) -> io::Result<T> {
+        let mut cached = lock(&self.0);
+        let socket = cached.take().map_or_else(open, Ok)?;
+        let result = work(&socket)?;
+        *cached = Some(socket);
+        Ok(result)
+    }
+}
+
 /// Opens a netfilter socket in the namespace of the calling thread.
 fn open() -> io::Result<OwnedFd> {
-    let protocol = SockProtocol::NetlinkNetFilter;
-    Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?)
+    open_netlink(SockProtocol::NetlinkNetFilter)
+}
+
+pub(super) fn open_netlink(protocol: SockProtocol) -> io::Result<OwnedFd> {
+    let opened = socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?;
+    setsockopt(&opened, ReceiveTimeout, &TimeVal::seconds(RECV_TIMEOUT_SECS))?;
+    Ok(opened)
+}
+
+/// Requests a dump, and calls `visit` with the payload of each entry.
+pub(super) fn dump(
+    socket: &OwnedFd,
+    kind: u16,
+    family_header: [u8; FAMILY_HEADER_LEN],
+    request: &[u8],
+    mut visit: impl FnMut(&[u8]) -> io::Result<()>,
+) -> io::Result<()> {
+    send(socket, &encode_message(kind, NLM_F_REQUEST | NLM_F_DUMP, family_header, request))?;
+    let mut buffer = vec![0; 64 << 10];
+    loop {
+        let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        let mut rest = &buffer[..length];
+        while let Some((kind, payload, next)) = next_message(rest) {
+            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
+                return parse_error_code(payload);
+            }
+            visit(payload)?;
+            rest = next;
+        }
+    }
+}
+
+/// Converts the payload of `NLMSG_ERROR` or `NLMSG_DONE`, which begins with zero or a negative `errno`.
+fn parse_error_code(payload: &[u8]) -> io::Result<()> {
+    let code = payload.first_chunk().map_or(-libc::EINVAL, |code| i32::from_ne_bytes(*code));
+    if code >= 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) }
 }
 
 /// Sends messages to the kernel, which processes them before this call returns.

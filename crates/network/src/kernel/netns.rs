@@ -6,6 +6,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -105,6 +106,16 @@ pub async fn run_in_pinned<T: Send + 'static>(
         work().map(Some)
     })
     .await
+}
+
+/// Mounts a file system on a directory for pinned namespaces, so that a process can remove all of them from its own mount
+/// table at once. Does nothing if the directory is already a mount point, or has files that the mount would hide.
+pub fn mount_pin_dir(dir: &Path) -> io::Result<()> {
+    let is_mount_point = dir.metadata()?.dev() != dir.join("..").metadata()?.dev();
+    if is_mount_point || fs::read_dir(dir)?.next().is_some() {
+        return Ok(());
+    }
+    Ok(mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), Some("mode=0700,size=4k"))?)
 }
 
 /// Opens the file at `path`. Returns `None` if it is missing or pins no namespace.

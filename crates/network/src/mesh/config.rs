@@ -14,6 +14,8 @@ use crate::ContainerDialer;
 
 /// Returns the number of threads for the mesh's runtime: half of the host's CPUs, leaving the rest for containers. More
 /// threads would cost CPU time, because requests would often wake idle threads needlessly.
+///
+/// `cargo xtask bench ingress` gives the proxies that it compares with the same number.
 pub fn runtime_threads() -> usize {
     (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, MAX_THREADS)
 }

@@ -30,10 +30,9 @@ pub use plan::FastPathPlan;
 use super::error::{RouterError, setup_error};
 use super::router_netns::RouterNetns;
 use crate::kernel::family::IpFamily;
-use crate::kernel::netfilter::conntrack;
 use crate::kernel::netfilter::elements::{NFPROTO_NETDEV, NftTransaction};
 use crate::kernel::netlink::{Netlink, SendOnlyVxlan};
-use crate::kernel::{netns, nft};
+use crate::kernel::nft;
 
 const FAST_PATH_TABLE: &str = "shortcuts";
 const FAST_PATH_DEVICE: &str = "shortcut";
@@ -168,8 +167,7 @@ async fn add_entries(
         .await?;
     // From here on the rules record every connection that is translated (DNAT). Earlier connections are read from
     // conntrack.
-    let dnat_pairs =
-        netns::run_in(router.netns.as_fd(), || conntrack::dnat_pairs(IpFamily::Ipv4)).await;
+    let dnat_pairs = router.with_conntrack(|conntrack| conntrack.dnat_pairs(IpFamily::Ipv4)).await;
     let dnat_pairs = dnat_pairs.map_err(setup_error("reading translated connections"))?;
     router.load_rules(rules::activation_rules(added, &dnat_pairs)).await.map(drop)
 }
@@ -178,13 +176,11 @@ async fn add_entries(
 /// keep them for weeks.
 async fn flush_conntrack(router: &RouterNetns, plan: &FastPathPlan) -> Result<(), RouterError> {
     let plan = plan.clone();
-    let flush = move || {
-        conntrack::delete_untranslated_tcp(IpFamily::Ipv4, |one, other| {
-            plan.carries_traffic(one, other)
-        })
-    };
-    let result = netns::run_in(router.netns.as_fd(), flush).await;
-    result.map_err(setup_error("flushing conntrack entries for the fast path"))
+    let flush = router.with_conntrack(move |conntrack| {
+        conntrack
+            .delete_untranslated_tcp(IpFamily::Ipv4, |one, other| plan.carries_traffic(one, other))
+    });
+    flush.await.map_err(setup_error("flushing conntrack entries for the fast path"))
 }
 
 /// Creates a new device and the base rules, which forward nothing yet.

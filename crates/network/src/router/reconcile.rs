@@ -6,11 +6,11 @@
 //! [`Router::resync`]: super::Router::resync
 
 mod fast_path;
+mod udp_flows;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::AsFd;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use super::desired_state::DesiredRouterState;
@@ -24,17 +24,18 @@ use super::routes::{self, RouterDevices};
 use super::tunnel_guard;
 use super::veth::{self, TaskNetConfig};
 use super::{
-    DOCKER_RESOLVER, ROUTE_TABLE, RouterInner, UnconnectedTasks, WIREGUARD_DEVICE, encryption,
-    find_link_by_address, rules, veth_name,
+    ROUTE_TABLE, RouterInner, UnconnectedTasks, WIREGUARD_DEVICE, encryption, find_link_by_address,
+    rules, veth_name,
 };
 use crate::bridge::{InboundPorts, PortRange, underlay_mtu};
 use crate::kernel::abort::abort;
 use crate::kernel::family::IpFamily;
-use crate::kernel::netfilter::conntrack::{self, FlowTuple};
+use crate::kernel::netfilter::conntrack::FlowTuple;
 use crate::kernel::netlink::{Ipv4Cidr, Link, Netlink, NextHop};
 use crate::kernel::netns;
 use crate::kernel::wireguard::PrivateKey;
 use crate::{Ipv6Prefix, NetworkNotice, Subnet};
+use udp_flows::{StaleUdpFlows, conntrack_families};
 
 /// The desired state, and the reconciler's cached view of the kernel.
 #[derive(Debug, Default)]
@@ -48,8 +49,7 @@ pub struct ReconcilerState {
     /// The ruleset generation after the last load, and the set elements that were loaded.
     loaded_ruleset: Option<(u32, RulesetElements)>,
     fast_path: FastPathState,
-    /// Whether all UDP flows to services were verified to reach current tasks. If so, only later changes need a check.
-    udp_flows_synced: bool,
+    stale_udp_flows: StaleUdpFlows,
     /// The configuration that was last applied to the WireGuard device.
     wireguard: encryption::WireguardState,
     /// The configuration that was last applied to each task's namespace, by task ID.
@@ -58,7 +58,7 @@ pub struct ReconcilerState {
     base_setup: Option<BaseSetup>,
 }
 
-/// The task-independent setup: interface indexes of the tunnels and the uplink, and the installed routes.
+/// The devices and routes that a full resync found or created, with the changes that were applied since.
 #[derive(Debug, Default)]
 struct BaseSetup {
     tunnel: u32,
@@ -68,6 +68,8 @@ struct BaseSetup {
     /// The device that reaches hosts on the same LAN without a tunnel.
     direct: Option<DirectDevice>,
     routes: BTreeMap<Ipv4Cidr, NextHop>,
+    /// The router's ends of the tasks' veth pairs, by name. `None` means that they must be read from the kernel.
+    veths: Option<BTreeMap<String, Link>>,
     /// The installed IPv6 routes. `None` if no network has IPv6, or the host does not support it.
     ipv6_routes: Option<BTreeMap<Ipv4Cidr, NextHop>>,
 }
@@ -145,7 +147,7 @@ impl RouterInner {
         let (desired, router) = (&*desired, &self.router);
         let mtu = desired.local_node().map_or(DEFAULT_MTU, |own| own.mtu);
         // Take the cached setup out of `state`, so that a failure below leaves `None` and forces a full resync.
-        let base = match state.base_setup.take() {
+        let mut base = match state.base_setup.take() {
             Some(base) => base,
             None => self.reconcile_base(state, desired, mtu).await?,
         };
@@ -153,33 +155,24 @@ impl RouterInner {
         let next = RulesetElements::from_desired(desired).with_ipv6(ipv6.as_ref());
         self.prune_fast_path(state, &self.fast_path_plan(desired, &base)).await?;
         let before = state.loaded_ruleset.take();
-        let (removed, lost_blocks) = match &before {
-            Some((_, before)) => (before.removed_backends(&next), before.removed_blocks(&next)),
-            None => Default::default(),
+        let lost_blocks = match &before {
+            Some((_, before)) => {
+                state.stale_udp_flows.add_removed(before.removed_backends(&next));
+                before.removed_blocks(&next)
+            }
+            None => {
+                state.stale_udp_flows = StaleUdpFlows::Unknown;
+                Vec::new()
+            }
         };
-        // Reset the flag until the flush succeeds, so that all flows are checked after a failure below.
-        let was_synced = std::mem::take(&mut state.udp_flows_synced) && before.is_some();
         state.loaded_ruleset = Some(sync_ruleset(router, before, next).await?);
-        let ipv6_family = ipv6.iter().map(|(prefix, _)| IpFamily::Ipv6(*prefix));
-        let families: Vec<IpFamily> = std::iter::once(IpFamily::Ipv4).chain(ipv6_family).collect();
         if !lost_blocks.is_empty()
             && let Err(error) =
-                abort_lost_connections(router, desired, &families, lost_blocks).await
+                abort_lost_connections(router, desired, &conntrack_families(desired), lost_blocks)
+                    .await
         {
             tracing::debug!(%error, "failed to abort connections to lost nodes");
         }
-        let flushed = match was_synced {
-            true if removed.is_empty() => Ok(()),
-            true => flush_udp_flows(router, families, move |flow| removed.contains(&flow)).await,
-            false => {
-                let services = desired.services.clone();
-                flush_udp_flows(router, families, move |flow| is_stale_flow(&services, flow)).await
-            }
-        };
-        if let Err(error) = &flushed {
-            tracing::debug!(%error, "failed to flush UDP flows to removed tasks");
-        }
-        state.udp_flows_synced = flushed.is_ok();
 
         let BaseSetup { tunnel, tunnel_source: local_addr, wireguard_index, uplink, .. } = base;
         let reachable = || self.probes.watch_reachable().borrow().clone();
@@ -193,7 +186,7 @@ impl RouterInner {
             direct,
             veths,
         };
-        let veths = veth::remove_stale(router, desired)
+        let mut veths = veth::remove_stale(router, base.veths.take(), desired)
             .await
             .map_err(setup_error("removing stale veths"))?;
         state.task_configs.retain(|id, _| desired.tasks.contains_key(id));
@@ -212,8 +205,9 @@ impl RouterInner {
                 state.remove_from_fast_path(router, &veth_name(id)).await?;
             }
             match veth::connect_task(router, id, task, &config, existing, mtu).await {
-                Ok(index) => {
-                    devices.veths.insert(id.clone(), index);
+                Ok(link) => {
+                    devices.veths.insert(id.clone(), link.index);
+                    veths.insert(link.name.clone(), link);
                     state.task_configs.insert(id.clone(), config);
                 }
                 Err(error) => {
@@ -230,7 +224,9 @@ impl RouterInner {
             sync_routes(&router.netlink.with_ipv6_prefix(*prefix), current, &routes).await?;
             *current = routes;
         }
-        state.base_setup = Some(BaseSetup { routes, ipv6_routes, ..base });
+        // A task that could not be connected may have left a veth pair behind.
+        let veths = unconnected.is_empty().then_some(veths);
+        state.base_setup = Some(BaseSetup { routes, veths, ipv6_routes, ..base });
         self.fast_path_wakeup.notify_one();
         Ok(unconnected)
     }
@@ -305,6 +301,7 @@ impl RouterInner {
             uplink,
             direct,
             routes,
+            veths: None,
             ipv6_routes,
         })
     }
@@ -393,31 +390,6 @@ async fn enable_ipv6(
         .map_err(setup_error("reading its IPv6 routes"))
 }
 
-/// Deletes the conntrack entries of UDP flows whose (service, task) pair `is_stale`, so that the kernel picks a new
-/// task.
-async fn flush_udp_flows(
-    router: &RouterNetns,
-    families: Vec<IpFamily>,
-    is_stale: impl Fn((Ipv4Addr, Ipv4Addr)) -> bool + Send + 'static,
-) -> io::Result<()> {
-    let is_stale = move |service, task| is_stale((service, task));
-    let flush = move || {
-        families.iter().try_for_each(|family| conntrack::delete_udp_flows(*family, &is_stale))
-    };
-    netns::run_in(router.netns.as_fd(), flush).await
-}
-
-/// Returns whether a UDP flow targets a task that is no longer a backend, such as one removed while no worker was
-/// running.
-fn is_stale_flow(
-    services: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
-    (service, task): (Ipv4Addr, Ipv4Addr),
-) -> bool {
-    // Only flows that were translated to a backend can be stale.
-    let is_dnat = service != task && service != DOCKER_RESOLVER;
-    is_dnat && !services.get(&service).is_some_and(|tasks| tasks.contains(&task))
-}
-
 /// Aborts the TCP connections of local tasks to addresses in `lost_blocks`, because the remote end can no longer close
 /// them.
 async fn abort_lost_connections(
@@ -429,11 +401,11 @@ async fn abort_lost_connections(
     let is_lost = Arc::new(move |address| lost_blocks.iter().any(|block| block.contains(address)));
     for family in families.iter().copied() {
         // Only the router's conntrack table records which task is behind a connection to a virtual IP.
-        let find = {
+        let find = router.with_conntrack({
             let is_lost = is_lost.clone();
-            move || conntrack::tcp_connections(family, &*is_lost)
-        };
-        let lost_flows = Arc::new(netns::run_in(router.netns.as_fd(), find).await?);
+            move |conntrack| conntrack.tcp_connections(family, &*is_lost)
+        });
+        let lost_flows = Arc::new(find.await?);
         for task in desired.tasks.values() {
             let (is_lost, lost_flows) = (is_lost.clone(), lost_flows.clone());
             let should_abort = move |flow: &FlowTuple| {

@@ -4,6 +4,7 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::batch::ElementBatch;
@@ -16,6 +17,8 @@ use super::{
 use crate::Ipv6Prefix;
 use crate::bridge::{LOOPBACK_INDEX, mac_for_ip};
 use crate::kernel::changes::ChangeSubscription;
+use crate::kernel::netfilter::CachedSocket;
+use crate::kernel::netfilter::conntrack::Conntrack;
 use crate::kernel::netfilter::elements::NftTransaction;
 use crate::kernel::netfilter::generation::GenerationReader;
 use crate::kernel::netlink::{Link, Netlink, NextHop, RoutedVethPair, RoutingRule};
@@ -32,6 +35,8 @@ pub struct RouterNetns {
     pub generation: GenerationReader,
     /// Number of ruleset changes that this process made. Each change advances the generation by one.
     pub own_change_count: AtomicU32,
+    transaction_socket: Arc<CachedSocket>,
+    conntrack: Arc<Conntrack>,
 }
 
 const fn sysctl(key: &'static str, value: &'static str) -> Sysctl {
@@ -145,7 +150,15 @@ impl RouterNetns {
         .await
         .map_err(setup_error("subscribing to changes"))?;
         let (netns, netlink) = (namespace.netns, namespace.netlink);
-        Ok(RouterNetns { netns, netlink, changes, generation, own_change_count: AtomicU32::new(0) })
+        Ok(RouterNetns {
+            netns,
+            netlink,
+            changes,
+            generation,
+            own_change_count: AtomicU32::new(0),
+            transaction_socket: Arc::default(),
+            conntrack: Arc::default(),
+        })
     }
 
     /// Sets the gateway address, the policy routing rules and the unreachable default route.
@@ -334,10 +347,20 @@ impl RouterNetns {
     /// Commits a transaction. Returns the expected ruleset generation, which excludes concurrent external changes.
     pub async fn commit(&self, transaction: NftTransaction) -> io::Result<u32> {
         let before = self.generation.current()?;
-        netns::run_in(self.netns.as_fd(), move || transaction.commit()).await?;
+        let socket = self.transaction_socket.clone();
+        netns::run_in(self.netns.as_fd(), move || transaction.commit(&socket)).await?;
         let increment = u32::from(self.generation.current()? != before);
         self.own_change_count.fetch_add(increment, Ordering::Relaxed);
         Ok(before.wrapping_add(increment))
+    }
+
+    /// Runs `work` on the namespace's conntrack table, on a thread that may block.
+    pub async fn with_conntrack<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Conntrack) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let conntrack = self.conntrack.clone();
+        netns::run_in(self.netns.as_fd(), move || work(&conntrack)).await
     }
 
     /// Pins the namespace again if its file was removed.

@@ -57,15 +57,23 @@ impl TaskNetConfig {
     }
 }
 
-/// Deletes the veth pairs of tasks that are not in the desired state. Returns the remaining links by name.
+/// Deletes the veth pairs of tasks that are not in the desired state, and returns the remaining links by name.
+///
+/// The links are read from the kernel only if `known_veths` is `None`. Reading them for each new task would make the
+/// start of many tasks take quadratic time. A link that another program has deleted is repaired by the next resync.
 pub async fn remove_stale(
     router: &RouterNetns,
+    known_veths: Option<BTreeMap<String, Link>>,
     desired: &DesiredRouterState,
 ) -> std::io::Result<BTreeMap<String, Link>> {
+    let links = match known_veths {
+        Some(veths) => veths.into_values().collect(),
+        None => router.netlink.links().await?,
+    };
     let mut veths = BTreeMap::new();
     let desired_names: std::collections::BTreeSet<String> =
         desired.tasks.keys().map(|id| veth_name(id)).collect();
-    for link in router.netlink.links().await? {
+    for link in links {
         if desired_names.contains(&link.name) {
             veths.insert(link.name.clone(), link);
         } else if link.name.starts_with(VETH_PREFIX) && link.name.len() == veth_name("").len() {
@@ -75,7 +83,7 @@ pub async fn remove_stale(
     Ok(veths)
 }
 
-/// Creates the task's veth pair if necessary, and configures the task's end. Returns the index of the router's end.
+/// Creates the task's veth pair if necessary, and configures the task's end. Returns the router's end.
 pub async fn connect_task(
     router: &RouterNetns,
     id: &str,
@@ -83,7 +91,7 @@ pub async fn connect_task(
     config: &TaskNetConfig,
     existing_veth: Option<&Link>,
     mtu: u32,
-) -> Result<u32, RouterError> {
+) -> Result<Link, RouterError> {
     let step = |step| task_error(id, step);
     let container = netns::open(&task.netns).await.map_err(step("entering its namespace"))?;
     let container = container
@@ -151,7 +159,7 @@ pub async fn connect_task(
             add_neighbours(&router.netlink.with_ipv6_prefix(*prefix), router_end, id, config).await;
         result.map_err(step("adding IPv6 neighbour entries"))?;
     }
-    Ok(router_end)
+    Ok(Link { index: router_end, name, mtu, is_bridge: false, is_up: true, bridge_index: None })
 }
 
 /// Adds a permanent neighbour entry for each of the task's addresses, so that the router never has to resolve them.

@@ -100,6 +100,7 @@ fn spec_with_options() -> ContainerSpec {
         apparmor: Some("mine".into()),
         privileged: true,
         waits_for_attach: false,
+        hides_other_netns: false,
         filled_later: false,
         checked_binds: Vec::new(),
         join_namespaces_of: None,

@@ -3,12 +3,14 @@
 //! No other process sees the mount, so it disappears with the shim and the container, however they exit. A stale mount
 //! is therefore impossible.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MsFlags, mount};
+use nix::errno::Errno;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
 use crate::shim::files::ContainerDir;
@@ -24,6 +26,24 @@ pub fn enter_own_mount_namespace() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
     Ok(())
+}
+
+/// Replaces the directory of pinned network namespaces with one that has only `netns`, in this process's own mount
+/// namespace. Does nothing unless the directory is a mount point.
+///
+/// Each task adds a mount there. libcontainer parses the whole mount table several times for each container, and the
+/// kernel would copy every later mount into the namespace of every shim.
+pub fn hide_other_netns(netns: &Path) -> io::Result<()> {
+    let Some(dir) = netns.parent() else { return Ok(()) };
+    let (namespace, none) = (File::open(netns)?, None::<&str>);
+    match umount2(dir, MntFlags::MNT_DETACH) {
+        Err(Errno::EINVAL) => return Ok(()),
+        result => result?,
+    }
+    mount(Some("tmpfs"), dir, Some("tmpfs"), MsFlags::empty(), Some("mode=0700,size=4k"))?;
+    File::create_new(netns)?;
+    let source = format!("/proc/self/fd/{}", namespace.as_raw_fd());
+    Ok(mount(Some(source.as_str()), netns, none, MsFlags::MS_BIND, none)?)
 }
 
 /// Mounts the root filesystem and returns its path.
@@ -77,7 +97,38 @@ fn dedup_layers(layers: &[PathBuf]) -> Vec<&PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::MetadataExt as _;
+
     use super::*;
+
+    /// Requires root. The mounts disappear with the thread's namespace.
+    #[test]
+    fn other_namespaces_are_hidden_only_below_a_mount_point() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().to_owned();
+        let thread = std::thread::spawn(move || {
+            enter_own_mount_namespace().unwrap();
+            let none = None::<&str>;
+            let pin = |name: &str| {
+                unshare(CloneFlags::CLONE_NEWNET).unwrap();
+                let (source, target) = (Some("/proc/thread-self/ns/net"), path.join(name));
+                File::create(&target).unwrap();
+                mount(source, &target, none, MsFlags::MS_BIND, none).unwrap();
+                target
+            };
+            for is_mount_point in [false, true] {
+                if is_mount_point {
+                    mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), none).unwrap();
+                }
+                let (own, other) = (pin("own"), pin("other"));
+                let inode = own.metadata().unwrap().ino();
+                hide_other_netns(&own).unwrap();
+                assert_eq!(own.metadata().unwrap().ino(), inode);
+                assert_eq!(other.exists(), !is_mount_point);
+            }
+        });
+        thread.join().unwrap();
+    }
 
     #[test]
     fn duplicate_layers_keep_only_the_topmost() {

@@ -186,6 +186,11 @@ fn try_create(
     output: &OutputCollector,
 ) -> Result<(StateRecord, InitProcess), ShimError> {
     rootfs::enter_own_mount_namespace().context("create a mount namespace")?;
+    if let Some(netns) =
+        handle.spec.netns.as_ref().filter(|_| handle.spec.options.hides_other_netns)
+    {
+        rootfs::hide_other_netns(netns).context("mount the network namespace")?;
+    }
     let [stdout, stderr] = output.open_writers().context("open the output")?;
     let stdin = if handle.spec.options.open_stdin {
         output::open_stdin_fifo(&handle.dir)

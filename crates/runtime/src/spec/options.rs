@@ -67,6 +67,10 @@ pub struct RuntimeOptions {
     #[serde(skip_serializing_if = "unset")]
     #[serde(rename = "attended")]
     pub waits_for_attach: bool,
+    /// Indicates that the directory of `netns` holds only pinned namespaces. If that directory is a mount point, the
+    /// shim leaves the other namespaces out of its mount table.
+    #[serde(skip_serializing_if = "unset")]
+    pub hides_other_netns: bool,
     /// Indicates that files are added to the volumes after the container is created and before it starts, so its
     /// executable may not exist yet when it is created.
     #[serde(skip_serializing_if = "unset")]

@@ -73,6 +73,8 @@ struct RoutedNetworkInner {
 struct LocalTask {
     netns: PathBuf,
     assignment: NetworkAssignment,
+    /// Whether the last reconciliation connected the task to the router.
+    is_connected: bool,
 }
 
 impl LocalTask {
@@ -113,7 +115,7 @@ impl RoutedNetworkInner {
     /// errors.
     async fn apply(
         &self,
-        tasks: &BTreeMap<String, LocalTask>,
+        tasks: &mut BTreeMap<String, LocalTask>,
     ) -> Result<UnconnectedTasks, NetworkError> {
         let table = self.table.borrow().clone();
         if table.networks.is_empty() {
@@ -122,12 +124,17 @@ impl RoutedNetworkInner {
         let desired = router_state(&self.local_node(), &table, tasks);
         let desired = desired.map_err(|error| NetworkError(error.to_string()))?;
         self.dns.set_records(dns_records(&table, tasks, &desired)).await;
-        self.router.apply(desired).await.map_err(|error| NetworkError(error_chain(&error)))
+        let result = self.router.apply(desired).await;
+        for (id, task) in tasks {
+            task.is_connected =
+                result.as_ref().is_ok_and(|unconnected| !unconnected.contains_key(id));
+        }
+        result.map_err(|error| NetworkError(error_chain(&error)))
     }
 
     /// Like [`RoutedNetworkInner::apply`], but only logs errors, for callers that wait for no specific task. Returns
     /// whether the state is in effect.
-    async fn apply_and_log(&self, tasks: &BTreeMap<String, LocalTask>) -> bool {
+    async fn apply_and_log(&self, tasks: &mut BTreeMap<String, LocalTask>) -> bool {
         match self.apply(tasks).await {
             Ok(unconnected) => {
                 for (task_id, error) in unconnected {
@@ -158,8 +165,12 @@ impl RoutedNetworkInner {
         let created = router::create_task_netns(&task.netns).await;
         created.map_err(|error| NetworkError(format!("making its network namespace: {error}")))?;
         self.reserve_addresses(id, task).await?;
-        let tasks = self.tasks.lock().await;
-        let Some(tasks) = tasks.as_ref() else { return Ok(()) };
+        let mut tasks = self.tasks.lock().await;
+        let Some(tasks) = tasks.as_mut() else { return Ok(()) };
+        // When many tasks start, one reconciliation connects all that are waiting for the lock.
+        if tasks.get(id).is_some_and(|task| task.is_connected) {
+            return Ok(());
+        }
         match self.apply(tasks).await?.remove(id) {
             Some(error) => Err(NetworkError(error_chain(&error))),
             None => Ok(()),
@@ -214,8 +225,10 @@ impl RoutedNetworkInner {
     async fn remove_task(&self, id: &str) {
         let mut tasks = self.tasks.lock().await;
         let was_attached = tasks.as_mut().and_then(|tasks| tasks.remove(id)).is_some();
-        if let Some(tasks) = tasks.as_ref().filter(|_| was_attached) {
+        if let Some(tasks) = tasks.as_mut().filter(|_| was_attached) {
             self.apply_and_log(tasks).await;
+            // The lock is still held, so that no new task gets the address while UDP flows lead to it.
+            self.router.flush_udp_flows().await;
         }
         if let Err(error) = router::release_task_netns(&self.netns(id)) {
             tracing::warn!(%error, "failed to release a task's network namespace");
@@ -240,11 +253,10 @@ impl NetworkDriver for RoutedNetwork {
         let (Some(assignment), Some(ip)) = (assignment, ip) else {
             return inner.bridge.attach(id, None).await;
         };
-        let task = LocalTask { netns: inner.netns(id), assignment };
+        let task = LocalTask { netns: inner.netns(id), assignment, is_connected: false };
         if inner.update_existing(id, &task).await {
             // The container is already running, so a failure is only logged and its network stays as it is.
-            let tasks = inner.tasks.lock().await;
-            if let Some(tasks) = tasks.as_ref() {
+            if let Some(tasks) = inner.tasks.lock().await.as_mut() {
                 inner.apply_and_log(tasks).await;
             }
         } else if let Err(error) = inner.connect(id, &task).await {
@@ -303,10 +315,12 @@ impl NetworkDriver for RoutedNetwork {
 
     async fn apply_networks(&self, networks: &Arc<NetworkTable>) -> bool {
         self.0.table.send_replace(networks.clone());
-        match self.0.tasks.lock().await.as_ref() {
+        let is_applied = match self.0.tasks.lock().await.as_mut() {
             Some(tasks) => self.0.apply_and_log(tasks).await,
             None => true,
-        }
+        };
+        self.0.router.flush_udp_flows().await;
+        is_applied
     }
 
     async fn connect_probe(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
@@ -349,7 +363,7 @@ impl NetworkDriver for RoutedNetwork {
         let mtu = self.0.router.mtu(address).await.unwrap_or(self.mtu());
         let updated = LocalNodeConfig { underlay_address: address, mtu, ..self.0.local_node() };
         *lock(&self.0.local_node) = updated;
-        if let Some(tasks) = self.0.tasks.lock().await.as_ref() {
+        if let Some(tasks) = self.0.tasks.lock().await.as_mut() {
             self.0.apply_and_log(tasks).await;
         }
     }
@@ -386,7 +400,10 @@ async fn recover_tasks(
             continue;
         }
         let assignment = recovered_assignment(addresses, assignments.get(&id));
-        tasks.insert(id, LocalTask { netns, assignment });
+        tasks.insert(id, LocalTask { netns, assignment, is_connected: false });
+    }
+    if let Err(error) = router::mount_pin_dir(netns_dir) {
+        tracing::debug!(%error, "failed to mount the directory of namespaces; tasks start more slowly");
     }
     Ok(tasks)
 }

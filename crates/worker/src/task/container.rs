@@ -109,6 +109,8 @@ pub fn build(
     spec.options.lease = volumes.leases.for_task(&assignment.volumes);
     spec.read_only_root = desired.read_only;
     spec.netns.clone_from(&network.netns);
+    // Only tasks behind the router have service discovery.
+    spec.options.hides_other_netns = network.discovery.is_some();
     spec.labels = desired.labels.clone();
     add_labels(&mut spec, assignment, image, volumes::attachment(&node.data, assignment));
     if node.legacy_defaults {

@@ -1,19 +1,14 @@
 //! Lists and deletes entries of the kernel's connection tracking table.
 //!
 //! Conntrack sends all datagrams of a UDP flow to the task that received the first datagram, as long as the flow is
-//! active. When that task is removed, [`delete_udp_flows`] makes the kernel choose a new task.
+//! active. When that task is removed, [`Conntrack::delete_udp_flows`] makes the kernel choose a new task.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
-use std::os::fd::AsRawFd;
-
-use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt::ReceiveTimeout};
-use nix::sys::time::{TimeVal, TimeValLike};
 
 use super::{
-    FAMILY_HEADER_LEN, NLM_F_DUMP, NLM_F_REQUEST, NLMSG_DONE, NLMSG_ERROR, encode_message,
-    find_attr, next_message, open, send,
+    CachedSocket, FAMILY_HEADER_LEN, NLM_F_REQUEST, dump, encode_message, find_attr, send,
 };
 use crate::kernel::family::IpFamily;
 
@@ -33,8 +28,6 @@ const DESTINATION_PORT: u16 = 3;
 
 const IPPROTO_UDP: u8 = 17;
 const IPPROTO_TCP: u8 = 6;
-/// Receive timeout. The kernel normally responds immediately.
-const RECV_TIMEOUT_SECS: i64 = 5;
 
 /// The source and destination of one direction of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,117 +47,111 @@ struct ConntrackEntry<'a> {
     key: &'a [u8],
 }
 
-/// Deletes the UDP entries for which `is_stale(service, task)` is true, in the namespace of the calling thread.
-/// `service` is the address that the client sent to, and `task` is the address that DNAT selected.
-pub fn delete_udp_flows(
-    family: IpFamily,
-    is_stale: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
-) -> io::Result<()> {
-    let delete_socket = open()?;
-    for_each_entry(family, |entry| {
-        let (service, task) = (*entry.original.to.ip(), *entry.reply.from.ip());
-        if entry.protocol == IPPROTO_UDP && is_stale(service, task) {
-            send(
-                &delete_socket,
-                &encode_message(
-                    IPCTNL_MSG_CT_DELETE,
-                    NLM_F_REQUEST,
-                    family_header(family),
-                    entry.key,
-                ),
-            )?;
-        }
-        Ok(())
-    })
+/// The conntrack table of one namespace. The calling thread must be in that namespace.
+///
+/// Every method walks the hash table that all namespaces share, which takes about 10 ms on a host with much memory.
+#[derive(Debug, Default)]
+pub struct Conntrack {
+    dump_socket: CachedSocket,
+    /// Its responses are never read: deleting fails only for an entry that has expired since the dump.
+    delete_socket: CachedSocket,
 }
 
-/// Returns the original and reply tuples of the TCP connections whose client or server matches `is_selected`.
-pub fn tcp_connections(
-    family: IpFamily,
-    is_selected: impl Fn(Ipv4Addr) -> bool,
-) -> io::Result<Vec<(FlowTuple, FlowTuple)>> {
-    let mut connections = Vec::new();
-    for_each_entry(family, |entry| {
-        let addresses = [*entry.original.from.ip(), *entry.reply.from.ip()];
-        if entry.protocol == IPPROTO_TCP && addresses.into_iter().any(&is_selected) {
-            connections.push((entry.original, entry.reply));
-        }
-        Ok(())
-    })?;
-    Ok(connections)
-}
+impl Conntrack {
+    /// Deletes the UDP entries for which `is_stale(service, task)` is true. `service` is the address that the client
+    /// sent to, and `task` is the address that DNAT selected.
+    pub fn delete_udp_flows(
+        &self,
+        family: IpFamily,
+        is_stale: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
+    ) -> io::Result<()> {
+        self.delete_matching(family, |entry| {
+            entry.protocol == IPPROTO_UDP
+                && is_stale(*entry.original.to.ip(), *entry.reply.from.ip())
+        })
+    }
 
-/// Deletes the TCP entries without NAT for which `should_delete(source, destination)` is true.
-pub fn delete_untranslated_tcp(
-    family: IpFamily,
-    should_delete: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
-) -> io::Result<()> {
-    let delete_socket = open()?;
-    for_each_entry(family, |entry| {
-        let ConntrackEntry { protocol, original, reply, key } = entry;
-        let is_untranslated = original.from == reply.to && original.to == reply.from;
-        if protocol == IPPROTO_TCP
-            && is_untranslated
-            && should_delete(*original.from.ip(), *original.to.ip())
-        {
-            send(
-                &delete_socket,
-                &encode_message(IPCTNL_MSG_CT_DELETE, NLM_F_REQUEST, family_header(family), key),
-            )?;
-        }
-        Ok(())
-    })
-}
+    /// Returns the original and reply tuples of the TCP connections whose client or server matches `is_selected`.
+    pub fn tcp_connections(
+        &self,
+        family: IpFamily,
+        is_selected: impl Fn(Ipv4Addr) -> bool,
+    ) -> io::Result<Vec<(FlowTuple, FlowTuple)>> {
+        let mut connections = Vec::new();
+        self.for_each_entry(family, |entry| {
+            let addresses = [*entry.original.from.ip(), *entry.reply.from.ip()];
+            if entry.protocol == IPPROTO_TCP && addresses.into_iter().any(&is_selected) {
+                connections.push((entry.original, entry.reply));
+            }
+            Ok(())
+        })?;
+        Ok(connections)
+    }
 
-/// Returns the client and the backend address of every connection with destination NAT.
-pub fn dnat_pairs(family: IpFamily) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
-    let mut pairs = BTreeSet::new();
-    for_each_entry(family, |entry| {
-        let (client, backend) = (*entry.original.from.ip(), *entry.reply.from.ip());
-        if *entry.original.to.ip() != backend {
-            pairs.insert((client, backend));
-        }
-        Ok(())
-    })?;
-    Ok(pairs)
+    /// Deletes the TCP entries without NAT for which `should_delete(source, destination)` is true.
+    pub fn delete_untranslated_tcp(
+        &self,
+        family: IpFamily,
+        should_delete: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
+    ) -> io::Result<()> {
+        self.delete_matching(family, |ConntrackEntry { protocol, original, reply, .. }| {
+            let is_untranslated = original.from == reply.to && original.to == reply.from;
+            *protocol == IPPROTO_TCP
+                && is_untranslated
+                && should_delete(*original.from.ip(), *original.to.ip())
+        })
+    }
+
+    /// Returns the client and the backend address of every connection with destination NAT.
+    pub fn dnat_pairs(&self, family: IpFamily) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
+        let mut pairs = BTreeSet::new();
+        self.for_each_entry(family, |entry| {
+            let (client, backend) = (*entry.original.from.ip(), *entry.reply.from.ip());
+            if *entry.original.to.ip() != backend {
+                pairs.insert((client, backend));
+            }
+            Ok(())
+        })?;
+        Ok(pairs)
+    }
+
+    fn delete_matching(
+        &self,
+        family: IpFamily,
+        should_delete: impl Fn(&ConntrackEntry<'_>) -> bool,
+    ) -> io::Result<()> {
+        self.for_each_entry(family, |entry| {
+            if !should_delete(&entry) {
+                return Ok(());
+            }
+            let header = family_header(family);
+            let request = encode_message(IPCTNL_MSG_CT_DELETE, NLM_F_REQUEST, header, entry.key);
+            self.delete_socket.with(|socket| send(socket, &request))
+        })
+    }
+
+    fn for_each_entry(
+        &self,
+        family: IpFamily,
+        mut visit: impl FnMut(ConntrackEntry<'_>) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.dump_socket.with(|socket| {
+            dump(socket, IPCTNL_MSG_CT_GET, family_header(family), &[], |payload| {
+                let attributes = payload.get(FAMILY_HEADER_LEN..).unwrap_or_default();
+                parse_entry(family, attributes).map_or(Ok(()), &mut visit)
+            })
+        })
+    }
 }
 
 fn family_header(family: IpFamily) -> [u8; FAMILY_HEADER_LEN] {
     [family.af_number(), 0, 0, 0]
 }
 
-fn for_each_entry(
-    family: IpFamily,
-    mut visit: impl FnMut(ConntrackEntry<'_>) -> io::Result<()>,
-) -> io::Result<()> {
-    let socket = open()?;
-    setsockopt(&socket, ReceiveTimeout, &TimeVal::seconds(RECV_TIMEOUT_SECS))?;
-    send(
-        &socket,
-        &encode_message(IPCTNL_MSG_CT_GET, NLM_F_REQUEST | NLM_F_DUMP, family_header(family), &[]),
-    )?;
-    let mut buffer = vec![0; 64 << 10];
-    loop {
-        let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-        let mut rest = &buffer[..length];
-        while let Some((kind, body, next)) = next_message(rest) {
-            if kind == NLMSG_DONE || kind == NLMSG_ERROR {
-                return Ok(());
-            }
-            if let Some(entry) =
-                body.get(FAMILY_HEADER_LEN..).and_then(|body| parse_entry(family, body))
-            {
-                visit(entry)?;
-            }
-            rest = next;
-        }
-    }
-}
-
 /// Parses arbitrary bytes as a conntrack dump.
 #[cfg(feature = "fuzzing")]
 pub fn fuzz_dump(mut bytes: &[u8]) {
-    while let Some((_, body, next)) = next_message(bytes) {
+    while let Some((_, body, next)) = super::next_message(bytes) {
         assert!(next.len() < bytes.len(), "the parser must make progress");
         if let Some(entry) =
             body.get(FAMILY_HEADER_LEN..).and_then(|body| parse_entry(IpFamily::Ipv4, body))

@@ -6,8 +6,8 @@ use std::os::fd::AsRawFd;
 use nix::sys::socket::{MsgFlags, recv, setsockopt, sockopt::SndBufForce};
 
 use super::{
-    FAMILY_HEADER_LEN, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NLMSG_ERROR,
-    encode_attr, encode_message, next_message, open, send,
+    CachedSocket, FAMILY_HEADER_LEN, NLA_F_NESTED, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST,
+    NLMSG_ERROR, encode_attr, encode_message, next_message, parse_error_code, send,
 };
 
 /// Message and attribute types from nfnetlink.h and nf_tables.h.
@@ -94,7 +94,7 @@ impl NftTransaction {
     }
 
     /// Applies the batch in the namespace of the calling thread.
-    pub fn commit(mut self) -> io::Result<()> {
+    pub fn commit(mut self, socket: &CachedSocket) -> io::Result<()> {
         if self.last_offset == 0 {
             return Ok(());
         }
@@ -103,12 +103,13 @@ impl NftTransaction {
         self.messages[self.last_offset + 6..self.last_offset + 8]
             .copy_from_slice(&flags.to_ne_bytes());
         self.messages.extend(encode_message(BATCH_END, NLM_F_REQUEST, batch_header(), &[]));
-        let socket = open()?;
-        setsockopt(&socket, SndBufForce, &(self.messages.len() * 2))?;
-        send(&socket, &self.messages)?;
-        let mut response = vec![0; 64 << 10];
-        let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
-        parse_ack(&response[..length])
+        socket.with(|socket| {
+            setsockopt(socket, SndBufForce, &(self.messages.len() * 2))?;
+            send(socket, &self.messages)?;
+            let mut response = vec![0; 64 << 10];
+            let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
+            parse_ack(&response[..length])
+        })
     }
 }
 
@@ -117,8 +118,7 @@ pub fn parse_ack(response: &[u8]) -> io::Result<()> {
     let Some((NLMSG_ERROR, body, _)) = next_message(response) else {
         return Err(io::ErrorKind::InvalidData.into());
     };
-    let code = body.first_chunk().map_or(-libc::EINVAL, |code| i32::from_ne_bytes(*code));
-    if code == 0 { Ok(()) } else { Err(io::Error::from_raw_os_error(-code)) }
+    parse_error_code(body)
 }
 
 fn batch_header() -> [u8; FAMILY_HEADER_LEN] {
@@ -148,6 +148,7 @@ mod tests {
             let runtime = runtime.unwrap();
             let rules = "table ip t { set s { type ipv4_addr; }; }";
             runtime.block_on(nft::load(rules)).unwrap();
+            let socket = CachedSocket::default();
             let change = |is_add, last_octets: &[u8]| {
                 let elements: Vec<_> = last_octets
                     .iter()
@@ -155,13 +156,15 @@ mod tests {
                     .collect();
                 let mut transaction = NftTransaction::new("t");
                 transaction.update_elements(IPV4, is_add, "s", &elements);
-                transaction.commit().map_err(|error| error.raw_os_error())
+                transaction.commit(&socket).map_err(|error| error.raw_os_error())
             };
             assert_eq!(change(true, &[1, 2]), Ok(()));
             assert_eq!(change(false, &[1, 3, 2]), Err(Some(libc::ENOENT)));
+            // No response to the failed transaction is left on the socket.
             assert_eq!(change(false, &[2]), Ok(()));
+            assert_eq!(change(false, &[2]), Err(Some(libc::ENOENT)));
             assert_eq!(
-                NftTransaction::new("t").commit().map_err(|error| error.to_string()),
+                NftTransaction::new("t").commit(&socket).map_err(|error| error.to_string()),
                 Ok(())
             );
             runtime.block_on(nft::run_nft(&["list", "set", "ip", "t", "s"], "")).unwrap()

@@ -208,6 +208,7 @@ impl RouterCluster {
             let applied = host.router.apply(self.desired_state(index));
             let unconnected = with_netns(&host.netns, applied).await.unwrap();
             assert!(unconnected.is_empty(), "{unconnected:?}");
+            host.router.flush_udp_flows().await;
             with_netns(&host.netns, host.router.open_fast_path()).await.unwrap();
         }
     }

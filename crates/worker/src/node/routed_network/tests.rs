@@ -64,7 +64,7 @@ fn local_task(last_octet: u8, service: &str) -> LocalTask {
     let service = service.to_owned();
     let assignment =
         NetworkAssignment { addresses, service, slot: 1, search, ..NetworkAssignment::default() };
-    LocalTask { netns: "/x".into(), assignment }
+    LocalTask { netns: "/x".into(), assignment, is_connected: true }
 }
 
 #[test]
@@ -94,7 +94,10 @@ fn recovered_task_keeps_its_dns_settings() {
         ..local_task(2, "s").assignment
     };
     let assignment = recovered_assignment(vec![Ipv4Addr::new(10, 192, 0, 2)], Some(&assigned));
-    let tasks = BTreeMap::from([("t1".to_owned(), LocalTask { netns: "/x".into(), assignment })]);
+    let tasks = BTreeMap::from([(
+        "t1".to_owned(),
+        LocalTask { netns: "/x".into(), assignment, is_connected: true },
+    )]);
     let table = network_table();
     let desired = router_state(&local_node(), &table, &tasks).unwrap();
     let directory = dns_records(&table, &tasks, &desired);

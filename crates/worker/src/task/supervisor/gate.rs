@@ -14,14 +14,10 @@ use cluster_network::UnreachablePort;
 use tokio::time::Instant;
 
 use super::TaskSupervisor;
+use super::listener_wait::{REPORT_DELAY, poll_interval};
 use crate::task::gate_timer::GateTimer;
 use crate::task::ports::describe_closed_ports;
 use crate::task::status::StatusMessage;
-
-const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
-const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// Most programs start listening within this time, so a shorter wait is not reported.
-const REPORT_DELAY: Duration = Duration::from_millis(70);
 
 /// A gate that the task has not passed yet.
 pub(super) struct PendingGate {
@@ -68,7 +64,7 @@ impl TaskSupervisor {
             // A sample without CPU time counts as busy, so the idle timeout does not run while the task is starting.
             pending.timer.record_sample(age, cpu_time.filter(|_| !is_starting));
         }
-        pending.next_check = Instant::now() + (age / 4).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        pending.next_check = Instant::now() + poll_interval(age);
         let Some(result) = &pending.probe_result else {
             self.gate = Some(pending);
             return;

@@ -11,15 +11,10 @@ use super::TaskSupervisor;
 use crate::task::ports;
 use crate::task::status::StatusMessage;
 
-/// Delays before the first checks. Most programs start listening during these checks, so the task is not reported as
-/// waiting until they have all failed.
-const INITIAL_POLL_DELAYS: [Duration; 4] = [
-    Duration::ZERO,
-    Duration::from_millis(10),
-    Duration::from_millis(20),
-    Duration::from_millis(40),
-];
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Most programs start listening within this time, so a shorter wait is not reported.
+pub(super) const REPORT_DELAY: Duration = Duration::from_millis(70);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum time to wait for a listener. An image may expose ports that are never used, for example when the task runs a
 /// different command.
 const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,36 +23,49 @@ const LISTEN_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ListenerWait {
     pub next_check: Instant,
-    deadline: Instant,
+    started_at: Instant,
+}
+
+/// Returns the delay before the ports of a container are checked again. It grows with the container's `age`, so polling
+/// adds little to the start time of a fast program and little load beside a slow one.
+pub(super) fn poll_interval(age: Duration) -> Duration {
+    (age / 16).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 impl TaskSupervisor {
     /// Starts waiting for a listener in a newly started container that has no other readiness check.
     pub(super) async fn wait_for_listener(&mut self) {
-        for delay in INITIAL_POLL_DELAYS {
-            tokio::time::sleep(delay).await;
-            if self.is_listening().await {
-                return self.become_ready(None).await;
+        let started_at = Instant::now();
+        while !self.is_listening().await {
+            let age = started_at.elapsed();
+            if age >= REPORT_DELAY {
+                self.report_ready(
+                    false,
+                    Some(StatusMessage::not_listening(&self.expected_ports())),
+                );
+                return self.schedule_listener_check(started_at);
             }
+            tokio::time::sleep(poll_interval(age)).await;
         }
-        self.report_ready(false, Some(StatusMessage::not_listening(&self.expected_ports())));
-        let now = Instant::now();
-        self.listener_wait =
-            Some(ListenerWait { next_check: now + POLL_INTERVAL, deadline: now + LISTEN_TIMEOUT });
+        self.become_ready(None).await;
     }
 
     pub(super) async fn poll_listener(&mut self) {
-        let Some(wait) = self.listener_wait.take() else { return };
+        let Some(ListenerWait { started_at, .. }) = self.listener_wait.take() else { return };
         if self.is_listening().await {
             self.become_ready(None).await;
-        } else if Instant::now() >= wait.deadline {
+        } else if started_at.elapsed() >= LISTEN_TIMEOUT {
             // The task now receives connections that will fail, so the report must mention the closed port.
             self.update_warning().await;
             self.become_ready(None).await;
         } else {
-            self.listener_wait =
-                Some(ListenerWait { next_check: Instant::now() + POLL_INTERVAL, ..wait });
+            self.schedule_listener_check(started_at);
         }
+    }
+
+    fn schedule_listener_check(&mut self, started_at: Instant) {
+        let next_check = Instant::now() + poll_interval(started_at.elapsed());
+        self.listener_wait = Some(ListenerWait { next_check, started_at });
     }
 
     /// Returns whether the task listens on at least one expected port, or has no expected ports.
@@ -69,7 +77,6 @@ impl TaskSupervisor {
 
     /// Returns the subset of `ports` on which the task does not listen.
     pub(super) async fn closed_ports(&self, ports: &[u16]) -> io::Result<Vec<UnreachablePort>> {
-        // Listing sockets makes the kernel walk a host-wide table, which takes milliseconds.
         if ports.is_empty() {
             return Ok(Vec::new());
         }
