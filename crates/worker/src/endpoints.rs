@@ -1,5 +1,5 @@
 //! Tracks which tasks are behind which published ports. Sessions assemble the managers' messages into complete endpoint
-//! tables, and one loop, which outlives the sessions, applies the tables to the load balancers.
+//! tables, and a reconciler, which outlives the sessions, applies the tables to the load balancers.
 //!
 //! The latest table is saved to disk, so that published ports work after a restart before any manager is reachable. The
 //! file is only a cache, so it is written without fsync.
@@ -13,9 +13,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_model::spec;
 use cluster_network::mesh::{ClientAddressMode, PortProtocol};
 use cluster_network::{Backend, Endpoints, PublishedPort, RoutedPort};
@@ -246,42 +247,69 @@ impl EndpointReconciler {
     }
 
     /// Applies each new table, and saves it at `path`. Never returns.
+    ///
+    /// The router and the load balancers are updated independently. The router may be busy for a while, and other
+    /// workers' connections wait until this node's load balancers know the tasks that they ask for.
     pub async fn run(
         &self,
         balancers: Arc<dyn LoadBalancers>,
         network: Arc<dyn NetworkDriver>,
         path: PathBuf,
     ) {
-        let mut desired = self.desired.subscribe();
         if let Some(stored) = load(&path) {
             self.set_desired(stored);
         }
+        // Other nodes wait for the applied version, and then stop tasks to which this node would otherwise still send
+        // traffic. A version therefore counts only once both have applied it.
+        let versions = Mutex::new([0; 2]);
+        let record = |index: usize, version: u64| {
+            let mut versions = lock(&versions);
+            versions[index] = version.max(versions[index]);
+            let both = versions[0].min(versions[1]);
+            self.applied.send_if_modified(|applied| {
+                let is_newer = both > *applied;
+                *applied = both.max(*applied);
+                is_newer
+            });
+        };
+        tokio::join!(
+            biased;
+            self.update_networks(&*network, |version| record(0, version)),
+            self.update_balancers(&*balancers, path, |version| record(1, version)),
+        );
+    }
+
+    async fn update_networks(&self, network: &dyn NetworkDriver, on_applied: impl Fn(u64)) {
+        let (mut desired, mut applied_networks) = (self.desired.subscribe(), Arc::default());
+        loop {
+            let EndpointTable { endpoints, networks, .. } = desired.borrow_and_update().clone();
+            if networks == applied_networks || network.apply_networks(&networks).await {
+                applied_networks = networks;
+                on_applied(endpoints.version);
+                // `self` holds the sender, so the channel stays open.
+                let _ = desired.changed().await;
+            } else {
+                let _ = tokio::time::timeout(RETRY_DELAY, desired.changed()).await;
+            }
+        }
+    }
+
+    async fn update_balancers(
+        &self,
+        balancers: &dyn LoadBalancers,
+        path: PathBuf,
+        on_applied: impl Fn(u64),
+    ) {
+        let mut desired = self.desired.subscribe();
         let mut saved = desired.borrow().clone();
         if saved.endpoints.version == 0 {
             // No table was loaded, but routes may still be stored in their own file.
             self.ingress.apply(Arc::default(), None).await;
         }
-        let mut applied_networks = Arc::default();
         loop {
             let table = desired.borrow_and_update().clone();
-            let mut networks_ok = true;
             if table.endpoints.version > 0 {
-                if table.networks != applied_networks {
-                    networks_ok = network.apply_networks(&table.networks).await;
-                    if networks_ok {
-                        applied_networks = table.networks.clone();
-                    }
-                }
-                let version = self.apply(&*balancers, &table).await;
-                // Advance the version only if the networks were updated too. Other nodes wait for this version, and
-                // then stop tasks to which this node would otherwise still send traffic.
-                self.applied.send_if_modified(|applied| {
-                    let is_newer = networks_ok && version > *applied;
-                    if is_newer {
-                        *applied = version;
-                    }
-                    is_newer
-                });
+                on_applied(self.apply(balancers, &table).await);
                 // Skip the write if only the version changed: after a restart, an older version of the same table works
                 // just as well.
                 let same_routing = table.endpoints.has_same_routing(&saved.endpoints);
@@ -290,15 +318,8 @@ impl EndpointReconciler {
                     save(path.clone(), table).await;
                 }
             }
-            let changed = desired.changed();
-            let changed = if networks_ok {
-                changed.await
-            } else {
-                tokio::time::timeout(RETRY_DELAY, changed).await.unwrap_or(Ok(()))
-            };
-            if changed.is_err() {
-                return;
-            }
+            // `self` holds the sender, so the channel stays open.
+            let _ = desired.changed().await;
         }
     }
 

@@ -1,4 +1,8 @@
+use std::collections::{HashMap, HashSet};
+
 use super::*;
+use crate::node::simulated::SimulatedBalancers;
+use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError};
 
 fn service(id: &str, backend_count: usize) -> pb::ServiceEndpoints {
     let backend = |n: usize| pb::Backend {
@@ -118,5 +122,63 @@ fn names_of_removed_services_survive_a_restart() {
         let desired = restarted.desired.borrow().clone();
         assert_eq!(desired.endpoints.version, 3);
         assert_eq!(desired.networks.removed[0].names, ["shop_db", "db"]);
+    }
+}
+
+/// A network driver that applies one table for each permit.
+struct BlockedNetwork(tokio::sync::Semaphore);
+
+#[async_trait::async_trait]
+impl NetworkDriver for BlockedNetwork {
+    async fn attach(
+        &self,
+        _: &str,
+        _: Option<NetworkAssignment>,
+    ) -> Result<NetworkAttachment, NetworkError> {
+        Err(NetworkError("this test has no tasks".into()))
+    }
+
+    async fn detach(&self, _: &str) -> Result<(), NetworkError> {
+        Ok(())
+    }
+
+    async fn recover(
+        &self,
+        _: &HashSet<String>,
+        _: &HashMap<String, NetworkAssignment>,
+    ) -> Result<HashMap<String, NetworkAttachment>, NetworkError> {
+        Ok(HashMap::new())
+    }
+
+    async fn apply_networks(&self, _: &Arc<NetworkTable>) -> bool {
+        self.0.acquire().await.map(|permit| permit.forget()).is_ok()
+    }
+}
+
+#[tokio::test]
+async fn busy_router_delays_the_acknowledgement_but_not_the_load_balancers() {
+    let dir = tempfile::tempdir().unwrap();
+    let (reconciler, balancers) =
+        (EndpointReconciler::default(), Arc::new(SimulatedBalancers::default()));
+    let network = Arc::new(BlockedNetwork(tokio::sync::Semaphore::new(0)));
+    let scenario = async {
+        for version in [1, 2] {
+            let networks = vec![pb::Network { network_id: "n".into(), ..Default::default() }];
+            let pool = "10.192.0.0/10".to_owned();
+            let networks = Some(pb::Networks { pool, networks, ..Default::default() });
+            let message = pb::Endpoints { version, full: true, networks, ..Default::default() };
+            reconciler.set_desired(EndpointsReceiver::default().accept(message).unwrap().unwrap());
+            while balancers.endpoints().version < version {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+        let mut applied = reconciler.applied_version();
+        assert_eq!(*applied.borrow(), 0);
+        network.0.add_permits(1);
+        applied.wait_for(|version| *version == 2).await.unwrap();
+    };
+    tokio::select! {
+        () = reconciler.run(balancers.clone(), network.clone(), dir.path().join("endpoints")) => unreachable!(),
+        finished = tokio::time::timeout(Duration::from_secs(60), scenario) => finished.unwrap(),
     }
 }
