@@ -49,8 +49,16 @@ fn current_leadership(metrics: &Metrics, quorum_timeout: Duration) -> Leadership
     }
 }
 
+/// Returns whether this manager leads a group that has no other member, not even a learner.
+fn leads_alone(metrics: &Metrics) -> bool {
+    metrics.state.is_leader() && metrics.membership_config.nodes().all(|(id, _)| *id == metrics.id)
+}
+
 /// Publishes the leadership and the first fatal error until Raft stops. `failures` receives the fatal errors of the log
 /// and of the state machine.
+///
+/// This task also stops openraft's timer while the leader is alone. The timer drives only heartbeats and elections, and
+/// would cause most of the CPU usage of an idle manager.
 pub(crate) async fn watch_leadership(
     raft: Raft,
     timing: RaftTiming,
@@ -61,10 +69,12 @@ pub(crate) async fn watch_leadership(
     let mut metrics = raft.metrics();
     let quorum_timeout = timing.election_max * 4;
     loop {
-        let (current, raft_error) = {
+        let (current, is_alone, raft_error) = {
             let metrics = metrics.borrow_watched();
-            (current_leadership(&metrics, quorum_timeout), metrics.running_state.clone().err())
+            let raft_error = metrics.running_state.clone().err();
+            (current_leadership(&metrics, quorum_timeout), leads_alone(&metrics), raft_error)
         };
+        raft.runtime_config().tick(!is_alone);
         let failure_reason =
             failures.iter_mut().find_map(|failure| failure.borrow_and_update().clone());
         if let Some(reason) = failure_reason.or_else(|| raft_error.map(|error| error.to_string())) {
@@ -89,7 +99,7 @@ pub(crate) async fn watch_leadership(
             },
             Ok(()) = log_failure.changed() => {},
             Ok(()) = apply_failure.changed() => {},
-            () = tokio::time::sleep(QUORUM_CHECK_INTERVAL), if leads => {},
+            () = tokio::time::sleep(QUORUM_CHECK_INTERVAL), if leads && !is_alone => {},
         }
     }
 }

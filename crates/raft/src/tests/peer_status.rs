@@ -2,9 +2,30 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use openraft::async_runtime::WatchReceiver as _;
+use tokio::time::timeout;
 
-use super::fixture::{TestGroup, hang_timeout, poll_until, write_command};
+use super::fixture::{TestGroup, bootstrap_command, hang_timeout, poll_until, write_command};
 use crate::leadership::is_caught_up;
+
+/// Each tick of openraft's timer publishes the metrics, so they stay unchanged only while the timer is stopped.
+#[tokio::test(flavor = "multi_thread")]
+async fn timer_stops_while_the_leader_is_alone() {
+    let group = TestGroup::start_unjoined(2, |_| {}).await;
+    let (leader, joining) = (group.managers[0].node(), &group.managers[1]);
+    leader.bootstrap(bootstrap_command()).await.unwrap();
+    let mut metrics = leader.raft().metrics();
+    let quiet_period = joining.config.timing.heartbeat_interval * 5;
+    let become_quiet = async { while timeout(quiet_period, metrics.changed()).await.is_ok() {} };
+    timeout(hang_timeout(), become_quiet).await.expect("the timer stops");
+
+    leader.add_manager(joining.id, &joining.address.to_string(), false).await.unwrap();
+    let last_acked = || leader.raft().metrics().borrow_watched().last_quorum_acked;
+    for _ in 0..10 {
+        let before = last_acked();
+        let is_acked_again = || (last_acked() > before).then_some(());
+        poll_until(hang_timeout(), is_acked_again).await.expect("heartbeats are sent");
+    }
+}
 
 /// Both in-flight and later writes succeed during a leadership handover.
 #[tokio::test(flavor = "multi_thread")]
