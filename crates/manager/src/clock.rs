@@ -84,6 +84,14 @@ impl ClusterClock {
         *self.reading.borrow()
     }
 
+    /// Returns the next multiple of `period` on this clock. Periodic loops sleep until this instant, so that an idle
+    /// manager wakes once for all of them.
+    pub fn next_tick(&self, period: Duration) -> tokio::time::Instant {
+        let origin = tokio::time::Instant::from_std(self.reading().origin);
+        let ticks = origin.elapsed().as_millis() / period.as_millis().max(1) + 1;
+        origin + Duration::from_millis(u64::try_from(ticks * period.as_millis()).unwrap_or(0))
+    }
+
     /// Returns the cluster time in milliseconds since the Unix epoch.
     pub fn now_ms(&self) -> u64 {
         self.reading().now_ms()
@@ -191,6 +199,17 @@ mod tests {
     use super::*;
 
     const HOUR_MS: u64 = 3_600_000;
+
+    #[tokio::test(start_paused = true)]
+    async fn ticks_of_different_periods_coincide() {
+        let (clock, second) = (ClusterClock::start(), Duration::from_secs(1));
+        tokio::time::sleep_until(clock.next_tick(second)).await;
+        let slow_tick = clock.next_tick(second);
+        for _ in 0..3 {
+            tokio::time::sleep_until(clock.next_tick(second / 4)).await;
+        }
+        assert_eq!(clock.next_tick(second / 4), slow_tick);
+    }
 
     #[test]
     fn instants_round_trip_and_extreme_times_saturate() {

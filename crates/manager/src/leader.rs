@@ -45,8 +45,8 @@ pub async fn run(context: ManagerContext, scope: Scope, mut was_recovered: bool)
         &scope,
         "contact",
         &context,
-        |ManagerContext { raft, dispatch, health, .. }| async move {
-            dispatch.leader_contact.run(&raft, &dispatch.sessions, &health).await
+        |ManagerContext { raft, dispatch, health, clock, .. }| async move {
+            dispatch.leader_contact.run(&raft, &dispatch.sessions, &health, &clock).await
         },
     );
     let mut leadership = context.raft.leadership();

@@ -10,22 +10,36 @@ use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
 use cluster_identity::LogRateLimiter;
+use cluster_model::State;
 use cluster_raft::RaftNode;
 use tokio::sync::watch;
 
 use super::table::SessionTable;
+use crate::clock::ClusterClock;
 use crate::health::HealthTracker;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+const SINGLE_SERVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of sessions that are closed per check, or an eighth of all sessions if that is more. Sessions are closed in
 /// batches because overload may be the reason for the lost contact, and a mass reconnect would prolong it. Closing all
 /// sessions still takes less time than the leader's grace period for these workers (`live_nodes`).
 const CLOSE_BATCH_SIZE: usize = 250;
 const CLOSE_BATCH_DIVISOR: usize = 8;
-/// A gap this long between two checks indicates that this process was stalled, and that the leader's responses may be
-/// waiting unread.
-const STALL_THRESHOLD: Duration = Duration::from_secs(1);
+/// A check that is this late indicates that this process was stalled, and that the leader's responses may be waiting
+/// unread.
+const STALL_THRESHOLD: Duration = Duration::from_millis(750);
 const LOST_CONTACT_REASON: &str = "this manager has lost contact with the leader";
+
+/// Returns the interval of the checks for overload and for expired leases. With one manager and one worker, nothing can
+/// fail over, so the checks are less frequent. They still notice every stall that is long enough to let a lease expire.
+pub fn check_interval(state: &State) -> Duration {
+    let is_single_server = state.cluster().is_some_and(|cluster| {
+        let has_long_lease =
+            Duration::from_millis(cluster.lease_ms) >= SINGLE_SERVER_CHECK_INTERVAL * 3;
+        cluster.managers.len() == 1 && state.nodes().nth(1).is_none() && has_long_lease
+    });
+    if is_single_server { SINGLE_SERVER_CHECK_INTERVAL } else { CHECK_INTERVAL }
+}
 
 pub struct LeaderContact {
     /// The last time that this manager was the leader with a quorum, or received a response from the leader.
@@ -62,11 +76,12 @@ impl LeaderContact {
         raft: &RaftNode,
         sessions: &SessionTable,
         health: &HealthTracker,
+        clock: &ClusterClock,
     ) -> anyhow::Result<()> {
-        let mut last_check = Instant::now();
         let mut log_limiter = LogRateLimiter::default();
         loop {
-            let is_overloaded = health.record_tick(Instant::now() + CHECK_INTERVAL);
+            let next_tick = clock.next_tick(raft.with_view(|view| check_interval(&view.state)));
+            let is_overloaded = health.record_tick(next_tick.into_std());
             if let Some(suppressed) =
                 is_overloaded.then(|| log_limiter.try_acquire(Instant::now())).flatten()
             {
@@ -75,13 +90,12 @@ impl LeaderContact {
                     "this manager is overloaded; nodes are not marked down while their heartbeats may be unread"
                 );
             }
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            tokio::time::sleep_until(next_tick).await;
             let now = Instant::now();
-            if now.saturating_duration_since(last_check) > STALL_THRESHOLD {
+            if now.saturating_duration_since(next_tick.into_std()) > STALL_THRESHOLD {
                 tracing::warn!("this manager was stalled");
                 *lock(&self.resumed_at) = Some(now);
             }
-            last_check = now;
             let state = raft.view().state;
             let Some(cluster) = state.cluster().filter(|cluster| cluster.managers.len() > 1) else {
                 continue;

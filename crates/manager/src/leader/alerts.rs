@@ -123,7 +123,7 @@ async fn evaluate(context: ManagerContext, warnings: watch::Receiver<Arc<Vec<Clu
             tracing::warn!(reason = %failure, "failed to record alerts");
         }
         senders.reconcile(&context);
-        sleep(EVALUATION_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(EVALUATION_INTERVAL)).await;
     }
 }
 

@@ -17,7 +17,7 @@ pub async fn run(context: ManagerContext, term: u64) -> anyhow::Result<()> {
         if let Err(failure) = record_events(&context, term).await {
             tracing::debug!(reason = %failure, "failed to record events; will retry");
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(POLL_INTERVAL)).await;
     }
 }
 

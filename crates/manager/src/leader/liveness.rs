@@ -24,9 +24,8 @@ use cluster_model::{Command, NodeId, NodeState, PlanStep, State};
 use cluster_planner::liveness::{self, NodeLease};
 
 use crate::context::ManagerContext;
+use crate::dispatch::contact::check_interval;
 
-/// Longest sleep between checks, because a node that becomes ready starts a new lease.
-const MAX_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period in leases after this process was paused, and the longest grace period after managers were overloaded.
 /// All workers may have moved to other managers by then, and may reconnect at the same time.
@@ -48,7 +47,7 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         context.dispatch.leader_contact.record_contact();
         let view = context.raft.view();
         let Some(lease_ms) = view.state.cluster().map(|cluster| cluster.lease_ms) else {
-            tokio::time::sleep(MAX_CHECK_INTERVAL).await;
+            tokio::time::sleep(check_interval(&view.state)).await;
             continue;
         };
         leases.update(&view.state, now);
@@ -81,11 +80,12 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         if !plan.changes.is_empty() {
             declare_down(&context, plan.changes).await;
         }
-        let wake_at = plan.wake_at_ms.map(|at_ms| clock.instant_at(at_ms));
-        let delay = wake_at.map_or(MAX_CHECK_INTERVAL, |wake_at| {
-            wake_at.saturating_duration_since(Instant::now())
-        });
-        tokio::time::sleep(delay.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL)).await;
+        // The check also repeats without a due lease, because a node that becomes ready starts a new one.
+        let tick = context.clock.next_tick(check_interval(&view.state));
+        let wake_at =
+            plan.wake_at_ms.map_or(tick, |at_ms| tick.min(clock.instant_at(at_ms).into()));
+        tokio::time::sleep_until(wake_at.max(tokio::time::Instant::now() + MIN_CHECK_INTERVAL))
+            .await;
     }
 }
 
@@ -253,8 +253,8 @@ mod tests {
             assert_eq!(leases.last_seen(node, Some(since)), since);
         }
         leases.set_lease_duration(3_000, later);
-        leases.update(&state_with(&[1]), later + MAX_CHECK_INTERVAL);
-        leases.set_lease_duration(3_000, later + MAX_CHECK_INTERVAL);
+        leases.update(&state_with(&[1]), later + MIN_CHECK_INTERVAL);
+        leases.set_lease_duration(3_000, later + MIN_CHECK_INTERVAL);
         assert_eq!(leases.last_seen(node, Some(since)), later);
     }
 

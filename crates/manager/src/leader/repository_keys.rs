@@ -65,7 +65,7 @@ struct StepProgress {
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut steps = BTreeMap::<PasswordStep, StepProgress>::new();
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(POLL_INTERVAL)).await;
         let desired = desired_steps(&context.raft.view().state);
         steps.retain(|step, _| desired.contains_key(step));
         let mut are_volumes_ready = true;

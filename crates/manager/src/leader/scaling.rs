@@ -21,7 +21,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         if !uses_autoscaling(&context.raft.view().state) {
             applied_states.changed().await?;
         }
-        tokio::time::sleep(EVALUATION_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(EVALUATION_INTERVAL)).await;
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let (requests, at_ms) =
             (context.dispatch.request_loads.cluster_totals(), context.clock.now_ms());

@@ -20,7 +20,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut alert_loop = AlertLoop::default();
     let mut previous = context.raft.view().state;
     loop {
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(POLL_INTERVAL)).await;
         let view = context.raft.view();
         state_backups.poll(&context, &view);
         alert_loop.ensure_running(&context, &view.state);

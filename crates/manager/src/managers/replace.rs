@@ -21,7 +21,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut last_check = Instant::now();
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(CHECK_INTERVAL)).await;
         let stalled = last_check.elapsed() > STALL_THRESHOLD;
         last_check = Instant::now();
         if !stalled {

@@ -21,7 +21,7 @@ use crate::context::ManagerContext;
 /// Default location of the snapshots, relative to the data directory.
 pub const DEFAULT_DIR: &str = "snapshots-scheduled";
 const FILE_SUFFIX: &str = ".snapshot";
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Error message for a snapshot that would be written into the data directory while autolock is on.
 const AUTOLOCK_ERROR: &str = "autolock is on, and a snapshot beside the data would give the unlock key away: \
                       start the managers with --snapshot-dir on another disk";
@@ -41,7 +41,7 @@ pub async fn run(context: ManagerContext, dir: PathBuf, in_data_dir: bool) -> an
         context.health.record_snapshot_success(last_snapshot_ms);
     }
     loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        tokio::time::sleep_until(context.clock.next_tick(CHECK_INTERVAL)).await;
         let view = context.raft.view();
         let Some(maintenance) = view.state.cluster().map(|cluster| cluster.maintenance) else {
             continue;
