@@ -403,10 +403,10 @@ impl ProgressTracker {
     }
 
     fn settle_note(&self) -> String {
-        let settle_time = self.required_settle_time();
+        let settle_time = self.required_settle_time().max(self.rollout.monitor_time());
         let all_running = self.desired > 0 && self.all_running_since.is_some();
-        if all_running && !self.rollout.is_active() && settle_time >= Duration::from_secs(1) {
-            format!("all run; they must stay up for {} s", settle_time.as_secs())
+        if all_running && settle_time >= Duration::from_secs(1) {
+            format!("all run; they must stay up for {} s", settle_time.as_secs_f64().round())
         } else {
             String::new()
         }

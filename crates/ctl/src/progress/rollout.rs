@@ -1,6 +1,8 @@
 //! Tracks a service's rollout while the CLI waits for a change to converge: whether that change caused the rollout, and
 //! whether the rollout's state ends the wait.
 
+use std::time::Duration;
+
 use cluster_pb::types::v1 as pb;
 use cluster_wire::states::{HasState, RolloutKind, RolloutState};
 
@@ -26,18 +28,33 @@ pub(super) struct RolloutTracker {
     baseline: ServiceBaseline,
     current: Option<pb::Rollout>,
     service_name: String,
+    /// The monitor time of the current rollout's policy.
+    monitor_time: Duration,
     /// The reason why the managers aborted the update and rolled it back.
     rollback_reason: Option<String>,
 }
 
 impl RolloutTracker {
     pub fn new(baseline: ServiceBaseline) -> Self {
-        Self { baseline, current: None, service_name: String::new(), rollback_reason: None }
+        Self {
+            baseline,
+            current: None,
+            service_name: String::new(),
+            monitor_time: Duration::ZERO,
+            rollback_reason: None,
+        }
     }
 
     pub fn observe(&mut self, service: &pb::Service) {
         self.current.clone_from(&service.rollout);
         self.service_name = service.spec.as_ref().map(|spec| spec.name.clone()).unwrap_or_default();
+        let is_rollback =
+            self.current.as_ref().is_some_and(|rollout| rollout.is(RolloutKind::Rollback));
+        let policy = service.spec.as_ref().and_then(|spec| {
+            if is_rollback { spec.rollback.as_ref() } else { spec.update.as_ref() }
+        });
+        self.monitor_time =
+            Duration::from_millis(policy.and_then(|policy| policy.monitor_ms).unwrap_or(0));
         if let Some(rollout) =
             self.current.as_ref().filter(|rollout| rollout.is(RolloutKind::Rollback))
             && self.started_since_change()
@@ -59,6 +76,15 @@ impl RolloutTracker {
     /// Returns whether the rollout is running, so that it proceeds without user action.
     pub fn is_active(&self) -> bool {
         self.current.as_ref().is_some_and(|rollout| rollout.is(RolloutState::Running))
+    }
+
+    /// Returns how long the managers watch the new tasks before they complete the rollout that the wait depends on.
+    pub fn monitor_time(&self) -> Duration {
+        if self.is_active() || self.started_since_change() {
+            self.monitor_time
+        } else {
+            Duration::ZERO
+        }
     }
 
     /// Returns a verdict if the rollout's state ends the wait.

@@ -442,6 +442,24 @@ fn wait_continues_until_rollout_completes() {
 }
 
 #[test]
+fn monitor_time_is_announced_once_when_it_begins() {
+    let mut fixture = TrackerFixture::new(1, Some(1));
+    let update = Some(pb::UpdatePolicy { monitor_ms: Some(7000), ..Default::default() });
+    fixture.service.spec = Some(pb::ServiceSpec { update, ..Default::default() });
+    fixture.service.revision = 2;
+    fixture.service.rollout = rollout("update", "running");
+    let new = |state| [pb::Task { revision: 2, ..task("n1", 1, "running", state) }];
+    fixture.observe(0, &new("starting"));
+    assert_eq!(fixture.tracker.view().settle_note, "");
+    fixture.observe(10, &new("running"));
+    let monitored = fixture.tracker.view();
+    assert_eq!(monitored.settle_note, "all run; they must stay up for 7 s");
+    fixture.service.rollout = rollout("update", "completed");
+    assert_eq!(fixture.observe(7010, &new("running")), ProgressVerdict::Converged);
+    assert_eq!(render::changed_lines(&monitored, &fixture.tracker.view()), Vec::<String>::new());
+}
+
+#[test]
 fn unready_task_does_not_count_as_running() {
     let mut fixture = TrackerFixture::new(1, None);
     let mut unready = task("a", 1, "running", "running");
