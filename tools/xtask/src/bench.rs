@@ -1,7 +1,7 @@
 //! `cargo xtask bench`: measures the median latencies in docs/reference/performance.md, and compares them with Docker Swarm.
 //!
 //! Both orchestrators run one after the other on the same lab topology, three managers and three workers, and get the
-//! same simulated power failures. `own_cluster` and `swarm` run the scenarios, `report` collects and prints the
+//! same simulated power failures. `own_cluster` and `swarm` run the `scenarios`, `report` collects and prints the
 //! samples, `idle` measures the resource usage of idle processes, and `load` counts the requests that fail during a
 //! disruption. The results go to stdout as a Markdown table. `cargo xtask bench scale` is different: it uses many
 //! simulated workers and no containers.
@@ -20,6 +20,8 @@ mod network;
 mod own_cluster;
 mod report;
 mod scale;
+mod scenarios;
+mod server;
 mod swarm;
 
 use std::path::PathBuf;
@@ -63,6 +65,8 @@ enum BenchCommand {
     /// Count the instructions of planners, lists and loops; compare them with the baseline and between two cluster
     /// sizes.
     Check(check::CheckArgs),
+    /// Measure one server: its idle cost, a deploy, and the start of 200 containers.
+    Server(server::ServerBenchArgs),
     /// Measure lists, deploys and an idle leader with thousands of services.
     Lists(lists::ListBenchArgs),
     /// Measure loading and pulling images, compared with Docker.
@@ -83,6 +87,7 @@ pub fn run(args: &BenchArgs) -> Result<()> {
     match &args.what {
         Some(BenchCommand::Scale(args)) => scale::run(args),
         Some(BenchCommand::Check(args)) => check::run(args),
+        Some(BenchCommand::Server(args)) => server::run(args),
         Some(BenchCommand::Lists(args)) => lists::run(args),
         Some(BenchCommand::Images(args)) => images::run(args),
         Some(BenchCommand::Deploys(args)) => deploys::run(args),

@@ -17,6 +17,8 @@ use serde_json::Value;
 use crate::cargo;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+/// Connect timeout while polling. Workers are polled in turn, so a dropped SYN must not delay the next request for long.
+const POLL_CONNECT_TIMEOUT: Duration = Duration::from_millis(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The binaries that a lab needs, as pairs of package and binary. `clusterctl lab chaos` starts the last one.
@@ -161,9 +163,9 @@ impl LabCluster {
             let mut seen = BTreeMap::new();
             while started.elapsed() < timeout {
                 for address in &addresses {
-                    if let Some(replica) =
-                        http_get(*address, "/").ok().as_deref().and_then(parse_replica)
-                    {
+                    let stream = TcpStream::connect_timeout(address, POLL_CONNECT_TIMEOUT);
+                    let body = stream.and_then(|stream| request(stream, "/", REQUEST_TIMEOUT));
+                    if let Some(replica) = body.ok().as_deref().and_then(parse_replica) {
                         seen.insert(replica.task.clone(), replica);
                     }
                 }
@@ -253,7 +255,10 @@ pub fn http_get_with_timeout(
     path: &str,
     timeout: Duration,
 ) -> io::Result<String> {
-    let mut stream = TcpStream::connect_timeout(&address, timeout)?;
+    request(TcpStream::connect_timeout(&address, timeout)?, path, timeout)
+}
+
+fn request(mut stream: TcpStream, path: &str, timeout: Duration) -> io::Result<String> {
     stream.set_read_timeout(Some(timeout))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
     let mut response = String::new();

@@ -36,7 +36,7 @@ pub(super) struct DataBenchArgs {
     /// Database size in megabytes. The disk needs six times as much, plus 3 GB.
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     size_mb: u64,
-    /// Duration of each measurement of writes, and of idle traffic.
+    /// Duration of each measurement of writes.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=3600))]
     seconds: u64,
 }

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use cluster_lab::{Lab, LabOptions};
 use cluster_registries::{ImageCatalog, MockRegistry, RegistrySockets};
 
-use super::own_cluster::wait_until;
 use super::report::{format_duration, median};
+use super::scenarios::wait_until;
 use crate::buildah::Buildah;
 use crate::cluster::{BuildProfile, LabCluster, http_get};
 use crate::{images, interrupt, setup};

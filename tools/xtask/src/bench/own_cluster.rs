@@ -6,19 +6,21 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use cluster_lab::NodeRole;
 
 use crate::cargo;
-use crate::cluster::{LabCluster, WebReplica, kill_process};
+use crate::cluster::LabCluster;
 
 use super::idle;
 use super::load::{self, LoadGenerator, LoadSummary};
 use super::report::{BenchReport, BenchScenario, Orchestrator};
+use super::scenarios::{
+    self, WebDeployer, measure_create_and_restart, remove_web_and_wait, wait_until,
+};
 
 pub(super) const LAB_NAME: &str = "bench";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn measure(
     bin_dir: &Path,
@@ -53,7 +55,8 @@ fn run_scenarios(
     }
     measure_rolling_update(cluster, runs, report)?;
     measure_under_load(cluster, report)?;
-    create_service(cluster)?;
+    cluster.create_web(&[])?;
+    cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
     let classify_shim = |name: &str| (name == "cluster-shim").then_some("shim, one a container");
     idle::measure(&cluster.lab, Orchestrator::Clusterctl, classify_shim, report)?;
     for _ in 0..runs {
@@ -65,40 +68,21 @@ fn run_scenarios(
     Ok(())
 }
 
-fn create_service(cluster: &LabCluster) -> Result<(Vec<WebReplica>, Duration)> {
-    let started = Instant::now();
-    cluster.ctl(&[
-        "service",
-        "create",
-        "--detach",
-        "--name",
-        "web",
-        "--replicas",
-        "2",
-        "--publish",
-        "80:80",
-        "web:1",
-    ])?;
-    let (replicas, _) = cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
-    Ok((replicas, started.elapsed()))
-}
+impl WebDeployer for LabCluster {
+    const ORCHESTRATOR: Orchestrator = Orchestrator::Clusterctl;
 
-/// Measures creation and restart. Each run uses a new service, because the restart back-off grows with every failure of
-/// a slot and the target applies to the first failure.
-fn measure_create_and_restart(cluster: &LabCluster, report: &mut BenchReport) -> Result<()> {
-    let (replicas, elapsed) = create_service(cluster)?;
-    report.add_sample(BenchScenario::CreateToRunning, Orchestrator::Clusterctl, elapsed);
-    let victim = replicas[0].clone();
-    let process = cluster.web_process(&victim.node)?;
-    let started = Instant::now();
-    kill_process(process.pid)?;
-    let (slot, task) = (victim.slot, victim.task);
-    cluster.wait_for_replicas(WAIT_TIMEOUT, move |seen| {
-        seen.values().any(|replica| replica.slot == slot && replica.task != task)
-    })?;
-    report.add_sample(BenchScenario::ExitToReplaced, Orchestrator::Clusterctl, started.elapsed());
-    cluster.ctl(&["service", "rm", "web"])?;
-    wait_until("the removal of the service's containers", || Ok(count_web_processes(cluster)? == 0))
+    fn cluster(&self) -> &LabCluster {
+        self
+    }
+
+    fn create_web(&self, flags: &[&str]) -> Result<()> {
+        let create = "service create --detach --name web --replicas 2 --publish 80:80";
+        self.ctl(&[&create.split(' ').collect::<Vec<_>>(), flags, &["web:1"]].concat()).map(drop)
+    }
+
+    fn remove_web(&self) -> Result<()> {
+        self.ctl(&["service", "rm", "web"]).map(drop)
+    }
 }
 
 /// Measures a rolling update of ten replicas, from the command until the last new task is running.
@@ -187,8 +171,7 @@ fn measure_under_load(cluster: &LabCluster, report: &mut BenchReport) -> Result<
         let rows = nodes.as_array().context("node ls printed no list")?;
         Ok(rows.iter().any(|row| row["name"] == name.as_str() && row["state"] == "ready"))
     })?;
-    cluster.ctl(&["service", "rm", "web"])?;
-    wait_until("the removal of the service's containers", || Ok(count_web_processes(cluster)? == 0))
+    remove_web_and_wait(cluster)
 }
 
 fn note_load_summary(report: &mut BenchReport, disruption: &str, summary: LoadSummary) {
@@ -202,31 +185,8 @@ fn note_load_summary(report: &mut BenchReport, disruption: &str, summary: LoadSu
     ));
 }
 
-fn count_web_processes(cluster: &LabCluster) -> Result<usize> {
-    let mut count = 0;
-    for (worker, _) in cluster.workers()? {
-        let processes = cluster.lab.processes(&worker)?.into_iter();
-        count += processes
-            .filter(|process| process.argv.first().is_some_and(|program| program == "/web"))
-            .count();
-    }
-    Ok(count)
-}
-
 fn measure_worker_loss(cluster: &LabCluster, report: &mut BenchReport) -> Result<()> {
-    let (replicas, _) = cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() >= 2)?;
-    let victim = replicas[0].node.clone();
-    let started = Instant::now();
-    cluster.lab.kill(&victim)?;
-    let dead_node = victim.clone();
-    cluster.wait_for_replicas(WAIT_TIMEOUT, move |seen| {
-        seen.values().filter(|replica| replica.node != dead_node).count() >= 2
-    })?;
-    report.add_sample(
-        BenchScenario::WorkerLossToReplaced,
-        Orchestrator::Clusterctl,
-        started.elapsed(),
-    );
+    let victim = scenarios::measure_worker_loss(cluster, report)?;
     cluster.lab.start(&victim)?;
     wait_until("the worker's return", || {
         let nodes = cluster.ctl_json(&["node", "ls"])?;
@@ -257,20 +217,4 @@ fn measure_leader_loss(cluster: &LabCluster, run: usize, report: &mut BenchRepor
             Ok(all_current && cluster.is_up_to_date(name, *address)?)
         })
     })
-}
-
-/// Waits for a condition between measurements. The timeout aborts the benchmark if the cluster is stuck.
-pub(super) fn wait_until(
-    description: &str,
-    mut condition: impl FnMut() -> Result<bool>,
-) -> Result<()> {
-    let started = Instant::now();
-    while !condition()? {
-        ensure!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "{description} did not happen within {WAIT_TIMEOUT:?}"
-        );
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
 }

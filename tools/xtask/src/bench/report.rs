@@ -8,15 +8,17 @@ use std::time::Duration;
 pub enum BenchScenario {
     CreateToRunning,
     ExitToReplaced,
+    ExitToReplacedWithoutDelay,
     WorkerLossToReplaced,
     LeaderLossToWrite,
     RollingUpdate,
 }
 
 impl BenchScenario {
-    const ALL: [Self; 5] = [
+    const ALL: [Self; 6] = [
         Self::CreateToRunning,
         Self::ExitToReplaced,
+        Self::ExitToReplacedWithoutDelay,
         Self::WorkerLossToReplaced,
         Self::LeaderLossToWrite,
         Self::RollingUpdate,
@@ -24,9 +26,10 @@ impl BenchScenario {
 
     fn title(self) -> &'static str {
         match self {
-            Self::CreateToRunning => "create to two replicas running",
-            Self::ExitToReplaced => "container killed to replacement running",
-            Self::WorkerLossToReplaced => "worker loses power to replacement running",
+            Self::CreateToRunning => "create, until two replicas answer",
+            Self::ExitToReplaced => "container killed, until its replacement answers",
+            Self::ExitToReplacedWithoutDelay => "the same with `--restart-delay 0s`",
+            Self::WorkerLossToReplaced => "worker loses power, until the replacement answers",
             Self::LeaderLossToWrite => "leader loses power to first write",
             Self::RollingUpdate => {
                 "update of ten replicas, two at a time, to all ten new ones running"
@@ -36,8 +39,8 @@ impl BenchScenario {
 
     fn target(self) -> &'static str {
         match self {
-            Self::CreateToRunning => "< 100 ms",
-            Self::ExitToReplaced => "< 60 ms",
+            Self::CreateToRunning => "10 times as fast as Swarm",
+            Self::ExitToReplaced | Self::ExitToReplacedWithoutDelay => "8 times as fast as Swarm",
             Self::WorkerLossToReplaced => "<= 3.5 s, never > 4 s",
             Self::LeaderLossToWrite => "<= 1 s, never > 3 s",
             Self::RollingUpdate => "< 1.5 s beside the monitor time",
@@ -162,6 +165,14 @@ pub(super) fn median(sorted: &[Duration]) -> Option<Duration> {
     Some((lower + upper) / 2)
 }
 
+/// Returns the median, or NaN if there are no values.
+pub(super) fn median_f64(values: impl Iterator<Item = f64>) -> f64 {
+    let mut sorted: Vec<f64> = values.collect();
+    sorted.sort_by(f64::total_cmp);
+    let middle = sorted.get(sorted.len() / 2);
+    middle.map_or(f64::NAN, |upper| (sorted[(sorted.len() - 1) / 2] + upper) / 2.0)
+}
+
 pub(super) fn format_duration(elapsed: Duration) -> String {
     if elapsed < Duration::from_secs(1) {
         format!("{:.0} ms", elapsed.as_secs_f64() * 1000.0)
@@ -192,7 +203,7 @@ mod tests {
             Duration::from_millis(50),
         );
         let text = report.to_string();
-        assert!(text.contains("**50 ms** (50 ms to 50 ms, n=1) | - | < 60 ms"), "{text}");
+        assert!(text.contains("**50 ms** (50 ms to 50 ms, n=1) | - | 8 times"), "{text}");
         assert!(BenchScenario::ALL.iter().all(|scenario| text.contains(scenario.title())));
     }
 }

@@ -1,7 +1,7 @@
 //! Measures Docker Swarm on the same lab topology, with a `dockerd` on each node, through Docker's API.
 //!
-//! A task counts as running when Swarm reports that state. No port is published, because Swarm's routing mesh needs
-//! IPVS, which not every kernel has. This omission favours Swarm.
+//! Swarm's routing mesh needs IPVS, which not every kernel has, so each of the two replicas publishes port 80 on its own
+//! node. This favours Swarm, which then has no overlay network and no load balancers to update.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -12,26 +12,22 @@ use anyhow::{Context, Result, bail, ensure};
 use cluster_lab::{Lab, LabOptions, NodeRole};
 use serde_json::Value;
 
-use crate::cluster::kill_process;
+use crate::cluster::LabCluster;
 
 use super::docker;
 use super::idle;
 use super::report::{BenchReport, BenchScenario, Orchestrator};
+use super::scenarios::{
+    self, WebDeployer, measure_create_and_restart, remove_web_and_wait, wait_until,
+};
 
 pub(super) const LAB_NAME: &str = "swarm";
+/// The manager that receives all commands until the leader loses power.
+const FIRST_MANAGER: &str = "manager-1";
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// A running task as Swarm's API lists it.
-#[derive(Clone, Debug)]
-struct SwarmTask {
-    id: String,
-    slot: u64,
-    node: String,
-}
 
 struct SwarmCluster {
-    lab: Lab,
+    cluster: LabCluster,
 }
 
 pub(super) fn measure(
@@ -42,23 +38,44 @@ pub(super) fn measure(
 ) -> Result<()> {
     let options = LabOptions::new(LAB_NAME, bin_dir);
     Lab::remove_in(&options.labs_dir, LAB_NAME)?;
-    let swarm = SwarmCluster {
-        lab: Lab::up_hosts_only(&options, |machine| docker::daemon_argv(LAB_NAME, machine))?,
-    };
+    let lab = Lab::up_hosts_only(&options, |machine| docker::daemon_argv(LAB_NAME, machine))?;
+    let swarm = SwarmCluster { cluster: LabCluster { lab, ctl: options.helper_binary } };
     let result = swarm.bootstrap(archive).and_then(|()| swarm.run_scenarios(runs, report));
-    let removed = swarm.lab.down().context("removing the lab");
+    let removed = swarm.cluster.lab.down().context("removing the lab");
     result.and(removed)
+}
+
+impl WebDeployer for SwarmCluster {
+    const ORCHESTRATOR: Orchestrator = Orchestrator::Swarm;
+
+    fn cluster(&self) -> &LabCluster {
+        &self.cluster
+    }
+
+    fn create_web(&self, flags: &[&str]) -> Result<()> {
+        // Our workers set these variables themselves, and the replicas report them.
+        let create = "service create --quiet --detach --no-resolve-image --name web --replicas 2 \
+                      --constraint node.role==worker --publish mode=host,published=80,target=80 \
+                      --env CLUSTER_TASK_ID={{.Task.ID}} --env CLUSTER_TASK_SLOT={{.Task.Slot}} \
+                      --env CLUSTER_NODE_NAME={{.Node.Hostname}}";
+        let args = [&create.split_whitespace().collect::<Vec<_>>(), flags, &["web:1"]].concat();
+        self.docker(FIRST_MANAGER, &args).map(drop)
+    }
+
+    fn remove_web(&self) -> Result<()> {
+        self.docker(FIRST_MANAGER, &["service", "rm", "web"]).map(drop)
+    }
 }
 
 impl SwarmCluster {
     fn docker(&self, node: &str, args: &[&str]) -> Result<String> {
-        docker::run_cli(&self.lab, node, args)
+        docker::run_cli(&self.cluster.lab, node, args)
     }
 
     /// Sends a GET request to a node's Docker API. The socket is reached through the daemon's root directory in
     /// `/proc`.
     fn api_get(&self, node: &str, path: &str) -> Result<Value> {
-        let status = self.lab.status()?.into_iter().find(|row| row.name == node);
+        let status = self.cluster.lab.status()?.into_iter().find(|row| row.name == node);
         let pid = status
             .and_then(|row| row.pid)
             .with_context(|| format!("dockerd does not run on {node}"))?;
@@ -75,7 +92,7 @@ impl SwarmCluster {
     }
 
     fn nodes(&self, role: NodeRole) -> Result<Vec<(String, String)>> {
-        let nodes = self.lab.status()?.into_iter().filter(|node| node.role == role);
+        let nodes = self.cluster.lab.status()?.into_iter().filter(|node| node.role == role);
         Ok(nodes.map(|node| (node.name, node.address.to_string())).collect())
     }
 
@@ -117,16 +134,17 @@ impl SwarmCluster {
             "containerd" => Some("containerd"),
             _ => None,
         };
-        idle::measure(&self.lab, Orchestrator::Swarm, classify_daemon, report)?;
+        idle::measure(&self.cluster.lab, Orchestrator::Swarm, classify_daemon, report)?;
         for _ in 0..runs {
-            self.measure_create_and_restart(report)?;
+            measure_create_and_restart(self, report)?;
         }
         self.measure_rolling_update(runs, report)?;
-        self.create_service()?;
+        self.create_web(&[])?;
+        self.cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
         let classify_shim = |name: &str| {
             name.starts_with("containerd-shim").then_some("containerd-shim, one a container")
         };
-        idle::measure(&self.lab, Orchestrator::Swarm, classify_shim, report)?;
+        idle::measure(&self.cluster.lab, Orchestrator::Swarm, classify_shim, report)?;
         for _ in 0..runs {
             self.measure_worker_loss(report)?;
         }
@@ -146,105 +164,32 @@ impl SwarmCluster {
         bail!("no manager of the swarm responds")
     }
 
-    fn running_tasks(&self, manager: &str) -> Result<Vec<SwarmTask>> {
-        let response = self.api_get(manager, "/tasks")?;
-        let tasks = response.as_array().context("the task list is not an array")?.iter();
-        let running = tasks.filter(|task| {
-            task["Status"]["State"] == "running" && task["DesiredState"] == "running"
-        });
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        Ok(running
-            .map(|task| SwarmTask {
-                id: text(&task["ID"]),
-                slot: task["Slot"].as_u64().unwrap_or(0),
-                node: text(&task["NodeID"]),
-            })
-            .collect())
-    }
-
-    fn create_service(&self) -> Result<(Vec<SwarmTask>, Duration)> {
-        let manager = self.available_manager()?;
-        let started = Instant::now();
-        self.docker(
-            &manager,
-            &[
-                "service",
-                "create",
-                "--quiet",
-                "--detach",
-                "--no-resolve-image",
-                "--name",
-                "web",
-                "--replicas",
-                "2",
-                "--constraint",
-                "node.role==worker",
-                "web:1",
-            ],
-        )?;
-        let tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 2)?;
-        Ok((tasks, started.elapsed()))
-    }
-
-    fn wait_for_tasks(
-        &self,
-        manager: &str,
-        predicate: impl Fn(&[SwarmTask]) -> bool,
-    ) -> Result<Vec<SwarmTask>> {
-        let mut tasks = Vec::new();
+    /// Waits until the IDs of the running tasks satisfy `predicate`, and returns them.
+    fn wait_for_tasks(&self, predicate: impl Fn(&[Value]) -> bool) -> Result<Vec<Value>> {
+        let mut ids = Vec::new();
         wait_until("the tasks to run", || {
-            tasks = self.running_tasks(manager)?;
-            Ok(predicate(&tasks))
+            let response = self.api_get(FIRST_MANAGER, "/tasks")?;
+            let tasks = response.as_array().context("the task list is not an array")?.iter();
+            let running = tasks.filter(|task| {
+                task["Status"]["State"] == "running" && task["DesiredState"] == "running"
+            });
+            ids = running.map(|task| task["ID"].clone()).collect();
+            Ok(predicate(&ids))
         })?;
-        Ok(tasks)
-    }
-
-    /// Returns the lab's name of the node with this Swarm node ID.
-    fn node_name(&self, manager: &str, id: &str) -> Result<String> {
-        let node = self.api_get(manager, &format!("/nodes/{id}"))?;
-        Ok(node["Description"]["Hostname"]
-            .as_str()
-            .context("the node has no host name")?
-            .to_owned())
-    }
-
-    fn measure_create_and_restart(&self, report: &mut BenchReport) -> Result<()> {
-        let (tasks, elapsed) = self.create_service()?;
-        report.add_sample(BenchScenario::CreateToRunning, Orchestrator::Swarm, elapsed);
-        let manager = self.available_manager()?;
-        let victim = tasks[0].clone();
-        let node = self.node_name(&manager, &victim.node)?;
-        let processes = self.lab.processes(&node)?.into_iter();
-        let mut servers = processes
-            .filter(|process| process.argv.first().is_some_and(|program| program == "/web"));
-        let process = servers.next().with_context(|| format!("no web server runs on {node}"))?;
-        let started = Instant::now();
-        kill_process(process.pid)?;
-        self.wait_for_tasks(&manager, |tasks| {
-            tasks.iter().any(|task| task.slot == victim.slot && task.id != victim.id)
-        })?;
-        report.add_sample(BenchScenario::ExitToReplaced, Orchestrator::Swarm, started.elapsed());
-        self.docker(&manager, &["service", "rm", "web"])?;
-        wait_until("the service's containers to end", || {
-            Ok(self.nodes(NodeRole::Worker)?.iter().all(|(node, _)| {
-                self.api_get(node, "/containers/json")
-                    .is_ok_and(|list| list.as_array().is_some_and(Vec::is_empty))
-            }))
-        })
+        Ok(ids)
     }
 
     /// Measures the same rolling update as in our cluster. Swarm starts each batch when the previous one is running.
     fn measure_rolling_update(&self, runs: usize, report: &mut BenchReport) -> Result<()> {
-        let manager = self.available_manager()?;
         let create = "service create --quiet --detach --no-resolve-image --name web --replicas 10 \
                       --update-parallelism 2 --constraint node.role==worker web:1";
-        self.docker(&manager, &create.split_whitespace().collect::<Vec<_>>())?;
-        let mut current_tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 10)?;
+        self.docker(FIRST_MANAGER, &create.split_whitespace().collect::<Vec<_>>())?;
+        let mut current_ids = self.wait_for_tasks(|ids| ids.len() == 10)?;
         for run in 0..runs {
             let image = if run % 2 == 0 { "web:2" } else { "web:1" };
             let started = Instant::now();
             self.docker(
-                &manager,
+                FIRST_MANAGER,
                 &[
                     "service",
                     "update",
@@ -256,43 +201,24 @@ impl SwarmCluster {
                     "web",
                 ],
             )?;
-            let old_ids: Vec<String> = current_tasks.iter().map(|task| task.id.clone()).collect();
-            current_tasks = self.wait_for_tasks(&manager, |tasks| {
-                tasks.iter().filter(|task| !old_ids.contains(&task.id)).count() == 10
+            current_ids = self.wait_for_tasks(|ids| {
+                ids.iter().filter(|id| !current_ids.contains(id)).count() == 10
             })?;
             report.add_sample(BenchScenario::RollingUpdate, Orchestrator::Swarm, started.elapsed());
             wait_until("the completion of the update", || {
-                let service = self.api_get(&manager, "/services/web")?;
+                let service = self.api_get(FIRST_MANAGER, "/services/web")?;
                 Ok(service["UpdateStatus"]["State"] == "completed")
             })?;
         }
-        self.docker(&manager, &["service", "rm", "web"])?;
-        wait_until("the service's containers to end", || {
-            Ok(self.nodes(NodeRole::Worker)?.iter().all(|(node, _)| {
-                self.api_get(node, "/containers/json")
-                    .is_ok_and(|list| list.as_array().is_some_and(Vec::is_empty))
-            }))
-        })
+        remove_web_and_wait(self)
     }
 
     fn measure_worker_loss(&self, report: &mut BenchReport) -> Result<()> {
-        let manager = self.available_manager()?;
-        let tasks = self.wait_for_tasks(&manager, |tasks| tasks.len() == 2)?;
-        let victim = tasks[0].node.clone();
-        let node = self.node_name(&manager, &victim)?;
-        let started = Instant::now();
-        self.lab.kill(&node)?;
-        self.wait_for_tasks(&manager, |tasks| {
-            tasks.iter().filter(|task| task.node != victim).count() >= 2
-        })?;
-        report.add_sample(
-            BenchScenario::WorkerLossToReplaced,
-            Orchestrator::Swarm,
-            started.elapsed(),
-        );
-        self.lab.start(&node)?;
+        let victim = scenarios::measure_worker_loss(self, report)?;
+        self.cluster.lab.start(&victim)?;
         wait_until("the worker's return", || {
-            Ok(self.api_get(&manager, &format!("/nodes/{victim}"))?["Status"]["State"] == "ready")
+            let node = self.api_get(FIRST_MANAGER, &format!("/nodes/{victim}"))?;
+            Ok(node["Status"]["State"] == "ready")
         })
     }
 
@@ -308,7 +234,7 @@ impl SwarmCluster {
             managers.iter().map(|(name, _)| name.as_str()).filter(|name| *name != leader).collect();
         let label = format!("bench.run={run}");
         let started = Instant::now();
-        self.lab.kill(leader)?;
+        self.cluster.lab.kill(leader)?;
         wait_until("the first write", || {
             let write = |node: &&str| {
                 self.docker(node, &["node", "update", "--label-add", &label, "worker-1"]).is_ok()
@@ -316,7 +242,7 @@ impl SwarmCluster {
             Ok(followers.iter().any(write))
         })?;
         report.add_sample(BenchScenario::LeaderLossToWrite, Orchestrator::Swarm, started.elapsed());
-        self.lab.start(leader)?;
+        self.cluster.lab.start(leader)?;
         wait_until("all managers to be reachable", || {
             let Ok(response) = self.api_get(followers[0], "/nodes") else { return Ok(false) };
             let nodes = response.as_array().map(Vec::as_slice).unwrap_or_default();
@@ -325,16 +251,4 @@ impl SwarmCluster {
             Ok(reachable.count() == managers.len())
         })
     }
-}
-
-fn wait_until(description: &str, mut condition: impl FnMut() -> Result<bool>) -> Result<()> {
-    let started = Instant::now();
-    while !condition()? {
-        ensure!(
-            started.elapsed() < WAIT_TIMEOUT,
-            "{description} did not happen within {WAIT_TIMEOUT:?}"
-        );
-        std::thread::sleep(POLL_INTERVAL);
-    }
-    Ok(())
 }

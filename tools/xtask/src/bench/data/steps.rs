@@ -9,12 +9,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::data::{AckedRow, SftpServer, longest_write_gap};
 
+use super::super::report::median_f64;
 use super::database::{BenchDatabase, ensure_no_rows_lost, missing_rows, wait_for_new_rows};
 
 /// Delay between inserts while another operation is measured.
 const INSERT_DELAY: Duration = Duration::from_millis(2);
 /// Interval at which changes are replicated to the second copy.
 const REPLICATION_INTERVAL: Duration = Duration::from_secs(10);
+
+const IDLE_WINDOW: Duration = Duration::from_secs(30);
+const IDLE_WINDOW_COUNT: usize = 15;
 
 /// The results. Each row has the name of a measurement, its result and its target.
 #[derive(Default)]
@@ -54,7 +58,7 @@ pub(super) fn measure_all(
     let [_, secondary, _] = db.nodes_by_role()?;
     let move_downtime = measure_downtime(db, &format!("volume move db/1 {secondary}"))?;
     table.add("stop in a move to the second copy", move_downtime, "restart + 3 s");
-    table.add("idle traffic", measure_idle_traffic(db, window)?, "one message in 10 s");
+    table.add("idle traffic", measure_idle_traffic(db)?, "10 KB in 30 s");
 
     measure_backups(db, table)?;
     table.add("rollback with data, until it answers", measure_rollback(db)?, "20 s");
@@ -96,13 +100,10 @@ fn measure_downtime(db: &BenchDatabase<'_>, command: &str) -> Result<String> {
     Ok(format!("{:.2?} of {elapsed:.1?}", longest_write_gap(&writer.rows(), started)))
 }
 
-/// Measures the idle traffic that the secondary receives from the primary and, for comparison, from a worker that has
-/// no copy of the volume.
-fn measure_idle_traffic(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
-    let [primary, secondary, unrelated] = db.nodes_by_role()?;
-    db.query("VACUUM ANALYZE ledger; CHECKPOINT")?;
-    // PostgreSQL logs its running transactions once more, 15 s after the last transaction.
-    sleep(3 * REPLICATION_INTERVAL);
+/// Measures all traffic from the primary to the secondary while the database has no clients. PostgreSQL continues to
+/// write for minutes after its last client, for autovacuum and the next checkpoint, so several windows are measured.
+fn measure_idle_traffic(db: &BenchDatabase<'_>) -> Result<String> {
+    let [primary, secondary, _] = db.nodes_by_role()?;
     let nft = |command: &str| -> Result<String> {
         let output = db.cluster.lab.exec_output(&secondary, &["nft", command])?;
         ensure!(
@@ -113,21 +114,24 @@ fn measure_idle_traffic(db: &BenchDatabase<'_>, window: Duration) -> Result<Stri
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let workers: BTreeMap<_, _> = db.cluster.workers()?.into_iter().collect();
-    let (primary, unrelated) = (workers[&primary], workers[&unrelated]);
-    nft(&format!(
-        "add table ip bench; add chain ip bench counted {{ type filter hook prerouting priority -400; }}; \
-         add rule ip bench counted ip saddr {primary} counter; add rule ip bench counted ip saddr {unrelated} counter"
-    ))?;
-    sleep(window);
-    let listing = nft("list table ip bench")?;
-    nft("delete table ip bench")?;
-    let counters = listing.lines().filter_map(|line| {
-        let (packets, bytes) = line.split_once("counter packets ")?.1.split_once(" bytes ")?;
-        Some(format!("{packets} packets, {bytes} bytes"))
-    });
-    let [from_primary, from_unrelated] = <[String; 2]>::try_from(counters.collect::<Vec<_>>())
-        .map_err(|found| anyhow::anyhow!("two counters were expected: {found:?}"))?;
-    Ok(format!("in {window:?} {from_primary} from the home; {from_unrelated} from another worker"))
+    let primary = workers[&primary];
+    let mut kilobytes = Vec::new();
+    for _ in 0..IDLE_WINDOW_COUNT {
+        nft(&format!(
+            "add table ip bench; add chain ip bench counted {{ type filter hook prerouting priority -400; }}; \
+             add rule ip bench counted ip saddr {primary} counter"
+        ))?;
+        sleep(IDLE_WINDOW);
+        let listing = nft("list table ip bench")?;
+        nft("delete table ip bench")?;
+        let bytes = listing.split_whitespace().skip_while(|word| *word != "bytes").nth(1);
+        kilobytes.push(bytes.context("nft listed no counter")?.parse::<f64>()? / 1000.0);
+    }
+    let median = median_f64(kilobytes.iter().copied());
+    let mean = kilobytes.iter().sum::<f64>() / IDLE_WINDOW_COUNT as f64;
+    Ok(format!(
+        "KB in {IDLE_WINDOW:?}: median {median:.1}, mean {mean:.1}, in order {kilobytes:.1?}"
+    ))
 }
 
 /// Measures backup and restore over SFTP. The SFTP server shares this host's CPUs and disk.

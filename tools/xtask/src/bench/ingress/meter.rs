@@ -1,6 +1,5 @@
 //! Measures the CPU time and memory of one proxy's processes only.
 
-use std::fs;
 use std::thread;
 use std::time::Duration;
 
@@ -8,6 +7,8 @@ use anyhow::{Context, Result, anyhow, ensure};
 use cluster_lab::NodeProcess;
 use nix::time::ClockId;
 use nix::unistd::Pid;
+
+use crate::bench::idle::memory_kib;
 
 const PROCESS_EXITED: &str = "a process of the proxy has exited";
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -62,10 +63,6 @@ impl ProxyMeter {
 }
 
 fn sum_smaps_field(pids: &[i32], field: &str) -> Result<f64> {
-    let field_of = |pid: &i32| {
-        let text = fs::read_to_string(format!("/proc/{pid}/smaps_rollup")).ok()?;
-        let line = text.lines().find_map(|line| line.strip_prefix(field))?;
-        line.split_ascii_whitespace().next()?.parse::<f64>().ok()
-    };
-    pids.iter().map(field_of).sum::<Option<f64>>().context(PROCESS_EXITED)
+    let total = pids.iter().map(|pid| memory_kib(*pid, field)).sum::<Option<u64>>();
+    Ok(total.context(PROCESS_EXITED)? as f64)
 }

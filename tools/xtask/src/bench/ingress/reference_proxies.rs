@@ -1,5 +1,5 @@
 //! Runs nginx, HAProxy and Caddy on the worker that clients connect to. They are configured like our ingress: the same
-//! certificate, an access log, `X-Forwarded` headers, keep-alive connections to the task, and no buffering of bodies.
+//! certificate and number of threads, an access log, `X-Forwarded` headers, keep-alive connections to the task, and no buffering of bodies.
 
 use std::fs::{self, File};
 use std::process::{Command, Stdio};
@@ -23,7 +23,7 @@ struct ReferenceProxy {
     /// The name of the binary, and of its Debian package.
     binary: &'static str,
     arguments: &'static str,
-    /// Configuration template with the placeholders FOLDER, TASK, CLEAR_PORT and TLS_PORT.
+    /// Configuration template with the placeholders FOLDER, TASK, THREADS, CLEAR_PORT and TLS_PORT.
     config: &'static str,
 }
 
@@ -49,7 +49,7 @@ const REFERENCE_PROXIES: [ReferenceProxy; 3] = [
 ];
 
 const NGINX_CONFIG: &str = "
-daemon off; user root; worker_processes auto; pid FOLDER/nginx.pid;
+daemon off; user root; worker_processes THREADS; pid FOLDER/nginx.pid;
 events { worker_connections 1000; }
 http {
     access_log FOLDER/nginx.log combined buffer=64k flush=1s;
@@ -82,6 +82,7 @@ http {
 const HAPROXY_CONFIG: &str = "
 global
     maxconn 1000
+    nbthread THREADS
     log stdout format raw local0
 listen site
     mode http
@@ -151,7 +152,8 @@ impl ReferenceProxy {
     fn start(&self, site: &BenchSite, http_port: u16, tls_port: u16) -> Result<ProxyEndpoint> {
         let lab = &site.cluster.lab;
         let config = site.file(&format!("{}.conf", self.binary));
-        let text = self.config.replace("TASK", TASK_VETH_IP);
+        let threads = ingress_threads().to_string();
+        let text = self.config.replace("TASK", TASK_VETH_IP).replace("THREADS", &threads);
         let text = text.replace("CLEAR_PORT", &http_port.to_string());
         let text = text.replace("TLS_PORT", &tls_port.to_string());
         fs::write(&config, text.replace("FOLDER", &lab.dir().to_string_lossy()))?;
@@ -160,7 +162,7 @@ impl ReferenceProxy {
         let mut command = lab.command(ENTRY_WORKER, &argv)?;
         let [stdout_path, stderr_path] =
             ["out", "err"].map(|extension| config.with_extension(extension));
-        command.arg(&config).stdin(Stdio::null());
+        command.arg(&config).env("GOMAXPROCS", threads).stdin(Stdio::null());
         command.envs(["XDG_CONFIG_HOME", "XDG_DATA_HOME"].map(|name| (name, lab.dir())));
         let mut child = command
             .stdout(File::create(stdout_path)?)
@@ -181,6 +183,11 @@ impl ReferenceProxy {
             meter: ProxyMeter::new(&processes, &[])?,
         })
     }
+}
+
+/// Returns the number of threads that our ingress has on this host (see `runtime_threads` in the crate `network`).
+fn ingress_threads() -> usize {
+    (thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, 4)
 }
 
 fn create_veth_pair(site: &BenchSite) -> Result<()> {
