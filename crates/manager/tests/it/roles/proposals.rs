@@ -144,20 +144,21 @@ async fn random_series_of_a_proposer_change_only_what_an_approver_saw() {
 
         // The proposal may be missing, closed, or outdated by an earlier approval.
         let number = random.random_range(newest.max(4) - 3..=newest);
-        let Ok(shown) = admin.get_proposal(control::GetProposalRequest { number }).await else {
+        let Ok(preview) = admin.get_proposal(control::GetProposalRequest { number }).await else {
             continue;
         };
-        let shown = shown.into_inner();
+        let preview = preview.into_inner();
         let is_approved =
-            decide(&mut admin, number, Decision::Approve, &shown.disruptions).await.is_ok();
+            decide(&mut admin, number, Decision::Approve, &preview.disruptions).await.is_ok();
         let after = stored_objects(&mut admin).await;
         for object in before
             .keys()
             .chain(after.keys())
             .filter(|object| before.get(*object) != after.get(*object))
         {
-            let was_shown = shown.differences.iter().any(|difference| difference.object == *object);
-            assert!(is_approved && was_shown, "{object} has changed: {shown:?}");
+            let is_in_preview =
+                preview.differences.iter().any(|difference| difference.object == *object);
+            assert!(is_approved && is_in_preview, "{object} has changed: {preview:?}");
         }
         approved += u32::from(after != before);
         before = after;
