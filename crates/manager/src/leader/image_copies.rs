@@ -16,7 +16,7 @@ use cluster_pb::dispatcher::v1::{ImageRequest, Logins};
 use cluster_planner::image_copies::{self, CurrentImage};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 
 use crate::context::ManagerContext;
 use crate::dispatch::images::login_for;
@@ -52,13 +52,14 @@ struct ImageProgress {
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut progress = BTreeMap::<String, ImageProgress>::new();
     let mut prefetches = FuturesUnordered::new();
-    let mut tick = tokio::time::interval(SCAN_INTERVAL);
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut next_tick = Instant::now();
     // A scan is repeated only if the state has changed, a prefetch has ended, or a delay has passed.
     let (mut scanned_index, mut rescan_at) = (None, Instant::now());
     loop {
         tokio::select! {
-            now = tick.tick() => {
+            () = tokio::time::sleep_until(next_tick) => {
+                let now = Instant::now();
+                next_tick = context.clock.next_tick(SCAN_INTERVAL);
                 let view = context.raft.view();
                 if scanned_index.replace(view.applied_index) == Some(view.applied_index) && now < rescan_at {
                     continue;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use tokio::process::Command;
 use tokio::sync::watch;
-use tokio::time::{Instant, interval_at, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::messages::{IngressKind, IngressReply, IngressRequest, IngressSettings};
@@ -34,6 +34,8 @@ use crate::node::{Node, description};
 
 /// Interval between retries if a port is in use or the process fails to start.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between checks of the ports while they are open and the process is stable.
+const HEALTHY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Minimum time between two starts of the process.
 const MIN_RESTART_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of exits, each within `STABLE_UPTIME` of the start, that count as a crash loop. A crash loop is reported and
@@ -184,46 +186,56 @@ impl IngressSupervisor {
         // Send the full config first, not a delta: a process that was already running may have a newer config than the
         // one from disk or from a lagging manager.
         let mut is_synced = false;
-        let mut port_check = interval_at(started + RETRY_INTERVAL, RETRY_INTERVAL);
-        port_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut check_ports_at = started + RETRY_INTERVAL;
         loop {
             self.acknowledge_generation();
             tokio::select! {
-                            () = process.exited() => return self.record_exit(started).await,
-                            _ = port_check.tick() => {
-                                let before = self.ports.listening_ports();
-                                let error = self.ports.open_missing();
-                                if self.ports.listening_ports() != before {
-                                    return Ok(());
-                                }
-                                if started.elapsed() >= STABLE_UPTIME {
-                                    self.early_exits = 0;
-                                }
-                                if self.early_exits < CRASH_LOOP_EXITS {
-                                    self.report_error(error);
-                                }
-                            }
-                            () = self.wait_for_change() => {
-                                let Some(latest) = self.next_snapshot() else { return Ok(()) };
-                                let changes = if is_synced {
-            latest.changes_since(&sent)
+                () = process.exited() => return self.record_exit(started).await,
+                () = sleep_until(check_ports_at) => {
+                    let Some(delay) = self.check_ports(started) else { return Ok(()) };
+                    check_ports_at = Instant::now() + delay;
+                    continue;
+                }
+                () = self.wait_for_change() => {}
+            }
+            let Some(latest) = self.next_snapshot() else { return Ok(()) };
+            let changes = if is_synced {
+                latest.changes_since(&sent)
             } else {
-            latest.full_config().into_changes()
+                latest.full_config().into_changes()
             };
-                                is_synced = self.routes_from_manager;
-                                for change in changes {
-                                    let replies = process.apply_and_broadcast(IngressRequest::Change(change)).await;
-                                    is_synced &= !replies.iter().any(|reply| matches!(reply, IngressReply::StaleVersion));
-                                }
-                                if latest.has_no_routes() {
-                                    self.drain(&process).await;
-                                    return Ok(());
-                                }
-                                autoscaled.send_replace(latest.autoscaled_services());
-                                sent = latest;
-                            }
-                        }
+            is_synced = self.routes_from_manager;
+            for change in changes {
+                let replies = process.apply_and_broadcast(IngressRequest::Change(change)).await;
+                is_synced &=
+                    !replies.iter().any(|reply| matches!(reply, IngressReply::StaleVersion));
+            }
+            if latest.has_no_routes() {
+                self.drain(&process).await;
+                return Ok(());
+            }
+            autoscaled.send_replace(latest.autoscaled_services());
+            sent = latest;
         }
+    }
+
+    /// Opens missing ports, and returns the delay until the next check. Returns `None` if the process, which has run
+    /// since `started`, must be replaced to get other sockets.
+    fn check_ports(&mut self, started: Instant) -> Option<Duration> {
+        let before = self.ports.listening_ports();
+        let error = self.ports.open_missing();
+        if self.ports.listening_ports() != before {
+            return None;
+        }
+        let is_stable = started.elapsed() >= STABLE_UPTIME;
+        if is_stable {
+            self.early_exits = 0;
+        }
+        let is_healthy = is_stable && error.is_empty();
+        if self.early_exits < CRASH_LOOP_EXITS {
+            self.report_error(error);
+        }
+        Some(if is_healthy { HEALTHY_CHECK_INTERVAL } else { RETRY_INTERVAL })
     }
 
     /// Frees the ports immediately, and waits for in-flight requests to finish, unless routes are added again first.

@@ -33,6 +33,8 @@ use crate::unwind::blocking;
 
 /// Interval between checks of a volume's free space.
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Replaces [`SPACE_POLL_INTERVAL`] while this node has no copy to check.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// After a base was evicted to free space, no round runs for this long, so that the task can use the space.
 const EVICTION_COOLDOWN: Duration = Duration::from_secs(30);
 /// Lifetime of an unused base. It covers the time between the transfers of a volume move, or until a former primary is
@@ -215,6 +217,9 @@ impl Primaries {
                     let primaries = sizes.iter().filter_map(|part| decode_required_copy(&part.copy).ok());
                     let mut copies: Vec<PathBuf> = lock(&self.bases.0).keys().cloned().collect();
                     copies.extend(primaries.map(|copy_dir| self.volumes.node.dirs.copy_dir(&copy_dir)));
+                    if copies.is_empty() {
+                        tick.reset_after(IDLE_POLL_INTERVAL);
+                    }
                     for copy_dir in copies {
                         if busy.insert(copy_dir.clone()) {
                             checks.push(self.check_copy(copy_dir));
