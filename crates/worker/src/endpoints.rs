@@ -280,15 +280,19 @@ impl EndpointReconciler {
     }
 
     async fn update_networks(&self, network: &dyn NetworkDriver, on_applied: impl Fn(u64)) {
-        let (mut desired, mut applied_networks) = (self.desired.subscribe(), Arc::default());
+        let (mut desired, mut applied_networks) = (self.desired.subscribe(), Some(Arc::default()));
         loop {
             let EndpointTable { endpoints, networks, .. } = desired.borrow_and_update().clone();
-            if networks == applied_networks || network.apply_networks(&networks).await {
-                applied_networks = networks;
+            if applied_networks.as_ref() == Some(&networks)
+                || network.apply_networks(&networks).await
+            {
+                applied_networks = Some(networks);
                 on_applied(endpoints.version);
                 // `self` holds the sender, so the channel stays open.
                 let _ = desired.changed().await;
             } else {
+                // The router may hold a part of the failed table, so even the previous table must be applied again.
+                applied_networks = None;
                 let _ = tokio::time::timeout(RETRY_DELAY, desired.changed()).await;
             }
         }

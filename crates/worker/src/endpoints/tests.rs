@@ -125,8 +125,17 @@ fn names_of_removed_services_survive_a_restart() {
     }
 }
 
-/// A network driver that applies one table for each permit.
+/// A network driver that takes one permit for each table, and fails to apply a table with the network `invalid`.
 struct BlockedNetwork(tokio::sync::Semaphore);
+
+/// Returns a table that has one network.
+fn table_with_network(version: u64, network_id: &str) -> EndpointTable {
+    let networks = vec![pb::Network { network_id: network_id.into(), ..Default::default() }];
+    let pool = "10.192.0.0/10".to_owned();
+    let networks = Some(pb::Networks { pool, networks, ..Default::default() });
+    let message = pb::Endpoints { version, full: true, networks, ..Default::default() };
+    EndpointsReceiver::default().accept(message).unwrap().unwrap()
+}
 
 #[async_trait::async_trait]
 impl NetworkDriver for BlockedNetwork {
@@ -150,8 +159,9 @@ impl NetworkDriver for BlockedNetwork {
         Ok(HashMap::new())
     }
 
-    async fn apply_networks(&self, _: &Arc<NetworkTable>) -> bool {
-        self.0.acquire().await.map(|permit| permit.forget()).is_ok()
+    async fn apply_networks(&self, table: &Arc<NetworkTable>) -> bool {
+        self.0.acquire().await.unwrap().forget();
+        !table.networks.contains_key("invalid")
     }
 }
 
@@ -163,11 +173,7 @@ async fn busy_router_delays_the_acknowledgement_but_not_the_load_balancers() {
     let network = Arc::new(BlockedNetwork(tokio::sync::Semaphore::new(0)));
     let scenario = async {
         for version in [1, 2] {
-            let networks = vec![pb::Network { network_id: "n".into(), ..Default::default() }];
-            let pool = "10.192.0.0/10".to_owned();
-            let networks = Some(pb::Networks { pool, networks, ..Default::default() });
-            let message = pb::Endpoints { version, full: true, networks, ..Default::default() };
-            reconciler.set_desired(EndpointsReceiver::default().accept(message).unwrap().unwrap());
+            reconciler.set_desired(table_with_network(version, "n"));
             while balancers.endpoints().version < version {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
@@ -181,4 +187,16 @@ async fn busy_router_delays_the_acknowledgement_but_not_the_load_balancers() {
         () = reconciler.run(balancers.clone(), network.clone(), dir.path().join("endpoints")) => unreachable!(),
         finished = tokio::time::timeout(Duration::from_secs(60), scenario) => finished.unwrap(),
     }
+}
+
+#[tokio::test]
+async fn previous_table_is_applied_again_after_a_failure() {
+    let (reconciler, network) =
+        (EndpointReconciler::default(), BlockedNetwork(tokio::sync::Semaphore::new(3)));
+    let mut updates = std::pin::pin!(reconciler.update_networks(&network, |_| {}));
+    for (version, id) in [(1, "n"), (2, "invalid"), (3, "n")] {
+        reconciler.set_desired(table_with_network(version, id));
+        assert!(futures::FutureExt::now_or_never(&mut updates).is_none());
+    }
+    assert_eq!(network.0.available_permits(), 0);
 }
