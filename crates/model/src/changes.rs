@@ -40,6 +40,11 @@ pub struct TaskChange {
 }
 
 impl State {
+    /// Returns the nodes that were added, changed or removed since an earlier snapshot of the same cluster.
+    pub fn nodes_changed_since<'a>(&'a self, since: &'a State) -> impl Iterator<Item = NodeId> {
+        since.tables.nodes.diff(&self.tables.nodes).map(|item| *diff_key(&item))
+    }
+
     /// Returns the changes since an earlier snapshot of the same cluster.
     pub fn changes(&self, since: &State) -> StateDiff {
         let (old, new) = (&since.tables, &self.tables);
@@ -64,7 +69,7 @@ impl State {
             logins: logins_fingerprint(old) != logins_fingerprint(new),
             volumes,
             discards: !self.has_same_discards(since),
-            nodes: old.nodes.diff(&new.nodes).map(|item| *diff_key(&item)).collect(),
+            nodes: self.nodes_changed_since(since).collect(),
             services: old.services.diff(&new.services).map(|item| *diff_key(&item)).collect(),
             tasks,
         }

@@ -27,6 +27,15 @@ pub use range::{AddressRange, ParseRangeError};
 /// The network of services that do not specify a network.
 pub const DEFAULT_NETWORK: &str = "default";
 
+/// A network with this label set to `true` lets routes reach its tasks on other nodes without encryption. A network that
+/// is merely unencrypted does not, because 0.3.0 encrypted these requests in every network.
+pub const UNENCRYPTED_ROUTES_LABEL: &str = "cluster.unencrypted-routes";
+
+/// Whether a network's labels opt in with [`UNENCRYPTED_ROUTES_LABEL`].
+pub fn has_unencrypted_routes(labels: &BTreeMap<String, String>) -> bool {
+    labels.get(UNENCRYPTED_ROUTES_LABEL).is_some_and(|value| value == "true")
+}
+
 /// Whether a name is one of Docker's network modes (`none`, `host`, `service:NAME`) rather than a cluster network.
 pub fn is_reserved(name: &str) -> bool {
     [NO_NETWORK, HOST_NETWORK].contains(&name) || parse_service_network(name).is_some()

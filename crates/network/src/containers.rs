@@ -80,6 +80,10 @@ impl ContainerDialer {
         Ok(socket)
     }
 
+    pub(crate) fn router(&self) -> Option<&RouterSockets> {
+        self.router.as_ref().map(|(_, router)| router)
+    }
+
     fn router_for(&self, address: SocketAddr) -> Option<&RouterSockets> {
         let (bridge_subnet, router) = self.router.as_ref()?;
         match address.ip() {

@@ -7,12 +7,14 @@
 //! elsewhere.
 //!
 //! Ingress is the HTTP proxy that serves *routes*, which map host names to services. It selects tasks itself and
-//! reaches them through a Unix socket ([`TaskStream`]).
+//! reaches them through a Unix socket ([`TaskStream`]). Where a task's network allows it, ingress reaches a remote
+//! task without the relay (`bypass.rs`).
 //!
 //! Guarantees: once [`Mesh::apply`] has returned, no new connection from a client or another worker goes to a backend
 //! that is missing from the snapshot. Established connections continue until they close, their container is removed
 //! ([`Mesh::unregister_container`]) or their node is lost.
 
+mod bypass;
 mod client_info;
 mod config;
 mod core;
@@ -164,6 +166,7 @@ impl Mesh {
                 .map(|socket| ingress_guard.take().unwrap_or_else(|| ingress::start(core, socket)));
         }
         core.pools.sync_nodes(core, &nodes);
+        core.bypass.update(&snapshot.bypass, &nodes);
         core.wait_until(|table| !table.has_stale_dials()).await;
         core.version.send_replace(snapshot.version);
         snapshot.version

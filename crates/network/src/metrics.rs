@@ -23,6 +23,8 @@ cluster_daemon::metrics! {
     PEER_REQUESTS: Counter "cluster_mesh_peer_requests_total" ["result"];
     /// Connections to tasks that this node's ingress asked for, served or refused.
     INGRESS_CONNECTIONS: Counter "cluster_mesh_ingress_connections_total" ["result"];
+    /// Connections from this node's ingress to a remote task without the relay, established or failed.
+    BYPASS_CONNECTIONS: Counter "cluster_mesh_bypass_connections_total" ["result"];
     /// Bytes from clients to tasks (in) and back (out). A TCP connection's bytes count once it has closed cleanly.
     BYTES: Counter "cluster_mesh_bytes_total" ["direction"];
 }

@@ -56,6 +56,7 @@
 //! cluster's prefix ([`Ipv6Prefix`](crate::Ipv6Prefix)). Only the uplink is limited to IPv4.
 
 mod batch;
+mod bypass_scope;
 mod desired_state;
 pub mod direct;
 mod egress;
@@ -88,6 +89,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+pub use bypass_scope::{BypassScope, BypassSubnet};
 pub use desired_state::{
     DesiredRouterState, RouterNetwork, RouterNode, RouterStateError, RouterTask,
 };
@@ -140,6 +142,11 @@ const BLACKHOLE_TABLE: u8 = 102;
 /// Routing table and mark that deliver replies locally to transparent sockets, which are bound to a client's address.
 const TRANSPARENT_TABLE: u8 = 101;
 const TRANSPARENT_MARK: u32 = 2;
+/// Marks the listening sockets that admit the ingress of other nodes to a task's port (see
+/// [`RouterSockets::permit_ingress`]). A task of an encrypted network has its own mark, which admits only encrypted
+/// connections.
+const UNENCRYPTED_PERMIT_MARK: u32 = 5;
+const ENCRYPTED_PERMIT_MARK: u32 = 6;
 /// Marks outgoing packets whose destination was translated (DNAT). The mark is set after routing. Before Linux 5.16 it
 /// stays on the encapsulated packet, which the host's firewall and routing rules then see. The value is therefore one
 /// that no other program is likely to use.

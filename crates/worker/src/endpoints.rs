@@ -148,7 +148,9 @@ impl EndpointsReceiver {
             }
         }
         let (version, serves_routes) = (message.version, !self.routes.services.is_empty());
-        let endpoints = Arc::new(Endpoints { version, ports, newer_ports, routed, serves_routes });
+        let bypass = self.networks.bypass_scope();
+        let endpoints =
+            Arc::new(Endpoints { version, ports, newer_ports, routed, serves_routes, bypass });
         let (networks, routes) = (self.networks.clone(), Some(self.routes.clone()));
         Ok(Some(EndpointTable { endpoints, networks, routes }))
     }

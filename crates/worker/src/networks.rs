@@ -5,6 +5,7 @@ mod removed;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use cluster_network::router::{BypassScope, BypassSubnet};
 use cluster_pb::dispatcher::v1 as pb;
 use serde::{Deserialize, Serialize};
 
@@ -33,9 +34,12 @@ pub struct ClusterNetwork {
     /// The network's IPv6 prefix; empty if it has no IPv6.
     #[serde(default)]
     pub ipv6_prefix: String,
+    /// Whether ingress may reach the network's tasks on other nodes without the TLS relay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub allows_bypass: bool,
 }
 
-/// A node to which address blocks are allocated.
+/// A node with which this node's router exchanges packets.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkNode {
     pub address: IpAddr,
@@ -44,6 +48,8 @@ pub struct NetworkNode {
     pub blocks: Vec<String>,
     /// The node's WireGuard public key; empty if the node does not take part in encrypted networks.
     pub public_key: String,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_kernel_wireguard: bool,
 }
 
 /// A service that is discoverable by DNS name.
@@ -92,21 +98,55 @@ impl NetworkTable {
         *self == Self::default()
     }
 
+    /// Returns the bypass scope. The router and the load balancers must get the same one.
+    pub fn bypass_scope(&self) -> BypassScope {
+        let subnets = self.networks.values().flat_map(|network| {
+            let ClusterNetwork { encrypted, allows_bypass, .. } = *network;
+            let subnets = network.subnets.iter().filter_map(|subnet| subnet.parse().ok());
+            subnets.map(move |subnet| BypassSubnet { subnet, encrypted, allows_bypass })
+        });
+        let nodes = self.nodes.iter().map(|(id, node)| (id.as_str(), node.has_kernel_wireguard));
+        BypassScope::new(subnets.collect(), nodes)
+    }
+
     /// Applies an update from a manager. Idempotent.
     pub fn apply(&mut self, update: pb::Networks) -> Result<(), InvalidAddressError> {
         if !update.pool.is_empty() {
             self.pool = update.pool;
             let decode = |network: pb::Network| {
-                let pb::Network { network_id, name, subnets, internal, encrypted, ipv6_prefix } =
-                    network;
-                (network_id, ClusterNetwork { name, subnets, internal, encrypted, ipv6_prefix })
+                let pb::Network {
+                    network_id,
+                    name,
+                    subnets,
+                    internal,
+                    encrypted,
+                    ipv6_prefix,
+                    allows_bypass,
+                } = network;
+                (
+                    network_id,
+                    ClusterNetwork {
+                        name,
+                        subnets,
+                        internal,
+                        encrypted,
+                        ipv6_prefix,
+                        allows_bypass,
+                    },
+                )
             };
             self.networks = update.networks.into_iter().map(decode).collect();
         }
         for node in update.nodes {
-            let pb::NetworkNode { node_id, address, mtu, blocks, public_key } = node;
-            let decoded =
-                NetworkNode { address: parse_address(&address)?, mtu, blocks, public_key };
+            let pb::NetworkNode { node_id, address, mtu, blocks, public_key, has_kernel_wireguard } =
+                node;
+            let decoded = NetworkNode {
+                address: parse_address(&address)?,
+                mtu,
+                blocks,
+                public_key,
+                has_kernel_wireguard,
+            };
             self.nodes.insert(node_id, decoded);
         }
         for id in &update.nodes_gone {

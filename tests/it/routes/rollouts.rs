@@ -96,6 +96,47 @@ fn reinstall_binaries(bin_links: &Path) {
     }
 }
 
+/// The first worker has no task, and so no address block.
+#[test]
+fn bypass_fails_no_request_in_updates_and_restarts() {
+    let cluster = Cluster::up("routes-bypass", 1, 2);
+    let network = ["--encrypted=false", "--label=cluster.unencrypted-routes=true", "front"];
+    cluster.ctl_ok(&[&["network", "create"][..], &network].concat());
+    let options = ["--route", HOST, "--network=front", "--constraint=node.hostname==worker-2"];
+    create_service(
+        &cluster,
+        "web",
+        &[&options[..], &["--replicas=2"], &WAIT_ON_DISCONNECT].concat(),
+    );
+    let wait_for_bypass = || {
+        let list = "nsenter --net=/run/cluster/router ss -Htn state established src 254.0.0.0/8";
+        let list: Vec<&str> = list.split(' ').collect();
+        let mut parallel = 0;
+        until("the first worker has a bypass connection", 2 * SHORT_TIMEOUT, || {
+            // If an attempt timed out, the pool has only relayed connections. More requests at once force new ones.
+            parallel += 10;
+            let urls = format!("https://{HOST}/events?count=2&ms=500&request=[1-{parallel}]");
+            let mut curl =
+                CurlClient::new(&cluster).curl(&["--parallel", "--parallel-max", "300", &urls]);
+            curl.output().expect("curl runs");
+            let sockets = cluster.lab().exec_output("worker-1", &list).expect("ss runs");
+            if sockets.stdout.is_empty() { Err(format!("{sockets:?}")) } else { Ok(()) }
+        });
+    };
+    assert_no_downtime(&cluster, HOST, "an update", || {
+        wait_for_bypass();
+        cluster.ctl_ok(&["service", "update", "--image=web:2", "web"]);
+        wait_for_bypass();
+    });
+    assert_no_downtime(&cluster, HOST, "restarts of the workers", || {
+        for worker in ["worker-1", "worker-2"] {
+            restart_daemon(&cluster, worker, "cluster-worker");
+            wait_for_reconnect(&cluster, worker, "restarted");
+        }
+        wait_for_bypass();
+    });
+}
+
 fn upgrade_worker(cluster: &Cluster, worker: &str) {
     let old = ingress_processes(cluster, worker);
     assert_eq!(old.len(), 1, "{old:?}");

@@ -4,8 +4,8 @@
 //! receives all deltas from a slightly earlier point. Replaying these older deltas is harmless, because the replay ends
 //! at the state of the full set.
 //!
-//! Two consecutive deltas may have the same version, because a volume restore hides tasks from the endpoints without
-//! raising the version.
+//! Two consecutive deltas may have the same version, because it is not raised when a volume restore hides tasks from
+//! the endpoints, or when a node without address blocks changes.
 //!
 //! Traffic is kept low: the version changes only with backends and ports, deltas name individual tasks, and the
 //! batching delay grows by 30 µs for each session. Every worker still receives all services, because subscribing on
@@ -74,7 +74,7 @@ impl EndpointFeed {
 
     /// Whether the state's endpoints differ from the last published endpoints.
     pub fn is_behind(&self, state: &State) -> bool {
-        !state.has_same_endpoints(&lock(&self.published))
+        !has_same_endpoints(&lock(&self.published), state)
     }
 
     /// Broadcasts the delta to this state, if there is one. Returns the number of sessions that it was sent to.
@@ -82,7 +82,7 @@ impl EndpointFeed {
         // The state is replaced even without a delta, so that no old state stays in memory. It is replaced before the
         // delta is sent, so that a session that subscribes too late for the delta gets the changes in its full set.
         let last = std::mem::replace(&mut *lock(&self.published), state.clone());
-        if self.subscriber_count() == 0 || state.has_same_endpoints(&last) {
+        if self.subscriber_count() == 0 || has_same_endpoints(&last, state) {
             return 0;
         }
         let delta = endpoint_delta(&last, state, &state.changes(&last));
@@ -107,6 +107,10 @@ impl EndpointFeed {
             is_higher
         });
     }
+}
+
+fn has_same_endpoints(old: &State, new: &State) -> bool {
+    new.has_same_endpoints(old) && networks::has_same_bypass_nodes(old, new)
 }
 
 /// Computes the delta task by task, so that one changed task in a service of thousands costs one entry.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::endpoint;
 use cluster_model::network::{BlockOwner, Network, ipv6_prefix};
 use cluster_model::spec::EndpointMode;
-use cluster_model::{NodeId, NodeState, ServiceId, State, StateDiff, Task, TaskId};
+use cluster_model::{ClusterVersion, NodeId, NodeState, ServiceId, State, StateDiff, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::volumes::{is_hidden_from_clients, tasks_awaiting_restore};
@@ -18,7 +18,6 @@ pub fn encode_full(state: &State) -> Vec<pb::Networks> {
     if state.network_pool().is_none() {
         return Vec::new();
     }
-    let nodes: BTreeSet<NodeId> = state.networks().flat_map(Network::nodes).collect();
     let mut services: BTreeMap<ServiceId, pb::NetworkService> = state
         .services()
         .filter_map(|service| Some((service.id, service_entry(state, service.id)?)))
@@ -31,7 +30,7 @@ pub fn encode_full(state: &State) -> Vec<pb::Networks> {
         }
     }
     split_into_chunks(pb::Networks {
-        nodes: nodes.into_iter().filter_map(|node| node_entry(state, node)).collect(),
+        nodes: state.nodes().filter_map(|node| node_entry(state, node.id)).collect(),
         services: services.into_values().collect(),
         ..network_definitions(state)
     })
@@ -110,6 +109,26 @@ pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ne
     if delta == pb::Networks::default() { Vec::new() } else { split_into_chunks(delta) }
 }
 
+/// Returns whether workers get the same node entries in both states, given that the endpoints version is the same. That
+/// version does not cover the nodes that are listed only for the bypass.
+pub fn has_same_bypass_nodes(old: &State, new: &State) -> bool {
+    let is_unchanged = |node| node_entry(old, node) == node_entry(new, node);
+    match (has_bypass(old), has_bypass(new)) {
+        (true, true) => new.nodes_changed_since(old).all(is_unchanged),
+        (before, after) => before == after,
+    }
+}
+
+fn has_bypass(state: &State) -> bool {
+    state.networks().any(|network| allows_bypass(state, network))
+}
+
+/// The bypass begins once all managers are upgraded. Otherwise a worker that reconnects to an older manager would
+/// abort its bypass connections.
+fn allows_bypass(state: &State, network: &Network) -> bool {
+    state.version() >= ClusterVersion::V0_4 && network.allows_bypass()
+}
+
 /// Returns the changed tasks, plus all tasks of each service that started or stopped falling back to unhealthy tasks.
 pub fn affected_tasks(
     old: &State,
@@ -132,6 +151,9 @@ pub fn affected_tasks(
 /// Returns the nodes whose address blocks or state changed, and the down nodes that may have lost their last task.
 fn affected_nodes(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().copied().collect();
+    if has_bypass(old) != has_bypass(new) {
+        nodes.extend(new.nodes().map(|node| node.id));
+    }
     for network in new.networks() {
         match old.networks().find(|other| other.id == network.id) {
             Some(other) => nodes.extend(network.nodes_changed_since(other)),
@@ -156,6 +178,7 @@ fn network_definitions(state: &State) -> pb::Networks {
         internal: network.spec.internal,
         encrypted: network.encrypted() == Some(true),
         ipv6_prefix: if network.spec.ipv6 { ipv6_prefix.clone() } else { String::new() },
+        allows_bypass: allows_bypass(state, network),
     };
     pb::Networks {
         pool: state.network_pool().map(|pool| pool.to_string()).unwrap_or_default(),
@@ -164,7 +187,8 @@ fn network_definitions(state: &State) -> pb::Networks {
     }
 }
 
-/// Encodes a node with its address blocks. Returns `None` once the node is down and has no tasks left.
+/// Encodes a node with its address blocks. Returns `None` once the node is down and has no tasks left. A node without
+/// blocks is listed only if its ingress may need replies from the tasks of other nodes.
 fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
     let node = state.node(id)?;
     if node.state == NodeState::Down && state.node_usage(id).tasks == 0 {
@@ -172,18 +196,16 @@ fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
     }
     let blocks = state.networks().flat_map(|network| network.blocks_of(BlockOwner::Node(id)));
     let blocks: Vec<String> = blocks.map(|block| block.to_string()).collect();
-    (!blocks.is_empty()).then(|| pb::NetworkNode {
+    let is_listed = !blocks.is_empty()
+        || (node.state != NodeState::Down && node.has_router() && has_bypass(state));
+    let encryption = node.description.worker.encryption.as_ref();
+    is_listed.then(|| pb::NetworkNode {
         node_id: id.to_string(),
         address: node.description.address.clone(),
         mtu: node.description.worker.mtu.unwrap_or_default(),
         blocks,
-        public_key: node
-            .description
-            .worker
-            .encryption
-            .as_ref()
-            .map(|encryption| encryption.public_key.clone())
-            .unwrap_or_default(),
+        public_key: encryption.map(|encryption| encryption.public_key.clone()).unwrap_or_default(),
+        has_kernel_wireguard: encryption.is_some_and(|encryption| encryption.by_kernel),
     })
 }
 

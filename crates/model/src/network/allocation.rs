@@ -5,7 +5,10 @@ use std::ops::Bound;
 
 use super::block::AddressBlock;
 use super::range::allocate_subrange;
-use super::{AddressRange, BlockOwner, FIRST_BLOCK_PREFIX, LARGEST_BLOCK_PREFIX, Network};
+use super::{
+    AddressRange, BlockOwner, FIRST_BLOCK_PREFIX, LARGEST_BLOCK_PREFIX, Network,
+    has_unencrypted_routes,
+};
 use crate::id::{NodeId, ServiceId, TaskId};
 
 impl Network {
@@ -13,6 +16,13 @@ impl Network {
     /// tasks.
     pub fn encrypted(&self) -> Option<bool> {
         self.encrypted
+    }
+
+    /// Whether ingress may reach this network's tasks on other nodes through the network itself, instead of through the
+    /// workers' TLS relay.
+    pub fn allows_bypass(&self) -> bool {
+        self.encrypted
+            .is_some_and(|encrypted| encrypted || has_unencrypted_routes(&self.spec.labels))
     }
 
     /// Whether no service or task has an address in this network.

@@ -32,6 +32,11 @@ impl Subnet {
     pub(crate) const ROUTER_UPLINK: Subnet =
         Subnet { base: u32::from_be_bytes([169, 254, 2, 0]), prefix_len: 29 };
 
+    /// Creates a subnet of any size. `base` must have no bits beyond the prefix.
+    pub(crate) const fn new(base: Ipv4Addr, prefix_len: u8) -> Self {
+        Subnet { base: base.to_bits(), prefix_len }
+    }
+
     pub fn prefix_len(self) -> u8 {
         self.prefix_len
     }

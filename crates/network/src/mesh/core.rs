@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::bypass::BypassState;
 use super::config::MeshConfig;
 use super::counters::MeshCounters;
 use super::pool::ConnectionPools;
@@ -28,6 +29,7 @@ pub(super) struct MeshCore {
     pub config: MeshConfig,
     pub tls: Arc<dyn MeshTls>,
     pub pools: ConnectionPools,
+    pub bypass: BypassState,
     pub counters: MeshCounters,
     pub stop: CancellationToken,
     /// Cancelled when the mesh stops accepting connections. Established connections continue.
@@ -68,6 +70,7 @@ impl MeshCore {
             config,
             tls,
             pools: ConnectionPools::default(),
+            bypass: BypassState::default(),
             stop_accepting: stop.child_token(),
             stop,
             tracker: TaskTracker::new(),

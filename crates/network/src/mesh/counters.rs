@@ -20,6 +20,8 @@ pub struct MeshCounters {
     pub rejected: Counter,
     pub ingress_served: Counter,
     pub ingress_refused: Counter,
+    pub bypass_established: Counter,
+    pub bypass_failed: Counter,
     pub bytes_in: Counter,
     pub bytes_out: Counter,
 }
@@ -40,6 +42,8 @@ impl MeshCounters {
             rejected: registry.counter(metrics::REJECTED, &[]),
             ingress_served: registry.counter(metrics::INGRESS_CONNECTIONS, &["served"]),
             ingress_refused: registry.counter(metrics::INGRESS_CONNECTIONS, &["refused"]),
+            bypass_established: registry.counter(metrics::BYPASS_CONNECTIONS, &["established"]),
+            bypass_failed: registry.counter(metrics::BYPASS_CONNECTIONS, &["failed"]),
             bytes_in: registry.counter(metrics::BYTES, &["in"]),
             bytes_out: registry.counter(metrics::BYTES, &["out"]),
         }

@@ -1,8 +1,10 @@
-//! Selects a backend for a client and connects to it. Also opens connections for *ingress*, the HTTP proxy, which
-//! selects the task itself.
+//! Selects a backend for a client and connects to it. The module `for_ingress` opens connections for *ingress*, the
+//! HTTP proxy, which selects the task itself.
 //!
 //! No client data is sent before a backend has accepted the connection, so retrying with another backend is always
 //! safe.
+
+mod for_ingress;
 
 use std::collections::HashSet;
 use std::io;
@@ -21,13 +23,14 @@ use super::endpoints::Backend;
 use super::pool::WorkerConnection;
 use super::ports::{PortProtocol, ProtocolPort};
 use super::preamble::{
-    FORMAT_INGRESS, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, PREAMBLE_LEN, Preamble, ReplyStatus,
+    FORMAT_BYPASS, FORMAT_INGRESS, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, Preamble, ReplyStatus,
     UDP_TUNNEL_REQUEST,
 };
 use super::table::{ConnectionOrigin, OutlierId};
 use super::tls::BoxStream;
 use super::udp_tunnel::{TunnelFlow, UdpTunnel};
 use super::{pool, udp};
+pub(super) use for_ingress::{IngressUpstream, connect_for_ingress};
 
 /// A connection to a backend, either directly or through its worker.
 pub(super) enum UpstreamConnection {
@@ -148,10 +151,11 @@ async fn try_backends(
         };
         let dial = async {
             match (port.protocol, remote_node) {
-                (PortProtocol::Tcp, Some(_)) => connect_remote(core, &backend, Some(&client_info))
-                    .await
-                    .map(TcpUpstream::Worker)
-                    .map(UpstreamConnection::Tcp),
+                (PortProtocol::Tcp, Some(_)) => {
+                    let caller = RemoteCaller::Client(client_info);
+                    let reply = connect_remote(core, &backend, caller).await?;
+                    Ok(UpstreamConnection::Tcp(TcpUpstream::Worker(reply.stream)))
+                }
                 (PortProtocol::Udp, Some(_)) => {
                     let flow = open_tunnel_flow(core, &backend, &client_info).await?;
                     Ok(UpstreamConnection::Udp(UdpUpstream::Worker(flow)))
@@ -179,60 +183,6 @@ async fn try_backends(
                     outcome = DialOutcome::TransientFailure;
                 }
             }
-        }
-    }
-}
-
-/// Connects to the task that ingress selected. Fails immediately if the task's node is known to be unresponsive,
-/// because ingress can try other tasks.
-pub(super) async fn connect_for_ingress(
-    core: &Arc<MeshCore>,
-    task_id: &str,
-    port: u16,
-) -> Result<(TcpUpstream, OpenConnection), ReplyStatus> {
-    let backend =
-        core.table().routed_backend(task_id, port).cloned().ok_or(ReplyStatus::Unavailable)?;
-    let remote_node = Some(backend.node_id.as_str()).filter(|id| *id != core.config.node_id);
-    if remote_node.is_some_and(|node| core.table().is_unresponsive(node, Instant::now())) {
-        return Err(ReplyStatus::Unavailable);
-    }
-    let attempt = core
-        .begin_dial(ConnectionOrigin::Ingress(port), task_id, remote_node)
-        .ok_or(ReplyStatus::Unavailable)?;
-    let dial = async {
-        if remote_node.is_none() {
-            let to = core.table().local_addr(task_id, port).ok_or(DialError::NoContainerAddress)?;
-            let connected = connect_container(core, to, &ClientInfo::NODE).await;
-            return connected.map(TcpUpstream::Container).map_err(DialError::Container);
-        }
-        let result = match connect_remote(core, &backend, None).await {
-            // During a handover, the remote node's old mesh process closes newly accepted connections, but its
-            // successor is already listening. Retry once.
-            Err(DialError::WorkerUnresponsive(error))
-                if error.kind() != io::ErrorKind::TimedOut =>
-            {
-                core.counters.retries.add(1);
-                connect_remote(core, &backend, None).await
-            }
-            result => result,
-        };
-        result.map(TcpUpstream::Worker)
-    };
-    let result = tokio::select! {
-        biased;
-        () = attempt.tokens.stop_dialing.cancelled() => return Err(ReplyStatus::Unavailable),
-        () = attempt.tokens.abort.cancelled() => return Err(ReplyStatus::Unavailable),
-        result = dial => result,
-    };
-    match result {
-        Ok(upstream) => Ok((upstream, attempt.into_connection().ok_or(ReplyStatus::Unavailable)?)),
-        Err(failure) => {
-            record_dial_failure(core, &backend, &failure);
-            Err(if failure.is_transient() {
-                ReplyStatus::Unavailable
-            } else {
-                ReplyStatus::Refused
-            })
         }
     }
 }
@@ -294,15 +244,29 @@ async fn connect_local(
     result.map_err(DialError::Container)
 }
 
-/// Connects to a backend through its worker. `client_info` is `None` for ingress connections.
+/// The party for which a connection through another worker is requested.
+#[derive(Clone, Copy)]
+enum RemoteCaller {
+    Client(ClientInfo),
+    Ingress { offers_bypass: bool },
+}
+
+/// A connection on which another worker has accepted a request.
+struct AcceptedRequest {
+    stream: BoxStream,
+    /// Whether the worker accepted the offer of a bypass, and therefore relays no data.
+    is_bypass: bool,
+}
+
+/// Connects to a backend through its worker.
 async fn connect_remote(
     core: &MeshCore,
     backend: &Backend,
-    client_info: Option<&ClientInfo>,
-) -> Result<BoxStream, DialError> {
+    caller: RemoteCaller,
+) -> Result<AcceptedRequest, DialError> {
     if let Some(pooled) = core.pools.take(&backend.node_id) {
         core.counters.pool_hits.add(1);
-        match request_connection(core, backend, pooled, client_info).await {
+        match request_connection(core, backend, pooled, caller).await {
             // The pooled connection may have expired or belonged to the worker's previous process, so this error does
             // not mean that the worker is down.
             Err(DialError::WorkerUnresponsive(error))
@@ -315,48 +279,49 @@ async fn connect_remote(
     }
     core.counters.pool_misses.add(1);
     let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-    request_connection(
-        core,
-        backend,
-        connected.map_err(DialError::WorkerUnresponsive)?,
-        client_info,
-    )
-    .await
+    request_connection(core, backend, connected.map_err(DialError::WorkerUnresponsive)?, caller)
+        .await
 }
 
 async fn request_connection(
     core: &MeshCore,
     backend: &Backend,
     worker_connection: WorkerConnection,
-    client_info: Option<&ClientInfo>,
-) -> Result<BoxStream, DialError> {
+    caller: RemoteCaller,
+) -> Result<AcceptedRequest, DialError> {
     let WorkerConnection { mut stream, max_format } = worker_connection;
-    // A worker without `FORMAT_INGRESS` gets a plain request, which it accepts only if the port is also published.
-    let is_from_ingress = client_info.is_none() && max_format >= FORMAT_INGRESS;
-    let client_info = client_info.copied().filter(|_| max_format >= FORMAT_WITH_CLIENT);
-    let bytes = encode_preamble(core, backend, client_info, is_from_ingress)?;
+    let mut preamble = plain_preamble(core, backend);
+    match caller {
+        RemoteCaller::Client(client_info) => {
+            preamble.client_info = (max_format >= FORMAT_WITH_CLIENT).then_some(client_info);
+        }
+        // A worker without `FORMAT_INGRESS` gets a plain request, which it accepts only if the port is also published.
+        RemoteCaller::Ingress { offers_bypass } => {
+            preamble.is_from_ingress = max_format >= FORMAT_INGRESS;
+            preamble.offers_bypass = offers_bypass && max_format >= FORMAT_BYPASS;
+        }
+    }
+    let bytes = preamble.encode().ok_or(DialError::NoContainerAddress)?;
     let response = pool::send_request(core, &mut stream, &bytes).await;
     match ReplyStatus::decode(response.map_err(DialError::WorkerUnresponsive)?) {
-        Some(ReplyStatus::Connected) => Ok(stream),
+        Some(ReplyStatus::Connected) => Ok(AcceptedRequest { stream, is_bypass: false }),
+        Some(ReplyStatus::Bypass) if preamble.offers_bypass => {
+            Ok(AcceptedRequest { stream, is_bypass: true })
+        }
         Some(status) => Err(DialError::Refused(status)),
         None => Err(DialError::WorkerUnresponsive(io::ErrorKind::InvalidData.into())),
     }
 }
 
-fn encode_preamble(
-    core: &MeshCore,
-    backend: &Backend,
-    client_info: Option<ClientInfo>,
-    is_from_ingress: bool,
-) -> Result<[u8; PREAMBLE_LEN], DialError> {
-    let preamble = Preamble {
+fn plain_preamble(core: &MeshCore, backend: &Backend) -> Preamble {
+    Preamble {
         task_id: backend.task_id.clone(),
         target_port: backend.target_port,
         snapshot_version: *core.version.borrow(),
-        client_info,
-        is_from_ingress,
-    };
-    preamble.encode().ok_or(DialError::NoContainerAddress)
+        client_info: None,
+        is_from_ingress: false,
+        offers_bypass: false,
+    }
 }
 
 /// Opens a flow on the UDP tunnel to the backend's worker, and creates the tunnel if necessary.
@@ -383,7 +348,8 @@ async fn open_tunnel_flow(
             tunnel
         }
     };
-    let preamble = encode_preamble(core, backend, Some(*client_info), false)?;
+    let preamble = Preamble { client_info: Some(*client_info), ..plain_preamble(core, backend) };
+    let preamble = preamble.encode().ok_or(DialError::NoContainerAddress)?;
     tunnel.open_flow(preamble).map_err(DialError::WorkerUnresponsive)
 }
 

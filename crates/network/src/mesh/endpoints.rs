@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 
 use super::ports::{ClientAddressMode, PortProtocol, ProtocolPort};
+use crate::router::BypassScope;
 
 /// A complete snapshot of the cluster's published ports. A port that is not listed is not published.
 ///
@@ -25,6 +26,9 @@ pub struct Endpoints {
     /// Whether ingress runs on this node. If not, only the ingress of other nodes uses `routed`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub serves_routes: bool,
+    /// The connections from ingress to remote tasks that need no relay.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub bypass: BypassScope,
 }
 
 /// One port of a service's tasks, for ingress.
@@ -72,9 +76,15 @@ impl Endpoints {
 
     /// Returns whether both snapshots are equal apart from their versions.
     pub fn has_same_routing(&self, other: &Self) -> bool {
-        let Self { version: _, ports, newer_ports, routed, serves_routes } = self;
-        (ports, newer_ports, routed, serves_routes)
-            == (&other.ports, &other.newer_ports, &other.routed, &other.serves_routes)
+        let Self { version: _, ports, newer_ports, routed, serves_routes, bypass } = self;
+        (ports, newer_ports, routed, serves_routes, bypass)
+            == (
+                &other.ports,
+                &other.newer_ports,
+                &other.routed,
+                &other.serves_routes,
+                &other.bypass,
+            )
     }
 
     /// The target ports that are published for each task.

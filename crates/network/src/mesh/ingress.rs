@@ -1,9 +1,9 @@
 //! The Unix socket on which ingress, the HTTP proxy that serves routes, requests connections to tasks.
 //!
 //! Ingress sends a preamble (a fixed-size request) on this control connection and receives a status byte. With
-//! `Connected` it also receives a data socket, which is connected directly to a local task or relayed to the worker of
-//! a remote task. The task's connection counts as open until ingress closes the control connection. If the mesh closes
-//! the control connection first, the task's connection was aborted.
+//! `Connected` it also receives a data socket, which is connected to the task itself or relayed to the worker of a
+//! remote task. The task's connection counts as open until ingress closes the control connection. If the mesh closes the
+//! control connection first, the task's connection was aborted.
 //!
 //! Ingress parses input from unauthenticated clients and is therefore untrusted: it can reach only the ports of routes,
 //! and cannot choose the source address that tasks see.
@@ -16,22 +16,26 @@ use std::time::Duration;
 
 use cluster_daemon::unix;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
+use socket2::SockRef;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest};
 use tokio::net::{TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::DropGuard;
 
+use super::bypass::{self, BypassLease};
 use super::config::IngressSocket;
 use super::core::{MeshCore, OpenConnection};
-use super::dial::{self, TcpUpstream};
+use super::dial::{self, IngressUpstream};
 use super::preamble::{PREAMBLE_LEN, Preamble, ReplyStatus};
 use super::relay;
 use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Time after ingress closes a connection during which its last bytes may still be sent and the task may close cleanly.
+const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Time after one side has ended a connection during which the last bytes may still arrive and the task may close
+/// cleanly.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Listens until the returned guard is dropped; established connections outlive the guard. The new socket replaces the
@@ -96,10 +100,13 @@ async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> 
     };
     core.counters.ingress_served.add(1);
     match upstream {
-        TcpUpstream::Container(container) => {
+        IngressUpstream::Local(container) => {
             serve_local(core, ingress, container, &connection).await
         }
-        TcpUpstream::Worker(worker) => serve_remote(core, ingress, worker, &connection).await,
+        IngressUpstream::Relayed(worker) => serve_relayed(core, ingress, worker, &connection).await,
+        IngressUpstream::Bypass(task, lease) => {
+            serve_bypass(core, ingress, task, lease, &connection).await
+        }
     }
 }
 
@@ -122,7 +129,51 @@ async fn serve_local(
     container.shutdown(Shutdown::Both)
 }
 
-async fn serve_remote(
+/// Like [`serve_local`], for the socket of a remote task. The lease is closed when ingress is done.
+async fn serve_bypass(
+    core: &MeshCore,
+    mut ingress: UnixStream,
+    task: TcpStream,
+    mut lease: BypassLease,
+    connection: &OpenConnection,
+) -> io::Result<()> {
+    let task = task.into_std()?;
+    send_socket(&ingress, &task).await?;
+    let node_id = lease.task_node().to_owned();
+    let aborted = async {
+        lease.wait_ended(core, connection).await;
+        // The lease's end can overtake the task's last bytes, which take another path.
+        let closed = async {
+            while !relay::has_peer_closed(&task) {
+                sleep(CLOSE_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(LINGER_TIMEOUT, closed).await.is_ok() {
+            // Keep the control connection open, or ingress would mistake the task's EOF for an abort.
+            connection.abort.cancelled().await;
+        }
+    };
+    let is_closed = tokio::select! {
+        _ = ingress.read_u8() => true,
+        () = aborted => false,
+        () = relay::wait_until_dead(&task, bypass::SILENCE_TIMEOUT) => {
+            core.counters.aborted.add(1);
+            bypass::back_off(core, &node_id, &io::ErrorKind::TimedOut.into());
+            false
+        }
+    };
+    drop(ingress);
+    if is_closed && !relay::has_timed_out(&task) {
+        // The shutdown fails if both sides have already closed the connection.
+        let _ = task.shutdown(Shutdown::Both);
+        return lease.close().await;
+    }
+    // Discard the send queue on close, or a request that has failed could still reach the task later.
+    SockRef::from(&task).set_linger(Some(Duration::ZERO))?;
+    task.shutdown(Shutdown::Both)
+}
+
+async fn serve_relayed(
     core: &MeshCore,
     mut ingress: UnixStream,
     worker: BoxStream,

@@ -12,6 +12,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+use super::bypass::BypassGrant;
 use super::client_info::ClientInfo;
 use super::core::{MeshCore, OpenConnection};
 use super::listener::accept_loop;
@@ -75,19 +76,35 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
         Some(PeerRequest::VolumeData) => return volume_data::serve(core, peer_stream).await,
         None => return Ok(()),
     };
-    let (status, connected) = match connect_requested_task(core, &preamble).await {
-        Ok(connected) => (ReplyStatus::Connected, Some(connected)),
-        Err(status) => (status, None),
-    };
-    reply(&mut peer_stream, status as u8).await?;
-    let Some((container, connection)) = connected else {
-        core.counters.peer_refused.add(1);
-        tracing::debug!(task_id = preamble.task_id, ?status, "refused another worker's request");
-        return peer_stream.shutdown().await;
+    let peer_id = peer_stream.client_node_id().map(str::to_owned);
+    let (access, connection) = match access_task(core, &preamble, peer_id.as_deref()).await {
+        Ok(granted) => granted,
+        Err(status) => {
+            reply(&mut peer_stream, status as u8).await?;
+            core.counters.peer_refused.add(1);
+            tracing::debug!(
+                task_id = preamble.task_id,
+                ?status,
+                "refused another worker's request"
+            );
+            return peer_stream.shutdown().await;
+        }
     };
     core.counters.peer_served.add(1);
-    relay::peer_to_container(core, peer_stream, container, &connection).await;
-    Ok(())
+    match access {
+        TaskAccess::Bypass(grant) => grant.serve(core, peer_stream, &connection).await,
+        TaskAccess::Relay(container) => {
+            reply(&mut peer_stream, ReplyStatus::Connected as u8).await?;
+            relay::peer_to_container(core, peer_stream, container, &connection).await;
+            Ok(())
+        }
+    }
+}
+
+/// The way in which another worker reaches a local task.
+enum TaskAccess {
+    Relay(TcpStream),
+    Bypass(BypassGrant),
 }
 
 /// The purpose for which another worker uses a connection.
@@ -139,10 +156,11 @@ pub(super) async fn reply(peer_stream: &mut BoxStream, status: u8) -> io::Result
     peer_stream.flush().await
 }
 
-async fn connect_requested_task(
+async fn access_task(
     core: &Arc<MeshCore>,
     preamble: &Preamble,
-) -> Result<(TcpStream, OpenConnection), ReplyStatus> {
+    peer_id: Option<&str>,
+) -> Result<(TaskAccess, OpenConnection), ReplyStatus> {
     // The other worker may have a newer snapshot that contains a new task.
     core.wait_for_snapshot(preamble.snapshot_version).await;
     let origin = if preamble.is_from_ingress {
@@ -156,12 +174,20 @@ async fn connect_requested_task(
         core.begin_dial(origin, &preamble.task_id, None).ok_or(ReplyStatus::Unavailable)?;
     // Older workers and ingress send no client address.
     let client_info = preamble.client_info.unwrap_or(ClientInfo::NODE);
-    let container = tokio::select! {
+    let open = async {
+        if let Some(peer_id) = peer_id.filter(|_| preamble.offers_bypass)
+            && let Some(grant) = BypassGrant::open(core, peer_id, to).await
+        {
+            return Ok(TaskAccess::Bypass(grant));
+        }
+        dial::connect_container(core, to, &client_info).await.map(TaskAccess::Relay)
+    };
+    let access = tokio::select! {
         biased;
         () = attempt.tokens.stop_dialing.cancelled() => return Err(ReplyStatus::Unavailable),
-        dialed = dial::connect_container(core, to, &client_info) => dialed,
+        opened = open => opened,
     };
-    let container = container.map_err(|error| {
+    let access = access.map_err(|error| {
         if dial::is_refused(&error) {
             ReplyStatus::Refused
         } else {
@@ -170,5 +196,5 @@ async fn connect_requested_task(
         }
     })?;
     let connection = attempt.into_connection().ok_or(ReplyStatus::Unavailable)?;
-    Ok((container, connection))
+    Ok((access, connection))
 }

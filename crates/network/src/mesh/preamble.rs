@@ -10,9 +10,11 @@
 //! | 3 | no task: the connection becomes a UDP tunnel (`udp_tunnel`) |
 //! | 4 | no task: the connection carries volume data to the worker itself |
 //! | 5 | like 1, for ingress (the HTTP proxy): the port belongs to a route, and 0 is the task's default port |
+//! | 6 | like 5, and the sender offers to connect to the task itself (`bypass`) |
 //!
-//! The reply is one status byte. The reply to a ping is the highest format that the other worker supports, or 0 from
-//! releases that support only format 1.
+//! The reply is one status byte. The status `Bypass` is followed by the task's IPv4 address (4 bytes) and port (2, big
+//! endian). The reply to a ping is the highest format that the other worker supports, or 0 from releases that support
+//! only format 1.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -21,7 +23,7 @@ use super::ports::ClientAddressMode;
 
 pub(super) const PREAMBLE_LEN: usize = 80;
 /// The highest format that this release supports.
-pub(super) const MAX_FORMAT: u8 = 5;
+pub(super) const MAX_FORMAT: u8 = 6;
 /// The first format that includes the client's address.
 pub(super) const FORMAT_WITH_CLIENT: u8 = 2;
 /// The format that opens a UDP tunnel.
@@ -30,6 +32,8 @@ pub(super) const FORMAT_UDP_TUNNEL: u8 = 3;
 pub(super) const FORMAT_VOLUME_DATA: u8 = 4;
 /// The format for connections from ingress.
 pub(super) const FORMAT_INGRESS: u8 = 5;
+/// The format for connections from ingress that may bypass the relay.
+pub(super) const FORMAT_BYPASS: u8 = 6;
 
 const MAGIC: &[u8; 4] = b"CMSH";
 const ID_OFFSET: usize = 16;
@@ -67,6 +71,8 @@ pub(super) struct Preamble {
     /// Whether the request is from ingress. It then names no client, because one connection carries the requests of
     /// many clients.
     pub is_from_ingress: bool,
+    /// Whether the sender accepts the reply [`ReplyStatus::Bypass`]. Only a request from ingress can offer this.
+    pub offers_bypass: bool,
 }
 
 /// The status byte that a worker sends in reply to a preamble.
@@ -77,6 +83,8 @@ pub(super) enum ReplyStatus {
     Unavailable = 1,
     /// The container refuses connections.
     Refused = 2,
+    /// The sender may connect to the task itself, for as long as it keeps this connection open.
+    Bypass = 3,
 }
 
 impl Preamble {
@@ -85,6 +93,7 @@ impl Preamble {
         let id = self.task_id.as_bytes();
         let mut bytes = match self.client_info {
             Some(_) => empty_request(FORMAT_WITH_CLIENT),
+            None if self.offers_bypass => empty_request(FORMAT_BYPASS),
             None if self.is_from_ingress => empty_request(FORMAT_INGRESS),
             // Format 1 has the same header as a ping.
             None => PING,
@@ -111,7 +120,7 @@ impl Preamble {
     /// Decodes a preamble. Returns `None` for bytes that `encode` cannot produce.
     pub fn decode(bytes: &[u8; PREAMBLE_LEN]) -> Option<Self> {
         let id_end = match bytes[4] {
-            1 | FORMAT_INGRESS => PREAMBLE_LEN,
+            1 | FORMAT_INGRESS | FORMAT_BYPASS => PREAMBLE_LEN,
             FORMAT_WITH_CLIENT => CLIENT_OFFSET,
             _ => return None,
         };
@@ -132,7 +141,8 @@ impl Preamble {
             target_port: u16::from_be_bytes(bytes[6..8].try_into().ok()?),
             snapshot_version: u64::from_be_bytes(bytes[8..16].try_into().ok()?),
             client_info,
-            is_from_ingress: bytes[4] == FORMAT_INGRESS,
+            is_from_ingress: matches!(bytes[4], FORMAT_INGRESS | FORMAT_BYPASS),
+            offers_bypass: bytes[4] == FORMAT_BYPASS,
         })
     }
 }
@@ -146,9 +156,14 @@ fn decode_client(bytes: &[u8; PREAMBLE_LEN]) -> Option<ClientInfo> {
 
 impl ReplyStatus {
     pub fn decode(byte: u8) -> Option<Self> {
-        [ReplyStatus::Connected, ReplyStatus::Unavailable, ReplyStatus::Refused]
-            .into_iter()
-            .find(|status| *status as u8 == byte)
+        [
+            ReplyStatus::Connected,
+            ReplyStatus::Unavailable,
+            ReplyStatus::Refused,
+            ReplyStatus::Bypass,
+        ]
+        .into_iter()
+        .find(|status| *status as u8 == byte)
     }
 }
 
@@ -163,6 +178,7 @@ mod tests {
             snapshot_version: 1 << 40,
             client_info: None,
             is_from_ingress: false,
+            offers_bypass: false,
         }
     }
 
@@ -173,7 +189,9 @@ mod tests {
             assert_eq!(Preamble::decode(&bytes), Some(preamble(id)));
         }
         let from_ingress = Preamble { is_from_ingress: true, target_port: 0, ..preamble("a") };
-        assert_eq!(Preamble::decode(&from_ingress.encode().unwrap()), Some(from_ingress));
+        for request in [Preamble { offers_bypass: true, ..from_ingress.clone() }, from_ingress] {
+            assert_eq!(Preamble::decode(&request.encode().unwrap()), Some(request));
+        }
         assert_eq!(preamble(&"x".repeat(65)).encode(), None);
         assert_eq!(preamble(&"x".repeat(300)).encode(), None);
         for address in ["192.0.2.7:999", "[2001:db8::7]:1"] {
@@ -200,9 +218,14 @@ mod tests {
 
     #[test]
     fn status_bytes_round_trip() {
-        for status in [ReplyStatus::Connected, ReplyStatus::Unavailable, ReplyStatus::Refused] {
+        for status in [
+            ReplyStatus::Connected,
+            ReplyStatus::Unavailable,
+            ReplyStatus::Refused,
+            ReplyStatus::Bypass,
+        ] {
             assert_eq!(ReplyStatus::decode(status as u8), Some(status));
         }
-        assert_eq!(ReplyStatus::decode(3), None);
+        assert_eq!(ReplyStatus::decode(4), None);
     }
 }

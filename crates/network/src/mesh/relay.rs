@@ -20,6 +20,7 @@ use super::socket::{clear_user_timeout, reset_on_close};
 use super::tls::BoxStream;
 use direction::RelayDirection;
 use liveness::LivenessMonitor;
+pub(super) use liveness::{has_peer_closed, has_timed_out, wait_until_dead};
 use pipe::SplicePipe;
 
 /// Relays between a client of a published port and a backend.

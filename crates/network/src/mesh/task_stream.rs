@@ -27,8 +27,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// dropped.
 #[derive(Debug)]
 pub struct TaskStream {
-    /// The data socket. For a local task it is really a TCP socket, but reading, writing and shutting down are the same
-    /// for all stream sockets.
+    /// The data socket. Unless the mesh relays the connection, it is really a TCP socket, but reading, writing and
+    /// shutting down are the same for all stream sockets.
     data: UnixStream,
     /// The connection to the mesh. It carries no data after the reply, so it is not registered with tokio.
     control: net::UnixStream,
@@ -44,6 +44,7 @@ impl TaskStream {
             snapshot_version: 0,
             client_info: None,
             is_from_ingress: true,
+            offers_bypass: false,
         };
         let request = preamble.encode().ok_or(io::ErrorKind::InvalidInput)?;
         let deadline = Instant::now() + RECONNECT_TIMEOUT;

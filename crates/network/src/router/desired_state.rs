@@ -12,7 +12,7 @@ use crate::{Ipv6Prefix, Subnet};
 pub struct DesiredRouterState {
     /// This node's id, a key of `nodes`.
     pub node: String,
-    /// All nodes that hold addresses, including this node, by ID.
+    /// All nodes that hold address blocks or an ingress address, including this node, by ID.
     pub nodes: BTreeMap<String, RouterNode>,
     /// The networks that this node has tasks in, by id. Other networks may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,

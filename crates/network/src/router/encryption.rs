@@ -1,4 +1,5 @@
-//! The encrypted tunnel: a WireGuard device whose peers are the nodes with addresses in encrypted networks.
+//! The encrypted tunnel: a WireGuard device whose peers are the nodes with addresses in encrypted networks, which
+//! include their encrypted ingress addresses (`bypass_scope.rs`).
 //!
 //! WireGuard lets a peer send only from the peer's own addresses, so its UDP port needs no firewall rules against
 //! spoofing, unlike the VXLAN port. Packets that a peer's router generates have the source address that all routers

@@ -400,7 +400,8 @@ async fn abort_lost_connections(
 ) -> io::Result<()> {
     let is_lost = Arc::new(move |address| lost_blocks.iter().any(|block| block.contains(address)));
     for family in families.iter().copied() {
-        // Only the router's conntrack table records which task is behind a connection to a virtual IP.
+        // Only the router's conntrack table records which task is behind a connection to a virtual IP, and which
+        // node's ingress is behind a connection from the gateway.
         let find = router.with_conntrack({
             let is_lost = is_lost.clone();
             move |conntrack| conntrack.tcp_connections(family, &*is_lost)
@@ -409,7 +410,8 @@ async fn abort_lost_connections(
         for task in desired.tasks.values() {
             let (is_lost, lost_flows) = (is_lost.clone(), lost_flows.clone());
             let should_abort = move |flow: &FlowTuple| {
-                is_lost(*flow.to.ip()) || lost_flows.iter().any(|(client, _)| client == flow)
+                is_lost(*flow.to.ip())
+                    || lost_flows.iter().any(|(client, server)| client == flow || server == flow)
             };
             netns::run_in_pinned(&task.netns, move || abort(family, should_abort)).await?;
         }

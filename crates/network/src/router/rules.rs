@@ -6,18 +6,25 @@
 //! Forbidden TCP connections also get a reset. With only an ICMP error, the client would fail a second later, at its
 //! next SYN, because its socket is still busy sending when the first error arrives.
 //!
-//! IPv6 uses the same rules with different keywords, so both families behave identically.
+//! IPv6 uses the same rules between tasks with different keywords, so both families behave identically. Proxies reach
+//! tasks only by IPv4.
 //!
 //! The proxy for published ports connects to tasks through transparent sockets in the router, bound to the client's
 //! address. A task's replies are delivered to such a socket regardless of their destination address.
+//!
+//! Ingress reaches a task on another node from a transparent socket too, bound to its node's ingress address (see
+//! `bypass_scope.rs`). The task's router admits such a connection only while the mesh holds a permit for the task's
+//! port, and translates its source to the gateway's address.
 
 use std::fmt::Write;
 
+use super::bypass_scope::{ENCRYPTED_RANGE, INGRESS_RANGE, UNENCRYPTED_RANGE};
 use super::direct::DIRECT_DEVICE;
 use super::load_balancer::MAP_SIZES;
 use super::{
-    ALLOWED_MARK, DNAT_MARK, DOCKER_RESOLVER, GATEWAY, REFUSED_MARK, TRANSPARENT_MARK,
-    TUNNEL_DEVICE, UPLINK_DEVICE, WIREGUARD_DEVICE,
+    ALLOWED_MARK, DNAT_MARK, DOCKER_RESOLVER, ENCRYPTED_PERMIT_MARK, GATEWAY, REFUSED_MARK,
+    TRANSPARENT_MARK, TUNNEL_DEVICE, UNENCRYPTED_PERMIT_MARK, UPLINK_DEVICE, VETH_PREFIX,
+    WIREGUARD_DEVICE,
 };
 use crate::Ipv6Prefix;
 use crate::kernel::family::IpFamily;
@@ -47,6 +54,10 @@ pub const SETS: [(&str, &str); 9] = [
 /// skip most rules. The rules check only that both addresses still belong to their task or node, because the results of
 /// the other checks cannot change.
 const SERVICE_CT_MARK: u32 = 1;
+/// Conntrack mark for accepted connections from the ingress of another node.
+const INGRESS_CT_MARK: u32 = 2;
+/// The source ports of these connections after translation. The router's own sockets use the ports above them.
+const INGRESS_PORTS: &str = "1024-32767";
 
 /// Key of a service's first bucket in a load balancing map. Bucket numbers are briefly stored as packet marks, so they
 /// are greater than the marks that select a routing table.
@@ -95,6 +106,51 @@ add rule {ip} {NFT_TABLE} cl_allowed meta mark set {ALLOWED_MARK}
     families.map(family_rules).collect()
 }
 
+/// The rules that only the IPv4 table has, by chain.
+#[derive(Default)]
+struct Ipv4Rules {
+    services: String,
+    pass: String,
+    own: String,
+    known: String,
+    segments: String,
+    sources: String,
+}
+
+impl Ipv4Rules {
+    fn new() -> Self {
+        let admit = format!(
+            "ip daddr @cl_tasks ct mark set {INGRESS_CT_MARK} meta mark set {ALLOWED_MARK}"
+        );
+        Self {
+            services: format!("ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}\n"),
+            // Probes of the direct path have a TTL of 1. The prober's packet socket has already received them.
+            pass: format!("iifname \"{DIRECT_DEVICE}\" ip ttl 1 drop\n"),
+            // Replies to a remote ingress go to a local socket only while it resets their connection. A local task may
+            // not reply to this node's own ingress address, or another node could direct the ingress to any port of
+            // any local task.
+            own: format!(
+                "ct mark {INGRESS_CT_MARK} socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
+ct mark {INGRESS_CT_MARK} meta mark set {ALLOWED_MARK} accept
+ip daddr != {INGRESS_RANGE} socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
+"
+            ),
+            known: format!(
+                "ip daddr {INGRESS_RANGE} ct direction reply meta mark set {TRANSPARENT_MARK} accept
+ct mark {INGRESS_CT_MARK} meta mark set {ALLOWED_MARK} accept
+ip saddr {UNENCRYPTED_RANGE} meta l4proto tcp ct state new socket mark {UNENCRYPTED_PERMIT_MARK} {admit}
+ip saddr {ENCRYPTED_RANGE} meta l4proto tcp ct state new socket mark {ENCRYPTED_PERMIT_MARK} {admit}
+"
+            ),
+            // Replies to a remote ingress never take the default route, where they would be unencrypted.
+            segments: format!("oifname \"{UPLINK_DEVICE}\" ct mark {INGRESS_CT_MARK} drop\n"),
+            sources: format!(
+                "ct mark {INGRESS_CT_MARK} meta l4proto tcp snat to {GATEWAY}:{INGRESS_PORTS}\n"
+            ),
+        }
+    }
+}
+
 /// Returns the table of one IP family. `cl_services` translates virtual IPs, and `cl_pass` validates the source of each
 /// packet. Packets of local tasks continue in `cl_own`, and then in `cl_asked` if they are for the router itself.
 /// Packets of other nodes continue in `cl_known`. `cl_segments` clamps the TCP MSS, and `cl_sources` applies SNAT.
@@ -119,15 +175,8 @@ fn family_table(family: IpFamily) -> String {
         let _ =
             writeln!(dnat_rules, "{pick_bucket} dnat {ip} to {ip} daddr . meta mark map @{name}");
     }
-    if family == IpFamily::Ipv4 {
-        let _ = writeln!(dnat_rules, "ip daddr {DOCKER_RESOLVER} dnat to {GATEWAY}");
-    }
-    // Probes of the direct path have a TTL of 1. The prober's packet socket has already received them, so they are
-    // dropped.
-    let drop_probes = match family {
-        IpFamily::Ipv4 => format!("iifname \"{DIRECT_DEVICE}\" ip ttl 1 drop\n"),
-        IpFamily::Ipv6(_) => String::new(),
-    };
+    let Ipv4Rules { services, pass, own, known, segments, sources } =
+        if family == IpFamily::Ipv4 { Ipv4Rules::new() } else { Ipv4Rules::default() };
     format!(
         "table {ip} {NFT_TABLE}
 delete table {ip} {NFT_TABLE}
@@ -135,25 +184,24 @@ table {ip} {NFT_TABLE} {{
 {sets}
 chain cl_services {{
 type nat hook prerouting priority -100; policy accept;
-{dnat_rules}}}
+{dnat_rules}{services}}}
 chain cl_pass {{
 type filter hook prerouting priority -90; policy accept;
 iifname \"lo\" accept
-{drop_probes}meta mark set 0
-ct mark {SERVICE_CT_MARK} iifname . {ip} saddr @cl_from {ip} daddr @cl_blocks meta mark set {ALLOWED_MARK} accept
-ct mark {SERVICE_CT_MARK} iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {ALLOWED_MARK} accept
+meta mark set 0
+iifname \"{VETH_PREFIX}*\" iifname . {ip} saddr @cl_from goto cl_own
+{pass}ct mark {SERVICE_CT_MARK} iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr @cl_blocks {ip} daddr @cl_tasks meta mark set {ALLOWED_MARK} accept
 iifname \"{UPLINK_DEVICE}\" ct state established,related meta mark set {ALLOWED_MARK}
 iifname \"{UPLINK_DEVICE}\" accept
 iifname \"{TUNNEL_DEVICE}\" {ip} saddr @cl_blocks goto cl_known
 iifname \"{WIREGUARD_DEVICE}\" {ip} saddr @cl_encrypted goto cl_known
 iifname \"{DIRECT_DEVICE}\" {ip} saddr @cl_blocks goto cl_known
 iifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} {ip} saddr {gateway} meta l4proto {icmp} meta mark set {ALLOWED_MARK} accept
-iifname . {ip} saddr @cl_from socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
-iifname . {ip} saddr @cl_from goto cl_own
 drop
 }}
 chain cl_own {{
-{ip} daddr {gateway} goto cl_asked
+ct mark {SERVICE_CT_MARK} {ip} daddr @cl_blocks meta mark set {ALLOWED_MARK} accept
+{own}{ip} daddr {gateway} goto cl_asked
 {ip} saddr @cl_outward {ip} daddr != @cl_inside meta mark set {ALLOWED_MARK} accept
 {ip} saddr . {ip} daddr @cl_same goto cl_allowed
 }}
@@ -165,7 +213,7 @@ meta l4proto tcp counter reject with tcp reset
 }}
 chain cl_known {{
 {ip} saddr . {ip} daddr @cl_same goto cl_allowed
-}}
+{known}}}
 chain cl_allowed {{
 {ip} daddr @cl_tasks meta mark set {ALLOWED_MARK}
 {ip} daddr @cl_blocks meta mark set {ALLOWED_MARK}
@@ -173,7 +221,7 @@ chain cl_allowed {{
 }}
 chain cl_segments {{
 type filter hook forward priority 0; policy accept;
-meta mark set 0
+{segments}meta mark set 0
 tcp flags syn tcp option maxseg size set rt mtu
 oifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} ct status dnat ct mark set {SERVICE_CT_MARK} meta mark set {DNAT_MARK}
 }}
@@ -181,7 +229,7 @@ chain cl_sources {{
 type nat hook postrouting priority 100; policy accept;
 oifname \"{UPLINK_DEVICE}\" masquerade fully-random
 {ip} saddr . {ip} daddr @cl_self snat to {gateway}
-}}
+{sources}}}
 }}
 "
     )

@@ -10,14 +10,20 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::Duration;
 
 use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 
-use super::GATEWAY;
+use super::bypass_scope::{ENCRYPTED_RANGE, INGRESS_RANGE};
+use super::{ENCRYPTED_PERMIT_MARK, GATEWAY, UNENCRYPTED_PERMIT_MARK, WIREGUARD_DEVICE};
 use crate::kernel::netns;
+
+/// Time for a local task's kernel to answer a SYN. It must be shorter than the second after which the SYN is repeated.
+const RESET_TIMEOUT: Duration = Duration::from_millis(500);
 
 type SocketRequest = (Type, Option<SocketAddrV4>, oneshot::Sender<io::Result<Socket>>);
 
@@ -86,6 +92,64 @@ impl RouterSockets {
         Ok(TcpSocket::from_std_stream(self.open_socket(Type::STREAM, None).await?.into()))
     }
 
+    /// Opens an unconnected socket whose source is `source`, one of this node's ingress addresses.
+    pub async fn ingress_socket(&self, source: Ipv4Addr) -> io::Result<TcpSocket> {
+        let socket = self.open_socket(Type::STREAM, None).await?;
+        socket.set_ip_transparent_v4(true)?;
+        // The port is chosen by `connect`. A port that `bind` chose would be unavailable for all other destinations.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+        socket.bind(&SocketAddrV4::new(source, 0).into())?;
+        if ENCRYPTED_RANGE.contains(source) {
+            // The socket then stays encrypted even if the router's routes are outdated.
+            socket.bind_device(Some(WIREGUARD_DEVICE.as_bytes()))?;
+        }
+        Ok(TcpSocket::from_std_stream(socket.into()))
+    }
+
+    /// Resets a local task's end of the connection from a remote ingress at `source`, which can no longer close it.
+    ///
+    /// This sends a SYN with the connection's own addresses. The task's kernel answers with an ACK of the old connection,
+    /// to which the router's kernel replies with a valid RST (RFC 9293, section 3.5.1).
+    pub async fn reset_ingress_connection(
+        &self,
+        source: SocketAddrV4,
+        task: SocketAddrV4,
+    ) -> io::Result<()> {
+        let socket = self.open_socket(Type::STREAM, None).await?;
+        socket.set_ip_transparent_v4(true)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&source.into())?;
+        let connect = TcpSocket::from_std_stream(socket.into()).connect(task.into());
+        // The attempt is not meant to succeed.
+        let _ = tokio::time::timeout(RESET_TIMEOUT, connect).await;
+        Ok(())
+    }
+
+    /// Admits new connections from the ingress of other nodes to a local task's port, until the result is dropped. Their
+    /// source must be encrypted if and only if the ingress address `source` is.
+    ///
+    /// The permit is a marked socket that listens at the task's address, which the router's rules look up. It never
+    /// receives a packet. Unlike an element of an nftables set, it ends with its process and survives a reload of the
+    /// rules.
+    pub async fn permit_ingress(
+        &self,
+        source: Ipv4Addr,
+        task: SocketAddrV4,
+    ) -> io::Result<OwnedFd> {
+        let socket = self.open_socket(Type::STREAM, None).await?;
+        socket.set_freebind_v4(true)?;
+        socket.set_reuse_port(true)?;
+        let is_encrypted = ENCRYPTED_RANGE.contains(source);
+        socket.set_mark(if is_encrypted {
+            ENCRYPTED_PERMIT_MARK
+        } else {
+            UNENCRYPTED_PERMIT_MARK
+        })?;
+        socket.bind(&task.into())?;
+        socket.listen(0)?;
+        Ok(socket.into())
+    }
+
     /// Opens a connected UDP socket, choosing the source address as [`RouterSockets::connect`] does.
     pub async fn connect_udp(
         &self,
@@ -124,7 +188,7 @@ fn is_address_unavailable(error: &io::Error) -> bool {
 fn serve(requests: &Receiver<SocketRequest>) {
     for (kind, client, reply) in requests {
         let socket = match client {
-            Some(client) if is_cluster_address(client) => {
+            Some(client) if INGRESS_RANGE.contains(*client.ip()) || is_cluster_address(client) => {
                 Err(io::ErrorKind::AddrNotAvailable.into())
             }
             _ => Socket::new(Domain::IPV4, kind.nonblocking(), None),

@@ -2,7 +2,7 @@
 
 mod failures;
 mod handover;
-mod harness;
+pub mod harness;
 mod host_ports;
 mod ingress;
 mod stalled_readers;

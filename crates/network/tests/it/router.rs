@@ -1,5 +1,6 @@
 //! Tests of the router against a real kernel. Each host is a network namespace, and a bridge joins them as a switch.
 
+mod bypass;
 mod direct;
 mod dns;
 mod encryption;

@@ -97,6 +97,7 @@ mod tests {
                 internal: false,
                 encrypted: false,
                 ipv6_prefix: String::new(),
+                allows_bypass: false,
             };
             table.networks.insert(format!("id-{name}"), network);
         }

@@ -140,6 +140,7 @@ const NETWORK: TestSuite = TestSuite {
         "cluster-manager::it route_certificates::orders::",
         "cluster-network::cluster_network router::preflight::tests::preflight_check_leaves",
         "cluster-network::it firewall::",
+        "cluster-network::it router::bypass::",
         "cluster-network::it router::encryption::",
         "cluster-network::it router::host_firewalls::",
         "cluster-network::it router::scale::incremental_change_is_cheap_in_a_large_cluster",

@@ -6,6 +6,7 @@
 
 use cluster_client::Error;
 use cluster_compose::stack::{DependencyCondition, Stack, StackService};
+use cluster_model::network::{UNENCRYPTED_ROUTES_LABEL, has_unencrypted_routes};
 use cluster_model::volume::{PartScope, VolumeSpec};
 use cluster_pb::control::v1::{CreateNetworkRequest, Network};
 use cluster_pb::types::v1 as pb;
@@ -19,16 +20,21 @@ use crate::text::format_bytes;
 /// data or contents than it defines.
 pub fn reject_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<(), Error> {
     for (network, existing) in existing_networks(stack, cluster) {
-        let key = if network.internal && !existing.internal {
-            "internal"
+        let difference = if network.internal && !existing.internal {
+            "without `internal`".to_owned()
         } else if network.encrypted == Some(true) && existing.encrypted == Some(false) {
-            "encrypted"
+            "without `encrypted`".to_owned()
+        } else if existing.encrypted != Some(true)
+            && has_unencrypted_routes(&existing.labels)
+            && !has_unencrypted_routes(&network.labels)
+        {
+            format!("with the label `{UNENCRYPTED_ROUTES_LABEL}`")
         } else {
             continue;
         };
         let name = &network.name;
         let message = format!(
-            "network `{name}` is there already, without `{key}`, and networks cannot be changed"
+            "network `{name}` is there already, {difference}, and networks cannot be changed"
         );
         return Err(Error::refused(message).hint(format!(
             "`clusterctl stack rm {}` removes it with the services, and the next deploy makes it anew; volumes stay",
@@ -80,17 +86,16 @@ fn reject_volume_conflicts(stack: &Stack, cluster: &ClusterObjects) -> Result<()
         let message =
             format!("volume `{name}` is there already, with {actual}; the file has {requested}");
         let grows = existing.size_bytes > 0 && desired.size_bytes > existing.size_bytes;
-        return Err(Error::refused(message).hint(if grows && existing.options == desired.options {
-format!(
-                "`clusterctl volume update --size {} {name}` gives it more room",
-                desired.size_bytes
-            )
-} else {
-format!(
+        let hint = if grows && existing.options == desired.options {
+            let size = desired.size_bytes;
+            format!("`clusterctl volume update --size {size} {name}` gives it more room")
+        } else {
+            format!(
                 "volumes cannot be changed: `clusterctl stack rm {stack}`, then `clusterctl volume rm {name}` removes \
                  it with its data, and the next deploy makes it anew"
             )
-}));
+        };
+        return Err(Error::refused(message).hint(hint));
     }
     Ok(())
 }
@@ -143,6 +148,11 @@ pub fn network_notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
             (desired.internal != existing.internal, "internal"),
             (lacks_subnet, "ipam"),
             (desired.ipv6 != existing.ipv6, "enable_ipv6"),
+            (
+                has_unencrypted_routes(&desired.labels)
+                    && !has_unencrypted_routes(&existing.labels),
+                UNENCRYPTED_ROUTES_LABEL,
+            ),
         ];
         let keys: Vec<&str> =
             keys.into_iter().filter(|(differs, _)| *differs).map(|(_, key)| key).collect();

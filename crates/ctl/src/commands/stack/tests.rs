@@ -198,6 +198,24 @@ fn config_prints_the_variables_of_env_files_only_on_request() {
 }
 
 #[test]
+fn label_for_unencrypted_routes_is_compared_with_the_file() {
+    let deploy = |existing: &str, desired: &str| {
+        let labels = [("cluster.unencrypted-routes".to_owned(), existing.to_owned())].into();
+        let network = Network { name: "shop_default".into(), labels, ..Network::default() };
+        let script = ManagerScript { networks: vec![network], ..ManagerScript::default() };
+        let networks = format!("networks: {{default: {{labels: [{desired}]}}}}\n");
+        run(script, &format!("{WEB}{networks}"), &["deploy", "--detach"]).0
+    };
+    // The user asks for encrypted routes, which the existing network would not give.
+    let output = deploy("true", "");
+    assert!(output.code != 0 && output.err.contains("with the label"), "{}", output.err);
+    let output = deploy("false", "cluster.unencrypted-routes=true");
+    assert!(output.code == 0 && output.err.contains("stays as it is"), "{}", output.err);
+    let output = deploy("true", "cluster.unencrypted-routes=true");
+    assert!(output.code == 0 && !output.err.contains("stays as it is"), "{}", output.err);
+}
+
+#[test]
 fn existing_network_is_compared_with_the_file() {
     let with_network = |internal| ManagerScript {
         networks: vec![Network { name: "shop_back".into(), internal, ..Network::default() }],

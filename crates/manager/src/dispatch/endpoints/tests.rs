@@ -7,7 +7,7 @@ use cluster_model::node::NodeDescription;
 use cluster_model::node::NodeEncryption;
 use cluster_model::spec::{AttachmentSpec, PortSpec, ServiceMode, ServiceSpec, TransportProtocol};
 use cluster_model::{
-    Command, NetworkId, NodeId, ObservedState, PlanStep, StatusReport, Task, apply,
+    Command, NetworkId, NodeId, ObservedState, PlanStep, StatusReport, Task, apply, apply_entry,
 };
 use cluster_planner::{IdGenerator, PlanScope};
 use rand::rngs::StdRng;
@@ -199,6 +199,10 @@ impl RandomCluster {
             let spec = NetworkSpec { name: DEFAULT_NETWORK.into(), ..NetworkSpec::default() };
             self.apply_command(Command::CreateNetwork { id: NetworkId(1), spec, pool, at_ms: 1 });
         }
+        if self.index >= 100 && self.state.version() < ClusterVersion::CURRENT {
+            self.index += 1;
+            let _result = apply_entry(&mut self.state, self.index, &Command::RaiseVersion.into());
+        }
         match (self.rng.random_range(0..19), picked) {
             (16 | 17, Some((id, version))) => self.update_routes(id, version),
             (18, _) => {
@@ -209,7 +213,8 @@ impl RandomCluster {
             // Networks are created and removed, so their address ranges are reused.
             (14, _) => {
                 let id = self.index;
-                let spec = NetworkSpec { name: format!("n{}", id % 3), ..NetworkSpec::default() };
+                let (name, encrypted) = (format!("n{}", id % 3), Some(id.is_multiple_of(2)));
+                let spec = NetworkSpec { name, encrypted, ..NetworkSpec::default() };
                 let pool = "10.192.0.0/16".parse().expect("a range");
                 self.apply_command(Command::CreateNetwork {
                     id: NetworkId(id),
@@ -345,7 +350,7 @@ fn has_disjoint_blocks(received: &ReceivedEndpoints) -> bool {
 /// many earlier deltas were replayed to it.
 #[test]
 fn applying_deltas_yields_the_full_set() {
-    let mut delta_count = 0;
+    let (mut delta_count, mut unversioned_count) = (0, 0);
     for seed in 0..40 {
         let mut cluster = RandomCluster::new(seed);
         let mut published = State::default();
@@ -369,7 +374,7 @@ fn applying_deltas_yields_the_full_set() {
                 );
                 sessions.push(received);
             }
-            if cluster.state.endpoints_version() == published.endpoints_version() {
+            if has_same_endpoints(&published, &cluster.state) {
                 assert_eq!(
                     ReceivedEndpoints::from_state(&cluster.state),
                     ReceivedEndpoints::from_state(&published),
@@ -379,6 +384,7 @@ fn applying_deltas_yields_the_full_set() {
             }
             let delta =
                 endpoint_delta(&published, &cluster.state, &cluster.state.changes(&published));
+            unversioned_count += usize::from(cluster.state.has_same_endpoints(&published));
             published = cluster.state.clone();
             for received in &mut sessions {
                 received.receive(&delta);
@@ -390,6 +396,7 @@ fn applying_deltas_yields_the_full_set() {
         }
     }
     assert!(delta_count > 500, "only {delta_count} changes of endpoints");
+    assert!(unversioned_count > 10, "only {unversioned_count} changes of nodes without blocks");
 }
 
 /// A reader returns correct counts even if its view is older or newer than the cache, or if the cache advances before

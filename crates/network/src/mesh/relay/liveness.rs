@@ -6,12 +6,13 @@
 
 use std::io;
 use std::mem::offset_of;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
@@ -65,6 +66,28 @@ impl LivenessMonitor {
     }
 }
 
+/// Completes once the peer of a socket that another process writes to is dead. Detection takes up to a third longer than
+/// `timeout`.
+pub(in crate::mesh) async fn wait_until_dead(socket: &impl AsRawFd, timeout: Duration) {
+    loop {
+        sleep(timeout / 3).await;
+        if TcpInfo::read(socket).is_ok_and(|info| is_peer_dead(&info, timeout)) {
+            return;
+        }
+    }
+}
+
+/// Returns whether the peer has left the last packets unanswered, and so would not learn of a close either.
+pub(in crate::mesh) fn has_timed_out(socket: &impl AsRawFd) -> bool {
+    TcpInfo::read(socket).is_ok_and(|info| is_peer_dead(&info, Duration::ZERO))
+}
+
+/// Returns whether all of the peer's data and its FIN have arrived, or the connection has failed. No data is consumed.
+pub(in crate::mesh) fn has_peer_closed(socket: &impl AsFd) -> bool {
+    let events = PollFlags::from_bits_retain(libc::POLLRDHUP);
+    poll(&mut [PollFd::new(socket.as_fd(), events)], PollTimeout::ZERO) == Ok(1)
+}
+
 /// Returns whether several packets went unanswered and nothing has arrived for `timeout`.
 ///
 /// A reader that only pauses is not affected: its kernel acknowledges each window probe, which resets the probe count
@@ -93,7 +116,7 @@ impl TcpInfo {
     /// Reads `TCP_INFO` from the socket. New Linux releases append fields to the structure, so its length varies. nix's
     /// `getsockopt` cannot be used, because it panics if the kernel's structure is shorter than libc's.
     #[expect(unsafe_code, reason = "no safe wrapper accepts a shorter answer")]
-    fn read(socket: &TcpStream) -> io::Result<Self> {
+    fn read(socket: &impl AsRawFd) -> io::Result<Self> {
         let mut buffer = [0_u8; size_of::<libc::tcp_info>()];
         let mut length = buffer.len() as libc::socklen_t;
         // SAFETY: The kernel writes at most `length` bytes, which is the size of `buffer`.

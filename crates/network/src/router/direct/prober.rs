@@ -400,9 +400,15 @@ fn time_for_probes(probes: usize) -> Duration {
     Duration::from_secs(1).saturating_mul(probes) / MAX_PROBES_PER_SECOND
 }
 
+/// Returns an address that a task could have. Only a node without such addresses uses its ingress address, a block of
+/// one address that workers of 0.3.0 do not know.
 fn random_address(blocks: &[Subnet], rng: &mut impl Rng) -> Option<Ipv4Addr> {
-    let block = blocks.get(rng.random_range(0..blocks.len().max(1)))?;
-    Some(block.address_at(rng.random_range(1..block.address_count() - 1)))
+    let task_blocks: Vec<&Subnet> =
+        blocks.iter().filter(|block| block.address_count() > 1).collect();
+    match task_blocks.get(rng.random_range(0..task_blocks.len().max(1))) {
+        Some(block) => Some(block.address_at(rng.random_range(1..block.address_count() - 1))),
+        None => blocks.first().map(|block| block.network()),
+    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use cluster_identity::{ClusterCa, Role, Subject, TlsIdentity, now_unix};
 use cluster_network::mesh::{
     ClientAddressMode, IdentityTls, IngressSocket, MeshLimits, PortProtocol,
 };
-use cluster_network::{Backend, Endpoints, Mesh, MeshConfig, PublishedPort};
+use cluster_network::{Backend, ContainerDialer, Endpoints, Mesh, MeshConfig, PublishedPort};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -85,10 +85,20 @@ impl MeshCluster {
 
     pub async fn add_worker(&mut self, limits: MeshLimits) {
         let node_id = format!("node{}", self.workers.len());
+        self.add_worker_with_dialer(node_id, limits, ContainerDialer::default()).await;
+    }
+
+    pub async fn add_worker_with_dialer(
+        &mut self,
+        node_id: String,
+        limits: MeshLimits,
+        dialer: ContainerDialer,
+    ) {
         let addr = unique_loopback();
         let mut config = MeshConfig::new(&node_id, SocketAddr::from((addr, 0)));
         config.publish_addr = IpAddr::V4(addr);
         config.limits = limits;
+        config.container_dialer = dialer;
         let ingress_socket = self.socket_dir.path().join(&node_id);
         config.ingress =
             Some(IngressSocket { path: ingress_socket.clone(), uid: self.ingress_uid });

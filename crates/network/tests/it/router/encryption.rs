@@ -25,8 +25,8 @@ async fn fetch_with_retry(from: &Path, ip: [u8; 4]) -> String {
     }
 }
 
-/// Opens a socket that captures all packets between the hosts.
-fn open_capture() -> Socket {
+/// Opens a socket that captures all packets of the current namespace. The switch's namespace has those between hosts.
+pub fn open_capture() -> Socket {
     const ETH_P_ALL: u16 = 3;
     let protocol = Protocol::from(i32::from(ETH_P_ALL.to_be()));
     let socket = Socket::new(Domain::PACKET, Type::RAW, Some(protocol)).unwrap();
@@ -35,7 +35,7 @@ fn open_capture() -> Socket {
 }
 
 /// Returns whether any packet captured since the last call contains `text`.
-fn was_captured(capture: &mut Socket, text: &str) -> bool {
+pub fn was_captured(capture: &mut Socket, text: &str) -> bool {
     let mut packet = vec![0; 64 << 10];
     let mut found = false;
     while let Ok(length) = capture.read(&mut packet) {

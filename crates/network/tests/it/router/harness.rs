@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 
 use cluster_network::Ipv6Prefix;
 use cluster_network::router::{
-    self, DesiredRouterState, EncryptionConfig, PrivateKey, Router, RouterConfig, RouterNetwork,
-    RouterNode, RouterTask,
+    self, BypassScope, DesiredRouterState, EncryptionConfig, PrivateKey, Router, RouterConfig,
+    RouterNetwork, RouterNode, RouterTask,
 };
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns};
@@ -23,6 +23,7 @@ pub struct RouterCluster {
     pub hosts: Vec<TestHost>,
     pub networks: BTreeMap<String, RouterNetwork>,
     pub services: BTreeMap<Ipv4Addr, Vec<Ipv4Addr>>,
+    pub bypass: BypassScope,
     /// Returns the advertised address of the host with this number.
     underlay_ip: fn(u8) -> IpAddr,
     /// Each host's encryption settings. Empty if the hosts do not encrypt.
@@ -93,6 +94,7 @@ impl RouterCluster {
             hosts: Vec::new(),
             networks: networks.into(),
             services: BTreeMap::new(),
+            bypass: BypassScope::default(),
             underlay_ip: |number| Ipv4Addr::new(192, 0, 2, number).into(),
             encryption,
             direct: false,
@@ -184,14 +186,19 @@ impl RouterCluster {
             let last_octet = u8::try_from(index + 1).unwrap();
             let block = |net| format!("10.{net}.{last_octet}.0/24").parse().unwrap();
             let underlay_ip = (self.underlay_ip)(last_octet);
-            let blocks = (1..4).map(block).collect();
+            let blocks = (1..4).map(block).chain(self.bypass.blocks_of(&node_id(index))).collect();
             let public_key = self.encryption.get(index).map(|config| config.key.public_key());
             (node_id(index), RouterNode { underlay_ip, mtu: host.mtu, blocks, public_key })
         };
         DesiredRouterState {
             node: node_id(host_index),
             nodes: self.hosts.iter().enumerate().map(node).collect(),
-            networks: self.networks.clone(),
+            networks: self
+                .networks
+                .clone()
+                .into_iter()
+                .chain(self.bypass.router_networks())
+                .collect(),
             address_pool: Vec::new(),
             tasks: self.hosts[host_index].tasks.clone(),
             services: self

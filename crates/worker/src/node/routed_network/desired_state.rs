@@ -21,10 +21,12 @@ pub(super) fn router_state(
     table: &NetworkTable,
     tasks: &BTreeMap<String, LocalTask>,
 ) -> Result<DesiredRouterState, SubnetError> {
+    let bypass = table.bypass_scope();
     let mut nodes = BTreeMap::new();
     for (id, node) in &table.nodes {
         let mtu = if node.mtu == 0 { local_node.mtu } else { node.mtu };
-        let blocks = parse_subnets(&node.blocks)?;
+        let mut blocks = parse_subnets(&node.blocks)?;
+        blocks.extend(bypass.blocks_of(id));
         // A node with an invalid key gets no encrypted tunnel, which fails safe.
         let public_key = node.public_key.parse().ok();
         nodes.insert(
@@ -40,7 +42,7 @@ pub(super) fn router_state(
     local_entry.underlay_ip = underlay;
     local_entry.public_key =
         local_node.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
-    let mut networks = BTreeMap::new();
+    let mut networks: BTreeMap<_, _> = bypass.router_networks().collect();
     for (id, cluster_network) in &table.networks {
         let (name, subnets) =
             (cluster_network.name.clone(), parse_subnets(&cluster_network.subnets)?);

@@ -30,12 +30,14 @@ fn network_table() -> NetworkTable {
         internal: false,
         encrypted: true,
         ipv6_prefix: String::new(),
+        allows_bypass: false,
     };
     let network_node = |last_octet: u8, block: &str| NetworkNode {
         address: Ipv4Addr::new(192, 0, 2, last_octet).into(),
         mtu: 0,
         blocks: vec![block.into()],
         public_key: if last_octet == 2 { "ab".repeat(32) } else { String::new() },
+        has_kernel_wireguard: last_octet == 2,
     };
     let nodes =
         [("n1", network_node(1, "10.192.0.0/28")), ("n2", network_node(2, "10.192.0.16/28"))];
@@ -172,4 +174,17 @@ fn dns_client_is_matched_to_its_stack() {
     assert_eq!(own_task(2), Some(("shop_db".into(), "1".into(), 2)));
     assert_eq!(own_task(4), None);
     assert_eq!(directory.services[0].tasks.len(), 2);
+}
+
+#[test]
+fn only_nodes_with_kernel_wireguard_get_an_encrypted_ingress_address() {
+    let mut table = network_table();
+    let block_counts = |table: &NetworkTable| {
+        let state = router_state(&local_node(), table, &BTreeMap::new()).unwrap();
+        state.validate().unwrap();
+        ["n1", "n2"].map(|id| state.nodes[id].blocks.len())
+    };
+    assert_eq!(block_counts(&table), [1, 1]);
+    table.networks.values_mut().for_each(|network| network.allows_bypass = true);
+    assert_eq!(block_counts(&table), [1, 2]);
 }
