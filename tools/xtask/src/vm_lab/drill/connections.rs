@@ -19,7 +19,7 @@ pub(super) fn two_replicas(drill: &DrillContext<'_>) -> Result<()> {
     check_transfers(drill, &[EntryPoint::Port(80)])
 }
 
-/// With a single replica, all workers but one must relay each connection.
+/// With a single replica, all workers but one must reach a remote task.
 pub(super) fn single_replica(drill: &DrillContext<'_>) -> Result<()> {
     drill.create_service("single", &format!("--publish {PORT}:80 --route {ROUTE_HOST}"))?;
     println!("    the only replica runs on {}", drill.task_field("single", "node")?);

@@ -1,10 +1,13 @@
-//! Tests traffic between tasks on two workers. Network cards pass large packets to the kernel in a different form than
-//! the veth devices of the other tests.
+//! Tests traffic between tasks on two workers, and from the ingress of one to a task of the other. Network cards pass
+//! large packets to the kernel in a different form than the veth devices of the other tests.
 
+use std::io;
+use std::process::Stdio;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 
+use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
 use super::cluster::HOST_TOOLS_OPTIONS;
 use super::{DrillContext, all_ok, print_progress};
 
@@ -23,11 +26,13 @@ pub(super) fn direct(drill: &DrillContext<'_>) -> Result<()> {
 
 fn run(drill: &DrillContext<'_>, encrypted: bool, path: &str) -> Result<()> {
     let started = Instant::now();
-    drill.ctl(&format!("network create --encrypted={encrypted} {path}"))?;
+    let label = if encrypted { "" } else { "--label cluster.unencrypted-routes=true" };
+    drill.ctl(&format!("network create --encrypted={encrypted} {label} {path}"))?;
     let options_for =
         |worker: &str| format!("--network {path} --constraint node.hostname=={worker}");
     let receive = "socat -u UDP4-RECV:9000 CREATE:/received";
-    drill.create_with_script("receiver", &options_for("worker-2"), receive)?;
+    let receiver_options = format!("{} --route {ROUTE_HOST}", options_for("worker-2"));
+    drill.create_with_script("receiver", &receiver_options, receive)?;
     drill.create_service("sender", &format!("{HOST_TOOLS_OPTIONS} {}", options_for("worker-1")))?;
     // Workers use the tunnel until they have probed the direct path.
     drill.retry(&format!("the {path} path"), || {
@@ -47,6 +52,39 @@ fn run(drill: &DrillContext<'_>, encrypted: bool, path: &str) -> Result<()> {
     print_progress(
         started,
         "a download, fragmented datagrams and large pings arrived without loss",
+    );
+    check_route(drill, encrypted)?;
+    print_progress(started, "a route reached the task without the relay");
+    Ok(())
+}
+
+/// Checks that the ingress of worker-1 connects to the task itself, and can download from it.
+fn check_route(drill: &DrillContext<'_>, encrypted: bool) -> Result<()> {
+    let worker = drill.lab.machine("worker-1")?;
+    let client =
+        drill.retry("the route's CA", || HttpClient::new(drill.lab, worker, EntryPoint::Route))?;
+    let sources = if encrypted { "254.128.0.0/9" } else { "254.0.0.0/9" };
+    let list =
+        format!("nsenter --net=/run/cluster-worker/router ss -Htn state established src {sources}");
+    // The first attempt may time out and be relayed. Each stream therefore keeps its connection busy, so that ingress
+    // must open another one.
+    let mut streams = Vec::new();
+    let result = drill.retry("a connection without the relay", || {
+        let mut curl = client.command("/events?count=15&ms=1000");
+        streams.push(curl.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?);
+        ensure!(!drill.shell("worker-1", &list)?.is_empty(), "the router has no such connection");
+        client.stream(&format!("/bytes?count={DOWNLOAD_BYTES}"), |body| {
+            io::copy(body, &mut io::sink())
+        })
+    });
+    for mut stream in streams {
+        let _ = stream.kill();
+        stream.wait()?;
+    }
+    let bytes = result?;
+    ensure!(
+        bytes == DOWNLOAD_BYTES as u64,
+        "{bytes} of {DOWNLOAD_BYTES} bytes arrived by the route"
     );
     Ok(())
 }
