@@ -102,7 +102,8 @@ fn measure(
     let site = BenchSite::build(cluster, archive, size)?;
     let mut endpoints = vec![site.endpoint(ProxyKind::Ingress)?];
     endpoints.extend(reference_proxies::start(&site, report)?);
-    let remote = site.endpoint(ProxyKind::IngressRemoteTask)?;
+    let remote =
+        [site.endpoint(ProxyKind::IngressBypass)?, site.endpoint(ProxyKind::IngressRelay)?];
     report.background_cpu_percent = busy_percent()?;
     for endpoint in &endpoints {
         measure_memory(&site, endpoint, report).with_context(|| endpoint.proxy.title())?;
@@ -110,8 +111,9 @@ fn measure(
     for run in 1..=size.runs {
         eprintln!("    run {run}");
         for metric in ProxyMetric::UNDER_LOAD {
-            let include_remote = [ProxyMetric::Http1, ProxyMetric::Latency].contains(&metric);
-            for endpoint in endpoints.iter().chain(include_remote.then_some(&remote)) {
+            let include_remote =
+                [ProxyMetric::Http1, ProxyMetric::Download, ProxyMetric::Latency].contains(&metric);
+            for endpoint in endpoints.iter().chain(remote.iter().filter(|_| include_remote)) {
                 take_sample(&site, endpoint, metric, report)
                     .with_context(|| format!("{}: {}", endpoint.proxy.title(), metric.title()))?;
             }

@@ -9,20 +9,30 @@ use super::WorkloadSize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ProxyKind {
     Ingress,
-    IngressRemoteTask,
+    /// Ingress with a task on another node, which it reaches through the task's unencrypted network.
+    IngressBypass,
+    /// Ingress with a task on another node, which it reaches through the workers' TLS relay.
+    IngressRelay,
     Nginx,
     Haproxy,
     Caddy,
 }
 
 impl ProxyKind {
-    const ALL: [Self; 5] =
-        [Self::Ingress, Self::IngressRemoteTask, Self::Nginx, Self::Haproxy, Self::Caddy];
+    const ALL: [Self; 6] = [
+        Self::Ingress,
+        Self::IngressBypass,
+        Self::IngressRelay,
+        Self::Nginx,
+        Self::Haproxy,
+        Self::Caddy,
+    ];
 
     pub fn title(self) -> &'static str {
         match self {
             Self::Ingress => "ingress",
-            Self::IngressRemoteTask => "task elsewhere",
+            Self::IngressBypass => "remote task",
+            Self::IngressRelay => "relayed task",
             Self::Nginx => "nginx",
             Self::Haproxy => "HAProxy",
             Self::Caddy => "Caddy",
@@ -143,11 +153,9 @@ impl IngressReport {
         self.samples.get(&(metric, proxy)).map_or(&[], Vec::as_slice)
     }
 
-    /// Formats the median and the range of the ratio of our ingress to another proxy. Each ratio is taken within one
-    /// run.
-    fn ratio(&self, other: ProxyKind, metric: ProxyMetric) -> Option<String> {
-        let pairs =
-            self.samples_of(ProxyKind::Ingress, metric).iter().zip(self.samples_of(other, metric));
+    /// Formats the median and the range of the ratio of one proxy to another. Each ratio is taken within one run.
+    fn ratio(&self, proxy: ProxyKind, other: ProxyKind, metric: ProxyMetric) -> Option<String> {
+        let pairs = self.samples_of(proxy, metric).iter().zip(self.samples_of(other, metric));
         let [min, median, max] = min_median_max(pairs.map(|(ours, reference)| ours / reference))?;
         Some(format!("{median:.2} ({min:.2} to {max:.2})"))
     }
@@ -184,7 +192,20 @@ impl fmt::Display for IngressReport {
         writeln!(f, "\n| ingress to | {} | target |", others.map(ProxyKind::title).join(" | "))?;
         writeln!(f, "|{}", " --- |".repeat(others.len() + 2))?;
         for (metric, target) in RELATIVE_TARGETS {
-            let cells = others.map(|other| self.ratio(other, metric).unwrap_or_default());
+            let cells = others
+                .map(|other| self.ratio(ProxyKind::Ingress, other, metric).unwrap_or_default());
+            writeln!(f, "| {} | {} | {target} |", metric.title(), cells.join(" | "))?;
+        }
+        writeln!(
+            f,
+            "\n| to a local task | remote task | relayed task | target |\n|{}",
+            " --- |".repeat(4)
+        )?;
+        for (metric, target) in
+            [(ProxyMetric::Http1, "<= 1.3 without the relay"), (ProxyMetric::Download, "")]
+        {
+            let cells = [ProxyKind::IngressBypass, ProxyKind::IngressRelay]
+                .map(|proxy| self.ratio(proxy, ProxyKind::Ingress, metric).unwrap_or_default());
             writeln!(f, "| {} | {} | {target} |", metric.title(), cells.join(" | "))?;
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "\n{note}"))
@@ -207,7 +228,7 @@ mod tests {
             report.add_sample(ProxyKind::Nginx, ProxyMetric::Http2, reference);
         }
         let text = report.to_string();
-        assert!(text.contains("HTTP/2 | 30 us |  | 20 us |  |  |"), "{text}");
+        assert!(text.contains("HTTP/2 | 30 us |  |  | 20 us |  |  |"), "{text}");
         assert!(text.contains("HTTP/2 | 2.00 (1.00 to 3.00) |  |  |"), "{text}");
     }
 }

@@ -1,4 +1,4 @@
-//! The cluster under test: two services with routes, and certificates from the benchmark's own CA.
+//! The cluster under test: three services with routes, and certificates from the benchmark's own CA.
 
 use std::fs::{self, File};
 use std::net::{IpAddr, SocketAddr};
@@ -28,7 +28,8 @@ const OTHER_WORKER: &str = "worker-2";
 pub(super) const LOCAL_TASK_HOST: &str = "near.bench.test";
 /// Host name of the route to the same task without TLS.
 pub(super) const PLAIN_HTTP_HOST: &str = "clear.bench.test";
-const REMOTE_TASK_HOST: &str = "far.bench.test";
+const BYPASS_HOST: &str = "bypass.bench.test";
+const RELAY_HOST: &str = "relay.bench.test";
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -54,10 +55,19 @@ impl<'a> BenchSite<'a> {
         let routes =
             [format!("--route={LOCAL_TASK_HOST}"), format!("--route={PLAIN_HTTP_HOST},tls=off")];
         site.create_service("near", ENTRY_WORKER, &[&routes[0], &routes[1]])?;
-        site.create_service("far", OTHER_WORKER, &[&format!("--route={REMOTE_TASK_HOST}")])?;
-        let names = format!("DNS:{LOCAL_TASK_HOST},DNS:{REMOTE_TASK_HOST}");
+        for (name, host, is_bypass) in [("bypass", BYPASS_HOST, true), ("relay", RELAY_HOST, false)]
+        {
+            let label = format!("--label=cluster.unencrypted-routes={is_bypass}");
+            cluster.ctl(&["network", "create", "--encrypted=false", &label, name])?;
+            site.create_service(
+                name,
+                OTHER_WORKER,
+                &[&format!("--route={host}"), "--network", name],
+            )?;
+        }
+        let names = format!("DNS:{LOCAL_TASK_HOST},DNS:{BYPASS_HOST},DNS:{RELAY_HOST}");
         let [certificate, key] = site.issue_certificate("site", &names)?;
-        for host in [LOCAL_TASK_HOST, REMOTE_TASK_HOST] {
+        for host in [LOCAL_TASK_HOST, BYPASS_HOST, RELAY_HOST] {
             cluster.ctl(&["route", "cert", host, "--cert", &certificate, "--key", &key])?;
         }
         Ok(site)
@@ -68,10 +78,10 @@ impl<'a> BenchSite<'a> {
         self.cluster.lab.dir().join(name)
     }
 
-    fn create_service(&self, name: &str, node: &str, routes: &[&str]) -> Result<String> {
+    fn create_service(&self, name: &str, node: &str, options: &[&str]) -> Result<String> {
         let constraint = format!("--constraint=node.hostname=={node}");
         self.cluster.ctl(
-            &[&["service", "create", "--name", name], routes, &[&constraint, "web:1"]].concat(),
+            &[&["service", "create", "--name", name], options, &[&constraint, "web:1"]].concat(),
         )
     }
 
@@ -84,12 +94,15 @@ impl<'a> BenchSite<'a> {
 
     /// Waits until our ingress responds, and returns its endpoint.
     pub fn endpoint(&self, proxy: ProxyKind) -> Result<ProxyEndpoint> {
-        let is_remote = proxy == ProxyKind::IngressRemoteTask;
-        let host = if is_remote { REMOTE_TASK_HOST } else { LOCAL_TASK_HOST };
+        let host = match proxy {
+            ProxyKind::IngressBypass => BYPASS_HOST,
+            ProxyKind::IngressRelay => RELAY_HOST,
+            _ => LOCAL_TASK_HOST,
+        };
         let (http, https) = ((self.address, 80).into(), (self.address, 443).into());
         self.wait_reachable(host, https)?;
         let mut relays = self.find_processes(ENTRY_WORKER, "traffic")?;
-        if is_remote {
+        if host != LOCAL_TASK_HOST {
             relays.extend(self.find_processes(OTHER_WORKER, "traffic")?);
         }
         let meter = ProxyMeter::new(&self.find_processes(ENTRY_WORKER, "ingress")?, &relays)?;
