@@ -18,6 +18,8 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// The peer may be considered dead once this many retransmissions and window probes are unanswered.
 const MAX_UNANSWERED_PACKETS: u8 = 3;
+/// This many retransmissions of one segment take at least 12.6 s, because the timeout starts at 200 ms and doubles.
+const MAX_RETRANSMISSIONS: u8 = 6;
 
 pub(super) struct LivenessMonitor {
     timeout: Duration,
@@ -71,10 +73,15 @@ impl LivenessMonitor {
 pub(in crate::mesh) async fn wait_until_dead(socket: &impl AsRawFd, timeout: Duration) {
     loop {
         sleep(timeout / 3).await;
-        if TcpInfo::read(socket).is_ok_and(|info| is_peer_dead(&info, timeout)) {
+        if TcpInfo::read(socket).is_ok_and(|info| is_path_broken(&info, timeout)) {
             return;
         }
     }
+}
+
+/// Also detects a path that is broken only towards the peer, whose own retransmissions still arrive.
+fn is_path_broken(info: &TcpInfo, timeout: Duration) -> bool {
+    is_peer_dead(info, timeout) || info.retransmits >= MAX_RETRANSMISSIONS
 }
 
 /// Returns whether the peer has left the last packets unanswered, and so would not learn of a close either.
@@ -163,6 +170,22 @@ mod tests {
         }
         bytes.truncate(length);
         bytes
+    }
+
+    #[test]
+    fn path_is_broken_although_the_peers_packets_arrive() {
+        let is_broken = |retransmits| {
+            let info = TcpInfo {
+                retransmits,
+                probes: 0,
+                backoff: retransmits,
+                unacked: 1,
+                last_data_recv: 0,
+                last_ack_recv: 0,
+            };
+            is_path_broken(&info, Duration::from_secs(15))
+        };
+        assert_eq!([5, 6].map(is_broken), [false, true]);
     }
 
     #[test]
