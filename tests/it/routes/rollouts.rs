@@ -101,7 +101,8 @@ fn reinstall_binaries(bin_links: &Path) {
 fn bypass_fails_no_request_in_updates_and_restarts() {
     let cluster = Cluster::up("routes-bypass", 1, 2);
     let network = ["--encrypted=false", "--label=cluster.unencrypted-routes=true", "front"];
-    cluster.ctl_ok(&[&["network", "create"][..], &network].concat());
+    let created = cluster.ctl(&[&["network", "create"][..], &network].concat());
+    assert!(created.stderr.contains("on other nodes without encryption"), "{}", created.stderr);
     let options = ["--route", HOST, "--network=front", "--constraint=node.hostname==worker-2"];
     create_service(
         &cluster,

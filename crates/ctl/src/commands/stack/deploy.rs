@@ -33,6 +33,7 @@ use super::{build, forecast, protection, queue, routes, teardown};
 use crate::commands::proposal::ProposeArgs;
 use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
+use crate::commands::service::registry::print_warnings;
 use crate::flags;
 use crate::invocation::Invocation;
 
@@ -269,7 +270,10 @@ async fn create_networks(
             continue;
         }
         match client.create_network(request.clone()).await {
-            Ok(_) => invocation.printer.message(&format!("network {} is created", request.name)),
+            Ok(created) => {
+                invocation.printer.message(&format!("network {} is created", request.name));
+                print_warnings(invocation, &created.warnings);
+            }
             // A concurrent deploy, possibly of a different file, created the network first.
             Err(error) if error.code == Some(Code::NameTaken) => {
                 let request = control::ListNetworksRequest { stale: false };

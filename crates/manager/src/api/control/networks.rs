@@ -1,6 +1,6 @@
 //! Handlers for the networks that services share.
 
-use cluster_model::network::{AddressRange, Network, NetworkSpec};
+use cluster_model::network::{AddressRange, Network, NetworkSpec, UNENCRYPTED_ROUTES_LABEL};
 use cluster_model::rights::Allowance;
 use cluster_model::{Command, NetworkId, State};
 use cluster_pb::control::v1 as pb;
@@ -36,7 +36,8 @@ pub async fn create_network(
     tracing::info!(network = name, encrypted, "network created");
     let warnings = encrypted
         .and_then(|is_encrypted| is_encrypted.then(|| encryption_warning(&view.state)).flatten());
-    let warnings = warnings.into_iter().collect();
+    let routes = view.state.network_named(&name).and_then(routes_warning);
+    let warnings = warnings.into_iter().chain(routes).collect();
     Ok(pb::CreateNetworkResponse { id: id.to_string(), encrypted, warnings })
 }
 
@@ -97,6 +98,23 @@ fn reject_if_queued(state: &State, network: &str) -> Result<(), ApiError> {
         }
     }
     Ok(())
+}
+
+/// Returns a warning if a network's label turns off the encryption of routes, or fails to do so.
+fn routes_warning(network: &Network) -> Option<String> {
+    let label = UNENCRYPTED_ROUTES_LABEL;
+    match (network.spec.labels.get(label)?.as_str(), network.encrypted()) {
+        ("false", _) => None,
+        ("true", Some(true)) => {
+            Some(format!("the label {label} has no effect on an encrypted network"))
+        }
+        ("true", _) => {
+            Some("requests to routes reach its tasks on other nodes without encryption".to_owned())
+        }
+        (value, _) => {
+            Some(format!("the label {label} is `{value}`, and has an effect only if it is `true`"))
+        }
+    }
 }
 
 /// Returns a warning if some workers cannot run the tasks of an encrypted network.
