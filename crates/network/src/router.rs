@@ -147,6 +147,9 @@ const TRANSPARENT_MARK: u32 = 2;
 /// connections.
 const UNENCRYPTED_PERMIT_MARK: u32 = 5;
 const ENCRYPTED_PERMIT_MARK: u32 = 6;
+/// Marks the transparent sockets of outside clients whose address is in the range of the ingress addresses, so that the
+/// rules can tell them from the sockets of ingress.
+const OUTSIDE_CLIENT_MARK: u32 = 7;
 /// Marks outgoing packets whose destination was translated (DNAT). The mark is set after routing. Before Linux 5.16 it
 /// stays on the encapsulated packet, which the host's firewall and routing rules then see. The value is therefore one
 /// that no other program is likely to use.

@@ -11,7 +11,6 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use super::RouterNetwork;
 use crate::Subnet;
 use crate::bridge::stable_hash;
 
@@ -58,8 +57,9 @@ impl BypassScope {
             let entry = by_address.entry(ingress_address(id, false));
             entry.and_modify(|first| *first = None).or_insert(Some(node));
         }
+        let kinds: BTreeSet<bool> = subnets.iter().map(|entry| entry.encrypted).collect();
         let mut scope = Self { subnets, addresses: BTreeSet::new() };
-        for encrypted in scope.kinds() {
+        for encrypted in kinds {
             let nodes = by_address.values().flatten();
             let eligible = nodes.filter(|(_, may_encrypt)| *may_encrypt || !encrypted);
             scope.addresses.extend(eligible.map(|(id, _)| ingress_address(id, encrypted)));
@@ -86,33 +86,25 @@ impl BypassScope {
         addresses.into_iter().flatten().map(|address| Subnet::new(address, 32))
     }
 
-    /// Returns the router's networks that contain these blocks, by ID. As in any network, an address without a working
-    /// tunnel is unreachable, so a reply never leaves the node unencrypted by the default route.
-    pub fn router_networks(&self) -> impl Iterator<Item = (String, RouterNetwork)> {
-        self.kinds().into_iter().map(|encrypted| {
-            let name = if encrypted { "ingress_encrypted" } else { "ingress" };
-            let (name, subnets) = (name.to_owned(), vec![range(encrypted)]);
-            (name.clone(), RouterNetwork { name, subnets, internal: true, encrypted, ipv6: None })
-        })
+    /// Returns the ingress addresses of all nodes. The other addresses of their range remain usable outside the cluster.
+    pub(super) fn all_blocks(&self) -> impl Iterator<Item = Subnet> {
+        self.addresses.iter().map(|address| Subnet::new(*address, 32))
+    }
+
+    /// Returns whether `block` is routed through WireGuard, or `None` if it is not an ingress address.
+    pub(super) fn is_encrypted(&self, block: &Subnet) -> Option<bool> {
+        let address = self.addresses.get(&block.network())?;
+        Some(ENCRYPTED_RANGE.contains(*address))
     }
 
     fn address_of(&self, node_id: &str, encrypted: bool) -> Option<Ipv4Addr> {
         self.addresses.get(&ingress_address(node_id, encrypted)).copied()
     }
-
-    /// Returns the values of `encrypted` that occur among the subnets.
-    fn kinds(&self) -> BTreeSet<bool> {
-        self.subnets.iter().map(|entry| entry.encrypted).collect()
-    }
-}
-
-fn range(encrypted: bool) -> Subnet {
-    if encrypted { ENCRYPTED_RANGE } else { UNENCRYPTED_RANGE }
 }
 
 /// Workers of all releases must compute the same address for a node.
 fn ingress_address(node_id: &str, encrypted: bool) -> Ipv4Addr {
-    let range = range(encrypted);
+    let range = if encrypted { ENCRYPTED_RANGE } else { UNENCRYPTED_RANGE };
     range.address_at(stable_hash(node_id) as u32 % range.address_count())
 }
 

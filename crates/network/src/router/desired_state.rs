@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 
+use super::BypassScope;
 use crate::kernel::wireguard::PublicKey;
 use crate::{Ipv6Prefix, Subnet};
 
@@ -16,8 +17,8 @@ pub struct DesiredRouterState {
     pub nodes: BTreeMap<String, RouterNode>,
     /// The networks that this node has tasks in, by id. Other networks may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,
-    /// The cluster's address pool. These addresses are never routed externally, even if `networks` does not list them.
-    pub address_pool: Vec<Subnet>,
+    /// The ingress addresses among the nodes' blocks, which belong to none of the networks.
+    pub bypass: BypassScope,
     /// The tasks of this node, by id.
     pub tasks: BTreeMap<String, RouterTask>,
     /// Maps each service's virtual IP to the addresses of its ready tasks on all nodes.
@@ -90,7 +91,8 @@ impl DesiredRouterState {
         let subnets: Vec<Subnet> =
             networks.values().flat_map(|network| &network.subnets).copied().collect();
         let is_dual_stack = |address| subnets.iter().any(|subnet| subnet.contains(address));
-        let mut subset = DesiredRouterState { networks, address_pool: Vec::new(), ..self.clone() };
+        let mut subset =
+            DesiredRouterState { networks, bypass: BypassScope::default(), ..self.clone() };
         for node in subset.nodes.values_mut() {
             node.blocks.retain(|block| is_dual_stack(block.network()));
         }
@@ -137,7 +139,7 @@ impl DesiredRouterState {
         let mut remote = Vec::new();
         for node in self.peers() {
             for block in &node.blocks {
-                let kind = if is_encrypted(block) {
+                let kind = if is_encrypted(block) || self.bypass.is_encrypted(block) == Some(true) {
                     node.public_key.filter(|_| can_encrypt).map(TunnelKind::Encrypted)
                 } else {
                     Some(TunnelKind::Unencrypted)
@@ -148,18 +150,11 @@ impl DesiredRouterState {
         remote
     }
 
-    /// Returns non-overlapping subnets that cover all addresses of the cluster.
+    /// Returns the subnets that cover all addresses of the cluster, and are never routed externally. The rest of the
+    /// cluster's address pool may be in use elsewhere, such as in an office LAN, so the router does not claim it.
     pub fn cluster_subnets(&self) -> Vec<Subnet> {
         let networks = self.networks.values().flat_map(|network| &network.subnets);
-        let mut all: Vec<Subnet> = networks.chain(&self.address_pool).copied().collect();
-        all.sort_by_key(|subnet| (subnet.network(), subnet.prefix_len()));
-        let mut distinct: Vec<Subnet> = Vec::new();
-        for subnet in all {
-            if !distinct.last().is_some_and(|wider| wider.contains(subnet.network())) {
-                distinct.push(subnet);
-            }
-        }
-        distinct
+        networks.copied().chain(self.bypass.all_blocks()).collect()
     }
 
     /// Rejects a state that would connect separate networks, since isolation is based on addresses.
@@ -271,13 +266,5 @@ mod tests {
         assert_eq!(subset.nodes["n1"].blocks, [subnet("10.1.0.0/28")]);
         assert!(subset.networks.len() == 1 && subset.networks["1"].internal);
         assert_eq!(subset.services, desired.services);
-    }
-
-    #[test]
-    fn cluster_subnets_do_not_overlap() {
-        let mut desired = sample::desired_state();
-        assert_eq!(desired.cluster_subnets(), [subnet("10.1.0.0/24"), subnet("10.2.0.0/24")]);
-        desired.address_pool = vec![subnet("10.0.0.0/14")];
-        assert_eq!(desired.cluster_subnets(), [subnet("10.0.0.0/14")]);
     }
 }

@@ -238,8 +238,10 @@ fn find_segment(
     let unencrypted = desired.networks.values().filter(|network| !network.encrypted);
     let unencrypted_subnets: Vec<Subnet> =
         unencrypted.flat_map(|network| &network.subnets).copied().collect();
-    let is_unencrypted =
-        |block: &&Subnet| unencrypted_subnets.iter().any(|subnet| subnet.contains(block.network()));
+    let is_unencrypted = |block: &&Subnet| {
+        unencrypted_subnets.iter().any(|subnet| subnet.contains(block.network()))
+            || desired.bypass.is_encrypted(block) == Some(false)
+    };
     let blocks = desired
         .local_node()
         .map(|node| node.blocks.iter().filter(is_unencrypted).copied().collect());
@@ -254,8 +256,21 @@ pub fn virtual_mac(host: Ipv4Addr) -> MacAddress {
 
 #[cfg(test)]
 mod tests {
-    use super::super::sample;
+    use super::super::{BypassScope, BypassSubnet, sample};
     use super::*;
+
+    #[test]
+    fn only_the_unencrypted_ingress_address_uses_the_direct_path() {
+        let mut desired = sample::desired_state();
+        let subnets = [("10.1.0.0/24", false), ("10.2.0.0/24", true)].map(|(text, encrypted)| {
+            BypassSubnet { subnet: text.parse().unwrap(), encrypted, allows_bypass: true }
+        });
+        desired.bypass = BypassScope::new(subnets.into(), [("n1", true)].into_iter());
+        let blocks: Vec<Subnet> = desired.bypass.blocks_of("n1").collect();
+        desired.nodes.get_mut("n1").unwrap().blocks.clone_from(&blocks);
+        let segment = find_segment(&desired, Ipv4Addr::new(192, 0, 2, 1), [2; 6], 1500, |_| true);
+        assert_eq!(segment.blocks, blocks[..1]);
+    }
 
     #[test]
     fn peers_need_same_lan_mtu_and_unencrypted_blocks() {

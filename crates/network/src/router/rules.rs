@@ -22,9 +22,9 @@ use super::bypass_scope::{ENCRYPTED_RANGE, INGRESS_RANGE, UNENCRYPTED_RANGE};
 use super::direct::DIRECT_DEVICE;
 use super::load_balancer::MAP_SIZES;
 use super::{
-    ALLOWED_MARK, DNAT_MARK, DOCKER_RESOLVER, ENCRYPTED_PERMIT_MARK, GATEWAY, REFUSED_MARK,
-    TRANSPARENT_MARK, TUNNEL_DEVICE, UNENCRYPTED_PERMIT_MARK, UPLINK_DEVICE, VETH_PREFIX,
-    WIREGUARD_DEVICE,
+    ALLOWED_MARK, DNAT_MARK, DOCKER_RESOLVER, ENCRYPTED_PERMIT_MARK, GATEWAY, OUTSIDE_CLIENT_MARK,
+    REFUSED_MARK, TRANSPARENT_MARK, TUNNEL_DEVICE, UNENCRYPTED_PERMIT_MARK, UPLINK_DEVICE,
+    VETH_PREFIX, WIREGUARD_DEVICE,
 };
 use crate::Ipv6Prefix;
 use crate::kernel::family::IpFamily;
@@ -133,6 +133,7 @@ impl Ipv4Rules {
                 "ct mark {INGRESS_CT_MARK} socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
 ct mark {INGRESS_CT_MARK} meta mark set {ALLOWED_MARK} accept
 ip daddr != {INGRESS_RANGE} socket transparent 1 meta mark set {TRANSPARENT_MARK} accept
+ip daddr {INGRESS_RANGE} socket mark {OUTSIDE_CLIENT_MARK} meta mark set {TRANSPARENT_MARK} accept
 "
             ),
             known: format!(

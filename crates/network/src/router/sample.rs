@@ -42,7 +42,7 @@ pub fn desired_state() -> DesiredRouterState {
             ("2".to_owned(), network("back", "10.2.0.0/24", true)),
         ]
         .into(),
-        address_pool: Vec::new(),
+        bypass: super::BypassScope::default(),
         tasks: [
             task("a", &[("1", [10, 1, 0, 2])]),
             task("b", &[("2", [10, 2, 0, 3]), ("1", [10, 1, 0, 3])]),

@@ -19,7 +19,9 @@ use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 
 use super::bypass_scope::{ENCRYPTED_RANGE, INGRESS_RANGE};
-use super::{ENCRYPTED_PERMIT_MARK, GATEWAY, UNENCRYPTED_PERMIT_MARK, WIREGUARD_DEVICE};
+use super::{
+    ENCRYPTED_PERMIT_MARK, GATEWAY, OUTSIDE_CLIENT_MARK, UNENCRYPTED_PERMIT_MARK, WIREGUARD_DEVICE,
+};
 use crate::kernel::netns;
 
 /// Time for a local task's kernel to answer a SYN. It must be shorter than the second after which the SYN is repeated.
@@ -175,6 +177,9 @@ impl RouterSockets {
         if let Some(client) = client {
             socket.set_ip_transparent_v4(true)?;
             socket.set_reuse_address(true)?;
+            if INGRESS_RANGE.contains(*client.ip()) {
+                socket.set_mark(OUTSIDE_CLIENT_MARK)?;
+            }
             socket.bind(&client.into())?;
         }
         Ok(socket)
@@ -188,7 +193,7 @@ fn is_address_unavailable(error: &io::Error) -> bool {
 fn serve(requests: &Receiver<SocketRequest>) {
     for (kind, client, reply) in requests {
         let socket = match client {
-            Some(client) if INGRESS_RANGE.contains(*client.ip()) || is_cluster_address(client) => {
+            Some(client) if is_cluster_address(client) => {
                 Err(io::ErrorKind::AddrNotAvailable.into())
             }
             _ => Socket::new(Domain::IPV4, kind.nonblocking(), None),
@@ -198,7 +203,8 @@ fn serve(requests: &Receiver<SocketRequest>) {
     }
 }
 
-/// Returns whether the address has a route other than the default route, which means that a task may have it.
+/// Returns whether the address has a route other than the default route, which means that a task or a node's
+/// ingress may have it.
 fn is_cluster_address(client: SocketAddrV4) -> bool {
     let source = std::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))
         .and_then(|socket| socket.connect(client).and_then(|()| socket.local_addr()));

@@ -308,6 +308,30 @@ fn permit_admits_only_ingress_to_one_port() {
 }
 
 #[test]
+fn other_addresses_of_the_ingress_range_remain_usable() {
+    on_test_host(|dir| async move {
+        let cluster = BypassCluster::unencrypted(&dir).await;
+        let (outside, host) = (Ipv4Addr::new(254, 0, 0, 7), &cluster.routers.hosts[1]);
+        let task = SocketAddrV4::new(cluster.task_ip, PORT);
+        let remote_ingress = cluster.ingress_address(2);
+        let own_ingress = cluster.routers.bypass.blocks_of("n2").next().unwrap().network();
+        for (client, seen) in
+            [(outside, outside), (remote_ingress, GATEWAY), (own_ingress, GATEWAY)]
+        {
+            let (sockets, client) = (host.router.sockets(), SocketAddrV4::new(client, 4711));
+            let _stream = with_timeout(sockets.connect(Some(client), task.into())).await.unwrap();
+            assert_eq!(with_timeout(cluster.listener.accept()).await.unwrap().1.ip(), seen);
+        }
+
+        sh(&format!("nsenter --net={} ip address add {outside}/32 dev lo", host.netns.display()));
+        let _server = listen(&host.netns, PORT).await;
+        let connect =
+            move || std::net::TcpStream::connect_timeout(&(outside, PORT).into(), HANG_TIMEOUT);
+        run_in_netns(&cluster.task_netns, connect).await.unwrap();
+    });
+}
+
+#[test]
 fn encrypted_bypass_never_shows_plaintext() {
     on_test_host(|dir| async move {
         let routers = RouterCluster::with_encryption(&dir, 2).await;
@@ -328,7 +352,8 @@ fn encrypted_bypass_never_shows_plaintext() {
         later_server.write_all(b"secretsecret").await.unwrap();
         sleep(Duration::from_millis(500)).await;
         // Without this route, as after a change of the scope, the task's retransmissions match the default route.
-        cluster.in_task_router("ip route delete table 100 254.128.0.0/9");
+        let source = cluster.ingress_address(1);
+        cluster.in_task_router(&format!("ip route delete table 100 {source}/32"));
         later_server.write_all(b"secretsecret").await.unwrap();
         sleep(Duration::from_secs(2)).await;
         assert!(!was_captured(&mut capture, "secretsecret"));

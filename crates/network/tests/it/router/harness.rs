@@ -193,13 +193,8 @@ impl RouterCluster {
         DesiredRouterState {
             node: node_id(host_index),
             nodes: self.hosts.iter().enumerate().map(node).collect(),
-            networks: self
-                .networks
-                .clone()
-                .into_iter()
-                .chain(self.bypass.router_networks())
-                .collect(),
-            address_pool: Vec::new(),
+            networks: self.networks.clone(),
+            bypass: self.bypass.clone(),
             tasks: self.hosts[host_index].tasks.clone(),
             services: self
                 .services

@@ -42,7 +42,7 @@ pub(super) fn router_state(
     local_entry.underlay_ip = underlay;
     local_entry.public_key =
         local_node.encryption.as_ref().and_then(|encryption| encryption.public_key.parse().ok());
-    let mut networks: BTreeMap<_, _> = bypass.router_networks().collect();
+    let mut networks = BTreeMap::new();
     for (id, cluster_network) in &table.networks {
         let (name, subnets) =
             (cluster_network.name.clone(), parse_subnets(&cluster_network.subnets)?);
@@ -78,9 +78,7 @@ pub(super) fn router_state(
     Ok(DesiredRouterState {
         node: local_node.node_id.clone(),
         nodes,
-        // The cluster's address pool is left empty. Managers send the subnets of all networks, and the rest of the pool
-        // may be in use elsewhere, such as in an office LAN, so the router must not claim it.
-        address_pool: Vec::new(),
+        bypass,
         tasks: tasks.iter().map(to_router_task).collect(),
         services: services.collect(),
         networks: networks.clone(),
