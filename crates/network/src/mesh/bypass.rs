@@ -6,12 +6,13 @@
 //! 2. The task's mesh counts the connection, opens a permit in its router, and replies with the task's address.
 //! 3. The caller connects to that address from its router, sends its source port (2 bytes) on the TLS connection, and
 //!    passes the socket to ingress. The task's mesh closes the permit.
-//! 4. The TLS connection stays open without data, as the *lease* of the bypass connection.
+//! 4. The TLS connection stays open without data, as the *control connection*.
 //!
 //! *Guarantees:* a task is reachable only at the ports of routes, only after an authenticated worker has asked, and it
-//! sees the gateway's address. The task's node counts the connection until the caller closes the lease, so draining
-//! waits for it. If the lease ends without the caller's `close_notify`, each node aborts its end of the connection.
-//! Ingress may still start a request on it during the second in which the caller waits for the task's last bytes.
+//! sees the gateway's address. The task's node counts the connection until the caller closes the control connection, so
+//! draining waits for it. If the control connection ends without the caller's `close_notify`, each node aborts its end
+//! of the bypass connection. Ingress may still start a request on it during the second in which the caller waits for
+//! the task's last bytes.
 //!
 //! *Assumes* that the network between the hosts forges no packets of unencrypted networks.
 //!
@@ -41,11 +42,11 @@ use crate::router::BypassScope;
 /// The segment size that fits into either tunnel on a path with an MTU of 1280. The relay also works where the workers'
 /// configured MTU is too high for the path, and routes must not hang there after a successful handshake.
 const MAX_SEGMENT_SIZE: u32 = 1160;
-/// A connection attempt may take this long, plus four times the duration of the request for the lease. A client waits
+/// A connection attempt may take this long, plus four times the duration of the request over TLS. A client waits
 /// meanwhile, so a lost SYN is not worth retransmitting.
 const MIN_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// Time without a packet from the task after which a connection fails. It outlasts the failover from the direct path to
-/// the tunnel, and a repeated WireGuard handshake. The lease detects a lost node sooner.
+/// the tunnel, and a repeated WireGuard handshake. The control connection detects a lost node sooner.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first and the longest back-off, as multiples of [`MeshLimits::backoff`](super::MeshLimits::backoff).
 const BACKOFF_FACTORS: (u32, u32) = (10, 600);
@@ -119,19 +120,19 @@ impl BypassPath {
 }
 
 /// The TLS connection that represents a bypass connection on both nodes.
-pub(super) struct BypassLease {
+pub(super) struct BypassControl {
     stream: BoxStream,
     path: BypassPath,
 }
 
-impl BypassLease {
+impl BypassControl {
     pub fn task_node(&self) -> &str {
         &self.path.task_node
     }
 
-    /// Waits until the lease ends, and returns whether the other node has closed it cleanly. It also ends when its path
-    /// leaves the scope, as a node does that is down and has no tasks left. The routers then drop the path's packets,
-    /// even if both nodes are alive.
+    /// Waits until the control connection ends, and returns whether the other node has closed it cleanly. It also ends
+    /// when its path leaves the scope, as a node does that is down and has no tasks left. The routers then drop the
+    /// path's packets, even if both nodes are alive.
     pub async fn wait_ended(&mut self, core: &MeshCore, connection: &OpenConnection) -> bool {
         let (mut scope, path, mut buffer) = (core.bypass.scope.subscribe(), &self.path, [0]);
         tokio::select! {
@@ -169,7 +170,7 @@ impl BypassGrant {
         Some(Self { path, source, permit: permit.ok()? })
     }
 
-    /// Replies to the offer, and returns when the lease has ended.
+    /// Replies to the offer, and returns when the control connection has ended.
     pub async fn serve(
         self,
         core: &MeshCore,
@@ -186,7 +187,7 @@ impl BypassGrant {
         };
         let (source, task) = (SocketAddrV4::new(source, source_port?), path.task);
         drop(permit);
-        let is_closed = BypassLease { stream, path }.wait_ended(core, connection).await;
+        let is_closed = BypassControl { stream, path }.wait_ended(core, connection).await;
         connection.end_requests();
         match core.config.container_dialer.router() {
             Some(router) if !is_closed && !connection.abort.is_cancelled() => {
@@ -204,7 +205,7 @@ pub(super) async fn connect(
     node_id: &str,
     stream: BoxStream,
     request_time: Duration,
-) -> Option<(TcpStream, BypassLease)> {
+) -> Option<(TcpStream, BypassControl)> {
     let limit = (MIN_CONNECT_TIMEOUT + request_time * 4).min(core.config.limits.connect_timeout);
     let result = timeout(limit, try_connect(core, node_id, stream)).await;
     match result.unwrap_or_else(|elapsed| Err(elapsed.into())) {
@@ -228,7 +229,7 @@ async fn try_connect(
     core: &MeshCore,
     node_id: &str,
     mut stream: BoxStream,
-) -> io::Result<(TcpStream, BypassLease)> {
+) -> io::Result<(TcpStream, BypassControl)> {
     let task = SocketAddrV4::new(stream.read_u32().await?.into(), stream.read_u16().await?);
     let (ingress_node, task_node) = (core.config.node_id.clone(), node_id.to_owned());
     let path = BypassPath { ingress_node, task_node, task };
@@ -246,5 +247,5 @@ async fn try_connect(
     SockRef::from(&data).set_tcp_keepalive(&keepalive)?;
     stream.write_u16(data.local_addr()?.port()).await?;
     stream.flush().await?;
-    Ok((data, BypassLease { stream, path }))
+    Ok((data, BypassControl { stream, path }))
 }

@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::DropGuard;
 
-use super::bypass::{self, BypassLease};
+use super::bypass::{self, BypassControl};
 use super::config::IngressSocket;
 use super::core::{MeshCore, OpenConnection};
 use super::dial::{self, IngressUpstream};
@@ -104,8 +104,8 @@ async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> 
             serve_local(core, ingress, container, &connection).await
         }
         IngressUpstream::Relayed(worker) => serve_relayed(core, ingress, worker, &connection).await,
-        IngressUpstream::Bypass(task, lease) => {
-            serve_bypass(core, ingress, task, lease, &connection).await
+        IngressUpstream::Bypass(task, control) => {
+            serve_bypass(core, ingress, task, control, &connection).await
         }
     }
 }
@@ -129,20 +129,20 @@ async fn serve_local(
     container.shutdown(Shutdown::Both)
 }
 
-/// Like [`serve_local`], for the socket of a remote task. The lease is closed when ingress is done.
+/// Like [`serve_local`], for the socket of a remote task. The control connection is closed when ingress is done.
 async fn serve_bypass(
     core: &MeshCore,
     mut ingress: UnixStream,
     task: TcpStream,
-    mut lease: BypassLease,
+    mut control: BypassControl,
     connection: &OpenConnection,
 ) -> io::Result<()> {
     let task = task.into_std()?;
     send_socket(&ingress, &task).await?;
-    let node_id = lease.task_node().to_owned();
+    let node_id = control.task_node().to_owned();
     let aborted = async {
-        lease.wait_ended(core, connection).await;
-        // The lease's end can overtake the task's last bytes, which take another path.
+        control.wait_ended(core, connection).await;
+        // The control connection's end can overtake the task's last bytes, which take another path.
         let closed = async {
             while !relay::has_peer_closed(&task) {
                 sleep(CLOSE_POLL_INTERVAL).await;
@@ -166,7 +166,7 @@ async fn serve_bypass(
     if is_closed && !relay::has_timed_out(&task) {
         // The shutdown fails if both sides have already closed the connection.
         let _ = task.shutdown(Shutdown::Both);
-        return lease.close().await;
+        return control.close().await;
     }
     // Discard the send queue on close, or a request that has failed could still reach the task later.
     SockRef::from(&task).set_linger(Some(Duration::ZERO))?;

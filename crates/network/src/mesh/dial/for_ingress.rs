@@ -10,7 +10,7 @@ use super::{
     AcceptedRequest, DialError, RemoteCaller, connect_container, connect_remote,
     record_dial_failure,
 };
-use crate::mesh::bypass::{self, BypassLease};
+use crate::mesh::bypass::{self, BypassControl};
 use crate::mesh::client_info::ClientInfo;
 use crate::mesh::core::{MeshCore, OpenConnection};
 use crate::mesh::endpoints::Backend;
@@ -23,7 +23,7 @@ pub(in crate::mesh) enum IngressUpstream {
     /// A connection to the worker of a remote task, which relays the data.
     Relayed(BoxStream),
     /// A connection to a remote task itself.
-    Bypass(TcpStream, BypassLease),
+    Bypass(TcpStream, BypassControl),
 }
 
 /// Fails immediately if the task's node is known to be unresponsive, because ingress can try other tasks.
@@ -77,8 +77,8 @@ async fn connect_remote_task(
     let mut accepted = request(core, backend, bypass::should_offer(core, &backend.node_id)).await?;
     if accepted.is_bypass {
         let connect = bypass::connect(core, &backend.node_id, accepted.stream, started.elapsed());
-        if let Some((data, lease)) = connect.await {
-            return Ok(IngressUpstream::Bypass(data, lease));
+        if let Some((data, control)) = connect.await {
+            return Ok(IngressUpstream::Bypass(data, control));
         }
         accepted = request(core, backend, false).await?;
     }
