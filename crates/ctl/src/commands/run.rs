@@ -20,7 +20,8 @@ use cluster_wire::states::{HasState, ObservedState, is_terminal};
 
 use super::exec;
 use super::service::create::generate_name;
-use super::service::registry::{RegistryArgs, print_warnings};
+use super::service::registry::RegistryArgs;
+use super::service::warnings::print_warnings;
 use super::service::{converge, logs, warnings};
 use crate::flags;
 use crate::invocation::Invocation;

@@ -15,7 +15,7 @@ use self::data::DataSettingsArgs;
 use self::ingress::IngressSettingsArgs;
 use self::mail::MailSettingsArgs;
 use crate::commands::service::PlacementStrategy;
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]

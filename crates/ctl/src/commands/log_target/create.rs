@@ -8,7 +8,7 @@ use cluster_model::log_target::CA_BYTES_MAX;
 use cluster_pb::control::v1::{CreateLogTargetRequest, LogFilter};
 use cluster_wire::Code;
 
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]

@@ -4,7 +4,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::CreateNetworkRequest;
 use cluster_values::label::{Label, label};
 
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::flags::bool_parser;
 use crate::invocation::Invocation;
 

@@ -12,7 +12,7 @@ use tokio::signal::unix::SignalKind;
 use crate::commands::service::converge::{
     self, ConvergenceGoal, MANAGER_RECONNECT_TIMEOUT, WaitArgs,
 };
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

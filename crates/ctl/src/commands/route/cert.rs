@@ -7,7 +7,7 @@ use cluster_input::quote::one_line;
 use cluster_pb::control::v1::SetRouteCertificateRequest;
 
 use super::RouteHostArgs;
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::flags::read_pem;
 use crate::invocation::Invocation;
 use crate::text::format_rfc3339;

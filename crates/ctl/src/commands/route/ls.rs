@@ -3,7 +3,7 @@
 use cluster_client::Error;
 use cluster_client::view::RouteStatusView;
 
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
 

@@ -45,10 +45,3 @@ impl RegistryArgs {
         client.set_login(request).await.map(drop)
     }
 }
-
-/// Prints the warnings that the managers returned with a successful response.
-pub fn print_warnings(invocation: &mut Invocation, warnings: &[String]) {
-    for warning in warnings {
-        invocation.printer.message(&format!("warning: {warning}"));
-    }
-}

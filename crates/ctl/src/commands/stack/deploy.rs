@@ -33,7 +33,7 @@ use super::{build, forecast, protection, queue, routes, teardown};
 use crate::commands::proposal::ProposeArgs;
 use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
-use crate::commands::service::registry::print_warnings;
+use crate::commands::service::warnings::print_warnings;
 use crate::flags;
 use crate::invocation::Invocation;
 

@@ -15,7 +15,8 @@ use cluster_wire::Code;
 
 use super::StackDeployment;
 use crate::commands::service::converge::{self, ConvergenceGoal};
-use crate::commands::service::registry::{RegistryArgs, print_warnings};
+use crate::commands::service::registry::RegistryArgs;
+use crate::commands::service::warnings::print_warnings;
 use crate::commands::service::{check, routing};
 use crate::commands::stack::cluster_objects::{ClusterObjects, name_of, stack_of};
 use crate::commands::stack::compare::desired_spec;
