@@ -13,7 +13,7 @@ use super::config::{BridgeConfig, NetworkNotice};
 use super::firewall;
 use super::forwarding::{self, OriginalForwarders};
 use super::host_firewall::{InboundPorts, TrafficPath};
-use super::ruleset::HostRuleset;
+use super::ruleset::{HostRuleset, has_legacy_filter_table};
 use super::setup::default_route_link;
 use crate::kernel::changes::ChangeSubscription;
 use crate::kernel::netfilter::generation::GenerationReader;
@@ -24,7 +24,8 @@ use crate::kernel::nft;
 const DEBOUNCE_DELAY: Duration = Duration::from_secs(1);
 /// Interval of reconciliation without a change notification. Legacy iptables sends no notifications.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
-/// Lifetime of a cached result. It is shorter than the resync interval, so that each resync reads all rules.
+/// Lifetime of a cached result that can become outdated while its inputs stay the same. It is shorter than the resync
+/// interval, so that each resync then reads all rules.
 const CACHE_TTL: Duration = Duration::from_secs(55);
 /// This file exists once IPVS, the kernel's load balancer, is loaded. IPVS mostly bypasses conntrack, so on such a host
 /// we do not load the rules that drop TCP segments which conntrack considers invalid.
@@ -41,8 +42,8 @@ pub struct FirewallReconciler {
     cache: Mutex<Option<(ReconcileInputs, Instant, Vec<NetworkNotice>)>>,
 }
 
-/// All inputs that determine the result of a reconciliation. They serve as a cache key, because reading the rules
-/// spawns a process.
+/// All inputs that determine the result of a reconciliation, except legacy iptables. They serve as a cache key, because
+/// reading the rules spawns a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ReconcileInputs {
     /// The generation of the nftables ruleset, or `None` if the kernel does not provide it.
@@ -143,7 +144,10 @@ impl FirewallReconciler {
         let cache = lock(&self.cache);
         let (cached_inputs, cached_at, notices) = cache.as_ref()?;
         let is_same = inputs.generation.is_some() && cached_inputs == inputs;
-        (is_same && cached_at.elapsed() < CACHE_TTL).then(|| notices.clone())
+        // Legacy iptables does not change the generation, and an attempt to open the firewall may succeed next time.
+        let is_expired =
+            cached_at.elapsed() >= CACHE_TTL && (!notices.is_empty() || has_legacy_filter_table());
+        (is_same && !is_expired).then(|| notices.clone())
     }
 
     /// Loads the bridge's nftables table if it is missing or was modified.

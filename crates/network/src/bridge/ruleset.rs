@@ -98,6 +98,12 @@ enum ChainOutcome {
 const MAX_JUMP_DEPTH: u32 = 32;
 const LEGACY_TABLES_PATH: &str = "/proc/net/ip_tables_names";
 
+/// Returns whether legacy iptables may have rules on this host.
+pub fn has_legacy_filter_table() -> bool {
+    let tables = std::fs::read_to_string(LEGACY_TABLES_PATH).unwrap_or_default();
+    tables.lines().any(|table| table == "filter")
+}
+
 impl HostRuleset {
     /// Reads the rules of the calling thread's network namespace.
     pub async fn read() -> Result<Self, NftError> {
@@ -114,8 +120,7 @@ impl HostRuleset {
             }
         }
         // Running legacy iptables loads its tables, so run it only if they are already in use.
-        let legacy = std::fs::read_to_string(LEGACY_TABLES_PATH).unwrap_or_default();
-        if legacy.lines().any(|table| table == "filter")
+        if has_legacy_filter_table()
             && let Ok(saved) = run("iptables-legacy-save", &["-t", "filter"], "").await
         {
             ruleset.add_iptables(FirewallBackend::IptablesLegacy, &saved);
