@@ -7,6 +7,7 @@ use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use crate::kernel::netns;
 use crate::kernel::sock_diag::{LISTENING, SockDiag};
@@ -30,6 +31,8 @@ pub enum UnreachablePort {
 const TCP_LISTEN: &str = "0A";
 /// The maximum number of open ports that an [`UnreachablePort`] lists.
 const MAX_LISTED_PORTS: usize = 8;
+/// Callers poll every few milliseconds, which would keep a core busy with the slow reads of `/proc`.
+const PROC_READ_DELAY: Duration = Duration::from_millis(20);
 
 static LACKS_SOCK_DIAG: AtomicBool = AtomicBool::new(false);
 
@@ -46,6 +49,7 @@ impl ListeningPorts {
                 result => return result,
             }
         }
+        tokio::time::sleep(PROC_READ_DELAY).await;
         netns::run_in_pinned(path, Self::from_proc).await
     }
 
