@@ -29,8 +29,14 @@ pub fn encode_full(state: &State) -> Vec<pb::Networks> {
             service.tasks.push(entry);
         }
     }
+    // Every new session gets this set, so it visits all nodes only if they may all be listed.
+    let nodes: BTreeSet<NodeId> = if has_bypass(state) {
+        state.nodes().map(|node| node.id).collect()
+    } else {
+        state.networks().flat_map(Network::nodes).collect()
+    };
     split_into_chunks(pb::Networks {
-        nodes: state.nodes().filter_map(|node| node_entry(state, node.id)).collect(),
+        nodes: nodes.into_iter().filter_map(|node| node_entry(state, node)).collect(),
         services: services.into_values().collect(),
         ..network_definitions(state)
     })
