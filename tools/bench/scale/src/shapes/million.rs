@@ -85,8 +85,9 @@ impl BenchRun {
         Ok(())
     }
 
-    /// Makes small writes until a manager has a snapshot with all tasks. Otherwise the size of its snapshot and the time of
-    /// its restart would depend on when it last wrote one.
+    /// Updates a service until a manager has a snapshot with all tasks. Otherwise the size of its snapshot and the time
+    /// of its restart would depend on when it last wrote one. Long labels reach the log's size limit within a few
+    /// hundred writes.
     async fn force_snapshot(&self, manager: usize) -> Result<()> {
         let (before, start) = (self.managers.snapshot_names(manager), Instant::now());
         for write in 0_u64.. {
@@ -95,7 +96,8 @@ impl BenchRun {
             }
             ensure!(start.elapsed() < self.timeout, "no snapshot after {write} writes");
             let change = |spec: &mut cluster_pb::types::v1::ServiceSpec| {
-                spec.labels.insert("write".to_owned(), write.to_string());
+                let label = |number| (format!("write-{number}"), format!("{write:04000}"));
+                spec.labels.extend((0..8).map(label));
             };
             self.managers.api.update("small-1", change).await?;
         }
