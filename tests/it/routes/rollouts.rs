@@ -103,6 +103,9 @@ fn bypass_fails_no_request_in_updates_and_restarts() {
     let network = ["--encrypted=false", "--label=cluster.unencrypted-routes=true", "front"];
     let created = cluster.ctl(&[&["network", "create"][..], &network].concat());
     assert!(created.stderr.contains("on other nodes without encryption"), "{}", created.stderr);
+    let mistyped = ["network", "create", "--label=cluster.unencrypted-routes=yes", "back"];
+    let warning = cluster.ctl(&mistyped).stderr;
+    assert!(warning.contains("has an effect only if it is `true`"), "{warning}");
     let options = ["--route", HOST, "--network=front", "--constraint=node.hostname==worker-2"];
     create_service(
         &cluster,
