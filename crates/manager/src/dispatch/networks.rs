@@ -18,18 +18,13 @@ pub fn encode_full(state: &State) -> Vec<pb::Networks> {
     if state.network_pool().is_none() {
         return Vec::new();
     }
-    let mut services: BTreeMap<ServiceId, pb::NetworkService> = state
-        .services()
-        .filter_map(|service| Some((service.id, service_entry(state, service.id)?)))
-        .collect();
-    for task in state.tasks() {
-        if let (Some(service), Some(entry)) =
-            (services.get_mut(&task.service), task_entry(state, task.id))
-        {
-            service.tasks.push(entry);
-        }
-    }
-    // Every new session gets this set, so it visits all nodes only if they may all be listed.
+    // Every new session gets this set, so it visits only the tasks and nodes that may be listed.
+    let services = state.services().filter_map(|service| {
+        let entry = service_entry(state, service.id)?;
+        let tasks =
+            state.tasks_of_service(service.id).filter_map(|task| task_entry(state, task.id));
+        Some(pb::NetworkService { tasks: tasks.collect(), ..entry })
+    });
     let nodes: BTreeSet<NodeId> = if has_bypass(state) {
         state.nodes().map(|node| node.id).collect()
     } else {
@@ -37,7 +32,7 @@ pub fn encode_full(state: &State) -> Vec<pb::Networks> {
     };
     split_into_chunks(pb::Networks {
         nodes: nodes.into_iter().filter_map(|node| node_entry(state, node)).collect(),
-        services: services.into_values().collect(),
+        services: services.collect(),
         ..network_definitions(state)
     })
 }
