@@ -112,6 +112,10 @@ fn bypass_fails_no_request_in_updates_and_restarts() {
         "web",
         &[&options[..], &["--replicas=2"], &WAIT_ON_DISCONNECT].concat(),
     );
+    until("names resolve beside the ingress addresses", SHORT_TIMEOUT, || {
+        let check = cluster.ctl(&["network", "check", "web", "web:80"]);
+        if check.stdout.contains("accepts") { Ok(()) } else { Err(check.stderr) }
+    });
     let wait_for_bypass = || {
         let list = "nsenter --net=/run/cluster/router ss -Htn state established src 254.0.0.0/8";
         let list: Vec<&str> = list.split(' ').collect();

@@ -169,7 +169,8 @@ pub(super) fn dns_records(
     dns::DnsDirectory {
         services: table.services.values().map(to_dns_service).collect(),
         clients: tasks.iter().flat_map(client_entries).collect(),
-        cluster_subnets: desired.cluster_subnets(),
+        // Tasks never see ingress addresses, and a subnet of one address cannot be deserialized.
+        cluster_subnets: desired.networks.values().flat_map(|net| &net.subnets).copied().collect(),
         ipv6: desired.ipv6_subnets().collect(),
         removed: table.removed.iter().filter_map(to_removed_names).collect(),
     }
