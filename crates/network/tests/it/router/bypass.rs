@@ -348,12 +348,8 @@ fn encrypted_bypass_never_shows_plaintext() {
         let _permit = sockets.permit_ingress(cluster.ingress_address(1), task).await.unwrap();
         cluster.assert_unreachable(cluster.ingress_address(2), task).await;
 
+        // The route to the ingress address is deleted with the device, so the task's packets match the default route.
         cluster.in_task_router("ip link delete wireguard");
-        later_server.write_all(b"secretsecret").await.unwrap();
-        sleep(Duration::from_millis(500)).await;
-        // Without this route, as after a change of the scope, the task's retransmissions match the default route.
-        let source = cluster.ingress_address(1);
-        cluster.in_task_router(&format!("ip route delete table 100 {source}/32"));
         later_server.write_all(b"secretsecret").await.unwrap();
         sleep(Duration::from_secs(2)).await;
         assert!(!was_captured(&mut capture, "secretsecret"));
