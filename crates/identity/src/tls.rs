@@ -7,8 +7,8 @@
 
 /// Implements `AsyncWrite` for a stream by forwarding to its field `tls`.
 macro_rules! forward_async_write {
-    ($stream:ty) => {
-        impl AsyncWrite for $stream {
+    ($stream:ty $(, $inner:ident)?) => {
+        impl$(<$inner: AsyncWrite + Unpin>)? AsyncWrite for $stream {
             fn poll_write(
                 mut self: Pin<&mut Self>,
                 cx: &mut Context<'_>,
@@ -50,6 +50,7 @@ mod handshake_queue;
 pub(crate) mod log_limiter;
 pub(crate) mod pinned;
 pub(crate) mod server;
+mod silence_limit;
 #[cfg(test)]
 mod tests;
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 /// A connection that lasts this long is considered stable.
-const STABLE_AFTER: Duration = Duration::from_secs(30);
+pub(super) const STABLE_AFTER: Duration = Duration::from_secs(30);
 /// Maximum number of times that a timeout is doubled.
 const MAX_DOUBLINGS: u32 = 4;
 

@@ -22,6 +22,7 @@ use crate::net::{NetSocket, NetTransport};
 use crate::role::{Role, node_server_name, role_server_name};
 use crate::tls::connect_error::{ConnectError, find_connect_error};
 use crate::tls::pinned::{PinnedCa, PinnedVerifier};
+use crate::tls::silence_limit::SilenceLimited;
 use crate::tls::{
     AlpnProtocol, TlsError, TlsIdentity, crypto_provider, is_valid_address, root_store,
 };
@@ -340,6 +341,8 @@ pub struct ChannelOptions {
     pub keep_alive_interval: Duration,
     /// Time to wait for a ping response before the connection is considered dead.
     pub keep_alive_timeout: Duration,
+    /// A shorter `keep_alive_timeout` that applies once the connection is stable.
+    pub stable_keep_alive_timeout: Option<Duration>,
     /// HTTP/2 flow-control window of each stream, in bytes.
     pub stream_window: u32,
     /// HTTP/2 flow-control window of the connection, in bytes.
@@ -353,6 +356,7 @@ impl Default for ChannelOptions {
             request_timeout: None,
             keep_alive_interval: Duration::from_secs(2),
             keep_alive_timeout: Duration::from_secs(2),
+            stable_keep_alive_timeout: None,
             stream_window: 256 * 1024,
             connection_window: 1024 * 1024,
         }
@@ -426,15 +430,25 @@ fn connector(
     options: &ChannelOptions,
 ) -> impl tower::Service<
     Uri,
-    Response = TokioIo<ClientStream>,
+    Response = TokioIo<SilenceLimited<ClientStream>>,
     Error = ConnectError,
-    Future = impl Future<Output = Result<TokioIo<ClientStream>, ConnectError>> + Send + use<>,
+    Future = impl Future<Output = Result<TokioIo<SilenceLimited<ClientStream>>, ConnectError>>
+             + Send
+             + use<>,
 > + Send
 + use<> {
     let (address, client): (Arc<str>, _) = (address.into(), client.clone());
-    let timeout = options.connect_timeout;
+    let ChannelOptions { connect_timeout, keep_alive_interval, stable_keep_alive_timeout, .. } =
+        *options;
     tower::service_fn(move |_: Uri| {
         let (address, client) = (address.clone(), client.clone());
-        async move { client.dial(&address, timeout).await.map(TokioIo::new) }
+        async move {
+            let stream = client.dial(&address, connect_timeout).await?;
+            Ok(TokioIo::new(SilenceLimited::new(
+                stream,
+                keep_alive_interval,
+                stable_keep_alive_timeout,
+            )))
+        }
     })
 }

@@ -174,10 +174,13 @@ impl WorkerAgent {
         timeouts: AdaptiveTimeout,
         failures: &mut u32,
     ) -> SessionEnd {
+        let ping_timeout = PING_TIMEOUT * test_slowdown();
+        let scaled_ping_timeout = timeouts.scale(ping_timeout);
         let options = ChannelOptions {
             connect_timeout: timeouts.scale(CONNECT_TIMEOUT).min(MAX_CONNECT_TIMEOUT),
             keep_alive_interval: PING_INTERVAL,
-            keep_alive_timeout: timeouts.scale(PING_TIMEOUT) * test_slowdown(),
+            keep_alive_timeout: scaled_ping_timeout,
+            stable_keep_alive_timeout: (scaled_ping_timeout > ping_timeout).then_some(ping_timeout),
             ..Default::default()
         };
         let tls = TlsClient::for_any_manager(&self.tls);
