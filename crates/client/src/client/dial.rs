@@ -13,10 +13,11 @@ use super::Client;
 use crate::error::Error;
 use crate::ssh::{self, SshAccess, SshFailure};
 
-/// Timeout for connecting to one manager, including redials.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a manager that refuses connections is dialled again. It is shorter than the default timeout, so that a
+/// stopped manager is reported soon.
+const REDIAL_PERIOD: Duration = Duration::from_secs(3);
 /// Delay after which the next manager in the list is dialled in parallel. Without it, a manager that lost power would
-/// delay every command by [`CONNECT_TIMEOUT`].
+/// delay every command by the whole timeout.
 const NEXT_MANAGER_DELAY: Duration = Duration::from_millis(100);
 /// Like [`NEXT_MANAGER_DELAY`], before an attempt through SSH. A login takes several round trips, and a shorter delay
 /// would start several logins for each command.
@@ -68,8 +69,7 @@ impl Client {
         } else {
             ChannelOptions::default()
         };
-        let mut options =
-            ChannelOptions { connect_timeout: CONNECT_TIMEOUT.min(self.timeout), ..defaults };
+        let mut options = ChannelOptions { connect_timeout: self.timeout, ..defaults };
         if self.managers.len() == 1 {
             // There is no other manager to fail over to, so a busy manager gets the whole timeout.
             options.keep_alive_timeout =
@@ -83,10 +83,9 @@ impl Client {
         let mut attempts = FuturesUnordered::new();
         let attempt = |index: usize, delay| {
             let DialTarget { manager, ssh_host } = &targets[index];
-            let (mut tls, mut options) = (self.tls.clone(), options.clone());
+            let (mut tls, options) = (self.tls.clone(), options.clone());
             if let Some(host) = ssh_host {
                 tls = tls.with_transport(&ssh::transport(host));
-                options.connect_timeout = self.timeout;
             }
             let address = self.managers[*manager].clone();
             async move {
@@ -113,7 +112,7 @@ impl Client {
                 Some((index, outcome)) = attempts.next() => match outcome {
                     Ok(channel) => return Ok((targets[index].manager, channel)),
                     Err(error) => {
-                        if may_be_starting(&error) && start.elapsed() + REDIAL_DELAY < options.connect_timeout {
+                        if may_be_starting(&error) && start.elapsed() + REDIAL_DELAY < REDIAL_PERIOD.min(self.timeout) {
                             attempts.push(attempt(index, REDIAL_DELAY));
                         }
                         if failures.insert(index, error).is_none() {
@@ -208,8 +207,8 @@ fn connect_hint(error: &ConnectError) -> Option<&'static str> {
             Some("check the managers' addresses in the context (`clusterctl context show`)")
         }
         ConnectError::Closed { .. } => Some(
-            "so does the way to a manager that is off, or that waits for its unlock key (`cluster-manager \
-             unlock`); else check the addresses in the context (`clusterctl context show`)",
+            "the manager may be stopped behind a proxy or tunnel, or may wait for its unlock key \
+             (`cluster-manager unlock`); otherwise check the addresses in the context (`clusterctl context show`)",
         ),
         ConnectError::PeerExpired { .. }
         | ConnectError::PeerNotYetValid { .. }

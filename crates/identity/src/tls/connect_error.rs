@@ -29,7 +29,7 @@ pub enum ConnectError {
         #[source]
         source: rustls::Error,
     },
-    #[error("{address} closed the connection during the TLS handshake: is it a cluster port?")]
+    #[error("{address} closed the connection during the TLS handshake")]
     Closed {
         address: String,
         #[source]
