@@ -97,7 +97,7 @@ fn stack_deploys_and_redeploy_changes_only_differences() {
 
     let before = running_tasks(&cluster);
     let again = cluster.ctl(&deploy);
-    assert_eq!(again.stderr.matches("is as it should be").count(), 4, "{again:?}");
+    assert_eq!(again.stderr.matches("is up to date").count(), 4, "{again:?}");
     assert_eq!(running_tasks(&cluster), before);
     assert!(
         cluster.ctl(&["stack", "diff", "-c", &compose, "shop"]).stderr.contains("as the file says")

@@ -406,7 +406,10 @@ impl ProgressTracker {
         let settle_time = self.required_settle_time().max(self.rollout.monitor_time());
         let all_running = self.desired > 0 && self.all_running_since.is_some();
         if all_running && settle_time >= Duration::from_secs(1) {
-            format!("all run; they must stay up for {} s", settle_time.as_secs_f64().round())
+            format!(
+                "all tasks are running; checking that they stay up for {} s",
+                settle_time.as_secs_f64().round()
+            )
         } else {
             String::new()
         }

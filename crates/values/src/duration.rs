@@ -14,7 +14,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
         return Err(format!("`{}` may mean minutes or months; write 5m or 5months", excerpt(text)));
     }
-    humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid())
+    humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|error| match error {
+        humantime::DurationError::NumberOverflow => format!("`{}` is too long", excerpt(text)),
+        _ => invalid(),
+    })
 }
 
 pub fn milliseconds(text: &str) -> Result<u64, String> {

@@ -453,7 +453,7 @@ fn monitor_time_is_announced_once_when_it_begins() {
     assert_eq!(fixture.tracker.view().settle_note, "");
     fixture.observe(10, &new("running"));
     let monitored = fixture.tracker.view();
-    assert_eq!(monitored.settle_note, "all run; they must stay up for 7 s");
+    assert_eq!(monitored.settle_note, "all tasks are running; checking that they stay up for 7 s");
     fixture.service.rollout = rollout("update", "completed");
     assert_eq!(fixture.observe(7010, &new("running")), ProgressVerdict::Converged);
     assert_eq!(render::changed_lines(&monitored, &fixture.tracker.view()), Vec::<String>::new());

@@ -35,6 +35,7 @@ impl RouterInner {
         let mut state = self.state.lock().await;
         let Some(desired) = state.desired.clone() else { return };
         let families = conntrack_families(&desired);
+        let is_full_flush = matches!(state.stale_udp_flows, StaleUdpFlows::Unknown);
         let nothing = StaleUdpFlows::Removed(BTreeSet::new());
         let result = match std::mem::replace(&mut state.stale_udp_flows, nothing) {
             StaleUdpFlows::Removed(removed) if removed.is_empty() => return,
@@ -54,7 +55,12 @@ impl RouterInner {
             }
         };
         if let Err(error) = result {
-            tracing::debug!(%error, "failed to flush UDP flows to removed tasks");
+            // A full flush is the retry after a failure, and is repeated until it succeeds.
+            if is_full_flush {
+                tracing::debug!(%error, "failed to flush UDP flows to removed tasks");
+            } else {
+                tracing::warn!(%error, "failed to flush UDP flows to removed tasks; retrying");
+            }
             self.state.lock().await.stale_udp_flows = StaleUdpFlows::Unknown;
         }
     }

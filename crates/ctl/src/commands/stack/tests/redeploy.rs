@@ -60,7 +60,7 @@ volumes: {{a: , b: }}
         "{}",
         output.err
     );
-    assert!(output.err.contains("service shop_web is as it should be"), "{}", output.err);
+    assert!(output.err.contains("service shop_web is up to date"), "{}", output.err);
 }
 
 const DB: &str = "services:\n  db:\n    image: db:1\n    ports: ['80:80']\n";

@@ -342,7 +342,7 @@ impl StackDeployment<'_> {
         self.revisions.record(name, &service.id, service.revision);
         if is_stable(&mut self.client, service).await? {
             print_warnings(invocation, &warnings);
-            let line = format!("service {name} is as it should be");
+            let line = format!("service {name} is up to date");
             invocation.printer.service_status(name, ServiceStage::Unchanged, "unchanged", &line);
             return Ok(());
         }
@@ -353,7 +353,7 @@ impl StackDeployment<'_> {
             let goal = ConvergenceGoal::for_update(service, version)
                 .failing_if_paused()
                 .requiring_settle_time();
-            ("not as it should be yet", goal)
+            ("unchanged, but not ready yet", goal)
         };
         let line = format!("service {name} is as in the file, but {status}");
         invocation.printer.service_status(
