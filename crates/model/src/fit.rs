@@ -13,7 +13,7 @@ use crate::mutants::{Mutant, is};
 use crate::id::{NodeId, ServiceId};
 use crate::network::{BlockOwner, Network};
 use crate::node::{GenericCapacity, Node, NodeAvailability, NodeState};
-use crate::spec::{NodePort, Resources, TaskSpec};
+use crate::spec::{ContainerOptions, NodePort, Resources, TaskSpec};
 use crate::state::State;
 use crate::task::{DesiredState, ObservedState, Task};
 use crate::volume::Volume;
@@ -67,6 +67,12 @@ pub enum PlacementObstacle {
     NetworkFull,
     /// The task uses an encrypted network, but the worker cannot encrypt.
     NoEncryption,
+    /// The worker does not have the task's runtime.
+    NoRuntime,
+    /// The task's runtime failed the worker's test.
+    BrokenRuntime,
+    /// The task needs a user namespace, but the worker cannot create one.
+    NoUserNamespaces,
 }
 
 impl PlacementObstacle {
@@ -96,7 +102,10 @@ impl PlacementObstacle {
             | PlacementObstacle::NoRouter
             | PlacementObstacle::NoNetworkOwner
             | PlacementObstacle::NetworkFull
-            | PlacementObstacle::NoEncryption => false,
+            | PlacementObstacle::NoEncryption
+            | PlacementObstacle::NoRuntime
+            | PlacementObstacle::BrokenRuntime
+            | PlacementObstacle::NoUserNamespaces => false,
         }
     }
 }
@@ -219,6 +228,9 @@ pub fn capability_obstacle(
         return Some(PlacementObstacle::OutdatedWorker);
     }
     let options = &spec.container.options;
+    if let Some(obstacle) = isolation_obstacle(node, options) {
+        return Some(obstacle);
+    }
     if !options.networks.is_empty() {
         if let Some(owner) = options.network_owner() {
             return (!runs_on_node(state, node.id, owner))
@@ -230,6 +242,29 @@ pub fn capability_obstacle(
     }
     (state.uses_encrypted_network(spec) && node.description.worker.encryption.is_none())
         .then_some(PlacementObstacle::NoEncryption)
+}
+
+/// Checks that the node has the task's runtime and can create its user namespace. `apply` may call this, because specs with
+/// these options exist only after all managers run 0.4.0.
+#[inline]
+fn isolation_obstacle(node: &Node, options: &ContainerOptions) -> Option<PlacementObstacle> {
+    let offered = &node.description.worker.runtimes;
+    if let Some(name) = &options.runtime {
+        match offered.oci.get(name) {
+            None => return Some(PlacementObstacle::NoRuntime),
+            Some(probe) if !probe.works => return Some(PlacementObstacle::BrokenRuntime),
+            // Only the router can connect a sandbox, which has its own network stack.
+            Some(_)
+                if options.is_sandboxed() && !options.has_no_network() && !node.has_router() =>
+            {
+                return Some(PlacementObstacle::NoRouter);
+            }
+            Some(_) => {}
+        }
+    }
+    let has_user_namespaces = || offered.user_namespaces.as_ref().is_some_and(|probe| probe.works);
+    (options.user_namespace && !has_user_namespaces())
+        .then_some(PlacementObstacle::NoUserNamespaces)
 }
 
 fn runs_on_node(state: &State, node: NodeId, service: &str) -> bool {

@@ -31,6 +31,7 @@ pub mod queue;
 pub mod registry;
 pub mod rights;
 pub mod rollout_gate;
+pub mod runtime;
 pub mod scrape;
 pub mod secrets;
 pub mod security;

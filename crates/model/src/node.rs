@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::legacy::messages::NoticeKind;
+use crate::runtime::NodeRuntimes;
 use crate::scrape::WORKER_PORT;
 use crate::spec::{Resources, TaskSpec};
 use crate::version::ClusterVersion;
@@ -146,6 +147,9 @@ pub struct WorkerCapabilities {
     /// The worker cannot create or mount btrfs. Workers before 0.4.0 do not report this. `apply` must not depend on
     /// this field, because managers of 0.3.0 ignore it and would compute a different state.
     pub lacks_btrfs: bool,
+    /// It stays empty until all managers run 0.4.0, because the format of 0.3.0 does not store it.
+    #[serde(skip_serializing_if = "crate::is_default")]
+    pub runtimes: NodeRuntimes,
 }
 
 impl WorkerCapabilities {

@@ -9,6 +9,7 @@ mod admission;
 mod container;
 mod health;
 mod ingress;
+mod isolation;
 mod job;
 mod options;
 mod placement;
@@ -24,6 +25,7 @@ use serde::{Deserialize, Serialize};
 
 pub use admission::admission;
 pub use ingress::{console_route, host, ingress_settings, pause_message, route, routing};
+pub use isolation::{RUNTIME_FIELD, USERNS_FIELD, isolation, runtime_name, shared_network};
 pub use options::CAPABILITIES;
 pub use placement::CONSTRAINT_BYTES_MAX;
 pub use volume::{VOLUME_SIZE_MIN, data_settings, volume};
@@ -134,6 +136,7 @@ pub fn service(spec: &ServiceSpec) -> Result<(), ValidationError> {
 fn task(spec: &TaskSpec) -> Result<(), ValidationError> {
     container::container(&spec.container)?;
     options::options(&spec.container.options)?;
+    isolation(spec)?;
     resources::resources(spec)?;
     restart::restart(&spec.restart)?;
     placement::placement(&spec.placement)?;

@@ -2,15 +2,15 @@
 //!
 //! Run as root:
 //! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup
-//! [libcontainer|runc]` The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
+//! [runc|crun|runsc|userns]` The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
 //!
 //! xtask refers to this example by name (`build_with_test_features`), so a rename must be made there too.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
-use cluster_runtime::{ContainerId, ContainerSpec, OciBackend};
+use cluster_runtime::contract::{BenchIsolation, EmbeddedFixture, RuntimeFixture};
+use cluster_runtime::{ContainerId, ContainerSpec};
 
 const ROUNDS: usize = 20;
 
@@ -27,17 +27,20 @@ fn shell_spec(bench: &dyn RuntimeFixture, id: String, script: &str) -> Container
 
 #[tokio::main]
 async fn main() {
-    let backend = std::env::args()
-        .nth(1)
-        .map_or(Ok(OciBackend::default()), |name| name.parse())
-        .expect("backend");
+    let isolation = match std::env::args().nth(1).as_deref() {
+        None => BenchIsolation::default(),
+        Some("userns") => BenchIsolation { maps_users: true, runtime: None },
+        // Without its own network stack, Debian's runsc works on every kernel.
+        Some("runsc") => BenchIsolation::external("runsc", &["--network=host"]),
+        Some(name) => BenchIsolation::external(name, &[]),
+    };
     let current_exe = std::env::current_exe().expect("the path of the current executable");
     let shim = current_exe
         .parent()
         .and_then(|dir| dir.parent())
         .expect("target directory")
         .join("cluster-shim");
-    let bench = EmbeddedFixture::open(shim.to_str().expect("utf-8"), backend);
+    let bench = EmbeddedFixture::open(shim.to_str().expect("utf-8"), isolation);
     let runtime = bench.runtime();
     let (mut create_latencies, mut start_latencies, mut exit_latencies, mut remove_latencies) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -57,7 +60,7 @@ async fn main() {
         runtime.remove(&spec.id, false).await.expect("remove");
         remove_latencies.push(start_time.elapsed());
     }
-    println!("median of {ROUNDS}, {}:", backend.name());
+    println!("median of {ROUNDS}:");
     for (name, times) in [
         ("create", create_latencies),
         ("start", start_latencies),

@@ -6,25 +6,25 @@
 //!
 //! *Assumes*: the process runs as root, and only one runtime instance at a time uses the state directory, the run
 //! directory and the parent cgroup. The runtime neither modifies nor relies on any other named resource of the host.
-//!
-//! *Not supported*: user namespaces. libcontainer's exec does not join them, so the OCI spec template never creates
-//! one.
 
 mod cgroups;
 mod config;
 mod control;
 mod entry;
 mod exec;
+mod exec_output;
+mod isolation;
 mod launch;
 mod lock;
 mod logs;
+mod probe;
 mod recover;
 mod watch;
 
 #[cfg(feature = "testing")]
 pub(crate) use lock::lock_holder;
 
-pub use config::{EmbeddedConfig, default_cdi_dirs};
+pub use config::{DEFAULT_USERNS_RANGE, EmbeddedConfig, default_cdi_dirs};
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -46,8 +46,6 @@ use crate::error::{Result, RuntimeError};
 use crate::exec::{ExecSession, ExecSpec};
 use crate::logs::{LogFiles, LogQuery, LogStream};
 use crate::runtime::Runtime;
-use crate::shim::OciBackend;
-use crate::shim::apparmor;
 use crate::shim::files::ContainerDir;
 use crate::shim::protocol::{ShimReply, ShimRequest};
 use crate::spec::{ContainerId, ContainerLimits, ContainerSpec, InvalidSpec, Signal};
@@ -66,9 +64,6 @@ const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Error message for a privileged container on a node that does not allow them.
 const PRIVILEGED_NOT_ALLOWED: &str = "this node runs no privileged containers; start its worker with \
                               --allow-privileged, or add single capabilities and devices instead";
-/// Error message for a toolbox (a debug container that joins a task's namespaces) if the task could ptrace it.
-const TOOLBOX_TRACEABLE: &str = "the task has SYS_PTRACE and no AppArmor profile, so it could reach the node's files \
-                         through a toolbox; use `exec` without `--toolbox`, or drop the capability";
 
 /// Runs containers through shims. Dropping the runtime does not affect the containers.
 pub struct EmbeddedRuntime {
@@ -156,43 +151,32 @@ impl EmbeddedInner {
     /// different spec.
     fn get_or_insert_entry(&self, spec: &ContainerSpec) -> Result<Arc<ContainerEntry>> {
         let mut entries = self.lock_entries();
-        let entry = entries.entry(spec.id.clone()).or_insert_with(|| {
-            Arc::new(ContainerEntry::new(
-                spec.clone(),
-                self.container_dir(&spec.id),
-                self.socket_path(&spec.id),
-            ))
-        });
+        let Some(entry) = entries.get(&spec.id) else {
+            let isolation = isolation::resolve(&self.config, spec, entries.values())?;
+            let (dir, socket) = (self.container_dir(&spec.id), self.socket_path(&spec.id));
+            let entry = Arc::new(ContainerEntry::new(spec.clone(), isolation, dir, socket));
+            entries.insert(spec.id.clone(), entry.clone());
+            return Ok(entry);
+        };
         if entry.spec != *spec {
             return Err(RuntimeError::Conflict { id: spec.id.clone() });
         }
         Ok(entry.clone())
     }
 
-    /// Returns whether `spec` is a toolbox (debug container) that its target container could ptrace. While it starts, a
-    /// toolbox still has the node's root directory, so tracing it would expose the node's files.
-    /// `options.join_namespaces_of` is the PID of the target.
-    fn is_traceable_toolbox(&self, spec: &ContainerSpec) -> bool {
-        let Some(target_pid) = spec.options.join_namespaces_of else { return false };
-        // A toolbox gets the profile of the container that it joins.
-        let profile = apparmor::select_profile(&spec.options);
-        let entries: Vec<Arc<ContainerEntry>> = self.lock_entries().values().cloned().collect();
-        entries.iter().any(|entry| {
-            entry.to_observed().is_some_and(|observed| observed.pid == Some(target_pid))
-                && apparmor::can_trace_toolbox(&entry.spec.options, profile.as_deref())
-        })
-    }
-
     async fn create(self: Arc<Self>, mut spec: ContainerSpec) -> Result<CreatedContainer> {
         spec.options.no_new_privileges |= self.config.no_new_privileges;
+        if spec.options.join_namespaces_of.is_none() {
+            spec.options.runtime =
+                spec.options.runtime.or_else(|| self.config.default_runtime.clone());
+            spec.options.user_namespace |= self.config.maps_all_users;
+        }
         let invalid = |source| RuntimeError::Invalid { id: spec.id.clone(), source };
         spec.validate().map_err(invalid)?;
         if spec.options.privileged && !self.config.allow_privileged {
             return Err(invalid(InvalidSpec::new("options.privileged", PRIVILEGED_NOT_ALLOWED)));
         }
-        if self.is_traceable_toolbox(&spec) {
-            return Err(invalid(InvalidSpec::new("options.beside", TOOLBOX_TRACEABLE)));
-        }
+        isolation::check_toolbox(&spec, self.lock_entries().values()).map_err(invalid)?;
         // An earlier runtime instance may have left a directory for this ID. Recover it first.
         if self.find_entry(&spec.id).is_none() && self.container_dir(&spec.id).path().exists() {
             recover::recover_container(&self, &spec.id).await?;
@@ -343,9 +327,15 @@ fn create_private_dir(path: &Path) -> std::io::Result<()> {
 #[async_trait]
 impl Runtime for EmbeddedRuntime {
     fn capabilities(&self) -> RuntimeCapabilities {
+        let config = &self.inner.config;
+        let default_runtime = config.default_runtime.as_deref();
         RuntimeCapabilities {
             exec: true,
-            exec_reaper: self.inner.config.backend == OciBackend::Libcontainer,
+            exec_reaper: default_runtime.is_none(),
+            sandboxes: default_runtime
+                .and_then(|name| config.oci_runtime(name))
+                .is_some_and(|command| command.is_sandbox),
+            maps_users: config.maps_all_users,
             stats: true,
             update: true,
             detects_oom: true,

@@ -37,7 +37,7 @@ pub struct ExecSpec {
     pub terminal_size: Option<TerminalSize>,
     /// Whether all descendants, including detached ones, are killed when the process exits or the future
     /// [`ExecSession::exit`] is dropped. If false, only the process itself is killed, and only when that future is
-    /// dropped.
+    /// dropped. In a sandbox, a descendant survives once its parent has exited, but it does not keep the outputs open.
     pub kill_descendants: bool,
     /// Together with `kill_descendants`: whether orphaned descendants are reaped, even if the container's init process
     /// does not reap them. This needs an additional reaper process, which only the libcontainer backend provides.

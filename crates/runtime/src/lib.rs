@@ -37,7 +37,9 @@ pub use lease::Lease;
 pub use logs::{LogLine, LogQuery, LogStream, OutputStream};
 pub use process::{ProcessInfo, boot_id};
 pub use runtime::Runtime;
-pub use shim::{OciBackend, cdi::kinds as device_kinds};
+pub use shim::cdi::kinds as device_kinds;
+pub use shim::external::OciCommand;
+pub use shim::userns::IDS_PER_CONTAINER;
 pub use simulated::{ScriptedExec, SimulatedRuntime, SimulationScript};
 pub use spec::{
     ContainerId, ContainerLimits, ContainerSpec, ImageRoot, LogRotation, Mount, OwnedDir,

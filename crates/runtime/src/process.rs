@@ -13,7 +13,7 @@ use crate::sys;
 /// tick rate.
 const MS_PER_TICK: u64 = 10;
 /// Limits on the number of listed processes and on the length of each command, so that a list fits into one message.
-const MAX_LISTED_PROCESSES: usize = 1000;
+pub(crate) const MAX_LISTED_PROCESSES: usize = 1000;
 const MAX_COMMAND_BYTES: u64 = 1024;
 
 /// A process identity that remains unique even if the PID is reused.
@@ -49,7 +49,7 @@ impl ProcessId {
     }
 }
 
-/// A process of a container. All IDs are as seen from the host.
+/// A process of a container. All IDs are as seen from the host, except in a sandbox.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessInfo {
     /// Process ID.

@@ -24,6 +24,7 @@ mod error;
 mod exec_cgroup;
 mod executable;
 mod executor;
+pub(crate) mod external;
 #[cfg(test)]
 mod golden;
 mod guard;
@@ -36,12 +37,13 @@ pub(crate) mod output;
 mod preflight;
 mod reaper;
 mod rootfs;
-mod runc;
+pub(crate) mod sandbox;
 mod seccomp;
 mod server;
 mod setup;
 pub(crate) mod terminal;
 mod user;
+pub(crate) mod userns;
 mod volume;
 mod youki;
 
@@ -49,43 +51,26 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
 pub(crate) use crate::shim::backend::VOLUME_CREATION_TIMEOUT;
 use crate::shim::protocol::ShimReply;
 
-/// The OCI runtime that the shim uses to run its container.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The directories in which shims and workers look for programs.
+pub(crate) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The kind of OCI runtime that runs a container.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OciBackend {
     /// The libcontainer crate, which is linked into the shim.
-    #[default]
     Libcontainer,
-    /// The `runc` binary found in `PATH`.
-    Runc,
-}
-
-impl OciBackend {
-    /// Returns the backend's name as used on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Libcontainer => "libcontainer",
-            Self::Runc => "runc",
-        }
-    }
-}
-
-impl FromStr for OciBackend {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        [Self::Libcontainer, Self::Runc]
-            .into_iter()
-            .find(|backend| backend.name() == text)
-            .ok_or_else(|| format!("backend `{text}` is neither libcontainer nor runc"))
-    }
+    /// An external runtime whose containers use the host's kernel, such as runc or crun.
+    #[serde(rename = "runc")]
+    Native,
+    /// gVisor's runsc.
+    Sandbox,
 }
 
 /// Command-line arguments of the shim.
@@ -97,8 +82,6 @@ pub struct ShimArgs {
     pub socket: PathBuf,
     /// Absolute cgroup path of the container.
     pub cgroup: PathBuf,
-    /// The backend that runs the container.
-    pub backend: OciBackend,
     /// ID of this attempt to start a shim. If the directory's `attempt` file has a different ID, a newer attempt has
     /// superseded this one, and this shim exits.
     pub attempt_id: String,
@@ -118,8 +101,6 @@ impl ShimArgs {
             self.socket.clone().into(),
             "--cgroup".into(),
             self.cgroup.clone().into(),
-            "--backend".into(),
-            self.backend.name().into(),
             "--attempt".into(),
             self.attempt_id.clone().into(),
         ];
@@ -132,8 +113,7 @@ impl ShimArgs {
 
     fn parse(mut args: impl Iterator<Item = OsString>) -> Result<Self, String> {
         let (mut container_dir, mut socket, mut cgroup) = (None, None, None);
-        let (mut backend, mut adopt, mut attempt_id) =
-            (OciBackend::default(), false, String::new());
+        let (mut adopt, mut attempt_id) = (false, String::new());
         let mut cdi_dirs = Vec::new();
         while let Some(arg) = args.next() {
             let name = arg.to_string_lossy().into_owned();
@@ -142,7 +122,6 @@ impl ShimArgs {
                 "--folder" => container_dir = Some(PathBuf::from(value()?)),
                 "--socket" => socket = Some(PathBuf::from(value()?)),
                 "--cgroup" => cgroup = Some(PathBuf::from(value()?)),
-                "--backend" => backend = value()?.to_string_lossy().parse()?,
                 "--attempt" => attempt_id = value()?.to_string_lossy().into_owned(),
                 "--adopt" => adopt = true,
                 "--cdi" => cdi_dirs.push(PathBuf::from(value()?)),
@@ -158,7 +137,6 @@ impl ShimArgs {
             container_dir: container_dir.ok_or_else(|| missing("--folder"))?,
             socket: socket.ok_or_else(|| missing("--socket"))?,
             cgroup: cgroup.ok_or_else(|| missing("--cgroup"))?,
-            backend,
             attempt_id,
             adopt,
             cdi_dirs,

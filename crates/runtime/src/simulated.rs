@@ -181,6 +181,8 @@ impl Runtime for SimulatedRuntime {
             create_start_split: true,
             real_processes: false,
             survives_restart: false,
+            sandboxes: false,
+            maps_users: false,
         }
     }
 

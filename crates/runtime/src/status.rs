@@ -27,6 +27,10 @@ pub struct RuntimeCapabilities {
     pub real_processes: bool,
     /// Containers outlive the runtime instance, and `recover` finds them again.
     pub survives_restart: bool,
+    /// Containers run in a sandbox unless their spec names a runtime, so the host's kernel does not know their processes.
+    pub sandboxes: bool,
+    /// Every container gets a user namespace.
+    pub maps_users: bool,
 }
 
 /// Exit status of a container.

@@ -197,13 +197,28 @@ pub fn bring_up_loopback(pid: u32) -> io::Result<()> {
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Returns a detached, read-only mount of one file. Containers that reach the file through `/proc/<pid>/exe` cannot
-/// write to it.
-pub fn read_only_file_mount(path: &Path) -> io::Result<OwnedFd> {
-    const OPEN_TREE_CLONE: u32 = 1;
-    const MOUNT_ATTR_RDONLY: u64 = 1;
+/// The attributes of a mount that [`clone_mount`] creates.
+#[derive(Clone, Copy, Default)]
+pub struct MountAttributes<'a> {
+    /// Whether the mount rejects writes.
+    pub read_only: bool,
+    /// Whether device nodes in the mount cannot be opened.
+    pub no_devices: bool,
+    /// Whether submounts are included. They get the same attributes.
+    pub is_recursive: bool,
+    /// A user namespace whose mapping translates the owners of the files.
+    pub id_mapping: Option<BorrowedFd<'a>>,
+}
+
+/// Returns a private bind mount of `path` that is not attached to any mount namespace.
+pub fn clone_mount(path: &Path, attributes: MountAttributes<'_>) -> io::Result<OwnedFd> {
+    const MOUNT_ATTR_RDONLY: u64 = 0x1;
+    const MOUNT_ATTR_NODEV: u64 = 0x4;
+    const MOUNT_ATTR_IDMAP: u64 = 0x10_0000;
+    const MS_PRIVATE: u64 = 1 << 18;
     let c_path = CString::new(path.as_os_str().as_bytes())?;
-    let flags = OPEN_TREE_CLONE | libc::O_CLOEXEC as u32;
+    let recursive = if attributes.is_recursive { libc::AT_RECURSIVE } else { 0 };
+    let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive.unsigned_abs();
     // SAFETY: the path is NUL-terminated; a non-negative result is a new descriptor.
     let tree = unsafe {
         match libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, c_path.as_ptr(), flags) {
@@ -211,7 +226,11 @@ pub fn read_only_file_mount(path: &Path) -> io::Result<OwnedFd> {
             _ => return Err(io::Error::last_os_error()),
         }
     };
-    let attributes: [u64; 4] = [MOUNT_ATTR_RDONLY, 0, 0, 0];
+    let flags_to_set = u64::from(attributes.read_only) * MOUNT_ATTR_RDONLY
+        + u64::from(attributes.no_devices) * MOUNT_ATTR_NODEV
+        + u64::from(attributes.id_mapping.is_some()) * MOUNT_ATTR_IDMAP;
+    let mapping = attributes.id_mapping.map_or(0, |fd| fd.as_raw_fd().unsigned_abs());
+    let attributes: [u64; 4] = [flags_to_set, 0, MS_PRIVATE, mapping.into()];
     // SAFETY: an empty path with AT_EMPTY_PATH refers to the descriptor. The attributes are the four u64 fields of
     // `mount_attr`, and their size is passed with them.
     let result = unsafe {
@@ -219,12 +238,29 @@ pub fn read_only_file_mount(path: &Path) -> io::Result<OwnedFd> {
             libc::SYS_mount_setattr,
             tree.as_raw_fd(),
             c"".as_ptr(),
-            libc::AT_EMPTY_PATH,
+            libc::AT_EMPTY_PATH | recursive,
             attributes.as_ptr(),
             size_of_val(&attributes),
         )
     };
     if result == 0 { Ok(tree) } else { Err(io::Error::last_os_error()) }
+}
+
+/// Attaches a mount from [`clone_mount`] at `target`.
+pub fn attach_mount(tree: BorrowedFd<'_>, target: &Path) -> io::Result<()> {
+    let target = CString::new(target.as_os_str().as_bytes())?;
+    // SAFETY: both paths are NUL-terminated, and the descriptor is open.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_move_mount,
+            tree.as_raw_fd(),
+            c"".as_ptr(),
+            libc::AT_FDCWD,
+            target.as_ptr(),
+            libc::MOVE_MOUNT_F_EMPTY_PATH,
+        )
+    };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 /// Returns whether the kernel can change the attributes of a whole mount tree at once (Linux 5.12 or later).

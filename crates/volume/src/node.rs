@@ -34,6 +34,8 @@ pub trait NodeServices: Send + Sync {
     fn network_namespace(&self, container: &str) -> Option<PathBuf>;
     /// Returns the task whose network a container with these labels shares.
     fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId>;
+    /// Returns whether a container with these labels runs in a sandbox, whose packets bypass the firewall of its namespace.
+    fn is_sandboxed(&self, labels: &BTreeMap<String, String>) -> bool;
 }
 
 /// Returns the id of a task's container, which equals the id of the task.

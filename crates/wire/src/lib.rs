@@ -17,6 +17,7 @@ pub mod log_target;
 pub mod object;
 pub mod queue;
 pub mod rights;
+pub mod runtimes;
 pub mod search;
 pub mod spec;
 pub mod states;

@@ -290,6 +290,9 @@ pub fn description_to_pb(description: &NodeDescription) -> pb::NodeDescription {
         notices: description.notices.clone(),
         healthy: description.healthy,
         generic: description.generic.iter().map(generic_to_pb).collect(),
+        runtimes: Some(&description.worker.runtimes)
+            .filter(|runtimes| **runtimes != Default::default())
+            .map(crate::runtimes::to_pb),
     }
 }
 

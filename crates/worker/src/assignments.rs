@@ -96,6 +96,7 @@ impl Assignment {
             slot: self.slot,
             resolvers: options.dns.iter().filter_map(|server| server.parse().ok()).collect(),
             search: options.dns_search.clone(),
+            has_own_stack: options.is_sandboxed(),
         })
     }
 }

@@ -32,6 +32,7 @@ use cluster_volume::transfer::{pipe, sandbox};
 use crate::ingress;
 use crate::managers::join;
 use crate::managers::session::NodeRemovedError;
+use crate::node::runtimes;
 use crate::traffic::process;
 
 /// Exit code for an error that a retry cannot fix.
@@ -182,7 +183,7 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_METRICS_PORT",
     )]
     metrics_port: u16,
-    /// Container runtime; there is only one choice.
+    /// Has no effect, and remains for earlier command lines.
     #[arg(
         long, value_enum, hide = true,
         default_value_t = RuntimeChoice::Embedded,
@@ -234,6 +235,20 @@ pub(crate) struct RunArgs {
     /// Run services that request --privileged. Their containers have full root access to this host.
     #[arg(long, env = "CLUSTER_WORKER_ALLOW_PRIVILEGED")]
     allow_privileged: bool,
+    /// OCI runtime that services can request with --runtime NAME; runc, crun and runsc are found without this. Arguments
+    /// may follow the program, and NAME=off hides a runtime. May be repeated; runtimes in one value are separated by `;`.
+    #[arg(
+        long,
+        value_parser = runtimes::parse_setting,
+        value_name = "NAME=PROGRAM",
+        value_delimiter = ';',
+        env = "CLUSTER_WORKER_OCI_RUNTIME",
+    )]
+    oci_runtime: Vec<runtimes::RuntimeSetting>,
+    /// User and group IDs of this host for tasks with --userns auto, which need 65536 each; by default
+    /// 1879048192:134217728.
+    #[arg(long, value_parser = resources::parse_id_range, value_name = "FIRST:COUNT", env = "CLUSTER_WORKER_USERNS_RANGE")]
+    userns_range: Option<std::ops::Range<u32>>,
     /// Ignore setuid bits and file capabilities in all containers of this node, as with --security-opt
     /// no-new-privileges.
     #[arg(long, env = "CLUSTER_WORKER_NO_NEW_PRIVILEGES")]

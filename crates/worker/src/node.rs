@@ -11,13 +11,15 @@ mod drivers;
 pub mod health;
 pub mod panic_notice;
 pub mod routed_network;
+pub mod runtimes;
 pub mod simulated;
 pub mod wireguard_key;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use cluster_model::TaskId;
+use cluster_model::runtime::NodeRuntimes;
+use cluster_model::{NodeDescription, TaskId};
 use cluster_runtime::ContainerId;
 use tokio::sync::{Notify, watch};
 
@@ -61,6 +63,20 @@ pub struct AdvertisedState {
     pub labels: watch::Sender<BTreeMap<String, String>>,
     /// Notified when this node switches to a new encryption key.
     pub rekeyed: Notify,
+    /// The runtimes, or `None` until they have been tested. Unlike the other fields, they have their own message.
+    pub runtimes: watch::Sender<Option<NodeRuntimes>>,
+}
+
+impl AdvertisedState {
+    pub(crate) fn new(description: &NodeDescription) -> Self {
+        Self {
+            address: watch::Sender::new(description.address.clone()),
+            notices: watch::Sender::new(description.notices.clone()),
+            labels: watch::Sender::new(description.labels.clone()),
+            rekeyed: Notify::new(),
+            runtimes: watch::Sender::default(),
+        }
+    }
 }
 
 /// Returns the id of a task's container, which is the task id.

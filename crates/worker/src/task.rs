@@ -15,6 +15,7 @@ mod gate_timer;
 pub mod options;
 pub(crate) mod ports;
 pub mod record;
+pub(crate) mod sandbox;
 pub mod shared_networks;
 pub mod state_machine;
 mod status;
@@ -33,7 +34,7 @@ use tokio::sync::watch;
 
 use crate::assignments::{Assignment, AssignmentTable};
 use crate::exec::toolbox;
-use crate::node::{NetworkAttachment, NetworkError, Node};
+use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError, Node};
 use crate::task::record::TaskRecord;
 use crate::task::shared_networks::NetworkOwner;
 use crate::task::supervisor::{DesiredTask, RecoveredTask, TaskSupervisor};
@@ -78,7 +79,19 @@ impl TaskSupervisors {
             .collect();
         let network_entry =
             |task: &Arc<Assignment>| Some((task.task.to_string(), task.network_assignment()?));
-        let network_assignments = table.tasks.values().filter_map(network_entry).collect();
+        let mut network_assignments: HashMap<String, NetworkAssignment> =
+            table.tasks.values().filter_map(network_entry).collect();
+        // The kernel does not know the address of a sandbox, and the assignments may have been lost.
+        for container in &containers {
+            let Some(address) = sandbox::address(&container.labels) else { continue };
+            network_assignments.entry(container.id.to_string()).or_insert_with(|| {
+                NetworkAssignment {
+                    addresses: vec![(String::new(), address)],
+                    has_own_stack: true,
+                    ..NetworkAssignment::default()
+                }
+            });
+        }
         let network_attachments = node
             .drivers
             .network

@@ -62,6 +62,10 @@ impl NodeServices for NodeDrivers {
     fn network_owner(&self, labels: &BTreeMap<String, String>) -> Option<TaskId> {
         labels.get(shared_networks::NETWORK_OWNER_LABEL)?.parse().ok()
     }
+
+    fn is_sandboxed(&self, labels: &BTreeMap<String, String>) -> bool {
+        crate::task::sandbox::address(labels).is_some()
+    }
 }
 
 pub(crate) fn task_volumes(assignment: &Assignment) -> TaskVolumes<'_> {

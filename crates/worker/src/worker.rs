@@ -12,7 +12,7 @@ use cluster_model::NodeDescription;
 use cluster_model::scrape::WORKER_PORT;
 use cluster_volume::LocalVolumes;
 use cluster_wire::object::description_to_pb;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::assignments::{AssignmentTable, store};
 use crate::contact::SessionState;
@@ -99,7 +99,6 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         ingress,
         export_host_metrics,
     } = config;
-    let labels = description.labels.iter().map(|(name, value)| (name.clone(), value.clone()));
     let node = Arc::new(Node {
         id: tls.identity().node_id.clone(),
         name: member.name.clone(),
@@ -110,12 +109,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         backup_bandwidth_kib,
         drivers,
         health: NodeHealth::default(),
-        advertised: AdvertisedState {
-            address: watch::Sender::new(description.address.clone()),
-            notices: watch::Sender::new(description.notices.clone()),
-            labels: watch::Sender::new(labels.collect()),
-            rekeyed: Notify::new(),
-        },
+        advertised: AdvertisedState::new(&description),
     });
     let supervision = Arc::new(SupervisorContext::new(&node));
     let stats =

@@ -58,6 +58,7 @@ fn check_worker_messages(messages: &[&[u8]]) {
                 | Item::Load(_)
                 | Item::LogReport(_)
                 | Item::Usage(_)
+                | Item::Runtimes(_)
                 | Item::KeptImagesWanted(_),
             )
             | None => {}

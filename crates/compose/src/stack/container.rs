@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::runtime::{BUILTIN_RUNTIME, USERNS_AUTO, USERNS_HOST};
 use cluster_model::spec::OPEN_STDIN_LABEL;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{bytes, pids};
@@ -79,6 +80,24 @@ pub fn read(
             let labels = field.string_pairs()?.into_iter();
             container.labels.extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
         }
+        "runtime" => {
+            if let Some(name) = runtime_name(field.text()?) {
+                name.clone_into(&mut container.options.get_or_insert_default().runtime);
+            }
+        }
+        "userns_mode" => match field.text()? {
+            "" | USERNS_HOST => {}
+            // Podman accepts options after a colon.
+            mode if mode.split(':').next() == Some(USERNS_AUTO) => {
+                USERNS_AUTO.clone_into(&mut container.options.get_or_insert_default().userns);
+                if mode != USERNS_AUTO {
+                    notices.push(field.notice("read as `auto`, which gives each task 65536 IDs"));
+                }
+            }
+            _ => notices.push(field.notice(
+                "not honoured, so the service has no user namespace; `auto` gives each task its own",
+            )),
+        },
         "logging" => read_logging(field, container.options.get_or_insert_default(), notices)?,
         _ => match OPTIONS.iter().find(|(name, _)| *name == key) {
             Some((_, parse)) => parse(field, container.options.get_or_insert_default())?,
@@ -86,6 +105,20 @@ pub fn read(
         },
     }
     Ok(true)
+}
+
+/// Translates a value of the key `runtime`. Returns `None` for the built-in runtime.
+fn runtime_name(text: &str) -> Option<&str> {
+    match text {
+        // Files name runc because it is Docker's default. The built-in runtime is youki's library, and `nvidia` selects
+        // devices; see the module `gpus`.
+        "" | BUILTIN_RUNTIME | "runc" | "youki" | "nvidia" => None,
+        "io.containerd.runc.v1" | "io.containerd.runc.v2" | "io.containerd.runtime.v1.linux" => {
+            None
+        }
+        "io.containerd.runsc.v1" => Some("runsc"),
+        name => Some(name),
+    }
 }
 
 fn assign_parsed<T>(target: &mut T, value: Result<T, ComposeError>) -> Result<(), ComposeError> {

@@ -7,7 +7,7 @@ use crate::ComposeError;
 
 /// Keys that are ignored, each with its notice. The notice is empty if ignoring the key is harmless, or if another
 /// module handles it.
-const IGNORED_KEYS: [(&str, &str); 36] = [
+const IGNORED_KEYS: [(&str, &str); 34] = [
     ("annotations", "not honoured: only labels are kept"),
     ("attach", ""),
     ("blkio_config", "limits of disk traffic are not honoured"),
@@ -34,10 +34,8 @@ const IGNORED_KEYS: [(&str, &str); 36] = [
     ("oom_kill_disable", "not honoured"),
     ("profiles", ""),
     ("pull_refresh_after", ""),
-    ("runtime", ""),
     ("storage_opt", "not honoured"),
     ("umask", "not honoured; set it in the entrypoint"),
-    ("userns_mode", "not honoured"),
     ("uts", "not honoured"),
     ("volume_driver", "not honoured"),
     ("build", ""),
@@ -60,19 +58,14 @@ const REJECTED_KEYS: [(&str, &str); 7] = [
     ("provider", "nothing here makes such a service; name an image that does its work"),
 ];
 
-/// Keys that select a sandbox, each with the values that mean an ordinary container. All other values are rejected,
-/// because the service would run with less isolation than the file requests.
-const SANDBOX_KEYS: [(&str, &[&str]); 2] = [
-    ("runtime", &["", "runc", "io.containerd.runc.v2", "nvidia"]),
-    ("isolation", &["", "default", "process"]),
-];
-
-/// Values of `runtime` that select another implementation of ordinary containers. They are accepted with a notice.
-const RUNC_ALTERNATIVES: [&str; 4] =
-    ["crun", "youki", "io.containerd.runc.v1", "io.containerd.runtime.v1.linux"];
+/// The values of `isolation` that mean an ordinary container. All other values are rejected, because the service would
+/// run with less isolation than the file requests.
+const ORDINARY_ISOLATIONS: [&str; 3] = ["", "default", "process"];
 
 /// The supported keys, in addition to the keys in [`OPTIONS`].
-const SUPPORTED_KEYS: [&str; 34] = [
+const SUPPORTED_KEYS: [&str; 36] = [
+    "runtime",
+    "userns_mode",
     "pull_policy",
     "image",
     "command",
@@ -123,9 +116,9 @@ pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
     if let Some((_, alternative)) = REJECTED_KEYS.iter().find(|(name, _)| *name == key) {
         return Err(field.error(format!("cannot be honoured on a cluster; {alternative}")));
     }
-    if let Some((_, allowed_values)) = SANDBOX_KEYS.iter().find(|(name, _)| *name == key) {
+    if key == "isolation" {
         let value = field.text()?;
-        if !allowed_values.contains(&value) && !is_runc_alternative(key, field) {
+        if !ORDINARY_ISOLATIONS.contains(&value) {
             return Err(field.error(format!(
                 "`{value}` is not supported; remove `{key}` to run the service as an ordinary container, \
                  without an additional sandbox"
@@ -138,20 +131,11 @@ pub fn check(key: &str, field: &YamlField<'_>) -> Result<(), ComposeError> {
     if all_keys.contains(&key) { Ok(()) } else { Err(unknown_key(field, &all_keys)) }
 }
 
-fn is_runc_alternative(key: &str, field: &YamlField<'_>) -> bool {
-    key == "runtime" && field.text().is_ok_and(|text| RUNC_ALTERNATIVES.contains(&text))
-}
-
 /// Adds the notice for an ignored key.
 pub fn report_ignored(key: &str, field: &YamlField<'_>, notices: &mut Vec<StackNotice>) {
-    // Every container has private namespaces anyway, so a request for one needs no notice. The exception is
-    // `userns_mode`, because containers get no user namespace of their own.
-    let is_private = field.text().is_ok_and(|text| ["private", "shareable"].contains(&text));
-    if is_private && key != "userns_mode" {
+    // Every container has private namespaces anyway, so a request for one needs no notice.
+    if field.text().is_ok_and(|text| ["private", "shareable"].contains(&text)) {
         return;
-    }
-    if is_runc_alternative(key, field) {
-        notices.push(field.notice("not honoured: the node's own runtime is used"));
     }
     let message =
         IGNORED_KEYS.iter().find(|(name, _)| *name == key).map_or("", |(_, message)| message);

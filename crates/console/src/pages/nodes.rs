@@ -152,6 +152,10 @@ pub async fn render_node(context: &PageContext, name: &str) -> Page {
                 }
                 dt { "Reserved" } dd { (format::cores(reserved.cpu_nanos / 1000)) " cores, " (format::bytes(reserved.memory_bytes)) }
                 dt { "Version" } dd { (description.agent_version) }
+                @if let Some(runtimes) = description.runtimes.clone().map(cluster_wire::runtimes::from_pb) {
+                    dt { "Runtimes" } dd { (runtimes.describe_runtimes().join("; ")) }
+                    @if let Some(status) = runtimes.describe_user_namespaces() { dt { "User namespaces" } dd { (status) } }
+                }
                 @if !labels.is_empty() { dt { "Labels" } dd { (format::shorten(&labels.join(", "))) } }
                 @for notice in &description.notices { dt { "Notice" } dd { (format::sentence(notice)) } }
             } }

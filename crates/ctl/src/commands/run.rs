@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::STACK_LABEL;
+use cluster_model::runtime::{USERNS_AUTO, USERNS_HOST};
 use cluster_model::spec::ATTACHED_LABEL;
 use cluster_pb::control::v1::{
     CreateServiceRequest, ExecStart, RemoveServiceRequest, WatchServiceRequest,
@@ -97,6 +98,14 @@ pub struct RunArgs {
     /// type=bind|volume|tmpfs,source=…,target=…[,readonly][,subpath=…][,nocopy][,per=slot|node|all][,size=20G][,volume-opt=KEY=VALUE][,tmpfs-size=…]
     #[arg(long, value_name = "MOUNT", value_parser = mount)]
     mount: Vec<pb::Mount>,
+
+    /// Container runtime: builtin (default), runc, crun, runsc, or another one of the nodes
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    runtime: Option<String>,
+
+    /// auto: root in the container is not root on the node; host (default): it is
+    #[arg(long, value_name = "MODE", value_parser = [USERNS_AUTO, USERNS_HOST], hide_possible_values = true)]
+    userns: Option<String>,
 
     #[command(flatten)]
     registry: RegistryArgs,
@@ -216,6 +225,12 @@ fn build_spec(
     container.env.extend(env);
     container.mounts.retain(|old| !args.mount.iter().any(|new| new.target == old.target));
     container.mounts.extend(args.mount.iter().cloned());
+    if let Some(runtime) = &args.runtime {
+        runtime.clone_into(&mut container.options.get_or_insert_default().runtime);
+    }
+    if let Some(mode) = &args.userns {
+        mode.clone_into(&mut container.options.get_or_insert_default().userns);
+    }
     if let Some(options) = &mut container.options {
         options.image_digest = None;
         // The job joins the service's networks without its aliases, so that it receives none of the service's traffic.

@@ -187,6 +187,8 @@ fn host_config(container: &TaskContainer) -> Value {
         "ReadonlyRootfs": spec.read_only,
         "Privileged": options.privileged,
         "Init": options.init,
+        "Runtime": if options.runtime.is_empty() { cluster_model::runtime::BUILTIN_RUNTIME } else { &options.runtime },
+        "UsernsMode": options.userns,
         "CapAdd": options.cap_add,
         "CapDrop": options.cap_drop,
         "SecurityOpt": options.security_opts,

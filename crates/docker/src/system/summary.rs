@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use cluster_model::runtime::BUILTIN_RUNTIME;
 use cluster_pb::control::v1::GetClusterResponse;
 use serde_json::{Value, json};
 
@@ -49,6 +50,14 @@ pub fn info_json(
     // Count only the images in use: counting all images would require querying every worker.
     let images: BTreeSet<&str> = containers.iter().map(|entry| entry.task.image.as_str()).collect();
     let labels = local_node.into_iter().flat_map(SwarmNode::engine_labels);
+    let probes = descriptions
+        .iter()
+        .flat_map(|description| &description.runtimes)
+        .flat_map(|runtimes| &runtimes.oci);
+    let runtimes = probes
+        .filter(|(_, probe)| probe.works)
+        .map(|(name, _)| name.as_str())
+        .chain([BUILTIN_RUNTIME]);
     let mut info = json!({
         "ID": rights.node_id.as_ref().unwrap_or(&cluster.id),
         "Name": local_node.map_or(cluster.name.as_str(), SwarmNode::name),
@@ -64,6 +73,7 @@ pub fn info_json(
         "ContainersPaused": 0,
         "ContainersStopped": containers.len() - running,
         "Images": images.len(),
+        "Runtimes": runtimes.map(|name| (name, json!({}))).collect::<Value>(),
         "SystemTime": format_time(now_ms),
         "Swarm": swarm_info(&swarm_nodes, local_node, cluster),
         "Warnings": cluster.warnings.iter().map(|entry| format!("WARNING: {entry}")).collect::<Value>(),
@@ -92,8 +102,7 @@ fn static_fields() -> Value {
         "HttpProxy": "",
         "HttpsProxy": "",
         "NoProxy": "",
-        "Runtimes": {},
-        "DefaultRuntime": "",
+        "DefaultRuntime": BUILTIN_RUNTIME,
         "SecurityOptions": [],
         "Isolation": "",
         "OomKillDisable": false,

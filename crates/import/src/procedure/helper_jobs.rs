@@ -97,6 +97,9 @@ pub async fn dry_run_services(
         .services
         .iter()
         .filter(|service| service.is_global() || service.spec.replicas > 0);
+    for service in services.clone() {
+        require_runtime(ctx, service, plan).await?;
+    }
     let jobs = services.map(|service| {
         (format!("service {} cannot run here", service.key), dry_run_task(service, plan))
     });
@@ -105,16 +108,46 @@ pub async fn dry_run_services(
     result.and(cleanup)
 }
 
+/// Fails unless a node that the service may use offers its runtime. A dry run cannot show that, because only the built-in
+/// runtime can create a container that waits for a client.
+async fn require_runtime(
+    ctx: &mut MigrationContext<'_>,
+    service: &StackService,
+    plan: &MigrationPlan,
+) -> Result<(), Error> {
+    let container = service.spec.task.as_ref().and_then(|task| task.container.as_ref());
+    let runtime = container.and_then(|container| Some(&container.options.as_ref()?.runtime));
+    let Some(runtime) = runtime.filter(|name| !name.is_empty()) else { return Ok(()) };
+    let data_node = node_with_data(service, plan);
+    let is_suitable = |node: &pb::Node| {
+        let probe = node.description.as_ref().and_then(|it| it.runtimes.as_ref()?.oci.get(runtime));
+        data_node.is_none_or(|name| name == node.name) && probe.is_some_and(|probe| probe.works)
+    };
+    if ctx.client.all_nodes(false).await?.iter().any(is_suitable) {
+        return Ok(());
+    }
+    let key = &service.key;
+    Err(Error::refused(format!(
+        "service {key} cannot run here: its worker has no working runtime {runtime}"
+    ))
+    .hint("`clusterctl node inspect NODE` lists the runtimes of a worker"))
+}
+
+/// Returns the hostname of the node to which its imported data ties the service.
+fn node_with_data<'a>(service: &StackService, plan: &'a MigrationPlan) -> Option<&'a str> {
+    let mounts = &service.spec.task.as_ref()?.container.as_ref()?.mounts;
+    let is_used = |dir: &&DataDir| mounts.iter().any(|mount| mount.source == dir.volume);
+    plan.data_dirs()
+        .find(is_used)
+        .filter(|_| service.spec.replicas == 1)
+        .map(|dir| dir.node.as_str())
+}
+
 fn dry_run_task(service: &StackService, plan: &MigrationPlan) -> pb::TaskSpec {
     let task = service.spec.task.clone().unwrap_or_default();
     let mut container = task.container.unwrap_or_default();
-    let is_used = |dir: &&DataDir| container.mounts.iter().any(|mount| mount.source == dir.volume);
-    let data_dir = plan.data_dirs().find(is_used).filter(|_| service.spec.replicas == 1);
-    let constraints = task
-        .constraints
-        .into_iter()
-        .chain(data_dir.map(|dir| hostname_constraint(&dir.node)))
-        .collect();
+    let data_constraint = node_with_data(service, plan).map(hostname_constraint);
+    let constraints = task.constraints.into_iter().chain(data_constraint).collect();
     container.mounts.retain(|mount| mount.kind() == Kind::Bind);
     let options = container.options.take().unwrap_or_default();
     let options = pb::ContainerOptions {
@@ -122,6 +155,7 @@ fn dry_run_task(service: &StackService, plan: &MigrationPlan) -> pb::TaskSpec {
         privileged: options.privileged,
         cap_add: options.cap_add,
         security_opts: options.security_opts,
+        userns: options.userns,
         ..Default::default()
     };
     let container = pb::ContainerSpec {

@@ -153,6 +153,8 @@ async fn receive_hello(
                 metrics_port: metrics_port.filter(|port| *port != WORKER_PORT),
                 encryption,
                 lacks_btrfs: hello.lacks_btrfs,
+                // The worker reports them in a later message, because its tests take a while.
+                runtimes: Default::default(),
             };
             Ok(WorkerHello {
                 description,

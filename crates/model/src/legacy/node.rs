@@ -25,6 +25,8 @@ pub(crate) fn serialize<T: Borrow<NodeDescription>, S: Serializer>(
     }
     let mut description = description.borrow().clone();
     let worker = &mut description.worker;
+    // Workers report their runtimes in each session, so a snapshot for an older client does not need them.
+    worker.runtimes = Default::default();
     let version = std::mem::take(&mut worker.version);
     let encryption = worker.encryption.take().map(|NodeEncryption { public_key, by_kernel }| {
         format!("{} {public_key}", if by_kernel { "kernel" } else { "program" })

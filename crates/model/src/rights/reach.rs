@@ -310,6 +310,9 @@ impl<'a> ReachCollector<'a> {
             image_check: _,
             keep_unhealthy: _,
             docker_socket,
+            // Only a node's operator decides which program a runtime's name stands for.
+            runtime: _,
+            user_namespace: _,
         } = options;
         cap_add.iter().for_each(|name| self.add(Allowance::capability(name)));
         for device in devices {

@@ -92,6 +92,12 @@ pub struct ContainerOptions {
     pub keep_unhealthy: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub docker_socket: Option<DockerSocket>,
+    /// The name of the OCI runtime that runs the container. `None` means the built-in runtime.
+    #[serde(skip_serializing_if = "is_default")]
+    pub runtime: Option<String>,
+    /// Gives each task its own user namespace, in which root is not the node's root.
+    #[serde(skip_serializing_if = "is_default")]
+    pub user_namespace: bool,
 }
 
 /// A socket on which the cluster serves the Docker API to this task only.

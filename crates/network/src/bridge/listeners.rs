@@ -53,6 +53,11 @@ impl ListeningPorts {
         netns::run_in_pinned(path, Self::from_proc).await
     }
 
+    /// Creates the set from ports that are known to accept connections from outside.
+    pub fn from_reachable(reachable: BTreeSet<u16>) -> Self {
+        Self { reachable, loopback: BTreeSet::new() }
+    }
+
     fn from_sock_diag() -> io::Result<Self> {
         let mut ports = Self::default();
         for socket in SockDiag::open()?.list(LISTENING)? {

@@ -64,6 +64,9 @@ pub struct RouterTask {
     pub netns: PathBuf,
     /// The network ID and the task's address for each of its networks, in the task's order of networks.
     pub addresses: Vec<(String, Ipv4Addr)>,
+    /// Whether the container has its own network stack, as gVisor has. When it starts, it moves the addresses and routes
+    /// from the namespace into that stack, so they are written only once.
+    pub has_own_stack: bool,
 }
 
 /// The reason why a desired state is invalid. The router then keeps its previous state.

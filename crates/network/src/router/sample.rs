@@ -27,7 +27,11 @@ pub fn desired_state() -> DesiredRouterState {
         let addresses = addresses.iter().map(|(net, ip)| ((*net).to_owned(), (*ip).into()));
         (
             id.to_owned(),
-            RouterTask { netns: format!("/n/{id}").into(), addresses: addresses.collect() },
+            RouterTask {
+                netns: format!("/n/{id}").into(),
+                addresses: addresses.collect(),
+                has_own_stack: false,
+            },
         )
     };
     DesiredRouterState {

@@ -102,6 +102,10 @@ pub async fn connect_task(
     // The route to Docker's DNS address is added only to a new veth pair, so that a running task keeps its initial
     // setup.
     let is_new = existing_veth.is_none() || task_end.is_none();
+    // Restoring the addresses of such a task would make the host's kernel answer its packets too.
+    // The router's end is brought up only after the task's end has been configured.
+    let is_taken_over = task.has_own_stack && !is_new && existing_veth.is_some_and(|end| end.is_up);
+    let taken_over_end = task_end.as_ref().map(|end| end.index).filter(|_| is_taken_over);
     let router_end = match (existing_veth, &task_end) {
         (Some(router_end), Some(task_end)) => {
             for (netlink, end) in [(&router.netlink, router_end), (&container.netlink, task_end)] {
@@ -137,8 +141,12 @@ pub async fn connect_task(
                 .index
         }
     };
-    let task_end = configure_task_end(&container.netlink, config).await;
-    let task_end = task_end.map_err(step("setting its addresses and routes"))?;
+    let task_end = match taken_over_end {
+        Some(index) => index,
+        None => configure_task_end(&container.netlink, config)
+            .await
+            .map_err(step("setting its addresses and routes"))?,
+    };
     if is_new {
         let result = route_docker_dns(&container.netlink, task_end, config).await;
         result.map_err(step("adding the route to the resolver"))?;
@@ -150,11 +158,14 @@ pub async fn connect_task(
         .map_err(step("adding neighbour entries"))?;
     if let Some((prefix, config)) = &config.ipv6 {
         let step = |step| task_error(id, step);
-        let write = || IPV6_SYSCTLS.iter().try_for_each(Sysctl::write);
-        let result = netns::run_in(container.netns.as_fd(), write).await;
-        result.map_err(step("enabling IPv6"))?;
-        let result = configure_task_end(&container.netlink.with_ipv6_prefix(*prefix), config).await;
-        result.map_err(step("setting its IPv6 addresses and routes"))?;
+        if !is_taken_over {
+            let write = || IPV6_SYSCTLS.iter().try_for_each(Sysctl::write);
+            let result = netns::run_in(container.netns.as_fd(), write).await;
+            result.map_err(step("enabling IPv6"))?;
+            let result =
+                configure_task_end(&container.netlink.with_ipv6_prefix(*prefix), config).await;
+            result.map_err(step("setting its IPv6 addresses and routes"))?;
+        }
         let result =
             add_neighbours(&router.netlink.with_ipv6_prefix(*prefix), router_end, id, config).await;
         result.map_err(step("adding IPv6 neighbour entries"))?;

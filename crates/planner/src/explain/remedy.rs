@@ -158,6 +158,9 @@ fn for_obstacle(
         PlacementObstacle::NoEncryption => format!(
             "install WireGuard on {node} (a kernel with it, or the package wireguard-go) and restart its worker"
         ),
+        PlacementObstacle::NoRuntime
+        | PlacementObstacle::BrokenRuntime
+        | PlacementObstacle::NoUserNamespaces => for_isolation(obstacle, node, spec),
         PlacementObstacle::NoBtrfs => format!(
             "run `clusterctl doctor` on {node} to see what btrfs needs there, and then restart its worker; or turn \
              off the volume's snapshots and second copy"
@@ -172,6 +175,31 @@ fn for_obstacle(
         | PlacementObstacle::VolumeElsewhere
         | PlacementObstacle::VolumeMoving => return None,
     })
+}
+
+/// Suggests how a node can get the task's runtime or user namespaces.
+fn for_isolation(obstacle: PlacementObstacle, node: &str, spec: &TaskSpec) -> String {
+    match (obstacle, spec.container.options.runtime.as_deref()) {
+        (PlacementObstacle::NoRuntime, Some(name @ ("runc" | "crun" | "runsc"))) => {
+            format!(
+                "install {name} on {node}, for example with `apt install {name}`; its worker finds it within 30 s"
+            )
+        }
+        (PlacementObstacle::NoRuntime, Some(name)) => {
+            format!(
+                "check the runtime's name, or start the worker of {node} with --oci-runtime {name}=PATH"
+            )
+        }
+        (PlacementObstacle::BrokenRuntime, Some(name)) => {
+            format!(
+                "install a version of {name} that works on {node}; `clusterctl node inspect {node}` shows the error"
+            )
+        }
+        _ => format!(
+            "user namespaces need Linux 5.19 and a data directory on ext4, XFS or btrfs; \
+             `clusterctl node inspect {node}` shows the error"
+        ),
+    }
 }
 
 /// Suggests more addresses for networks with user-defined subnets. Other networks grow automatically.

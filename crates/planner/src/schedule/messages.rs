@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use cluster_model::fit::{self, PlacementObstacle, PlacementRequest};
+use cluster_model::runtime::{NodeRuntimes, RuntimeProbe};
 use cluster_model::spec::Resources;
 use cluster_model::task::PendingReason;
 use cluster_model::volume::Part;
@@ -54,9 +55,8 @@ fn pending_reason(obstacle: PlacementObstacle) -> PendingReason {
         Cpu | Memory | Generic(_) | Reserved | NetworkFull => PendingReason::Resources,
         Constraint(_) | MaxPerNode | HostPort(_) | PublishedPort(_) => PendingReason::Placement,
         Down | Drained | Paused | Unknown | Unhealthy => PendingReason::Nodes,
-        PinnedElsewhere | OutdatedWorker | NoRouter | NoNetworkOwner | NoEncryption => {
-            PendingReason::Other
-        }
+        PinnedElsewhere | OutdatedWorker | NoRouter | NoNetworkOwner | NoEncryption | NoRuntime
+        | BrokenRuntime | NoUserNamespaces => PendingReason::Other,
     }
 }
 
@@ -262,6 +262,7 @@ impl<'a> ObstacleTally<'a> {
         };
         let has = inflect("has", "have");
         let at_most = inflect("", "at most ");
+        let runtime = spec.container.options.runtime.as_deref().unwrap_or_default();
         match obstacle {
             PlacementObstacle::Constraint(index) => {
                 let does = inflect("does", "do");
@@ -340,7 +341,28 @@ impl<'a> ObstacleTally<'a> {
             PlacementObstacle::NoEncryption => {
                 format!("{} WireGuard, which encrypted networks need", inflect("lacks", "lack"))
             }
+            PlacementObstacle::NoRuntime => format!("{has} no runtime {runtime}"),
+            PlacementObstacle::BrokenRuntime => {
+                let error = self.probe_error(obstacle, |offered| offered.oci.get(runtime));
+                format!("{has} a runtime {runtime} that does not work{error}")
+            }
+            PlacementObstacle::NoUserNamespaces => {
+                let error = self.probe_error(obstacle, |offered| offered.user_namespaces.as_ref());
+                format!("cannot create user namespaces{error}")
+            }
         }
+    }
+
+    /// Returns the error that the first node with this obstacle reported, in parentheses after a space.
+    fn probe_error(
+        &self,
+        obstacle: PlacementObstacle,
+        select: impl Fn(&'a NodeRuntimes) -> Option<&'a RuntimeProbe>,
+    ) -> String {
+        let nodes = self.nodes_by_obstacle.get(&obstacle).map_or(&[][..], Vec::as_slice);
+        let first =
+            nodes.iter().find_map(|&node| Some((node, select(&node.description.worker.runtimes)?)));
+        first.map(|(node, probe)| format!(" ({}: {})", node.name, probe.detail)).unwrap_or_default()
     }
 }
 

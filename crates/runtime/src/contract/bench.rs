@@ -12,7 +12,7 @@ use cluster_daemon::lock;
 
 use crate::embedded::{EmbeddedConfig, EmbeddedRuntime};
 use crate::runtime::Runtime;
-use crate::shim::OciBackend;
+use crate::shim::external::OciCommand;
 use crate::simulated::{SimulatedRuntime, SimulationScript};
 use crate::spec::{ContainerId, ContainerSpec, ImageRoot};
 
@@ -95,6 +95,35 @@ pub(super) fn container_id(text: &str) -> ContainerId {
 
 static NEXT_BENCH_ID: AtomicU32 = AtomicU32::new(0);
 
+/// The isolation that a bench gives to all its containers.
+#[derive(Clone, Debug, Default)]
+pub struct BenchIsolation {
+    /// The external runtime, or `None` for the built-in one.
+    pub runtime: Option<OciCommand>,
+    /// Whether containers get a user namespace.
+    pub maps_users: bool,
+}
+
+impl BenchIsolation {
+    /// Selects the external runtime `name`, which must be installed or unpacked.
+    pub fn external(name: &str, args: &[&str]) -> Self {
+        let command = OciCommand {
+            name: name.to_owned(),
+            program: cluster_test_programs::require(name).into(),
+            args: args.iter().map(|arg| (*arg).to_owned()).collect(),
+            is_sandbox: name == "runsc",
+        };
+        Self { runtime: Some(command), maps_users: false }
+    }
+
+    /// Makes this isolation the default of `config`.
+    pub fn apply_to(self, config: &mut EmbeddedConfig) {
+        config.default_runtime = self.runtime.as_ref().map(|command| command.name.clone());
+        config.oci_runtimes = self.runtime.into_iter().collect();
+        config.maps_all_users = self.maps_users;
+    }
+}
+
 /// A bench for the embedded runtime, with its own temporary directory and parent cgroup. Needs root.
 pub struct EmbeddedFixture {
     temp_dir: tempfile::TempDir,
@@ -104,8 +133,8 @@ pub struct EmbeddedFixture {
 
 impl EmbeddedFixture {
     /// Creates a bench and opens its runtime. `shim` is usually `env!("CARGO_BIN_EXE_cluster-shim")`.
-    pub fn open(shim: &str, backend: OciBackend) -> Arc<dyn RuntimeFixture> {
-        let bench = Self::new_unopened(shim, backend);
+    pub fn open(shim: &str, isolation: BenchIsolation) -> Arc<dyn RuntimeFixture> {
+        let bench = Self::new_unopened(shim, isolation);
         bench.reopen();
         Arc::new(bench)
     }
@@ -116,7 +145,7 @@ impl EmbeddedFixture {
     }
 
     /// Creates a bench without opening its runtime.
-    pub fn new_unopened(shim: &str, backend: OciBackend) -> Self {
+    pub fn new_unopened(shim: &str, isolation: BenchIsolation) -> Self {
         let temp_dir =
             tempfile::Builder::new().prefix("rt").tempdir().expect("a temporary directory");
         // Use the mode of a worker's directory: container users must not need permission to traverse it.
@@ -130,7 +159,7 @@ impl EmbeddedFixture {
         let mut config =
             EmbeddedConfig::with_base_dir(&temp_dir.path().join("state"), parent_cgroup);
         config.shim_path = Some(shim.into());
-        config.backend = backend;
+        isolation.apply_to(&mut config);
         config.allow_privileged = true;
         config.cdi_dirs = vec![temp_dir.path().join("scratch/cdi")];
         Self { temp_dir, config, runtime: Mutex::default() }

@@ -6,12 +6,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::running_spec;
 use crate::contract::exec::{run_exec, shell_exec, start_container};
-use crate::contract::{RuntimeFixture, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, uses_host_kernel, within};
 use crate::exec::{CopyFiles, ExecSpec};
 use crate::spec::ContainerId;
 
 case_list! {
-    |caps| caps.exec && caps.real_processes => [files_are_copied_in_and_out, copy_cannot_escape_the_container],
+    uses_host_kernel => [files_are_copied_in_and_out, copy_cannot_escape_the_container],
 }
 
 fn copy_exec_spec(operation: CopyFiles) -> ExecSpec {

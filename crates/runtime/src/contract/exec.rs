@@ -6,17 +6,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::{running_spec, shell_spec};
 use crate::contract::isolation::PRINT_CONFINEMENT;
-use crate::contract::{RuntimeFixture, case_list, eventually, within};
+use crate::contract::{RuntimeFixture, case_list, eventually, uses_host_kernel, within};
 use crate::error::RuntimeError;
 use crate::exec::{ExecExit, ExecSpec};
 use crate::spec::{ContainerId, ContainerSpec};
 
 case_list! {
     |caps| caps.exec && caps.real_processes => [
-        exec_returns_output_and_exit_code, exec_reads_stdin, exec_inherits_container_confinement,
-        exec_can_override_user_and_environment, exec_needs_a_running_container, invalid_exec_is_refused_with_reason,
-        dropped_exec_is_killed, exec_descendants_are_killed_if_requested, concurrent_execs_succeed,
+        exec_returns_output_and_exit_code, exec_reads_stdin, exec_can_override_user_and_environment,
+        exec_needs_a_running_container, invalid_exec_is_refused_with_reason, concurrent_execs_succeed,
         exec_does_not_expose_host_files,
+    ],
+    uses_host_kernel => [
+        exec_inherits_container_confinement, dropped_exec_is_killed, exec_descendants_are_killed_if_requested,
     ],
 }
 
@@ -60,7 +62,11 @@ async fn exec_returns_output_and_exit_code(bench: Arc<dyn RuntimeFixture>) {
         (ExecExit { code: Some(6), signal: None }, "out\n", "err\n")
     );
     let (exit, _, _) = run_exec(&*bench, &id, shell_exec("kill -9 $$")).await;
-    assert_eq!(exit, ExecExit { code: None, signal: Some(9) });
+    if bench.runtime().capabilities().sandboxes {
+        assert_eq!(exit.code, Some(128 + 9));
+    } else {
+        assert_eq!(exit, ExecExit { code: None, signal: Some(9) });
+    }
     let (_, out, _) = run_exec(
         &*bench,
         &id,

@@ -8,18 +8,16 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 
 use crate::contract::bench::{command_spec, running_spec, shell_spec};
 use crate::contract::exec::{run_exec, shell_exec, start_container};
-use crate::contract::{RuntimeFixture, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, uses_host_kernel, within};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, TerminalSize};
 use crate::spec::{ContainerSpec, RuntimeOptions, Signal};
 
 case_list! {
-    |caps| caps.exec && caps.real_processes => [
-        exec_receives_signals, exec_gets_its_own_terminal, ctrl_c_in_terminal_sends_sigint,
-        exec_joins_nested_cgroup_of_container,
-    ],
+    |caps| caps.exec && caps.real_processes => [exec_receives_signals, ctrl_c_in_terminal_sends_sigint],
     |caps| caps.exec_reaper => [
         exec_with_reaper_leaves_no_zombies, command_waits_until_user_attaches, toolbox_shares_namespaces_of_its_target,
     ],
+    uses_host_kernel => [exec_gets_its_own_terminal, exec_joins_nested_cgroup_of_container],
 }
 
 /// Reads until the output contains `text`, and returns everything that was read.
@@ -187,6 +185,7 @@ async fn toolbox_shares_namespaces_of_its_target(bench: Arc<dyn RuntimeFixture>)
     let id = start_container(&*bench, running_spec(&*bench, "seen")).await;
     let observed =
         bench.runtime().inspect(&id).await.expect("inspect").expect("the container exists");
+    run_exec(&*bench, &id, shell_exec("touch /mark")).await;
     let probe = "echo mark >/proc/1/root/mark; \
                  for kind in net ipc; do \
                  (readlink /proc/1/ns/$kind; readlink /proc/self/ns/$kind) | uniq | wc -l; done; \

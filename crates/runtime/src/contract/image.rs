@@ -8,20 +8,22 @@ use std::sync::Arc;
 use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::elf::{self, AF_ALG, CALL_BRK, CALL_BRK_32, EXIT_WITH_EUID, OPEN_RAW_SOCKET};
 use crate::contract::process::run_container;
-use crate::contract::{RuntimeFixture, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, uses_host_kernel, uses_host_root, within};
 use crate::spec::{ContainerSpec, Mount, OwnedDir};
 
 case_list! {
     |caps| caps.real_processes => [
-        both_64_and_32_bit_binaries_run, af_alg_sockets_are_blocked, setuid_and_file_capabilities_take_effect,
         duplicate_layers_are_mounted_once, new_volume_is_populated_from_image, new_volume_is_owned_by_container_user,
-        existing_volume_is_not_modified, image_volumes_are_writable, read_only_bind_mount_is_recursive,
-        nested_mount_is_visible, volume_nested_in_read_only_volume_is_visible,
-        unrunnable_executable_error_names_the_cause, mount_targets_follow_symlinks_in_image,
-        later_host_mounts_do_not_propagate, host_dev_can_be_bind_mounted, workdir_is_created_inside_volume,
-        missing_dirs_are_created_with_their_owner,
+        existing_volume_is_not_modified, image_volumes_are_writable, nested_mount_is_visible,
+        volume_nested_in_read_only_volume_is_visible, unrunnable_executable_error_names_the_cause,
+        mount_targets_follow_symlinks_in_image, later_host_mounts_do_not_propagate, host_dev_can_be_bind_mounted,
+        workdir_is_created_inside_volume, missing_dirs_are_created_with_their_owner,
     ],
     |caps| caps.exec_reaper => [binary_can_be_added_before_start],
+    uses_host_kernel => [
+        both_64_and_32_bit_binaries_run, af_alg_sockets_are_blocked, setuid_and_file_capabilities_take_effect,
+    ],
+    uses_host_root => [read_only_bind_mount_is_recursive],
 }
 
 /// Adds a layer on top of the spec's image. `fill` creates the layer's content.
@@ -78,6 +80,10 @@ async fn setuid_and_file_capabilities_take_effect(bench: Arc<dyn RuntimeFixture>
     for (id, mode, expected_euid) in [("plain", 0o755, 33), ("setuid", 0o4755, 0)] {
         let write = |path: &Path| elf::write(path, 64, EXIT_WITH_EUID, mode);
         assert_eq!(run_program(&*bench, id, "web", write).await, Some(expected_euid), "{id}");
+    }
+    if bench.runtime().capabilities().maps_users {
+        // CAP_NET_RAW has no effect, because the network namespace belongs to the host.
+        return;
     }
     // A version 2 `security.capability` value with the effective flag set and CAP_NET_RAW permitted.
     let net_raw = [[1, 0, 0, 2], [0, 0x20, 0, 0], [0; 4], [0; 4], [0; 4]].concat();

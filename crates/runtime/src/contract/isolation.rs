@@ -7,17 +7,22 @@ use std::sync::Arc;
 use crate::contract::bench::{running_spec, shell_spec};
 use crate::contract::logs::read_log_text;
 use crate::contract::process::{cgroup_dirs, run_container};
-use crate::contract::{RuntimeFixture, case_list, eventually, within};
+use crate::contract::{
+    RuntimeFixture, case_list, eventually, uses_host_kernel, uses_host_root, within,
+};
 use crate::spec::{ContainerLimits, ContainerSpec, Mount};
 
 case_list! {
     |caps| caps.real_processes => [
-        system_calls_are_filtered, default_capabilities_match_docker, non_root_user_has_no_capabilities,
-        read_only_root_rejects_writes, bind_volume_and_tmpfs_mounts_work, limits_are_written_to_cgroup,
-        pids_limit_is_enforced, container_has_private_namespaces, network_namespace_is_joined_by_path,
+        non_root_user_has_no_capabilities, read_only_root_rejects_writes, bind_volume_and_tmpfs_mounts_work,
+        limits_are_written_to_cgroup,
     ],
     |caps| caps.real_processes && caps.update => [limits_can_be_changed],
-    |caps| caps.real_processes && caps.detects_oom => [oom_kill_of_init_is_reported, oom_kill_of_child_is_not_exit_cause],
+    |caps| caps.real_processes && caps.detects_oom => [oom_kill_of_init_is_reported],
+    uses_host_kernel => [
+        system_calls_are_filtered, default_capabilities_match_docker, pids_limit_is_enforced,
+        container_has_private_namespaces, network_namespace_is_joined_by_path, oom_kill_of_child_is_not_exit_cause,
+    ],
 }
 
 /// Shell command that prints the lines of `/proc/self/status` that show a process's confinement.
@@ -69,7 +74,10 @@ async fn non_root_user_has_no_capabilities(bench: Arc<dyn RuntimeFixture>) {
         output.contains("bound\n"),
         "any user can bind low ports in a private network namespace: {output}"
     );
-    assert!(output.contains("0\t2147483647\n"), "any user can ping: {output}");
+    // A sandbox has no such sysctl, and a user namespace cannot display the ends of the range.
+    if uses_host_root(&bench.runtime().capabilities()) {
+        assert!(output.contains("0\t2147483647\n"), "any user can ping: {output}");
+    }
 }
 
 async fn read_only_root_rejects_writes(bench: Arc<dyn RuntimeFixture>) {
@@ -114,7 +122,7 @@ async fn bind_volume_and_tmpfs_mounts_work(bench: Arc<dyn RuntimeFixture>) {
     spec.options.checked_binds = vec![scratch.join("dir"), scratch.join("hosts")];
     let (_, output) = run_container(&*bench, &spec).await;
     assert!(output.starts_with("10.0.0.1 other\n") && !output.contains("wrong"), "{output}");
-    assert!(output.ends_with("tmpfs 1024\n700\nfull\n"), "{output}");
+    assert!(output.ends_with(" 1024\n700\nfull\n"), "{output}");
     assert_eq!(fs::read(scratch.join("dir/a")).expect("bind"), b"a\n");
     assert_eq!(fs::read(scratch.join("vol/ume/b")).expect("volume"), b"b\n");
     assert_eq!(fs::read(scratch.join("hosts")).expect("hosts"), b"10.0.0.1 other\n");

@@ -323,6 +323,8 @@ async fn stats_cover_only_live_containers(bench: Arc<dyn RuntimeFixture>) {
     assert!(live_stats[0].pids >= 1);
     if runtime.capabilities().real_processes {
         assert!(live_stats[0].cpu_usage_nanos > 0 && live_stats[0].memory_bytes > 0);
+    }
+    if super::uses_host_kernel(&runtime.capabilities()) {
         // The orphaned processes are reparented to `sleep`, which never reaps its children.
         let no_reaper =
             shell_spec(&*bench, "careless", "(sleep 0.3 &); (sleep 0.3 &); exec sleep 60");

@@ -7,19 +7,21 @@ use crate::contract::bench::{command_spec, shell_spec};
 use crate::contract::exec::run_exec;
 use crate::contract::isolation::PRINT_CONFINEMENT;
 use crate::contract::process::run_container;
-use crate::contract::{RuntimeFixture, case_list, within};
+use crate::contract::{RuntimeFixture, case_list, uses_host_kernel, uses_host_root, within};
 use crate::error::RuntimeError;
 use crate::exec::ExecSpec;
 use crate::spec::{ContainerSpec, Mount, RuntimeOptions, Signal, Ulimit};
 
 case_list! {
     |caps| caps.real_processes => [
-        capabilities_are_added_and_dropped, ulimits_apply_to_command_and_execs, sysctls_apply_only_to_container,
-        groups_shm_size_and_oom_score_apply, no_new_privileges_is_set_on_request,
-        seccomp_and_path_masking_can_be_disabled, device_is_added_by_path, cdi_device_is_added_by_name,
-        terminal_output_is_logged, privileged_container_has_host_root_access, init_reaps_zombies_and_forwards_signals,
-        tmpfs_mount_options_apply, open_stdin_never_reaches_eof,
+        capabilities_are_added_and_dropped, ulimits_apply_to_command_and_execs, groups_shm_size_and_oom_score_apply,
+        seccomp_and_path_masking_can_be_disabled, init_reaps_zombies_and_forwards_signals, tmpfs_mount_options_apply,
+        open_stdin_never_reaches_eof, secret_variables_stay_out_of_the_container_directory,
     ],
+    uses_host_kernel => [
+        sysctls_apply_only_to_container, no_new_privileges_is_set_on_request, terminal_output_is_logged,
+    ],
+    uses_host_root => [device_is_added_by_path, cdi_device_is_added_by_name, privileged_container_has_host_root_access],
 }
 
 fn strings(texts: &[&str]) -> Vec<String> {
@@ -52,20 +54,26 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn RuntimeFixture>) {
     let (_, output) =
         run_container(&*bench, &spec_with_options(&*bench, "more", PRINT_CONFINEMENT, adjusted))
             .await;
-    let expected = ["00000000a88425fa", "00000000a08425fa"];
+    let is_sandbox = bench.runtime().capabilities().sandboxes;
+    // gVisor grants NET_RAW only if it was started with `--net-raw`.
+    let expected = if is_sandbox {
+        ["00000000a88405fa", "00000000a08405fa"]
+    } else {
+        ["00000000a88425fa", "00000000a08425fa"]
+    };
     assert!(
         expected.iter().any(|set| output.contains(&format!("CapEff:{set}\nCapBnd:{set}\n"))),
         "{output}"
     );
-    let only_net_raw = RuntimeOptions {
-        cap_add: strings(&["NET_RAW"]),
+    let only_kill = RuntimeOptions {
+        cap_add: strings(&["KILL"]),
         cap_drop: strings(&["ALL"]),
         ..RuntimeOptions::default()
     };
     let (_, output) =
-        run_container(&*bench, &spec_with_options(&*bench, "one", PRINT_CONFINEMENT, only_net_raw))
+        run_container(&*bench, &spec_with_options(&*bench, "one", PRINT_CONFINEMENT, only_kill))
             .await;
-    assert!(output.contains("CapEff:0000000000002000\nCapBnd:0000000000002000\n"), "{output}");
+    assert!(output.contains("CapEff:0000000000000020\nCapBnd:0000000000000020\n"), "{output}");
     // The seccomp filter allows more system calls when capabilities are added.
     let admin = RuntimeOptions { cap_add: strings(&["SYS_ADMIN"]), ..RuntimeOptions::default() };
     let (_, output) = run_container(
@@ -73,7 +81,7 @@ async fn capabilities_are_added_and_dropped(bench: Arc<dyn RuntimeFixture>) {
         &spec_with_options(
             &*bench,
             "admin",
-            "mount -t tmpfs none /tmp && unshare -n true && echo mounted",
+            "mount -t tmpfs none /tmp && unshare -u true && echo mounted",
             admin,
         ),
     )
@@ -146,7 +154,9 @@ async fn groups_shm_size_and_oom_score_apply(bench: Arc<dyn RuntimeFixture>) {
         "id -G; df -k /dev/shm | tail -n 1 | awk '{print $2}'; cat /proc/self/oom_score_adj";
     let (_, output) =
         run_container(&*bench, &spec_with_options(&*bench, "groups", script, options)).await;
-    assert_eq!(output, "0 44 77\n131072\n321\n");
+    // The score applies to a sandbox as a whole, and is not visible inside it.
+    let score = if bench.runtime().capabilities().sandboxes { 0 } else { 321 };
+    assert_eq!(output, format!("0 44 77\n131072\n{score}\n"));
     let options = RuntimeOptions { groups: strings(&["strangers"]), ..RuntimeOptions::default() };
     let reason =
         expect_create_error(&*bench, &spec_with_options(&*bench, "strangers", "true", options))
@@ -279,8 +289,9 @@ async fn init_reaps_zombies_and_forwards_signals(bench: Arc<dyn RuntimeFixture>)
     let spec = spec_with_options(&*bench, "init", script, options);
     if let Err(error) = bench.runtime().create(&spec).await {
         assert!(
-            error.to_string().contains("libcontainer"),
-            "only runc lacks an init process: {error}"
+            !bench.runtime().capabilities().exec_reaper
+                && error.to_string().contains("has no init process"),
+            "only external runtimes lack an init process: {error}"
         );
         return;
     }
@@ -321,4 +332,33 @@ async fn tmpfs_mount_options_apply(bench: Arc<dyn RuntimeFixture>) {
     spec.mounts =
         vec![tmpfs("/a", &["noexec"]), tmpfs("/b", &["noexec", "exec", "mode=700", "size=8m"])];
     assert_eq!(run_container(&*bench, &spec).await.1, "/b runs\n700\n");
+}
+
+async fn secret_variables_stay_out_of_the_container_directory(bench: Arc<dyn RuntimeFixture>) {
+    let file = bench.scratch_dir().join("value");
+    fs::write(&file, "swordfish").expect("write");
+    let options = RuntimeOptions {
+        secret_env: vec![("TOKEN".to_owned(), file)],
+        ..RuntimeOptions::default()
+    };
+    let spec = spec_with_options(&*bench, "secret", "echo ${#TOKEN}; sleep 600", options);
+    let id = crate::contract::exec::start_container(&*bench, spec).await;
+    assert_eq!(
+        run_exec(&*bench, &id, ExecSpec::new(["sh", "-c", "echo $TOKEN"])).await.1,
+        "swordfish\n"
+    );
+    within("the command logs the length", async {
+        while crate::contract::logs::read_log_text(&*bench, &id).await != "9\n" {}
+    })
+    .await;
+    let mut grep = std::process::Command::new("grep");
+    let found = grep
+        .args(["-rlF", "-D", "skip", "swordfish"])
+        .arg(bench.container_dir(&id))
+        .output()
+        .expect("grep");
+    assert_eq!(
+        (found.status.code(), String::from_utf8_lossy(&found.stdout).as_ref()),
+        (Some(1), "")
+    );
 }

@@ -112,7 +112,9 @@ async fn failed_create_leaves_nothing_behind(bench: Arc<dyn RuntimeFixture>) {
         ("missing-file", ContainerSpec { mounts: vec![missing_bind], ..valid_spec.clone() }),
         ("missing-layer", no_layer),
     ];
-    for (expected, spec) in failing_specs {
+    // gVisor looks for the program only when the container starts.
+    let skipped = usize::from(runtime.capabilities().sandboxes);
+    for (expected, spec) in failing_specs.into_iter().skip(skipped) {
         match runtime.create(&spec).await.expect_err(expected) {
             RuntimeError::Refused { reason, .. } => {
                 assert!(reason.contains(expected), "{expected}: {reason}")

@@ -137,7 +137,7 @@ async fn killed_shim_is_replaced_immediately(bench: Arc<dyn RuntimeFixture>) {
     let (_, out, _) =
         run_exec(&*bench, &spec.id, ExecSpec::new(["sh", "-c", "grep Seccomp: /proc/self/status"]))
             .await;
-    assert!(out.contains('2'), "{out}");
+    assert!(out.contains(if runtime.capabilities().sandboxes { '0' } else { '2' }), "{out}");
     runtime.signal(&spec.id, Signal::KILL).await.expect("kill");
     let exit = within("exit", runtime.wait(&spec.id)).await.expect("wait");
     assert_eq!((exit.source, exit.code), (ExitSource::ShimLost, None), "the exit code is unknown");
@@ -309,8 +309,10 @@ async fn reboot_is_reported_as_exit_source(bench: Arc<dyn RuntimeFixture>) {
     start_and_crash(&*bench, &spec).await;
     fs::write(bench.container_dir(&spec.id).join("state.json"), b"").expect("write");
     let run_dir = bench.container_dir(&spec.id).join("../../run");
-    for socket in fs::read_dir(run_dir).expect("the run directory").flatten() {
-        fs::remove_file(socket.path()).expect("remove");
+    for entry in fs::read_dir(run_dir).expect("the run directory").flatten() {
+        fs::remove_file(entry.path())
+            .or_else(|_| fs::remove_dir_all(entry.path()))
+            .expect("remove");
     }
     let found = bench.reopen().recover().await.expect("recover");
     let exit = found

@@ -5,10 +5,13 @@ use std::time::Duration;
 use crate::cgroup::counters::CounterReader;
 use crate::counters::ContainerCounters;
 use crate::embedded::entry::{ContainerEntry, EntryPhase};
-use crate::embedded::{EmbeddedRuntime, control, reply_error, run_blocking, wrong_state};
+use crate::embedded::{EmbeddedRuntime, control, io_error, reply_error, run_blocking, wrong_state};
 use crate::error::{Result, RuntimeError};
 use crate::process::{self, ProcessInfo};
+use crate::shim::external::{ExternalContainer, OciCommand, bundle_dir};
+use crate::shim::files::{StateRecord, read_json};
 use crate::shim::protocol::{ShimReply, ShimRequest};
+use crate::shim::sandbox;
 use crate::spec::{ContainerId, ContainerLimits};
 use crate::status::{ContainerState, ContainerStats, ObservedContainer};
 
@@ -63,12 +66,16 @@ impl EmbeddedRuntime {
     }
 
     pub(super) async fn read_processes(&self, id: &ContainerId) -> Result<Vec<ProcessInfo>> {
-        if !matches!(self.entry(id)?.phase(), EntryPhase::Visible(ContainerState::Running)) {
+        let entry = self.entry(id)?;
+        if !matches!(entry.phase(), EntryPhase::Visible(ContainerState::Running)) {
             return Err(wrong_state(id, "not running", "list its processes"));
         }
         let cgroup = self.inner.hierarchies.cgroup(self.inner.cgroup_path(id));
-        run_blocking("read processes", move || Ok(process::describe_processes(&cgroup.processes())))
-            .await
+        run_blocking("read processes", move || match entry.isolation.command.clone() {
+            Some(command) if command.is_sandbox => entry.sandbox_processes(command),
+            _ => Ok(process::describe_processes(&cgroup.processes())),
+        })
+        .await
     }
 
     pub(super) async fn set_limits(
@@ -99,6 +106,23 @@ impl EmbeddedRuntime {
             cgroup.set_limits(&limits).map_err(refused)
         })
         .await
+    }
+}
+
+impl ContainerEntry {
+    /// Asks the sandbox for its processes, because its cgroup holds only gVisor's own. Blocking.
+    fn sandbox_processes(&self, command: OciCommand) -> Result<Vec<ProcessInfo>> {
+        let (id, path) = (self.spec.id.clone(), self.dir.state_path());
+        let record: Option<StateRecord> = read_json(&path).map_err(io_error("read", &path))?;
+        let record = record.ok_or_else(|| RuntimeError::NotFound { id: id.clone() })?;
+        let container = ExternalContainer {
+            command,
+            bundle: bundle_dir(&self.socket),
+            id: record.oci_container_id,
+        };
+        sandbox::list_processes(&container, cluster_daemon::unix_time_ms()).map_err(|error| {
+            RuntimeError::Refused { id, action: "list its processes", reason: error.to_string() }
+        })
     }
 }
 

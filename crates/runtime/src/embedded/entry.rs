@@ -10,7 +10,7 @@ use tokio::task::AbortHandle;
 
 use crate::error::{Result, RuntimeError};
 use crate::process::ProcessId;
-use crate::shim::files::ContainerDir;
+use crate::shim::files::{ContainerDir, IsolationRecord};
 use crate::spec::{ContainerSpec, Signal};
 use crate::status::{
     ContainerExit, ContainerState, CreatedContainer, ObservedContainer, StartedContainer,
@@ -21,6 +21,8 @@ use crate::sys;
 pub struct ContainerEntry {
     /// The spec that the caller passed to `create`.
     pub spec: ContainerSpec,
+    /// The container's runtime and user namespace.
+    pub isolation: IsolationRecord,
     /// The container's state directory.
     pub dir: ContainerDir,
     /// Path of the shim's control socket.
@@ -74,7 +76,12 @@ impl InitHandle {
 
 impl ContainerEntry {
     /// Creates the entry of a container that is about to be created.
-    pub fn new(spec: ContainerSpec, dir: ContainerDir, socket: PathBuf) -> Self {
+    pub fn new(
+        spec: ContainerSpec,
+        isolation: IsolationRecord,
+        dir: ContainerDir,
+        socket: PathBuf,
+    ) -> Self {
         let status = EntryStatus {
             phase: EntryPhase::Creating,
             init_process: None,
@@ -83,6 +90,7 @@ impl ContainerEntry {
         };
         Self {
             spec,
+            isolation,
             dir,
             socket,
             lifecycle_lock: Arc::default(),

@@ -2,7 +2,7 @@
 //! with the request. For an exec with a terminal, the runtime instead receives the PTY master over a *console socket*.
 
 use std::io::{self, IoSlice};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream as BlockingStream;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,12 +15,14 @@ use nix::unistd::pipe2;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::embedded::entry::ContainerEntry;
+use crate::embedded::exec_output::OutputUntilExit;
 use crate::embedded::{control, reply_error, run_blocking};
 use crate::error::{Result, RuntimeError};
 use crate::exec::{ExecExit, ExecSession, ExecSpec, ExecTerminal};
+use crate::shim::output::open_empty_stdin;
 use crate::shim::protocol::{ExecRequest, MAX_LINE_BYTES, ShimReply, ShimRequest, TerminalRequest};
 use crate::shim::terminal::ConsoleSocket;
 use crate::spec::Signal;
@@ -44,7 +46,8 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
         return Err(refused("there is no command".to_owned()));
     }
     let shim_error = |source| RuntimeError::Shim { id: id.clone(), action: "exec", source };
-    let wants_stdin = exec.attach_stdin;
+    let (wants_stdin, is_sandbox) = (exec.attach_stdin, entry.isolation.is_sandbox());
+    let mut exit_senders = (is_sandbox && exec.kill_descendants).then(Vec::new);
     let console =
         exec.terminal_size.map(|_| open_console(&entry.socket)).transpose().map_err(shim_error)?;
     // Shims of earlier releases close the connection when they receive a terminal or copy request.
@@ -55,7 +58,7 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
         return Err(refused(format!("arguments and environment exceed {MAX_LINE_BYTES} bytes")));
     }
     let pipes = StdioPipes::open(wants_stdin && console.is_none()).map_err(shim_error)?;
-    let (child_ends, local_ends) = pipes.split().map_err(shim_error)?;
+    let (child_ends, local_ends) = pipes.split(is_sandbox).map_err(shim_error)?;
     let socket = entry.socket.clone();
     let send_id = id.clone();
     let stream = run_blocking("exec", move || {
@@ -80,7 +83,16 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
         console.map(|console| ExecTerminal::new(console.receive_pty_master()?)).transpose();
     let terminal = terminal.map_err(shim_error)?;
     let (signals, signal_rx) = mpsc::channel(MAX_PENDING_SIGNALS);
+    let (stdin, stdout) = match &terminal {
+        Some(terminal) => {
+            let writer: Box<dyn AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
+            (wants_stdin.then_some(writer), boxed_output(terminal.clone(), &mut exit_senders))
+        }
+        None => (local_ends.stdin, boxed_output(local_ends.stdout, &mut exit_senders)),
+    };
+    let stderr = boxed_output(local_ends.stderr, &mut exit_senders);
     let exit = async move {
+        let _exit_senders = exit_senders;
         match wait_for_exit(stream, signal_rx).await {
             Ok(ShimReply::ExecExited { code, signal }) => Ok(ExecExit { code, signal }),
             Ok(reply) => Err(reply_error(&id, "exec", reply)),
@@ -88,22 +100,18 @@ pub async fn start_exec(entry: &ContainerEntry, exec: ExecSpec) -> Result<ExecSe
             Err(_) => Ok(ExecExit { code: None, signal: None }),
         }
     };
-    let (stdin, stdout) = match &terminal {
-        Some(terminal) => {
-            let writer: Box<dyn AsyncWrite + Send + Unpin> = Box::new(terminal.clone());
-            let reader: Box<dyn AsyncRead + Send + Unpin> = Box::new(terminal.clone());
-            (wants_stdin.then_some(writer), reader)
-        }
-        None => (local_ends.stdin, local_ends.stdout),
-    };
-    Ok(ExecSession {
-        stdin,
-        stdout,
-        stderr: local_ends.stderr,
-        exit: exit.boxed(),
-        signals,
-        terminal,
-    })
+    Ok(ExecSession { stdin, stdout, stderr, exit: exit.boxed(), signals, terminal })
+}
+
+/// Boxes an output. If there are `exit_senders`, the output also ends when they are dropped.
+fn boxed_output(
+    source: impl AsyncRead + AsFd + Send + Unpin + 'static,
+    exit_senders: &mut Option<Vec<oneshot::Sender<()>>>,
+) -> Box<dyn AsyncRead + Send + Unpin> {
+    let Some(exit_senders) = exit_senders else { return Box::new(source) };
+    let (output, sender) = OutputUntilExit::new(source);
+    exit_senders.push(sender);
+    Box::new(output)
 }
 
 /// Opens a console socket for one exec, next to the shim's control socket.
@@ -160,8 +168,8 @@ struct StdioPipes {
 
 struct RuntimePipeEnds {
     stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
-    stdout: Box<dyn AsyncRead + Send + Unpin>,
-    stderr: Box<dyn AsyncRead + Send + Unpin>,
+    stdout: pipe::Receiver,
+    stderr: pipe::Receiver,
 }
 
 impl StdioPipes {
@@ -175,17 +183,17 @@ impl StdioPipes {
     }
 
     /// Splits the pipes into the exec process's ends and the runtime's ends.
-    fn split(self) -> io::Result<([OwnedFd; 3], RuntimePipeEnds)> {
+    fn split(self, is_sandbox: bool) -> io::Result<([OwnedFd; 3], RuntimePipeEnds)> {
         let (child_stdin, stdin) = match self.stdin {
             Some((reader, writer)) => {
                 let writer: Box<dyn AsyncWrite + Send + Unpin> =
                     Box::new(pipe::Sender::from_owned_fd(writer)?);
                 (reader, Some(writer))
             }
-            None => (std::fs::File::open("/dev/null")?.into(), None),
+            None => (open_empty_stdin(is_sandbox)?.into(), None),
         };
-        let stdout = Box::new(pipe::Receiver::from_owned_fd(self.stdout.0)?);
-        let stderr = Box::new(pipe::Receiver::from_owned_fd(self.stderr.0)?);
+        let stdout = pipe::Receiver::from_owned_fd(self.stdout.0)?;
+        let stderr = pipe::Receiver::from_owned_fd(self.stderr.0)?;
         Ok(([child_stdin, self.stdout.1, self.stderr.1], RuntimePipeEnds { stdin, stdout, stderr }))
     }
 }

@@ -18,12 +18,13 @@ use crate::embedded::lock::{LockOutcome, lock_holder, try_lock};
 use crate::embedded::{EmbeddedInner, SHIM_EXIT_TIMEOUT, io_error, run_blocking};
 use crate::error::{Result, RuntimeError};
 use crate::process::unix_nanos;
-use crate::shim::files::{ContainerDir, StateRecord, read_json, write_json};
+use crate::shim::external::bundle_dir;
+use crate::shim::files::{ContainerDir, IsolationRecord, StateRecord, read_json, write_json};
 use crate::shim::protocol::ShimReply;
-use crate::shim::{ShimArgs, VOLUME_CREATION_TIMEOUT};
+use crate::shim::{SEARCH_PATH, ShimArgs, VOLUME_CREATION_TIMEOUT};
 use crate::spec::ContainerId;
 use crate::status::ContainerState;
-use crate::sys;
+use crate::sys::{self, MountAttributes};
 
 /// Maximum time for a shim to set up a container. Each of the shim's forked helper processes times out after 30 s.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,8 +55,11 @@ impl ShimBinary {
             }
         };
         fs::metadata(&path).map_err(io_error("find the shim program", &path))?;
-        let mount = sys::read_only_file_mount(&path)
-            .map_err(io_error("create a read-only mount of the shim binary", &path))?;
+        let mount = sys::clone_mount(
+            &path,
+            MountAttributes { read_only: true, ..MountAttributes::default() },
+        )
+        .map_err(io_error("create a read-only mount of the shim binary", &path))?;
         Ok(Self {
             path: PathBuf::from(format!("/proc/self/fd/{}", mount.as_raw_fd())),
             _mount: mount,
@@ -130,6 +134,10 @@ pub async fn start_adopting_shim(
 fn prepare_dir(entry: &ContainerEntry) -> Result<Duration> {
     let dir = entry.dir.path();
     fs::create_dir(dir).map_err(io_error("make the container's folder", dir))?;
+    if entry.isolation != IsolationRecord::default() {
+        let path = entry.dir.isolation_path();
+        write_json(&path, &entry.isolation, false).map_err(io_error("write", &path))?;
+    }
     write_json(&entry.dir.spec_path(), &entry.spec, false)
         .map_err(io_error("write", &entry.dir.spec_path()))?;
     let creates_volumes = entry.spec.creates_volumes();
@@ -170,7 +178,6 @@ async fn start_shim(
         container_dir: dir.path().to_owned(),
         socket: inner.socket_path(id),
         cgroup: inner.cgroup_path(id),
-        backend: inner.config.backend,
         attempt_id: attempt,
         adopt,
         cdi_dirs: inner.config.cdi_dirs.clone(),
@@ -228,7 +235,7 @@ fn spawn_shim(
         .arg0("cluster-shim")
         .args(args)
         .env_clear()
-        .env("PATH", "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin")
+        .env("PATH", SEARCH_PATH)
         .envs(cluster_daemon::panics::child_environment())
         .current_dir("/")
         .stdin(Stdio::null())
@@ -260,6 +267,8 @@ pub fn clean_up_blocking(
     kill_and_remove_cgroup(inner, id)?;
     let socket = inner.socket_path(id);
     ignore_not_found(fs::remove_file(&socket)).map_err(io_error("remove", &socket))?;
+    let bundle = bundle_dir(&socket);
+    ignore_not_found(fs::remove_dir_all(&bundle)).map_err(io_error("remove", &bundle))?;
     // Rename first, so that a partly deleted directory is never mistaken for a container.
     let trash = inner.config.state_dir.join(format!(".trash-{id}"));
     ignore_not_found(fs::remove_dir_all(&trash)).map_err(io_error("remove", &trash))?;

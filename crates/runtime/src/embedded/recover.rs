@@ -1,6 +1,6 @@
 //! Recovery at startup: finds running containers, records the exits that were missed, and removes leftovers.
 //!
-//! Recovery never kills a known container. It kills only the processes of leftovers without a readable spec, which no
+//! Recovery never kills a caller's container. It kills only the processes of leftovers without a readable spec, which no
 //! caller could ever list or remove.
 
 use std::fs;
@@ -14,10 +14,11 @@ use crate::embedded::control::encode_request;
 use crate::embedded::entry::{ContainerEntry, EntryPhase, EntryStatus, InitHandle};
 use crate::embedded::lock::lock_holder;
 use crate::embedded::watch::{ContainerCondition, determine_condition};
-use crate::embedded::{EmbeddedInner, io_error, launch, run_blocking, watch};
+use crate::embedded::{EmbeddedInner, io_error, launch, probe, run_blocking, watch};
 use crate::error::Result;
 use crate::process::ProcessId;
-use crate::shim::files::{ContainerDir, StateRecord, read_json};
+use crate::shim::external::bundle_dir;
+use crate::shim::files::{ContainerDir, IsolationRecord, StateRecord, read_json};
 use crate::shim::protocol::{ShimReply, ShimRequest};
 use crate::spec::{ContainerId, ContainerSpec};
 use crate::status::{ContainerState, ExitSource, RuntimeEvent};
@@ -35,7 +36,11 @@ pub async fn recover_all(inner: &Arc<EmbeddedInner>) -> Result<()> {
     for name in names {
         match ContainerId::new(name.as_str()) {
             Ok(id) => {
-                if let Err(error) = recover_container(inner, &id).await {
+                let mut result = recover_container(inner, &id).await;
+                if name == probe::CONTAINER_ID {
+                    result = result.and(inner.clone().remove(id.clone(), true).await);
+                }
+                if let Err(error) = result {
                     // One damaged directory must not prevent the recovery of other containers.
                     tracing::error!(%id, %error, "failed to recover a container");
                 }
@@ -87,7 +92,16 @@ pub async fn recover_container(inner: &Arc<EmbeddedInner>, id: &ContainerId) -> 
             }
         }
     };
-    let entry = Arc::new(ContainerEntry::new(spec, dir, inner.socket_path(id)));
+    let has_exited = matches!(status.phase, EntryPhase::Visible(ContainerState::Exited(_)));
+    let isolation =
+        IsolationRecord::read(&dir, &spec).or(has_exited.then(IsolationRecord::default));
+    let Some(isolation) = isolation else {
+        // Another container could otherwise receive the same user IDs.
+        tracing::warn!(%id, "removing a container with a damaged isolation.json");
+        let (inner, id) = (inner.clone(), id.clone());
+        return run_blocking("recover", move || discard_container(&inner, &id, &dir)).await;
+    };
+    let entry = Arc::new(ContainerEntry::new(spec, isolation, dir, inner.socket_path(id)));
     entry.set_status(status.clone());
     inner.lock_entries().insert(id.clone(), entry.clone());
     match status.phase {
@@ -232,6 +246,7 @@ fn remove_leftovers(inner: &EmbeddedInner) -> Result<()> {
             && UnixStream::connect(&path).is_err()
         {
             let _ = fs::remove_file(&path);
+            let _ = fs::remove_dir_all(bundle_dir(&path));
         }
     }
     Ok(())

@@ -33,6 +33,12 @@ impl ExecTerminal {
     }
 }
 
+impl AsFd for ExecTerminal {
+    fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
+        self.0.get_ref().as_fd()
+    }
+}
+
 impl AsyncRead for ExecTerminal {
     fn poll_read(
         self: Pin<&mut Self>,

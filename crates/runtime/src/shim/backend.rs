@@ -1,8 +1,9 @@
-//! Creates, starts and execs into one container, using either libcontainer or runc.
+//! Creates, starts and execs into one container, using either libcontainer or an external runtime.
 
 use std::fs;
 use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use crate::process::ProcessId;
 use crate::shim::device::{ContainerDevices, filter};
 use crate::shim::exec_cgroup::ExecCgroup;
 use crate::shim::executor::{ConfiningExecutor, ProcessConfinement, ProcessRole};
+use crate::shim::external::{ExecPids, ExternalContainer};
 use crate::shim::files::{ContainerDir, write_json};
 use crate::shim::mount_targets::{self, MountResolver};
 use crate::shim::nsenter::ExecLauncher;
@@ -28,7 +30,7 @@ use crate::shim::terminal::ConsoleSocket;
 use crate::shim::user::{RootFs, UserIdentity};
 use crate::shim::youki::{ExecStreams, StdioFds};
 use crate::shim::{
-    OciBackend, checked_binds, helper, preflight, rootfs, runc,
+    OciBackend, checked_binds, helper, preflight, rootfs, userns,
     volume::{self, PopulateOptions},
     youki,
 };
@@ -38,17 +40,22 @@ use crate::{safe_path, sys};
 /// Timeout for creating volumes. It is long because a new volume may receive gigabytes of files from the image.
 pub const VOLUME_CREATION_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The directory with a sandbox's passwd and group files, as they were when the container was created.
+const USER_FILES_DIR: &str = "users";
+
 /// The empty device set. An exec adds no devices to the container.
 static NO_DEVICES: ContainerDevices = ContainerDevices::empty();
 
 /// Holds the spec, paths and backend that the shim needs to operate on its container.
 pub struct ContainerHandle {
-    /// The container's state directory, which is also the OCI bundle.
+    /// The container's state directory, which is also libcontainer's OCI bundle.
     pub dir: ContainerDir,
     /// The spec that the caller requested.
     pub spec: ContainerSpec,
-    /// The backend that runs the container.
-    pub backend: OciBackend,
+    /// The external runtime that runs the container, or `None` for libcontainer.
+    pub external: Option<ExternalContainer>,
+    /// The host's ID for the container's root, if the container has a user namespace.
+    pub first_host_id: Option<u32>,
     /// The ID under which the backend knows the container.
     pub oci_container_id: String,
     /// Absolute cgroup path.
@@ -62,12 +69,27 @@ pub struct ContainerHandle {
 }
 
 impl ContainerHandle {
+    /// Returns the kind of runtime that runs the container.
+    pub fn backend(&self) -> OciBackend {
+        match &self.external {
+            None => OciBackend::Libcontainer,
+            Some(external) if external.command.is_sandbox => OciBackend::Sandbox,
+            Some(_) => OciBackend::Native,
+        }
+    }
+
+    fn bundle_dir(&self) -> &Path {
+        self.external.as_ref().map_or(self.dir.path(), |external| &external.bundle)
+    }
+
     /// Mounts the root filesystem and creates the container without starting its command. Returns the PID of the init
     /// process.
     pub fn create(&self, stdio: StdioFds) -> Result<u32, ShimError> {
         let root = rootfs::mount_overlay(&self.dir, &self.spec.image.layers)
             .context("mount the image's layers")?;
-        fs::create_dir(self.dir.join("rt")).context("create the backend's directory")?;
+        let mut private_dirs = fs::DirBuilder::new();
+        let created = private_dirs.recursive(true).mode(0o700).create(self.bundle_dir().join("rt"));
+        created.context("create the backend's directory")?;
         if self.spec.creates_volumes() {
             helper::run_with_timeout(VOLUME_CREATION_TIMEOUT, &[], || self.create_volumes(&root))?;
         }
@@ -91,8 +113,8 @@ impl ContainerHandle {
     ) -> Result<u32, ShimError> {
         let keep_fds =
             [stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
-        match self.backend {
-            OciBackend::Libcontainer => helper::run(&keep_fds, || {
+        match &self.external {
+            None => helper::run(&keep_fds, || {
                 let (confinement, devices) = self.prepare_bundle(root, &stdio)?;
                 let pid =
                     youki::create(&self.dir, &self.oci_container_id, stdio, confinement, console)?;
@@ -103,24 +125,33 @@ impl ContainerHandle {
                 }
                 Ok(pid)
             }),
-            OciBackend::Runc => {
-                helper::run(&keep_fds, || self.prepare_bundle(root, &stdio).map(drop))?;
-                runc::create(&self.dir, &self.oci_container_id, stdio, console)
-            }
+            Some(external) => helper::run(&keep_fds, || {
+                // The program may have been replaced since the worker probed it.
+                external.command.checked_version()?;
+                self.prepare_bundle(root, &stdio)?;
+                external.create(stdio, console)
+            }),
         }
     }
 
     /// Starts the command of the created container.
     pub fn start(&self) -> Result<(), ShimError> {
-        match self.backend {
-            OciBackend::Libcontainer => {
-                helper::run(&[], || youki::start(&self.dir, &self.oci_container_id))
-            }
-            OciBackend::Runc => runc::start(&self.dir, &self.oci_container_id),
-        }
+        helper::run(&[], || match &self.external {
+            None => youki::start(&self.dir, &self.oci_container_id),
+            Some(external) => external.start(),
+        })
     }
 
-    /// Starts an additional process in the container of `init`, inside `exec_cgroup` if one is given. Returns its PID.
+    /// Lets an external runtime release the exited container. This happens at once and not when the container is removed,
+    /// because the runtime kills the PIDs that it has recorded, which other processes may have by then.
+    pub fn release(&self) -> Result<(), ShimError> {
+        let Some(external) = &self.external else { return Ok(()) };
+        let deleted = helper::run(&[], || external.delete());
+        fs::remove_dir_all(&external.bundle).context("remove the bundle")?;
+        deleted
+    }
+
+    /// Starts an additional process in the container of `init`, inside `exec_cgroup` if one is given.
     pub fn exec(
         &self,
         init: &ProcessId,
@@ -128,7 +159,7 @@ impl ContainerHandle {
         terminal: Option<&TerminalRequest>,
         stdio: StdioFds,
         exec_cgroup: Option<&ExecCgroup>,
-    ) -> Result<u32, ShimError> {
+    ) -> Result<ExecPids, ShimError> {
         let console = terminal.map(|terminal| terminal.console.as_path());
         let size = terminal.map(|terminal| terminal.size);
         let procs_file = exec_cgroup.map(ExecCgroup::open_procs_file).transpose();
@@ -136,8 +167,8 @@ impl ContainerHandle {
         let mut keep_fds =
             vec![stdio.stdin.as_raw_fd(), stdio.stdout.as_raw_fd(), stdio.stderr.as_raw_fd()];
         keep_fds.extend(procs_file.as_ref().map(AsRawFd::as_raw_fd));
-        match self.backend {
-            OciBackend::Libcontainer => helper::run(&keep_fds, || {
+        match &self.external {
+            None => helper::run(&keep_fds, || {
                 let (process, confinement) = self.describe_exec(init.pid, request, size, &stdio)?;
                 let spec = json!({"ociVersion": "1.0.2", "process": process});
                 let spec = serde_json::from_value(spec).context("describe the process")?;
@@ -148,22 +179,35 @@ impl ContainerHandle {
                 };
                 let cgroup = self.hierarchies.cgroup(&self.cgroup_path);
                 let ulimits = &self.spec.options.ulimits;
-                let launcher = ExecLauncher { init, cgroup: &cgroup, procs_file, ulimits };
+                let launcher = ExecLauncher {
+                    init,
+                    cgroup: &cgroup,
+                    procs_file,
+                    ulimits,
+                    has_user_namespace: self.first_host_id.is_some(),
+                };
                 let executor = ConfiningExecutor::new(confinement, role);
-                launcher.start(&spec, ExecStreams { stdio, console_socket: console }, &executor)
+                let streams = ExecStreams { stdio, console_socket: console };
+                Ok(ExecPids { host: launcher.start(&spec, streams, &executor)?, sandboxed: None })
             }),
-            OciBackend::Runc => {
-                let path = self.dir.join("exec.json");
-                let write_result = helper::run(&keep_fds, || {
-                    let (process, _) = self.describe_exec(init.pid, request, size, &stdio)?;
-                    write_json(&path, &process, false).context("write the process file")
-                });
-                let exec_result = write_result.and_then(|()| {
-                    let streams = ExecStreams { stdio, console_socket: console };
-                    runc::exec(&self.dir, &self.oci_container_id, &path, streams, exec_cgroup)
+            Some(external) => {
+                let path = external.bundle.join("exec.json");
+                let result = helper::run(&keep_fds, || {
+                    let (mut process, confinement) =
+                        self.describe_exec(init.pid, request, size, &stdio)?;
+                    oci::add_secret_variables(&mut process, &confinement.secret_env)?;
+                    write_json(&path, &process, false).context("write the process file")?;
+                    if self.first_host_id.is_some() {
+                        userns::prepare_external_exec(init)?;
+                    }
+                    external.exec(
+                        &path,
+                        ExecStreams { stdio, console_socket: console },
+                        exec_cgroup,
+                    )
                 });
                 let _ = fs::remove_file(&path);
-                exec_result
+                result
             }
         }
     }
@@ -223,13 +267,17 @@ impl ContainerHandle {
     ) -> Result<(ProcessConfinement, Value), ShimError> {
         let root = open_root(root_path)?;
         let options = &self.spec.options;
-        if (options.init || options.waits_for_attach) && self.backend == OciBackend::Runc {
-            return Err(ShimError::refused("runc has no built-in init process; use libcontainer"));
+        if let Some(external) =
+            self.external.as_ref().filter(|_| options.init || options.waits_for_attach)
+        {
+            let name = &external.command.name;
+            return Err(ShimError::Refused(format!(
+                "{name} has no init process; only the built-in runtime has one"
+            )));
         }
-        if !options.secret_env.is_empty() && self.backend == OciBackend::Runc {
-            return Err(ShimError::refused(
-                "runc reads environment variables only from a file on disk; use libcontainer",
-            ));
+        if self.backend() == OciBackend::Sandbox {
+            root.copy_user_files(&self.dir.join(USER_FILES_DIR))
+                .context("copy the image's users")?;
         }
         preflight::check_spec(&self.spec)?;
         let mut identity = root.resolve_user(self.effective_user(None), &options.groups)?;
@@ -258,15 +306,24 @@ impl ContainerHandle {
             let path = resolver.resolve_path(&dir.path).context(&action)?;
             root.create_owned_dir(&path, dir.owner, &mounts).context(&action)?;
         }
-        let is_libcontainer = self.backend == OciBackend::Libcontainer;
-        let has_custom_dev = is_libcontainer && mount_targets::stage_custom_dev(&mut mounts);
-        chown_stdio(stdio, identity.uid)?;
+        drop(root);
+        let has_custom_dev =
+            self.external.is_none() && mount_targets::stage_custom_dev(&mut mounts);
+        self.chown_stdio(stdio, identity.uid)?;
+        let root_path = match self.first_host_id {
+            Some(first) => userns::prepare(&self.dir, &self.spec, first, &mut mounts)?,
+            None => root_path.to_owned(),
+        };
         let template =
-            OciTemplate { devices: &devices, ..self.oci_template(&identity, root_path, &mounts) };
-        let mut config = template.to_config_json();
-        write_json(&self.dir.join("config.json"), &config, false).context("write the OCI spec")?;
+            OciTemplate { devices: &devices, ..self.oci_template(&identity, &root_path, &mounts) };
+        let (mut config, confinement) = (template.to_config_json(), template.confinement()?);
+        if self.external.is_some() {
+            oci::add_secret_variables(&mut config["process"], &confinement.secret_env)?;
+        }
+        write_json(&self.bundle_dir().join("config.json"), &config, false)
+            .context("write the OCI spec")?;
         let rules = config["linux"]["resources"]["devices"].take();
-        Ok((ProcessConfinement { has_custom_dev, ..template.confinement()? }, rules))
+        Ok((ProcessConfinement { has_custom_dev, ..confinement }, rules))
     }
 
     /// Enforces the device rules on cgroup v2. libcontainer enforces them only on cgroup v1.
@@ -291,15 +348,21 @@ impl ContainerHandle {
         stdio: &StdioFds,
     ) -> Result<(Value, ProcessConfinement), ShimError> {
         // Use the container's root below `/proc`. Unlike the overlay's mount point, this path also works in a shim that
-        // adopted the container.
-        let root_path = PathBuf::from(format!("/proc/{init_pid}/root"));
+        // adopted the container. The host cannot see a sandbox's root, so runsc checks the working directory itself.
+        let is_sandbox = self.backend() == OciBackend::Sandbox;
+        let root_path = if is_sandbox {
+            self.dir.join(USER_FILES_DIR)
+        } else {
+            format!("/proc/{init_pid}/root").into()
+        };
         let root = RootFs::open(&root_path).context("open the container's root")?;
         let identity = root.resolve_user(
             self.effective_user(request.user.as_deref()),
             &self.spec.options.groups,
         )?;
-        chown_stdio(stdio, identity.uid)?;
+        self.chown_stdio(stdio, identity.uid)?;
         if let Some(dir) = &request.workdir
+            && !is_sandbox
             && !root.open_dir(dir).is_ok_and(|fd| fd.is_some())
         {
             return Err(ShimError::Refused(format!(
@@ -341,28 +404,39 @@ impl ContainerHandle {
             identity,
             root,
             cgroup: &self.cgroup_path,
-            backend: self.backend,
+            backend: self.backend(),
+            first_host_id: self.first_host_id,
             hierarchies: &self.hierarchies,
             enforces_device_rules: !self.hierarchies.is_unified() || filter::is_supported(),
         }
     }
-}
 
-/// Makes the container's user the owner of the standard streams. Opening `/dev/stdout` reopens the stream through
-/// `/proc`, which checks permissions, so it would fail for a non-root user. Devices such as `/dev/null` belong to the
-/// host and are skipped.
-fn chown_stdio(stdio: &StdioFds, uid: u32) -> Result<(), ShimError> {
-    for stream in [&stdio.stdin, &stdio.stdout, &stdio.stderr] {
-        let result = fstat(stream).and_then(|stat| {
-            if stat.st_uid == uid || stat.st_rdev != 0 {
-                Ok(())
-            } else {
-                fchown(stream, Some(Uid::from_raw(uid)), None)
+    /// Makes the container's user the owner of the standard streams. Opening `/dev/stdout` reopens the stream through
+    /// `/proc`, which checks permissions, so it would fail for a non-root user. Devices such as `/dev/null` belong to the
+    /// host and are skipped.
+    fn chown_stdio(&self, stdio: &StdioFds, uid: u32) -> Result<(), ShimError> {
+        let host_uid = match self.first_host_id {
+            None => uid,
+            Some(first) if uid < userns::IDS_PER_CONTAINER => first + uid,
+            Some(_) => {
+                let last = userns::IDS_PER_CONTAINER - 1;
+                return Err(ShimError::Refused(format!(
+                    "a user namespace has the users 0 to {last}, but not {uid}"
+                )));
             }
-        });
-        result.context(format_args!("chown the standard streams to user {uid}"))?;
+        };
+        for stream in [&stdio.stdin, &stdio.stdout, &stdio.stderr] {
+            let result = fstat(stream).and_then(|stat| {
+                if stat.st_uid == host_uid || stat.st_rdev != 0 {
+                    Ok(())
+                } else {
+                    fchown(stream, Some(Uid::from_raw(host_uid)), None)
+                }
+            });
+            result.context(format_args!("chown the standard streams to user {uid}"))?;
+        }
+        Ok(())
     }
-    Ok(())
 }
 
 fn open_root(path: &Path) -> Result<RootFs, ShimError> {

@@ -23,6 +23,7 @@ use super::error::{ErrorContext as _, ShimError};
 use crate::exec::CopyFiles;
 use crate::process::ProcessId;
 use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::userns;
 use crate::shim::youki::StdioFds;
 use crate::sys;
 
@@ -35,6 +36,7 @@ const BUFFER_BYTES: usize = 64 << 10;
 /// The mount namespace, root directory and cgroup that the copier enters.
 struct ContainerRoot {
     mount_namespace: File,
+    user_namespace: Option<File>,
     root: OwnedFd,
     cgroup_procs: File,
 }
@@ -46,8 +48,10 @@ pub fn start(
     copy: &CopyFiles,
     stdio: &StdioFds,
     exec_cgroup: &ExecCgroup,
+    has_user_namespace: bool,
 ) -> Result<u32, ShimError> {
-    let container = ContainerRoot::open(init, exec_cgroup).context("find the container's files")?;
+    let container = ContainerRoot::open(init, exec_cgroup, has_user_namespace)
+        .context("find the container's files")?;
     let child = sys::fork_and_run(|| {
         sys::reset_signals();
         let dup_result = dup2_stdin(&stdio.stdin)
@@ -56,11 +60,13 @@ pub fn start(
         if dup_result.is_err() {
             return 1;
         }
-        sys::close_all_except(&[
+        let mut keep_fds = vec![
             container.mount_namespace.as_raw_fd(),
             container.root.as_raw_fd(),
             container.cgroup_procs.as_raw_fd(),
-        ]);
+        ];
+        keep_fds.extend(container.user_namespace.as_ref().map(AsRawFd::as_raw_fd));
+        sys::close_all_except(&keep_fds);
         match container.enter().and_then(|()| run_copy(copy)) {
             Ok(()) => 0,
             Err(reason) => {
@@ -73,11 +79,18 @@ pub fn start(
 }
 
 impl ContainerRoot {
-    fn open(init: &ProcessId, exec_cgroup: &ExecCgroup) -> io::Result<Self> {
+    fn open(
+        init: &ProcessId,
+        exec_cgroup: &ExecCgroup,
+        has_user_namespace: bool,
+    ) -> io::Result<Self> {
         let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
         let pid = init.pid;
         let container = Self {
             mount_namespace: File::open(format!("/proc/{pid}/ns/mnt"))?,
+            user_namespace: has_user_namespace
+                .then(|| File::open(format!("/proc/{pid}/ns/user")))
+                .transpose()?,
             root: open(Path::new(&format!("/proc/{pid}/root")), flags, Mode::empty())?,
             cgroup_procs: exec_cgroup.open_procs_file()?,
         };
@@ -94,6 +107,7 @@ impl ContainerRoot {
         setns(&self.mount_namespace, CloneFlags::CLONE_NEWNS)
             .and_then(|()| fchdir(&self.root))
             .and_then(|()| chroot("."))
+            .and_then(|()| self.user_namespace.iter().try_for_each(userns::enter_as_root))
             .context("enter the container")?;
         let capabilities: LinuxCapabilities = serde_json::from_value(json!({
             "bounding": COPIER_CAPABILITIES, "effective": COPIER_CAPABILITIES, "permitted": COPIER_CAPABILITIES, "inheritable": [], "ambient": [],

@@ -3,7 +3,9 @@
 //! | name | contents |
 //! |---|---|
 //! | `spec.json` | the caller's spec; a directory without it belongs to no container |
-//! | `config.json` | the OCI runtime spec generated from it; the directory itself is the bundle |
+//! | `config.json` | the OCI runtime spec generated from it; an external runtime has its bundle in the run directory |
+//! | `isolation.json` | [`IsolationRecord`]; absent for the built-in runtime without a user namespace |
+//! | `users` | for a sandbox: copies of the image's passwd and group files |
 //! | `state.json` | [`StateRecord`]: init process, shim PID, timestamps |
 //! | `exit.json` | [`ContainerExit`](crate::ContainerExit), synced to disk before the exit is reported |
 //! | `log`, `log.1` … | the container's output |
@@ -14,7 +16,7 @@
 //! | `e` | an empty directory that is mounted over hidden paths |
 //! | `vol` | volumes declared by the image that no other mount covers |
 //! | `terminal` | locked while the terminal's output is being copied |
-//! | `rt` | libcontainer's or runc's own state |
+//! | `rt` | libcontainer's own state |
 //! | `lock` | locked by the running shim |
 //! | `attempt` | ID of the current shim start; a late shim from a dead worker finds a different ID and exits |
 //! | `shim.log` | the shim's own error output |
@@ -29,6 +31,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::process::ProcessId;
 use crate::shim::OciBackend;
+use crate::shim::external::OciCommand;
+use crate::spec::ContainerSpec;
 
 /// Maximum size of a state file. The runtime never writes a larger one.
 const MAX_FILE_BYTES: u64 = 64 << 20;
@@ -40,7 +44,7 @@ pub struct StateRecord {
     pub init: ProcessId,
     /// PID of the shim that wrote this record.
     pub shim_pid: u32,
-    /// The backend that created the container. An adopting shim continues to use it.
+    /// The kind of runtime that created the container. Only earlier releases read it.
     pub backend: OciBackend,
     /// The ID under which the backend knows the container. Every attempt to create the container gets a new ID.
     #[serde(rename = "runtime_id")]
@@ -51,6 +55,32 @@ pub struct StateRecord {
     pub created_unix_ms: u64,
     /// Time at which the container's command was started.
     pub started_unix_ms: Option<u64>,
+}
+
+/// Contents of `isolation.json`: the node's resources for the runtime and the user namespace that the spec requests. A
+/// container keeps them when the node's configuration changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct IsolationRecord {
+    /// The external runtime, or `None` for the built-in one.
+    pub command: Option<OciCommand>,
+    /// The host's ID for the container's root, if the container has a user namespace.
+    pub first_host_id: Option<u32>,
+}
+
+impl IsolationRecord {
+    /// Reads a container's record. Returns `None` unless it provides exactly the isolation that `spec` requests.
+    pub fn read(dir: &ContainerDir, spec: &ContainerSpec) -> Option<Self> {
+        let record: Self = read_json(&dir.isolation_path()).ok()?.unwrap_or_default();
+        let runtime = record.command.as_ref().map(|command| &command.name);
+        let matches = runtime == spec.options.runtime.as_ref()
+            && record.first_host_id.is_some() == spec.options.user_namespace;
+        matches.then_some(record)
+    }
+
+    /// Returns whether the container runs in gVisor.
+    pub fn is_sandbox(&self) -> bool {
+        self.command.as_ref().is_some_and(|command| command.is_sandbox)
+    }
 }
 
 /// A container's state directory, with accessors for the paths in it.
@@ -81,6 +111,11 @@ impl ContainerDir {
     /// Returns the path of the [`StateRecord`].
     pub fn state_path(&self) -> PathBuf {
         self.join("state.json")
+    }
+
+    /// Returns the path of the [`IsolationRecord`].
+    pub fn isolation_path(&self) -> PathBuf {
+        self.join("isolation.json")
     }
 
     /// Returns the path of the exit record.

@@ -105,6 +105,7 @@ fn spec_with_options() -> ContainerSpec {
         checked_binds: Vec::new(),
         join_namespaces_of: None,
         lease: None,
+        ..RuntimeOptions::default()
     };
     spec
 }

@@ -29,8 +29,8 @@ use super::error::{ErrorContext as _, ShimError};
 use crate::cgroup::Cgroup;
 use crate::process::ProcessId;
 use crate::shim::executor::ConfiningExecutor;
-use crate::shim::preflight;
 use crate::shim::youki::{ExecStreams, StdioFds};
+use crate::shim::{preflight, userns};
 use crate::spec::Ulimit;
 use crate::sys::{self, SingleThreadToken};
 
@@ -47,6 +47,8 @@ pub struct ExecLauncher<'a> {
     pub procs_file: Option<File>,
     /// Resource limits that apply to every process of the container.
     pub ulimits: &'a [Ulimit],
+    /// Whether the container has its own user namespace.
+    pub has_user_namespace: bool,
 }
 
 impl ExecLauncher<'_> {
@@ -107,6 +109,8 @@ impl ExecLauncher<'_> {
             .map(open)
             .collect::<io::Result<_>>()
             .context("find the container's namespaces")?;
+        let user_namespace = self.has_user_namespace.then(|| open(&"user")).transpose();
+        let user_namespace = user_namespace.context("find the container's user namespace")?;
         // Check liveness after opening the namespaces, because the PID may have been reused by another process.
         if !self.init.is_alive() {
             return Err(ShimError::refused("the container has ended"));
@@ -129,6 +133,11 @@ impl ExecLauncher<'_> {
         for namespace in &namespaces {
             setns(namespace, CloneFlags::empty()).context("enter the container")?;
         }
+        // This comes last, because only the host's root may join the network namespace.
+        user_namespace
+            .iter()
+            .try_for_each(userns::enter_as_root)
+            .context("enter the user namespace")?;
         match console {
             // This call also closes the socket.
             Some(console) => tty::setup_console(&*create_syscall(), console.into_raw_fd(), false)

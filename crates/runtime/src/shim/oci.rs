@@ -1,11 +1,13 @@
 //! Generates a container's OCI runtime spec from a fixed template. The image never supplies the spec.
 //!
 //! The template has Docker's default capabilities, masked and read-only paths and seccomp filter, and private
-//! namespaces. It is written as JSON because both backends, libcontainer and runc, read the same file. The capabilities
-//! and the seccomp filter are included only for runc; libcontainer receives them as a [`ProcessConfinement`].
+//! namespaces. The capabilities and the seccomp filter are included only for external runtimes; libcontainer receives
+//! them as a [`ProcessConfinement`]. A sandbox gets no seccomp filter or AppArmor profile, because its processes make no
+//! system calls on the host.
 
 mod mounts;
 
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +21,7 @@ use crate::shim::device::{ContainerDevices, DeviceNode};
 use crate::shim::executor::ProcessConfinement;
 use crate::shim::protocol::ExecRequest;
 use crate::shim::user::UserIdentity;
-use crate::shim::{OciBackend, apparmor, seccomp};
+use crate::shim::{OciBackend, apparmor, seccomp, userns};
 use crate::spec::capabilities;
 use crate::spec::{ContainerLimits, ContainerSpec, Mount, Ulimit};
 
@@ -56,6 +58,8 @@ pub struct OciTemplate<'a> {
     pub cgroup: &'a Path,
     /// The backend that reads the generated spec.
     pub backend: OciBackend,
+    /// The host's ID for the container's root, if the container has a user namespace.
+    pub first_host_id: Option<u32>,
     /// The host's cgroup hierarchies and their features.
     pub hierarchies: &'a CgroupHierarchies,
     /// Whether device cgroup rules are enforced. If not, the container may not create device nodes.
@@ -70,24 +74,8 @@ impl OciTemplate<'_> {
     /// Returns the contents of `config.json`.
     pub fn to_config_json(&self) -> Value {
         let (spec, options) = (self.spec, &self.spec.options);
-        let mut sysctls = if self.spec.uses_host_network() {
-            // The network sysctls belong to the host.
-            json!({})
-        } else {
-            // As in Docker, unprivileged processes may bind low ports and use ping in the container's own namespace.
-            json!({
-                "net.ipv4.ip_unprivileged_port_start": "0",
-                "net.ipv4.ping_group_range": "0 2147483647",
-            })
-        };
-        for (name, value) in &options.sysctls {
-            sysctls[name] = json!(value);
-        }
-        if options.join_namespaces_of.is_some() {
-            // `join_namespaces_of` is the PID of another container whose namespaces this container joins. The sysctls
-            // of these shared namespaces must not be changed.
-            sysctls = json!({});
-        }
+        let mut sysctls = sysctls(spec);
+        sysctls.retain(|name, _| self.first_host_id.is_none() || !userns::is_network_sysctl(name));
         let mut linux = json!({
             "cgroupsPath": self.cgroup,
             "namespaces": self.namespaces(),
@@ -99,7 +87,12 @@ impl OciTemplate<'_> {
             linux["maskedPaths"] = json!(MASKED_PATHS);
             linux["readonlyPaths"] = json!(READ_ONLY_PATHS);
         }
-        if self.backend == OciBackend::Runc && self.uses_seccomp() {
+        if let Some(first) = self.first_host_id {
+            let mapping =
+                json!([{"containerID": 0, "hostID": first, "size": userns::IDS_PER_CONTAINER}]);
+            (linux["uidMappings"], linux["gidMappings"]) = (mapping.clone(), mapping);
+        }
+        if self.backend == OciBackend::Native && self.uses_seccomp() {
             linux["seccomp"] = seccomp::oci_profile(&self.capabilities());
         }
         let mut env = base_environment(spec);
@@ -199,10 +192,12 @@ impl OciTemplate<'_> {
             "oomScoreAdj": options.oom_score_adj,
             "rlimits": options.ulimits.iter().map(to_oci_rlimit).collect::<Vec<_>>(),
         });
-        if let Some(profile) = apparmor::select_profile(options) {
+        if let Some(profile) =
+            apparmor::select_profile(options).filter(|_| self.backend != OciBackend::Sandbox)
+        {
             process["apparmorProfile"] = json!(profile);
         }
-        if self.backend == OciBackend::Runc {
+        if self.backend != OciBackend::Libcontainer {
             process["capabilities"] = self.capability_sets();
         }
         process
@@ -238,6 +233,8 @@ impl OciTemplate<'_> {
         let mut namespaces =
             ["pid", "mount", "ipc", "uts", "cgroup"].map(|kind| json!({"type": kind})).to_vec();
         match &self.spec.netns {
+            // The container inherits the network namespace; see [`userns`].
+            _ if self.first_host_id.is_some() => namespaces.push(json!({"type": "user"})),
             _ if self.spec.uses_host_network() => {}
             Some(path) => namespaces.push(json!({"type": "network", "path": path})),
             None => namespaces.push(json!({"type": "network"})),
@@ -268,6 +265,42 @@ impl OciTemplate<'_> {
         }
         resources
     }
+}
+
+/// Returns the sysctls to set in the container's namespaces.
+pub fn sysctls(spec: &ContainerSpec) -> BTreeMap<&str, &str> {
+    let mut sysctls = BTreeMap::new();
+    if spec.options.join_namespaces_of.is_some() {
+        // The namespaces belong to another container, so their sysctls must not be changed.
+        return sysctls;
+    }
+    if !spec.uses_host_network() {
+        // As in Docker, unprivileged processes may bind low ports and use ping in the container's own namespace.
+        sysctls.insert("net.ipv4.ip_unprivileged_port_start", "0");
+        sysctls.insert("net.ipv4.ping_group_range", "0 2147483647");
+    }
+    sysctls
+        .extend(spec.options.sysctls.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+    sysctls
+}
+
+/// Adds secret variables, each `NAME=value`, to an OCI process description. An external runtime has no other way to
+/// receive them.
+pub fn add_secret_variables(process: &mut Value, secrets: &[CString]) -> Result<(), ShimError> {
+    let mut env: Vec<String> =
+        serde_json::from_value(process["env"].take()).context("read the environment")?;
+    for secret in secrets {
+        let Some((name, value)) = secret.to_str().ok().and_then(|text| text.split_once('=')) else {
+            let lossy = secret.to_string_lossy();
+            let name = lossy.split('=').next().unwrap_or_default();
+            return Err(ShimError::Refused(format!(
+                "the secret for {name} is not UTF-8, which this runtime requires; the container can have it as a file"
+            )));
+        };
+        set_variable(&mut env, name, value);
+    }
+    process["env"] = json!(env);
+    Ok(())
 }
 
 fn to_oci_rlimit(limit: &Ulimit) -> Value {

@@ -265,6 +265,16 @@ pub fn open_stdin_fifo(dir: &ContainerDir) -> io::Result<File> {
     open_fifo(&path, false)
 }
 
+/// Opens a stdin that is at its end. A sandbox gets a pipe, because runsc changes the owner of its streams, which must not
+/// happen to the host's `/dev/null`.
+pub fn open_empty_stdin(is_sandbox: bool) -> io::Result<File> {
+    if is_sandbox {
+        Ok(std::os::fd::OwnedFd::from(io::pipe()?.0).into())
+    } else {
+        File::open("/dev/null")
+    }
+}
+
 fn create_fifo(path: &Path) -> io::Result<()> {
     match mkfifo(path, Mode::from_bits_truncate(0o600)) {
         Ok(()) | Err(Errno::EEXIST) => Ok(()),

@@ -75,6 +75,16 @@ pub fn apply_ulimit(ulimit: &Ulimit) -> Result<(), ShimError> {
         .context(format_args!("set the limit {}", ulimit.name))
 }
 
+/// Raises this process's hard limit, if necessary, so that its children can apply `ulimit` without privileges.
+pub fn raise_hard_limit(ulimit: &Ulimit) -> Result<(), ShimError> {
+    let Some(resource) = parse_resource(&ulimit.name) else { return Ok(()) };
+    getrlimit(resource)
+        .and_then(|(soft, hard)| {
+            setrlimit(resource, soft, hard.max(ulimit.hard.unwrap_or(u64::MAX)))
+        })
+        .context(format_args!("raise the limit {}", ulimit.name))
+}
+
 fn parse_resource(name: &str) -> Option<Resource> {
     Some(match name {
         "core" => Resource::RLIMIT_CORE,

@@ -47,9 +47,6 @@ pub fn hide_other_netns(netns: &Path) -> io::Result<()> {
 }
 
 /// Mounts the root filesystem and returns its path.
-///
-/// The process temporarily changes into the container's directory, because the kernel accepts at most one page of mount
-/// options and relative paths are short.
 pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathBuf> {
     let layers = dedup_layers(layers);
     if layers.len() > MAX_LAYERS {
@@ -64,8 +61,7 @@ pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathB
     }
     // The mode of the upper directory becomes the mode of `/` in the container.
     fs::set_permissions(dir.join("up"), fs::Permissions::from_mode(0o755))?;
-    let mut lower = Vec::with_capacity(layers.len());
-    for (index, layer) in layers.into_iter().enumerate() {
+    for (index, layer) in layers.iter().enumerate() {
         if !layer.is_dir() {
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
@@ -73,23 +69,39 @@ pub fn mount_overlay(dir: &ContainerDir, layers: &[PathBuf]) -> io::Result<PathB
             ));
         }
         symlink(layer, dir.join(&format!("l/{index}")))?;
-        lower.push(format!("l/{index}"));
     }
-    // overlayfs expects the topmost layer first.
-    lower.reverse();
-    nix::unistd::chdir(dir.path())?;
-    let options = format!("lowerdir={},upperdir=up,workdir=wk,xino=off", lower.join(":"));
-    let mounted =
-        mount(Some("overlay"), "m", Some("overlay"), MsFlags::empty(), Some(options.as_str()));
-    nix::unistd::chdir(Path::new("/"))?;
-    mounted?;
+    mount_layers(dir.path(), layers.len(), ".", &dir.join("m"))?;
     Ok(dir.join("m"))
+}
+
+/// Mounts an overlay at `target`. Its layers are `l/0`, `l/1` and so on, and `writable` holds its upper and work
+/// directories. Both are relative to `base`.
+///
+/// The process temporarily changes into `base`, because the kernel accepts at most one page of mount options and
+/// relative paths are short.
+pub fn mount_layers(
+    base: &Path,
+    layer_count: usize,
+    writable: &str,
+    target: &Path,
+) -> io::Result<()> {
+    // overlayfs expects the topmost layer first.
+    let lower: Vec<String> = (0..layer_count).rev().map(|index| format!("l/{index}")).collect();
+    let options = format!(
+        "lowerdir={},upperdir={writable}/up,workdir={writable}/wk,xino=off",
+        lower.join(":")
+    );
+    nix::unistd::chdir(base)?;
+    let mounted =
+        mount(Some("overlay"), target, Some("overlay"), MsFlags::empty(), Some(options.as_str()));
+    nix::unistd::chdir(Path::new("/"))?;
+    Ok(mounted?)
 }
 
 /// Removes duplicate layers, because overlayfs rejects a repeated directory. Duplicates are common: every Dockerfile
 /// step that changes nothing produces the same empty layer. The topmost occurrence is kept, since it hides the lower
 /// ones anyway.
-fn dedup_layers(layers: &[PathBuf]) -> Vec<&PathBuf> {
+pub fn dedup_layers(layers: &[PathBuf]) -> Vec<&PathBuf> {
     let above = |index: usize| layers.get(index + 1..).unwrap_or_default();
     let unique = layers.iter().enumerate().filter(|(index, layer)| !above(*index).contains(layer));
     unique.map(|(_, layer)| layer).collect()

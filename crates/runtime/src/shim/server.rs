@@ -279,6 +279,9 @@ impl ShimServer {
         }
         // Clients that were not waiting read the exit record after the shim has exited.
         self.clients.clear();
+        if let Err(error) = self.container.release() {
+            let _ = writeln!(io::stderr(), "failed to release the container: {error}");
+        }
         cgroup.remove(CGROUP_REMOVAL_TIMEOUT)
     }
 

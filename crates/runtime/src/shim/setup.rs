@@ -16,12 +16,13 @@ use crate::cgroup::CgroupHierarchies;
 use crate::process::ProcessId;
 use crate::shim::backend::ContainerHandle;
 use crate::shim::exec_cgroup::ExecCgroup;
-use crate::shim::files::{ContainerDir, StateRecord, read_json, write_json};
+use crate::shim::external::{ExternalContainer, bundle_dir};
+use crate::shim::files::{ContainerDir, IsolationRecord, StateRecord, read_json, write_json};
 use crate::shim::output::OutputCollector;
 use crate::shim::protocol::ShimReply;
 use crate::shim::server::{InitProcess, ShimServer};
 use crate::shim::youki::StdioFds;
-use crate::shim::{ShimArgs, output, print_reply, rootfs};
+use crate::shim::{OciBackend, ShimArgs, output, print_reply, rootfs};
 use crate::spec::ContainerSpec;
 use crate::status::ContainerState;
 use crate::sys;
@@ -62,13 +63,20 @@ pub fn run(args: &ShimArgs) -> Result<(), ShimError> {
         None => format!("{}.{:x}", spec.id, unix_time_ms()),
     };
     let cgroup_path = args.cgroup.clone();
-    let backend = existing_record.as_ref().map_or(args.backend, |record| record.backend);
+    let IsolationRecord { command, first_host_id } = IsolationRecord::read(&dir, &spec)
+        .ok_or_else(|| ShimError::refused("isolation.json does not match the container's spec"))?;
+    let external = command.map(|command| ExternalContainer {
+        command,
+        bundle: bundle_dir(&args.socket),
+        id: oci_container_id.clone(),
+    });
     let console_socket = args.socket.with_extension("t");
     let cdi_dirs = args.cdi_dirs.clone();
     let handle = ContainerHandle {
         dir,
         spec,
-        backend,
+        external,
+        first_host_id,
         oci_container_id,
         cgroup_path,
         hierarchies,
@@ -195,7 +203,7 @@ fn try_create(
     let stdin = if handle.spec.options.open_stdin {
         output::open_stdin_fifo(&handle.dir)
     } else {
-        File::open("/dev/null")
+        output::open_empty_stdin(handle.backend() == OciBackend::Sandbox)
     };
     let stdin = stdin.context("open the input")?.into();
     let pid = handle.create(StdioFds { stdin, stdout: stdout.into(), stderr: stderr.into() })?;
@@ -212,7 +220,7 @@ fn try_create(
     let record = StateRecord {
         init,
         shim_pid: std::process::id(),
-        backend: handle.backend,
+        backend: handle.backend(),
         oci_container_id: handle.oci_container_id.clone(),
         cgroup: handle.cgroup_path.clone(),
         created_unix_ms: unix_time_ms(),

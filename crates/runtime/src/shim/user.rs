@@ -143,6 +143,14 @@ impl RootFs {
         }
     }
 
+    /// Copies the passwd and group files below `dir`, which can then serve as a root for [`Self::resolve_user`].
+    pub fn copy_user_files(&self, dir: &Path) -> io::Result<()> {
+        std::fs::create_dir_all(dir.join("etc"))?;
+        ["etc/passwd", "etc/group"]
+            .into_iter()
+            .try_for_each(|name| std::fs::write(dir.join(name), self.read(name)?))
+    }
+
     /// Looks up `uid|name[:gid|group]` in the image's passwd and group files. `groups` lists supplementary groups by
     /// GID or name.
     pub fn resolve_user(&self, user: &str, groups: &[String]) -> Result<UserIdentity, ShimError> {

@@ -93,6 +93,16 @@ pub struct RuntimeOptions {
     /// containers that joined its namespaces.
     #[serde(skip_serializing_if = "unset")]
     pub lease: Option<Lease>,
+    /// The name of the external runtime that runs the container. `None` selects the built-in runtime.
+    #[serde(skip_serializing_if = "unset")]
+    pub runtime: Option<String>,
+    /// Gives the container its own user namespace, in which root is an unprivileged user of the host.
+    #[serde(skip_serializing_if = "unset")]
+    pub user_namespace: bool,
+    /// Bind sources that only this container uses. With `user_namespace`, the owners of their files are changed, so their
+    /// file system needs no idmapped mounts.
+    #[serde(skip_serializing_if = "unset")]
+    pub private_binds: Vec<PathBuf>,
 }
 
 /// A directory in the container, and the owner of the components of its path that must be created.

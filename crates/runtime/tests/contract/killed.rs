@@ -8,10 +8,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
+use cluster_runtime::contract::{BenchIsolation, EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{
-    ContainerId, ContainerSpec, EmbeddedConfig, EmbeddedRuntime, ImageRoot, OciBackend, Runtime,
-    Signal,
+    ContainerId, ContainerSpec, EmbeddedConfig, EmbeddedRuntime, ImageRoot, Runtime, Signal,
 };
 
 use crate::SHIM;
@@ -24,6 +23,14 @@ const BACKEND_ENV: &str = "CLUSTER_RUNTIME_TEST_BACKEND";
 /// Delays between the agent's first action and the kill. One iteration of the agent's loop takes about as long as the
 /// last delay.
 const KILL_DELAYS_MS: [u64; 12] = [0, 3, 8, 14, 20, 26, 33, 40, 50, 60, 75, 95];
+
+fn isolation(backend: &str) -> BenchIsolation {
+    if backend == "builtin" {
+        BenchIsolation::default()
+    } else {
+        BenchIsolation::external(backend, &[])
+    }
+}
 
 fn spec(id: &str, layer: PathBuf) -> ContainerSpec {
     let image = ImageRoot { name: "busybox".into(), layers: vec![layer], ..ImageRoot::default() };
@@ -41,7 +48,7 @@ async fn agent_process() {
     let var = |name| std::env::var(name).expect("set by the test");
     let mut config = EmbeddedConfig::with_base_dir(base_dir.as_ref(), var(CGROUP_ENV));
     config.shim_path = Some(SHIM.into());
-    config.backend = var(BACKEND_ENV).parse().expect("backend");
+    isolation(&var(BACKEND_ENV)).apply_to(&mut config);
     let runtime = EmbeddedRuntime::open(config).expect("open");
     runtime.recover().await.expect("recover");
     eprintln!("agent ready");
@@ -63,8 +70,8 @@ async fn agent_process() {
     }
 }
 
-async fn assert_recovers_after_kills(backend: OciBackend) {
-    let bench = EmbeddedFixture::new_unopened(SHIM, backend);
+async fn assert_recovers_after_kills(backend: &str) {
+    let bench = EmbeddedFixture::new_unopened(SHIM, isolation(backend));
     let layer = bench.image().layers[0].clone();
     let base_dir = bench.config().state_dir.parent().expect("parent").to_owned();
     for delay_ms in KILL_DELAYS_MS {
@@ -73,7 +80,7 @@ async fn assert_recovers_after_kills(backend: OciBackend) {
             .env(STATE_ENV, &base_dir)
             .env(LAYER_ENV, &layer)
             .env(CGROUP_ENV, &bench.config().cgroup_parent)
-            .env(BACKEND_ENV, backend.name())
+            .env(BACKEND_ENV, backend)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
@@ -128,10 +135,10 @@ async fn assert_recovers_after_kills(backend: OciBackend) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn libcontainer_recovers_after_agent_is_killed() {
-    assert_recovers_after_kills(OciBackend::Libcontainer).await;
+    assert_recovers_after_kills("builtin").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn runc_recovers_after_agent_is_killed() {
-    assert_recovers_after_kills(OciBackend::Runc).await;
+    assert_recovers_after_kills("runc").await;
 }

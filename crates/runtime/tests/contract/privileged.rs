@@ -1,15 +1,13 @@
 //! Tests of node-wide privilege settings, which apply to all containers on the node.
 
 use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
-use cluster_runtime::{
-    ContainerId, ContainerSpec, EmbeddedRuntime, OciBackend, Runtime, RuntimeError,
-};
+use cluster_runtime::{ContainerId, ContainerSpec, EmbeddedRuntime, Runtime, RuntimeError};
 
 use crate::SHIM;
 
 #[tokio::test]
 async fn privileged_container_requires_allow_privileged() {
-    let bench = EmbeddedFixture::new_unopened(SHIM, OciBackend::Libcontainer);
+    let bench = EmbeddedFixture::new_unopened(SHIM, Default::default());
     let mut config = bench.config().clone();
     config.allow_privileged = false;
     let runtime = EmbeddedRuntime::open(config).expect("open");
@@ -28,7 +26,7 @@ async fn privileged_container_requires_allow_privileged() {
 
 #[tokio::test]
 async fn node_can_enforce_no_new_privileges() {
-    let bench = EmbeddedFixture::new_unopened(SHIM, OciBackend::Libcontainer);
+    let bench = EmbeddedFixture::new_unopened(SHIM, Default::default());
     let mut config = bench.config().clone();
     config.no_new_privileges = true;
     let runtime = EmbeddedRuntime::open(config).expect("open");

@@ -226,6 +226,12 @@ const CHECKS: &[PreflightCheck] = &[
         evaluate: volumes::restic,
     },
     PreflightCheck {
+        name: "runtimes",
+        role: WORKER,
+        rationale: "services with --runtime or --userns run only on nodes where the worker's test of it passed",
+        evaluate: worker::runtimes,
+    },
+    PreflightCheck {
         name: "pids-limit",
         role: WORKER,
         rationale: "all containers' processes and threads share the machine's numbers",

@@ -84,6 +84,8 @@ pub struct WorkerFacts {
     pub btrfs_probe: ImageProbe,
     /// The DNS servers that containers will use.
     pub name_servers: Vec<IpAddr>,
+    /// The results of the worker's own tests, or `None` if no worker has run here yet.
+    pub runtimes: Option<cluster_model::runtime::NodeRuntimes>,
 }
 
 /// Result of creating and mounting a file system image.

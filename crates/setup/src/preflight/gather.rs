@@ -98,6 +98,8 @@ async fn gather_worker(options: &PreflightOptions, existing_data_dir: &Path) -> 
         has_rsync: command_succeeds("rsync", "--version").await,
         ext4_probe: images::probe_image(existing_data_dir, "ext4").await,
         btrfs_probe: images::probe_image(existing_data_dir, "btrfs").await,
+        runtimes: read_trimmed(options.data_dir.join(cluster_model::runtime::RUNTIMES_FILE))
+            .and_then(|json| serde_json::from_str(&json).ok()),
         name_servers: network::name_servers(
             &read_trimmed("/etc/resolv.conf").unwrap_or_default(),
             &read_trimmed("/run/systemd/resolve/resolv.conf").unwrap_or_default(),

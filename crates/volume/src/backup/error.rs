@@ -61,6 +61,11 @@ pub enum BackupError {
     #[error("the backup of another volume of its set was called off")]
     SetMemberCancelled,
 
+    #[error(
+        "nothing was restored, because the clients of a task in runsc cannot be blocked during the restore; switch the \
+         service to the runtime builtin until the restore has ended"
+    )]
+    RestoreInSandbox,
     #[error("no task runs that could run the command")]
     NoRunningTask,
     #[error("the command needs a running task with /bin/sh: {}", error_chain(.0))]

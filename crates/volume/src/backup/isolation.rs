@@ -73,6 +73,13 @@ pub async fn ensure_isolated(
     Box::pin(install_for_task(volumes, task)).await.map_err(IsolationError)
 }
 
+/// Returns whether the task runs in a sandbox, in which case a filter has no effect.
+pub async fn is_sandboxed(node: &LocalNode, task: &str) -> io::Result<bool> {
+    let Ok(task) = task.parse::<TaskId>() else { return Ok(false) };
+    let container = node.runtime.inspect(&container_id(task)).await.map_err(io::Error::other)?;
+    Ok(container.is_some_and(|container| node.services.is_sandboxed(&container.labels)))
+}
+
 async fn install_for_task(
     volumes: &LocalVolumes,
     task: &str,

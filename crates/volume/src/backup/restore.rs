@@ -99,6 +99,9 @@ impl BackupJob {
         id: &str,
     ) -> Result<(), BackupError> {
         let node = &self.volumes.node;
+        if isolation::is_sandboxed(node, &from.task_id).await? {
+            return Err(BackupError::RestoreInSandbox);
+        }
         // The task is isolated from its network clients first, so that the set-aside data contains every acknowledged
         // write.
         let _guard = isolation::ensure_isolated(&self.volumes, &from.task_id).await?;

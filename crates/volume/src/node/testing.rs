@@ -23,6 +23,10 @@ impl NodeServices for StubServices {
     fn network_owner(&self, _: &BTreeMap<String, String>) -> Option<TaskId> {
         None
     }
+
+    fn is_sandboxed(&self, _: &BTreeMap<String, String>) -> bool {
+        false
+    }
 }
 
 pub fn dirs(root: &Path) -> VolumeDirs {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use cluster_model::runtime::{BUILTIN_RUNTIME, USERNS_AUTO, USERNS_HOST};
 use cluster_model::secrets::{FileKind, FileReference};
 use cluster_model::spec::{
     AttachmentSpec, ContainerOptions, DockerSocket, EndpointMode, ExtraHost, HealthCheckOverrides,
@@ -22,6 +23,11 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
         Ok(pb::EndpointMode::Unspecified | pb::EndpointMode::Vip) => EndpointMode::Vip,
         Ok(pb::EndpointMode::Dnsrr) => EndpointMode::Dnsrr,
         Err(_) => return Err(field_error("options.endpoint_mode", "is unknown; use vip or dnsrr")),
+    };
+    let user_namespace = match options.userns.as_str() {
+        "" | USERNS_HOST => false,
+        USERNS_AUTO => true,
+        _ => return Err(field_error("options.userns", "is unknown; use auto or host")),
     };
     let ulimits = options.ulimits.into_iter();
     let hosts = options.hosts.into_iter();
@@ -81,6 +87,8 @@ pub fn from_pb(options: pb::ContainerOptions) -> Result<ContainerOptions, Decode
         docker_socket: options
             .docker_socket
             .map(|pb::DockerSocket { target, read_only }| DockerSocket { target, read_only }),
+        runtime: Some(options.runtime).filter(|name| !name.is_empty() && name != BUILTIN_RUNTIME),
+        user_namespace,
     })
 }
 
@@ -194,5 +202,7 @@ pub(super) fn to_pb(options: &ContainerOptions) -> pb::ContainerOptions {
             .docker_socket
             .clone()
             .map(|DockerSocket { target, read_only }| pb::DockerSocket { target, read_only }),
+        runtime: options.runtime.clone().unwrap_or_default(),
+        userns: if options.user_namespace { USERNS_AUTO.to_owned() } else { String::new() },
     }
 }

@@ -156,9 +156,43 @@ pub(crate) fn allocatable(capacity: Resources, reserve: Resources) -> Result<Res
     })
 }
 
+/// Parses `FIRST:COUNT`, the host's IDs for user namespaces.
+pub fn parse_id_range(text: &str) -> Result<std::ops::Range<u32>, String> {
+    let (first, count) = text
+        .split_once(':')
+        .and_then(|(first, count)| Some((first.parse::<u32>().ok()?, count.parse::<u32>().ok()?)))
+        .ok_or("write FIRST:COUNT, for example 1879048192:134217728")?;
+    let block = cluster_runtime::IDS_PER_CONTAINER;
+    // Lower IDs belong to the host's own users, and many programs treat higher ones as negative.
+    let end = first.checked_add(count).filter(|end| first >= block && *end <= 1 << 31);
+    let end = end.ok_or_else(|| format!("the IDs must be from {block} to {}", i32::MAX))?;
+    if first.div_ceil(block) >= end / block {
+        return Err(format!(
+            "the range must contain {block} IDs that begin at a multiple of {block}"
+        ));
+    }
+    Ok(first..end)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn id_range_excludes_the_hosts_users_and_fits_one_task() {
+        assert_eq!(
+            parse_id_range("1879048192:134217728"),
+            Ok(cluster_runtime::embedded::DEFAULT_USERNS_RANGE)
+        );
+        for (text, words) in [
+            ("5", "FIRST:COUNT"),
+            ("0:200000", "from 65536"),
+            ("2147483647:9", "from 65536"),
+            ("100000:65536", "multiple"),
+        ] {
+            assert!(parse_id_range(text).unwrap_err().contains(words), "{text}");
+        }
+    }
 
     #[test]
     fn generic_resource_parses_as_count_or_names() {

@@ -18,8 +18,8 @@ use cluster_identity::net::NetTransport;
 use cluster_identity::{Identity, KeyAndCsr, TlsIdentity};
 use cluster_image::{ImageStore, RegistryOptions};
 use cluster_model::validate;
-use cluster_runtime::embedded::default_cdi_dirs;
-use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime};
+use cluster_runtime::embedded::{DEFAULT_USERNS_RANGE, default_cdi_dirs};
+use cluster_runtime::{EmbeddedConfig, EmbeddedRuntime, OciCommand};
 use cluster_volume::replication::ReplicationService;
 use cluster_volume::replication::protocol::MeshDialer;
 use cluster_volume::replication::protocol::btrfs::BtrfsTransport;
@@ -40,7 +40,7 @@ use crate::managers::watchdog_timer::WatchdogTimer;
 use crate::node::NodeDrivers;
 use crate::node::data_dir::DataDir;
 use crate::node::description;
-use crate::node::{disk, panic_notice};
+use crate::node::{disk, panic_notice, runtimes};
 use crate::worker::{self, WorkerConfig, WorkerHandle};
 use crate::{ingress, traffic, volumes};
 
@@ -201,6 +201,7 @@ async fn start_worker(
     let reserve = args.system_reserve.unwrap_or_default();
     let capacity = resources::allocatable(description::capacity(), reserve).map_err(Error::msg)?;
     let generic = collect_generic_resources(&args.generic_resource).map_err(Error::msg)?;
+    let oci_runtimes = runtimes::configured_runtimes(&args.oci_runtime).map_err(Error::msg)?;
     systemd::notify_status("joining the cluster, unless already a member");
     let (identity, member) = load_or_join(args, &data).await?;
     systemd::notify_status("taking over containers");
@@ -237,8 +238,9 @@ async fn start_worker(
     description.capacity = capacity;
     description.generic = generic;
     description.worker.metrics_port = Some(args.metrics_port);
+    let runtime = Arc::new(open_runtime(args, &data, oci_runtimes.clone())?);
     let drivers = NodeDrivers {
-        runtime: Arc::new(open_runtime(args, &data)?),
+        runtime: runtime.clone(),
         images: Arc::new(StoredImages {
             store: store.clone(),
             disk_limit_percent: args.image_disk_limit,
@@ -287,6 +289,7 @@ async fn start_worker(
     let devices =
         description::watch_devices(node.advertised.labels.clone(), default_cdi_dirs(), labels);
     scope.spawn("devices", OnError::Log, devices);
+    scope.spawn("runtimes", OnError::Log, runtimes::watch(node.clone(), runtime, oci_runtimes));
     tracing::info!(node_id, name, address = %advertise, "ready");
     Ok((worker, replication, is_first_start))
 }
@@ -415,10 +418,16 @@ fn registry_options(args: &RunArgs) -> RegistryOptions {
     }
 }
 
-fn open_runtime(args: &RunArgs, data: &DataDir) -> anyhow::Result<EmbeddedRuntime> {
+fn open_runtime(
+    args: &RunArgs,
+    data: &DataDir,
+    oci_runtimes: Vec<OciCommand>,
+) -> anyhow::Result<EmbeddedRuntime> {
     let config = EmbeddedConfig {
         state_dir: data.containers_dir(),
         run_dir: absolute(&args.run_dir)?.join("shim"),
+        oci_runtimes,
+        userns_range: args.userns_range.clone().unwrap_or(DEFAULT_USERNS_RANGE),
         allow_privileged: args.allow_privileged,
         no_new_privileges: args.no_new_privileges,
         ..EmbeddedConfig::with_base_dir(data.root(), args.cgroup_parent.clone())

@@ -11,6 +11,7 @@ use cluster_pb::control::v1::{AddressTried, ExecEnded, NameTried, TryName};
 
 use super::{ExecError, UserSender};
 use crate::node::{Node, container_id};
+use crate::task::sandbox;
 
 /// Runs the check and sends the result. Fails if the user has disconnected.
 pub(super) async fn run(
@@ -21,6 +22,13 @@ pub(super) async fn run(
 ) -> Result<ExecEnded, ExecError> {
     let port = u16::try_from(query.port).ok().filter(|port| *port != 0);
     let id = container_id(task);
+    let container = node.drivers.runtime.inspect(&id).await.ok().flatten();
+    if container.is_some_and(|container| sandbox::address(&container.labels).is_some()) {
+        let reason =
+            "a check cannot use the network stack of a task in runsc; check from another service"
+                .to_owned();
+        return Ok(ExecEnded { exit_code: None, reason });
+    }
     let result = match node.drivers.network.check_name(id.as_str(), &query.name, port).await {
         Ok(result) => result,
         Err(error) => return Ok(ExecEnded { exit_code: None, reason: error.to_string() }),

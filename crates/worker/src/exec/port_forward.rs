@@ -15,6 +15,7 @@ use tonic::Streaming;
 use super::command::{INPUT_WINDOW_BYTES, forward_output, handle_requests, write_stdin};
 use super::{ExecError, UserSender};
 use crate::node::{Node, container_id};
+use crate::task::sandbox;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -53,6 +54,13 @@ async fn connect(node: &Node, task: TaskId, port: u32) -> std::io::Result<TcpStr
         u16::try_from(port).map_err(|_| std::io::Error::other("a port must be at most 65535"))?;
     let container =
         node.drivers.runtime.inspect(&container_id(task)).await.map_err(std::io::Error::other)?;
+    if let Some(address) =
+        container.as_ref().and_then(|container| sandbox::address(&container.labels))
+    {
+        // The loopback interface of a sandbox cannot be reached from outside.
+        let connecting = node.drivers.network.connect_probe((address, port).into());
+        return tokio::time::timeout(CONNECT_TIMEOUT, connecting).await?;
+    }
     let pid = container.and_then(|container| container.pid);
     let pid = pid.ok_or_else(|| std::io::Error::other("its container is not running"))?;
     // The process's namespace is also right for a task that uses the network of the host or of another task.

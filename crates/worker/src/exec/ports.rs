@@ -12,6 +12,7 @@ use super::command::runtime_error_to_pb;
 use super::{ExecError, UserSender};
 use crate::node::{Node, container_id};
 use crate::task::ports::default_port;
+use crate::task::sandbox;
 
 /// Sends the user the requested ports on which the task does not listen. Fails if the user has disconnected.
 pub(super) async fn run(
@@ -22,18 +23,19 @@ pub(super) async fn run(
 ) -> Result<ExecEnded, ExecError> {
     let failed = |reason: &str| Ok(ExecEnded { exit_code: None, reason: reason.to_owned() });
     let id = container_id(task);
-    let default_port = match node.drivers.runtime.inspect(&id).await {
-        Ok(Some(container)) => default_port(&container.labels),
+    let labels = match node.drivers.runtime.inspect(&id).await {
+        Ok(Some(container)) => container.labels,
         Ok(None) => return failed("the container no longer exists"),
         Err(error) => return Ok(runtime_error_to_pb(&error)),
     };
+    let default_port = default_port(&labels);
     // Port 0 in a request stands for the container's default port.
     let resolve = |&port: &u32| if port == 0 { Ok(default_port) } else { u16::try_from(port) };
     let Ok(resolved) = requested.iter().map(resolve).collect::<Result<Vec<_>, _>>() else {
         return failed("field `check_ports`: a port must be at most 65535");
     };
     let closed: HashMap<u16, UnreachablePort> =
-        match node.drivers.network.closed_ports(id.as_str(), &resolved).await {
+        match sandbox::closed_ports(node, id.as_str(), &labels, &resolved).await {
             Ok(closed) => closed.into_iter().map(|cause| (cause.port(), cause)).collect(),
             Err(error) => return failed(&format!("failed to list the sockets: {error}")),
         };

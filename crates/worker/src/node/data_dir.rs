@@ -10,6 +10,7 @@
 //! | `wireguard.json` | private key for encrypted networks |
 //! | `assignments` | the tasks assigned to this node |
 //! | `panics.log` | one line for each panic of the worker, its companion processes and its shims |
+//! | `runtimes.json` | the results of the latest tests of the runtimes, for `clusterctl doctor` |
 //! | `contact` | time of the last contact with a manager |
 //! | `endpoints` | the endpoints last applied to the load balancers |
 //! | `ingress.json` | routes, with their certificates and private keys |

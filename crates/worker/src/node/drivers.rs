@@ -94,6 +94,8 @@ pub struct NetworkAssignment {
     pub resolvers: Vec<IpAddr>,
     /// DNS search domains.
     pub search: Vec<String>,
+    /// Whether the container is a sandbox, which takes the addresses out of its network namespace.
+    pub has_own_stack: bool,
 }
 
 /// A failed network operation on a container. The message contains the whole chain of causes.

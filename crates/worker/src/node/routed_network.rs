@@ -393,8 +393,13 @@ async fn recover_tasks(
     let mut entries = tokio::fs::read_dir(netns_dir).await?;
     while let Some(entry) = entries.next_entry().await? {
         let (id, netns) = (entry.file_name().to_string_lossy().into_owned(), entry.path());
-        let addresses =
-            if live.contains(&id) { router::task_addresses(&netns).await? } else { Vec::new() };
+        let addresses = match assignments.get(&id) {
+            _ if !live.contains(&id) => Vec::new(),
+            Some(assigned) if assigned.has_own_stack => {
+                assigned.addresses.iter().map(|(_, address)| *address).collect()
+            }
+            _ => router::task_addresses(&netns).await?,
+        };
         if addresses.is_empty() {
             router::release_task_netns(&netns)?;
             continue;

@@ -9,6 +9,7 @@ use cluster_image::Image;
 use cluster_model::spec::{
     ATTACHED_LABEL, ContainerOptions, Mount as SpecMount, MountKind, OPEN_STDIN_LABEL, Resources,
 };
+use cluster_model::validate::{self, ValidationError};
 use cluster_network::dns::task_hostname;
 use cluster_runtime::{ContainerId, ContainerLimits, ContainerSpec, ImageRoot, Mount};
 use cluster_volume::LocalVolumes;
@@ -22,7 +23,7 @@ use crate::node::{NetworkAttachment, Node};
 use crate::probe::check::SHELL_LABEL;
 use crate::probe::plan;
 use crate::secrets::{self, SecretStore};
-use crate::task::{dns_config, options};
+use crate::task::{dns_config, options, sandbox};
 use crate::volumes;
 
 /// The container label with the service's name. After a restart, the worker reads this label and the labels below from
@@ -61,6 +62,10 @@ pub enum ContainerBuildError {
     StopSignal { text: String },
     #[error("the task's id cannot name a container")]
     InvalidId(#[source] cluster_runtime::spec::InvalidSpec),
+    #[error("{0}")]
+    Isolation(ValidationError),
+    #[error("a task in runsc needs a network of the cluster, but this node has no router")]
+    SandboxWithoutRouter,
     #[error(transparent)]
     Options(#[from] options::SecurityOptionError),
     #[error(transparent)]
@@ -80,6 +85,7 @@ pub fn build(
     image: &Image,
     network: &NetworkAttachment,
 ) -> Result<ContainerSpec, ContainerBuildError> {
+    validate::isolation(&assignment.spec).map_err(ContainerBuildError::Isolation)?;
     let desired = &assignment.spec.container;
     let id =
         ContainerId::new(assignment.task.to_string()).map_err(ContainerBuildError::InvalidId)?;
@@ -113,6 +119,11 @@ pub fn build(
     spec.options.hides_other_netns = network.discovery.is_some();
     spec.labels = desired.labels.clone();
     add_labels(&mut spec, assignment, image, volumes::attachment(&node.data, assignment));
+    spec.labels.remove(sandbox::ADDRESS_LABEL);
+    if let Some(address) = network.ip.filter(|_| desired.options.is_sandboxed()) {
+        network.discovery.as_ref().ok_or(ContainerBuildError::SandboxWithoutRouter)?;
+        spec.labels.insert(sandbox::ADDRESS_LABEL.to_owned(), address.to_string());
+    }
     if node.legacy_defaults {
         spec.labels.remove(plan::COMBINE_PROBES_LABEL);
     }
@@ -126,6 +137,9 @@ pub fn build(
             // outside them. The runtime must therefore check the source when it mounts it.
             spec.options.checked_binds.push(source.clone());
         }
+        if matches!(mount.kind, MountKind::Tmpfs { .. }) {
+            mark_private(&mut spec, &runtime_mount);
+        }
         spec.mounts.push(runtime_mount);
     }
     spec.mounts.extend(options::tmpfs_mounts(&desired.options));
@@ -133,6 +147,7 @@ pub fn build(
     options::apply_default_tmpfs_modes(&mut spec.mounts, user, node.legacy_defaults);
     // Secrets are mounted last, because their targets may be inside the user's mounts.
     let secret_files = secrets::mounts::write(secrets, &node.data, assignment)?;
+    secret_files.mounts.iter().for_each(|mount| mark_private(&mut spec, mount));
     spec.mounts.extend(secret_files.mounts);
     if let Some(socket) = &desired.options.docker_socket {
         // The managers enforce the socket's `read_only` setting on its API requests. The mount itself is writable,
@@ -144,6 +159,13 @@ pub fn build(
     spec.options.owned_dirs = secret_files.owned_dirs;
     spec.hostname = Some(hostname);
     Ok(spec)
+}
+
+/// Lets the runtime give the in-memory files of a bind mount, which only this task has, to the users of its namespace.
+fn mark_private(spec: &mut ContainerSpec, mount: &Mount) {
+    if let (Mount::Bind { source, .. }, true) = (mount, spec.options.user_namespace) {
+        spec.options.private_binds.push(source.clone());
+    }
 }
 
 fn identity_env(node: &Node, assignment: &Assignment) -> Vec<(String, String)> {

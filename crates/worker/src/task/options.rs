@@ -35,6 +35,8 @@ pub fn runtime_options(spec: &ContainerOptions) -> Result<RuntimeOptions, Securi
         oom_score_adj: spec.oom_score_adj,
         shm_size_bytes: (spec.shm_size_bytes > 0).then_some(spec.shm_size_bytes),
         privileged: spec.privileged,
+        runtime: spec.runtime.clone(),
+        user_namespace: spec.user_namespace,
         ..RuntimeOptions::default()
     };
     for text in &spec.security_opts {

@@ -15,7 +15,7 @@ use cluster_network::{Bridge, BridgeConfig};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
-use cluster_runtime::{ExecSpec, OciBackend, Runtime};
+use cluster_runtime::{ExecSpec, Runtime};
 use cluster_worker::node::adapters::{BridgeNetwork, InProcessMesh};
 use cluster_worker::node::data_dir::DataDir;
 use cluster_worker::node::{ImageProvider, Node, NodeDrivers};
@@ -113,7 +113,7 @@ impl RealHost {
     async fn new() -> Self {
         let manager = MockManager::start().await;
         let dir = tempfile::tempdir().unwrap();
-        let bench = Arc::new(EmbeddedFixture::new_unopened(SHIM_BINARY, OciBackend::default()));
+        let bench = Arc::new(EmbeddedFixture::new_unopened(SHIM_BINARY, Default::default()));
         let runtime = bench.reopen();
         let images = Arc::new(BusyboxImages {
             layers: bench.image().layers,

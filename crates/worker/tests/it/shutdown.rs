@@ -11,7 +11,7 @@ use cluster_daemon::DataDirLock;
 use cluster_runtime::contract::{EmbeddedFixture, RuntimeFixture};
 use cluster_runtime::{
     ContainerExit, ContainerId, ContainerSpec, ContainerState, EmbeddedConfig, EmbeddedRuntime,
-    Mount, OciBackend, Runtime,
+    Mount, Runtime,
 };
 
 /// Shell code that signals readiness, and then loops until a trap exits.
@@ -56,7 +56,7 @@ async fn exit_status(runtime: &EmbeddedRuntime, name: &str) -> ContainerExit {
 async fn each_container_gets_its_stop_signal_and_grace_period() {
     let bench = EmbeddedFixture::new_unopened(
         env!("CARGO_BIN_EXE_cluster-worker-shim"),
-        OciBackend::default(),
+        Default::default(),
     );
     // Use the build directory, because hard links cannot cross file systems.
     let build_dir = Path::new(env!("CARGO_BIN_EXE_cluster-worker")).parent().unwrap();

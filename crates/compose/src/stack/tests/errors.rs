@@ -79,9 +79,6 @@ fn unsupported_features_get_an_error_or_notice() {
         "cpu_rt_runtime: 1",
         "cgroup: host",
         "userns_mode: private",
-        "runtime: crun",
-        "runtime: youki",
-        "runtime: io.containerd.runc.v1",
         "annotations: [a=b]",
         "networks: {default: {gw_priority: 1}}",
     ] {
@@ -95,17 +92,37 @@ fn unsupported_features_get_an_error_or_notice() {
 }
 
 #[test]
-fn sandbox_runtimes_are_rejected() {
+fn requested_isolation_is_kept_or_rejected() {
     let file_with = |key: &str| format!("services:\n  web:\n    image: a\n    {key}\n");
-    for (key, value) in
-        [("runtime", "runsc"), ("runtime", "io.containerd.kata.v2"), ("isolation", "hyperv")]
-    {
-        let error = error_of(&file_with(&format!("{key}: {value}")));
-        let expected = format!("compose.yaml:4: services.web.{key}: `{value}` is not supported");
-        assert!(error.starts_with(&expected), "{error}");
-    }
-    for key in ["runtime: runc", "runtime: io.containerd.runc.v2", "isolation: default"] {
-        assert_eq!(stack(&file_with(key)).unwrap().notices, []);
+    let error = error_of(&file_with("isolation: hyperv"));
+    assert!(
+        error.starts_with("compose.yaml:4: services.web.isolation: `hyperv` is not supported"),
+        "{error}"
+    );
+    for (key, expected) in [
+        ("isolation: default", ["", ""]),
+        ("runtime: runc", ["", ""]),
+        ("runtime: youki", ["", ""]),
+        ("runtime: io.containerd.runc.v2", ["", ""]),
+        ("runtime: crun", ["crun", ""]),
+        ("runtime: io.containerd.runsc.v1", ["runsc", ""]),
+        ("userns_mode: host", ["", ""]),
+        ("userns_mode: auto", ["", "auto"]),
+        ("userns_mode: auto:size=200", ["", "auto"]),
+    ] {
+        let mut stack = stack(&file_with(key)).unwrap();
+        assert_eq!(stack.notices.is_empty(), !key.contains('='), "{key}");
+        let options = stack
+            .services
+            .remove(0)
+            .spec
+            .task
+            .unwrap()
+            .container
+            .unwrap()
+            .options
+            .unwrap_or_default();
+        assert_eq!([options.runtime, options.userns], expected, "{key}");
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster_client::Error;
 use cluster_client::view::{GenericView, NodeView};
+use cluster_model::runtime::NodeRuntimes;
 use cluster_pb::control::v1::GetNodeRequest;
 use cluster_wire::states::{HasState, NodeRole};
 
@@ -25,6 +26,14 @@ pub struct NodeInspectArgs {
     pub output_args: OutputArgs,
 }
 
+#[derive(serde::Serialize)]
+struct NodeDetails {
+    #[serde(flatten)]
+    view: NodeView,
+    /// `None` for a manager, and for a worker that has not reported its runtimes.
+    runtimes: Option<NodeRuntimes>,
+}
+
 pub async fn run(args: &NodeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
     for_each(invocation, &args.nodes, async |invocation, node| {
         inspect_node(node, args, invocation).await
@@ -39,7 +48,10 @@ async fn inspect_node(
 ) -> Result<(), Error> {
     let request = GetNodeRequest { node: node.to_owned(), stale: args.output_args.stale };
     let response = invocation.client()?.get_node(request).await?;
-    let view = NodeView::from(response.node.unwrap_or_default());
+    let node = response.node.unwrap_or_default();
+    let runtimes = node.description.as_ref().and_then(|description| description.runtimes.clone());
+    let runtimes = runtimes.map(cluster_wire::runtimes::from_pb);
+    let view = NodeView::from(node);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
     }
@@ -47,12 +59,12 @@ async fn inspect_node(
         return invocation.printer.formatted_object(&docker::node_object(&view), template);
     }
     if args.output_args.output == OutputFormat::Json {
-        return invocation.printer.json(&view);
+        return invocation.printer.json(&NodeDetails { view, runtimes });
     }
-    invocation.printer.write_stdout(describe(view).as_bytes())
+    invocation.printer.write_stdout(describe(view, runtimes.as_ref()).as_bytes())
 }
 
-fn describe(view: NodeView) -> String {
+fn describe(view: NodeView, runtimes: Option<&NodeRuntimes>) -> String {
     let is_worker = view.is(NodeRole::Worker);
     let worker_only = |text: String| if is_worker { text } else { String::new() };
     let resources = |cpu: u64, memory: u64| {
@@ -80,6 +92,14 @@ fn describe(view: NodeView) -> String {
         ("platform", worker_only(format!("{}/{}", view.os, view.arch))),
         ("agent", view.agent_version),
         ("runtime", view.runtime),
+        (
+            "task runtimes",
+            runtimes.map(|runtimes| runtimes.describe_runtimes().join("; ")).unwrap_or_default(),
+        ),
+        (
+            "user namespaces",
+            runtimes.and_then(NodeRuntimes::describe_user_namespaces).unwrap_or_default(),
+        ),
         ("notices", view.notices.join("; ")),
         ("joined", format_rfc3339(view.created_at_ms)),
     ])

@@ -78,13 +78,20 @@ fn check_admission(
 
 fn usage_error(verb: SpecVerb, spec: &pb::ServiceSpec, field: &str, problem: &str) -> Error {
     let name = flag_for_field(verb, field, spec).unwrap_or_else(|| format!("field `{field}`"));
-    Error::usage(format!("{name}: {problem}"))
+    field_error(field, format!("{name}: {problem}"))
+}
+
+/// Returns the error for an invalid field. An option that the service's runtime or user namespace lacks is a refusal, and
+/// not a mistake in the command's usage.
+pub fn field_error(field: &str, message: String) -> Error {
+    let is_refusal = [validate::RUNTIME_FIELD, validate::USERNS_FIELD].contains(&field);
+    if is_refusal { Error::refused(message) } else { Error::usage(message) }
 }
 
 /// Replaces the field in a manager's error by the flag that set it.
 pub fn name_flag_in_error(verb: SpecVerb, spec: &pb::ServiceSpec, error: Error) -> Error {
-    let field_error = split_field_error(&error.message);
-    let Some((field, problem)) = field_error.filter(|_| error.exit == Exit::Refused) else {
+    let split = split_field_error(&error.message);
+    let Some((field, problem)) = split.filter(|_| error.exit == Exit::Refused) else {
         return error;
     };
     match flag_for_field(verb, field, spec) {

@@ -12,6 +12,7 @@ use cluster_compose::stack::{
     Stack, StackService, StoredFile,
 };
 use cluster_model::deploy_record::DeployRecord;
+use cluster_model::runtime::{BUILTIN_RUNTIME, USERNS_HOST};
 use cluster_model::secrets::FileKind;
 use cluster_model::validate;
 use cluster_pb::control::v1::Volume;
@@ -141,15 +142,39 @@ fn bind_source(volume: &pb::VolumeSpec) -> Option<&str> {
 /// Rejects a stack that cannot be deployed to any cluster.
 pub fn validate_stack(stack: &Stack) -> Result<(), StackValidationError> {
     stack.services.iter().try_for_each(validate_spec)?;
+    reject_shared_sandbox_networks(stack)?;
     reject_port_conflicts(stack, std::iter::empty(), "publish another port")?;
     routes::validate_stack(stack)
+}
+
+fn reject_shared_sandbox_networks(stack: &Stack) -> Result<(), StackValidationError> {
+    let decode =
+        |member: &StackService| cluster_wire::spec::service_spec_from_pb(member.spec.clone()).ok();
+    for sharer in &stack.services {
+        let Some(spec) = decode(sharer) else { continue };
+        let Some(name) = spec.task.container.options.network_owner() else { continue };
+        let Some(owner) = stack.services.iter().find(|member| member.spec.name == name) else {
+            continue;
+        };
+        let Some(options) = decode(owner).map(|spec| spec.task.container.options) else { continue };
+        validate::shared_network(&sharer.key, &owner.key, &options).map_err(|invalid| {
+            StackValidationError {
+                location: sharer.location.clone(),
+                error: Error::refused(format!(
+                    "services.{}.network_mode: {}",
+                    sharer.key, invalid.problem
+                )),
+            }
+        })?;
+    }
+    Ok(())
 }
 
 /// Rejects a spec that the managers would reject. The error names the Compose key instead of the spec's field.
 fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
     let Some((field, problem)) = spec::find_problem(&member.spec) else { return Ok(()) };
     /// Spec fields whose Compose key has a different name, as (field, key).
-    const COMPOSE_KEYS: [(&str, &str); 9] = [
+    const COMPOSE_KEYS: [(&str, &str); 10] = [
         ("aliases", "networks"),
         ("args", "command"),
         ("docker_socket", "volumes"),
@@ -158,6 +183,7 @@ fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
         ("limits", "mem_limit"),
         ("mounts", "volumes"),
         ("reservations", "mem_reservation"),
+        ("userns", "userns_mode"),
         ("workdir", "working_dir"),
     ];
     let find_key = |segment: &str| {
@@ -175,7 +201,7 @@ fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
         Some((key, location)) => (location, format!("{}.{key}", member.key)),
         None => (&member.location, format!("{}: {field}", member.key)),
     };
-    let error = Error::usage(format!("services.{path}: {problem}"));
+    let error = spec::field_error(&field, format!("services.{path}: {problem}"));
     let error = match field.as_str() {
         "name" if validate::name("", &member.key).is_ok() => {
             error.hint("the stack's name is a part of it: a shorter one helps")
@@ -305,6 +331,13 @@ pub fn desired_spec(
     let options = container.options.get_or_insert_default();
     if container.image == before.image {
         options.image_digest = old.image_digest;
+    }
+    // An empty value would keep the stored one.
+    if options.runtime.is_empty() && !old.runtime.is_empty() {
+        BUILTIN_RUNTIME.clone_into(&mut options.runtime);
+    }
+    if options.userns.is_empty() && !old.userns.is_empty() {
+        USERNS_HOST.clone_into(&mut options.userns);
     }
     for file_use in &mut options.files {
         let previous =

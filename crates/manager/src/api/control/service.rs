@@ -1,5 +1,6 @@
 //! Handlers for creating, updating and removing services.
 
+mod isolation;
 mod reads;
 pub mod related_objects;
 mod roles;
@@ -36,6 +37,9 @@ pub async fn create_service(
     let dependencies = dependencies_from_pb(std::mem::take(&mut request.after))?;
     let keep_tag = request.keep_tag;
     let related = RelatedObjects::from_request(request.spec.as_ref(), request.routing.take())?;
+    if let Some(old) = &request.replaces {
+        catch_up_with_client(context, &old.id, old.version).await?;
+    }
     let mut write = create_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
     if !keep_tag {
@@ -70,11 +74,16 @@ pub fn create_command(
     context: &ManagerContext,
     request: pb::CreateServiceRequest,
 ) -> Result<ServiceWrite, ApiError> {
-    let mut spec = decode_and_validate(request.spec)?;
-    roles::resolve_role_constraints(&context.raft.view().state, None, &mut spec);
+    let view = context.raft.view();
+    let replaced =
+        request.replaces.as_ref().and_then(|old| view.state.service(old.id.parse().ok()?));
+    let mut spec = decode_spec(request.spec, replaced.map(|service| service.spec.as_ref()))?;
+    validate_spec(&mut spec)?;
+    isolation::check_shared_networks(&view.state, &spec)?;
+    roles::resolve_role_constraints(&view.state, None, &mut spec);
     let spec = Arc::new(spec);
     validate::admission(None, &spec)?;
-    reject_mesh_ports(&context.raft.view().state, &[], &spec.ports)?;
+    reject_mesh_ports(&view.state, &[], &spec.ports)?;
     let (id, at_ms) = (ServiceId(random_id()), command_timestamp_ms(context, &spec));
     let change = match request.replaces {
         None => ServiceChange::Create { id, spec },
@@ -154,7 +163,7 @@ pub async fn admit_update(
     request: &mut pb::UpdateServiceRequest,
 ) -> Result<(), ApiError> {
     if context.rights.is_admin() {
-        return Ok(());
+        return catch_up_with_client(context, &request.id, request.version).await;
     }
     let state = context.read(false).await?.state;
     let service = service_with_id(context, &state, &request.id)?;
@@ -171,6 +180,21 @@ pub async fn admit_update(
     } else {
         masks::restore_masked_values(request, service)
     }
+}
+
+/// Waits until this manager has the version of a service that the client has read, because the fields that an older
+/// client drops are copied from that version.
+async fn catch_up_with_client(
+    context: &ManagerContext,
+    id: &str,
+    version: u64,
+) -> Result<(), ApiError> {
+    let local_version =
+        id.parse().ok().and_then(|id| Some(context.raft.view().state.service(id)?.version));
+    if local_version < Some(version) {
+        context.read(false).await?;
+    }
+    Ok(())
 }
 
 fn service_with_id<'a>(
@@ -193,9 +217,9 @@ pub fn update_command(
     let id: ServiceId = request.id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
     let container = request.spec.as_ref().and_then(|spec| spec.task.as_ref()?.container.as_ref());
     let has_options = container.is_some_and(|container| container.options.is_some());
-    let mut spec = decode_spec(request.spec)?;
     let view = context.raft.view();
     let old_spec = view.state.service(id).map(|service| service.spec.as_ref());
+    let mut spec = decode_spec(request.spec, old_spec)?;
     if !has_options && let Some(before) = old_spec {
         // A 0.1.0 client drops the fields that it does not know, so they are copied from the stored spec.
         preserve_options(&mut spec.task.container, &before.task.container);
@@ -206,6 +230,7 @@ pub fn update_command(
     validate_spec(&mut spec)?;
     roles::resolve_role_constraints(&view.state, old_spec, &mut spec);
     validate::admission(old_spec, &spec)?;
+    isolation::check_shared_networks(&view.state, &spec)?;
     let old_ports = old_spec.map_or(&[][..], |before| &before.ports);
     reject_mesh_ports(&view.state, old_ports, &spec.ports)?;
     let spec = Arc::new(spec);
@@ -367,15 +392,13 @@ fn preserve_port_fields(ports: &mut [PortSpec], old_ports: &[PortSpec]) {
     }
 }
 
-fn decode_and_validate(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, ApiError> {
-    let mut spec = decode_spec(spec)?;
-    validate_spec(&mut spec)?;
-    Ok(spec)
-}
-
-fn decode_spec(spec: Option<types::ServiceSpec>) -> Result<ServiceSpec, ApiError> {
+fn decode_spec(
+    spec: Option<types::ServiceSpec>,
+    before: Option<&ServiceSpec>,
+) -> Result<ServiceSpec, ApiError> {
     let missing = || ApiError::invalid_field("spec", "is missing");
-    let spec = spec.ok_or_else(missing)?;
+    let mut spec = spec.ok_or_else(missing)?;
+    isolation::resolve_request(&mut spec, before);
     let min_version =
         spec.task.as_ref().and_then(cluster_pb::min_version).map(|field| field.version.into());
     let mut spec = spec::service_spec_from_pb(spec)?;
@@ -451,7 +474,7 @@ mod tests {
             task: Some(task),
             ..Default::default()
         };
-        let stored = decode_and_validate(Some(spec)).expect("a spec").task.placement.constraints;
+        let stored = decode_spec(Some(spec), None).expect("a spec").task.placement.constraints;
         let stored: Vec<String> = stored.iter().map(ToString::to_string).collect();
         assert_eq!(stored, ["node.platform.arch==amd64", "node.labels.arch==x86_64"]);
     }

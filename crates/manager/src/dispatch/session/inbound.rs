@@ -4,8 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_model::ClusterVersion;
 use cluster_model::ingress::IngressChange;
 use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::runtime::NodeRuntimes;
 use cluster_model::{Command, NodeDescription, NodeState, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
@@ -41,6 +43,8 @@ pub(super) struct InboundHandler<'a> {
     worker: WorkerInstance,
     session: u64,
     description: NodeDescription,
+    /// The worker's last report of its runtimes. It is `None` before the first report.
+    runtimes: Option<NodeRuntimes>,
     /// The error that keeps the worker from serving routes, from its last report. It is `None` before the first report.
     ingress_error: Option<String>,
     /// Time of the last proposal of the node's status.
@@ -74,6 +78,7 @@ impl<'a> InboundHandler<'a> {
             worker,
             session,
             description,
+            runtimes: None,
             ingress_error: None,
             proposed_at: None,
             proposal: None,
@@ -169,6 +174,16 @@ impl<'a> InboundHandler<'a> {
         if is_throttled || self.proposal.is_some() {
             return Ok(());
         }
+        // The stored runtimes stay until the worker has tested them again, so that its restart does not delay tasks.
+        let can_store = state.version() >= ClusterVersion::V0_4;
+        let runtimes = self
+            .runtimes
+            .as_ref()
+            .filter(|_| can_store)
+            .unwrap_or(&node.description.worker.runtimes);
+        if self.description.worker.runtimes != *runtimes {
+            self.description.worker.runtimes = runtimes.clone();
+        }
         let (dispatch, id) = (self.dispatch, self.worker.node);
         let recorded_error = state.ingress_errors().get(&id).map_or("", String::as_str);
         let command = if node.state != NodeState::Ready || node.description != self.description {
@@ -232,6 +247,10 @@ impl<'a> InboundHandler<'a> {
             }
             Some(FromWorker::IngressStatus(status)) => {
                 self.ingress_error = Some(status.trouble.chars().take(MAX_ERROR_CHARS).collect());
+            }
+            Some(FromWorker::Runtimes(runtimes)) => {
+                self.runtimes = Some(cluster_wire::runtimes::from_pb(runtimes));
+                self.proposed_at = None;
             }
             Some(FromWorker::Load(load)) => {
                 self.dispatch

@@ -173,8 +173,11 @@ impl RouterCluster {
         let netns = self.dir.join(id);
         router::create_task_netns(&netns).await.unwrap();
         let address = |net: &u8| (net.to_string(), Ipv4Addr::new(10, *net, host, last_octet));
-        let task =
-            RouterTask { netns: netns.clone(), addresses: networks.iter().map(address).collect() };
+        let task = RouterTask {
+            netns: netns.clone(),
+            addresses: networks.iter().map(address).collect(),
+            has_own_stack: false,
+        };
         self.hosts[usize::from(host) - 1].tasks.insert(id.to_owned(), task);
         self.apply().await;
         netns

@@ -198,6 +198,8 @@ pub(super) fn create_with_options() -> Command {
             start_interval_ms: Some(500),
         },
         // Later versions of the command format added these options, so this sample leaves them unset.
+        runtime: None,
+        user_namespace: false,
         keep_unhealthy: false,
         docker_socket: None,
     };

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use crate::shim::oci::OciTemplate;
 use crate::shim::rootfs::EMPTY_DIR;
+use crate::shim::{OciBackend, userns};
 use crate::spec::Mount;
 
 /// Docker's default size of `/dev/shm`.
@@ -23,9 +24,7 @@ pub fn build(template: &OciTemplate<'_>) -> Vec<Value> {
     mounts.retain(|existing| {
         requested.iter().all(|mount| Some(mount.target()) != target_of(existing).as_deref())
     });
-    // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
-    let nodev = !template.enforces_device_rules && !template.spec.options.privileged;
-    mounts.extend(requested.iter().map(|mount| to_oci_mount(mount, nodev)));
+    mounts.extend(requested.iter().map(|mount| to_oci_mount(template, mount)));
     // The sort is stable, so the later of two mounts with the same target remains the visible one.
     mounts.sort_by_key(|mount| target_of(mount).map(|path| path.components().count()));
     mounts
@@ -39,11 +38,17 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
     let devpts_options = ["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"];
     let restricted = ["nosuid", "noexec", "nodev"];
     let cgroup_options = ["nosuid", "noexec", "nodev", "relatime", access];
+    let sysfs = if template.first_host_id.is_some() {
+        let source = template.root.with_file_name(userns::SYSFS_DIR);
+        json!({"source": source, "destination": "/sys", "type": "bind", "options": ["bind"]})
+    } else {
+        mount_entry("sysfs", "/sys", "sysfs", &["nosuid", "noexec", "nodev", access])
+    };
     let mut mounts = vec![
         mount_entry("proc", "/proc", "proc", &restricted),
         mount_entry("tmpfs", "/dev", "tmpfs", &dev_options),
         mount_entry("devpts", "/dev/pts", "devpts", &devpts_options),
-        mount_entry("sysfs", "/sys", "sysfs", &["nosuid", "noexec", "nodev", access]),
+        sysfs,
         mount_entry("cgroup", "/sys/fs/cgroup", "cgroup", &cgroup_options),
         mount_entry("mqueue", "/dev/mqueue", "mqueue", &restricted),
         mount_entry(
@@ -53,7 +58,10 @@ fn default_mounts(template: &OciTemplate<'_>) -> Vec<Value> {
             &["nosuid", "noexec", "nodev", "mode=1777", &shm_size],
         ),
     ];
-    if !options.privileged && !options.system_paths_unconfined {
+    if !options.privileged
+        && !options.system_paths_unconfined
+        && template.backend != OciBackend::Sandbox
+    {
         mounts.extend(thermal_throttle_masks(template.root));
     }
     if options.join_namespaces_of.is_some() {
@@ -85,20 +93,40 @@ fn mount_entry(source: &str, target: &str, kind: &str, options: &[&str]) -> Valu
     json!({"source": source, "destination": target, "type": kind, "options": options})
 }
 
-fn to_oci_mount(mount: &Mount, nodev: bool) -> Value {
+fn bind_options(
+    template: &OciTemplate<'_>,
+    source: &Path,
+    target: &Path,
+    ro: bool,
+) -> Vec<&'static str> {
+    if template.first_host_id.is_some() {
+        // The staged source already has its flags, which a user namespace cannot change.
+        return vec!["rbind", "rprivate"];
+    }
+    if ro && template.backend == OciBackend::Sandbox {
+        // runsc cannot make submounts read-only, so they are left out.
+        return vec!["bind", "rprivate", "ro"];
+    }
+    let mut options = vec!["rbind", "rprivate", if ro { "ro" } else { "rw" }];
+    if ro && crate::sys::supports_mount_setattr() {
+        // Make submounts read-only as well.
+        options.push("rro");
+    }
+    // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
+    let nodev = !template.enforces_device_rules && !template.spec.options.privileged;
+    if nodev && !source.starts_with("/dev") && !target.starts_with("/dev") {
+        // This option is not recursive, because the source may be the host's root, which includes `/dev/null`.
+        options.push("nodev");
+    }
+    options
+}
+
+fn to_oci_mount(template: &OciTemplate<'_>, mount: &Mount) -> Value {
     match mount {
-        Mount::Bind { source: host, target, ro }
-        | Mount::Volume { host_path: host, target, ro, .. } => {
-            let mut options = vec!["rbind", "rprivate", if *ro { "ro" } else { "rw" }];
-            if *ro && crate::sys::supports_mount_setattr() {
-                // Make submounts read-only as well.
-                options.push("rro");
-            }
-            if nodev && !host.starts_with("/dev") && !target.starts_with("/dev") {
-                // This option is not recursive, because the source may be the host's root, which includes `/dev/null`.
-                options.push("nodev");
-            }
-            json!({"source": host, "destination": target, "type": "bind", "options": options})
+        Mount::Bind { source, target, ro }
+        | Mount::Volume { host_path: source, target, ro, .. } => {
+            let options = bind_options(template, source, target, *ro);
+            json!({"source": source, "destination": target, "type": "bind", "options": options})
         }
         Mount::Tmpfs { target, size, mode, options: extra_options } => {
             let mut options = vec![
@@ -107,7 +135,13 @@ fn to_oci_mount(mount: &Mount, nodev: bool) -> Value {
                 format!("mode={:o}", mode.unwrap_or(0o1777) & 0o7777),
             ];
             options.extend(size.map(|bytes| format!("size={bytes}")));
-            options.extend(extra_options.iter().cloned());
+            for option in extra_options {
+                // The later of two opposite options must win, but gVisor obeys `noexec` in any position.
+                let opposite =
+                    option.strip_prefix("no").map_or(format!("no{option}"), str::to_owned);
+                options.retain(|earlier| *earlier != opposite);
+                options.push(option.clone());
+            }
             json!({"source": "tmpfs", "destination": target, "type": "tmpfs", "options": options})
         }
     }

@@ -10,6 +10,7 @@ use nix::sys::socket::{ControlMessageOwned, MsgFlags, recvmsg};
 
 use crate::shim::exec_cgroup::ExecCgroup;
 use crate::shim::protocol::{MAX_LINE_BYTES, ShimReply, ShimRequest};
+use crate::shim::sandbox::SandboxedExec;
 use crate::spec::Signal;
 use crate::sys;
 
@@ -27,7 +28,21 @@ pub struct ClientConnection {
 enum ClientState {
     Idle,
     WaitingForExit,
-    RunningExec { pid: u32, pidfd: OwnedFd, exec_cgroup: Option<ExecCgroup>, has_reaper: bool },
+    RunningExec(RunningExec),
+}
+
+/// The process of an exec, which its connection owns.
+pub struct RunningExec {
+    /// The shim's child.
+    pub pid: u32,
+    /// A pidfd of that child.
+    pub pidfd: OwnedFd,
+    /// The cgroup of the process and its descendants, if they must be killed with it.
+    pub exec_cgroup: Option<ExecCgroup>,
+    /// Whether the child is a reaper process, which runs the command as its child and reaps the command's orphans.
+    pub has_reaper: bool,
+    /// The process inside a sandbox, for which the child only waits.
+    pub sandboxed: Option<Box<SandboxedExec>>,
 }
 
 /// The result of reading from a connection.
@@ -58,8 +73,8 @@ impl ClientConnection {
 
     /// Returns the PID of the connection's exec process, if it has one.
     pub fn exec_pid(&self) -> Option<u32> {
-        match self.state {
-            ClientState::RunningExec { pid, .. } => Some(pid),
+        match &self.state {
+            ClientState::RunningExec(exec) => Some(exec.pid),
             ClientState::Idle | ClientState::WaitingForExit => None,
         }
     }
@@ -69,29 +84,28 @@ impl ClientConnection {
         self.state = ClientState::WaitingForExit;
     }
 
-    /// Makes this connection the owner of a started exec process. `has_reaper` means that `pid` is a reaper process,
-    /// which runs the command as its child and reaps the command's orphans.
-    pub fn set_running_exec(
-        &mut self,
-        pid: u32,
-        pidfd: OwnedFd,
-        exec_cgroup: Option<ExecCgroup>,
-        has_reaper: bool,
-    ) {
-        self.state = ClientState::RunningExec { pid, pidfd, exec_cgroup, has_reaper };
+    /// Makes this connection the owner of a started exec process.
+    pub fn set_running_exec(&mut self, exec: RunningExec) {
+        self.state = ClientState::RunningExec(exec);
     }
 
     /// Signals the connection's exec process, if it is still running.
     pub fn signal_exec(&self, signal: Signal) {
-        if let ClientState::RunningExec { pidfd, .. } = &self.state {
-            let _ = sys::pidfd_send_signal(pidfd.as_fd(), signal.number());
+        match &self.state {
+            ClientState::RunningExec(RunningExec { sandboxed: Some(sandboxed), .. }) => {
+                sandboxed.signal(signal)
+            }
+            ClientState::RunningExec(exec) => {
+                drop(sys::pidfd_send_signal(exec.pidfd.as_fd(), signal.number()))
+            }
+            ClientState::Idle | ClientState::WaitingForExit => {}
         }
     }
 
     /// Handles the exit of the exec process. Dropping its cgroup, if it has one, kills the remaining descendants.
     pub fn on_exec_exit(&mut self) {
-        if let ClientState::RunningExec { exec_cgroup, .. } = &mut self.state {
-            *exec_cgroup = None;
+        if let ClientState::RunningExec(exec) = &mut self.state {
+            (exec.exec_cgroup, exec.sandboxed) = (None, None);
         }
     }
 
@@ -146,13 +160,13 @@ impl ClientConnection {
 impl Drop for ClientConnection {
     /// Kills the exec process, which must not outlive its connection.
     fn drop(&mut self) {
-        if let ClientState::RunningExec { pid, pidfd, exec_cgroup: cgroup, has_reaper } =
-            &self.state
-        {
-            if let (Some(exec_cgroup), true) = (cgroup, has_reaper) {
-                exec_cgroup.kill_all_except(*pid, pidfd.as_fd());
-            }
-            let _ = sys::pidfd_send_signal(pidfd.as_fd(), 9);
+        let ClientState::RunningExec(exec) = &self.state else { return };
+        if let (Some(exec_cgroup), true) = (&exec.exec_cgroup, exec.has_reaper) {
+            exec_cgroup.kill_all_except(exec.pid, exec.pidfd.as_fd());
         }
+        if let Some(sandboxed) = &exec.sandboxed {
+            sandboxed.kill();
+        }
+        let _ = sys::pidfd_send_signal(exec.pidfd.as_fd(), 9);
     }
 }

@@ -7,12 +7,19 @@ use cluster_daemon::unix_time_ms;
 
 use crate::exec::CopyFiles;
 use crate::shim::exec_cgroup::ExecCgroup;
+use crate::shim::external::ExecPids;
 use crate::shim::protocol::{ExecRequest, ShimReply, TerminalRequest};
+use crate::shim::sandbox::SandboxedExec;
+use crate::shim::server::client::RunningExec;
 use crate::shim::server::{AttachedCommand, ShimServer};
 use crate::shim::youki::StdioFds;
 use crate::shim::{OciBackend, copier};
 use crate::status::ContainerState;
 use crate::sys;
+
+const NO_COPY_IN_SANDBOX: &str = "files cannot be copied into or out of a runsc sandbox; use the image's tar instead: \
+                                  `clusterctl exec -i SERVICE tar -x -C DIR <FILE.tar` or \
+                                  `clusterctl exec SERVICE tar -c DIR >FILE.tar`";
 
 /// The kind of process that an exec request starts.
 pub enum ExecKind {
@@ -61,7 +68,11 @@ impl ShimServer {
         let Ok([stdin, stdout, stderr]) = <[OwnedFd; 3]>::try_from(fds) else {
             return ShimReply::Failed("an exec needs three descriptors".to_owned());
         };
-        let exec_cgroup = match self.create_exec_cgroup(kind.needs_cgroup()) {
+        let is_sandbox = self.container.backend() == OciBackend::Sandbox;
+        if is_sandbox && matches!(kind, ExecKind::Copy(_)) {
+            return ShimReply::Failed(NO_COPY_IN_SANDBOX.to_owned());
+        }
+        let exec_cgroup = match self.create_exec_cgroup(kind.needs_cgroup() && !is_sandbox) {
             Ok(exec_cgroup) => exec_cgroup,
             Err(error) => {
                 return ShimReply::Failed(format!("create the cgroup of the exec: {error}"));
@@ -73,15 +84,20 @@ impl ShimServer {
             (ExecKind::Program(request, terminal), exec_cgroup) => {
                 self.container.exec(init, request, terminal.as_ref(), stdio, exec_cgroup.as_ref())
             }
-            (ExecKind::Copy(copy), Some(exec_cgroup)) => {
-                copier::start(init, copy, &stdio, exec_cgroup)
-            }
+            (ExecKind::Copy(copy), Some(exec_cgroup)) => copier::start(
+                init,
+                copy,
+                &stdio,
+                exec_cgroup,
+                self.container.first_host_id.is_some(),
+            )
+            .map(|host| ExecPids { host, sandboxed: None }),
             (ExecKind::Copy(_), None) => {
                 return ShimReply::Failed("a copy needs a cgroup".to_owned());
             }
         };
-        let pid = match started {
-            Ok(pid) => pid,
+        let ExecPids { host: pid, sandboxed } = match started {
+            Ok(pids) => pids,
             Err(reason) => return ShimReply::Failed(reason.to_string()),
         };
         // The process has not been reaped, so its PID cannot have been reused even if it has already exited.
@@ -93,9 +109,16 @@ impl ShimServer {
             self.attached_command = AttachedCommand::Running(pid);
         }
         if let Some(client) = self.clients.get_mut(&client_id) {
-            let has_reaper =
-                kind.needs_reaper() && self.container.backend == OciBackend::Libcontainer;
-            client.set_running_exec(pid, pidfd, exec_cgroup, has_reaper);
+            let has_reaper = kind.needs_reaper() && self.container.external.is_none();
+            let sandboxed =
+                sandboxed.zip(self.container.external.clone()).map(|(pid, container)| {
+                    Box::new(SandboxedExec {
+                        container,
+                        pid,
+                        kills_descendants: kind.needs_cgroup(),
+                    })
+                });
+            client.set_running_exec(RunningExec { pid, pidfd, exec_cgroup, has_reaper, sandboxed });
         }
         ShimReply::Pid { pid, at_unix_ms: unix_time_ms() }
     }

@@ -79,6 +79,7 @@ fn healthy_worker() -> WorkerFacts {
         has_rsync: true,
         ext4_probe: ImageProbe::Works,
         btrfs_probe: ImageProbe::Works,
+        runtimes: Some(Default::default()),
         name_servers: vec!["192.0.2.53".parse().expect("an address")],
     }
 }

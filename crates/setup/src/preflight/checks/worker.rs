@@ -27,6 +27,25 @@ pub(super) fn cgroup(facts: &HostFacts) -> Option<CheckVerdict> {
     }
 }
 
+/// Lists the runtimes. Only a broken one is a warning, because its installation shows that someone wants it.
+pub(super) fn runtimes(facts: &HostFacts) -> Option<CheckVerdict> {
+    let runtimes = facts.worker.as_ref()?.runtimes.as_ref()?;
+    let mut parts = runtimes.describe_runtimes();
+    parts.extend(
+        runtimes.describe_user_namespaces().map(|status| format!("user namespaces are {status}")),
+    );
+    match runtimes.oci.iter().find(|(_, probe)| !probe.works) {
+        None => ok(parts.join("; ")),
+        Some((name, _)) => problem_verdict(
+            Severity::Warn,
+            parts.join("; "),
+            format!(
+                "install a version of {name} that works here, or start the worker with --oci-runtime {name}=off"
+            ),
+        ),
+    }
+}
+
 fn cgroup_v1(controllers: &[(&'static str, Result<(), String>)]) -> Option<CheckVerdict> {
     let broken: Vec<String> = controllers
         .iter()

@@ -86,6 +86,8 @@ impl WorkerAgent {
         ingress_error.mark_changed();
         load.mark_changed();
         let mut log_reports = supervision.log_forwarder.report.subscribe();
+        let mut runtimes = node.advertised.runtimes.subscribe();
+        runtimes.mark_changed();
         let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
         idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changed = description_changed(&node.advertised, self.description.clone());
@@ -135,6 +137,10 @@ impl WorkerAgent {
                 Ok(()) = load.changed(), if serves_routes => {
                     let requests = load.borrow_and_update().clone().into_iter().collect();
                     outgoing.send(ToManager::Load(pb::Load { requests }))?;
+                }
+                Ok(()) = runtimes.changed() => {
+                    let report = runtimes.borrow_and_update().as_ref().map(cluster_wire::runtimes::to_pb);
+                    report.map_or(Ok(()), |report| outgoing.send(ToManager::Runtimes(report)))?;
                 }
                 Ok(()) = log_reports.changed() => {
                     outgoing.send(ToManager::LogReport(log_reports.borrow_and_update().clone()))?;

@@ -55,7 +55,14 @@ pub(super) fn router_state(
     let to_router_task = |(id, local_task): (&String, &LocalTask)| {
         let with_network = |address| Some((network_of(&networks, address)?, address));
         let addresses = local_task.addresses().filter_map(with_network).collect();
-        (id.clone(), router::RouterTask { netns: local_task.netns.clone(), addresses })
+        (
+            id.clone(),
+            router::RouterTask {
+                netns: local_task.netns.clone(),
+                addresses,
+                has_own_stack: local_task.assignment.has_own_stack,
+            },
+        )
     };
     // Exclude local tasks that are gone: managers may not know that yet, or may be unreachable.
     let local_ips: HashSet<Ipv4Addr> = tasks.values().flat_map(LocalTask::addresses).collect();

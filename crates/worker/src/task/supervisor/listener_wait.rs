@@ -8,8 +8,8 @@ use cluster_network::UnreachablePort;
 use tokio::time::Instant;
 
 use super::TaskSupervisor;
-use crate::task::ports;
 use crate::task::status::StatusMessage;
+use crate::task::{ports, sandbox};
 
 /// Most programs start listening within this time, so a shorter wait is not reported.
 pub(super) const REPORT_DELAY: Duration = Duration::from_millis(70);
@@ -80,7 +80,7 @@ impl TaskSupervisor {
         if ports.is_empty() {
             return Ok(Vec::new());
         }
-        self.node.drivers.network.closed_ports(self.container_id.as_str(), ports).await
+        sandbox::closed_ports(&self.node, self.container_id.as_str(), &self.labels, ports).await
     }
 
     /// Replaces port 0 with the default port.

@@ -19,14 +19,14 @@ use super::{DesiredTask, TaskSupervisor};
 use crate::assignments::Assignment;
 use crate::endpoints::{client_address_mode, mesh_protocol};
 use crate::images;
-use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError};
+use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError, container_id};
 use crate::report::ReportUrgency;
 use crate::secrets::volume_files;
-use crate::task::container;
 use crate::task::exit::TaskExit;
 use crate::task::shared_networks::{self, NetworkOwner};
 use crate::task::state_machine::{ContainerPhase, TaskGoal};
 use crate::task::status::StatusMessage;
+use crate::task::{container, sandbox};
 use crate::volumes;
 
 /// Interval between progress reports during an image pull.
@@ -133,6 +133,13 @@ impl TaskSupervisor {
                 ));
                 return self.reject(&error).await;
             };
+            let container = node.drivers.runtime.inspect(&container_id(owner)).await.ok().flatten();
+            if container.is_some_and(|container| sandbox::address(&container.labels).is_some()) {
+                let error = NetworkError(format!(
+                    "{service} runs in runsc, so its network cannot be shared"
+                ));
+                return self.reject(&error).await;
+            }
             self.network_owner = Some(owner);
             self.network_attachment = Some(attachment);
             self.facts.attached = true;

@@ -2,6 +2,7 @@
 
 use clap::ArgAction;
 use cluster_input::duration;
+use cluster_model::runtime::{USERNS_AUTO, USERNS_HOST};
 use cluster_model::spec::{ContainerOptions, EndpointMode, ExtraHost, TmpfsSpec, Ulimit};
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{bytes, pids};
@@ -55,6 +56,27 @@ pub const CONTAINER_OPTIONS: &[OptionRow] = &[
             field: |options| &mut options.privileged,
         },
         inspect_values: |options| show_switch(options.privileged),
+    },
+    OptionRow {
+        field: "runtime",
+        input: &ValueInput {
+            flag: flag("runtime", "NAME", "Container runtime: builtin (default), runc, crun, runsc, or another one of the nodes"),
+            parse: |text| if text.is_empty() { Err("write a name such as builtin or runsc".to_owned()) } else { any_string(text) },
+            set: |options, name| options.runtime = name,
+        },
+        inspect_values: |options| show_optional(options.runtime.as_ref()),
+    },
+    OptionRow {
+        field: "userns",
+        input: &ValueInput {
+            flag: flag("userns", "MODE", "auto: root in the container is not root on the node; host (default): it is"),
+            parse: |text| match text {
+                USERNS_AUTO | USERNS_HOST => any_string(text),
+                _ => Err("write auto or host".to_owned()),
+            },
+            set: |options, mode| options.userns = mode,
+        },
+        inspect_values: |options| show_if(options.user_namespace, USERNS_AUTO),
     },
     OptionRow {
         field: "cap_add",

@@ -20,8 +20,16 @@ use super::{container, parse_spec};
 
 /// The fields that Docker's view of a service lacks. Docker includes the digest in the image name, and the log option
 /// `keep` is accepted but not returned.
-const NOT_IN_DOCKER_SERVICES: &[&str] =
-    &["image_digest", "devices", "shm_size_bytes", "privileged", "keep_unhealthy", "keep_off"];
+const NOT_IN_DOCKER_SERVICES: &[&str] = &[
+    "image_digest",
+    "devices",
+    "shm_size_bytes",
+    "privileged",
+    "keep_unhealthy",
+    "keep_off",
+    "runtime",
+    "userns",
+];
 
 /// Returns options with every field set. Do not use `..Default::default()` for the top-level fields.
 fn all_options() -> pb::ContainerOptions {
@@ -72,6 +80,8 @@ fn all_options() -> pb::ContainerOptions {
             target: "/var/run/docker.sock".into(),
             read_only: false,
         }),
+        runtime: "crun".into(),
+        userns: "auto".into(),
     }
 }
 
@@ -87,7 +97,7 @@ fn fields(mut options: pb::ContainerOptions) -> Vec<(&'static str, String)> {
     let mut all = list!(options => ContainerOptions:
         image_digest, cap_add, cap_drop, ulimits, sysctls, init, devices, dns, dns_search, dns_options, hosts, groups,
         tty, pids_limit, oom_score_adj, shm_size_bytes, tmpfs, security_opts, privileged, log, image_check, networks,
-        endpoint_mode, files, keep_unhealthy, docker_socket);
+        endpoint_mode, files, keep_unhealthy, docker_socket, runtime, userns);
     all.retain(|(name, _)| *name != "log");
     all.extend(list!(log => LogOptions: max_size_bytes, max_files, keep_off));
     all
@@ -176,7 +186,7 @@ fn create_flags_carry_every_option() {
                 --log-opt=keep=off --health-interval=9s --health-timeout=2s --health-retries=4 \
                 --health-start-period=7s --health-start-interval=3s --network=back,alias=db \
                 --endpoint-mode=dnsrr --secret=source=key,uid=33,gid=34,mode=0400 --keep-unhealthy \
-                --docker-api=discover web:1";
+                --docker-api=discover --runtime=crun --userns=auto web:1";
     let flags: Vec<&str> = line.split_whitespace().collect();
     assert_all_except("service create", &parse_spec(&flags), &["image_digest"]);
 }
@@ -207,6 +217,8 @@ services:
     tmpfs: ['/scratch:mode=700']
     security_opt: [no-new-privileges]
     privileged: true
+    runtime: crun
+    userns_mode: auto
     logging: {options: {max-size: 1MiB, max-file: '2', keep: 'off'}}
     healthcheck: {interval: 9s, timeout: 2s, retries: 4, start_period: 7s, start_interval: 3s}
     networks: {back: {aliases: [db]}}
@@ -261,6 +273,7 @@ fn container_import_carries_every_option() {
         "Init": true, "Devices": [{ "PathOnHost": "/dev/fuse", "PathInContainer": "/dev/inner" }],
         "Dns": ["10.0.0.1"], "DnsSearch": ["shop.test"], "DnsOptions": ["ndots:1"], "ExtraHosts": ["mail:10.0.0.2"],
         "GroupAdd": ["audio"], "PidsLimit": 70, "OomScoreAdj": 5, "ShmSize": 1 << 30,
+        "Runtime": "crun", "UsernsMode": "auto",
         "Tmpfs": { "/scratch": "mode=700" }, "SecurityOpt": ["no-new-privileges"], "Privileged": true,
         "LogConfig": { "Type": "json-file", "Config": { "max-size": "1m", "max-file": "2" } }, "NetworkMode": "back",
         "Mounts": [{ "Type": "bind", "Source": "/var/run/docker.sock", "Target": "/var/run/docker.sock" }],
