@@ -35,6 +35,7 @@ mod releases;
 mod roles;
 mod rollouts;
 mod routes;
+mod runtimes;
 mod scraping;
 mod secrets_and_configs;
 mod service_discovery;

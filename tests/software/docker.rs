@@ -4,6 +4,7 @@
 mod api;
 mod builds;
 mod clients;
+mod containerd;
 mod containers;
 mod import;
 mod migration;

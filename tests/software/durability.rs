@@ -10,4 +10,5 @@ mod conversions;
 mod disaster_recovery;
 mod fixture;
 mod planned_operations;
+mod runtimes;
 mod takeovers;

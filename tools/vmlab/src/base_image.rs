@@ -38,11 +38,13 @@ const PACKAGES: &[&str] = &[
     "rsync",
     // Tests that run inside a machine use these.
     "busybox-static",
+    "crun",
     "e2fsprogs",
     "iptables",
     "iputils-ping",
     "openssl",
     "runc",
+    "runsc",
     "socat",
     "wireguard-tools",
 ];

@@ -12,19 +12,21 @@ pub struct RequiredTool {
 
 /// Packages that are unpacked below the target directory instead of being installed, with patterns for their versions.
 ///
-/// Installing them would start a system service, or replace the machine's own busybox. The patterns match
+/// Installing them would start a system service, replace the machine's own busybox, or offer a runtime to every worker. The patterns match
 /// Debian 12. They leave Debian's revision open, because a security update removes the previous one from the mirrors.
 /// Their dependencies are not resolved, so the lists below name the libraries that a minimal system lacks.
 pub const UNPACKED: &[(&str, &str)] = &[
     ("buildah", "1.28.2*"),
     ("busybox-static", "*"),
     ("containerd", "1.6.20*"),
+    ("crun", "1.8.1*"),
     ("docker-registry", "2.8.2*"),
     ("docker.io", "20.10.24*"),
     ("openssh-server", "1:9.2p1*"),
     ("podman", "4.3.1*"),
     ("prometheus", "2.42.0*"),
     ("prometheus-node-exporter", "1.5.0*"),
+    ("runsc", "0.0~20221219*"),
     ("rsyslog", "8.2302.0*"),
     ("rsyslog-gnutls", "8.2302.0*"),
     ("tini", "0.19.0*"),
@@ -98,9 +100,13 @@ pub const REGISTRY: &[RequiredTool] = &[RequiredTool {
 pub const XZ: &[RequiredTool] =
     &[RequiredTool { program: "xz", package: "xz-utils", purpose: "unpacking earlier releases" }];
 
-/// The alternative container backend.
-pub const RUNC: &[RequiredTool] =
-    &[RequiredTool { program: "runc", package: "runc", purpose: "the second container backend" }];
+/// The external container runtimes.
+pub const RUNTIMES: &[RequiredTool] = &[
+    RequiredTool { program: "runc", package: "runc", purpose: "services with --runtime" },
+    RequiredTool { program: "runsc", package: "runsc", purpose: "services with --runtime" },
+    RequiredTool { program: "crun", package: "crun", purpose: "services with --runtime" },
+    RequiredTool { program: "", package: "libyajl2", purpose: "crun" },
+];
 
 /// An ACME server and iptables. None of these packages starts a service.
 pub const NETWORK: &[RequiredTool] = &[

@@ -29,6 +29,11 @@ const ALLOWED_SKIPS: &[(&str, &str)] = &[
         "out_of_window_segment_keeps_external_connection_open",
         "the tests of Docker Swarm load IPVS, and the tested rule is not used while IPVS is loaded",
     ),
+    ("_with_crun", "crun refuses hosts with hybrid cgroups; the virtual machines have cgroup v2"),
+    (
+        "_with_netstack",
+        "Debian's runsc refuses its own network stack on recent kernels; the virtual machines have 6.1",
+    ),
     ("egress_survives_real_ufw_reload", FIREWALL_REASON),
     ("egress_survives_real_firewalld_reload", FIREWALL_REASON),
     ("suggested_ufw_commands_open_node_ports", FIREWALL_REASON),

@@ -106,10 +106,13 @@ const CLUSTER: TestSuite = TestSuite {
 
 const SERVICES: TestSuite = TestSuite {
     name: "services",
-    description: "Rollouts, stacks, jobs, logs, exec, images, the backend runc and the manual",
+    description: "Rollouts, stacks, jobs, logs, exec, images, other runtimes and the manual",
     tests: &[
         "cluster-image::it registry::",
-        "cluster-runtime::contract embedded_runc::",
+        "cluster-runtime::contract embedded_runc",
+        "cluster-runtime::contract embedded_runsc::",
+        "cluster-runtime::contract embedded_userns::",
+        "cluster-runtime::contract embedded_if_supported::",
         "cluster-runtime::contract killed::",
         "cluster-tests::it events::",
         "cluster-tests::it exec::",
@@ -124,10 +127,11 @@ const SERVICES: TestSuite = TestSuite {
         "cluster-tests::it modes::",
         "cluster-tests::it placement::",
         "cluster-tests::it rollouts::",
+        "cluster-tests::it runtimes::",
         "cluster-tests::it services::",
         "cluster-tests::it stacks::",
     ],
-    tools: &[setup::REGISTRY, setup::RUNC],
+    tools: &[setup::REGISTRY, setup::RUNTIMES],
     prepare: |_| images::build(&["postgres"]).map(drop),
     commands: &[],
 };
@@ -175,7 +179,7 @@ const DATA: TestSuite = TestSuite {
         "cluster-tests::software moves::",
         "cluster-worker::it backups::locks::",
     ],
-    tools: &[setup::DATA, setup::SSH, python::TOOLS],
+    tools: &[setup::DATA, setup::RUNTIMES, setup::SSH, python::TOOLS],
     prepare: |_| {
         python::moto()?;
         images::build(&["postgres", "guestbook", "mariadb", "redis", "sqlite"]).map(drop)

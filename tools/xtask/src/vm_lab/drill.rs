@@ -20,6 +20,7 @@ mod networks;
 mod postgres;
 mod power;
 mod reset;
+mod runtimes;
 mod steps;
 mod tour;
 mod upgrade;

@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::{
     DrillContext, backup, confinement, connections, console, disk, docker, memory, metrics,
-    networks, postgres, power, tour, upgrade, volumes,
+    networks, postgres, power, runtimes, tour, upgrade, volumes,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -31,6 +31,8 @@ pub(super) enum DrillStep {
     Docker,
     /// A user signs in to the shared console, and is removed.
     Console,
+    /// Tasks in gVisor with its own network stack, in crun, and in user namespaces.
+    Runtimes,
     /// A volume is backed up over SFTP and restored; the manager stores its state there too.
     Backup,
     /// The manager stores its state in a directory, which may be missing when it starts.
@@ -90,6 +92,7 @@ impl DrillStep {
             Self::Btrfs => ("btrfs", memory::btrfs_page_cache),
             Self::Docker => ("docker", docker::run),
             Self::Console => ("console", console::run),
+            Self::Runtimes => ("runtimes", runtimes::run),
             Self::Backup => ("backup", backup::backup_over_sftp),
             Self::StateBackup => ("state-backup", backup::state_backup_to_directory),
             Self::Move => ("move", volumes::move_then_power_loss),
