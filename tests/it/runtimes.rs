@@ -234,7 +234,10 @@ fn stack_is_refused_before_any_change_and_follows_its_file() {
     let isolation = || {
         let options =
             &cluster.json(&words("service inspect shop_web"))["spec"]["container"]["options"];
-        (options["runtime"].as_str().unwrap_or_default().to_owned(), options["userns"] == "auto")
+        (
+            options["runtime"].as_str().unwrap_or_default().to_owned(),
+            options["user_namespace"] == true,
+        )
     };
     assert_eq!(deploy("userns_mode: auto").code, 0);
     cluster.ctl_ok(&words("service update --runtime runc shop_web"));

@@ -228,6 +228,8 @@ impl ProtoDescriptors {
         out: &mut Vec<u8>,
     ) {
         match field.r#type() {
+            // Clients reject a spec with an unknown mode.
+            Type::String if field.name() == "userns" => put_bytes(field, b"auto", out),
             Type::String | Type::Bytes => put_bytes(field, TEXT.as_bytes(), out),
             Type::Message => {
                 let mut inner = Vec::new();

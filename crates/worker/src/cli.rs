@@ -235,7 +235,7 @@ pub(crate) struct RunArgs {
     /// Run services that request --privileged. Their containers have full root access to this host.
     #[arg(long, env = "CLUSTER_WORKER_ALLOW_PRIVILEGED")]
     allow_privileged: bool,
-    /// OCI runtime that services can request with --runtime NAME; runc, crun and runsc are found without this. Arguments
+    /// OCI runtime that services can request by NAME; runc, crun and runsc are found without this. Arguments
     /// may follow the program, and NAME=off hides a runtime. May be repeated; runtimes in one value are separated by `;`.
     #[arg(
         long,

@@ -15,8 +15,8 @@ use regex::Regex;
 const SECTIONS: [&str; 4] = ["start", "guides", "concepts", "reference"];
 
 /// Options of other programs that the manual mentions in its prose.
-const FOREIGN_OPTIONS: &str = "--clean --data-urlencode --destination --disabled-password --gateway --git \
-                               --http-socket --http11-socket --locked --mkpath --nodes --path --platform \
+const FOREIGN_OPTIONS: &str = "--cgroup --clean --data-urlencode --destination --disabled-password --gateway --git \
+                               --http-socket --http11-socket --locked --mkpath --net-raw --nodes --path --platform \
                                --providers --reflink --remove-orphans --runs --scale --seconds --shape --size-mb \
                                --tar-path --tarball";
 

@@ -474,7 +474,9 @@ mod tests {
             task: Some(task),
             ..Default::default()
         };
-        let stored = decode_spec(Some(spec), None).expect("a spec").task.placement.constraints;
+        let mut spec = decode_spec(Some(spec), None).expect("a spec");
+        validate_spec(&mut spec).expect("a valid spec");
+        let stored = spec.task.placement.constraints;
         let stored: Vec<String> = stored.iter().map(ToString::to_string).collect();
         assert_eq!(stored, ["node.platform.arch==amd64", "node.labels.arch==x86_64"]);
     }

@@ -11,8 +11,9 @@ fn every_container_option_has_a_table_row() {
         lines.map(|(field, _)| field).filter(|field| !field.starts_with(' ')).collect();
     assert!(fields.contains(&"init"), "{text}");
     for field in fields.into_iter().filter(|field| !WITHOUT_FLAG.contains(field)) {
-        // Errors name fields without their unit.
+        // Errors name fields as the protocol does, and without their unit.
         let field = field.trim_end_matches("_bytes").trim_end_matches("_ms");
+        let field = if field == "user_namespace" { "userns" } else { field };
         let has_row =
             CONTAINER_OPTIONS.iter().any(|row| row.field.split('.').next() == Some(field));
         assert!(has_row, "add `{field}` to the table of container options");

@@ -118,7 +118,7 @@ fn recreate_is_not_repeated_after_lost_response() {
     });
     let (output, manager) =
         run(script, &compose_file("global"), &["deploy", "--detach", "--resolve-image=never"]);
-    assert!(output.err.contains("service shop_a is as "), "{}", output.err);
+    assert!(output.err.contains("service shop_a is up to date"), "{}", output.err);
     assert_eq!(manager.received::<CreateServiceRequest>().len(), 2);
 }
 

@@ -235,8 +235,13 @@ services:
 
 #[test]
 fn docker_api_carries_every_option() {
-    let (full, empty) =
-        (stored_service(all_options()), stored_service(pb::ContainerOptions::default()));
+    // The API validates specs, and other runtimes and user namespaces exclude some of the other options.
+    const ISOLATION: &[&str] = &["runtime", "userns"];
+    let (mut options, mut isolation) = (all_options(), pb::ContainerOptions::default());
+    std::mem::swap(&mut options.runtime, &mut isolation.runtime);
+    std::mem::swap(&mut options.userns, &mut isolation.userns);
+    let [full, isolated, empty] =
+        [options, isolation, pb::ContainerOptions::default()].map(stored_service);
     let secrets = [StoredFile { name: "key".into(), ..Default::default() }];
     let round_trip = |source: &pb::Service, existing: Option<&pb::Service>| {
         from_docker(&to_docker(source, &networks()), existing, &networks(), &secrets).unwrap()
@@ -247,9 +252,12 @@ fn docker_api_carries_every_option() {
         &round_trip(&full, Some(&empty)),
         NOT_IN_DOCKER_SERVICES,
     );
-    assert_all_except("update that changes nothing", &round_trip(&full, Some(&full)), &[]);
+    assert_all_except("update that changes nothing", &round_trip(&full, Some(&full)), ISOLATION);
     assert_fields("update that removes all", &round_trip(&empty, Some(&full)), |name| {
-        NOT_IN_DOCKER_SERVICES.contains(&name)
+        NOT_IN_DOCKER_SERVICES.contains(&name) && !ISOLATION.contains(&name)
+    });
+    assert_fields("update of an isolated service", &round_trip(&empty, Some(&isolated)), |name| {
+        ISOLATION.contains(&name)
     });
 }
 
