@@ -313,6 +313,15 @@ fn show_pull_progress(printer: &mut Printer, tasks: &[pb::Task]) {
     }
 }
 
+/// Prints why no node can take the task, unless that reason was `shown` last.
+fn show_pending_reason(printer: &mut Printer, tasks: &[pb::Task], shown: &mut String) {
+    let pending = tasks.iter().find(|task| task.is(ObservedState::Pending));
+    if let Some(task) = pending.filter(|task| !task.message.is_empty() && task.message != *shown) {
+        printer.message(&format!("notice: waiting for a node: {}", task.message));
+        shown.clone_from(&task.message);
+    }
+}
+
 /// Watches the service until one of its tasks satisfies `predicate`. Fails over to another manager if necessary.
 async fn wait_for_task(
     invocation: &mut Invocation,
@@ -320,7 +329,7 @@ async fn wait_for_task(
     service: &str,
     predicate: impl Fn(&pb::Task) -> bool,
 ) -> Result<pb::Task, Error> {
-    let mut failures = 0;
+    let (mut failures, mut shown_reason) = (0, String::new());
     loop {
         let request = WatchServiceRequest { service: service.to_owned() };
         let error = match client.watch_service(request).await {
@@ -329,6 +338,11 @@ async fn wait_for_task(
                     Ok(Some(change)) => {
                         failures = 0;
                         show_pull_progress(&mut invocation.printer, &change.tasks);
+                        show_pending_reason(
+                            &mut invocation.printer,
+                            &change.tasks,
+                            &mut shown_reason,
+                        );
                         if let Some(task) = change.tasks.into_iter().find(&predicate) {
                             return Ok(task);
                         }

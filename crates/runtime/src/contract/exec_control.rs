@@ -86,8 +86,12 @@ fn terminal_exec(user: &str, script: &str) -> ExecSpec {
 }
 
 async fn exec_gets_its_own_terminal(bench: Arc<dyn RuntimeFixture>) {
-    let id = start_container(&*bench, running_spec(&*bench, "terminal")).await;
     for user in ["root", "web"] {
+        let mut spec = running_spec(&*bench, &format!("terminal-{user}"));
+        // crun gives the terminal to the container's user, and not to the exec's user.
+        let is_external = !bench.runtime().capabilities().exec_reaper;
+        spec.user = is_external.then(|| user.to_owned());
+        let id = start_container(&*bench, spec).await;
         let probe = "tty; stty size; echo own >$(tty); read a; stty size; ls /proc/self/fd; exit 5";
         let session = bench.runtime().exec(&id, terminal_exec(user, probe)).await.expect("exec");
         let ExecSession { stdin, mut stdout, terminal, exit, .. } = session;

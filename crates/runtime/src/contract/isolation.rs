@@ -91,6 +91,9 @@ async fn read_only_root_rejects_writes(bench: Arc<dyn RuntimeFixture>) {
     let (_, output) = run_container(&*bench, &spec).await;
     assert!(!output.contains("root written"), "{output}");
     assert!(output.contains("tmp written") && output.contains("shm written"), "{output}");
+    let script = "{ echo x > /tmp/file; } 2>/dev/null || echo refused";
+    let spec = ContainerSpec { read_only_root: true, ..shell_spec(&*bench, "ro-tmp", script) };
+    assert_eq!(run_container(&*bench, &spec).await.1, "refused\n");
     let writable = shell_spec(&*bench, "rw", "echo x > /file && echo written; echo y > /bin/new");
     assert_eq!(run_container(&*bench, &writable).await.1, "written\n");
     assert!(!writable.image.layers[0].join("file").exists(), "the image layer is unchanged");
@@ -214,8 +217,10 @@ async fn pids_limit_is_enforced(bench: Arc<dyn RuntimeFixture>) {
 const EXHAUST_MEMORY: &str = "x=aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa; while :; do x=$x$x; done";
 
 fn low_memory_spec(bench: &dyn RuntimeFixture, id: &str, script: &str) -> ContainerSpec {
+    // A sandbox's own kernel counts towards the limit.
+    let bytes = if bench.runtime().capabilities().sandboxes { 64 << 20 } else { 16 << 20 };
     ContainerSpec {
-        limits: ContainerLimits { memory_bytes: Some(16 << 20), ..ContainerLimits::default() },
+        limits: ContainerLimits { memory_bytes: Some(bytes), ..ContainerLimits::default() },
         ..shell_spec(bench, id, script)
     }
 }

@@ -16,8 +16,9 @@ use crate::spec::{ContainerId, ContainerSpec, ImageRoot, Mount, RuntimeOptions};
 /// The ID of the probe's container. Recovery removes a container with this ID.
 pub const CONTAINER_ID: &str = "runtime-probe";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(100);
-/// The directories of the host's shell and its libraries. They replace an image, which the node may not have.
-const HOST_DIRS: [&str; 4] = ["/usr", "/bin", "/lib", "/lib64"];
+/// The directories of the host's shell and its libraries replace an image, which the node may not have. The file is
+/// mounted because every task has such mounts.
+const HOST_PATHS: [&str; 5] = ["/usr", "/bin", "/lib", "/lib64", "/etc/hosts"];
 const EXIT_CODE: u8 = 7;
 
 /// Only one probe may run at a time. The error is a message for the node's operator.
@@ -32,9 +33,9 @@ impl EmbeddedRuntime {
             runtime: Some(command.name.clone()),
             ..RuntimeOptions::default()
         });
-        let host_dirs = HOST_DIRS.into_iter().filter(|dir| Path::new(dir).exists());
-        spec.mounts = host_dirs
-            .map(|dir| Mount::Bind { source: dir.into(), target: dir.into(), ro: true })
+        let host_paths = HOST_PATHS.into_iter().filter(|path| Path::new(path).exists());
+        spec.mounts = host_paths
+            .map(|path| Mount::Bind { source: path.into(), target: path.into(), ro: true })
             .collect();
         let run_exec = async {
             self.start(&spec.id).await?;

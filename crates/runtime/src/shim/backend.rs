@@ -30,7 +30,7 @@ use crate::shim::terminal::ConsoleSocket;
 use crate::shim::user::{RootFs, UserIdentity};
 use crate::shim::youki::{ExecStreams, StdioFds};
 use crate::shim::{
-    OciBackend, checked_binds, helper, preflight, rootfs, userns,
+    OciBackend, checked_binds, helper, preflight, rootfs, sandbox, userns,
     volume::{self, PopulateOptions},
     youki,
 };
@@ -307,6 +307,11 @@ impl ContainerHandle {
             root.create_owned_dir(&path, dir.owner, &mounts).context(&action)?;
         }
         drop(root);
+        if self.backend() == OciBackend::Sandbox {
+            let is_read_only = self.spec.read_only_root;
+            sandbox::keep_image_tmp(root_path, is_read_only, &mut mounts)
+                .context("prepare /tmp")?;
+        }
         let has_custom_dev =
             self.external.is_none() && mount_targets::stage_custom_dev(&mut mounts);
         self.chown_stdio(stdio, identity.uid)?;

@@ -1,18 +1,38 @@
-//! Lists and signals the processes inside a gVisor sandbox. The host's kernel does not know them, so every operation is
-//! a call of runsc.
+//! Handles the differences of a gVisor sandbox. The host's kernel does not know its processes, so listing and signalling
+//! them are calls of runsc.
 
+use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
 
 use super::error::ShimError;
 use crate::process::{MAX_LISTED_PROCESSES, ProcessInfo};
 use crate::shim::external::ExternalContainer;
-use crate::spec::Signal;
+use crate::spec::{Mount, Signal};
 use crate::sys;
 
 /// Maximum number of processes that are killed with an exec. Each costs one call of runsc.
 const MAX_KILLED_PROCESSES: usize = 256;
 const MS_PER_MINUTE: u64 = 60_000;
 const MS_PER_DAY: u64 = 24 * 60 * MS_PER_MINUTE;
+
+/// Mounts the image's `/tmp` on itself. gVisor would otherwise cover it with a tmpfs, which hides its files, counts as
+/// memory, and is writable in a read-only container.
+pub fn keep_image_tmp(root: &Path, is_read_only: bool, mounts: &mut Vec<Mount>) -> io::Result<()> {
+    let (source, target) = (root.join("tmp"), Path::new("/tmp"));
+    if mounts.iter().any(|mount| mount.target() == target) {
+        return Ok(());
+    }
+    if fs::create_dir(&source).is_ok() {
+        fs::set_permissions(&source, fs::Permissions::from_mode(0o1777))?;
+    }
+    // A symlink must not be followed on the host.
+    if fs::symlink_metadata(&source)?.is_dir() {
+        mounts.push(Mount::Bind { source, target: target.into(), ro: is_read_only });
+    }
+    Ok(())
+}
 
 /// Returns the sandbox's processes, with the IDs that they have inside it.
 pub fn list_processes(

@@ -108,8 +108,8 @@ fn bind_options(
         return vec!["bind", "rprivate", "ro"];
     }
     let mut options = vec!["rbind", "rprivate", if ro { "ro" } else { "rw" }];
-    if ro && crate::sys::supports_mount_setattr() {
-        // Make submounts read-only as well.
+    if ro && crate::sys::supports_mount_setattr() && source.is_dir() {
+        // Make submounts read-only as well. A file has none, and crun 1.8 rejects the option for it.
         options.push("rro");
     }
     // A volume may contain device nodes, which must stay unusable when no device rules are enforced.
