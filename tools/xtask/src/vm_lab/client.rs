@@ -66,7 +66,9 @@ impl<'a> HttpClient<'a> {
         read: impl FnOnce(&mut dyn Read) -> io::Result<T>,
     ) -> Result<T> {
         let mut curl = self.command(path);
-        curl.args(["--max-time", STREAM_TIMEOUT]).stdout(Stdio::piped()).stderr(Stdio::piped());
+        curl.args(["--no-buffer", "--max-time", STREAM_TIMEOUT])
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped());
         let mut child = curl.spawn().context("running curl")?;
         let value = read(&mut child.stdout.take().context("curl has no output")?);
         let output = child.wait_with_output().context("waiting for curl")?;
