@@ -163,7 +163,7 @@ fn image_is_pulled_from_a_registry() {
 
 use registry::DockerRegistry;
 
-mod registry {
+pub mod registry {
     //! Runs Debian's `docker-registry` in the lab's client namespace.
 
     use std::path::Path;
@@ -188,7 +188,8 @@ mod registry {
             let program = cluster_test_programs::require("docker-registry");
             let argv = [program, "serve".into(), config.display().to_string()];
             let mut command = cluster.lab().command(ExecTarget::Client, &argv).expect("a command");
-            let child = command.spawn().expect("docker-registry starts");
+            let log = std::fs::File::create(dir.path().join("access.log")).expect("a log");
+            let child = command.stdout(log).spawn().expect("docker-registry starts");
             let registry = Self { child, dir };
             until("the registry responds", SHORT_TIMEOUT, || {
                 cluster.get([10, 77, 0, 2].into(), 5000, "/v2/")
@@ -208,6 +209,12 @@ mod registry {
                 .status();
             assert!(status.expect("tar runs").success());
             crate::bad_input::layout::install(&unpacked, &self.dir.path().join("data"));
+        }
+
+        /// Returns the number of requests whose line in the access log contains the text.
+        pub fn request_count(&self, text: &str) -> usize {
+            let log = std::fs::read_to_string(self.dir.path().join("access.log"));
+            log.expect("the access log").matches(text).count()
         }
 
         pub fn image_reference(&self, name: &str) -> String {

@@ -10,6 +10,7 @@ mod data_dirs;
 mod events;
 mod exec;
 mod failures;
+mod followed_tags;
 mod health;
 mod host_configs;
 mod image_copies;

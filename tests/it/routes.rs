@@ -6,11 +6,14 @@
 mod acme;
 mod bad_releases;
 mod curl;
+mod dns_challenges;
 mod hooks;
 mod load;
 mod pebble;
 mod requests;
 mod rollouts;
+mod sign_on;
+mod sleep;
 mod stacks;
 mod streams;
 mod workers;

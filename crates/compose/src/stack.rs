@@ -13,6 +13,7 @@ mod deployed;
 mod environment;
 mod expose;
 mod field;
+mod follow;
 mod gpus;
 mod health;
 mod jobs;
@@ -40,7 +41,7 @@ use cluster_values::protection::ProtectionChange;
 pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
 
 pub use self::build::{BuildConfig, BuildSecret};
-pub use self::deployed::{COMPOSE_RULES_LABEL, IGNORED_SCHEDULE_LABEL};
+pub use self::deployed::{COMPOSE_RULES_LABEL, IGNORED_ISOLATION_LABEL, IGNORED_SCHEDULE_LABEL};
 use self::field::{YamlField, unknown_key};
 use self::objects::StackObjects;
 pub use self::order::{DEPENDS_ON_LABEL, group_by_stop_order};
@@ -79,6 +80,12 @@ pub struct Stack {
 }
 
 impl Stack {
+    /// Returns whether the file has a Traefik service, which may be deployed or replaced by routes.
+    pub fn has_traefik(&self) -> bool {
+        !self.replaced_proxies.is_empty()
+            || self.services.iter().any(|member| traefik::is_traefik(&member.spec))
+    }
+
     /// Returns whether the file's service with this key is deployed or replaced by routes.
     pub fn has_service(&self, key: &str) -> bool {
         self.services
@@ -215,6 +222,8 @@ pub struct StackContext<'a> {
     pub prunes_services: bool,
     /// False if a manager is known to run a release without writable secrets.
     pub allows_writable_secrets: bool,
+    /// Whether the cluster is known to have a DNS hook for certificates.
+    pub has_dns_hook: bool,
 }
 
 /// Converts the merged tree of the Compose files to a stack.
@@ -300,6 +309,12 @@ fn read_without_services(
         member.dependencies.retain(|dependency| !is_replaced(&dependency.service));
         routes::read(field, &mut member, &mut notices)?;
         jobs::read_schedule(field, &mut member, context.deployed_services, &mut notices)?;
+        follow::read(field, &mut member, context.deployed_services)?;
+        notices.extend(deployed::keep_isolation_ignored(
+            field,
+            &mut member,
+            context.deployed_services,
+        ));
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
         addresses::replace_static_addresses(&address_owners, field, container, &mut notices);
@@ -313,8 +328,13 @@ fn read_without_services(
         members.push(member);
     }
     relations::resolve_references(&services, &selected, &mut members)?;
+    routes::resolve_auth_services(&mut members, |key| {
+        services.get(key).map(|_| objects.scoped_name(key))
+    });
     notices.extend(mounts::shared_bind_notices(&selected));
     jobs::apply_exit_policies(&selected, &mut members, &mut notices);
+    follow::reject_job_dependencies(&services, &members)?;
+    notices.extend(routes::sleeping_dependency_notices(&services, &members));
     notices.extend(shared_volumes::configure_sharing(
         &selected,
         &mut members,

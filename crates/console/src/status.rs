@@ -34,6 +34,9 @@ pub fn of_service(context: &PageContext, service: &Service) -> Status {
         None if service.running == 0 && service.completed > 0 => {
             Status::new(Tone::Good, "Completed")
         }
+        None if cluster_values::scaling::is_asleep(service) => {
+            Status::new(Tone::Plain, "Asleep").with_icon(Icon::Clock)
+        }
         None if service.desired == 0 => Status::new(Tone::Plain, "Stopped").with_icon(Icon::Pause),
         None if !is_fully_ready(service) => Status::new(Tone::Info, "Starting"),
         None => Status::new(Tone::Good, "Ready"),

@@ -41,5 +41,6 @@ pub use registry::credential_helper::CredentialHelper;
 pub use registry::options::{
     InsecureRegistry, RegistryCredentials, RegistryMirror, RegistryOptions,
 };
+pub use registry::repository::{RemoteRepository, ResolvedDigest};
 pub use registry::tls::tls_config_from_pem;
 pub use store::ImageStore;

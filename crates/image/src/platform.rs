@@ -95,7 +95,7 @@ pub(crate) struct ImagePlatform {
 
 impl ImagePlatform {
     /// Returns the architecture and variant under their canonical OCI names.
-    fn normalized(&self) -> (&str, &str) {
+    pub(crate) fn normalized(&self) -> (&str, &str) {
         match (self.architecture.as_str(), self.variant.as_str()) {
             ("x86_64" | "x86-64", variant) => ("amd64", variant),
             ("aarch64", variant) => ("arm64", variant),

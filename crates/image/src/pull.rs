@@ -29,6 +29,7 @@ use crate::platform::Platform;
 use crate::reference::ImageReference;
 use crate::registry::RegistryClient;
 use crate::registry::options::{RegistryCredentials, RegistryOptions};
+use crate::registry::repository::RemoteRepository;
 use crate::store::layers::StagedLayer;
 use crate::store::layout::read_bounded;
 use crate::store::lease::Lease;
@@ -59,9 +60,18 @@ pub(crate) async fn resolve_digest(
     if let Some(digest) = known_digest {
         return Ok(digest);
     }
-    let registry =
+    Ok(open_repository(store, reference, options, auth).await?.resolve().await?.digest)
+}
+
+pub(crate) async fn open_repository(
+    store: &StoreInner,
+    reference: &ImageReference,
+    options: &RegistryOptions,
+    auth: Option<RegistryCredentials>,
+) -> Result<RemoteRepository> {
+    let client =
         RegistryClient::connect(reference, options, auth, &store.pulls.rate_limits).await?;
-    registry.resolve_digest(store.layout.limits.max_document_bytes).await
+    Ok(RemoteRepository { client, max_document_bytes: store.layout.limits.max_document_bytes })
 }
 
 /// The state of one pull. Dropping the future of `run` cancels the pull.

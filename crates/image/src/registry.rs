@@ -25,6 +25,7 @@ mod endpoint;
 mod failure;
 pub mod options;
 pub(crate) mod rate_limit;
+pub mod repository;
 mod resolver;
 mod response;
 pub(crate) mod tls;
@@ -33,6 +34,7 @@ use endpoint::{EndpointAddress, RegistryEndpoint, RegistryRequest};
 use failure::RequestFailure;
 use options::{RegistryCredentials, RegistryOptions, is_loopback, split_host};
 use rate_limit::RateLimits;
+use repository::ResolvedDigest;
 use response::RegistryResponse;
 
 const DOCKER_HUB: &str = "docker.io";
@@ -123,6 +125,16 @@ impl RegistryClient {
         let action = "fetching the manifest";
         let mut response =
             self.send_with_failover(action, &self.manifest_request(Method::GET, digest)).await?;
+        self.read_document(action, "the manifest", &mut response, max_bytes).await
+    }
+
+    async fn read_document(
+        &self,
+        action: &'static str,
+        subject: &str,
+        response: &mut RegistryResponse,
+        max_bytes: u64,
+    ) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         loop {
             let chunk =
@@ -131,7 +143,7 @@ impl RegistryClient {
             bytes.extend_from_slice(&chunk);
             if bytes.len() as u64 > max_bytes {
                 return Err(ImageError::TooLarge {
-                    subject: format!("the manifest of `{}`", self.reference),
+                    subject: format!("{subject} of `{}`", self.reference),
                     limit: max_bytes,
                     unit: "bytes",
                 });
@@ -140,7 +152,7 @@ impl RegistryClient {
     }
 
     /// Returns the digest that the reference currently resolves to.
-    pub(crate) async fn resolve_digest(&self, max_bytes: u64) -> Result<Digest> {
+    pub(crate) async fn resolve_digest(&self, max_bytes: u64) -> Result<ResolvedDigest> {
         let head = self
             .send_with_failover("resolving the name", &self.manifest_request(Method::HEAD, None))
             .await;
@@ -157,8 +169,11 @@ impl RegistryClient {
             Err(error) => return Err(error.clone()),
         };
         match header.and_then(|digest| digest.to_str().ok()?.parse().ok()) {
-            Some(digest) => Ok(digest),
-            None => Ok(Digest::sha256(&self.fetch_manifest(None, max_bytes).await?)),
+            Some(digest) => Ok(ResolvedDigest { digest, used_get: false }),
+            None => {
+                let digest = Digest::sha256(&self.fetch_manifest(None, max_bytes).await?);
+                Ok(ResolvedDigest { digest, used_get: true })
+            }
         }
     }
 

@@ -132,6 +132,16 @@ impl ImageStore {
         pull::resolve_digest(&self.inner, reference, options, auth).await
     }
 
+    /// Connects to the image's registry, for questions that need no pull.
+    pub async fn open_repository(
+        &self,
+        reference: &ImageReference,
+        options: &RegistryOptions,
+        auth: Option<RegistryCredentials>,
+    ) -> Result<crate::RemoteRepository> {
+        pull::open_repository(&self.inner, reference, options, auth).await
+    }
+
     /// Returns the digest and load time if the image with this reference was loaded from an archive.
     #[must_use]
     pub fn loaded_image(&self, reference: &ImageReference) -> Option<LoadedImage> {

@@ -101,6 +101,7 @@ fn parse_stack(application: &Application, root: &YamlNode) -> Result<Stack, Comp
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     };
     stack::read(root, &context)
 }

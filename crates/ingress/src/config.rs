@@ -42,6 +42,23 @@ pub struct ServiceConfig {
     pub stream_drain_ms: u64,
     /// Hex-encoded SHA-256 digest of the service's deploy hook key.
     pub hook_digest: Option<String>,
+    /// The routes with forward authentication. Each replaces the entry of `routes` with its host and path, which is a
+    /// placeholder that refuses all clients. An older proxy would otherwise serve the route without authentication.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub forward_auth_routes: Vec<Route>,
+    /// Whether the service scales to zero. Its requests then wait for a task to start.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub can_sleep: bool,
+}
+
+impl ServiceConfig {
+    /// Returns the routes, without placeholders.
+    pub(crate) fn effective_routes(&self) -> impl Iterator<Item = &Route> {
+        self.routes.iter().map(|route| {
+            let is_same = |other: &&Route| (&other.host, &other.path) == (&route.host, &route.path);
+            self.forward_auth_routes.iter().find(is_same).unwrap_or(route)
+        })
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,6 +97,22 @@ pub struct Route {
     /// Request headers to set, by lower-case name. An empty value removes the header.
     pub request_headers: BTreeMap<String, String>,
     pub response_headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_auth: Option<ForwardAuth>,
+}
+
+/// The service that authorizes each request of a route.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ForwardAuth {
+    /// The service's name.
+    pub service: String,
+    /// The port of one of that service's routes. 0 means the port that all its routes have.
+    pub port: u16,
+    /// The path and query of the authentication request.
+    pub path: String,
+    /// The lower-case names of the headers that are copied from a successful response to the request.
+    pub headers: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

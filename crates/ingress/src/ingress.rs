@@ -1,6 +1,6 @@
 //! The proxy's public interface: configuration, listeners and graceful shutdown.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -65,6 +65,7 @@ impl Ingress {
             tls: tls::TlsSettings::default(),
             authenticator: BasicAuthenticator::default(),
             queue_permits: Arc::new(Semaphore::new(limits.max_queued_requests)),
+            wake_requested: Notify::new(),
             compressor_permits: Arc::new(Semaphore::new(reply::MAX_COMPRESSORS)),
             upload_budget: Arc::new(memory::UploadBudget::new(options.memory.as_ref())),
             unrouted_counters: StatusCounters::default(),
@@ -130,6 +131,17 @@ impl Ingress {
     /// not. Services without requests are omitted.
     pub fn in_flight_requests(&self) -> BTreeMap<String, u32> {
         self.0.table().in_flight_requests()
+    }
+
+    /// Returns the IDs of the services that can sleep and have had a request, WebSocket or event stream since the last
+    /// call. Requests that the proxy answers itself do not count.
+    pub fn take_active_services(&self) -> BTreeSet<String> {
+        self.0.table().take_active_services()
+    }
+
+    /// Completes when a request has begun to wait for a sleeping service.
+    pub async fn wake_requested(&self) {
+        self.0.wake_requested.notified().await;
     }
 
     /// Returns the counts of finished requests for each current route, in a stable order. Routes without requests are

@@ -27,7 +27,8 @@ mod tls;
 
 pub use backends::{ByteStream, DeployHookRequest, DeployHookResponse, ProxyBackends};
 pub use config::{
-    BackendProtocol, Certificate, ProxyConfig, Route, ServiceConfig, TaskConfig, TlsMode,
+    BackendProtocol, Certificate, ForwardAuth, ProxyConfig, Route, ServiceConfig, TaskConfig,
+    TlsMode,
 };
 pub use counters::RouteRequests;
 pub use ingress::{Ingress, ProxyOptions, Scheme};

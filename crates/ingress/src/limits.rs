@@ -31,6 +31,10 @@ pub struct ProxyLimits {
     pub connect_timeout: Duration,
     /// Maximum time that a request waits for an available task.
     pub queue_timeout: Duration,
+    /// Replaces `queue_timeout` while a service that can sleep has no task.
+    pub wake_timeout: Duration,
+    /// Timeout for the head and for the body of an authentication service's response.
+    pub auth_timeout: Duration,
     /// Requests are queued only for a service that had a ready task within this period.
     pub recent_task_window: Duration,
     /// Queue capacity across all services. One service gets at most half of the capacity that other services leave
@@ -53,6 +57,8 @@ impl Default for ProxyLimits {
             tunnel_idle_timeout: Duration::from_secs(3600),
             connect_timeout: Duration::from_secs(2),
             queue_timeout: Duration::from_secs(10),
+            wake_timeout: Duration::from_secs(60),
+            auth_timeout: Duration::from_secs(10),
             recent_task_window: Duration::from_secs(60),
             max_queued_requests: 2000,
             continue_timeout: Duration::from_millis(250),

@@ -24,7 +24,7 @@ pub use self::task_body::TaskBody;
 #[error("the response broke off: {0}")]
 pub struct AbortReason(&'static str);
 
-type FramePoll = Poll<Option<Result<Frame<Bytes>, AbortReason>>>;
+pub type FramePoll = Poll<Option<Result<Frame<Bytes>, AbortReason>>>;
 
 pub struct ResponseBody {
     source: BodySource,

@@ -3,6 +3,7 @@
 pub mod auth;
 mod body;
 mod forward;
+mod forward_auth;
 pub mod framing;
 pub mod header_case;
 pub mod headers;
@@ -17,6 +18,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, Version, header};
 
 use self::auth::AuthOutcome;
 pub use self::body::RequestBody;
+use self::forward_auth::{AuthRequest, VerifiedHeaders};
 use self::headers::ClientInfo;
 use self::path::RequestPath;
 use crate::client::ClientConnection;
@@ -35,6 +37,7 @@ struct AdmittedRequest {
     /// The host and port exactly as the client sent them.
     authority: HeaderValue,
     port: Option<u16>,
+    verified_headers: VerifiedHeaders,
 }
 
 /// Handles one request. The request counts as active on its connection from this call, not from the first poll.
@@ -143,8 +146,14 @@ async fn admit(
         record.is_paused = true;
         return Err(LocalReply::paused(message));
     }
+    let mut verified_headers = VerifiedHeaders::new();
     for guarded_route in routes_with_access_rules(routes, &path) {
         authorize(client, guarded_route, head, client_info, &host.name).await?;
+        if let Some(auth) = &guarded_route.forward_auth {
+            let request = AuthRequest { head, client_info, host: &host.name, port: host.port };
+            verified_headers
+                .extend(Box::pin(forward_auth::check(&table, auth, request, record)).await?);
+        }
     }
     if let Some(target) = &route.redirect {
         let is_https = has_certificate(target)
@@ -157,7 +166,7 @@ async fn admit(
         return Err(LocalReply::too_large(limit));
     }
     let port = host.port;
-    Ok(AdmittedRequest { entry: entry.clone(), client_info, authority, port })
+    Ok(AdmittedRequest { entry: entry.clone(), client_info, authority, port, verified_headers })
 }
 
 /// Rejects requests that hyper accepts but that the proxy and a task could interpret differently.
@@ -210,14 +219,16 @@ fn authority(head: &Parts) -> Result<HeaderValue, LocalReply> {
     }
 }
 
-/// Returns the routes whose `allow` and `auth` rules apply: the route that the path matches literally, and each longer
+/// Returns the routes whose access rules apply: the route that the path matches literally, and each longer
 /// route that an application could resolve the path to. For example, the rules of `/admin` also protect `//admin` and
 /// `/Admin;x`, regardless of which route serves them.
 fn routes_with_access_rules<'a>(
     routes: &'a [Arc<RouteEntry>],
     path: &RequestPath<'_>,
 ) -> Vec<&'a Route> {
-    let is_guarded = |route: &Route| !route.auth.is_empty() || !route.allow.is_empty();
+    let is_guarded = |route: &Route| {
+        !route.auth.is_empty() || !route.allow.is_empty() || route.forward_auth.is_some()
+    };
     if !routes.iter().any(|entry| is_guarded(&entry.route)) {
         return Vec::new();
     }
@@ -241,12 +252,15 @@ async fn authorize(
     if !is_allowed(route, client_info) {
         return Err(LocalReply::address_forbidden(client_info.address));
     }
-    if route.auth.is_empty() {
+    if route.auth.is_empty() && route.forward_auth.is_none() {
         return Ok(());
     }
     if route.tls == TlsMode::Required && !client_info.is_secure {
         // Never prompt for a password over plain HTTP.
         return Err(LocalReply::redirect(true, host, head.uri.path(), head.uri.query()));
+    }
+    if route.auth.is_empty() {
+        return Ok(());
     }
     match Box::pin(client.shared.authenticator.check(&route.auth, &head.headers)).await {
         AuthOutcome::Accepted => Ok(()),

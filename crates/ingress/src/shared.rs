@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -26,6 +26,8 @@ pub struct Shared {
     pub authenticator: BasicAuthenticator,
     /// One permit for each request that waits for a task.
     pub queue_permits: Arc<Semaphore>,
+    /// Notified when the first request begins to wait for a sleeping service.
+    pub wake_requested: Notify,
     pub compressor_permits: Arc<Semaphore>,
     pub upload_budget: Arc<memory::UploadBudget>,
     /// Counts the requests that matched no route.

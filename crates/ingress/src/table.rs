@@ -3,7 +3,7 @@
 //! A table is immutable. The table for the next configuration reuses the unchanged parts, so a change of tasks costs
 //! only one comparison per service and certificate.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -14,13 +14,15 @@ use crate::counters::StatusCounters;
 use crate::request::path;
 use crate::task::LoadBalancer;
 use crate::tls::ServerIdentity;
-use crate::{Certificate, ProxyConfig, Route, ServiceConfig};
+use crate::{Certificate, ForwardAuth, ProxyConfig, Route, ServiceConfig};
 
 #[derive(Default)]
 pub struct RoutingTable {
     services: HashMap<String, ServiceEntry>,
     /// The routes of each host, longest path first.
     routes: Arc<HostMap<Vec<Arc<RouteEntry>>>>,
+    /// The routes of each service, by the service's name.
+    routes_by_service: Arc<HashMap<String, Arc<[Arc<RouteEntry>]>>>,
     identities: Arc<HostMap<Arc<ServerIdentity>>>,
     /// The fallback certificate for clients that send no server name (SNI): a certificate for an IP address.
     no_sni_identity: Option<Arc<ServerIdentity>>,
@@ -42,6 +44,8 @@ pub struct RouteEntry {
     pub prefix: path::PathPrefix,
     pub request_headers: Vec<HeaderRule>,
     pub response_headers: Vec<HeaderRule>,
+    /// The headers that forward authentication sets on any route of the service.
+    pub identity_headers: Arc<BTreeSet<String>>,
 }
 
 /// A header that a route sets. A value of `None` removes the header.
@@ -66,7 +70,8 @@ impl RoutingTable {
                     service_entry.clone()
                 }
                 Some((service_entry, old_service))
-                    if old_service.routes == service.routes && old_service.name == service.name =>
+                    if old_service.effective_routes().eq(service.effective_routes())
+                        && old_service.name == service.name =>
                 {
                     service_entry.balancer.update_tasks(service);
                     service_entry.clone()
@@ -78,8 +83,14 @@ impl RoutingTable {
             };
             services.insert(id.clone(), service_entry);
         }
-        let routes =
-            if has_same_routes { self.routes.clone() } else { index_routes(&config, &services) };
+        let (routes, routes_by_service) = if has_same_routes {
+            (self.routes.clone(), self.routes_by_service.clone())
+        } else {
+            let by_name = config.services.iter().filter_map(|(id, service)| {
+                Some((service.name.clone(), services.get(id)?.entries.clone()))
+            });
+            (index_routes(&config, &services), Arc::new(by_name.collect()))
+        };
         let (identities, no_sni_identity) = if config.certificates == self.config.certificates {
             (self.identities.clone(), self.no_sni_identity.clone())
         } else {
@@ -88,7 +99,7 @@ impl RoutingTable {
             let no_sni_identity = ip_host.and_then(|host| identities.find(host).cloned());
             (identities, no_sni_identity)
         };
-        Self { services, routes, identities, no_sni_identity, config }
+        Self { services, routes, routes_by_service, identities, no_sni_identity, config }
     }
 
     pub fn close_removed_services(&self, new_table: &Self) {
@@ -105,6 +116,26 @@ impl RoutingTable {
             .iter()
             .map(|(id, service_entry)| (id, service_entry.balancer.in_flight()));
         counts.filter(|(_, count)| *count > 0).map(|(id, count)| (id.clone(), count)).collect()
+    }
+
+    /// Returns the IDs of the services that can sleep and have been used since the last call.
+    pub fn take_active_services(&self) -> BTreeSet<String> {
+        let active = self
+            .services
+            .iter()
+            .filter(|(_, service_entry)| service_entry.balancer.take_activity());
+        active.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Returns the route through which the authentication service is reached. An ambiguous port yields none, because a
+    /// port that serves something else could respond with 200 to every request.
+    pub fn auth_route(&self, auth: &ForwardAuth) -> Option<&Arc<RouteEntry>> {
+        let entries = self.routes_by_service.get(&auth.service)?.iter();
+        let mut candidates = entries.filter(|entry| {
+            entry.route.redirect.is_none() && (auth.port == 0 || entry.route.port == auth.port)
+        });
+        let first = candidates.next()?;
+        candidates.all(|other| other.route.port == first.route.port).then_some(first)
     }
 
     /// Returns all routes, ordered by service ID.
@@ -182,6 +213,9 @@ impl ServiceEntry {
             .map(|old| ((&old.route.host, &old.route.path), old.status_counters.clone()))
             .collect();
         balancer.update_tasks(service);
+        let auths = service.effective_routes().filter_map(|route| route.forward_auth.as_ref());
+        let identity_headers: Arc<BTreeSet<_>> =
+            Arc::new(auths.flat_map(|auth| auth.headers.clone()).collect());
         let entry = |route: &Route| {
             Arc::new(RouteEntry {
                 route: route.clone(),
@@ -194,9 +228,10 @@ impl ServiceEntry {
                 prefix: path::PathPrefix::new(&route.path),
                 request_headers: parse_header_rules(route, &route.request_headers),
                 response_headers: parse_header_rules(route, &route.response_headers),
+                identity_headers: identity_headers.clone(),
             })
         };
-        let entries = service.routes.iter().map(entry).collect();
+        let entries = service.effective_routes().map(entry).collect();
         Self { balancer, entries }
     }
 }

@@ -6,7 +6,8 @@
 //!   retried once. A failure on a reused idle connection does not consume that retry.
 //! - If the task rejects `Expect` with 417 before it has received the body, the request is retried once without that
 //!   header.
-//! - If no untried task remains, the request is queued, provided that the service had a ready task recently.
+//! - If no untried task remains, the request is queued, provided that the service can sleep or had a ready task
+//!   recently.
 
 mod balancer;
 mod expectation;
@@ -133,7 +134,7 @@ pub async fn send(
         // Yield so that the runtime notices idle connections that the task has just closed.
         tokio::task::yield_now().await;
     }
-    let mut selection = TaskSelection::new(record.started_at + shared.limits.queue_timeout);
+    let mut selection = TaskSelection::new(record.started_at, shared.limits.queue_timeout);
     let mut has_retried = false;
     loop {
         let Some(lease) = entry.balancer.pick(&outgoing.sticky_cookies, &selection.failed_tasks)
@@ -261,6 +262,7 @@ async fn send_attempt(
 
 /// The state of one request's search for a task that accepts it.
 struct TaskSelection {
+    started_at: Instant,
     deadline: Instant,
     /// The tasks that have failed since the last back-off.
     failed_tasks: Vec<Arc<TaskEndpoint>>,
@@ -271,9 +273,10 @@ struct TaskSelection {
 }
 
 impl TaskSelection {
-    fn new(deadline: Instant) -> Self {
+    fn new(started_at: Instant, queue_timeout: Duration) -> Self {
         Self {
-            deadline,
+            started_at,
+            deadline: started_at + queue_timeout,
             failed_tasks: Vec::new(),
             may_use_pool: true,
             backoff: INITIAL_BACKOFF,
@@ -325,13 +328,23 @@ impl TaskSelection {
     async fn wait(&mut self, shared: &Shared, entry: &RouteEntry) -> Result<(), LocalReply> {
         let balancer = &entry.balancer;
         let unavailable = || match balancer.task_count() {
+            0 if balancer.can_sleep() => LocalReply::waking(&entry.service_name),
             0 => LocalReply::no_ready_task(&entry.service_name),
             _ => LocalReply::no_reachable_task(&entry.service_name),
         };
         let changed = balancer.tasks_changed.notified();
         let now = Instant::now();
-        if now >= self.deadline || !balancer.had_task_within(shared.limits.recent_task_window) {
+        let needs_waking = balancer.can_sleep() && balancer.task_count() == 0;
+        if needs_waking {
+            self.deadline = self.deadline.max(self.started_at + shared.limits.wake_timeout);
+        }
+        let expects_task =
+            needs_waking || balancer.had_task_within(shared.limits.recent_task_window);
+        if now >= self.deadline || !expects_task {
             return Err(unavailable());
+        }
+        if needs_waking && balancer.queued_count() == 0 {
+            shared.wake_requested.notify_one();
         }
         if self.queue_permit.is_none() {
             self.queue_permit =

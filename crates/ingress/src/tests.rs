@@ -4,6 +4,7 @@ mod access_control;
 mod bursts;
 mod counters;
 mod fixture;
+mod forward_auth;
 mod http1;
 mod http2;
 mod interim;
@@ -16,6 +17,7 @@ mod retries;
 mod reuse;
 mod rollouts;
 mod routing;
+mod sleep;
 mod software;
 mod transforms;
 

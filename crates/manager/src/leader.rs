@@ -9,6 +9,7 @@ pub mod alerts;
 mod ca_rotation;
 mod endpoint_acks;
 mod events;
+mod follow;
 mod https;
 mod image_copies;
 mod liveness;
@@ -106,6 +107,7 @@ fn start_role(
         spawn_loop(&role, "liveness", context, move |context| liveness::run(context, leases_start));
         spawn_loop(&role, "managers", context, replace::run);
         spawn_loop(&role, "version", context, version::run);
+        spawn_loop(&role, "followed tags", context, follow::run);
         spawn_loop(&role, "image copies", context, image_copies::run);
         spawn_loop(&role, "networks", context, networks::run);
         spawn_loop(&role, "repository keys", context, repository_keys::run);

@@ -38,7 +38,7 @@ mod space;
 
 use cluster_model::State;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
-use cluster_planner::acme;
+use cluster_planner::{acme, follow};
 use cluster_wire::{ApiError, Code, warnings};
 
 use self::observations::WarningInputs;
@@ -75,6 +75,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
             .flat_map(|node| nodes::worker_warnings(state, node, measurements.usage.get(&node.id))),
     );
     active.extend(replicas::warnings(state));
+    active.extend(follow::warnings(state, now.wall_ms));
     active.extend(routes::warnings(state));
     active.extend(proposals::warnings(state, now.ms));
     active.extend(acme::typed_warnings(state, now.wall_ms));

@@ -9,9 +9,12 @@ mod settings;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId};
+use crate::is_default;
 
-pub use route::{Route, RouteProtocol, RouteTls};
-pub use settings::{AcmeBinding, AcmeSettings, IngressSettings, IngressSettingsChange};
+pub use route::{ForwardAuth, Route, RouteProtocol, RouteTls};
+pub use settings::{
+    AcmeBinding, AcmeDnsSettings, AcmeSettings, IngressSettings, IngressSettingsChange,
+};
 
 /// The ports that every worker opens once the cluster has a route.
 pub const PORTS: [u16; 2] = [80, 443];
@@ -19,6 +22,7 @@ pub const PORTS: [u16; 2] = [80, 443];
 pub const CONSOLE_ID: ServiceId = ServiceId(u64::MAX - 1);
 /// Maximum number of routes in a cluster.
 pub const MAX_ROUTES: usize = 20_000;
+pub const DEFAULT_SLEEP_AFTER_MS: u64 = 15 * 60_000;
 
 /// The routes and the autoscaling policy that a user specifies for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,15 +32,51 @@ pub struct RoutingSpec {
     pub scaling: Option<AutoscalePolicy>,
 }
 
+impl RoutingSpec {
+    /// Whether release 0.3.0 would refuse or ignore a setting.
+    pub(crate) fn needs_0_4(&self) -> bool {
+        self.routes.iter().any(|route| route.forward_auth.is_some() || route.dns_challenge)
+            || self.scaling.is_some_and(AutoscalePolicy::can_sleep)
+    }
+
+    /// Copies the settings that a client of 0.3.0 drops from `stored`. Otherwise such a client would remove the
+    /// authentication of all routes by changing one of them.
+    pub fn keep_omitted_settings(&mut self, stored: &Self) {
+        for route in &mut self.routes {
+            let is_same = |old: &&Route| (&old.host, &old.path) == (&route.host, &route.path);
+            let Some(old) = stored.routes.iter().find(is_same) else { continue };
+            route.forward_auth = route.forward_auth.take().or_else(|| old.forward_auth.clone());
+            route.dns_challenge |= old.dns_challenge && route.tls == RouteTls::Auto;
+        }
+        if let (Some(scaling), Some(old)) = (&mut self.scaling, stored.scaling)
+            && scaling.can_sleep()
+            && scaling.sleep_after_ms == 0
+        {
+            scaling.sleep_after_ms = old.sleep_after_ms;
+        }
+    }
+}
+
 /// Scales a service's replicas with its number of in-flight requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AutoscalePolicy {
     pub min_replicas: u32,
     pub max_replicas: u32,
     pub requests_per_replica: u32,
+    /// The idle time after which the service scales to zero. 0 means the default.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sleep_after_ms: u64,
 }
 
 impl AutoscalePolicy {
+    pub fn can_sleep(self) -> bool {
+        self.min_replicas == 0
+    }
+
+    pub fn idle_timeout_ms(self) -> u64 {
+        if self.sleep_after_ms == 0 { DEFAULT_SLEEP_AFTER_MS } else { self.sleep_after_ms }
+    }
+
     pub fn clamp_replicas(self, replicas: u32) -> u32 {
         replicas.min(self.max_replicas).max(self.min_replicas)
     }

@@ -17,6 +17,7 @@ pub mod deploy_record;
 pub mod endpoint;
 pub mod event;
 pub mod fit;
+pub mod follow;
 pub mod format;
 pub mod id;
 pub mod ingress;

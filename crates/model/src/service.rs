@@ -120,6 +120,15 @@ impl Service {
         self.routed.as_ref()?.routing.scaling
     }
 
+    pub fn can_sleep(&self) -> bool {
+        self.scaling().is_some_and(AutoscalePolicy::can_sleep)
+    }
+
+    /// Whether the service has scaled to zero, and starts a task for the next request.
+    pub fn is_asleep(&self) -> bool {
+        self.can_sleep() && self.replicas() == 0
+    }
+
     /// Returns the effective number of replicas. This is the spec's number, unless the service is autoscaled by
     /// requests.
     pub fn replicas(&self) -> u32 {

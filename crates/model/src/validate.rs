@@ -7,6 +7,7 @@
 
 mod admission;
 mod container;
+mod follow;
 mod health;
 mod ingress;
 mod isolation;

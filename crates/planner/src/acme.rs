@@ -4,6 +4,9 @@
 //! worked before, and a leader that cannot reach the cluster's public address must not let the certificate expire. All
 //! timestamps are wall-clock times.
 //!
+//! A name that is validated through DNS is ordered at once. If its order then needs a TXT record from a user, the DNS
+//! check waits for that record.
+//!
 //! *Guarantees*: at most [`MAX_CONCURRENT_ORDERS`] orders run at once; DNS checks and renewal queries to the CA are
 //! rate-limited regardless of the number of names; losing the [`AcmeJobTracker`], as on failover, only causes checks
 //! and queries to be repeated.
@@ -61,10 +64,20 @@ pub fn serving_nodes(state: &State) -> impl Iterator<Item = &Node> {
     })
 }
 
+/// Returns the value of the `dns-persist-01` record that a host's order waits for. The record names the ACME account, so
+/// it is obsolete once another account or the DNS hook is used.
+pub fn missing_txt_record<'a>(state: &'a State, host: &str) -> Option<&'a str> {
+    let (issuance, acme) = (state.certificates().issuance(host)?, &state.ingress_settings().acme);
+    let record = issuance.dns.as_ref()?.missing_record.as_deref()?;
+    let account = state.certificates().account(acme.directory_url())?;
+    let is_current = issuance.order.as_ref()?.account_url == account.url;
+    (is_current && state.uses_dns_challenge(host) && !acme.dns.has_hook()).then_some(record)
+}
+
 /// Returns the compromised certificates that no route serves any more.
 pub fn due_revocations(state: &State) -> impl Iterator<Item = &PendingRevocation> {
     let is_served = |revocation: &PendingRevocation| {
-        let served = state.certificates().served_certificate(&revocation.host);
+        let served = state.served_certificate(&revocation.host);
         served.is_some_and(|(_, certificate)| certificate.chain_pem == revocation.chain_pem)
             && state.routes_of_host(&revocation.host).any(|(route, _)| route.is_https())
     };
@@ -136,7 +149,7 @@ impl<'a> AcmePass<'a> {
         let is_due =
             self.is_due_or_wake(renewal::renew_at_ms(self.state, host, issuer, self.now_ms));
         match issuer {
-            CertificateIssuer::NotNeeded => {}
+            CertificateIssuer::NotNeeded | CertificateIssuer::Wildcard => {}
             CertificateIssuer::Internal if is_due => {
                 self.plan.internal_ca_hosts.push(host.to_owned())
             }
@@ -166,8 +179,12 @@ impl<'a> AcmePass<'a> {
         let rank = match () {
             () if has_challenge => (0, 0),
             () if issuance.is_forced => (1, 0),
+            () if missing_txt_record(self.state, host).is_some() => {
+                return self.queue_dns_check(host, issuance);
+            }
             () if issuance.order.is_some() => (2, 0),
             () if is_renewal => (3, expiry_ms.unwrap_or(0)),
+            () if self.state.uses_dns_challenge(host) => (4, 0),
             () if self.tracker.points_to_cluster(host, self.now_ms) => (4, 0),
             () => return self.queue_dns_check(host, issuance),
         };
@@ -214,8 +231,8 @@ impl<'a> AcmePass<'a> {
         let mut retained = Vec::new();
         for (host, issuance) in state.certificates().issuances() {
             let route = state.routes_of_host(host).next();
-            if route.is_some_and(|(route, _)| issuer(state, route) != CertificateIssuer::NotNeeded)
-            {
+            let unused = [CertificateIssuer::NotNeeded, CertificateIssuer::Wildcard];
+            if route.is_some_and(|(route, _)| !unused.contains(&issuer(state, route))) {
                 continue;
             }
             let issued = issuance

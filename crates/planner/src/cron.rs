@@ -23,9 +23,8 @@ use cluster_model::{JobOutcome, JobRun, PlanStep, Service};
 use crate::PlanNote;
 use crate::slots::{ServicePlanInput, StageSteps};
 
+pub(crate) use schedule::CronCalendar;
 pub use schedule::{next_after, validate};
-
-use schedule::CronCalendar;
 
 /// If the last launch is further in the future than this, its time came from a wrong clock. Smaller offsets are normal
 /// clock skew between managers.

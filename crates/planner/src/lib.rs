@@ -19,6 +19,7 @@ mod draft;
 mod drain;
 pub mod events;
 pub mod explain;
+pub mod follow;
 pub mod forecast;
 mod global;
 mod ids;

@@ -161,7 +161,8 @@ fn slots_status(
             let is_eligible = |node: &&Node| node.accepts_tasks() && placement.allows_node(node);
             state.nodes().filter(is_eligible).all(|node| met_nodes.contains(&node.id))
         }
-        _ => met >= service.replicas(),
+        // The autoscaler wakes a sleeping dependency.
+        _ => met >= service.replicas() && !service.is_asleep(),
     };
     if is_met { DependencyStatus::Met } else { DependencyStatus::Pending }
 }

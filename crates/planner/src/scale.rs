@@ -3,11 +3,17 @@
 //! A service keeps the peak number of replicas that it needed in the last five minutes. Only the leader holds that
 //! history, and initializes it with the current replicas, so a new leader does not scale down in its first five
 //! minutes.
+//!
+//! A service with a minimum of 0 also *sleeps*: it scales to zero once it has been idle for long enough, and to one
+//! replica at the next request.
 
+mod sleep;
+
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster_model::ingress::IngressChange;
-use cluster_model::{Service, ServiceId, State, Task};
+use cluster_model::{ClusterVersion, NodeState, Service, ServiceId, State, Task};
 
 /// Duration for which a peak in demand prevents scaling down.
 pub const STABILIZATION_WINDOW_MS: u64 = 5 * 60_000;
@@ -28,11 +34,13 @@ struct DemandHistory {
     /// The last observed number of replicas. `since_ms` is the time at which it changed.
     replicas: u32,
     since_ms: u64,
+    /// The time since which the service could have slept, or `None` while it is in use.
+    idle_since_ms: Option<u64>,
 }
 
 impl RequestAutoscaler {
     /// Returns the scaling changes that are due. `uptime_ms` must be monotonic; `at_ms` is only the timestamp of the
-    /// changes.
+    /// changes. A service has an entry in `requests` while it is in use, even if its count is 0.
     pub fn plan(
         &mut self,
         state: &State,
@@ -42,12 +50,33 @@ impl RequestAutoscaler {
     ) -> Vec<IngressChange> {
         let mut previous = std::mem::take(&mut self.services);
         let mut changes = Vec::new();
+        // An older worker reports neither short requests nor streams, and does not hold requests for a sleeping service.
+        let has_older_ingress = LazyCell::new(|| {
+            let mut serving = state
+                .nodes()
+                .filter(|node| node.state == NodeState::Ready && state.serves_routes(node));
+            serving.any(|node| !node.supports(ClusterVersion::V0_4))
+        });
         for service in state.routed_services() {
+            let is_requested = requests.contains_key(&service.id);
             let requests = requests.get(&service.id).copied().unwrap_or(0);
             let Some(needed) = needed_replicas(state, service, requests) else { continue };
             let mut history = previous.remove(&service.id).unwrap_or_default();
             let from = service.replicas();
-            let to = history.next_replicas(from, needed, uptime_ms);
+            let mut to = history.next_replicas(from, needed, uptime_ms);
+            if let Some(policy) = service.scaling().filter(|policy| policy.can_sleep()) {
+                let is_in_use = is_requested
+                    || *has_older_ingress
+                    || sleep::must_be_awake(state, service, at_ms);
+                if is_in_use {
+                    history.idle_since_ms = None;
+                } else {
+                    let idle_ms = uptime_ms - *history.idle_since_ms.get_or_insert(uptime_ms);
+                    if from == 0 || idle_ms >= policy.idle_timeout_ms() {
+                        to = 0;
+                    }
+                }
+            }
             if to != from {
                 changes.push(IngressChange::Scale {
                     service: service.id,
@@ -63,13 +92,15 @@ impl RequestAutoscaler {
     }
 }
 
-/// Returns the number of replicas that the requests need, or `None` if the service does not autoscale.
+/// Returns the number of replicas that the requests need while the service is awake, or `None` if the service does not autoscale.
 fn needed_replicas(state: &State, service: &Service, requests: u32) -> Option<u32> {
     let scaling = service.scaling()?;
     let needed = scaling.clamp_replicas(requests.div_ceil(scaling.requests_per_replica.max(1)));
     // If requests pile up because no task is serving, more replicas would not help.
     let none_serving = || !state.tasks_of_service(service.id).any(Task::is_serving);
-    Some(if needed > service.replicas() && none_serving() { service.replicas() } else { needed })
+    let needed =
+        if needed > service.replicas() && none_serving() { service.replicas() } else { needed };
+    Some(needed.max(1))
 }
 
 impl DemandHistory {

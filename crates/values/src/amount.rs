@@ -66,9 +66,13 @@ pub enum ReplicaSetting {
 }
 
 impl ReplicaSetting {
-    pub fn minimum(self) -> u32 {
-        let (Self::Count(minimum) | Self::Range(minimum, _)) = self;
-        minimum
+    /// Returns the number of replicas that the service starts with. A service that can sleep starts awake, so that its
+    /// deploy shows whether it works.
+    pub fn initial_count(self) -> u32 {
+        match self {
+            Self::Count(count) => count,
+            Self::Range(minimum, _) => minimum.max(1),
+        }
     }
 }
 
@@ -79,10 +83,7 @@ pub fn replicas_or_range(text: &str) -> Result<ReplicaSetting, String> {
         parse_digits::<u32>(min).zip(parse_digits::<u32>(max))
     };
     match (bounds(".."), bounds("-").or(bounds(":"))) {
-        (Some((0, _)), _) => {
-            Err("a range begins at 1 or more: without a task nothing answers".into())
-        }
-        (Some((min, max)), _) if min <= max => Ok(ReplicaSetting::Range(min, max)),
+        (Some((min, max)), _) if min <= max && max > 0 => Ok(ReplicaSetting::Range(min, max)),
         (None, Some((min, max))) => Err(format!("a range has two dots; write {min}..{max}")),
         _ if text.contains("..") => {
             Err(format!("`{}` is not a range of replicas; write for example 2..10", excerpt(text)))

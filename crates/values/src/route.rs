@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use cluster_model::validate;
-use cluster_pb::types::v1::Route;
 use cluster_pb::types::v1::route::{Protocol, Tls};
+use cluster_pb::types::v1::{ForwardAuth, Route};
 use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb};
 
 use super::{amount, duration, excerpt, parse_digits};
 
-const ROUTE_KEYS: [&str; 13] = [
+const ROUTE_KEYS: [&str; 15] = [
     "port",
     "strip",
     "redirect",
@@ -20,12 +20,15 @@ const ROUTE_KEYS: [&str; 13] = [
     "max-body",
     "sticky",
     "auth",
+    "forward-auth",
+    "auth-header",
     "allow",
     "compress",
     "request-header",
     "response-header",
 ];
-const REPEATABLE_KEYS: [&str; 4] = ["auth", "allow", "request-header", "response-header"];
+const REPEATABLE_KEYS: [&str; 5] =
+    ["auth", "auth-header", "allow", "request-header", "response-header"];
 
 pub fn route(text: &str) -> Result<Route, String> {
     let fields = split_fields(text)?;
@@ -45,6 +48,11 @@ pub fn route(text: &str) -> Result<Route, String> {
         }
         seen_keys.push(key);
         set_option(&mut route, key, value)?;
+    }
+    if route.forward_auth.as_ref().is_some_and(|auth| auth.service.is_empty()) {
+        return Err(
+            "`auth-header` needs `forward-auth=SERVICE/PATH`, whose response has the header".into(),
+        );
     }
     check(&route)?;
     Ok(route)
@@ -113,6 +121,7 @@ pub fn format_route(route: &Route) -> String {
         flag("strip", route.strip),
         (!route.redirect.is_empty()).then(|| format!("redirect={}", route.redirect)),
         flag("tls=internal", route.tls() == Tls::Internal),
+        flag("tls=dns", route.dns_challenge),
         flag("tls=off", route.tls() == Tls::Off),
         flag("protocol=h2c", route.protocol() == Protocol::H2c),
         format_number("timeout", route.timeout_ms, |ms| {
@@ -126,6 +135,10 @@ pub fn format_route(route: &Route) -> String {
     ];
     let mut fields: Vec<String> = single_valued.into_iter().flatten().collect();
     fields.extend(route.auth.iter().map(|login| format!("auth={login}")));
+    if let Some(auth) = &route.forward_auth {
+        fields.push(format!("forward-auth={}", format_auth_address(auth)));
+        fields.extend(auth.headers.iter().map(|name| format!("auth-header={name}")));
+    }
     fields.extend(route.allow.iter().map(|range| format!("allow={range}")));
     for (key, headers) in
         [("request-header", &route.request_headers), ("response-header", &route.response_headers)]
@@ -140,6 +153,31 @@ pub fn format_route(route: &Route) -> String {
         }
     };
     fields.into_iter().map(quoted).collect::<Vec<_>>().join(",")
+}
+
+/// Parses `SERVICE[:PORT][/PATH]`, the address of an authentication service.
+pub fn auth_address(text: &str) -> Result<ForwardAuth, String> {
+    const EXAMPLE: &str =
+        "write a service of the cluster and a path, such as authelia:9091/api/authz/forward-auth";
+    let (authority, path) = text.split_at(text.find(['/', '?']).unwrap_or(text.len()));
+    let (service, port) = match authority.split_once(':') {
+        Some((service, port)) => {
+            (service, parse_digits::<u16>(port).filter(|port| *port > 0).ok_or(EXAMPLE)?)
+        }
+        None => (authority, 0),
+    };
+    if service.is_empty() {
+        return Err(EXAMPLE.to_owned());
+    }
+    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+    Ok(ForwardAuth { service: service.to_owned(), port: port.into(), path, headers: Vec::new() })
+}
+
+pub fn format_auth_address(auth: &ForwardAuth) -> String {
+    match auth.port {
+        0 => format!("{}{}", auth.service, auth.path),
+        port => format!("{}:{port}{}", auth.service, auth.path),
+    }
 }
 
 /// Formats a value in the largest unit that represents it exactly.
@@ -231,11 +269,12 @@ fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), S
         "sticky" => route.sticky = parse_flag()?,
         "compress" => route.compress = parse_flag()?,
         "redirect" => route.redirect = host(required("example.com")?).map_err(with_key)?,
+        "tls" if required("off")?.eq_ignore_ascii_case("dns") => route.dns_challenge = true,
         "tls" => route.set_tls(match required("off")?.to_ascii_lowercase().as_str() {
             "auto" => Tls::Auto,
             "internal" => Tls::Internal,
             "off" => Tls::Off,
-            _ => return Err(invalid("auto, internal or off")),
+            _ => return Err(invalid("auto, dns, internal or off")),
         }),
         "protocol" => route.set_protocol(match required("h2c")?.to_ascii_lowercase().as_str() {
             "http" => Protocol::Http,
@@ -250,6 +289,15 @@ fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), S
             route.max_body_bytes = Some(bytes.map_err(|_| invalid("a size such as 10M"))?);
         }
         "auth" => route.auth.push(required("USER:HASH")?.to_owned()),
+        "forward-auth" => {
+            let address = auth_address(required("SERVICE/PATH")?).map_err(with_key)?;
+            let headers = route.forward_auth.take().unwrap_or_default().headers;
+            route.forward_auth = Some(ForwardAuth { headers, ..address });
+        }
+        "auth-header" => {
+            let name = required("Remote-User")?.to_ascii_lowercase();
+            route.forward_auth.get_or_insert_default().headers.push(name);
+        }
         "allow" => route.allow.push(ip_range(required("10.0.0.0/8")?).map_err(with_key)?),
         "request-header" => {
             add_header(required("NAME:VALUE")?, &mut route.request_headers).map_err(with_key)?;
@@ -281,6 +329,7 @@ fn unknown_key_error(key: &str, previous: Option<&str>) -> String {
             return "each login needs an `auth=` of its own".to_owned();
         }
         (None, Some("allow")) if ip_range(key).is_ok() => "each range needs an `allow=`".to_owned(),
+        (None, Some("auth-header")) => "each header needs an `auth-header=`".to_owned(),
         (None, Some(header)) if header.ends_with("-header") => {
             format!("a value with commas needs quotes, as in \"{header}=Vary:Origin,Accept\"")
         }

@@ -44,6 +44,7 @@ pub fn assignment_to_pb(
         addresses: Vec::new(),
         volumes: Vec::new(),
         gate: None,
+        can_sleep: service.can_sleep(),
     }
 }
 

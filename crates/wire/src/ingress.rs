@@ -2,7 +2,9 @@
 
 use std::net::IpAddr;
 
-use cluster_model::ingress::{AutoscalePolicy, Route, RouteProtocol, RouteTls, RoutingSpec};
+use cluster_model::ingress::{
+    AutoscalePolicy, ForwardAuth, Route, RouteProtocol, RouteTls, RoutingSpec,
+};
 use cluster_pb::types::v1 as pb;
 use ipnet::IpNet;
 
@@ -16,7 +18,9 @@ pub fn routing_to_pb(routing: &RoutingSpec) -> pb::Routing {
             min_replicas: scaling.min_replicas,
             max_replicas: scaling.max_replicas,
             requests_per_replica: scaling.requests_per_replica,
+            sleep_after_ms: scaling.sleep_after_ms,
         }),
+        removes_omitted: false,
     }
 }
 
@@ -31,6 +35,7 @@ pub fn routing_from_pb(routing: pb::Routing) -> Result<RoutingSpec, DecodeError>
             min_replicas: scaling.min_replicas,
             max_replicas: scaling.max_replicas,
             requests_per_replica: scaling.requests_per_replica,
+            sleep_after_ms: scaling.sleep_after_ms,
         }),
     })
 }
@@ -61,6 +66,13 @@ pub fn route_to_pb(route: &Route) -> pb::Route {
         compress: route.compress,
         request_headers: route.request_headers.clone().into_iter().collect(),
         response_headers: route.response_headers.clone().into_iter().collect(),
+        forward_auth: route.forward_auth.clone().map(|auth| pb::ForwardAuth {
+            service: auth.service,
+            port: auth.port.into(),
+            path: auth.path,
+            headers: auth.headers,
+        }),
+        dns_challenge: route.dns_challenge,
     }
 }
 
@@ -92,6 +104,18 @@ pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
         compress: route.compress,
         request_headers: route.request_headers.into_iter().collect(),
         response_headers: route.response_headers.into_iter().collect(),
+        forward_auth: route.forward_auth.map(forward_auth_from_pb).transpose()?,
+        dns_challenge: route.dns_challenge,
+    })
+}
+
+fn forward_auth_from_pb(auth: pb::ForwardAuth) -> Result<ForwardAuth, DecodeError> {
+    Ok(ForwardAuth {
+        service: auth.service,
+        port: u16::try_from(auth.port)
+            .map_err(|_| field_error("forward-auth", "its port is more than 65535"))?,
+        path: if auth.path.is_empty() { "/".to_owned() } else { auth.path },
+        headers: auth.headers,
     })
 }
 

@@ -81,6 +81,8 @@ pub struct Assignment {
     pub volumes: Vec<AssignedVolume>,
     /// The requirements that the task must meet before it counts as ready in a rollout, if any are configured.
     pub rollout_gate: Option<RolloutGate>,
+    /// Whether the service scales to zero. It matters only while the task starts, so it is not stored.
+    pub can_sleep: bool,
     /// The spec, which the tasks of a revision share. [`store`] writes it only once.
     pub spec: Arc<TaskSpec>,
 }
@@ -299,6 +301,7 @@ impl AssignmentReceiver {
             stop_after_ms: message.stop_after_ms,
             addresses,
             volumes,
+            can_sleep: message.can_sleep,
             rollout_gate: message.gate.map(gate_from_pb).transpose().map_err(decode_error)?,
             spec,
         }))

@@ -86,6 +86,7 @@ fn assignments_match_golden_file() {
         generic_resources: vec![("gpu".into(), vec!["a".into()])],
         stop_after_ms: 30_000,
         rollout_gate: None,
+        can_sleep: false,
         addresses: Vec::new(),
         volumes: Vec::new(),
         spec: spec.clone(),
@@ -216,6 +217,7 @@ fn routes_match_golden_file() {
         drain_timeout_ms: 0,
         hook_digest: "ab".into(),
         reports_load: true,
+        ..Default::default()
     };
     let (host, chain, key) = ("app.example.com".into(), "CHAIN".into(), "KEY".into());
     let mut routes = IngressRoutes::default();

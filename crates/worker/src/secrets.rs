@@ -153,6 +153,7 @@ mod tests {
                 generic_resources: Vec::new(),
                 stop_after_ms: 0,
                 rollout_gate: None,
+                can_sleep: false,
                 addresses: Vec::new(),
                 volumes: Vec::new(),
                 spec: Arc::new(spec.clone()),

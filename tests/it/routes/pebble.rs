@@ -29,6 +29,11 @@ pub struct PebbleServer<'a> {
 impl<'a> PebbleServer<'a> {
     /// Starts Pebble, and configures it as the cluster's ACME server.
     pub fn start(cluster: &'a Cluster) -> Self {
+        Self::with_name_server(cluster, DNS)
+    }
+
+    /// Like [`Self::start`], but Pebble asks this DNS server instead of its own.
+    pub fn with_name_server(cluster: &'a Cluster, name_server: &str) -> Self {
         let ca = CertificateFiles::create_ca(cluster, "pebble-ca");
         let server = ca.sign("pebble", &format!("IP:{ADDRESS},IP:127.0.0.1"));
         let config = json!({ "pebble": {
@@ -49,7 +54,7 @@ impl<'a> PebbleServer<'a> {
         let dns = ["pebble-challtestsrv", "-dns01", DNS, "-management", DNS_MANAGEMENT];
         let processes = [
             run(&[&dns[..], &only_dns].concat()),
-            run(&["pebble", "-config", &config, "-dnsserver", DNS]),
+            run(&["pebble", "-config", &config, "-dnsserver", name_server]),
         ];
         let root = format!("https://{MANAGEMENT}/roots/0");
         let root = curl_with_retry(cluster, &["--cacert", &ca.certificate, &root]);

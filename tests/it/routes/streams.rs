@@ -31,7 +31,7 @@ fn websockets_events_grpc_and_browser_are_proxied() {
             )
         });
     let cluster = Cluster::up("routes-streams", 1, 2);
-    serve_python(&cluster);
+    serve_chat(&cluster, &[]);
     create_service(
         &cluster,
         "web",
@@ -64,17 +64,23 @@ fn websockets_events_grpc_and_browser_are_proxied() {
     println!("the WebSockets were idle for {:?}", opened.elapsed());
 }
 
-/// Runs the Python server in a container, with the host's Python bind-mounted.
-fn serve_python(cluster: &Cluster) {
+/// Creates the service `chat`, which serves WebSockets and gRPC.
+pub fn serve_chat(cluster: &Cluster, options: &[&str]) {
+    let routes = ["--route", "chat.test,port=8000", "--route", "chat.test/test.Words,port=9000"];
+    create_python_service(cluster, "chat", &[&routes, options].concat(), SERVER_SCRIPT);
+}
+
+/// Runs a script in a container, with the host's Python bind-mounted.
+pub fn create_python_service(cluster: &Cluster, name: &str, options: &[&str], script: &str) {
     load_busybox(cluster.lab());
     let dirs =
         ["/usr", "/lib", "/lib64"].into_iter().filter(|dir| std::path::Path::new(dir).exists());
     let mounts: Vec<String> =
         dirs.map(|dir| format!("--mount=type=bind,source={dir},target={dir},readonly")).collect();
-    let mut args = vec!["service", "create", "--name", "chat", "--stop-signal", "KILL"];
-    args.extend(["--route", "chat.test,port=8000", "--route", "chat.test/test.Words,port=9000"]);
+    let mut args = vec!["service", "create", "--name", name, "--stop-signal", "KILL"];
+    args.extend(options);
     args.extend(mounts.iter().map(String::as_str).chain(WAIT_ON_DISCONNECT));
-    cluster.ctl_ok(&[&args[..], &["--entrypoint", PYTHON, "box:1", "-c", SERVER_SCRIPT]].concat());
+    cluster.ctl_ok(&[&args[..], &["--entrypoint", PYTHON, "box:1", "-c", script]].concat());
 }
 
 fn python_client(cluster: &Cluster, curl_client: &CurlClient, scenario: &str) -> Command {
@@ -92,7 +98,7 @@ fn run_ok(command: &mut Command) -> String {
 }
 
 /// Starts a client with an open WebSocket. The client uses the socket again when its stdin is closed.
-fn open_websocket(cluster: &Cluster, curl_client: &CurlClient) -> ChildGuard {
+pub fn open_websocket(cluster: &Cluster, curl_client: &CurlClient) -> ChildGuard {
     curl_client.wait_for_status(200, "https://chat.test/");
     let mut command = python_client(cluster, curl_client, "websocket");
     let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();

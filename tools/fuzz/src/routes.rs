@@ -39,6 +39,7 @@ pub fn traefik(data: &[u8]) {
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     };
     for member in
         stack::read(&loaded.root, &stack_context).expect("labels are never rejected").services

@@ -48,6 +48,7 @@ pub(crate) fn read_compose_file(dir: &Path, text: &str) -> Result<Stack, Compose
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     };
     stack::read(&loaded.root, &context)
 }

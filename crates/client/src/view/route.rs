@@ -76,7 +76,7 @@ pub struct ScalingView {
 
 impl From<pb::Scaling> for ScalingView {
     fn from(scaling: pb::Scaling) -> Self {
-        let pb::Scaling { min_replicas, max_replicas, requests_per_replica } = scaling;
+        let pb::Scaling { min_replicas, max_replicas, requests_per_replica, .. } = scaling;
         Self { min_replicas, max_replicas, requests_per_replica }
     }
 }

@@ -6,10 +6,12 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_values::amount::{ReplicaSetting, per_replica, replicas_or_range};
 use cluster_values::route::{is_route_option, route, route_name};
+use cluster_values::scaling::{policy, sleep_after};
 use cluster_wire::ingress::{route_from_pb, routing_from_pb};
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::field::YamlField;
+use super::follow::FOLLOW_KEY;
 use super::jobs::SCHEDULE_KEY;
 use super::{StackNotice, StackService};
 use crate::{ComposeError, YamlValue};
@@ -44,29 +46,75 @@ pub fn read(
     }
     let Some(scaling) = service.get(SCALING_KEY) else { return Ok(()) };
     let syntax_error = || scaling.error("write for example {replicas: \"2..10\", per-replica: 50}");
-    if scaling.entries()?.len() != 2 {
+    if scaling
+        .entries()?
+        .iter()
+        .any(|(key, _)| !["replicas", "per-replica", "sleep-after"].contains(key))
+    {
         return Err(syntax_error());
     }
     let replicas = scaling.get("replicas").ok_or_else(syntax_error)?.parse(replicas_or_range)?;
-    let requests_per_replica =
-        scaling.get("per-replica").ok_or_else(syntax_error)?.parse(per_replica)?;
-    let ReplicaSetting::Range(min_replicas, max_replicas) = replicas else {
+    let ReplicaSetting::Range(min, max) = replicas else {
         return Err(syntax_error());
     };
-    member.routing.scaling = Some(pb::Scaling { min_replicas, max_replicas, requests_per_replica });
+    let requests = scaling.get("per-replica").map(|field| field.parse(per_replica)).transpose()?;
+    let sleep_after_ms =
+        scaling.get("sleep-after").map(|field| field.parse(sleep_after)).transpose()?;
+    member.routing.scaling =
+        Some(policy((min, max), requests, sleep_after_ms).ok_or_else(syntax_error)?);
     if !member.has_replicas && !member.is_global() {
-        member.spec.replicas = min_replicas;
+        member.spec.replicas = replicas.initial_count();
     }
     Ok(())
+}
+
+/// Replaces the key of a service of the file in `forward-auth` with the service's name in the cluster. Any other name
+/// already is one.
+pub fn resolve_auth_services(
+    members: &mut [StackService],
+    name_of_key: impl Fn(&str) -> Option<String>,
+) {
+    let routes = members.iter_mut().flat_map(|member| &mut member.routing.routes);
+    for auth in routes.filter_map(|route| route.forward_auth.as_mut()) {
+        if let Some(name) = name_of_key(&auth.service) {
+            auth.service = name;
+        }
+    }
+}
+
+/// Returns a notice for each service that can sleep although another service depends on it.
+pub fn sleeping_dependency_notices(
+    services: &YamlField<'_>,
+    members: &[StackService],
+) -> Vec<StackNotice> {
+    let can_sleep = |member: &&StackService| {
+        member.routing.scaling.is_some_and(|scaling| scaling.min_replicas == 0)
+    };
+    let notice = |sleeper: &StackService| {
+        let depends_on_it = |other: &&StackService| {
+            other.dependencies.iter().any(|dependency| dependency.service == sleeper.key)
+        };
+        let dependent = &members.iter().find(depends_on_it)?.key;
+        Some(services.get(&sleeper.key)?.get(SCALING_KEY)?.notice(format!(
+            "only routes wake the service, so `{dependent}` cannot reach it by its name while it sleeps"
+        )))
+    };
+    members.iter().filter(can_sleep).filter_map(notice).collect()
 }
 
 fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
     let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(misspelled, intended)| {
         Some(service.get(misspelled)?.notice(format!("has no effect; did you mean `{intended}`?")))
     });
-    let misplaced = [ROUTES_KEY, SCALING_KEY, SCHEDULE_KEY].into_iter().filter_map(|key| {
-        Some(service.get("deploy")?.get(key)?.notice("has no effect here; write it beside `image`"))
-    });
+    let misplaced =
+        [ROUTES_KEY, SCALING_KEY, SCHEDULE_KEY, FOLLOW_KEY].into_iter().filter_map(|key| {
+            Some(
+                service
+                    .get("deploy")?
+                    .get(key)?
+                    .notice("has no effect here; write it beside `image`"),
+            )
+        });
     mistyped.chain(misplaced).collect()
 }
 
@@ -82,6 +130,11 @@ pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), Compo
     let has_only_redirects = member.routing.routes.iter().all(|route| !route.redirect.is_empty());
     let problem = if field_path == "scaling" && is_replicated && has_only_redirects {
         "counts the requests of routes, and there is none; add one in `x-routes`".to_owned()
+    } else {
+        problem
+    };
+    let problem = if field_path == "scaling.sleep_after" {
+        format!("sleep-after {problem}")
     } else {
         problem
     };

@@ -29,6 +29,7 @@ fn default_context(dir: &Path) -> StackContext<'_> {
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     }
 }
 

@@ -13,10 +13,12 @@
 //! service, and a new route could publish it unexpectedly. Unless the file sets `x-own-traefik: replace`, such a
 //! service gets its first route only when its labels change.
 
+mod forward_auth;
 mod labels;
 mod middlewares;
 mod overlap;
 mod proxy;
+mod redirect;
 mod routers;
 pub mod rule;
 mod unsupported;
@@ -26,7 +28,8 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::route::format_route;
 
 use self::labels::LabelledService;
-use self::proxy::{TraefikConfig, is_traefik, uses_host_network};
+pub use self::proxy::is_traefik;
+use self::proxy::{TraefikConfig, uses_host_network};
 use super::field::YamlField;
 use super::routes::WebPortUsage;
 use super::{STACK_LABEL, Stack, StackContext, StackNotice, StackService, deployed};
@@ -82,7 +85,9 @@ pub fn translate(
         return LabelTranslation::default();
     }
     let unaffected = unaffected_services(stack, context);
-    let proxy = proxies.first().map(|service| TraefikConfig::read(&service.stack_service.spec));
+    let proxy = proxies
+        .first()
+        .map(|service| TraefikConfig::read(&service.stack_service.spec, context.has_dns_hook));
     let uses_routes = stack.services.iter().any(|member| !member.routing.routes.is_empty())
         || context.deployed_services.iter().any(|service| service.routing.is_some());
     let keep_reason = match (mode, &proxy) {
@@ -111,7 +116,8 @@ pub fn translate(
         .chain(planned)
         .map(|(name, usage)| (name, WebPortUsage { published_port: None, ..usage }));
     let mut notices = Vec::new();
-    let candidates = routers::collect_candidates(&services, proxy.as_ref(), &mut notices);
+    let mut candidates = routers::collect_candidates(&services, proxy.as_ref(), &mut notices);
+    forward_auth::connect_auth_services(&mut candidates, &services);
     let withhold_reason = |index: usize| {
         let service = services.get(index).filter(|_| mode == TraefikMode::Unset)?;
         reason_to_withhold_routes(service.stack_service, context)
@@ -137,7 +143,9 @@ pub fn translate(
             "left out: workers serve routes and get certificates themselves; `{MODE_KEY}: keep` at the top of the file \
              runs it instead"
         )));
-        for setting in TraefikConfig::read(&service.stack_service.spec).unsupported_settings {
+        for setting in TraefikConfig::read(&service.stack_service.spec, context.has_dns_hook)
+            .unsupported_settings
+        {
             let message = format!("routes do not take over this setting: {setting}");
             translation.notices.push(service.field.notice(message));
         }

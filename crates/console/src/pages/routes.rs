@@ -51,10 +51,13 @@ fn status(route: &RouteStatus) -> Status {
     let redirects = route.route.as_ref().is_some_and(|route| !route.redirect.is_empty());
     match route {
         _ if route.paused => Status::new(Tone::Info, "Paused").with_icon(Icon::Pause),
-        _ if route.ready == 0 && !redirects => Status::new(Tone::Bad, "No task is ready"),
+        _ if route.ready == 0 && !redirects && !route.asleep => {
+            Status::new(Tone::Bad, "No task is ready")
+        }
         _ if route.awaits_certificate => Status::new(Tone::Info, "Awaits its certificate"),
         _ if !route.problem.is_empty() => Status::new(Tone::Warn, "Has a problem"),
         _ if redirects => Status::new(Tone::Good, "Redirects"),
+        _ if route.asleep => Status::new(Tone::Plain, "Asleep").with_icon(Icon::Clock),
         _ => Status::new(Tone::Good, format!("{} of {} ready", route.ready, route.desired)),
     }
 }
@@ -82,7 +85,9 @@ fn render_row(context: &PageContext, route: &RouteStatus) -> Markup {
             }
             None => span.soft { @if route.https { "None yet" } @else { "Plain HTTP" } }
         }
+        @if route.route.as_ref().is_some_and(|route| route.dns_challenge) { small { "by DNS challenge" } }
     };
+    let auth = route.route.as_ref().and_then(|route| route.forward_auth.as_ref());
     let (label, kind) = if route.paused {
         ("Resume", ActionKind::ResumeHost)
     } else {
@@ -90,7 +95,9 @@ fn render_row(context: &PageContext, route: &RouteStatus) -> Markup {
     };
     html! {
         tr {
-            th scope="row" { (render_address(route)) small { a href=(context.link(&["services", &route.service])) { (route.service) } } }
+            th scope="row" { (render_address(route)) small { a href=(context.link(&["services", &route.service])) { (route.service) }
+                @if let Some(auth) = auth { " · sign-in through " (format::shorten(&auth.service)) }
+            } }
             (html::cell("State", html! { (status(route)) @if !route.problem.is_empty() { small { (format::sentence(&route.problem)) } } }))
             (html::cell("Certificate", certificate))
             td.end { div.buttons {

@@ -118,3 +118,19 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the JSON fields of a route that the released `RouteView` cannot gain.
+pub fn newer_route_fields(
+    route: &cluster_pb::types::v1::Route,
+) -> serde_json::Map<String, serde_json::Value> {
+    let auth = route.forward_auth.as_ref().map(|auth| {
+        let port = (auth.port != 0).then_some(auth.port);
+        serde_json::json!({"service": auth.service, "port": port, "path": auth.path, "headers": auth.headers})
+    });
+    [
+        ("forward_auth".to_owned(), auth.into()),
+        ("dns_challenge".to_owned(), route.dns_challenge.into()),
+    ]
+    .into_iter()
+    .collect()
+}

@@ -66,8 +66,8 @@ struct RightsArgs {
     #[arg(long, value_name = "STACK", requires = "role")]
     stack: Vec<String>,
 
-    /// Let the stacks use something outside themselves; may be repeated: route=HOST[/PATH], port=N, network=NAME,
-    /// secret=NAME, config=NAME, volume=NAME, bind=PATH, cap=NAME, device=PATH or priority=N
+    /// Let the stacks use something outside themselves; may be repeated: route=HOST[/PATH], forward-auth=SERVICE,
+    /// port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, bind=PATH, cap=NAME, device=PATH or priority=N
     #[arg(long, value_name = "KEY=VALUE", requires = "role")]
     allow: Vec<Allowance>,
 

@@ -47,9 +47,9 @@ pub(super) struct RegistryEndpoint {
 /// A registry API request that can be sent to any endpoint.
 pub(super) struct RegistryRequest {
     pub(super) method: Method,
-    /// Path relative to `/v2/`.
+    /// Path relative to `/v2/`, optionally with a query.
     pub(super) path: String,
-    /// Whether the request is for a manifest rather than a blob.
+    /// Whether the request is for a manifest or a list of tags, rather than a blob.
     pub(super) is_manifest: bool,
     /// Offset of the first requested byte of a blob. The response may start at offset 0 instead.
     pub(super) offset: u64,
@@ -187,7 +187,12 @@ impl RegistryEndpoint {
     /// Makes one attempt at a request, following redirects and authenticating as needed.
     async fn attempt(&self, request: &RegistryRequest) -> Result<RegistryResponse, RequestFailure> {
         let mut url = self.url.clone();
-        url.set_path(&format!("{}{}", self.url.path(), request.path));
+        let (path, query) = request
+            .path
+            .split_once('?')
+            .map_or((request.path.as_str(), None), |(path, query)| (path, Some(query)));
+        url.set_path(&format!("{}{path}", self.url.path()));
+        url.set_query(query);
         let (mut redirects, mut renewals, mut tried_root_login) = (0, 0, false);
         let mut offset = request.offset;
         loop {

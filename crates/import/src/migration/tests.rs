@@ -38,6 +38,7 @@ fn parse_stack(dir: &Path, files: &[&str]) -> Stack {
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     };
     let volumes = &stack::writable_dir_volumes(&root, &context);
     stack::read(&root, &StackContext { existing_volumes: volumes, ..context }).unwrap()

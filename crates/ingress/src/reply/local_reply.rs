@@ -24,6 +24,8 @@ struct ReplyContent {
     reason: Option<&'static str>,
     text: String,
     headers: HeaderMap,
+    /// The body of an authentication service's response, which is passed on unchanged instead of `text`.
+    relayed_body: Option<Vec<u8>>,
 }
 
 impl LocalReply {
@@ -33,6 +35,7 @@ impl LocalReply {
             reason,
             text: text.into(),
             headers: HeaderMap::new(),
+            relayed_body: None,
         }));
         reply.with_header(
             header::CONTENT_TYPE,
@@ -94,6 +97,26 @@ impl LocalReply {
             header::WWW_AUTHENTICATE,
             challenge.unwrap_or(HeaderValue::from_static("Basic")),
         )
+    }
+
+    /// Passes on the response with which an authentication service refuses a request.
+    pub fn auth_denied(response: Response<Vec<u8>>) -> Self {
+        let (parts, body) = response.into_parts();
+        Self(Box::new(ReplyContent {
+            status: parts.status,
+            reason: Some("auth-denied"),
+            text: String::new(),
+            headers: parts.headers,
+            relayed_body: Some(body),
+        }))
+    }
+
+    pub fn auth_unavailable(service: &str) -> Self {
+        let text = format!(
+            "The authentication service {service} does not answer. Try again shortly.\n\
+             Operator: see `clusterctl route ls` and `clusterctl service logs {service}`."
+        );
+        Self::unavailable("auth-unavailable", 5, text)
     }
 
     pub fn too_many_logins() -> Self {
@@ -199,6 +222,13 @@ impl LocalReply {
         Self::unavailable("no-ready-task", 5, text)
     }
 
+    pub fn waking(service: &str) -> Self {
+        let text = format!(
+            "The service {service} is still starting. Try again shortly.\nOperator: `clusterctl explain {service}` says why."
+        );
+        Self::unavailable("waking", 5, text)
+    }
+
     pub fn no_reachable_task(service: &str) -> Self {
         let text = format!(
             "No task of the service {service} takes connections. Try again shortly.\n\
@@ -232,13 +262,13 @@ impl LocalReply {
     }
 
     pub fn into_response(self, mut record: RequestRecord, is_grpc: bool) -> Response<ResponseBody> {
-        let ReplyContent { mut status, reason, mut text, mut headers } = *self.0;
+        let ReplyContent { mut status, reason, mut text, mut headers, relayed_body } = *self.0;
         (record.status, record.reason) = (status.as_u16(), reason);
         if let Some(entry) = &record.matched_route {
             // Without the route's CORS headers, browsers hide the response from the requesting script.
             headers::apply_rules(&mut headers, &entry.response_headers);
         }
-        if let Some(reason) = reason {
+        if let Some(reason) = reason.filter(|_| relayed_body.is_none()) {
             headers.insert(&REASON_HEADER, HeaderValue::from_static(reason));
             headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
             headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -255,8 +285,9 @@ impl LocalReply {
                 text = format!("{status}\n\n{text}\n\ningress{separator}{node}: {reason}\n");
             }
         }
-        headers.insert(header::CONTENT_LENGTH, text.len().into());
-        let body = (!text.is_empty() && !record.is_head()).then(|| text.into());
+        let bytes = relayed_body.unwrap_or_else(|| text.into_bytes());
+        headers.insert(header::CONTENT_LENGTH, bytes.len().into());
+        let body = (!bytes.is_empty() && !record.is_head()).then(|| bytes.into());
         let mut response = Response::new(ResponseBody::new(BodySource::Bytes(body), Some(record)));
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         response

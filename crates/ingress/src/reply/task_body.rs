@@ -31,7 +31,7 @@ pub struct TaskBody {
 }
 
 impl TaskBody {
-    pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> FramePoll {
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> FramePoll {
         if self.has_ended {
             return Poll::Ready(None);
         }

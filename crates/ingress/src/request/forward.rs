@@ -9,7 +9,7 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Uri, Version, h
 use hyper::body::Body;
 
 use super::path::RequestPath;
-use super::{AdmittedRequest, RequestBody, header_case, headers};
+use super::{AdmittedRequest, RequestBody, forward_auth, header_case, headers};
 use crate::BackendProtocol;
 use crate::client::UpgradeTunnel;
 use crate::reply::{
@@ -169,7 +169,7 @@ fn rewrite_request(
     is_grpc: bool,
     record: &RequestRecord,
 ) -> Result<OutgoingRequest, LocalReply> {
-    let AdmittedRequest { entry, client_info, authority, port } = admitted;
+    let AdmittedRequest { entry, client_info, authority, port, verified_headers } = admitted;
     let (route, client) = (&entry.route, &record.client);
     let is_http2 = upgrade.is_none() && (is_grpc || route.protocol == BackendProtocol::H2c);
     let mut fields = std::mem::take(&mut head.headers);
@@ -189,6 +189,7 @@ fn rewrite_request(
     }
     fields.insert(header::HOST, authority.clone());
     headers::add_forwarding(&mut fields, client, *client_info, authority, *port);
+    forward_auth::set_identity(&mut fields, &entry.identity_headers, verified_headers);
 
     let mut target = head.uri.path_and_query().cloned().unwrap_or(PathAndQuery::from_static("/"));
     let is_stripped = route.strip && entry.prefix.segment_count > 0;

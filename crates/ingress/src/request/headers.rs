@@ -132,7 +132,7 @@ pub fn remove_spoofed(headers: &mut HeaderMap, is_trusted: bool) {
     });
 }
 
-fn remove_where(headers: &mut HeaderMap, should_remove: impl Fn(&str) -> bool) {
+pub fn remove_where(headers: &mut HeaderMap, should_remove: impl Fn(&str) -> bool) {
     while let Some(name) = headers.keys().find(|name| should_remove(name.as_str())).cloned() {
         headers.remove(name);
     }

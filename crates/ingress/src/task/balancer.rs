@@ -1,7 +1,7 @@
 //! Least-requests load balancing across the ready tasks of a service.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -24,6 +24,9 @@ pub struct LoadBalancer {
     pub tasks_changed: Notify,
     in_flight: AtomicU32,
     queued: AtomicUsize,
+    can_sleep: AtomicBool,
+    /// Whether a request has begun since the last call of [`Self::take_activity`]. Set only if the service can sleep.
+    was_requested: AtomicBool,
     state: Mutex<BalancerState>,
 }
 
@@ -71,11 +74,14 @@ impl LoadBalancer {
             tasks_changed: Notify::new(),
             in_flight: AtomicU32::new(0),
             queued: AtomicUsize::new(0),
+            can_sleep: AtomicBool::new(false),
+            was_requested: AtomicBool::new(false),
             state: Mutex::default(),
         })
     }
 
     pub fn update_tasks(&self, service: &ServiceConfig) {
+        self.can_sleep.store(service.can_sleep, Relaxed);
         let mut state = lock(&self.state);
         let previous_tasks = std::mem::take(&mut state.tasks);
         let mut leftover_tasks: HashMap<_, _> =
@@ -97,6 +103,7 @@ impl LoadBalancer {
 
     /// Removes all tasks of a deleted service, and wakes its queued requests so that they fail.
     pub fn close(&self) {
+        self.can_sleep.store(false, Relaxed);
         let state = std::mem::take(&mut *lock(&self.state));
         state.tasks.iter().for_each(|task| task.mark_removed());
         self.tasks_changed.notify_waiters();
@@ -130,7 +137,26 @@ impl LoadBalancer {
         !state.tasks.is_empty() || state.emptied_at.is_some_and(|at| at.elapsed() < period)
     }
 
+    pub fn can_sleep(&self) -> bool {
+        self.can_sleep.load(Relaxed)
+    }
+
+    /// Returns whether the service can sleep, and has an open request or stream or has had one since the last call.
+    pub fn take_activity(&self) -> bool {
+        let has_streams =
+            || lock(&self.state).tasks.iter().any(|task| task.in_flight.load(Relaxed) > 0);
+        self.can_sleep()
+            && (self.was_requested.swap(false, Relaxed) || self.in_flight() > 0 || has_streams())
+    }
+
+    pub fn queued_count(&self) -> usize {
+        self.queued.load(Relaxed)
+    }
+
     pub fn track_request(self: &Arc<Self>) -> InFlightGuard {
+        if self.can_sleep() {
+            self.was_requested.store(true, Relaxed);
+        }
         self.in_flight.fetch_add(1, Relaxed);
         InFlightGuard(self.clone())
     }

@@ -10,7 +10,7 @@ mod exec;
 mod explain;
 mod forecast;
 pub(super) mod hooks;
-mod images;
+pub(crate) mod images;
 mod ingress_settings;
 pub(crate) mod log_targets;
 mod logins;

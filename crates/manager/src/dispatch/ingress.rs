@@ -48,12 +48,13 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
     if chunks.messages.is_empty() && new.has_same_ingress(old) {
         return Vec::new();
     }
-    let (before, after) = match new.certificates_changed_since(old) {
-        Some(changed) => {
-            hosts.extend(changed);
-            (certificates_for_hosts(old, &hosts), certificates_for_hosts(new, &hosts))
-        }
-        None => (certificates_in_use(old), certificates_in_use(new)),
+    let changed = new.certificates_changed_since(old);
+    hosts.extend(changed.iter().flatten());
+    // The route and the certificate of a wildcard also affect the hosts below it.
+    let (before, after) = if changed.is_none() || hosts.iter().any(|host| host.starts_with("*.")) {
+        (certificates_in_use(old), certificates_in_use(new))
+    } else {
+        (certificates_for_hosts(old, &hosts), certificates_for_hosts(new, &hosts))
     };
     for host in before.keys().filter(|host| !after.contains_key(*host)) {
         chunks.add((*host).to_owned(), |chunk| &mut chunk.certificates_gone);
@@ -75,7 +76,17 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
 
 fn encode_route(route: &Route) -> cluster_pb::types::v1::Route {
     let tls = if route.is_https() { RouteTls::Auto } else { RouteTls::Off };
-    route_to_pb(&Route { tls, ..route.clone() })
+    route_to_pb(&Route { tls, dns_challenge: false, ..route.clone() })
+}
+
+/// Encodes a route for all workers. An older one would ignore forward authentication, so such a route becomes a
+/// placeholder that allows no client.
+fn encode_route_or_placeholder(route: &Route) -> cluster_pb::types::v1::Route {
+    let mut encoded = encode_route(route);
+    if encoded.forward_auth.take().is_some() {
+        encoded.allow = vec!["0.0.0.0/32".to_owned()];
+    }
+    encoded
 }
 
 /// Workers know the shared console by its reserved service id. To older workers, it is a service without tasks.
@@ -94,7 +105,14 @@ fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedServic
     Some(pb::RoutedService {
         service_id: id.to_string(),
         service_name: service.spec.name.clone(),
-        routes: service.routes().iter().map(encode_route).collect(),
+        routes: service.routes().iter().map(encode_route_or_placeholder).collect(),
+        forward_auth_routes: service
+            .routes()
+            .iter()
+            .filter(|route| route.forward_auth.is_some())
+            .map(encode_route)
+            .collect(),
+        can_sleep: service.can_sleep(),
         drain_timeout_ms: service.spec.task.drain_timeout_ms,
         hook_digest: routed.hook_digest.clone().unwrap_or_default(),
         reports_load: routed.routing.scaling.is_some(),
@@ -105,9 +123,7 @@ fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedServic
 /// the managers.
 pub fn certificates_in_use(state: &State) -> BTreeMap<&str, &TlsCertificate> {
     let https_routes = state.routes().filter(|(route, _)| route.is_https());
-    https_routes
-        .filter_map(|(route, _)| state.certificates().served_certificate(&route.host))
-        .collect()
+    https_routes.filter_map(|(route, _)| state.served_certificate(&route.host)).collect()
 }
 
 /// Returns the entries of [`certificates_in_use`] that would serve these hosts.
@@ -115,7 +131,7 @@ fn certificates_for_hosts<'a>(
     state: &'a State,
     hosts: &[&str],
 ) -> BTreeMap<&'a str, &'a TlsCertificate> {
-    let certificate_for = |host: &str| state.certificates().served_certificate(host);
+    let certificate_for = |host: &str| state.served_certificate(host);
     let is_https = |host: &str| state.routes_of_host(host).any(|(route, _)| route.is_https());
     let (mut needed, mut wildcards) = (BTreeMap::new(), BTreeSet::new());
     for host in BTreeSet::from_iter(hosts) {

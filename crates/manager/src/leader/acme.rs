@@ -1,9 +1,11 @@
-//! Obtains and renews the certificates of routes: from the internal CA, and from an ACME server by HTTP-01.
+//! Obtains and renews the certificates of routes: from the internal CA, and from an ACME server with
+//! HTTP or DNS challenges.
 //!
 //! The planner decides which work is due. Each operation that waits for DNS or the CA is a separate job that stores
 //! every step, so the next leader resumes where this leader stopped. For the cluster's own CA, see `ca_rotation`.
 
 mod account;
+mod dns_challenge;
 mod dns_check;
 mod error;
 mod host;
@@ -12,6 +14,7 @@ mod key_change;
 mod order;
 mod renewal;
 mod revocation;
+mod txt_lookup;
 
 use std::sync::Arc;
 use std::time::Duration;

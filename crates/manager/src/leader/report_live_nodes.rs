@@ -59,6 +59,7 @@ async fn send_reports(
     sender: mpsc::Sender<HeardNodes>,
 ) -> anyhow::Result<()> {
     let mut acknowledged = context.dispatch.live_nodes.watch_acknowledged();
+    let mut activations = context.dispatch.request_loads.watch_activations();
     let mut ticker = tokio::time::interval(REPORT_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_full_report = true;
@@ -86,6 +87,12 @@ async fn send_reports(
                 changed?;
                 tokio::time::sleep(DEBOUNCE).await;
                 acknowledged.mark_unchanged();
+            }
+            // A request may be waiting for a sleeping service.
+            changed = activations.changed() => {
+                changed?;
+                tokio::time::sleep(DEBOUNCE).await;
+                activations.mark_unchanged();
             }
             _ = ticker.tick() => {}
         }

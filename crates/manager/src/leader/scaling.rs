@@ -2,17 +2,21 @@
 
 use std::time::{Duration, Instant};
 
-use cluster_model::Command;
+use cluster_model::{Command, Service};
 use cluster_planner::scale::RequestAutoscaler;
+use tokio::time::{sleep, timeout_at};
 
 use crate::context::ManagerContext;
 
 /// Interval between evaluations. It is short compared with the one second between a worker's reports.
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(250);
+/// Limits how often the reports of a large cluster are summed between two evaluations.
+const ACTIVATION_DEBOUNCE: Duration = Duration::from_millis(10);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let (mut scaler, started) = (RequestAutoscaler::default(), Instant::now());
     let mut applied_states = context.raft.subscribe_applied();
+    let mut activations = context.dispatch.request_loads.watch_activations();
     loop {
         // Most clusters use no autoscaling, so their leader sleeps until the state changes.
         let uses_autoscaling = |state: &cluster_model::State| {
@@ -21,7 +25,19 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         if !uses_autoscaling(&context.raft.view().state) {
             applied_states.changed().await?;
         }
-        tokio::time::sleep_until(context.clock.next_tick(EVALUATION_INTERVAL)).await;
+        let next_tick = context.clock.next_tick(EVALUATION_INTERVAL);
+        // A request that waits for a sleeping service must not wait for the next tick too.
+        let is_waited_for = || {
+            let state = context.raft.view().state;
+            let mut in_use = context.dispatch.request_loads.cluster_totals().into_keys();
+            in_use.any(|id| state.service(id).is_some_and(Service::is_asleep))
+        };
+        while timeout_at(next_tick, activations.changed()).await.is_ok()
+            && !is_waited_for()
+            && tokio::time::Instant::now() < next_tick
+        {
+            sleep(ACTIVATION_DEBOUNCE).await;
+        }
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let (requests, at_ms) =
             (context.dispatch.request_loads.cluster_totals(), context.clock.now_ms());

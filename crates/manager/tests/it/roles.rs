@@ -164,7 +164,8 @@ async fn create_stack(cluster: &TestCluster, stack: &str, text: &str, value: &st
         request_headers: [("x-key".to_owned(), value.to_owned())].into(),
         ..Default::default()
     };
-    let routing = Some(types::Routing { routes: vec![route], scaling: None });
+    let routing =
+        Some(types::Routing { routes: vec![route], scaling: None, removes_omitted: false });
     let create = control::CreateServiceRequest {
         spec: Some(service.clone()),
         routing,

@@ -4,6 +4,7 @@
 mod mock;
 mod orders;
 mod pebble;
+mod persistent_record;
 mod renewals;
 mod rotation;
 mod self_check;

@@ -23,7 +23,11 @@ async fn create_web(
     };
     create_web_with_routing(
         cluster,
-        types::Routing { routes: hosts.iter().map(route).collect(), scaling },
+        types::Routing {
+            routes: hosts.iter().map(route).collect(),
+            scaling,
+            removes_omitted: false,
+        },
     )
     .await
 }
@@ -93,7 +97,7 @@ async fn route_list_reports_wrong_port_and_redirect_loop() {
     let routes = [("a", 0, ""), ("b", 8080, ""), ("c", 0, "d"), ("d", 0, "c"), ("e", 0, "a")];
     create_web_with_routing(
         &cluster,
-        types::Routing { routes: routes.map(route).into(), scaling: None },
+        types::Routing { routes: routes.map(route).into(), scaling: None, removes_omitted: false },
     )
     .await;
     let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
@@ -191,8 +195,12 @@ async fn autoscaling_sums_load_from_all_managers() {
     for (name, manager) in ["worker-1", "worker-2"].into_iter().zip(&cluster.managers) {
         sessions.push(cluster.join_worker(name).await.connect(manager).await);
         if sessions.len() == 1 {
-            let scaling =
-                types::Scaling { min_replicas: 1, max_replicas: 9, requests_per_replica: 10 };
+            let scaling = types::Scaling {
+                min_replicas: 1,
+                max_replicas: 9,
+                requests_per_replica: 10,
+                sleep_after_ms: 0,
+            };
             create_web(&cluster, &["a.example"], Some(scaling)).await;
             sessions[0].run_tasks(1).await;
         }
@@ -230,4 +238,53 @@ async fn hook_requires_newest_key_and_resolvable_image() {
         [call_hook(&old_url).await, call_hook(&new_url).await, call_hook(&new_url).await],
         [404, 422, 429]
     );
+}
+
+#[tokio::test]
+async fn forward_authentication_survives_older_clients_and_workers() {
+    let cluster = TestCluster::with_managers(1).await;
+    let auth = types::ForwardAuth { service: "sso".into(), path: "/".into(), ..Default::default() };
+    let open = types::Route { host: "a.test".into(), ..Default::default() };
+    let protected = types::Route { forward_auth: Some(auth.clone()), ..open.clone() };
+    let id = create_web_with_routing(
+        &cluster,
+        types::Routing { routes: vec![protected], ..Default::default() },
+    )
+    .await;
+
+    // An older worker reads only `routes`.
+    let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    session.run_tasks(1).await;
+    let routed = &session.view.routed_services[&id];
+    assert_eq!(
+        (&routed.routes[0].allow[..], &routed.routes[0].forward_auth),
+        (&["0.0.0.0/32".to_owned()][..], &None)
+    );
+    assert_eq!(
+        (
+            routed.forward_auth_routes[0].allow.len(),
+            routed.forward_auth_routes[0].forward_auth.as_ref()
+        ),
+        (0, Some(&auth))
+    );
+
+    for (removes_omitted, expected) in [(false, Some(auth)), (true, None)] {
+        let request = pb::GetServiceRequest { service: id.clone(), stale: false };
+        let service =
+            cluster.control(0).get_service(request).await.unwrap().into_inner().service.unwrap();
+        let routing =
+            Some(types::Routing { routes: vec![open.clone()], scaling: None, removes_omitted });
+        let request = pb::UpdateServiceRequest {
+            id: id.clone(),
+            version: service.version,
+            spec: service.spec,
+            routing,
+            ..Default::default()
+        };
+        cluster.control(0).update_service(request).await.unwrap();
+        assert_eq!(
+            list_routes(&cluster, "", 0).await.routes[0].route.clone().unwrap().forward_auth,
+            expected
+        );
+    }
 }

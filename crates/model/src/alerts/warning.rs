@@ -47,11 +47,13 @@ warning_kinds! {
     NodePanicked: "node_panicked", "node ";
     ReplicasShareNode: "replicas_share_node", "service ";
     ImageCopyMissing: "image_copy_missing", "the images of services";
+    FollowFailed: "follow_failed", "service ";
     IngressFailed: "ingress_failed", "worker ";
     IngressOutdated: "ingress_outdated", "workers of an older release serve no routes";
     IngressConstraintsUnmet: "ingress_constraints_unmet", "no ready worker meets the constraints for serving routes";
     RoutePortClosed: "route_port_closed", "route ";
     RouteRedirectLoop: "route_redirect_loop", "route ";
+    RouteAuthMissing: "route_auth_missing", "route ";
     CertificateUnavailable: "certificate_unavailable", "the certificate of ";
     CertificateExpiring: "certificate_expiring", "the certificate of ";
     CertificateExpired: "certificate_expired", "the certificate of ";

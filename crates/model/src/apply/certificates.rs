@@ -249,12 +249,14 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Returns the issuer of a host's certificate, or [`RouteTls::Off`] if the host has no route or has an uploaded
-    /// certificate.
+    /// Returns the issuer of a host's certificate, or [`RouteTls::Off`] if the host has no route, or is served by an
+    /// uploaded certificate or a wildcard's.
     fn issuer_for_host(&self, host: &str) -> RouteTls {
         let route = self.state.routes_of_host(host).next();
-        let route =
-            route.filter(|_| self.state.certificates().uploaded_certificate(host).is_none());
+        let route = route.filter(|_| {
+            self.state.certificates().uploaded_certificate(host).is_none()
+                && self.state.covering_wildcard(host).is_none()
+        });
         route.map_or(RouteTls::Off, |(route, _)| route.effective_tls())
     }
 

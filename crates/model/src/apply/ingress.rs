@@ -10,7 +10,7 @@ use crate::ingress::{
     self, CONSOLE_ID, IngressChange, MAX_ROUTES, Route, RoutingSpec, RoutingState,
 };
 use crate::queue::ServiceDependency;
-use crate::service::Service;
+use crate::service::{RolloutState, Service};
 use crate::spec::{NodePort, ServiceMode, ServiceSpec};
 use crate::validate::{self, ValidationError};
 
@@ -26,6 +26,21 @@ pub(super) fn has_routing_changed(old: &Service, new: &Service) -> bool {
     (&before.routing, &before.hook_digest) != (&after.routing, &after.hook_digest)
         || old.removed != new.removed
         || old.spec.task.drain_timeout_ms != new.spec.task.drain_timeout_ms
+}
+
+/// Wakes a sleeping service whose revision has just changed, and lets the rollout watch its new task. Otherwise a broken
+/// revision would be deployed successfully, and fail at the next request.
+pub(super) fn wake_for_rollout(service: &mut Service) {
+    if !service.is_asleep() {
+        return;
+    }
+    if let Some(routed) = &mut service.routed {
+        Arc::make_mut(routed).replicas = Some(1);
+    }
+    if let Some(rollout) = &mut service.rollout {
+        (rollout.state, rollout.total) = (RolloutState::Running, 1);
+        rollout.message = "the service was woken to test the revision".into();
+    }
 }
 
 impl ApplyContext<'_> {
@@ -97,6 +112,9 @@ impl ApplyContext<'_> {
             replicas: previous.and_then(|previous| previous.replicas).filter(|_| keeps_scale),
         };
         service.routed = (!routing.routes.is_empty()).then(|| Arc::new(routed));
+        if old.is_some_and(|old| (old.id, old.revision) != (id, service.revision)) {
+            wake_for_rollout(&mut service);
+        }
         self.check_spec_against_routes(&service, &service.spec)?;
         let old = old.filter(|old| old.id == id);
         if old.is_some_and(|old| old.routes() != service.routes()) {
@@ -239,6 +257,8 @@ impl ApplyContext<'_> {
                 {
                     self.check_console_route(route)?;
                 }
+                let secret = change.acme_dns_secret.as_deref().filter(|name| !name.is_empty());
+                self.check_header_secret(secret)?;
                 self.state.set_ingress_settings(settings);
                 self.state.tables.endpoints_version = self.index;
             }
@@ -333,10 +353,12 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NotNow("the service's replicas changed meanwhile".to_owned()));
         };
         Arc::make_mut(routed).replicas = Some(to);
-        service.record_event(
-            at_ms,
-            format!("scaled from {from} to {to} for {active_requests} requests under way"),
-        );
+        let text = match (from, to) {
+            (0, _) => "woke up".to_owned(),
+            (_, 0) => "went to sleep".to_owned(),
+            _ => format!("scaled from {from} to {to} for {active_requests} requests under way"),
+        };
+        service.record_event(at_ms, text);
         self.write_service(service);
         Ok(())
     }

@@ -83,6 +83,8 @@ impl State {
             .iter()
             .map(|(target, entry)| (TARGET_KIND, target, &entry.spec.header_secret));
         let alerts = monitoring.alerts.targets.iter();
+        let is_hook_secret =
+            kind == FileKind::Secret && self.ingress_settings().acme.dns.header_secret == name;
         logs.chain(
             alerts.map(|(target, entry)| {
                 (super::alerts::TARGET_KIND, target, &entry.spec.header_secret)
@@ -90,6 +92,7 @@ impl State {
         )
         .filter(|(.., secret)| kind == FileKind::Secret && secret.as_deref() == Some(name))
         .map(|(kind, target, _)| format!("{kind} {target}"))
+        .chain(is_hook_secret.then(|| "the DNS hook for certificates".to_owned()))
         .collect()
     }
 

@@ -5,8 +5,8 @@
 
 use super::Command;
 use crate::alerts::AlertChange;
-use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
+use crate::ingress::{IngressChange, RoutingSpec};
 use crate::legacy::requirements::{alert_target_needs_0_4, spec_needs_0_4};
 use crate::monitoring::MonitoringChange;
 use crate::user::UserChange;
@@ -22,6 +22,11 @@ impl Command {
             Command::WriteService(write) if spec_needs_0_4(&write.change.spec().task) => {
                 write.change.spec().task.min_version.unwrap_or_default().max(ClusterVersion::V0_4)
             }
+            Command::WriteService(write)
+                if write.routing.as_ref().is_some_and(RoutingSpec::needs_0_4) =>
+            {
+                ClusterVersion::V0_4
+            }
             Command::ChangeMonitoring {
                 change: MonitoringChange::Alerts(AlertChange::Create { spec, .. }),
                 ..
@@ -29,7 +34,7 @@ impl Command {
             Command::ChangeUsers(UserChange::Create { user, .. }) if user.needs_0_4() => {
                 ClusterVersion::V0_4
             }
-            Command::ChangeIngress(IngressChange::Settings(change)) if change.console.is_some() => {
+            Command::ChangeIngress(IngressChange::Settings(change)) if change.needs_0_4() => {
                 ClusterVersion::V0_4
             }
             Command::SetLease { .. }

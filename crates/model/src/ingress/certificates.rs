@@ -167,12 +167,21 @@ impl TlsCertificate {
 }
 
 impl CertificateStore {
-    /// Returns the certificate that is served for a route's host, and the name under which it is stored.
-    pub fn served_certificate(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+    /// Returns the certificate that was uploaded or issued for a host, and the name under which it is stored. See also
+    /// [`State::served_certificate`](crate::State::served_certificate).
+    pub(crate) fn stored_certificate(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
         self.uploaded_certificate(host).or_else(|| {
             let (name, issuance) = self.issuances.get_key_value(host)?;
             Some((name.as_str(), issuance.certificate.as_deref()?))
         })
+    }
+
+    /// Returns the certificate that an ACME server has issued for the wildcard above this host, with the wildcard.
+    pub(crate) fn ordered_wildcard(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+        let (_, parent) = host.split_once('.').filter(|(label, _)| *label != "*")?;
+        let (name, issuance) = self.issuances.get_key_value(&format!("*.{parent}"))?;
+        let certificate = issuance.certificate.as_deref()?;
+        matches!(certificate.source, CertificateSource::Acme { .. }).then_some((name, certificate))
     }
 
     /// Returns the certificate that was uploaded for this host, or else for its wildcard.

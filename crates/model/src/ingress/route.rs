@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use crate::is_default;
+
 /// Domain suffixes that are reserved for private use (RFC 6761, 6762 and 8375, ICANN), or that home routers assign.
 const PRIVATE_SUFFIXES: [&str; 6] =
     [".localhost", ".internal", ".local", ".lan", ".home.arpa", ".test"];
@@ -37,6 +39,24 @@ pub struct Route {
     pub compress: bool,
     pub request_headers: BTreeMap<String, String>,
     pub response_headers: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forward_auth: Option<ForwardAuth>,
+    /// Whether the ACME server validates the host through DNS instead of HTTP.
+    #[serde(skip_serializing_if = "is_default")]
+    pub dns_challenge: bool,
+}
+
+/// The service that authorizes each request of a route.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ForwardAuth {
+    pub service: String,
+    /// The port of one of that service's routes. 0 means the port that all its routes have.
+    pub port: u16,
+    /// The path and query of the authentication request.
+    pub path: String,
+    /// The headers that are copied from a successful response to the request.
+    pub headers: Vec<String>,
 }
 
 /// The TLS mode of a route. It selects the issuer of the certificate, unless a certificate was uploaded.
@@ -74,7 +94,9 @@ impl Route {
         }
         let is_private = !self.host.contains('.')
             || PRIVATE_SUFFIXES.iter().any(|suffix| self.host.ends_with(suffix));
-        if self.tls == RouteTls::Auto && is_private { RouteTls::Internal } else { self.tls }
+        // A private ACME server can validate a private name through DNS.
+        let needs_internal_ca = self.tls == RouteTls::Auto && is_private && !self.dns_challenge;
+        if needs_internal_ca { RouteTls::Internal } else { self.tls }
     }
 
     pub fn is_https(&self) -> bool {

@@ -1,11 +1,14 @@
 //! The ingress settings, which apply to all routes of a cluster.
 
+use std::net::{IpAddr, SocketAddr};
+
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Route;
 use crate::cluster::Secret;
 use crate::constraint::Constraint;
+use crate::is_default;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const LETS_ENCRYPT_STAGING: &str = "https://acme-staging-v02.api.letsencrypt.org/directory";
@@ -37,6 +40,31 @@ pub struct AcmeSettings {
     /// The CA that signed the TLS certificate of the ACME server itself.
     pub ca_pem: String,
     pub binding: Option<AcmeBinding>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub dns: AcmeDnsSettings,
+}
+
+/// Settings of DNS challenges. An empty field is not set.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct AcmeDnsSettings {
+    /// The base URL of the *DNS hook*, the user's HTTP service that creates and removes TXT records.
+    pub hook_url: String,
+    /// The name of the secret with the hook's HTTP headers.
+    pub header_secret: String,
+    /// The recursive resolver that replaces the leader's own, as `IP` or `IP:PORT`.
+    pub resolver: String,
+}
+
+impl AcmeDnsSettings {
+    pub fn has_hook(&self) -> bool {
+        !self.hook_url.is_empty()
+    }
+
+    pub fn resolver_address(&self) -> Option<SocketAddr> {
+        let without_port = || self.resolver.parse().ok().map(|ip: IpAddr| (ip, 53).into());
+        self.resolver.parse().ok().or_else(without_port)
+    }
 }
 
 impl AcmeSettings {
@@ -74,6 +102,19 @@ pub struct IngressSettingsChange {
     /// A route with an empty host turns the shared console off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub console: Option<Route>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_dns_url: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_dns_secret: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub acme_dns_resolver: Option<String>,
+}
+
+impl IngressSettingsChange {
+    pub(crate) fn needs_0_4(&self) -> bool {
+        let dns = [&self.acme_dns_url, &self.acme_dns_secret, &self.acme_dns_resolver];
+        self.console.is_some() || dns.into_iter().any(Option::is_some)
+    }
 }
 
 impl IngressSettings {
@@ -93,6 +134,11 @@ impl IngressSettings {
                     .acme_binding
                     .or(old.acme.binding)
                     .filter(|binding| !binding.key_id.is_empty()),
+                dns: AcmeDnsSettings {
+                    hook_url: new.acme_dns_url.unwrap_or(old.acme.dns.hook_url),
+                    header_secret: new.acme_dns_secret.unwrap_or(old.acme.dns.header_secret),
+                    resolver: new.acme_dns_resolver.unwrap_or(old.acme.dns.resolver),
+                },
             },
         }
     }

@@ -27,6 +27,10 @@ pub(super) fn state_needs_0_4(state: &State) -> bool {
         // 0.3.0 would read a limited user as an administrator.
         || state.users().any(|(_, user)| user.needs_0_4())
         || state.ingress_settings().console.is_some()
+        || state.ingress_settings().acme.dns != Default::default()
+        // 0.3.0 would serve a route without its forward authentication.
+        || state.routed_services().any(|service| service.routing().needs_0_4())
+        || state.queue().filter_map(|queued| state.queued_routing(queued.name())).any(|routing| routing.needs_0_4())
         || data.separate_passwords
         || !data.recoveries_ms.is_empty()
         || state

@@ -10,7 +10,7 @@ use crate::secrets::FileKind;
 use crate::validate;
 
 const MAX_VALUE_BYTES: usize = 1024;
-const FORMS: &str = "write route=HOST[/PATH], port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, \
+const FORMS: &str = "write route=HOST[/PATH], forward-auth=SERVICE, port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, \
                      bind=PATH, cap=NAME, device=PATH or priority=N";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -30,6 +30,8 @@ pub enum Allowance {
     Device(String),
     /// This priority, or a lower one.
     Priority(u8),
+    /// A service of another stack that routes may send their authentication requests to.
+    ForwardAuth(String),
 }
 
 impl Allowance {
@@ -63,6 +65,7 @@ impl fmt::Display for Allowance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Route { host, path } => write!(f, "route={host}{path}"),
+            Self::ForwardAuth(service) => write!(f, "forward-auth={service}"),
             Self::Port(port) => write!(f, "port={port}"),
             Self::Network(name) => write!(f, "network={name}"),
             Self::File(kind, name) => write!(f, "{}={name}", kind.name()),
@@ -94,6 +97,7 @@ impl FromStr for Allowance {
                     Err("write a host without a scheme, such as route=shop.example.com".to_owned())
                 }
             },
+            "forward-auth" => name().map(Self::ForwardAuth),
             "port" => match value.parse() {
                 Ok(port @ 1..) => Ok(Self::Port(port)),
                 _ => Err("write a port from 1 to 65535, such as port=5432".to_owned()),

@@ -214,8 +214,19 @@ impl<'a> ReachCollector<'a> {
                 compress: _,
                 request_headers: _,
                 response_headers: _,
+                forward_auth,
+                // The allowance for a host includes its certificate.
+                dns_challenge: _,
             } = route;
             self.add(Allowance::route(host, path));
+            // Authentication requests skip the access rules of their service's own routes, and the visitor sees their
+            // error responses.
+            if let Some(name) = forward_auth.as_ref().map(|auth| &auth.service) {
+                let service = self.state.service_named(name).and_then(|id| self.state.service(id));
+                if self.is_outside(name, service.map(|service| &service.spec.labels)) {
+                    self.add(Allowance::ForwardAuth(name.clone()));
+                }
+            }
         }
     }
 

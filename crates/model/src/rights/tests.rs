@@ -266,6 +266,29 @@ fn bind_allowance_is_exact_and_route_allowance_includes_lower_paths() {
 }
 
 #[test]
+fn authentication_service_of_another_stack_needs_an_allowance() {
+    let fixture = cluster();
+    for (service, allowance, is_permitted) in
+        [("shop_sso", "port=1", true), ("sso", "port=1", false), ("sso", "forward-auth=sso", true)]
+    {
+        let auth = crate::ingress::ForwardAuth {
+            service: service.into(),
+            path: "/".into(),
+            ..Default::default()
+        };
+        let routes = vec![Route { forward_auth: Some(auth), ..Route::new("shop.example.com") }];
+        let Command::WriteService(mut write) = fixture.edited(SHOP_WEB, |_| ()) else {
+            unreachable!()
+        };
+        write.routing = Some(RoutingSpec { routes, scaling: None });
+        let (rights, command) =
+            (deployer(&["route=shop.example.com", allowance]), Command::WriteService(write));
+        assert_eq!(fixture.permits(&rights, &command), is_permitted, "{service} {allowance}");
+        assert_eq!(command.min_version(), crate::ClusterVersion::V0_4);
+    }
+}
+
+#[test]
 fn reach_of_one_service_blocks_changes_of_the_whole_stack() {
     let mut fixture = cluster();
     let mut database = spec("shop", "shop_db");

@@ -38,6 +38,8 @@ pub struct Probe {
 }
 
 impl Probe {
+    pub const DEFAULT_START_INTERVAL_MS: u64 = 5_000;
+
     /// Creates a probe with Docker's defaults: an interval of 30 s (5 s while starting), a timeout of 30 s and 3
     /// retries.
     pub fn new(check: ProbeAction) -> Self {
@@ -47,7 +49,7 @@ impl Probe {
             timeout_ms: 30_000,
             retries: 3,
             start_period_ms: 0,
-            start_interval_ms: 5_000,
+            start_interval_ms: Self::DEFAULT_START_INTERVAL_MS,
         }
     }
 }

@@ -11,8 +11,8 @@ use super::State;
 use crate::ClusterVersion;
 use crate::format::rows;
 use crate::id::{NodeId, ServiceId};
-use crate::ingress::certificates::CertificateStore;
-use crate::ingress::{CONSOLE_ID, IngressSettings, Route, RoutingSpec, RoutingState};
+use crate::ingress::certificates::{CertificateStore, TlsCertificate};
+use crate::ingress::{CONSOLE_ID, IngressSettings, Route, RouteTls, RoutingSpec, RoutingState};
 use crate::node::Node;
 use crate::service::Service;
 use crate::spec::{ServiceMode, ServiceSpec};
@@ -109,6 +109,39 @@ impl State {
 
     pub fn certificates(&self) -> &CertificateStore {
         &self.tables.ingress.certificates
+    }
+
+    /// Returns the certificate that is served for a route's host, and the name under which it is stored.
+    pub fn served_certificate(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+        let store = self.certificates();
+        let Some(wildcard) = store.ordered_wildcard(host).filter(|_| self.needs_acme(host)) else {
+            return store.stored_certificate(host);
+        };
+        // After the wildcard's route is removed, its certificate serves the host until that has a later one.
+        let is_preferred = |(_, own): &(&str, &TlsCertificate)| {
+            !self.needs_acme(wildcard.0) && own.not_after_ms >= wildcard.1.not_after_ms
+        };
+        store.stored_certificate(host).filter(is_preferred).or(Some(wildcard))
+    }
+
+    /// Returns the wildcard route whose ordered certificate serves this host, so that the host needs none of its own.
+    pub fn covering_wildcard(&self, host: &str) -> Option<&Route> {
+        let (name, _) = self.certificates().ordered_wildcard(host)?;
+        let (route, _) = self.routes_of_host(name).next()?;
+        (self.needs_acme(host) && self.needs_acme(name)).then_some(route)
+    }
+
+    /// Whether the host has a route that asks for a certificate of the ACME server, and has no uploaded one.
+    fn needs_acme(&self, host: &str) -> bool {
+        let route = self.routes_of_host(host).next();
+        route.is_some_and(|(route, _)| route.effective_tls() == RouteTls::Auto)
+            && self.certificates().uploaded_certificate(host).is_none()
+    }
+
+    /// Whether the ACME server validates this host through DNS instead of HTTP.
+    pub fn uses_dns_challenge(&self, host: &str) -> bool {
+        host.starts_with('*') && self.ingress_settings().acme.dns.has_hook()
+            || self.routes_of_host(host).any(|(route, _)| route.dns_challenge)
     }
 
     /// Returns the hosts whose certificates may differ from the earlier state `old`. Returns `None` if an uploaded

@@ -16,6 +16,7 @@ const STRING_BYTES_MAX: usize = 131_071;
 /// Checks a spec that replaces `before`, or a new spec if `before` is `None`.
 pub fn admission(before: Option<&ServiceSpec>, spec: &ServiceSpec) -> Result<(), ValidationError> {
     check_docker_scope(before, spec)?;
+    super::follow::check(before, spec)?;
     let before = before.map(|spec| &spec.task.container);
     let container = &spec.task.container;
     if before.is_none_or(|before| before.image != container.image) {

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use super::{
     DAY_MS, LIST_MAX, REPLICAS_MAX, TEXT_MAX, ValidationError, check_duration, excerpt, invalid,
 };
-use crate::ingress::{AutoscalePolicy, IngressSettings, Route, RouteTls, RoutingSpec};
+use crate::ingress::{
+    AcmeDnsSettings, AutoscalePolicy, ForwardAuth, IngressSettings, Route, RouteTls, RoutingSpec,
+};
 use crate::spec::{ServiceMode, ServiceSpec};
 
 /// Maximum number of routes of one service.
@@ -17,6 +19,7 @@ const PATH_MAX: usize = 1024;
 const CA_BYTES_MAX: usize = 64 * 1024;
 /// With a higher cost, each wrong password would take seconds of CPU time.
 const BCRYPT_COST_MAX: u8 = 14;
+const SLEEP_AFTER_MIN_MS: u64 = 10_000;
 /// Headers that describe one connection or frame its messages. Only the ingress may set them.
 const CONNECTION_HEADERS: [&str; 10] = [
     "connection",
@@ -78,12 +81,14 @@ pub fn console_route(console: &Route) -> Result<(), ValidationError> {
         );
     }
     if *console
-        != (Route { tls: console.tls, allow: console.allow.clone(), ..Route::new(&console.host) })
+        != (Route {
+            tls: console.tls,
+            dns_challenge: console.dns_challenge,
+            allow: console.allow.clone(),
+            ..Route::new(&console.host)
+        })
     {
-        return invalid(
-            "console",
-            "takes no path or port, and only the keys tls=internal and allow=",
-        );
+        return invalid("console", "takes no path or port, and only the keys tls= and allow=");
     }
     Ok(())
 }
@@ -92,6 +97,9 @@ fn estimated_size(route: &Route) -> usize {
     let headers = route.request_headers.iter().chain(&route.response_headers);
     let texts = headers.flat_map(|(name, value)| [name, value]).chain(&route.auth);
     let texts = texts.chain([&route.host, &route.path]).chain(&route.redirect);
+    let auth = route.forward_auth.iter();
+    let texts = texts
+        .chain(auth.flat_map(|auth| [&auth.service, &auth.path].into_iter().chain(&auth.headers)));
     texts.map(|text| text.len() + 8).sum::<usize>() + route.allow.len() * 48
 }
 
@@ -100,7 +108,12 @@ fn check_autoscaling(
     routes: &[Route],
     scaling: AutoscalePolicy,
 ) -> Result<(), ValidationError> {
-    let AutoscalePolicy { min_replicas: min, max_replicas: max, requests_per_replica } = scaling;
+    let AutoscalePolicy {
+        min_replicas: min,
+        max_replicas: max,
+        requests_per_replica,
+        sleep_after_ms,
+    } = scaling;
     if !matches!(spec.mode, ServiceMode::Replicated { .. }) {
         return invalid("scaling", "only replicated services have a number of replicas");
     }
@@ -109,24 +122,48 @@ fn check_autoscaling(
                        give --replicas one number";
         return invalid("scaling", problem);
     }
-    if min == 0 || min > max || max > REPLICAS_MAX {
+    if max == 0 || min > max || max > REPLICAS_MAX {
         let problem =
-            format!("{min}..{max} is no range within 1..{REPLICAS_MAX}; write for example 2..10");
+            format!("{min}..{max} is no range within 0..{REPLICAS_MAX}; write for example 2..10");
         return invalid("scaling.replicas", problem);
     }
     if requests_per_replica == 0 {
         return invalid("scaling.requests_per_replica", "is 0; write for example --per-replica 50");
     }
-    Ok(())
+    if !scaling.can_sleep() {
+        return match sleep_after_ms {
+            0 => Ok(()),
+            _ => invalid(
+                "scaling.sleep_after",
+                "needs a range of replicas that begins at 0, such as 0..1",
+            ),
+        };
+    }
+    if !spec.ports.is_empty() || !spec.task.host_ports.is_empty() {
+        let problem = "only routes wake a sleeping service, and this one also publishes a port; remove \
+                       the port, or begin the range at 1";
+        return invalid("scaling.replicas", problem);
+    }
+    check_duration(
+        "scaling.sleep_after",
+        scaling.idle_timeout_ms(),
+        SLEEP_AFTER_MIN_MS,
+        365 * DAY_MS,
+        "15m",
+    )
 }
 
 /// Validates a single route. Errors name the fields by their keys in `--route`.
 pub fn route(route: &Route) -> Result<(), ValidationError> {
     host("host", &route.host)?;
     check_path(&route.path)?;
-    if route.tls == RouteTls::Internal && !route.is_https() {
+    if route.dns_challenge && route.tls != RouteTls::Auto {
+        return invalid("tls", "a DNS challenge is only for certificates of the ACME server");
+    }
+    if (route.tls == RouteTls::Internal || route.dns_challenge) && !route.is_https() {
         return invalid("tls", format!("`{}` is served in clear only; leave this out", route.host));
     }
+    route.forward_auth.iter().try_for_each(check_forward_auth)?;
     if let Some(target) = &route.redirect {
         host("redirect", target)?;
         if target.starts_with('*') || *target == route.host {
@@ -153,6 +190,32 @@ pub fn route(route: &Route) -> Result<(), ValidationError> {
         return invalid("request-header", problem);
     }
     check_headers("response-header", &route.response_headers)
+}
+
+fn check_forward_auth(auth: &ForwardAuth) -> Result<(), ValidationError> {
+    super::name("forward-auth", &auth.service)?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(c);
+    if !auth.path.starts_with('/')
+        || auth.path.len() > PATH_MAX
+        || !auth.path.chars().all(is_allowed)
+    {
+        let problem = format!(
+            "`{}` is not the path and query of a URL; write for example /api/verify",
+            excerpt(&auth.path)
+        );
+        return invalid("forward-auth", problem);
+    }
+    if auth.headers.len() > LIST_MAX {
+        return invalid(
+            "auth-header",
+            format!("has {} entries; at most {LIST_MAX}", auth.headers.len()),
+        );
+    }
+    if auth.headers.iter().any(|name| name == "host") {
+        return invalid("auth-header", "`host` cannot be replaced; leave it out");
+    }
+    let names = auth.headers.iter().map(|name| (name.clone(), String::new()));
+    check_headers("auth-header", &names.collect())
 }
 
 /// Validates the host of a route: a name, a wildcard or an IP address.
@@ -286,6 +349,29 @@ pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationErro
     }
     if acme.ca_pem.len() > CA_BYTES_MAX {
         return invalid("acme_ca", "is larger than 64 KiB; give only the ACME server's root");
+    }
+    check_dns_settings(&acme.dns)
+}
+
+/// The errors never quote the URL, because it may contain a password.
+fn check_dns_settings(dns: &AcmeDnsSettings) -> Result<(), ValidationError> {
+    let url = &dns.hook_url;
+    let rest = url.strip_prefix("https://").or(url.strip_prefix("http://")).unwrap_or_default();
+    let authority = rest.split('/').next().unwrap_or_default();
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"?#".contains(c);
+    if dns.has_hook()
+        && (authority.is_empty() || url.len() > TEXT_MAX || !url.chars().all(is_allowed))
+    {
+        return invalid("acme_dns_url", "must be an http:// or https:// URL without a query");
+    }
+    if authority.contains('@') {
+        let problem = "must not contain a login; put an `Authorization` header into the secret of --acme-dns-secret";
+        return invalid("acme_dns_url", problem);
+    }
+    if !dns.resolver.is_empty() && dns.resolver_address().is_none() {
+        let problem =
+            format!("`{}` is not an IP address; write for example 9.9.9.9", excerpt(&dns.resolver));
+        return invalid("acme_dns_resolver", problem);
     }
     Ok(())
 }

@@ -74,11 +74,18 @@ pub(super) fn next_dns_check_ms(since_ms: u64, after_ms: u64) -> u64 {
 }
 
 pub(super) fn hash_acme_settings(acme: &AcmeSettings) -> u64 {
-    let AcmeSettings { directory: _, email, profile, ca_pem, binding } = acme;
+    let AcmeSettings { directory: _, email, profile, ca_pem, binding, dns } = acme;
     let binding = binding
         .iter()
         .flat_map(|credentials| [credentials.key_id.as_str(), credentials.hmac_key.expose()]);
-    [acme.directory_url(), email, profile, ca_pem].into_iter().chain(binding).fold(0, hash)
+    // Unset DNS settings are left out, so that the digests that 0.3.0 stored stay valid.
+    let dns = [&dns.hook_url, &dns.header_secret, &dns.resolver].map(String::as_str);
+    let dns = dns.into_iter().filter(|setting| !setting.is_empty());
+    [acme.directory_url(), email, profile, ca_pem]
+        .into_iter()
+        .chain(binding)
+        .chain(dns)
+        .fold(0, hash)
 }
 
 /// Returns a deterministic per-host jitter below `range`, or 0 if the range is empty.

@@ -17,6 +17,8 @@ const MIN_USE_DIVISOR: u64 = 200;
 pub enum CertificateIssuer {
     /// The route uses plain HTTP or an uploaded certificate.
     NotNeeded,
+    /// The ordered certificate of a wildcard route also serves this host.
+    Wildcard,
     Internal,
     Acme,
     Impossible(UnissuableReason),
@@ -40,7 +42,8 @@ pub fn issuer(state: &State, route: &Route) -> CertificateIssuer {
             CertificateIssuer::NotNeeded
         }
         RouteTls::Internal => CertificateIssuer::Internal,
-        RouteTls::Auto if host.starts_with('*') => {
+        RouteTls::Auto if state.covering_wildcard(host).is_some() => CertificateIssuer::Wildcard,
+        RouteTls::Auto if host.starts_with('*') && !state.uses_dns_challenge(host) => {
             CertificateIssuer::Impossible(UnissuableReason::Wildcard)
         }
         RouteTls::Auto if is_lets_encrypt(state) && EXAMPLE_DOMAINS.iter().any(is_in_zone) => {

@@ -31,7 +31,7 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
         return RouteCertificateStatus::default();
     }
     let host = &route.host;
-    let served = state.certificates().served_certificate(host);
+    let served = state.served_certificate(host);
     let problem = issuance_problem(state, route, now_ms).or_else(|| {
         let revocations = state.certificates().revocations_of(host);
         let reason = revocations.iter().find_map(|revocation| revocation.problem.as_ref())?;
@@ -45,20 +45,21 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
 
 fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String> {
     let host = &route.host;
-    let served = state.certificates().served_certificate(host);
+    let served = state.served_certificate(host);
     match issuer(state, route) {
         CertificateIssuer::NotNeeded => served.filter(|(_, certificate)| expires_soon(certificate, now_ms)).map(|(name, certificate)| {
             let expiry = describe_expiry(certificate, now_ms);
             format!("the uploaded certificate {expiry}; replace it: `clusterctl route cert '{name}'`")
         }),
+        CertificateIssuer::Wildcard => issuance_problem(state, state.covering_wildcard(host)?, now_ms),
         CertificateIssuer::Internal => {
             host.strip_prefix("*.").filter(|parent| !parent.contains('.')).map(|parent| {
                 format!("clients accept no wildcard for a single label; use *.apps.{parent}")
             })
         }
         CertificateIssuer::Impossible(UnissuableReason::Wildcard) => Some(format!(
-            "a wildcard cannot be ordered over HTTP; upload a certificate with `clusterctl route \
-             cert '{host}'`, or give each name a route"
+            "a wildcard cannot be ordered over HTTP; add `,tls=dns`, upload a certificate with \
+             `clusterctl route cert '{host}'`, or give each name a route"
         )),
         CertificateIssuer::Impossible(UnissuableReason::ExampleName) => Some(
             "Let's Encrypt issues no certificates for example names; use a name of your own, or \
@@ -129,7 +130,7 @@ fn certificate_warnings(state: &State, now_ms: u64) -> Vec<ClusterWarning> {
     let has_serving_node = serving_nodes(state).next().is_some();
     let mut by_expiry = BTreeMap::new();
     for (route, service) in state.routes().filter(|(route, _)| route.is_https()) {
-        let served = state.certificates().served_certificate(&route.host);
+        let served = state.served_certificate(&route.host);
         let expiring = served.filter(|(_, certificate)| expires_soon(certificate, now_ms));
         let advice = match expiring {
             // This advice is only for hosts that rely on an uploaded certificate. If that certificate was removed but

@@ -21,7 +21,7 @@ const RENEWAL_QUERY_INTERVAL_MS: u64 = 12 * HOUR_MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AcmeJob {
-    /// Check whether the name resolves to the workers.
+    /// Check whether the name resolves to the workers, or whether the TXT record that its order needs exists.
     CheckDns,
     /// Start or resume an order and run it to completion.
     Order,

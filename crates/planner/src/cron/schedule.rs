@@ -55,7 +55,7 @@ pub fn next_after(schedule: &JobSchedule, after_ms: u64) -> Option<u64> {
 }
 
 /// A parsed schedule.
-pub(super) struct CronCalendar {
+pub(crate) struct CronCalendar {
     /// One expression for each fixed time of day, because the parser would treat a list of times as a repeating time.
     crons: Vec<Cron>,
     zone: TimeZone,

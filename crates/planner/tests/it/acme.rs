@@ -148,7 +148,7 @@ fn unrouted_certificate_is_kept_until_expiry() {
     leader.run_for(DAY);
     leader.remove_service(1);
     leader.run_for(88 * DAY);
-    assert!(leader.state.certificates().served_certificate(APP).is_some());
+    assert!(leader.state.served_certificate(APP).is_some());
     leader.run_for(2 * DAY);
     assert_eq!(
         (leader.state.certificates().issuances().count(), leader.job_times(AcmeJob::Order).len()),
@@ -163,7 +163,7 @@ fn lookups_are_rate_limited_without_delaying_new_hosts() {
     for (id, hosts) in (1..).zip(hosts.chunks(50)) {
         leader.create_routed_service(id, hosts);
     }
-    let dns_problem = DnsProblem { problem: "no".into(), since_ms: START_MS };
+    let dns_problem = DnsProblem { problem: "no".into(), since_ms: START_MS, missing_record: None };
     hosts.iter().for_each(|host| {
         leader.apply_issuance_step(host, IssuanceStep::LookedUp(Some(dns_problem.clone())))
     });
@@ -172,7 +172,7 @@ fn lookups_are_rate_limited_without_delaying_new_hosts() {
     assert_eq!(leader.job_log.len(), 3 * MAX_DNS_CHECKS);
     leader.create_routed_service(1000, &[APP]);
     leader.run_for(1);
-    assert!(leader.state.certificates().served_certificate(APP).is_some());
+    assert!(leader.state.served_certificate(APP).is_some());
 }
 
 #[test]
@@ -231,11 +231,7 @@ fn upload_and_retire(leader: &mut AcmeLeader, host: &str, after_ms: u64) {
 }
 
 fn serving_source(leader: &AcmeLeader, host: &str) -> Option<CertificateSource> {
-    leader
-        .state
-        .certificates()
-        .served_certificate(host)
-        .map(|(_, certificate)| certificate.source.clone())
+    leader.state.served_certificate(host).map(|(_, certificate)| certificate.source.clone())
 }
 
 #[test]
@@ -359,7 +355,7 @@ proptest! {
         let certificates = leader.state.certificates();
         let mut issued = 0;
         for (route, _) in leader.state.routes().filter(|entry| certificates.uploaded_certificate(&entry.0.host).is_none()) {
-            prop_assert!(certificates.served_certificate(&route.host).is_some_and(|entry| entry.1.not_after_ms > leader.now_ms));
+            prop_assert!(leader.state.served_certificate(&route.host).is_some_and(|entry| entry.1.not_after_ms > leader.now_ms));
             prop_assert_eq!(leader.certificate_problem(&route.host), "");
             issued += 1;
         }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::ingress::{AutoscalePolicy, Route, RoutingSpec};
-use cluster_model::{Command, ServiceId};
+use cluster_model::ingress::{AutoscalePolicy, DEFAULT_SLEEP_AFTER_MS, Route, RoutingSpec};
+use cluster_model::{Command, RolloutState, ServiceId};
 use cluster_planner::scale::{RequestAutoscaler, SCALE_DOWN_INTERVAL_MS, STABILIZATION_WINDOW_MS};
 use proptest::prelude::*;
 
@@ -22,10 +22,18 @@ struct AutoscaledSite {
 
 impl AutoscaledSite {
     fn new(image: &str) -> Self {
+        Self::with_minimum(image, 2)
+    }
+
+    fn with_minimum(image: &str, min_replicas: u32) -> Self {
         let mut spec = spec("web", 2);
         spec.task.container.image = image.into();
-        let scaling =
-            Some(AutoscalePolicy { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
+        let scaling = Some(AutoscalePolicy {
+            min_replicas,
+            max_replicas: 10,
+            requests_per_replica: 50,
+            sleep_after_ms: 0,
+        });
         let mut world = TestWorld::with_nodes(3);
         let create = Command::from(ServiceWrite {
             routing: Some(RoutingSpec { routes: vec![Route::new("example.com")], scaling }),
@@ -40,7 +48,7 @@ impl AutoscaledSite {
     fn replicas_under_load(&mut self, requests: u32, duration_ms: u64) -> u32 {
         for _ in 0..duration_ms / 1000 {
             self.uptime_ms += 1000;
-            let requests = [(WEB, requests)].into();
+            let requests = [(WEB, requests)].into_iter().filter(|(_, count)| *count > 0).collect();
             for change in self.scaler.plan(&self.world.state, &requests, self.uptime_ms, 0) {
                 self.world.apply(Command::ChangeIngress(change)).expect("within its range");
                 self.world.settle();
@@ -63,6 +71,37 @@ fn scales_up_immediately_and_down_gradually() {
     assert_eq!(site.replicas_under_load(0, STABILIZATION_WINDOW_MS), 2);
     assert_eq!(site.world.serving_tasks(WEB).len(), 2);
     assert_eq!(site.replicas_under_load(u32::MAX, 1000), 10);
+}
+
+#[test]
+fn idle_service_sleeps_and_wakes_with_one_replica() {
+    let mut site = AutoscaledSite::with_minimum("web:1", 0);
+    assert_eq!(site.replicas_under_load(0, DEFAULT_SLEEP_AFTER_MS - 1000), 1);
+    site.scaler = RequestAutoscaler::default();
+    assert_eq!(site.replicas_under_load(0, DEFAULT_SLEEP_AFTER_MS), 1, "a new leader starts over");
+    assert_eq!(site.replicas_under_load(0, 1000), 0);
+    site.scaler = RequestAutoscaler::default();
+    assert_eq!(site.replicas_under_load(0, 60_000), 0);
+    assert_eq!(site.replicas_under_load(500, 1000), 1);
+    assert_eq!(site.replicas_under_load(500, 1000), 10);
+}
+
+#[test]
+fn revision_is_tested_although_the_service_sleeps() {
+    let mut site = AutoscaledSite::with_minimum("web:1", 0);
+    assert_eq!(site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS), 0);
+    site.world.set_image(WEB, BAD_IMAGE);
+    site.world.run_for(60_000);
+    assert_eq!(site.world.rollout(WEB).state, RolloutState::Paused);
+    assert_eq!(
+        site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS),
+        1,
+        "a broken service stays down"
+    );
+    site.world.set_image(WEB, "web:2");
+    site.world.run_for(60_000);
+    assert_eq!(site.world.rollout(WEB).state, RolloutState::Completed);
+    assert_eq!(site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS), 0);
 }
 
 #[test]

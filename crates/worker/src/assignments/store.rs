@@ -144,6 +144,7 @@ pub fn load(path: &Path) -> Result<AssignmentTable, AssignmentStoreError> {
             addresses: task.addresses,
             volumes: task.volumes,
             rollout_gate: task.gate,
+            can_sleep: false,
             spec: spec.clone(),
         };
         tasks.insert(task.task, Arc::new(assignment));

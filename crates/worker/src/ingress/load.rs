@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_ingress::Ingress;
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep_until};
 
@@ -14,10 +15,25 @@ use crate::companion::Companion;
 
 const SAMPLE_WINDOW: Duration = Duration::from_secs(1);
 const SAMPLES_PER_WINDOW: u32 = 20;
+/// Minimum time between two polls. It limits the rate of reports that the untrusted process can cause.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Measures the load for one window, or until a request waits for a sleeping service. A service that can sleep has an
+/// entry after any use, even if no sample saw it.
+pub(super) async fn measure(services: &BTreeSet<String>, proxy: &Ingress) -> BTreeMap<String, u32> {
+    let mut load = tokio::select! {
+        load = sample_in_flight(services, || proxy.in_flight_requests()) => load,
+        () = proxy.wake_requested() => proxy.in_flight_requests(),
+    };
+    for id in proxy.take_active_services() {
+        load.entry(id).or_default();
+    }
+    load
+}
 
 /// Returns the mean number of in-flight requests of each service over one window. The mean is rounded up, so that
 /// requests shorter than the window count too.
-pub(super) async fn sample_in_flight(
+async fn sample_in_flight(
     services: &BTreeSet<String>,
     in_flight: impl Fn() -> BTreeMap<String, u32>,
 ) -> BTreeMap<String, u32> {
@@ -35,8 +51,7 @@ fn add_counts(
     counts: BTreeMap<String, u32>,
     services: &BTreeSet<String>,
 ) {
-    for (id, count) in counts.into_iter().filter(|(id, count)| *count > 0 && services.contains(id))
-    {
+    for (id, count) in counts.into_iter().filter(|(id, _)| services.contains(id)) {
         let sum = sums.entry(id).or_default();
         *sum = sum.saturating_add(count);
     }
@@ -58,15 +73,15 @@ pub(super) async fn poll_load(
             }
             continue;
         }
-        let mut load = BTreeMap::new();
+        let (mut load, mut poll_interval) = (BTreeMap::new(), SAMPLE_WINDOW);
         for reply in process.broadcast(&IngressRequest::Load { services: services.clone() }).await {
             if let IngressReply::Load(counts) = reply {
                 add_counts(&mut load, counts, &services);
+                poll_interval = MIN_POLL_INTERVAL;
             }
         }
-        // Wait out the window even if the process replied early.
-        sleep_until(start + SAMPLE_WINDOW).await;
         publish_load(&ingress, load);
+        sleep_until(start + poll_interval).await;
     }
 }
 
@@ -86,7 +101,7 @@ mod tests {
         let in_flight = || {
             let burst = if start.elapsed() < SAMPLE_WINDOW / 4 { 100 } else { 0 };
             let rare = u32::from(start.elapsed().is_zero());
-            let all = [("burst", burst), ("rare", rare), ("idle", 0), ("other", 9)];
+            let all = [("burst", burst), ("rare", rare), ("other", 9)];
             all.map(|(id, count)| (id.to_owned(), count)).into()
         };
         let means =

@@ -37,7 +37,8 @@ pub struct IngressSettings {
 #[serde(rename_all = "snake_case")]
 pub enum IngressRequest {
     Change(ConfigChange),
-    /// Requests the mean number of in-flight requests of these services over the next second.
+    /// Requests the mean number of in-flight requests of these services over the next second. The reply comes earlier
+    /// if a request waits for a sleeping service.
     Load {
         services: BTreeSet<String>,
     },

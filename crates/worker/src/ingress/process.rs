@@ -121,9 +121,9 @@ impl CompanionService<IngressKind> for IngressService {
     ) -> IngressReply {
         match request {
             IngressRequest::Change(change) => self.apply_change(&change).await,
-            IngressRequest::Load { services } => IngressReply::Load(
-                load::sample_in_flight(&services, || self.proxy.in_flight_requests()).await,
-            ),
+            IngressRequest::Load { services } => {
+                IngressReply::Load(load::measure(&services, &self.proxy).await)
+            }
             IngressRequest::RouteRequests => IngressReply::RouteRequests(metrics::truncate_routes(
                 self.proxy.request_counts_by_route(),
             )),

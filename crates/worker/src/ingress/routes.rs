@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use cluster_ingress::{BackendProtocol, Certificate, Route, ServiceConfig, TlsMode};
+use cluster_ingress::{BackendProtocol, Certificate, ForwardAuth, Route, ServiceConfig, TlsMode};
 use cluster_model::ingress as model;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb};
@@ -90,6 +90,13 @@ fn service_from_pb(message: pb::RoutedService) -> RoutedService {
     let service = ServiceConfig {
         name: message.service_name,
         routes: message.routes.into_iter().filter_map(decode).map(to_proxy_route).collect(),
+        forward_auth_routes: message
+            .forward_auth_routes
+            .into_iter()
+            .filter_map(decode)
+            .map(to_proxy_route)
+            .collect(),
+        can_sleep: message.can_sleep,
         tasks: Vec::new(),
         stream_drain_ms: match message.drain_timeout_ms {
             0 => DEFAULT_STREAM_DRAIN_MS,
@@ -124,5 +131,11 @@ fn to_proxy_route(route: model::Route) -> Route {
         compress: route.compress,
         request_headers: route.request_headers,
         response_headers: route.response_headers,
+        forward_auth: route.forward_auth.map(|auth| ForwardAuth {
+            service: auth.service,
+            port: auth.port,
+            path: auth.path,
+            headers: auth.headers,
+        }),
     }
 }

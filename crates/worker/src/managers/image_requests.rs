@@ -30,6 +30,8 @@ const MAX_CONCURRENT_PREFETCHES: usize = 2;
 const MAX_QUEUED_REPLIES: usize = 64;
 /// Timeout for resolving a tag at the registry. It is short because a user who creates a service is waiting.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// Timeout for a question about new releases. A list of tags may have many pages.
+const POLL_TIMEOUT: Duration = Duration::from_secs(50);
 /// Maximum number of archive chunks queued for unpacking.
 const MAX_QUEUED_CHUNKS: usize = 8;
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
@@ -211,11 +213,54 @@ async fn handle(
             let login = logins.for_image(&reference);
             store.ensure_image(&reference, PullPolicy::Missing, registries, login, None).await?;
         }
+        Some(ask @ (Ask::ListTags(_) | Ask::PollDigest(_) | Ask::ListPlatforms(_))) => {
+            return Box::pin(query_registry(access, &logins, ask)).await;
+        }
         Some(Ask::Measure(_) | Ask::ListBackups(_)) | None => {
             return Err(RequestError::Unsupported);
         }
     }
     Ok(reply)
+}
+
+/// Answers a question with which the leader looks for new releases of an image.
+async fn query_registry(
+    StoreAccess { store, registries, .. }: StoreAccess<'_>,
+    logins: &RegistryLogins,
+    ask: Ask,
+) -> Result<pb::ImageReply, RequestError> {
+    let (Ask::ListTags(pb::TagQuery { image, .. })
+    | Ask::PollDigest(image)
+    | Ask::ListPlatforms(image)) = &ask
+    else {
+        return Err(RequestError::Unsupported);
+    };
+    let reference: ImageReference = image.parse()?;
+    let query = async {
+        let repository =
+            store.open_repository(&reference, registries, logins.for_image(&reference)).await?;
+        let mut reply = pb::ImageReply::default();
+        match &ask {
+            Ask::ListTags(pb::TagQuery { prefix, suffix, .. }) => {
+                reply.names = repository
+                    .list_tags(|tag| tag.starts_with(prefix) && tag.ends_with(suffix))
+                    .await?;
+            }
+            Ask::ListPlatforms(_) => {
+                reply.manifests_by_arch = repository.manifests_by_arch().await?
+            }
+            _ => {
+                let resolved = repository.resolve().await?;
+                (reply.digest, reply.used_get) = (resolved.digest.to_string(), resolved.used_get);
+            }
+        }
+        Ok(reply)
+    };
+    let timeout_error = |_| RequestError::RegistryTimeout(reference.registry().to_string());
+    tokio::time::timeout(POLL_TIMEOUT, query)
+        .await
+        .map_err(timeout_error)?
+        .map_err(RequestError::Resolve)
 }
 
 /// Downloads an archive from the manager and imports it. Returns the names of its images.

@@ -11,6 +11,8 @@ pub const HEALTHCHECK_LABEL: &str = "cluster.healthcheck";
 /// The label is absent if 0.2.0 or a worker with `--legacy-defaults` started the container.
 pub const COMBINE_PROBES_LABEL: &str = "cluster.healthcheck.beside";
 
+const WAKING_START_INTERVAL_MS: u64 = 100;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProbePlan {
     pub startup: Option<Probe>,
@@ -44,6 +46,17 @@ impl ProbePlan {
             }
         };
         Self { liveness: labels.get(HEALTHCHECK_LABEL).and_then(parse), ..from_spec }
+    }
+
+    /// Makes the probes run often until they first pass, for a task that requests are waiting for. A start interval that
+    /// the user or the image chose is kept.
+    pub fn shorten_start_intervals(&mut self) {
+        let probes = [&mut self.startup, &mut self.liveness, &mut self.readiness];
+        for probe in probes.into_iter().flatten() {
+            if probe.start_interval_ms == Probe::DEFAULT_START_INTERVAL_MS {
+                probe.start_interval_ms = WAKING_START_INTERVAL_MS;
+            }
+        }
     }
 
     /// Converts the plan so that it only determines readiness and never stops the task.

@@ -25,6 +25,11 @@ pub fn traefik() -> Result<PathBuf> {
     ensure("traefik", "traefik ==3.7.1")
 }
 
+/// Installs oauth2-proxy, a server for forward authentication.
+pub fn oauth2_proxy() -> Result<PathBuf> {
+    ensure("oauth2-proxy", "oauth2-proxy ==7.15.1")
+}
+
 /// Installs the version of cargo-deny that `deny.toml` is written for.
 pub fn cargo_deny() -> Result<PathBuf> {
     ensure("cargo-deny", "cargo-deny ==0.19.0")

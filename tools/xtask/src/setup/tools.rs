@@ -22,6 +22,7 @@ pub const UNPACKED: &[(&str, &str)] = &[
     ("crun", "1.8.1*"),
     ("docker-registry", "2.8.2*"),
     ("docker.io", "20.10.24*"),
+    ("knot", "3.2.6*"),
     ("openssh-server", "1:9.2p1*"),
     ("podman", "4.3.1*"),
     ("prometheus", "2.42.0*"),
@@ -120,6 +121,21 @@ pub const NETWORK: &[RequiredTool] = &[
         package: "iptables",
         purpose: "third-party firewall rules",
     },
+];
+
+/// An authoritative DNS server for DNS challenges.
+pub const NAME_SERVER: &[RequiredTool] = &[
+    RequiredTool { program: "knotd", package: "knot", purpose: "DNS challenges" },
+    RequiredTool { program: "", package: "libknot13", purpose: "knotd" },
+    RequiredTool { program: "", package: "libzscanner4", purpose: "knotd" },
+    RequiredTool { program: "", package: "liburcu8", purpose: "knotd" },
+    RequiredTool { program: "", package: "libedit2", purpose: "knotc" },
+];
+
+/// An application that takes a moment to start.
+pub const DJANGO: &[RequiredTool] = &[
+    RequiredTool { program: "", package: "python3-django", purpose: "waking a sleeping service" },
+    RequiredTool { program: "", package: "python3-gunicorn", purpose: "serving Django" },
 ];
 
 /// Userspace WireGuard, for kernels without the module.

@@ -116,6 +116,7 @@ const SERVICES: TestSuite = TestSuite {
         "cluster-runtime::contract killed::",
         "cluster-tests::it events::",
         "cluster-tests::it exec::",
+        "cluster-tests::it followed_tags::",
         "cluster-tests::it log_follow::",
         "cluster-tests::it health::",
         "cluster-tests::it images::",
@@ -162,9 +163,14 @@ const NETWORK: TestSuite = TestSuite {
         setup::HTTP,
         setup::HTTP_PEERS,
         setup::ROUTE_CLIENTS,
+        setup::NAME_SERVER,
+        setup::DJANGO,
         setup::XZ,
     ],
-    prepare: |_| setup::ensure_root_and_tools(&[setup::firewalls()]),
+    prepare: |_| {
+        conda::oauth2_proxy()?;
+        setup::ensure_root_and_tools(&[setup::firewalls()])
+    },
     commands: &[],
 };
 

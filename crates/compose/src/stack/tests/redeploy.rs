@@ -190,3 +190,54 @@ fn schedule_stays_ignored_for_a_service_of_an_earlier_release() {
     assert!(!is_scheduled(deploy(&text, &old)));
     assert!(!is_scheduled(deploy(&text, &deploy(&text, &old))));
 }
+
+#[test]
+fn isolation_stays_ignored_for_a_service_of_an_earlier_release() {
+    let text = format!("{WITHOUT_LABELS}    runtime: crun\n    userns_mode: auto\n");
+    let deploy = |text: &str, services: &[pb::Service]| {
+        let mut services = as_deployed(&redeploy(Path::new("/nonexistent"), text, services));
+        let record = DeployRecord { started_ms: 1, previous_revision: 0 };
+        record.write_to(&mut services[0].spec.get_or_insert_default().labels);
+        services
+    };
+    let isolation = |mut services: Vec<pb::Service>| {
+        let options = options_mut(&mut services[0]);
+        format!("{}/{}", options.runtime, options.userns)
+    };
+    assert_eq!(isolation(deploy(&text, &[])), "crun/auto");
+    assert_eq!(isolation(deploy(&text, &deploy(WITHOUT_LABELS, &[]))), "crun/auto");
+
+    let old = deployed_by_0_2(WITHOUT_LABELS);
+    let notices = notices_of(&redeploy(Path::new("/nonexistent"), &text, &old));
+    assert!(
+        notices.contains("clusterctl service update --runtime crun --userns auto shop_"),
+        "{notices}"
+    );
+    let mut redeployed = deploy(&text, &deploy(&text, &old));
+    assert_eq!(isolation(redeployed.clone()), "/");
+    options_mut(&mut redeployed[0]).runtime = "crun".into();
+    assert_eq!(isolation(deploy(&text, &redeployed)), "crun/auto");
+}
+
+#[test]
+fn followed_tag_is_kept_unless_the_file_names_a_higher_or_another_one() {
+    let file = |image: &str, follow: &str| {
+        format!("services:\n  app: {{image: '{image}', x-follow: '{follow}'}}")
+    };
+    let running = as_deployed(&stack(&file("app:1.4.10", "1.4.*")).unwrap());
+    for (image, follow, expected) in [
+        ("app:1.4.2", "1.4.*", "app:1.4.10"),
+        ("app:1.4.2", "1.*", "app:1.4.10"),
+        ("app:1.4.11", "1.4.*", "app:1.4.11"),
+        ("app:1.3.0", "1.3.*", "app:1.3.0"),
+        ("other:1.4.2", "1.4.*", "other:1.4.2"),
+        ("app:1.4.2", "off", "app:1.4.2"),
+    ] {
+        let stack = redeploy(Path::new("/nonexistent"), &file(image, follow), &running);
+        assert_eq!(container(stack.services[0].spec.clone()).image, expected, "{image} {follow}");
+    }
+    let with_migration = "services:
+  migrate: {image: 'app:1.0', restart: 'no'}
+  app: {image: 'app:1.0', x-follow: '1.*', depends_on: {migrate: {condition: service_completed_successfully}}}";
+    assert!(error_of(with_migration).contains("would not run before an update"));
+}

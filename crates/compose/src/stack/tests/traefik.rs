@@ -2,6 +2,7 @@
 //! 3.7.
 
 mod access_control;
+mod forward_auth;
 mod replacement;
 
 use cluster_values::route::format_route;
@@ -131,7 +132,10 @@ fn unsupported_labels_create_no_route() {
             "R.a.middlewares=sso@file",
             ":6: services.web.labels.traefik.http.routers.a.middlewares: no route for a.test: middleware `sso@file`",
         ),
-        ("R.a.middlewares=m\nM.m.forwardauth.address=http://sso", "no `forwardauth.address`"),
+        (
+            "R.a.middlewares=m\nM.m.forwardauth.address=http://sso",
+            "`sso` is not a service of this file",
+        ),
         ("R.a.middlewares=m\nM.m.ratelimit.average=5", "`x-routes`"),
         ("R.a.middlewares=m\nM.m.basicauth.usersfile=/users", "no `basicauth.usersfile`"),
         ("R.a.middlewares=m\nM.m.basicauth.users=", "allows no client"),

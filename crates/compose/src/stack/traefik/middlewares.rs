@@ -8,6 +8,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_values::parse_digits;
 use cluster_values::route::ip_range;
 
+use super::forward_auth;
 use super::labels::{LabelledService, TraefikLabel, key_values, strip_provider_suffix};
 use crate::stack::StackNotice;
 
@@ -38,6 +39,9 @@ pub struct MiddlewareChain {
     pub redirects_to_https: bool,
     /// The label with the prefixes of `stripprefix`, which can be evaluated only after the route's path is known.
     pub strip_prefixes: Option<TraefikLabel>,
+    /// The labels of `redirectregex`, which can be evaluated only after the route's host is known.
+    pub redirect_regex: Option<TraefikLabel>,
+    pub redirect_replacement: Option<TraefikLabel>,
     middleware_count: usize,
 }
 
@@ -60,6 +64,13 @@ impl MiddlewareChain {
             && label.key == "chain.middlewares"
         {
             return label.comma_separated().try_for_each(|name| self.add(name, label, services));
+        }
+        if let Some(first) = labels.first().filter(|label| label.key.starts_with("forwardauth")) {
+            if self.route.forward_auth.is_some() {
+                return Err(first.notice("a route has only one `forwardauth`"));
+            }
+            self.route.forward_auth = Some(forward_auth::read(first, labels, services)?);
+            return Ok(());
         }
         let mut response_headers = hsts_header(labels);
         // Later labels win, so apply `customresponseheaders` first, then the boolean options, then the options with
@@ -111,7 +122,14 @@ impl MiddlewareChain {
             ("stripprefix", "prefixes") if self.strip_prefixes.is_none() => {
                 self.strip_prefixes = Some(label.clone())
             }
-            ("basicauth", "users") | ("stripprefix", "prefixes") | (_, "sourcerange") => {
+            ("redirectregex", "regex") if self.redirect_regex.is_none() => {
+                self.redirect_regex = Some(label.clone())
+            }
+            ("redirectregex", "replacement") => self.redirect_replacement = Some(label.clone()),
+            ("basicauth", "users")
+            | ("stripprefix", "prefixes")
+            | ("redirectregex", "regex")
+            | (_, "sourcerange") => {
                 return Err(format!("a route has only one `{}`", excerpt(kind)));
             }
             ("compress", _) => route.compress |= !option.is_empty() || label.enables_section(),
@@ -124,6 +142,7 @@ impl MiddlewareChain {
             ("headers", _) => return self.apply_header_option(option, label, response_headers),
             // These options affect neither access control nor routing.
             ("redirectscheme", "permanent" | "port")
+            | ("redirectregex", "permanent")
             | ("basicauth", "realm" | "removeheader")
             | ("ipallowlist", "rejectstatuscode")
             | ("stripprefix", "forceslash")
@@ -169,7 +188,7 @@ impl MiddlewareChain {
     }
 }
 
-fn unsupported_message(label: &TraefikLabel) -> String {
+pub fn unsupported_message(label: &TraefikLabel) -> String {
     format!("routes have no `{}`", excerpt(&label.key))
 }
 

@@ -190,7 +190,8 @@ covers_host(&route.host, &rival_route.host)
         // In Traefik, PathPrefix(`/admin`) also protects /admin.php. With routes, that request would reach this
         // candidate.
         let protects_more = !rival_route.auth.is_empty() && rival_route.auth != route.auth
-            || !rival_route.allow.is_empty() && rival_route.allow != route.allow;
+            || !rival_route.allow.is_empty() && rival_route.allow != route.allow
+            || rival_route.forward_auth.is_some() && rival_route.forward_auth != route.forward_auth;
         let prefix = excerpt(&rival.matcher.path_prefix);
         (protects_more && rival.target_service == candidate.target_service && !rival.matcher.path_prefix.ends_with('/')).then(|| {
             format!(

@@ -1,6 +1,6 @@
 //! Parses the settings that affect all routers from the command line and environment of the file's Traefik service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::spec::options::HOST_NETWORK;
 use cluster_pb::types::v1 as pb;
@@ -30,6 +30,10 @@ pub struct TraefikConfig {
     /// Whether this is Traefik 1, if the command line reveals the version. Traefik 1 and later versions ignore each
     /// other's labels.
     pub is_v1: Option<bool>,
+    /// The certificate resolvers whose DNS challenge the cluster's DNS hook replaces.
+    dns_resolvers: BTreeSet<String>,
+    /// The certificate resolver of an entry point, for routers that name none.
+    default_resolver: String,
     requires_enable_label: bool,
     /// If set, Traefik serves only the services with this label.
     constraint: Option<(String, String)>,
@@ -66,11 +70,22 @@ fn container(spec: &pb::ServiceSpec) -> Option<&pb::ContainerSpec> {
 }
 
 impl TraefikConfig {
-    pub fn read(spec: &pb::ServiceSpec) -> Self {
+    pub fn read(spec: &pb::ServiceSpec, has_dns_hook: bool) -> Self {
         let mut config = Self::default();
         let Some(container) = container(spec) else { return config };
         let mut default_entry_points = "http".to_owned();
-        let settings = parse_settings(container);
+        let mut settings = parse_settings(container);
+        if has_dns_hook {
+            settings.retain(|(key, value)| match key.split('.').collect::<Vec<_>>()[..] {
+                ["certificatesresolvers", name, "acme", "dnschallenge", ..]
+                    if !value.eq_ignore_ascii_case("false") =>
+                {
+                    config.dns_resolvers.insert(name.to_owned());
+                    false
+                }
+                _ => true,
+            });
+        }
         config.unsupported_settings = unsupported::describe_settings(&settings, spec);
         for (key, value) in settings {
             let parts: Vec<&str> = key.split('.').collect();
@@ -124,6 +139,12 @@ impl TraefikConfig {
         is_enabled.unwrap_or(!self.requires_enable_label) && self.constraint.iter().all(has_label)
     }
 
+    /// Returns whether a router with this certificate resolver gets its certificate through a DNS challenge.
+    pub fn uses_dns_challenge(&self, resolver: Option<&str>) -> bool {
+        self.dns_resolvers
+            .contains(&resolver.unwrap_or(&self.default_resolver).to_ascii_lowercase())
+    }
+
     /// Returns whether this Traefik is known to use plain HTTP for routers that do not request TLS.
     pub fn defaults_to_plain_http(&self) -> bool {
         let is_plain = |entry: &EntryPoint| !entry.has_tls && !entry.redirects;
@@ -145,6 +166,9 @@ impl TraefikConfig {
     }
 
     fn set_entry_point(&mut self, name: &str, key: &[&str], value: &str, spec: &pb::ServiceSpec) {
+        if key == ["http", "tls", "certresolver"] {
+            value.clone_into(&mut self.default_resolver);
+        }
         let entry = self.entry_points.entry(name.to_owned()).or_default();
         match key {
             ["address"] => entry.is_public = is_public(value, spec),

@@ -7,6 +7,7 @@ use cluster_values::{parse_digits, route};
 use super::labels::{LabelledService, TraefikLabel, key_values, strip_provider_suffix};
 use super::middlewares::MiddlewareChain;
 use super::proxy::{EntryPoint, TraefikConfig, is_traefik};
+use super::redirect;
 use super::rule::{self, RuleAlternative};
 use crate::stack::StackNotice;
 use crate::stack::routes::{self, ROUTES_KEY};
@@ -141,6 +142,9 @@ impl TraefikRouter<'_> {
         let unsupported = self.find_unsupported(rule).or(restriction);
         access_controls.extend(unsupported.iter().map(|notice| notice.location.clone()));
         let target = self.resolve_target(rule, &mut chain.route);
+        let resolver = self.get("tls.certresolver").map(|label| label.value.as_str());
+        chain.route.dns_challenge = scheme == RouterScheme::Https
+            && self.proxy.is_some_and(|proxy| proxy.uses_dns_challenge(resolver));
         let (alternatives, parse_result) = match rule::parse(&rule.value) {
             Ok(alternatives) => (alternatives, Ok(())),
             Err(reason) => {
@@ -342,8 +346,14 @@ impl TraefikRouter<'_> {
                 Some(_) => return Err(label.notice("a route strips its whole path or nothing")),
             }
         }
+        if let Some(regex) = &chain.redirect_regex {
+            let replacement = chain.redirect_replacement.as_ref().map_or("", |label| &label.value);
+            let target = redirect::target_host(&route.host, &regex.value, replacement);
+            route.redirect = target.map_err(|reason| regex.notice(reason))?.unwrap_or_default();
+            route.strip &= route.redirect.is_empty();
+        }
         route::check(&route).map_err(|reason| rule.notice(reason))?;
-        let routing = pb::Routing { routes: vec![route.clone()], scaling: None };
+        let routing = pb::Routing { routes: vec![route.clone()], ..pb::Routing::default() };
         match self
             .services
             .get(target)

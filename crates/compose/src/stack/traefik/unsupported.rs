@@ -113,7 +113,7 @@ fn replacement_hint(key: &[&str]) -> Option<&'static str> {
             "cacertificates" => "for routes, use `cluster update --acme-ca`",
             "eab" => "for routes, use `cluster update --acme-eab`",
             "profile" => "for routes, use `cluster update --acme-profile`",
-            "dnschallenge" => "routes need a public port 80, or `route cert`",
+            "dnschallenge" => "for routes, use `cluster update --acme-dns-url`",
             _ => return None,
         },
         _ => return None,

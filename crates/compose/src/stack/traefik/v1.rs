@@ -93,6 +93,15 @@ fn convert_property(key: &str, label: &TraefikLabel) -> Vec<(&'static str, Strin
         "backend.loadbalancer.sticky" => ("services", "loadbalancer.sticky"),
         "backend.loadbalancer.stickiness" => ("services", "loadbalancer.sticky.cookie"),
         "frontend.auth.basic" => ("middlewares", "basicauth.users"),
+        "frontend.auth.forward.address" => ("middlewares", "forwardauth.address"),
+        "frontend.auth.forward.authresponseheaders" => {
+            ("middlewares", "forwardauth.authresponseheaders")
+        }
+        "frontend.auth.forward.trustforwardheader" => {
+            ("middlewares", "forwardauth.trustforwardheader")
+        }
+        "frontend.redirect.regex" => ("middlewares", "redirectregex.regex"),
+        "frontend.redirect.replacement" => ("middlewares", "redirectregex.replacement"),
         "frontend.whitelist.sourcerange" | "frontend.whitelistsourcerange" => {
             ("middlewares", "ipallowlist.sourcerange")
         }

@@ -8,8 +8,11 @@ use cluster_client::describe::short_image_name;
 use cluster_client::view::ServiceView;
 use cluster_input::image_name::BUILT_REGISTRY;
 use cluster_input::quote::truncate_with_ellipsis;
+use cluster_model::follow::FollowFailure;
 use cluster_pb::control::v1::ListRevisionsRequest;
 use cluster_pb::types::v1::{Revision, Service};
+use cluster_values::follow;
+use cluster_values::scaling::format_scaling;
 use maud::{Markup, html};
 
 use crate::actions::{self, Action, ActionKind};
@@ -114,8 +117,19 @@ pub fn render_settings(context: &PageContext, service: &Service) -> Markup {
     let is_set = |(field, value): &(String, String)| {
         field.starts_with("container.env.") || !["", "[]", "0", "false"].contains(&value.as_str())
     };
+    let routing = service.routing.clone().unwrap_or_default();
+    let labels = &view.spec.labels;
+    let automation = [
+        ("scaling", routing.scaling.map(format_scaling)),
+        ("follows", follow::describe(labels)),
+        (
+            "failed check",
+            FollowFailure::from_labels(labels).map(|failure| failure.reason.to_owned()),
+        ),
+    ];
     let all = [("mode".to_owned(), view.mode.to_owned())]
         .into_iter()
+        .chain(automation.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))))
         .chain(ports)
         .chain(fields)
         .filter(is_set);

@@ -39,6 +39,15 @@ struct ClusterInfo {
     warning_details: Vec<Value>,
     /// The caller. The name is empty if the managers are older than 0.4.0.
     user: Value,
+    acme_dns: AcmeDnsView,
+}
+
+/// The settings of DNS challenges. An empty value is not set.
+#[derive(Default, serde::Serialize)]
+struct AcmeDnsView {
+    url: String,
+    secret: String,
+    resolver: String,
 }
 
 pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -51,11 +60,16 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     }
     // Skip the requests that older managers do not support. This command must also work with older managers, because
     // users run it to find out the managers' version.
-    let mut console = None;
+    let (mut console, mut acme_dns) = (None, AcmeDnsView::default());
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.output_args.stale };
         let mut settings = client.get_ingress_settings(request).await?;
         console = settings.console.take();
+        acme_dns = AcmeDnsView {
+            url: settings.acme_dns_url.clone(),
+            secret: settings.acme_dns_secret.clone(),
+            resolver: settings.acme_dns_resolver.clone(),
+        };
         view.ingress = settings.into();
         add_volume_settings(&mut view, args.output_args.stale, &mut client).await?;
     }
@@ -84,7 +98,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if args.output_args.output == OutputFormat::Json {
         let pb::Rights { role, stacks, allow } = rights;
         let user = json!({"name": user_name, "role": role, "stacks": stacks, "allow": allow});
-        return invocation.printer.json(&ClusterInfo { view, warning_details, user });
+        return invocation.printer.json(&ClusterInfo { view, warning_details, user, acme_dns });
     }
     // A later release may have rights that this one cannot parse.
     let rights = rights_from_pb(rights.clone()).map_or(rights.role, |parsed| parsed.to_string());
@@ -110,7 +124,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         ("state hash", format_state_hash(&view)),
     ];
     let volume_rows = volume_setting_rows(&view.data, invocation.clock.now_ms());
-    let text = format_pairs(&[&rows[..], &volume_rows, &ingress_rows(&view.ingress)].concat());
+    let text =
+        format_pairs(&[&rows[..], &volume_rows, &ingress_rows(&view.ingress, acme_dns)].concat());
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
     for manager in view.managers {
         let responder_mark = if manager.answering { " (answering)" } else { "" };
@@ -169,7 +184,7 @@ fn volume_setting_rows(view: &DataView, now_ms: u64) -> Vec<(&'static str, Strin
 }
 
 /// Returns the rows for the ingress settings. A setting at its default has an empty value, so its row is not printed.
-fn ingress_rows(view: &IngressView) -> [(&'static str, String); 8] {
+fn ingress_rows(view: &IngressView, dns: AcmeDnsView) -> [(&'static str, String); 11] {
     let if_set = |is_set: bool, text: &str| if is_set { text.to_owned() } else { String::new() };
     [
         ("trusted proxies", view.trusted_proxies.join(", ")),
@@ -180,6 +195,9 @@ fn ingress_rows(view: &IngressView) -> [(&'static str, String); 8] {
         ("ACME binding", view.acme_eab_key_id.clone()),
         ("ACME email", view.acme_email.clone()),
         ("ACME profile", view.acme_profile.clone()),
+        ("ACME DNS hook", dns.url),
+        ("ACME DNS secret", dns.secret),
+        ("ACME DNS resolver", dns.resolver),
     ]
 }
 

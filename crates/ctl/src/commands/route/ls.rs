@@ -2,6 +2,7 @@
 
 use cluster_client::Error;
 use cluster_client::view::RouteStatusView;
+use cluster_pb::control::v1::RouteStatus;
 
 use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
@@ -21,13 +22,29 @@ pub struct RouteLsArgs {
     output_args: OutputArgs,
 }
 
+#[derive(serde::Serialize)]
+struct RouteRow {
+    #[serde(flatten)]
+    view: RouteStatusView,
+    asleep: bool,
+    #[serde(flatten)]
+    newer_fields: serde_json::Map<String, serde_json::Value>,
+}
+
+impl From<RouteStatus> for RouteRow {
+    fn from(status: RouteStatus) -> Self {
+        let newer_fields = status.route.as_ref().map(super::newer_route_fields).unwrap_or_default();
+        Self { asleep: status.asleep, newer_fields, view: status.into() }
+    }
+}
+
 pub async fn run(args: &RouteLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let service = args.service.as_deref().unwrap_or_default();
     let response = invocation.client()?.all_routes(service, args.output_args.stale).await?;
-    let rows: Vec<RouteStatusView> = response.routes.into_iter().map(Into::into).collect();
+    let rows: Vec<RouteRow> = response.routes.into_iter().map(Into::into).collect();
     let printer = &mut invocation.printer;
     if args.output_args.quiet {
-        return rows.iter().try_for_each(|row| printer.print_line(&row.route.name()));
+        return rows.iter().try_for_each(|row| printer.print_line(&row.view.route.name()));
     }
     match args.output_args.output {
         OutputFormat::Json => printer.json(&rows)?,
@@ -39,15 +56,16 @@ pub async fn run(args: &RouteLsArgs, invocation: &mut Invocation) -> Result<(), 
     Ok(())
 }
 
-fn to_table(rows: Vec<RouteStatusView>, now_ms: u64, is_terminal: bool) -> Table {
+fn to_table(rows: Vec<RouteRow>, now_ms: u64, is_terminal: bool) -> Table {
     // Scripts read the titles of a piped table.
     let issuer_title = if is_terminal { "ISSUER" } else { "CERTIFICATE" };
     let mut table =
         Table::new(["HOST", "PATH", "SERVICE", "READY", issuer_title, "EXPIRES", "PROBLEM"])
             .optional_columns(&["ISSUER"])
             .wrap_last_column();
-    for row in rows {
+    for RouteRow { view: row, asleep, .. } in rows {
         let ready = match row.route.redirect.as_str() {
+            "" if asleep => "asleep".to_owned(),
             "" => format!("{}/{}", row.ready, row.desired),
             _ => "redirect".to_owned(),
         };

@@ -159,8 +159,11 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     let mut input_warnings = Vec::new();
     let spec = build_spec(args, &mut input_warnings)?;
     check::validate_new_spec(&spec)?;
-    let desired_routing =
-        pb::Routing { routes: args.routes.route.clone(), scaling: args.settings.scaling(None)? };
+    let desired_routing = pb::Routing {
+        routes: args.routes.route.clone(),
+        scaling: args.settings.scaling(None)?,
+        ..Default::default()
+    };
     check::validate_routing(check::SpecVerb::Create, &spec, &desired_routing)?;
     input_warnings.extend(warnings::unknown_placeholders(&pb::ServiceSpec::default(), &spec));
     input_warnings.extend(super::docker_socket::warnings(&pb::ServiceSpec::default(), &spec));

@@ -11,14 +11,18 @@ use cluster_client::view::{
 };
 use cluster_input::duration;
 use cluster_input::quote::one_line;
+use cluster_model::follow::{FollowFailure, SEEN_LABEL};
 use cluster_model::spec::DOCKER_API_LABEL;
 use cluster_pb::control::v1::GetServiceRequest;
 use cluster_pb::types::v1 as pb;
+use cluster_values::follow;
 use cluster_values::route::format_route;
+use cluster_values::scaling::format_scaling;
+use serde_json::{Value, json};
 
 use super::docker_socket;
 use super::ls::{format_ports, format_replicas};
-use super::routing::format_scaling;
+use crate::commands::route::newer_route_fields;
 use crate::invocation::{Invocation, for_each};
 use crate::output::{DockerInspectArgs, OutputArgs, OutputFormat, format_pairs};
 use crate::template::docker;
@@ -56,6 +60,7 @@ async fn inspect_service(
     let response = invocation.client()?.get_service(request).await?;
     let service = response.service.unwrap_or_default();
     let routes = route_rows(&service);
+    let routing = service.routing.clone().unwrap_or_default();
     let view = ServiceView::from(service);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
@@ -64,9 +69,26 @@ async fn inspect_service(
         return invocation.printer.formatted_object(&docker::service_object(&view), template);
     }
     if args.output_args.output == OutputFormat::Json {
-        return invocation.printer.json(&view);
+        return invocation.printer.json(&to_json(&view, &routing));
     }
     invocation.printer.write_stdout(describe(&view, routes, invocation.clock.now_ms()).as_bytes())
+}
+
+/// Adds the settings that the released views cannot gain.
+fn to_json(view: &ServiceView, routing: &pb::Routing) -> Value {
+    let mut object = json!(view);
+    for (fields, route) in
+        object["routes"].as_array_mut().into_iter().flatten().zip(&routing.routes)
+    {
+        fields
+            .as_object_mut()
+            .into_iter()
+            .for_each(|fields| fields.extend(newer_route_fields(route)));
+    }
+    if let Some(scaling) = routing.scaling.filter(|scaling| scaling.sleep_after_ms > 0) {
+        object["scaling"]["sleep_after_ms"] = scaling.sleep_after_ms.into();
+    }
+    object
 }
 
 fn describe(view: &ServiceView, routes: InspectRows, now_ms: u64) -> String {
@@ -109,7 +131,23 @@ fn status_rows(view: &ServiceView, now_ms: u64) -> InspectRows {
         ("next launch", view.next_launch_ms.map(format_launch).unwrap_or_default()),
         ("last launch", view.last_launch_ms.map(format_rfc3339).unwrap_or_default()),
         ("launched by", view.parent_id.clone()),
+        ("follows", follow::describe(&view.spec.labels).unwrap_or_default()),
+        ("last check", format_last_check(&view.spec.labels, now_ms).unwrap_or_default()),
     ]
+}
+
+/// Describes the result of the last check for a new image.
+fn format_last_check(labels: &BTreeMap<String, String>, now_ms: u64) -> Option<String> {
+    Some(match FollowFailure::from_labels(labels) {
+        Some(failure) => {
+            format!(
+                "failing, first {}: {}",
+                format_time_ago(failure.since_ms, now_ms),
+                one_line(failure.reason)
+            )
+        }
+        None => format!("the newest image is {}", one_line(labels.get(SEEN_LABEL)?)),
+    })
 }
 
 /// Returns the rows for the container and its runtime settings.

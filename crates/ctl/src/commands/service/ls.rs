@@ -115,6 +115,9 @@ pub fn format_replicas(row: &ServiceView, now: u64) -> String {
         None => format!("{}/{}", row.running, row.desired),
     };
     let counts = match &row.scaling {
+        Some(range) if range.min_replicas == 0 && row.desired == 0 => {
+            format!("asleep (0..{})", range.max_replicas)
+        }
         Some(range) => format!("{counts} ({}..{})", range.min_replicas, range.max_replicas),
         None => counts,
     };

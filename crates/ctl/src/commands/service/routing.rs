@@ -5,14 +5,16 @@ use cluster_input::quote::truncate_with_ellipsis;
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::ReplicaSetting;
 use cluster_values::route::{format_route, route, route_identity, route_name};
+use cluster_values::scaling::{format_scaling, policy};
 use serde::Serialize;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Routes")]
 pub struct CreateRouteArgs {
     /// Serve this host, and perhaps only this path, over HTTPS on every worker; may be repeated. Keys: port=N (default:
-    /// the only one that the image exposes, else 80), strip, redirect=HOST, tls=auto|internal|off, protocol=http|h2c,
-    /// timeout=DURATION, max-body=BYTES, sticky, compress; and any number of auth=USER:HASH, allow=CIDR,
+    /// the only one that the image exposes, else 80), strip, redirect=HOST, tls=auto|dns|internal|off, protocol=http|h2c,
+    /// timeout=DURATION, max-body=BYTES, sticky, compress, forward-auth=SERVICE[:PORT]/PATH; and any number of
+    /// auth=USER:HASH, auth-header=NAME, allow=CIDR,
     /// request-header=NAME:VALUE, response-header=NAME:VALUE
     #[arg(long, value_name = "NAME[/PATH][,KEY=VALUE]", value_parser = route)]
     pub route: Vec<pb::Route>,
@@ -66,29 +68,41 @@ fn has_same_host_and_path(left: &pb::Route, right: &pb::Route) -> bool {
     (&left.host, &left.path) == (&right.host, &right.path)
 }
 
-/// Applies `--replicas` and `--per-replica` to a service's current scaling policy.
+/// Applies `--replicas`, `--per-replica` and `--sleep-after` to a service's current scaling policy.
 pub fn apply_scaling(
     before: Option<pb::Scaling>,
     replicas: Option<ReplicaSetting>,
     per_replica: Option<u32>,
+    sleep_after_ms: Option<u64>,
 ) -> Result<Option<pb::Scaling>, Error> {
     let range = match replicas {
         Some(ReplicaSetting::Range(min, max)) => Some((min, max)),
         Some(ReplicaSetting::Count(_)) => None,
         None => before.map(|scaling| (scaling.min_replicas, scaling.max_replicas)),
     };
-    match (range, per_replica.or(before.map(|scaling| scaling.requests_per_replica))) {
-        (Some((min_replicas, max_replicas)), Some(requests_per_replica)) => {
-            Ok(Some(pb::Scaling { min_replicas, max_replicas, requests_per_replica }))
-        }
-        (Some(_), None) => Err(Error::usage(
-            "--replicas: a range needs the requests that one task takes at a time, such as --per-replica 50",
-        )),
-        (None, _) if per_replica.is_some() => {
-            Err(Error::usage("--per-replica: needs a range of replicas, such as --replicas 2..10"))
-        }
-        (None, _) => Ok(None),
+    let can_sleep = matches!(range, Some((0, _)));
+    if sleep_after_ms.is_some() && !can_sleep {
+        return Err(Error::usage(
+            "--sleep-after: needs a range of replicas that begins at 0, such as --replicas 0..1",
+        ));
     }
+    let Some(range) = range else {
+        return match per_replica {
+            Some(_) => Err(Error::usage(
+                "--per-replica: needs a range of replicas, such as --replicas 2..10",
+            )),
+            None => Ok(None),
+        };
+    };
+    // The range 0..1 stores a placeholder for the number of requests, which must not carry over to a larger range.
+    let scaled_before =
+        before.filter(|scaling| (scaling.min_replicas, scaling.max_replicas) != (0, 1));
+    let per_replica = per_replica.or(scaled_before.map(|scaling| scaling.requests_per_replica));
+    let old_sleep_ms =
+        before.map(|scaling| scaling.sleep_after_ms).filter(|ms| can_sleep && *ms > 0);
+    policy(range, per_replica, sleep_after_ms.or(old_sleep_ms)).map(Some).ok_or_else(|| {
+        Error::usage("--replicas: a range needs the requests that one task takes at a time, such as --per-replica 50")
+    })
 }
 
 /// A change to a route or to the scaling policy.
@@ -138,10 +152,10 @@ pub fn routing_if_changed(
     before: Option<&pb::Routing>,
     after: &pb::Routing,
 ) -> Option<pb::Routing> {
-    (!changes("", before, after).is_empty()).then(|| after.clone())
+    (!changes("", before, after).is_empty()).then(|| for_request(after))
 }
 
-pub fn format_scaling(scaling: pb::Scaling) -> String {
-    let pb::Scaling { min_replicas: min, max_replicas: max, requests_per_replica } = scaling;
-    format!("{min}..{max} replicas, {requests_per_replica} requests each")
+/// Marks the routing as complete, so that the managers remove the settings that it lacks.
+pub fn for_request(routing: &pb::Routing) -> pb::Routing {
+    pb::Routing { removes_omitted: true, ..routing.clone() }
 }

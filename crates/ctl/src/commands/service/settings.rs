@@ -8,10 +8,13 @@ mod restart;
 mod rollout;
 
 use cluster_client::Error;
+use cluster_model::follow::{FOLLOW_LABEL, SCHEDULE_LABEL};
 use cluster_pb::types::v1 as pb;
 use cluster_values::amount::{ReplicaSetting, bytes, cpus, per_replica, replicas_or_range};
 use cluster_values::container::signal;
 use cluster_values::duration::milliseconds;
+use cluster_values::follow;
+use cluster_values::scaling::sleep_after;
 use cluster_values::shell_words::{ShellWords, split_words};
 use cluster_values::template::hostname;
 
@@ -68,13 +71,26 @@ pub struct ServiceSettingsArgs<O: clap::Args> {
 #[derive(Clone, Debug, clap::Args)]
 struct General {
     /// Number of tasks; for a replicated job, number of completions (default: 1). With a range such as 2..10, the
-    /// number follows the requests of the service's routes
+    /// number follows the requests of the service's routes; with 0..1, the service sleeps while it has none
     #[arg(long, value_name = "N|MIN..MAX", value_parser = replicas_or_range, allow_hyphen_values = true)]
     replicas: Option<ReplicaSetting>,
 
     /// With a range of replicas: requests under way that one task takes
     #[arg(long, value_name = "N", value_parser = per_replica, allow_hyphen_values = true)]
     per_replica: Option<u32>,
+
+    /// With a range of replicas that begins at 0: time without requests before the last task stops (default: 15m)
+    #[arg(long, value_name = "DURATION", value_parser = sleep_after, allow_hyphen_values = true)]
+    sleep_after: Option<u64>,
+
+    /// Deploy new images automatically: the highest tag that matches a pattern such as '1.4.*', or with `tag` each new
+    /// image of the service's own tag. It also makes rollback the --update-failure-action
+    #[arg(long, value_name = "PATTERN|tag|off", value_parser = follow::tags)]
+    follow: Option<String>,
+
+    /// When to check for new images: an interval, or a cron expression in UTC (default: 5m)
+    #[arg(long, value_name = "DURATION|CRON", value_parser = follow::schedule)]
+    follow_schedule: Option<String>,
 
     /// Command that replaces the image's entrypoint, split as a shell would
     #[arg(long, value_name = "COMMAND", value_parser = split_words)]
@@ -151,7 +167,8 @@ impl<O: clap::Args> ServiceSettingsArgs<O> {
                 "--replicas: a global service runs one task on each node; leave the flag out",
             ));
         }
-        set_if_given(&mut spec.replicas, self.general.replicas.map(ReplicaSetting::minimum));
+        set_if_given(&mut spec.replicas, self.general.replicas.map(ReplicaSetting::initial_count));
+        self.general.apply_follow(spec)?;
         if let Some(grant) = self.general.docker_api {
             grant.apply(spec);
         }
@@ -169,9 +186,14 @@ impl<O: clap::Args> ServiceSettingsArgs<O> {
         self.jobs.apply(spec)
     }
 
-    /// Returns the service's autoscaling settings after `--replicas` and `--per-replica` are applied to `before`.
+    /// Returns the service's autoscaling settings after their flags are applied to `before`.
     pub fn scaling(&self, before: Option<pb::Scaling>) -> Result<Option<pb::Scaling>, Error> {
-        super::routing::apply_scaling(before, self.general.replicas, self.general.per_replica)
+        super::routing::apply_scaling(
+            before,
+            self.general.replicas,
+            self.general.per_replica,
+            self.general.sleep_after,
+        )
     }
 
     /// Returns the value of `--replicas-max-per-node`, if the flag was given.
@@ -190,6 +212,21 @@ pub fn is_global(spec: &pb::ServiceSpec) -> bool {
 }
 
 impl General {
+    fn apply_follow(&self, spec: &mut pb::ServiceSpec) -> Result<(), Error> {
+        if let Some(tags) = &self.follow {
+            follow::set_tags(spec, tags);
+        }
+        if let Some(schedule) = &self.follow_schedule {
+            if !spec.labels.contains_key(FOLLOW_LABEL) {
+                return Err(Error::usage(
+                    "--follow-schedule: needs --follow, such as --follow '1.4.*'",
+                ));
+            }
+            spec.labels.insert(SCHEDULE_LABEL.to_owned(), schedule.clone());
+        }
+        Ok(())
+    }
+
     fn apply(&self, task: &mut pb::TaskSpec) {
         set_if_given(&mut task.drain_timeout_ms, self.drain_timeout);
         let container = task.container.get_or_insert_default();

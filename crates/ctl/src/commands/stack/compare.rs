@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_client::Error;
 use cluster_compose::SourceLocation;
 use cluster_compose::stack::{
-    COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, IGNORED_SCHEDULE_LABEL,
-    Stack, StackService, StoredFile,
+    COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, IGNORED_ISOLATION_LABEL,
+    IGNORED_SCHEDULE_LABEL, Stack, StackService, StoredFile,
 };
 use cluster_model::deploy_record::DeployRecord;
 use cluster_model::runtime::{BUILTIN_RUNTIME, USERNS_HOST};
@@ -174,11 +174,13 @@ fn reject_shared_sandbox_networks(stack: &Stack) -> Result<(), StackValidationEr
 fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
     let Some((field, problem)) = spec::find_problem(&member.spec) else { return Ok(()) };
     /// Spec fields whose Compose key has a different name, as (field, key).
-    const COMPOSE_KEYS: [(&str, &str); 10] = [
+    const COMPOSE_KEYS: [(&str, &str); 12] = [
         ("aliases", "networks"),
         ("args", "command"),
         ("docker_socket", "volumes"),
         ("env", "environment"),
+        ("follow", "x-follow"),
+        ("follow_schedule", "x-follow"),
         ("hosts", "extra_hosts"),
         ("limits", "mem_limit"),
         ("mounts", "volumes"),
@@ -359,7 +361,12 @@ pub fn desired_spec(
 /// record Compose settings such as `depends_on`. Earlier releases did not write them, so deploying an unchanged file
 /// would otherwise update every service that such a release created.
 fn keep_bookkeeping_labels(spec: pb::ServiceSpec, before: &pb::ServiceSpec) -> pb::ServiceSpec {
-    let mut keys = vec![DEPENDS_ON_LABEL, COMPOSE_RULES_LABEL, IGNORED_SCHEDULE_LABEL];
+    let mut keys = vec![
+        DEPENDS_ON_LABEL,
+        COMPOSE_RULES_LABEL,
+        IGNORED_ISOLATION_LABEL,
+        IGNORED_SCHEDULE_LABEL,
+    ];
     // If `before` has either of these two labels, it was written by a release that records `expose`, so a different
     // `expose` is a change by the user.
     if [COMPOSE_RULES_LABEL, EXPOSE_LABEL].iter().all(|key| !before.labels.contains_key(*key)) {

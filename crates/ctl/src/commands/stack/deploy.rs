@@ -150,7 +150,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     crate::hosts::require_managers_of_0_3(&client, "`stack deploy`")?;
     project.prunes_orphans = args.prune;
     project.set_cluster_objects(&cluster);
-    project.check_writable_secrets(&mut client).await?;
+    project.check_cluster_features(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {
         if let Some(notice) = add_role_constraint(member, &cluster) {

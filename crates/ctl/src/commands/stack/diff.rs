@@ -69,7 +69,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     let cluster = ClusterObjects::read(&mut client, false).await?;
     project.prunes_orphans = args.prune;
     project.set_cluster_objects(&cluster);
-    project.check_writable_secrets(&mut client).await?;
+    project.check_cluster_features(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {
         add_role_constraint(member, &cluster);

@@ -12,6 +12,7 @@ use cluster_compose::{
 };
 use cluster_model::ClusterVersion;
 use cluster_model::validate;
+use cluster_pb::control::v1::GetIngressSettingsRequest;
 use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
@@ -57,6 +58,7 @@ pub struct ComposeProject {
     pub prunes_orphans: bool,
     /// False if a manager is known to run a release without writable secrets.
     allows_writable_secrets: bool,
+    has_dns_hook: bool,
     /// Names of the volumes in the cluster. Empty until the cluster has been queried.
     pub cluster_volumes: BTreeSet<String>,
     cluster_services: Vec<Service>,
@@ -163,6 +165,7 @@ impl ComposeFileArgs {
             builds_images: false,
             prunes_orphans: false,
             allows_writable_secrets: true,
+            has_dns_hook: false,
             cluster_volumes: BTreeSet::new(),
             cluster_services: Vec::new(),
         })
@@ -273,6 +276,7 @@ impl ComposeProject {
             deployed_services: &self.cluster_services,
             prunes_services: self.prunes_orphans,
             allows_writable_secrets: self.allows_writable_secrets,
+            has_dns_hook: self.has_dns_hook,
         };
         read(&context)
     }
@@ -283,9 +287,22 @@ impl ComposeProject {
         self.cluster_services.clone_from(&cluster.services);
     }
 
+    /// Asks for the features of the cluster that the stack's meaning depends on.
+    pub async fn check_cluster_features(&mut self, client: &mut Client) -> Result<(), Error> {
+        self.check_writable_secrets(client).await?;
+        // Only a Traefik in the file can have settings for DNS challenges.
+        let stack = self.to_stack()?;
+        if stack.has_traefik() && client.knows_routes() {
+            let settings =
+                client.get_ingress_settings(GetIngressSettingsRequest::default()).await?;
+            self.has_dns_hook = !settings.acme_dns_url.is_empty();
+        }
+        Ok(())
+    }
+
     /// If the stack has writable secrets, checks whether all managers support them. If one does not, these files are
     /// stored as configs instead, so that the stack can also be deployed during an upgrade.
-    pub async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
+    async fn check_writable_secrets(&mut self, client: &mut Client) -> Result<(), Error> {
         // If a deployed service already has a writable secret, the managers support them. Skip the check then, so that
         // the secret never becomes a config, which users can read.
         let is_in_use =

@@ -181,7 +181,11 @@ fn clusterctl_change_invalidates_only_affected_patches() {
 
 #[test]
 fn autoscaled_replicas_are_reported_but_not_stored() {
-    let routing = Some(pb::Routing { scaling: Some(pb::Scaling::default()), routes: Vec::new() });
+    let routing = Some(pb::Routing {
+        scaling: Some(pb::Scaling::default()),
+        routes: Vec::new(),
+        removes_omitted: false,
+    });
     let service = pb::Service { routing, desired: 7, ..create_service(&full_spec()) };
     assert_eq!(inspect(&service)["Mode"]["Replicated"]["Replicas"], 7);
     for sent in [inspect(&service), web_spec(json!({ "Mode": { "Replicated": {} } }))] {

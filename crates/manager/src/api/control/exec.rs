@@ -6,6 +6,7 @@
 //! worker (`worker/src/exec.rs`) opens a separate connection for each exec, so that a slow client delays no other
 //! traffic, and starts the process through the shim.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_daemon::OnError;
@@ -13,7 +14,7 @@ use cluster_identity::{Role, TlsPeer};
 use cluster_model::ClusterVersion;
 use cluster_model::event::{Event, EventDetail, EventKind};
 use cluster_model::rights::{Rights, check_exec};
-use cluster_model::{ObservedState, State, Task};
+use cluster_model::{ObservedState, ServiceId, State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
 use cluster_wire::{ApiError, Code};
@@ -29,6 +30,8 @@ use crate::lookup;
 
 /// Timeout for a consistent read, after which the local state is used: a shell is needed most when there is no leader.
 const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time that a sleeping service gets to start its task.
+const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of characters of a command that are logged.
 const LOGGED_COMMAND_CHARS_MAX: usize = 1000;
 
@@ -62,7 +65,12 @@ pub(super) async fn start(
         return Err(ApiError::invalid_field(format!("start.{field}"), problem));
     }
     let consistent_read = tokio::time::timeout(LEADER_READ_TIMEOUT, context.read(false)).await;
-    let view = consistent_read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
+    let mut view = consistent_read.ok().and_then(Result::ok).unwrap_or_else(|| context.raft.view());
+    let mut keeps_awake = None;
+    if !is_inspection(&start) {
+        keeps_awake = wake_service(context, &view.state, &start).await?;
+        view = if keeps_awake.is_some() { context.raft.view() } else { view };
+    }
     let task = find_task(&view.state, &context.rights, &start.target)?;
     let task_service = view
         .state
@@ -121,9 +129,35 @@ pub(super) async fn start(
             |outcome| outcome.reason,
         );
         span.in_scope(|| tracing::info!(exit_code, reason, "exec finished"));
-        drop(permit);
+        drop((permit, keeps_awake));
     });
     Ok(ReceiverStream::new(receiver))
+}
+
+/// If the target is a service that can sleep, wakes it and waits for its task. It stays awake while the result exists.
+async fn wake_service(
+    context: &ManagerContext,
+    state: &State,
+    start: &pb::ExecStart,
+) -> Result<Option<Arc<ServiceId>>, ApiError> {
+    let of_task = || state.service(find_task(state, &context.rights, &start.target).ok()?.service);
+    let service = lookup::service(state, &context.rights, &start.target).ok().or_else(of_task);
+    let Some(service) = service.filter(|service| service.can_sleep()) else { return Ok(None) };
+    context.refuse(check_exec(state, &context.rights, service, start.toolbox.is_some()))?;
+    let guard = context.dispatch.request_loads.keep_awake(service.id);
+    if service.is_asleep() {
+        let mut applied = context.raft.subscribe_applied();
+        let is_running = || {
+            let state = context.raft.view().state;
+            state
+                .tasks_of_service(service.id)
+                .any(|task| task.should_run() && task.status.state == ObservedState::Running)
+        };
+        let started = async { while !is_running() && applied.changed().await.is_ok() {} };
+        // After the timeout, the caller finds no task and reports that.
+        let _ = tokio::time::timeout(WAKE_TIMEOUT, started).await;
+    }
+    Ok(Some(guard))
 }
 
 /// An older worker would ignore `forward_port` and run the container's command, and an older manager would drop the field

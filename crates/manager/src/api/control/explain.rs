@@ -149,14 +149,24 @@ fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String>
         };
         remarks.push(format!("the move from revision {from} to {to} {progress} ({detail})"));
     }
-    if let Some(AutoscalePolicy { min_replicas, max_replicas, requests_per_replica }) =
-        service.scaling()
-    {
-        remarks.push(format!(
-            "has {} of {min_replicas} to {max_replicas} replicas: one for each {requests_per_replica} \
-             requests under way at the busiest moment of the last 5 minutes",
-            service.replicas()
-        ));
+    if let Some(policy) = service.scaling() {
+        let AutoscalePolicy { min_replicas, max_replicas, requests_per_replica, .. } = policy;
+        if max_replicas > 1 || !policy.can_sleep() {
+            remarks.push(format!(
+                "has {} of {min_replicas} to {max_replicas} replicas: one for each {requests_per_replica} \
+                 requests under way at the busiest moment of the last 5 minutes",
+                service.replicas()
+            ));
+        }
+        if service.is_asleep() {
+            remarks.push("is asleep; the next request on one of its routes wakes it".to_owned());
+        } else if policy.can_sleep() {
+            remarks.push(format!(
+                "sleeps after {} without requests; `clusterctl route logs {}` shows the requests that keep it awake",
+                cluster_input::duration::format_exact(policy.idle_timeout_ms()),
+                service.routes().first().map_or("HOST", |route| &route.host)
+            ));
+        }
     }
     match service.run.outcome {
         JobOutcome::Failed => remarks.push("the job failed; an update runs it again".to_owned()),

@@ -21,7 +21,9 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-pub use self::digests::{pin_digest, pin_digest_on_update, resolve_image, try_pin_digest};
+pub use self::digests::{
+    is_loaded, pin_digest, pin_digest_on_update, resolve_image, try_pin_digest,
+};
 use crate::access::masks::mask_image;
 use crate::context::ManagerContext;
 use crate::dispatch::archives::IncomingArchive;

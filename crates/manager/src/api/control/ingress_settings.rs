@@ -8,6 +8,7 @@ use cluster_model::ingress::{AcmeBinding, IngressChange, IngressSettingsChange};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::ApiError;
 use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb, route_to_pb};
+use cluster_wire::rights::MASK;
 
 use super::routes;
 use crate::context::ManagerContext;
@@ -30,6 +31,14 @@ pub async fn get_ingress_settings(
         acme_directory: acme.directory.clone(),
         acme_email: acme.email.clone(),
         acme_profile: acme.profile.clone(),
+        // The URL's path may contain a token.
+        acme_dns_url: if context.rights.is_admin() || !acme.dns.has_hook() {
+            acme.dns.hook_url.clone()
+        } else {
+            MASK.to_owned()
+        },
+        acme_dns_secret: acme.dns.header_secret.clone(),
+        acme_dns_resolver: acme.dns.resolver.clone(),
         has_acme_ca: !acme.ca_pem.is_empty(),
         acme_eab_key_id: acme
             .binding
@@ -100,6 +109,9 @@ fn settings_change_from_pb(
         acme_email: request.acme_email,
         acme_profile: request.acme_profile,
         acme_ca_pem: request.acme_ca,
+        acme_dns_url: request.acme_dns_url,
+        acme_dns_secret: request.acme_dns_secret,
+        acme_dns_resolver: request.acme_dns_resolver,
         console: request.console.map(route_from_pb).transpose()?,
         acme_binding: request.acme_eab.map(binding_from_pb),
     })

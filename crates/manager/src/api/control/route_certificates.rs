@@ -30,7 +30,7 @@ pub struct RouteTlsStatus {
 pub fn tls_status(state: &State, route: &Route, wall_clock_ms: u64) -> RouteTlsStatus {
     let acme::RouteCertificateStatus { problem, is_pending } =
         acme::status(state, route, wall_clock_ms);
-    let served = state.certificates().served_certificate(&route.host).filter(|_| route.is_https());
+    let served = state.served_certificate(&route.host).filter(|_| route.is_https());
     RouteTlsStatus {
         certificate: served.map(|(_, certificate)| to_pb(certificate)),
         problem,
@@ -187,6 +187,9 @@ pub async fn retry_route_certificate(
         state.certificates().uploaded_certificate(&host),
     ) {
         (CertificateIssuer::Internal | CertificateIssuer::Acme, _) => None,
+        (CertificateIssuer::Wildcard, _) => state.covering_wildcard(&host).map(|wildcard| {
+            format!("{host} is served by the certificate of '{}'; name that instead", wildcard.host)
+        }),
         (CertificateIssuer::Impossible(_), _) => {
             Some(acme::status(&state, route, wall_clock_ms).problem)
         }
@@ -200,7 +203,7 @@ pub async fn retry_route_certificate(
         return Err(ApiError::invalid_field("host", &rejection));
     }
     let retry = CertificateChange::Retry { host: host.clone(), new_key };
-    let served = state.certificates().served_certificate(&host);
+    let served = state.served_certificate(&host);
     if new_key
         && served.is_some_and(|(_, certificate)| {
             matches!(certificate.source, CertificateSource::Acme { .. })

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use cluster_model::ClusterVersion;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
-use cluster_model::ingress::{CONSOLE_ID, IngressChange, Route};
+use cluster_model::ingress::{CONSOLE_ID, ForwardAuth, IngressChange, Route};
 use cluster_model::{Command, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::acme::serving_nodes;
@@ -88,7 +88,7 @@ fn route_status(
     };
     let paused = state.paused_hosts().contains_key(&route.host);
     let tls = route_certificates::tls_status(state, route, now_ms);
-    let lacks_ready_task = ready == 0 && route.redirect.is_none();
+    let lacks_ready_task = ready == 0 && route.redirect.is_none() && !service.is_asleep();
     let problems = [
         (!has_ingress_worker).then(|| "no worker serves routes: `clusterctl node ls`".to_owned()),
         paused.then(|| format!("paused: `clusterctl route resume {}`", route.host)),
@@ -111,6 +111,7 @@ fn route_status(
         problem: problems.into_iter().flatten().collect::<Vec<_>>().join("; "),
         paused,
         awaits_certificate: tls.is_pending,
+        asleep: service.is_asleep(),
     }
 }
 
@@ -119,6 +120,12 @@ fn misconfiguration(
     route: &Route,
     service: &Service,
 ) -> Option<(WarningKind, String)> {
+    if let Some(problem) = route.forward_auth.as_ref().and_then(|auth| auth_problem(state, auth)) {
+        return Some((
+            WarningKind::RouteAuthMissing,
+            format!("refuses all requests, because {problem}"),
+        ));
+    }
     match route.redirect {
         None => {
             Some((WarningKind::RoutePortClosed, not_listening::diagnose(state, route, service)?))
@@ -127,6 +134,25 @@ fn misconfiguration(
             let problem = "its redirects lead back to it; remove one of them";
             (WarningKind::RouteRedirectLoop, problem.to_owned())
         }),
+    }
+}
+
+/// Returns the reason why ingress cannot reach an authentication service. It uses the ports of that service's own routes.
+fn auth_problem(state: &State, auth: &ForwardAuth) -> Option<String> {
+    let name = &auth.service;
+    let service = state.service_named(name).and_then(|id| state.service(id));
+    let ports = service.map(Service::route_ports).unwrap_or_default();
+    match auth.port {
+        _ if ports.is_empty() => {
+            Some(format!("its authentication service {name} does not exist or has no route"))
+        }
+        0 if ports.len() > 1 => Some(format!(
+            "the routes of {name} have several ports; write forward-auth={name}:PORT/…"
+        )),
+        port if port != 0 && !ports.contains(&port) => {
+            Some(format!("no route of its authentication service {name} has `port={port}`"))
+        }
+        _ => None,
     }
 }
 

@@ -1,5 +1,6 @@
 //! Handlers for creating, updating and removing services.
 
+mod follow;
 mod isolation;
 mod reads;
 pub mod related_objects;
@@ -42,6 +43,7 @@ pub async fn create_service(
     }
     let mut write = create_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
+    warnings.extend(follow::admit(context, id, write.change.spec()).await?);
     if !keep_tag {
         warnings.extend(images::pin_digest(context, Arc::make_mut(write.change.spec_mut())).await);
     }
@@ -110,6 +112,7 @@ pub async fn update_service(
     }
     let mut write = update_command(context, request)?;
     let (id, mut warnings) = (write.change.id(), Vec::new());
+    warnings.extend(follow::admit(context, id, write.change.spec()).await?);
     warnings.extend(options.apply(context, &mut write).await);
     if !dependencies.is_empty() {
         let version = related_objects::queue(context, write, related, dependencies).await?;
@@ -412,6 +415,7 @@ fn validate_spec(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     for constraint in &mut spec.task.placement.constraints {
         *constraint = constraint.with_normalized_arch();
     }
+    follow::check_schedule(spec)?;
     if let Some(schedule) = &spec.job.schedule {
         // `apply` does not check schedules, because only the planner can parse them, and the planner cannot return an
         // error to the user. They are therefore checked here.

@@ -50,6 +50,8 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeCertificateNotRenewed
         | Kind::NodePanicked
         | Kind::ReplicasShareNode
+        | Kind::FollowFailed
+        | Kind::RouteAuthMissing
         | Kind::RoutePortClosed
         | Kind::RouteRedirectLoop
         | Kind::CertificateUnavailable

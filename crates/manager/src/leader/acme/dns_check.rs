@@ -11,12 +11,13 @@ use std::time::Duration;
 use cluster_model::ingress::certificates::{
     AcmeChallenge, CertificateChange, DnsProblem, IssuanceStep,
 };
-use cluster_planner::acme::{AcmeJobOutcome, serving_nodes};
+use cluster_planner::acme::{AcmeJobOutcome, missing_txt_record, serving_nodes};
 use futures::future::join_all;
 use http::header::HOST;
 use rustls::RootCertStore;
 use tokio::time::timeout;
 
+use super::dns_challenge;
 use super::host::{HostJob, JobInterrupted};
 use crate::ids;
 use crate::leader::https::{client_builder, read_body};
@@ -48,11 +49,18 @@ pub enum DnsCheckResult {
 pub struct ProbedAddress(IpAddr, ProbeResult);
 
 pub async fn run(host: &mut HostJob) -> Result<AcmeJobOutcome, JobInterrupted> {
+    if let Some(record) = missing_txt_record(&host.state, &host.name) {
+        let exists = dns_challenge::has_persistent_record(host, record).await;
+        if exists {
+            host.commit_step(IssuanceStep::LookedUp(None)).await?;
+        }
+        return Ok(AcmeJobOutcome::DnsChecked { points_to_cluster: exists });
+    }
     let problem = check_host(host).await?.blocking_problem();
     let (previous, points_to_cluster) = (host.issuance.dns.as_ref(), problem.is_none());
     if previous.map(|previous| &previous.problem) != problem.as_ref() {
         let since_ms = previous.map_or(host.wall_clock_ms(), |previous| previous.since_ms);
-        let dns = problem.map(|problem| DnsProblem { problem, since_ms });
+        let dns = problem.map(|problem| DnsProblem { problem, since_ms, missing_record: None });
         host.commit_step(IssuanceStep::LookedUp(dns)).await?;
     }
     Ok(AcmeJobOutcome::DnsChecked { points_to_cluster })

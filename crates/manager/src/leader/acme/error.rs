@@ -20,6 +20,10 @@ pub enum AcmeError {
     Unreachable(String),
     /// The CA could not validate the challenge.
     Validation(String),
+    /// The DNS hook failed, or its record did not appear. The order is still pending.
+    TxtRecord(String),
+    /// The order waits for a user to create a TXT record. The host's issuance has the details.
+    AwaitsUser,
     /// The CA did not finish the order in time.
     Timeout,
     /// No order can succeed with the current settings.
@@ -136,7 +140,10 @@ impl AcmeError {
             Self::Unreachable(reason) => format!("the leader cannot reach {directory}: {reason}"),
             Self::Validation(reason) => format!("the CA's check failed: {reason}"),
             Self::Timeout => "the CA has not finished the order".to_owned(),
-            Self::InvalidSettings(text) | Self::OrderFailed(text) => text.clone(),
+            Self::AwaitsUser => "the order waits for a TXT record".to_owned(),
+            Self::InvalidSettings(text) | Self::OrderFailed(text) | Self::TxtRecord(text) => {
+                text.clone()
+            }
         }
     }
 }

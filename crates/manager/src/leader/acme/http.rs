@@ -11,6 +11,7 @@ use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient, Problem};
 
+use super::dns_challenge::PersistentOffer;
 use super::error::problem_detail;
 use crate::leader::https::{client_builder, load_roots, parse_retry_after, read_body, root_cause};
 
@@ -39,6 +40,7 @@ pub struct ResponseInfo {
 pub struct AcmeHttpClient {
     client: reqwest::Client,
     last_response: Arc<Mutex<ResponseInfo>>,
+    persistent_offer: Arc<Mutex<PersistentOffer>>,
 }
 
 /// Builds a client that trusts the system's CAs and the CAs in `ca_pem`. This function blocks.
@@ -52,7 +54,11 @@ pub fn build_client(ca_pem: &str) -> anyhow::Result<reqwest::Client> {
 
 impl AcmeHttpClient {
     pub fn new(client: reqwest::Client) -> Self {
-        Self { client, last_response: Arc::default() }
+        Self { client, last_response: Arc::default(), persistent_offer: Arc::default() }
+    }
+
+    pub fn persistent_offer(&self) -> PersistentOffer {
+        lock(&self.persistent_offer).clone()
     }
 
     pub fn last_response(&self) -> ResponseInfo {
@@ -99,6 +105,7 @@ impl AcmeHttpClient {
         }
         let body =
             body.ok_or_else(|| UnreachableError("its answer is larger than 256 KiB".into()))?;
+        lock(&self.persistent_offer).read_response(&body);
         let (mut parts, ()) = Response::new(()).into_parts();
         (parts.status, parts.headers) = (status, headers);
         Ok(BytesResponse { parts, body: Box::new(Bytes::from(body)) })

@@ -13,8 +13,8 @@ use cluster_model::ingress::certificates::{
 };
 use cluster_planner::acme::{AcmeJobOutcome, failed_order};
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeStatus, ChallengeType, Error, Identifier, NewOrder,
-    Order, OrderStatus,
+    Account, AuthorizationStatus, ChallengeHandle, ChallengeStatus, ChallengeType, Error,
+    Identifier, NewOrder, Order, OrderStatus,
 };
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +22,7 @@ use super::account::AccountManager;
 use super::error::{AcmeError, problem_detail};
 use super::host::{HostJob, JobInterrupted};
 use super::http::{AcmeHttpClient, ResponseInfo};
-use super::{dns_check, renewal};
+use super::{dns_challenge, dns_check, renewal};
 use crate::route_ca;
 
 /// After this time the order is left for the next attempt, so that another host's job can run.
@@ -50,11 +50,21 @@ pub async fn run(
     };
     let failure = match result {
         Ok(()) => return Ok(AcmeJobOutcome::Done),
-        Err(AcmeError::Interrupted) => return Err(JobInterrupted),
+        Err(AcmeError::AwaitsUser) => {
+            return Ok(AcmeJobOutcome::DnsChecked { points_to_cluster: false });
+        }
+        Err(AcmeError::Interrupted) => {
+            if host.context.raft.view().state.routes_of_host(&host.name).next().is_none() {
+                dns_challenge::remove_record(host).await;
+            }
+            return Err(JobInterrupted);
+        }
         Err(failure) => failure,
     };
     let mut problem = failure.user_message(host.settings().directory_url());
-    if let AcmeError::Validation(message) = &failure {
+    if let AcmeError::Validation(message) = &failure
+        && !host.state.uses_dns_challenge(&host.name)
+    {
         let dns_problem = dns_check::check_host(host).await?.possible_problem();
         // Let's Encrypt uses this phrase when its primary validation passed and validation from other locations failed.
         let advice =
@@ -72,9 +82,14 @@ pub async fn run(
     let failure_record =
         failed_order(&host.state, &host.name, &problem, retry_after_ms, host.wall_clock_ms());
     let (keeps_order, reason) = (
-        timed_out || is_temporary && failure_record.count < MAX_ORDER_ATTEMPTS,
+        timed_out
+            || matches!(failure, AcmeError::TxtRecord(_))
+            || is_temporary && failure_record.count < MAX_ORDER_ATTEMPTS,
         failure_record.problem.clone(),
     );
+    if !keeps_order {
+        dns_challenge::remove_record(host).await;
+    }
     host.commit_step(IssuanceStep::Failed { failure: failure_record, keeps_order }).await?;
     tracing::warn!(host = host.name, reason, "failed to obtain a certificate");
     Ok(if failure.affects_all_hosts(response) {
@@ -100,7 +115,7 @@ async fn obtain_certificate(
                 Some(order) => order,
                 None => create_order(host, &account, http).await?,
             };
-            complete_order(host, order, http, deadline).await
+            complete_order(host, &account, order, http, deadline).await
         };
         match (attempt.await, account_url) {
             (Err(failure), _) if failure.is_bad_nonce() && bad_nonces < MAX_BAD_NONCES => {
@@ -171,7 +186,9 @@ async fn create_order(
         account_url: account.id().to_owned(),
         profile,
         key_pem: Secret::new(new_key()?.expose().to_owned()),
+        txt_value: None,
     };
+    dns_challenge::remove_record(host).await;
     host.commit_step(IssuanceStep::Ordered(stored)).await?;
     Ok(order)
 }
@@ -192,9 +209,10 @@ fn check_profile(account: &Account, profile: &str) -> Result<(), AcmeError> {
 
 async fn complete_order(
     host: &mut HostJob,
+    account: &Account,
     mut order: Order,
     http: &AcmeHttpClient,
-    deadline: Instant,
+    mut deadline: Instant,
 ) -> Result<(), AcmeError> {
     let key = host.issuance.order.as_ref().ok_or(JobInterrupted)?.key_pem.expose();
     let key = SecretPem::new(key);
@@ -202,7 +220,10 @@ async fn complete_order(
     loop {
         match order.state().status {
             OrderStatus::Pending if !has_responded => {
-                respond_to_challenge(host, &mut order).await?;
+                let started = Instant::now();
+                respond_to_challenge(host, account, &mut order, http).await?;
+                // The wait for a TXT record has a timeout of its own.
+                deadline += started.elapsed();
                 has_responded = true;
             }
             OrderStatus::Ready if !is_finalized => {
@@ -234,14 +255,20 @@ async fn complete_order(
     let until = cluster_identity::format_date(chain.not_after);
     let source = CertificateSource::Acme { directory: host.settings().directory_url().to_owned() };
     let certificate = route_ca::to_stored_certificate(chain, source).into();
+    dns_challenge::remove_record(host).await;
     host.commit_step(IssuanceStep::Issued { certificate, at_ms }).await?;
     tracing::info!(host = host.name, until, "certificate obtained");
     Ok(())
 }
 
-/// Responds to the HTTP-01 challenge. An order for one name has one authorization, and the CA may reuse an
-/// authorization that is valid or being validated.
-async fn respond_to_challenge(host: &mut HostJob, order: &mut Order) -> Result<(), AcmeError> {
+/// Responds to a challenge. An order for one name has one authorization, and the CA may reuse an authorization that is
+/// valid or being validated.
+async fn respond_to_challenge(
+    host: &mut HostJob,
+    account: &Account,
+    order: &mut Order,
+    http: &AcmeHttpClient,
+) -> Result<(), AcmeError> {
     let mut authorizations = order.authorizations();
     let Some(mut authorization) = authorizations.next().await.transpose()? else { return Ok(()) };
     match authorization.status {
@@ -250,32 +277,65 @@ async fn respond_to_challenge(host: &mut HostJob, order: &mut Order) -> Result<(
         // ZeroSSL reports such an order as pending for three months, until it expires.
         _ => return Err(fetch_order_error(order).await?),
     }
-    let Some(mut http_challenge) = authorization.challenge(ChallengeType::Http01) else {
-        let problem = "the CA offers no check by HTTP-01 for this name; upload a certificate";
-        return Err(AcmeError::OrderFailed(problem.to_owned()));
+    let (kind, problem) = match (
+        host.state.uses_dns_challenge(&host.name),
+        host.settings().dns.has_hook(),
+    ) {
+        (false, _) => {
+            (ChallengeType::Http01, "no check by HTTP-01 for this name; upload a certificate")
+        }
+        (true, true) => {
+            (ChallengeType::Dns01, "no check by DNS-01 for this name; upload a certificate")
+        }
+        (true, false) => (
+            ChallengeType::Unknown(dns_challenge::PERSISTENT_TYPE.to_owned()),
+            "no check by a permanent TXT record, so `tls=dns` needs a DNS hook; give `cluster update` its --acme-dns-url",
+        ),
     };
-    let token = http_challenge.token.clone();
-    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-    if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) || !token.chars().all(is_allowed) {
-        return Err(AcmeError::OrderFailed("the CA's token is not in base64url".to_owned()));
+    let Some(mut challenge) = authorization.challenge(kind.clone()) else {
+        return Err(AcmeError::OrderFailed(format!("the CA offers {problem}")));
+    };
+    if kind == ChallengeType::Http01 {
+        store_http_challenge(host, &challenge).await?;
     }
-    let challenge =
-        AcmeChallenge { token, answer: http_challenge.key_authorization().as_str().to_owned() };
-    if host.context.raft.view().state.certificates().challenge(&host.name) != Some(&challenge) {
-        host.commit_step(IssuanceStep::Challenged(challenge)).await?;
-    }
-    if http_challenge.status != ChallengeStatus::Pending {
+    if challenge.status != ChallengeStatus::Pending {
         return Ok(());
     }
-    host.wait_for_workers().await;
+    match kind {
+        ChallengeType::Http01 => host.wait_for_workers().await,
+        ChallengeType::Dns01 => {
+            dns_challenge::create_record(host, challenge.key_authorization().dns_value()).await?
+        }
+        _ => {
+            dns_challenge::require_persistent_record(host, account, &http.persistent_offer())
+                .await?
+        }
+    }
     host.ensure_current()?;
-    match http_challenge.set_ready().await {
+    match challenge.set_ready().await {
         // Some CAs validate synchronously, and respond with the challenge's error.
         Err(Error::Api(problem)) if is_validation_error(problem.r#type.as_deref()) => {
             Err(AcmeError::Validation(problem_detail(&problem)))
         }
         other => Ok(other?),
     }
+}
+
+async fn store_http_challenge(
+    host: &mut HostJob,
+    offered: &ChallengeHandle<'_>,
+) -> Result<(), AcmeError> {
+    let token = offered.token.clone();
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    if !(1..=MAX_TOKEN_BYTES).contains(&token.len()) || !token.chars().all(is_allowed) {
+        return Err(AcmeError::OrderFailed("the CA's token is not in base64url".to_owned()));
+    }
+    let challenge =
+        AcmeChallenge { token, answer: offered.key_authorization().as_str().to_owned() };
+    if host.context.raft.view().state.certificates().challenge(&host.name) != Some(&challenge) {
+        host.commit_step(IssuanceStep::Challenged(challenge)).await?;
+    }
+    Ok(())
 }
 
 fn is_validation_error(kind: Option<&str>) -> bool {

@@ -6,6 +6,8 @@ use cluster_model::alerts::{
     AlertChange, AlertKind, AlertMessage, AlertPhase, ClusterWarning, WarningKind as W,
 };
 use cluster_model::cluster::Secret;
+use cluster_model::follow::{FAILURE_LABEL, FOLLOW_LABEL};
+use cluster_model::ingress::ForwardAuth;
 use cluster_model::ingress::certificates::{
     AcmeAccount, AcmeOrder, CertificateChange, CertificateSource, InternalCa, IssuanceStep,
     IssuanceUpdate, RevocationOutcome,
@@ -193,6 +195,21 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 vec![redirect("a.internal", "b.internal"), redirect("b.internal", "a.internal")],
             );
         },
+        W::RouteAuthMissing => |f, on| {
+            let auth =
+                ForwardAuth { service: "sso".into(), path: "/".into(), ..Default::default() };
+            toggle_routed_service(
+                f,
+                on,
+                vec![Route { forward_auth: Some(auth), ..Route::new("a.internal") }],
+            );
+        },
+        W::FollowFailed => |f, on| {
+            f.update_web(|spec| {
+                spec.labels.insert(FOLLOW_LABEL.into(), "tag".into());
+                spec.labels.insert(FAILURE_LABEL.into(), text_if(on, "0 the registry is down"));
+            });
+        },
         W::CertificateUnavailable => {
             |f, on| toggle_routed_service(f, on, vec![Route::new("shop.example.com")])
         }
@@ -348,6 +365,7 @@ fn issue_certificate(f: &mut AlertFixture, host: &str, directory: String) {
         account_url: url.clone(),
         profile: empty(),
         key_pem: key.clone(),
+        txt_value: None,
     };
     let account = Some(AcmeAccount {
         directory: url.clone(),

@@ -1,7 +1,7 @@
 //! A mock ACME server for features that Pebble (the test server of Let's Encrypt) lacks: renewal information (RFC
 //! 9773), profiles, rate limits and injected failures.
 //!
-//! Every name is already authorized, and signatures are not verified.
+//! Every name is already authorized unless a test asks for `dns-persist-01`, and signatures are not verified.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -32,6 +32,8 @@ pub struct MockAcmeState {
     pub renew_next_immediately: bool,
     /// If set, the next response about an order reports it as pending.
     pub next_order_is_pending: bool,
+    /// If set, orders are pending until the client responds to their `dns-persist-01` challenge.
+    pub awaits_persistent_challenge: bool,
     /// Scripted responses. Each is returned once, to the next request whose path starts with its prefix.
     pub scripted_responses: Vec<(&'static str, MockResponse)>,
     /// Payloads of all new-order requests, including rejected ones.
@@ -97,6 +99,11 @@ impl MockAcmeServer {
     }
 }
 
+fn persistent_challenge(base: &str) -> Value {
+    let url = format!("{base}/challenge");
+    json!({ "type": "dns-persist-01", "url": url, "status": "pending", "issuer-domain-names": ["ca.example"] })
+}
+
 fn decode_payload(jws: &[u8]) -> Value {
     let decode = || {
         let jws: Value = serde_json::from_slice(jws).ok()?;
@@ -116,7 +123,7 @@ impl MockAcmeState {
             return self.scripted_responses.remove(index).1;
         }
         let (endpoint, resource_id) = path[1..].split_once('/').unwrap_or((&path[1..], ""));
-        let order_number = || resource_id.parse().unwrap();
+        let order_number = || resource_id.parse::<usize>().unwrap();
         let ok = |body: String| (200, String::new(), body);
         match endpoint {
             "directory" => ok(json!({
@@ -157,6 +164,16 @@ impl MockAcmeState {
                 (201, format!("location: {base}/order/{number}\r\n"), self.order_json(base, number))
             }
             "order" => ok(self.order_json(base, order_number())),
+            "authorization" => ok(json!({
+                "identifier": self.new_orders[order_number()]["identifiers"][0],
+                "status": "pending",
+                "challenges": [persistent_challenge(base)],
+            })
+            .to_string()),
+            "challenge" => {
+                self.awaits_persistent_challenge = false;
+                ok(persistent_challenge(base).to_string())
+            }
             "finalize" => {
                 self.sign(order_number(), payload["csr"].as_str().unwrap());
                 ok(self.order_json(base, order_number()))
@@ -193,7 +210,8 @@ impl MockAcmeState {
         let mut order = self.new_orders[number].clone();
         order["authorizations"] = json!([format!("{base}/authorization/{number}")]);
         order["finalize"] = format!("{base}/finalize/{number}").into();
-        let is_pending = std::mem::take(&mut self.next_order_is_pending);
+        let is_pending =
+            std::mem::take(&mut self.next_order_is_pending) || self.awaits_persistent_challenge;
         order["status"] = if is_pending { "pending" } else { "ready" }.into();
         if self.chain(number).is_some() {
             order["status"] = "valid".into();

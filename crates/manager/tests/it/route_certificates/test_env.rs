@@ -94,8 +94,11 @@ impl RouteTestEnv {
 
     pub async fn create_routes(&self, service: &str, hosts: &[&str]) -> String {
         let route = |host: &&str| types::Route { host: (*host).to_owned(), ..Default::default() };
-        let routing =
-            Some(types::Routing { routes: hosts.iter().map(route).collect(), scaling: None });
+        let routing = Some(types::Routing {
+            routes: hosts.iter().map(route).collect(),
+            scaling: None,
+            removes_omitted: false,
+        });
         let spec = Some(spec(service, 0, 0));
         let request = pb::CreateServiceRequest { spec, routing, ..Default::default() };
         self.control().create_service(request).await.unwrap().into_inner().id

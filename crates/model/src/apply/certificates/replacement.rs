@@ -37,8 +37,9 @@ impl ApplyContext<'_> {
         for host in hosts {
             let (store, issuer) = (self.state.certificates(), self.issuer_for_host(&host));
             let issuance = store.issuance(&host).cloned().unwrap_or_default();
+            let can_be_ordered = !host.starts_with('*') || self.state.uses_dns_challenge(&host);
             let gets_successor =
-                issuer == RouteTls::Internal || issuer == RouteTls::Auto && !host.starts_with('*');
+                issuer == RouteTls::Internal || issuer == RouteTls::Auto && can_be_ordered;
             let has_capacity = store.issuances.len() < MAX_ISSUANCES;
             if gets_successor
                 && has_capacity
@@ -71,7 +72,7 @@ impl ApplyContext<'_> {
         }
         self.retry_issuance(host, true)?;
         let store = self.state.certificates();
-        if let Some((_, certificate)) = store.served_certificate(host)
+        if let Some((_, certificate)) = store.stored_certificate(host)
             && let CertificateSource::Acme { directory } = &certificate.source
             && store
                 .revocations_of(host)

@@ -46,7 +46,13 @@ fn issued_by_acme() -> IssuanceStep {
 
 fn ordered(account: &str) -> IssuanceStep {
     let (url, profile) = Default::default();
-    IssuanceStep::Ordered(AcmeOrder { url, account_url: account.into(), profile, key_pem: key() })
+    IssuanceStep::Ordered(AcmeOrder {
+        url,
+        account_url: account.into(),
+        profile,
+        key_pem: key(),
+        txt_value: None,
+    })
 }
 
 fn challenged() -> IssuanceStep {
@@ -185,12 +191,12 @@ fn uploads_take_precedence_and_stop_orders() {
         let upload = CertificateChange::Upload { host: host.into(), certificate };
         fixture.change_certificates(upload.clone()).unwrap();
         assert!(fixture.notified_workers());
-        let (name, serving) = fixture.state.certificates().served_certificate(PUBLIC_HOST).unwrap();
+        let (name, serving) = fixture.state.served_certificate(PUBLIC_HOST).unwrap();
         assert_eq!((name, &serving.source), (host, &CertificateSource::Uploaded));
         fixture.change_certificates(upload).unwrap();
         assert!(!fixture.notified_workers() && !fixture.accepts_step(PUBLIC_HOST, ordered("a")));
     }
-    assert!(fixture.state.certificates().served_certificate("a.b.example.com").is_none());
+    assert!(fixture.state.served_certificate("a.b.example.com").is_none());
     assert!(
         fixture
             .change_certificates(CertificateChange::Retry {
@@ -248,7 +254,7 @@ fn ca_rotation_has_two_idempotent_steps() {
             (Some(&ca("new")), None, 1)
         );
         assert!(
-            store.served_certificate(PRIVATE_HOST).is_some(),
+            store.stored_certificate(PRIVATE_HOST).is_some(),
             "the old certificate is served until it is replaced"
         );
         assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);

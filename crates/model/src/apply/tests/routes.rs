@@ -257,7 +257,12 @@ fn ingress_error_is_removed_with_its_node() {
 fn autoscaled_replicas_survive_deploy_but_not_manual_scaling() {
     let mut fixture = ApplyFixture::with_route();
     let scaling = |max_replicas| RoutingSpec {
-        scaling: Some(AutoscalePolicy { min_replicas: 2, max_replicas, requests_per_replica: 50 }),
+        scaling: Some(AutoscalePolicy {
+            min_replicas: 2,
+            max_replicas,
+            requests_per_replica: 50,
+            sleep_after_ms: 0,
+        }),
         ..routing(&["example.com"])
     };
     let scale = |from, to| IngressChange::Scale { service: WEB, from, to, requests: 1, at_ms: 9 };
@@ -285,8 +290,12 @@ fn autoscaled_replicas_survive_deploy_but_not_manual_scaling() {
 #[test]
 fn task_removals_are_limited_by_scale_down() {
     let mut fixture = ApplyFixture::with_route();
-    let scaling =
-        Some(AutoscalePolicy { min_replicas: 2, max_replicas: 9, requests_per_replica: 50 });
+    let scaling = Some(AutoscalePolicy {
+        min_replicas: 2,
+        max_replicas: 9,
+        requests_per_replica: 50,
+        sleep_after_ms: 0,
+    });
     fixture.update_routes(RoutingSpec { scaling, ..routing(&["example.com"]) }, |_| {}).unwrap();
     let scale = IngressChange::Scale { service: WEB, from: 2, to: 5, requests: 250, at_ms: 9 };
     fixture.change_ingress(scale).unwrap();

@@ -28,11 +28,14 @@ pub struct IssuanceState {
     pub failure: Option<FailedOrder>,
 }
 
-/// The reason why the CA would not reach the workers under this hostname.
+/// The reason why the CA's validation of this host name would fail.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsProblem {
     pub problem: String,
     pub since_ms: u64,
+    /// The value of the TXT record that a user must create for a `dns-persist-01` challenge.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_record: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,10 @@ pub struct AcmeOrder {
     pub profile: String,
     /// The private key of the ordered certificate.
     pub key_pem: Secret,
+    /// The value of the TXT record that the DNS hook creates for this order. It is stored so that any leader can remove
+    /// the record.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub txt_value: Option<String>,
 }
 
 /// An HTTP-01 challenge: workers serve `answer` at `/.well-known/acme-challenge/TOKEN`.

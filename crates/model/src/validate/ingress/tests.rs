@@ -102,7 +102,12 @@ fn routes_and_scaling_must_match_service_mode() {
     let job = ServiceSpec { mode: ServiceMode::GlobalJob, ..web.clone() };
     let global = ServiceSpec { mode: ServiceMode::Global, ..web.clone() };
     let range = |min_replicas, max_replicas| {
-        Some(AutoscalePolicy { min_replicas, max_replicas, requests_per_replica: 1 })
+        Some(AutoscalePolicy {
+            min_replicas,
+            max_replicas,
+            requests_per_replica: 1,
+            sleep_after_ms: 0,
+        })
     };
     let check = |spec, routes: &[Route], scaling| {
         routing(spec, &RoutingSpec { routes: routes.to_vec(), scaling })
@@ -114,7 +119,8 @@ fn routes_and_scaling_must_match_service_mode() {
     assert_eq!(check(&web, &[&one_route[..], &one_route].concat(), None).unwrap(), "routes[1]");
     assert_eq!(check(&global, &one_route, range(1, 2)).unwrap(), "scaling");
     assert_eq!(check(&web, &[], range(1, 2)).unwrap(), "scaling");
-    assert_eq!(check(&web, &one_route, range(0, 2)).unwrap(), "scaling.replicas");
+    assert_eq!(check(&web, &one_route, range(0, 2)), None);
+    assert_eq!(check(&web, &one_route, range(0, 0)).unwrap(), "scaling.replicas");
     assert_eq!(check(&web, &one_route, range(3, 2)).unwrap(), "scaling.replicas");
 }
 

@@ -153,7 +153,11 @@ impl AcmeLeader {
             (AcmeJob::CheckDns, _) => {
                 let resolves = !self.unresolvable_hosts.contains(host);
                 if issuance.dns.is_some() == resolves {
-                    let dns = DnsProblem { problem: "no name".into(), since_ms: self.now_ms };
+                    let dns = DnsProblem {
+                        problem: "no name".into(),
+                        since_ms: self.now_ms,
+                        missing_record: None,
+                    };
                     self.apply_issuance_step(
                         host,
                         IssuanceStep::LookedUp((!resolves).then_some(dns)),
@@ -189,6 +193,7 @@ impl AcmeLeader {
             account_url: url.clone(),
             profile: empty(),
             key_pem: key.clone(),
+            txt_value: None,
         };
         if self.state.certificates().account(&directory).is_none() {
             let directory = directory.clone();

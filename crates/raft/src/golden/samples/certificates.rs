@@ -51,9 +51,11 @@ fn acme_steps() -> Vec<(&'static str, IssuanceStep)> {
         account_url: ACME_ACCOUNT_URL.into(),
         profile: "shortlived".into(),
         key_pem: key(),
+        txt_value: None,
     });
     let (problem, at_ms) = ("refused".to_owned(), AT_MS);
-    let dns_problem = DnsProblem { problem: problem.clone(), since_ms: at_ms };
+    let dns_problem =
+        DnsProblem { problem: problem.clone(), since_ms: at_ms, missing_record: None };
     let failure =
         FailedOrder { problem, count: 2, at_ms, retry_at_ms: at_ms + 1, settings: u64::MAX };
     vec![

@@ -34,6 +34,8 @@ fn full_route() -> Route {
         compress: true,
         request_headers: string_map(&[("x-team", "shop")]),
         response_headers: string_map(&[("server", "")]),
+        forward_auth: None,
+        dns_challenge: false,
     }
 }
 
@@ -68,6 +70,7 @@ fn settings() -> IngressSettingsChange {
             key_id: "kid".into(),
             hmac_key: Secret::new("a2V5".into()),
         }),
+        ..Default::default()
     }
 }
 
@@ -78,8 +81,12 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         Route { redirect: Some("app.example.com".into()), tls: RouteTls::Off, ..Route::new("*") },
         Route { tls: RouteTls::Internal, ..Route::new("staff.example.com") },
     ];
-    let scaling =
-        Some(AutoscalePolicy { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 });
+    let scaling = Some(AutoscalePolicy {
+        min_replicas: 2,
+        max_replicas: 10,
+        requests_per_replica: 50,
+        sleep_after_ms: 0,
+    });
     let (condition, service) = (DependencyCondition::Healthy, "site".into());
     let after = vec![ServiceDependency { service, condition, is_required: true, since: 0 }];
     let later_routing =

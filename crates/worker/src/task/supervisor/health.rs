@@ -68,7 +68,10 @@ impl TaskSupervisor {
     fn probe_plan(&self) -> ProbePlan {
         match &self.assignment {
             Some(assignment) => {
-                let plan = ProbePlan::new(&assignment.spec.health, &self.labels);
+                let mut plan = ProbePlan::new(&assignment.spec.health, &self.labels);
+                if assignment.can_sleep {
+                    plan.shorten_start_intervals();
+                }
                 if self.keeps_unhealthy() { plan.into_readiness_only() } else { plan }
             }
             None => ProbePlan::default(),

@@ -196,6 +196,7 @@ impl BenchCluster {
             min_replicas: 1,
             max_replicas: 2,
             requests_per_replica: 10,
+            sleep_after_ms: 0,
         });
         let container = types::ContainerSpec {
             image: "web:1".into(),
@@ -224,7 +225,7 @@ impl BenchCluster {
                 task,
                 ..Default::default()
             }),
-            routing: Some(types::Routing { routes: vec![route], scaling }),
+            routing: Some(types::Routing { routes: vec![route], scaling, removes_omitted: false }),
             after: after.into_iter().collect(),
             keep_tag: true,
             ..Default::default()

@@ -95,7 +95,11 @@ fn running_traefik_is_replaced_only_on_request() {
 #[test]
 fn labels_create_no_routes_on_cluster_conflicts() {
     let text = format!("services:\n{}", labelled_service("web", "R.a.rule=Host(`a.test`)"));
-    let routing = Some(pb::Routing { routes: vec![route("a.test").unwrap()], scaling: None });
+    let routing = Some(pb::Routing {
+        routes: vec![route("a.test").unwrap()],
+        scaling: None,
+        removes_omitted: false,
+    });
     let spec = Some(pb::ServiceSpec { name: "blog".into(), ..Default::default() });
     let blog = pb::Service { routing, spec, ..Default::default() };
     for (deployed, notice) in [

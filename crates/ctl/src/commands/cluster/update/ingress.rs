@@ -36,7 +36,7 @@ pub struct IngressSettingsArgs {
     #[arg(long, value_name = "CONSTRAINT|none", value_parser = |text: &str| parse_or_none(text, constraint))]
     ingress_nodes: Vec<String>,
 
-    /// Serve the shared console under this host name; it takes the keys tls=internal and allow= of routes
+    /// Serve the shared console under this host name; it takes the keys tls= and allow= of routes
     #[arg(long, value_name = "HOST|none", value_parser = |text: &str| if text == NONE { Ok(Route::default()) } else { route(text) })]
     console: Option<Route>,
 
@@ -59,6 +59,18 @@ pub struct IngressSettingsArgs {
     /// Kind of certificate to ask the ACME server for, such as shortlived
     #[arg(long, value_name = "PROFILE|none")]
     acme_profile: Option<String>,
+
+    /// DNS hook for wildcards and tls=dns: the leader posts TXT records to URL/present and URL/cleanup
+    #[arg(long, value_name = "URL|none")]
+    acme_dns_url: Option<String>,
+
+    /// Secret with HTTP headers for the DNS hook, one `Name: value` on each line
+    #[arg(long, value_name = "SECRET|none")]
+    acme_dns_secret: Option<String>,
+
+    /// Resolver through which the leader checks TXT records (default: its own)
+    #[arg(long, value_name = "IP[:PORT]|none")]
+    acme_dns_resolver: Option<String>,
 }
 
 impl IngressSettingsArgs {
@@ -86,6 +98,9 @@ impl IngressSettingsArgs {
             acme_directory: empty_if(&self.acme_directory, "production"),
             acme_email: empty_if(&self.acme_email, NONE),
             acme_profile: empty_if(&self.acme_profile, NONE),
+            acme_dns_url: empty_if(&self.acme_dns_url, NONE),
+            acme_dns_secret: empty_if(&self.acme_dns_secret, NONE),
+            acme_dns_resolver: empty_if(&self.acme_dns_resolver, NONE),
             acme_ca: acme_ca.transpose()?,
             acme_eab: acme_eab.transpose()?,
             console: self.console.clone(),
@@ -99,6 +114,7 @@ pub fn with_flag_name(error: Error) -> Error {
     let Some((field, problem)) = split_field_error(&error.message) else { return error };
     let flag = match field.split(['.', '[']).next().unwrap_or_default() {
         "trusted_proxies" => "trusted-proxy".to_owned(),
+        "header_secret" => "acme-dns-secret".to_owned(),
         "nodes" => "ingress-nodes".to_owned(),
         field => field.replace('_', "-"),
     };

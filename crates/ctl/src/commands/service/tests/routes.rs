@@ -6,12 +6,12 @@ use super::*;
 use crate::testing::CliOutput;
 
 const AUTOSCALING: pb::Scaling =
-    pb::Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50 };
+    pb::Scaling { min_replicas: 2, max_replicas: 10, requests_per_replica: 50, sleep_after_ms: 0 };
 
 /// Returns a script with a service that has two routes. If `scaling` is set, the service has autoscaled to 4 replicas.
 fn script_with_routes(scaling: Option<pb::Scaling>) -> ManagerScript {
     let routes = ["a.test,port=81", "a.test/api"].map(|text| route(text).unwrap()).to_vec();
-    let routing = Some(pb::Routing { routes, scaling });
+    let routing = Some(pb::Routing { routes, scaling, removes_omitted: false });
     let service = Some(pb::Service { routing, desired: 4, ..service(5, 2) });
     ManagerScript {
         service: control::GetServiceResponse { service, ..Default::default() },

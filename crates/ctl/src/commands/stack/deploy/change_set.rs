@@ -17,7 +17,7 @@ use cluster_wire::Code;
 use super::order::{self, UnfinishedService};
 use super::{StackDeployArgs, resolve_policy};
 use crate::commands::proposal::change_set;
-use crate::commands::service::routing::routing_if_changed;
+use crate::commands::service::routing::{for_request, routing_if_changed};
 use crate::commands::stack::cluster_objects::ClusterObjects;
 use crate::commands::stack::compare::{desired_spec, orphaned_services};
 use crate::commands::stack::forecast::removal_change;
@@ -146,7 +146,7 @@ fn service_change(
                 look_up_tag: resolve == ResolvePolicy::Always,
                 keep_tag,
                 after,
-                routing: Some(member.routing.clone()),
+                routing: Some(for_request(&member.routing)),
                 deploy_started_ms: started_ms,
                 ..Default::default()
             })

@@ -96,19 +96,10 @@ async fn resolve_digest(
     image: &str,
     login: Option<Login>,
 ) -> DigestResolution {
-    let state = context.raft.view().state;
-    let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
-    // Nodes are queried in the order in which they joined, because newer nodes may lack the loaded image.
-    let ready: Vec<NodeId> = ready.map(|node| node.id).take(QUERIED_WORKERS_MAX).collect();
-    if !ready.is_empty() {
-        let operation = Some(Ask::Loaded(image.to_owned()));
-        let request = ImageRequest { ask: operation, ..ImageRequest::default() };
-        let responses =
-            context.dispatch.images.query_workers(&ready, &request, LOADED_QUERY_TIMEOUT).await;
-        if let Some(loaded) = LatestLoadedImage::from_responses(responses) {
-            return DigestResolution::Loaded(loaded);
-        }
+    if let Some(loaded) = find_loaded(context, image).await {
+        return DigestResolution::Loaded(loaded);
     }
+    let state = context.raft.view().state;
     let logins =
         Logins { logins: login.or_else(|| login_for(&state, image)).into_iter().collect() };
     let operation = Some(Ask::Resolve(image.to_owned()));
@@ -120,6 +111,24 @@ async fn resolve_digest(
         Some(reply) if reply.error.is_empty() => DigestResolution::Digest(reply.digest),
         Some(reply) => DigestResolution::Failed(reply.error),
     }
+}
+
+/// Whether the name belongs to an image that was loaded from an archive.
+pub async fn is_loaded(context: &ManagerContext, image: &str) -> bool {
+    find_loaded(context, image).await.is_some()
+}
+
+async fn find_loaded(context: &ManagerContext, image: &str) -> Option<LatestLoadedImage> {
+    let state = context.raft.view().state;
+    let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
+    // Nodes are queried in the order in which they joined, because newer nodes may lack the loaded image.
+    let ready: Vec<NodeId> = ready.map(|node| node.id).take(QUERIED_WORKERS_MAX).collect();
+    ready.first()?;
+    let request =
+        ImageRequest { ask: Some(Ask::Loaded(image.to_owned())), ..ImageRequest::default() };
+    LatestLoadedImage::from_responses(
+        context.dispatch.images.query_workers(&ready, &request, LOADED_QUERY_TIMEOUT).await,
+    )
 }
 
 pub async fn resolve_image(

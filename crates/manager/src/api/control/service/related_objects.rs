@@ -27,6 +27,8 @@ pub struct RelatedObjects {
     pub contents: Vec<NewContent>,
     /// The new routes, or `None` to leave the routes unchanged.
     routing: Option<RoutingSpec>,
+    /// See `Routing.removes_omitted`.
+    removes_omitted: bool,
 }
 
 impl RelatedObjects {
@@ -34,8 +36,14 @@ impl RelatedObjects {
         spec: Option<&types::ServiceSpec>,
         routing: Option<types::Routing>,
     ) -> Result<Self, ApiError> {
+        let removes_omitted = routing.as_ref().is_some_and(|routing| routing.removes_omitted);
         let routing = routing.map(routing_from_pb).transpose()?;
-        Ok(Self { volumes: volume_specs_from_pb(spec)?, contents: Vec::new(), routing })
+        Ok(Self {
+            volumes: volume_specs_from_pb(spec)?,
+            contents: Vec::new(),
+            routing,
+            removes_omitted,
+        })
     }
 }
 
@@ -104,8 +112,16 @@ pub fn with_related_objects(
     // in the request, may have routes.
     let may_have_routes = matches!(&write.change, ServiceChange::Update { id, version, .. }
         if state.service(*id).is_none_or(|service| service.routed.is_some() || service.version < *version));
-    let routing =
+    let mut routing =
         related.routing.filter(|routing| may_have_routes || *routing != RoutingSpec::default());
+    if let (
+        ServiceChange::Update { id, .. } | ServiceChange::Replace { old: id, .. },
+        Some(routing),
+    ) = (&write.change, &mut routing)
+        && let Some(stored) = state.service(*id).filter(|_| !related.removes_omitted)
+    {
+        routing.keep_omitted_settings(&stored.routing());
+    }
     let volumes = new_volumes(state, write.change.spec(), related.volumes);
     ServiceWrite { volumes, contents: related.contents, routing, ..write }
 }

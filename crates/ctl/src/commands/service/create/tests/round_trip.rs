@@ -156,6 +156,7 @@ fn round_trip_compose(root: &YamlNode) -> pb::ServiceSpec {
         deployed_services: &[],
         prunes_services: false,
         allows_writable_secrets: true,
+        has_dns_hook: false,
     };
     stack::read(&load_compose(emit(root)), &context).unwrap().services.remove(0).spec
 }

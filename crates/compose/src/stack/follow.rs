@@ -1,0 +1,107 @@
+//! Parses `x-follow`, and keeps the image that a deployed service has followed to.
+
+use cluster_input::image_name;
+use cluster_model::follow::{
+    FAILURE_LABEL, FOLLOW_LABEL, FollowedTags, SCHEDULE_LABEL, SEEN_LABEL, followable_tag,
+};
+use cluster_model::registry::repository;
+use cluster_pb::types::v1 as pb;
+use cluster_pb::types::v1::update_policy::FailureAction;
+use cluster_values::follow;
+
+use super::field::{YamlField, unknown_key};
+use super::{ResolvePolicy, StackService, deployed};
+use crate::ComposeError;
+
+pub const FOLLOW_KEY: &str = "x-follow";
+const KEYS: [&str; 2] = ["tags", "schedule"];
+
+pub fn read(
+    service: &YamlField<'_>,
+    member: &mut StackService,
+    deployed: &[pb::Service],
+) -> Result<(), ComposeError> {
+    let Some(section) = service.get(FOLLOW_KEY) else { return Ok(()) };
+    let entries = if section.node.map().is_some() {
+        section.entries()?
+    } else {
+        vec![("tags", section.clone())]
+    };
+    let mut tags = None;
+    for (key, field) in entries {
+        match key {
+            "tags" => tags = Some(field.parse(follow::tags)?),
+            "schedule" => drop(
+                member
+                    .spec
+                    .labels
+                    .insert(SCHEDULE_LABEL.to_owned(), field.parse(follow::schedule)?),
+            ),
+            _ => return Err(unknown_key(&field, &KEYS)),
+        }
+    }
+    let tags = tags.ok_or_else(|| section.error("needs `tags`, such as \"1.4.*\""))?;
+    let failure_action = member.spec.update.as_ref().map(pb::UpdatePolicy::failure_action);
+    follow::set_tags(&mut member.spec, &tags);
+    if tags == follow::OFF {
+        return Ok(());
+    }
+    if member.build.is_some() {
+        return Err(
+            section.error("the image is built by the deploy, so no registry has newer ones")
+        );
+    }
+    if let Some(action) = failure_action.filter(|action| *action != FailureAction::Unspecified) {
+        member.spec.update.get_or_insert_default().set_failure_action(action);
+    }
+    // Resolving the tag again would deploy an image that has already failed.
+    member.resolve_policy.get_or_insert(ResolvePolicy::Changed);
+    if let Some(existing) = deployed::find(deployed, &member.spec.name) {
+        keep_progress(&mut member.spec, existing);
+    }
+    Ok(())
+}
+
+/// Keeps the leader's labels, and the running tag unless the file names a higher or an unrelated one.
+fn keep_progress(spec: &mut pb::ServiceSpec, existing: &pb::Service) -> Option<()> {
+    let old_labels = &existing.spec.as_ref()?.labels;
+    let progress =
+        [SEEN_LABEL, FAILURE_LABEL].into_iter().filter_map(|key| old_labels.get_key_value(key));
+    spec.labels.extend(progress.map(|(key, value)| (key.clone(), value.clone())));
+    let (running, container) =
+        (&deployed::container(existing)?.image, spec.task.as_mut()?.container.as_mut()?);
+    let (from, to) = (followable_tag(&container.image).ok()?, followable_tag(running).ok()?);
+    if repository(running) == repository(&container.image)
+        && FollowedTags::from_labels(&spec.labels)?.leads_to(&from, &to)
+    {
+        container.image.clone_from(running);
+    }
+    Some(())
+}
+
+/// Rejects a following service that depends on a job with its image. That job usually migrates a database, and it would
+/// not run for a new image.
+pub fn reject_job_dependencies(
+    services: &YamlField<'_>,
+    members: &[StackService],
+) -> Result<(), ComposeError> {
+    let repository_of = |member: &StackService| {
+        let image = &member.spec.task.as_ref()?.container.as_ref()?.image;
+        image_name::parse(image).ok().map(|name| (name.registry, name.repository))
+    };
+    for member in members.iter().filter(|member| member.spec.labels.contains_key(FOLLOW_LABEL)) {
+        let is_migration = |other: &&StackService| {
+            other.is_job()
+                && repository_of(other) == repository_of(member)
+                && member.dependencies.iter().any(|dependency| dependency.service == other.key)
+        };
+        let field = services.get(&member.key).and_then(|service| service.get(FOLLOW_KEY));
+        if let Some((job, field)) = members.iter().find(is_migration).zip(field) {
+            return Err(field.error(format!(
+                "the job `{}` has the same image and would not run before an update; remove this key, and deploy new images with the file",
+                job.key
+            )));
+        }
+    }
+    Ok(())
+}

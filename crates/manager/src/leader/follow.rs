@@ -1,0 +1,244 @@
+//! Checks the registries of the services that follow a tag, and deploys new releases as ordinary updates.
+//!
+//! The times of the checks are only in the leader's memory. The services of one repository are checked together, so that
+//! they share the registry's answers.
+
+mod registry;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use cluster_model::follow::{
+    DEFAULT_INTERVAL_MS, FOLLOW_LABEL, FollowFailure, FollowSchedule, FollowedTags, SCHEDULE_LABEL,
+    SEEN_LABEL, followable_tag,
+};
+use cluster_model::{Command, Service, ServiceId, ServiceSpec, State};
+use cluster_planner::follow::{self, Platforms, Release};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use self::registry::RegistryQueries;
+use crate::api::control::images;
+use crate::context::ManagerContext;
+
+const MAX_CONCURRENT_REPOSITORIES: usize = 4;
+/// Minimum time between two passes, each of which reads all services.
+const MIN_PASS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time between two passes while a service follows a tag, because the wall clock can be changed.
+const MAX_PASS_INTERVAL_MS: u64 = 60_000;
+/// Minimum interval between checks that a registry may count as pulls.
+const COUNTED_CHECK_INTERVAL_MS: u64 = 3_600_000;
+/// Number of consecutive failures before one is recorded. Recording changes the service's version, so a short outage of
+/// the registry should not cause it.
+const FAILURES_BEFORE_RECORDING: u32 = 3;
+const MAX_REASON_CHARS: usize = 300;
+
+/// The leader's memory of one service.
+#[derive(Clone, Default)]
+struct FollowerState {
+    /// The labels with the tags and the schedule for which `due_ms` was computed.
+    settings: [Option<String>; 2],
+    due_ms: u64,
+    failures: u32,
+    /// The digest and platforms of the last new release. One that lacks a platform is then not downloaded at each check.
+    last_index: Option<(String, Platforms)>,
+}
+
+pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
+    let mut applied_states = context.raft.subscribe_applied();
+    let mut followers: BTreeMap<ServiceId, FollowerState> = BTreeMap::new();
+    // Dropping the set with this loop aborts the checks.
+    let (mut checks, mut busy_repositories) = (JoinSet::new(), BTreeSet::new());
+    loop {
+        applied_states.mark_unchanged();
+        let now_ms = context.clock.wall_clock_ms();
+        let due = find_due(&context.raft.view().state, &mut followers, now_ms);
+        for (repository, services) in due {
+            if checks.len() < MAX_CONCURRENT_REPOSITORIES
+                && busy_repositories.insert(repository.clone())
+            {
+                let context = context.clone();
+                checks
+                    .spawn(async move { (check_repository(&context, services).await, repository) });
+            }
+        }
+        let next_due_ms = followers
+            .values()
+            .map(|follower| follower.due_ms)
+            .filter(|due_ms| *due_ms > now_ms)
+            .min();
+        let wait_ms =
+            next_due_ms.map_or(u64::MAX, |due_ms| due_ms - now_ms).min(MAX_PASS_INTERVAL_MS);
+        tokio::select! {
+            Some(finished) = checks.join_next() => {
+                let (checked, repository) = finished?;
+                busy_repositories.remove(&repository);
+                followers.extend(checked);
+            }
+            () = sleep(Duration::from_millis(wait_ms)), if !followers.is_empty() => {}
+            changed = applied_states.changed() => {
+                changed?;
+                sleep(MIN_PASS_INTERVAL).await;
+            }
+        }
+    }
+}
+
+/// Updates `followers` from the state, and returns the services whose check is due, by repository.
+fn find_due(
+    state: &State,
+    followers: &mut BTreeMap<ServiceId, FollowerState>,
+    now_ms: u64,
+) -> BTreeMap<String, Vec<(ServiceId, FollowerState)>> {
+    let (mut previous, mut due) = (std::mem::take(followers), BTreeMap::<_, Vec<_>>::new());
+    for service in follow::following_services(state) {
+        let (spec, labels) = (&service.spec, &service.spec.labels);
+        let settings = [FOLLOW_LABEL, SCHEDULE_LABEL].map(|key| labels.get(key).cloned());
+        let follower = match previous.remove(&service.id) {
+            Some(known) if known.settings == settings => known,
+            known => {
+                // A user who has just changed the settings expects a result, unless a cron schedule confines the updates.
+                let is_new = known.is_some() || !labels.contains_key(SEEN_LABEL);
+                let has_interval =
+                    matches!(FollowSchedule::from_labels(labels), FollowSchedule::Interval { .. });
+                let due_ms =
+                    if is_new && has_interval { now_ms } else { next_check_ms(spec, now_ms) };
+                let failures = if is_new { FAILURES_BEFORE_RECORDING - 1 } else { 0 };
+                FollowerState { settings, due_ms, failures, last_index: None }
+            }
+        };
+        if follower.due_ms <= now_ms && !follow::is_busy(state, service) {
+            let repository = cluster_model::registry::repository(&spec.task.container.image);
+            due.entry(repository).or_default().push((service.id, follower.clone()));
+        }
+        followers.insert(service.id, follower);
+    }
+    due
+}
+
+fn next_check_ms(spec: &ServiceSpec, after_ms: u64) -> u64 {
+    follow::next_check_ms(spec, after_ms).unwrap_or(u64::MAX)
+}
+
+async fn check_repository(
+    context: &ManagerContext,
+    mut services: Vec<(ServiceId, FollowerState)>,
+) -> Vec<(ServiceId, FollowerState)> {
+    let mut queries = RegistryQueries::new(context);
+    for (id, follower) in &mut services {
+        let state = context.raft.view().state;
+        let Some(service) = state.service(*id) else { continue };
+        let outcome = find_update(context, &state, service, follower, &mut queries).await;
+        let now_ms = context.clock.wall_clock_ms();
+        let pause_ms = if queries.used_get { COUNTED_CHECK_INTERVAL_MS } else { 0 };
+        follower.due_ms = next_check_ms(&service.spec, now_ms + pause_ms);
+        follower.failures = if outcome.is_ok() { 0 } else { follower.failures.saturating_add(1) };
+        // A daily schedule should not lose a day to a short outage.
+        let retry_ms = follower.due_ms.min(now_ms + DEFAULT_INTERVAL_MS.max(pause_ms));
+        if (1..=FAILURES_BEFORE_RECORDING).contains(&follower.failures) {
+            follower.due_ms = retry_ms;
+        }
+        let spec = outcome.unwrap_or_else(|reason| {
+            tracing::debug!(service_id = %id, reason, "failed to check for a new image");
+            with_failure(&service.spec, &reason, follower.failures, now_ms)
+        });
+        if let Err(failure) = write_spec(context, service, spec).await {
+            tracing::info!(service_id = %id, reason = %failure, "failed to update a service that follows a tag");
+            follower.due_ms = retry_ms;
+        }
+    }
+    services
+}
+
+/// Returns the spec that the service should have after this check.
+async fn find_update(
+    context: &ManagerContext,
+    state: &State,
+    service: &Service,
+    follower: &mut FollowerState,
+    queries: &mut RegistryQueries<'_>,
+) -> Result<ServiceSpec, String> {
+    let (spec, container) = (&service.spec, &service.spec.task.container);
+    let (image, running_tag) = (&container.image, followable_tag(&container.image)?);
+    let tag = match FollowedTags::from_labels(&spec.labels).ok_or("the pattern is not valid")? {
+        FollowedTags::Own => running_tag.clone(),
+        FollowedTags::Matching(pattern) => {
+            pattern.numbers(&running_tag).ok_or_else(|| {
+                format!("the service's tag {running_tag} does not match the pattern")
+            })?;
+            let tags = queries.list_tags(image, pattern).await?;
+            pattern
+                .highest(&running_tag, tags.iter().map(String::as_str))
+                .unwrap_or(&running_tag)
+                .to_owned()
+        }
+    };
+    let new_image = cluster_input::image_name::with_tag(image, &tag)?;
+    let release = Release { tag, digest: queries.poll_digest(&new_image).await? };
+    if !release.is_new_for(spec) {
+        return Ok(release.apply_to(spec, false)?);
+    }
+    // A registry may have an unrelated image under the name of a loaded one.
+    if images::is_loaded(context, image).await {
+        return Err(format!("{image} was loaded from an archive"));
+    }
+    let platforms = match follower.last_index.take().filter(|(digest, _)| *digest == release.digest)
+    {
+        Some((_, platforms)) => platforms,
+        None => queries.list_platforms(&new_image, &release.digest).await?,
+    };
+    let (_, platforms) = follower.last_index.insert((release.digest.clone(), platforms));
+    let architectures = follow::architectures(state, service);
+    if let Some(arch) = follow::missing_architecture(&architectures, platforms) {
+        return Err(format!("{new_image} has no image for {arch}"));
+    }
+    let mut is_unchanged = false;
+    if let Some(old_digest) = container
+        .options
+        .image_digest
+        .as_ref()
+        .filter(|_| release.tag == running_tag && !platforms.is_empty())
+    {
+        let old_platforms = queries.list_platforms(image, old_digest).await.unwrap_or_default();
+        is_unchanged = follow::has_same_content(&architectures, &old_platforms, platforms);
+    }
+    Ok(release.apply_to(spec, !is_unchanged)?)
+}
+
+/// Returns the spec with the failure recorded, if this is the failure that gets recorded.
+fn with_failure(spec: &ServiceSpec, reason: &str, failures: u32, now_ms: u64) -> ServiceSpec {
+    let mut failed = spec.clone();
+    if failures == FAILURES_BEFORE_RECORDING {
+        let since_ms =
+            FollowFailure::from_labels(&spec.labels).map_or(now_ms, |earlier| earlier.since_ms);
+        // Part of the reason comes from the registry, and it is printed on terminals.
+        let reason: String =
+            reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
+        FollowFailure { since_ms, reason: &reason }.write_to(&mut failed.labels);
+    }
+    failed
+}
+
+/// Proposes the spec if it differs. The proposal fails if a user has changed the service during the check.
+async fn write_spec(
+    context: &ManagerContext,
+    service: &Service,
+    spec: ServiceSpec,
+) -> anyhow::Result<()> {
+    if spec == *service.spec {
+        return Ok(());
+    }
+    let state = context.raft.view().state;
+    let is_busy = state.service(service.id).is_some_and(|current| follow::is_busy(&state, current));
+    anyhow::ensure!(!is_busy, "another update has begun");
+    let new_image = (spec.task != service.spec.task).then(|| spec.task.container.image.clone());
+    let at_ms = context.clock.now_ms();
+    context
+        .propose(Command::update_service(service.id, service.version, Arc::new(spec), at_ms))
+        .await?;
+    if let Some(image) = new_image {
+        tracing::info!(service_id = %service.id, image, "service updated to a new release of its image");
+    }
+    Ok(())
+}

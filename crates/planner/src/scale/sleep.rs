@@ -1,0 +1,38 @@
+//! The reasons other than requests for which a service that can sleep needs a task.
+
+use cluster_model::volume::Part;
+use cluster_model::{Service, State, Task};
+
+pub(super) fn must_be_awake(state: &State, service: &Service, now_ms: u64) -> bool {
+    let has_rollout = service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
+    // A service that fails to start stays awake, so that it counts as down and raises an alert.
+    let is_starting =
+        !service.is_asleep() && !state.tasks_of_service(service.id).any(Task::is_serving);
+    let waiting = state.queue().filter(|queued| queued.is_waiting());
+    let is_dependency = waiting
+        .flat_map(|queued| &queued.after)
+        .any(|dependency| dependency.service == service.spec.name);
+    has_rollout || is_starting || is_dependency || runs_backup_command(state, service, now_ms)
+}
+
+/// Whether a backup or a restore is due or running whose command runs in the service's task.
+fn runs_backup_command(state: &State, service: &Service, now_ms: u64) -> bool {
+    let mut volumes = service.spec.task.volumes().filter_map(|name| state.volume(name));
+    volumes.any(|volume| {
+        let protection = &volume.spec.protection;
+        let interval_ms = protection.backup_every_ms;
+        let is_due = |part: &Part| {
+            let mut last_attempt = part.backups.last_attempt.iter();
+            interval_ms > 0
+                && part.written
+                && !state.data_settings().backup_to.is_empty()
+                && last_attempt.all(|last| last.at_ms / interval_ms < now_ms / interval_ms)
+        };
+        // Only the first replica is woken. The parts of other slots are backed up while those run.
+        let first_part = volume.parts.values().next();
+        !protection.backup_command.is_empty()
+            && first_part.is_some_and(|part| {
+                part.backups.run.is_some() || part.restore.is_some() || is_due(part)
+            })
+    })
+}
