@@ -16,8 +16,11 @@ pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let limit = history_limit(view);
     for slot in view.slots.iter() {
         let is_complete = view.completed_task(&slot).is_some();
-        let slot_exists =
-            view.is_occupied(&slot) || is_complete || global::has_known_node(view, &slot);
+        // The stopped tasks of a sleeping service are the baseline of its next rollout, and keep its volumes grouped.
+        let slot_exists = view.is_occupied(&slot)
+            || is_complete
+            || view.service.can_sleep()
+            || global::has_known_node(view, &slot);
         let keep = if slot_exists { limit } else { 0 };
         if slot.tasks().count() <= keep {
             continue;

@@ -91,7 +91,12 @@ fn scale_down(
             return;
         }
         for task in occupied[index].tasks().filter(|task| task.desired != DesiredState::Remove) {
-            steps.set_desired(task, DesiredState::Remove, TaskReason::ScaleDown);
+            // A sleeping service keeps its task history, except for a task that would mark the slot as occupied.
+            if !view.service.is_asleep() || task.reason == TaskReason::Exhausted {
+                steps.set_desired(task, DesiredState::Remove, TaskReason::ScaleDown);
+            } else if task.should_run() {
+                steps.set_desired(task, DesiredState::Shutdown, TaskReason::ScaleDown);
+            }
         }
     }
 }

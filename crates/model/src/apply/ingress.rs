@@ -28,17 +28,16 @@ pub(super) fn has_routing_changed(old: &Service, new: &Service) -> bool {
         || old.spec.task.drain_timeout_ms != new.spec.task.drain_timeout_ms
 }
 
-/// Wakes a sleeping service whose revision has just changed, and lets the rollout watch its new task. Otherwise a broken
+/// Wakes a service whose revision changed while it slept, and lets the rollout watch its new task. Otherwise a broken
 /// revision would be deployed successfully, and fail at the next request.
 pub(super) fn wake_for_rollout(service: &mut Service) {
-    if !service.is_asleep() {
-        return;
-    }
-    if let Some(routed) = &mut service.routed {
+    let is_asleep = service.is_asleep();
+    if let Some(routed) = service.routed.as_mut().filter(|_| is_asleep) {
         Arc::make_mut(routed).replicas = Some(1);
     }
+    let replicas = service.replicas();
     if let Some(rollout) = &mut service.rollout {
-        (rollout.state, rollout.total) = (RolloutState::Running, 1);
+        (rollout.state, rollout.total) = (RolloutState::Running, replicas);
         rollout.message = "the service was woken to test the revision".into();
     }
 }
@@ -112,7 +111,9 @@ impl ApplyContext<'_> {
             replicas: previous.and_then(|previous| previous.replicas).filter(|_| keeps_scale),
         };
         service.routed = (!routing.routes.is_empty()).then(|| Arc::new(routed));
-        if old.is_some_and(|old| (old.id, old.revision) != (id, service.revision)) {
+        let is_new_revision =
+            old.is_some_and(|old| (old.id, old.revision) != (id, service.revision));
+        if is_new_revision && (service.is_asleep() || old.is_some_and(Service::is_asleep)) {
             wake_for_rollout(&mut service);
         }
         self.check_spec_against_routes(&service, &service.spec)?;
@@ -347,7 +348,9 @@ impl ApplyContext<'_> {
         at_ms: u64,
     ) -> Result<(), ApplyError> {
         let mut service = self.existing_service(id)?.clone();
+        let has_rollout = service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
         let is_allowed = service.replicas() == from
+            && (to > 0 || !has_rollout)
             && service.scaling().is_some_and(|scaling| scaling.clamp_replicas(to) == to);
         let Some(routed) = service.routed.as_mut().filter(|_| is_allowed) else {
             return Err(ApplyError::NotNow("the service's replicas changed meanwhile".to_owned()));

@@ -248,7 +248,9 @@ impl ApplyContext<'_> {
             promoted: false,
             message: if total == 0 { "no task had to move".into() } else { message.into() },
         });
-        super::ingress::wake_for_rollout(service);
+        if service.is_asleep() {
+            super::ingress::wake_for_rollout(service);
+        }
     }
 
     /// Returns the number of slots whose task must be replaced.

@@ -8,14 +8,14 @@ use cluster_model::fit::{self, NodeProjection, PlacementObstacle, PlacementReque
 use cluster_model::spec::DisconnectPolicy;
 use cluster_model::volume::PartName;
 use cluster_model::volume::change::PartAtEpoch;
-use cluster_model::{Node, State, TaskId};
+use cluster_model::{Node, Service, State, Task, TaskId};
 
 use crate::volumes::movable_parts;
 
 #[derive(Clone, Debug, Default)]
 pub struct PartGroup {
     pub parts: Vec<PartAtEpoch>,
-    /// The active tasks that use these parts or wait for them.
+    /// The active tasks that use these parts or wait for them, and the last task of each sleeping service that uses them.
     pub tasks: Vec<TaskId>,
 }
 
@@ -41,7 +41,7 @@ impl PartGroups {
             .services()
             .filter(|candidate| crate::scope::service_volumes(candidate).next().is_some());
         for service in volume_services.filter(|service| !service.removed) {
-            for task in state.tasks_of_service(service.id).filter(|task| task.fills_slot()) {
+            for task in volume_users(state, service) {
                 let used = movable_parts(state, service, task);
                 let used = used.filter_map(|(volume, part, _)| group_index.get(&(volume, part)));
                 let used: BTreeSet<usize> = used.map(|index| find_root(&parents, *index)).collect();
@@ -68,6 +68,16 @@ impl PartGroups {
             group.parts.iter().any(|part_ref| part_ref.volume == volume && part_ref.part == part)
         })
     }
+}
+
+/// Returns the service's active tasks. For a sleeping service, the last task of its first slot represents the task that
+/// will start.
+fn volume_users<'a>(state: &'a State, service: &Service) -> impl Iterator<Item = &'a Task> {
+    let mut active = state.tasks_of_service(service.id).filter(|task| task.fills_slot()).peekable();
+    let is_sleeping = service.can_sleep() && active.peek().is_none();
+    let stopped = is_sleeping
+        .then(|| state.tasks_of_slot(service.id, 1).max_by_key(|task| task.creation_order()));
+    active.chain(stopped.flatten())
 }
 
 fn find_root(parents: &[usize], mut index: usize) -> usize {

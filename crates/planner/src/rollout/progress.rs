@@ -38,6 +38,8 @@ pub(crate) struct SlotProgress<'a> {
     /// The slot's task has the revision of an update that stops on failures, and no task of that revision has become
     /// ready in any slot yet.
     is_unproven: bool,
+    /// Whether this is the only slot of a service that can sleep. Its task was then started to test the revision.
+    is_woken: bool,
 }
 
 impl<'a> RolloutProgress<'a> {
@@ -125,6 +127,7 @@ impl<'a> SlotProgress<'a> {
             healthy,
             failure: SlotFailure::from_slot(view, &slot),
             is_unproven,
+            is_woken: view.service.can_sleep() && view.service.replicas() == 1,
             slot,
         }
     }
@@ -158,7 +161,10 @@ impl<'a> SlotProgress<'a> {
         let ran = |task: &Task| task.status.started_at_ms > 0;
         self.up_to_date_task.is_some_and(|up_to_date| {
             if self.is_unproven {
-                return !self.outdated && self.never_placed() && is_unplaced(up_to_date);
+                return !self.outdated
+                    && !self.is_woken
+                    && self.never_placed()
+                    && is_unplaced(up_to_date);
             }
             let moved = matches!(up_to_date.reason, TaskReason::Reschedule(_))
                 && is_unplaced(up_to_date)

@@ -35,7 +35,7 @@ fn with_second_copy() -> ProtectionSpec {
     ProtectionSpec { second_copy: true, ..ProtectionSpec::default() }
 }
 
-fn database_spec(replicas: u32, volumes: &[&str]) -> ServiceSpec {
+pub(crate) fn database_spec(replicas: u32, volumes: &[&str]) -> ServiceSpec {
     let mut db = spec("db", replicas);
     let mount = |name: &&str| {
         let kind = MountKind::Volume { name: (*name).into() };

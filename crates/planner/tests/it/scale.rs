@@ -4,12 +4,17 @@ use std::sync::Arc;
 
 use cluster_model::command::ServiceChange;
 use cluster_model::command::ServiceWrite;
-use cluster_model::ingress::{AutoscalePolicy, DEFAULT_SLEEP_AFTER_MS, Route, RoutingSpec};
+use cluster_model::ingress::{
+    AutoscalePolicy, DEFAULT_SLEEP_AFTER_MS, IngressChange, Route, RoutingSpec,
+};
+use cluster_model::rollout_gate::RolloutGate;
 use cluster_model::{Command, RolloutState, ServiceId};
+use cluster_planner::data::group::PartGroups;
 use cluster_planner::scale::{RequestAutoscaler, SCALE_DOWN_INTERVAL_MS, STABILIZATION_WINDOW_MS};
 use proptest::prelude::*;
 
-use crate::world::{BAD_IMAGE, TestWorld, spec};
+use crate::protection::database_spec;
+use crate::world::{BAD_IMAGE, TestWorld, UNREADY_IMAGE, spec};
 
 const WEB: ServiceId = ServiceId(1);
 
@@ -86,10 +91,75 @@ fn idle_service_sleeps_and_wakes_with_one_replica() {
     assert_eq!(site.replicas_under_load(500, 1000), 10);
 }
 
-#[test]
-fn revision_is_tested_although_the_service_sleeps() {
+fn sleeping_site() -> AutoscaledSite {
     let mut site = AutoscaledSite::with_minimum("web:1", 0);
     assert_eq!(site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS), 0);
+    site
+}
+
+#[test]
+fn woken_revision_has_a_gate_and_cannot_be_put_to_sleep() {
+    let mut world = sleeping_site().world;
+    world.set_image(WEB, UNREADY_IMAGE);
+    world.settle();
+    let gate = RolloutGate::for_task(
+        &world.state,
+        world.state.service(WEB).unwrap(),
+        world.slot_task(WEB, 1),
+    );
+    assert!(
+        gate.as_ref().is_some_and(|gate| gate.requires_health && gate.routed_ports == [0]),
+        "{gate:?}"
+    );
+    let stale = IngressChange::Scale { service: WEB, from: 1, to: 0, requests: 0, at_ms: 0 };
+    assert!(world.apply(Command::ChangeIngress(stale)).is_err());
+}
+
+#[test]
+fn woken_revision_that_cannot_be_placed_does_not_complete() {
+    let mut world = sleeping_site().world;
+    world.update_service(WEB, |spec| spec.task.reservations.memory_bytes = 1 << 50);
+    world.run_for(60_000);
+    assert_ne!(world.rollout(WEB).state, RolloutState::Completed);
+}
+
+#[test]
+fn revision_is_tested_if_the_same_write_ends_sleep() {
+    let mut world = sleeping_site().world;
+    let service = world.state.service(WEB).unwrap();
+    let mut spec = (*service.spec).clone();
+    spec.task.container.image = BAD_IMAGE.into();
+    let Command::WriteService(mut write) =
+        Command::update_service(WEB, service.version, Arc::new(spec), world.now_ms)
+    else {
+        unreachable!()
+    };
+    write.routing = Some(RoutingSpec { routes: vec![Route::new("example.com")], scaling: None });
+    world.apply(Command::WriteService(write)).expect("updated");
+    world.run_for(60_000);
+    assert_eq!(world.rollout(WEB).state, RolloutState::Paused);
+}
+
+#[test]
+fn volumes_of_a_sleeping_service_stay_in_one_group() {
+    let mut site = AutoscaledSite::with_minimum("web:1", 0);
+    site.world.scale(WEB, 1);
+    ["data", "log"].iter().for_each(|name| site.world.create_volume(name));
+    let mounts = database_spec(1, &["data", "log"]).task.container.mounts;
+    site.world.update_service(WEB, |spec| spec.task.container.mounts = mounts);
+    site.world.run_for(60_000);
+    assert_eq!(site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS), 0);
+    let groups = PartGroups::from_state(&site.world.state);
+    assert!(
+        matches!(groups.all(), [group] if (group.parts.len(), group.tasks.len()) == (2, 1)),
+        "{:?}",
+        groups.all()
+    );
+}
+
+#[test]
+fn revision_is_tested_although_the_service_sleeps() {
+    let mut site = sleeping_site();
     site.world.set_image(WEB, BAD_IMAGE);
     site.world.run_for(60_000);
     assert_eq!(site.world.rollout(WEB).state, RolloutState::Paused);

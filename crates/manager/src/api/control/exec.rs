@@ -145,18 +145,16 @@ async fn wake_service(
     let Some(service) = service.filter(|service| service.can_sleep()) else { return Ok(None) };
     context.refuse(check_exec(state, &context.rights, service, start.toolbox.is_some()))?;
     let guard = context.dispatch.request_loads.keep_awake(service.id);
-    if service.is_asleep() {
-        let mut applied = context.raft.subscribe_applied();
-        let is_running = || {
-            let state = context.raft.view().state;
-            state
-                .tasks_of_service(service.id)
-                .any(|task| task.should_run() && task.status.state == ObservedState::Running)
-        };
-        let started = async { while !is_running() && applied.changed().await.is_ok() {} };
-        // After the timeout, the caller finds no task and reports that.
-        let _ = tokio::time::timeout(WAKE_TIMEOUT, started).await;
-    }
+    let mut applied = context.raft.subscribe_applied();
+    let is_running = || {
+        let state = context.raft.view().state;
+        state
+            .tasks_of_service(service.id)
+            .any(|task| task.should_run() && task.status.state == ObservedState::Running)
+    };
+    let started = async { while !is_running() && applied.changed().await.is_ok() {} };
+    // After the timeout, the caller finds no task and reports that.
+    let _ = tokio::time::timeout(WAKE_TIMEOUT, started).await;
     Ok(Some(guard))
 }
 

@@ -75,7 +75,9 @@ impl ApplyContext<'_> {
 fn events_for_change(old: &Service, new: &Service) -> Vec<(EventKind, EventDetail)> {
     let mut events = Vec::new();
     let (from, to) = (old.replicas(), new.replicas());
-    if from != to {
+    // Sleeping and waking are recorded as notes, which are collapsed when they repeat.
+    let sleeps_or_wakes = old.can_sleep() && new.can_sleep() && (from == 0 || to == 0);
+    if from != to && !sleeps_or_wakes {
         events.push((EventKind::Service, EventDetail::Scaled { from, to }));
     }
     let is_new_revision = old.revision != new.revision;
