@@ -184,6 +184,7 @@ impl<'a> AcmePass<'a> {
             }
             () if issuance.order.is_some() => (2, 0),
             () if is_renewal => (3, expiry_ms.unwrap_or(0)),
+            () if self.is_wildcard_pending(host) => return,
             () if self.state.uses_dns_challenge(host) => (4, 0),
             () if self.tracker.points_to_cluster(host, self.now_ms) => (4, 0),
             () => return self.queue_dns_check(host, issuance),
@@ -191,6 +192,22 @@ impl<'a> AcmePass<'a> {
         if has_challenge || issuance.is_forced || self.is_due_or_wake(self.paused_until_ms()) {
             self.orders.push((rank, host));
         }
+    }
+
+    /// Whether the first certificate of the wildcard above this host is about to be issued. It will also serve the host.
+    fn is_wildcard_pending(&self, host: &str) -> bool {
+        let Some((_, parent)) = host.split_once('.').filter(|(label, _)| *label != "*") else {
+            return false;
+        };
+        let wildcard = format!("*.{parent}");
+        let is_pending = |issuance: &IssuanceState| {
+            issuance.certificate.is_none() && issuance.failure.is_none() && issuance.dns.is_none()
+        };
+        self.state
+            .routes_of_host(&wildcard)
+            .next()
+            .is_some_and(|(route, _)| issuer(self.state, route) == CertificateIssuer::Acme)
+            && self.state.certificates().issuance(&wildcard).is_none_or(is_pending)
     }
 
     fn queue_dns_check(&mut self, host: &'a str, issuance: &IssuanceState) {

@@ -164,6 +164,11 @@ impl TlsCertificate {
     pub fn is_issued_by(&self, directory_url: &str) -> bool {
         matches!(&self.source, CertificateSource::Acme { directory } if directory == directory_url)
     }
+
+    /// Whether the certificate comes from Let's Encrypt's staging server, which clients do not trust.
+    pub(crate) fn is_from_staging(&self) -> bool {
+        self.is_issued_by(super::settings::LETS_ENCRYPT_STAGING)
+    }
 }
 
 impl CertificateStore {

@@ -215,10 +215,10 @@ impl<'a> ReachCollector<'a> {
                 request_headers: _,
                 response_headers: _,
                 forward_auth,
-                // The allowance for a host includes its certificate.
-                dns_challenge: _,
+                dns_challenge,
             } = route;
-            self.add(Allowance::route(host, path));
+            // The type of challenge applies to all routes of the host.
+            self.add(Allowance::route(host, if *dns_challenge { "" } else { path }));
             // Authentication requests skip the access rules of their service's own routes, and the visitor sees their
             // error responses.
             if let Some(name) = forward_auth.as_ref().map(|auth| &auth.service) {

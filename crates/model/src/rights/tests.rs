@@ -266,6 +266,18 @@ fn bind_allowance_is_exact_and_route_allowance_includes_lower_paths() {
 }
 
 #[test]
+fn dns_challenge_needs_an_allowance_for_the_whole_host() {
+    let fixture = cluster();
+    let route =
+        Route { path: "/team".into(), dns_challenge: true, ..Route::new("shop.example.com") };
+    let Command::WriteService(mut write) = fixture.edited(SHOP_WEB, |_| ()) else { unreachable!() };
+    write.routing = Some(RoutingSpec { routes: vec![route], scaling: None });
+    let command = Command::WriteService(write);
+    assert!(!fixture.permits(&deployer(&["route=shop.example.com/team"]), &command));
+    assert!(fixture.permits(&deployer(&["route=shop.example.com"]), &command));
+}
+
+#[test]
 fn authentication_service_of_another_stack_needs_an_allowance() {
     let fixture = cluster();
     for (service, allowance, is_permitted) in

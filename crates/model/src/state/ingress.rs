@@ -117,18 +117,25 @@ impl State {
         let Some(wildcard) = store.ordered_wildcard(host).filter(|_| self.needs_acme(host)) else {
             return store.stored_certificate(host);
         };
-        // After the wildcard's route is removed, its certificate serves the host until that has a later one.
+        // A wildcard certificate that is not renewed serves the host until that has a better one.
         let is_preferred = |(_, own): &(&str, &TlsCertificate)| {
-            !self.needs_acme(wildcard.0) && own.not_after_ms >= wildcard.1.not_after_ms
+            self.covering_wildcard(host).is_none()
+                && (own.not_after_ms >= wildcard.1.not_after_ms || wildcard.1.is_from_staging())
         };
         store.stored_certificate(host).filter(is_preferred).or(Some(wildcard))
     }
 
     /// Returns the wildcard route whose ordered certificate serves this host, so that the host needs none of its own.
     pub fn covering_wildcard(&self, host: &str) -> Option<&Route> {
-        let (name, _) = self.certificates().ordered_wildcard(host)?;
+        let store = self.certificates();
+        let (name, wildcard) = store.ordered_wildcard(host)?;
         let (route, _) = self.routes_of_host(name).next()?;
-        (self.needs_acme(host) && self.needs_acme(name)).then_some(route)
+        let is_renewed = self.needs_acme(name)
+            && self.uses_dns_challenge(name)
+            && !store.issuance(name)?.is_renewal_stuck();
+        let would_replace_trusted = wildcard.is_from_staging()
+            && store.stored_certificate(host).is_some_and(|(_, own)| !own.is_from_staging());
+        (self.needs_acme(host) && is_renewed && !would_replace_trusted).then_some(route)
     }
 
     /// Whether the host has a route that asks for a certificate of the ACME server, and has no uploaded one.
@@ -145,14 +152,15 @@ impl State {
     }
 
     /// Returns the hosts whose certificates may differ from the earlier state `old`. Returns `None` if an uploaded
-    /// certificate has changed: it may be a wildcard certificate, so any host may be affected.
+    /// certificate or the DNS hook has changed: that may concern a wildcard certificate, so any host may be affected.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
+        let has_same_hook = old.ingress_settings().acme.dns == self.ingress_settings().acme.dns;
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
             DiffItem::Add(host, _) | DiffItem::Remove(host, _) => host.as_str(),
             DiffItem::Update { new: (host, _), .. } => host.as_str(),
         });
-        (old.uploaded == new.uploaded).then(|| hosts.collect())
+        (has_same_hook && old.uploaded == new.uploaded).then(|| hosts.collect())
     }
 
     /// Returns the paused hosts, each with the message that its clients get.

@@ -142,6 +142,51 @@ fn staging_certificates_are_replaced_but_replace_none() {
     assert!(acme::warnings(&leader.state, leader.now_ms)[0].contains("staging"));
 }
 
+const SHOP: &str = "shop.notexample.com";
+const WILDCARD: &str = "*.notexample.com";
+
+fn served_name(leader: &AcmeLeader, host: &str) -> String {
+    leader.state.served_certificate(host).expect("a certificate").0.to_owned()
+}
+
+#[test]
+fn wildcard_replaces_other_orders_only_while_it_can_be_renewed() {
+    let mut leader = AcmeLeader::new();
+    leader.set_dns_hook("https://hook.example.net");
+    leader.create_routed_service(1, &[SHOP, WILDCARD]);
+    leader.run_for(HOUR);
+    assert_eq!(
+        (leader.job_times(AcmeJob::Order).len(), served_name(&leader, SHOP).as_str()),
+        (1, WILDCARD)
+    );
+
+    leader.order_failure = Some(None);
+    leader.run_for(70 * DAY);
+    assert!(leader.state.covering_wildcard(SHOP).is_some());
+    leader.run_for(8 * DAY);
+    assert!(leader.state.covering_wildcard(SHOP).is_none());
+
+    leader.order_failure = None;
+    leader.set_dns_hook("");
+    leader.run_for(2 * DAY);
+    assert_eq!(served_name(&leader, SHOP), SHOP);
+}
+
+#[test]
+fn staging_wildcard_replaces_no_trusted_certificate() {
+    let mut leader = AcmeLeader::new();
+    leader.create_routed_service(1, &[SHOP]);
+    leader.run_for(DAY);
+    leader.set_acme_directory("staging");
+    leader.set_dns_hook("https://hook.example.net");
+    leader.create_routed_service(2, &["new.notexample.com", WILDCARD]);
+    leader.run_for(HOUR);
+    assert_eq!(
+        [SHOP, "new.notexample.com"].map(|host| served_name(&leader, host)),
+        [SHOP, WILDCARD]
+    );
+}
+
 #[test]
 fn unrouted_certificate_is_kept_until_expiry() {
     let mut leader = leader_with_app_route();

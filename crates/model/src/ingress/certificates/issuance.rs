@@ -105,6 +105,15 @@ pub enum IssuanceStep {
 }
 
 impl IssuanceState {
+    /// Whether the renewal waits for a user, or still fails in the last sixth of the certificate's lifetime.
+    pub(crate) fn is_renewal_stuck(&self) -> bool {
+        let is_late = |(failure, certificate): (&FailedOrder, &TlsCertificate)| {
+            failure.at_ms + certificate.lifetime_ms() / 6 >= certificate.not_after_ms
+        };
+        self.dns.as_ref().is_some_and(|dns| dns.missing_record.is_some())
+            || self.failure.as_ref().zip(self.certificate.as_deref()).is_some_and(is_late)
+    }
+
     /// Returns whether an attempt to obtain the next certificate has left any data here.
     pub fn has_attempt(&self) -> bool {
         self.is_forced || self.dns.is_some() || self.order.is_some() || self.failure.is_some()

@@ -67,6 +67,11 @@ impl AcmeLeader {
         self.apply(Command::ChangeIngress(IngressChange::Settings(Box::new(change))));
     }
 
+    pub fn set_dns_hook(&mut self, url: &str) {
+        let change = IngressSettingsChange { acme_dns_url: Some(url.into()), ..Default::default() };
+        self.apply(Command::ChangeIngress(IngressChange::Settings(Box::new(change))));
+    }
+
     pub fn create_routed_service<T: AsRef<str>>(&mut self, id: u64, hosts: &[T]) {
         let spec = Arc::new(spec(&format!("web-{id}"), 0));
         let routes = hosts.iter().map(|host| Route::new(host.as_ref())).collect();
