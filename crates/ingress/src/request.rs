@@ -147,12 +147,15 @@ async fn admit(
         return Err(LocalReply::paused(message));
     }
     let mut verified_headers = VerifiedHeaders::new();
-    for guarded_route in routes_with_access_rules(routes, &path) {
-        authorize(client, guarded_route, head, client_info, &host.name).await?;
-        if let Some(auth) = &guarded_route.forward_auth {
+    for guard in routes_with_access_rules(routes, &path) {
+        authorize(client, &guard.route, head, client_info, &host.name).await?;
+        if let Some(auth) = &guard.route.forward_auth {
             let request = AuthRequest { head, client_info, host: &host.name, port: host.port };
-            verified_headers
-                .extend(Box::pin(forward_auth::check(&table, auth, request, record)).await?);
+            let headers = Box::pin(forward_auth::check(&table, auth, request, record)).await?;
+            // The route of another service may refuse the request, but must neither change it nor reveal its tokens.
+            if Arc::ptr_eq(&guard.balancer, &entry.balancer) {
+                verified_headers.extend(headers);
+            }
         }
     }
     if let Some(target) = &route.redirect {
@@ -225,7 +228,7 @@ fn authority(head: &Parts) -> Result<HeaderValue, LocalReply> {
 fn routes_with_access_rules<'a>(
     routes: &'a [Arc<RouteEntry>],
     path: &RequestPath<'_>,
-) -> Vec<&'a Route> {
+) -> Vec<&'a Arc<RouteEntry>> {
     let is_guarded = |route: &Route| {
         !route.auth.is_empty() || !route.allow.is_empty() || route.forward_auth.is_some()
     };
@@ -239,7 +242,7 @@ fn routes_with_access_rules<'a>(
         _ => path.may_match(&entry.prefix),
     };
     let guarded = routes.iter().filter(|entry| is_guarded(&entry.route));
-    guarded.filter(applies).map(|entry| &entry.route).collect()
+    guarded.filter(applies).collect()
 }
 
 async fn authorize(

@@ -72,6 +72,17 @@ async fn the_service_sees_the_real_request_and_the_task_only_verified_headers() 
 }
 
 #[tokio::test]
+async fn verified_headers_do_not_reach_another_service() {
+    let mut proxy = TestProxy::new().await;
+    let sso = protect(&mut proxy).await;
+    proxy.update_service("web", |service| drop(service.routes.pop()));
+    proxy.add_echo_service("other", [route("b.test")]).await;
+    let (_, response) =
+        exchange(&proxy, &sso, "GET /Admin HTTP/1.1\nHost: b.test\n\n", ACCEPTED).await;
+    assert_eq!((response.status(), response.header("got-remote-user").as_str()), (200, ""));
+}
+
+#[tokio::test]
 async fn a_refusal_reaches_the_client_unchanged() {
     let mut proxy = TestProxy::new().await;
     let sso = protect(&mut proxy).await;

@@ -79,14 +79,28 @@ fn encode_route(route: &Route) -> cluster_pb::types::v1::Route {
     route_to_pb(&Route { tls, dns_challenge: false, ..route.clone() })
 }
 
-/// Encodes a route for all workers. An older one would ignore forward authentication, so such a route becomes a
-/// placeholder that allows no client.
-fn encode_route_or_placeholder(route: &Route) -> cluster_pb::types::v1::Route {
-    let mut encoded = encode_route(route);
-    if encoded.forward_auth.take().is_some() {
-        encoded.allow = vec!["0.0.0.0/32".to_owned()];
-    }
-    encoded
+/// Encodes a service's routes for all workers. An older one would ignore forward authentication, so such a route becomes a
+/// placeholder that admits no client, and the other routes remove the identity headers explicitly.
+fn encode_routes_with_placeholders(routes: &[Route]) -> Vec<cluster_pb::types::v1::Route> {
+    let names = routes
+        .iter()
+        .filter_map(|route| route.forward_auth.as_ref())
+        .flat_map(|auth| &auth.headers);
+    let identity_headers: BTreeSet<_> =
+        names.filter(|name| !["authorization", "cookie"].contains(&name.as_str())).collect();
+    let encode = |route| {
+        let mut encoded = encode_route(route);
+        if encoded.forward_auth.take().is_some() {
+            encoded.allow = vec!["0.0.0.0/32".to_owned()];
+            // A trusted proxy can claim that address. No password has this hash.
+            encoded.auth = vec![format!("nobody:$2y$04${}", ".".repeat(53))];
+        }
+        for name in &identity_headers {
+            encoded.request_headers.entry((*name).clone()).or_default();
+        }
+        encoded
+    };
+    routes.iter().map(encode).collect()
 }
 
 /// Workers know the shared console by its reserved service id. To older workers, it is a service without tasks.
@@ -105,7 +119,7 @@ fn routed_service_to_pb(state: &State, id: ServiceId) -> Option<pb::RoutedServic
     Some(pb::RoutedService {
         service_id: id.to_string(),
         service_name: service.spec.name.clone(),
-        routes: service.routes().iter().map(encode_route_or_placeholder).collect(),
+        routes: encode_routes_with_placeholders(service.routes()),
         forward_auth_routes: service
             .routes()
             .iter()

@@ -243,12 +243,18 @@ async fn hook_requires_newest_key_and_resolvable_image() {
 #[tokio::test]
 async fn forward_authentication_survives_older_clients_and_workers() {
     let cluster = TestCluster::with_managers(1).await;
-    let auth = types::ForwardAuth { service: "sso".into(), path: "/".into(), ..Default::default() };
+    let auth = types::ForwardAuth {
+        service: "sso".into(),
+        path: "/".into(),
+        headers: vec!["remote-user".into()],
+        port: 0,
+    };
+    let hooks = types::Route { host: "b.test".into(), ..Default::default() };
     let open = types::Route { host: "a.test".into(), ..Default::default() };
     let protected = types::Route { forward_auth: Some(auth.clone()), ..open.clone() };
     let id = create_web_with_routing(
         &cluster,
-        types::Routing { routes: vec![protected], ..Default::default() },
+        types::Routing { routes: vec![protected, hooks], ..Default::default() },
     )
     .await;
 
@@ -256,6 +262,10 @@ async fn forward_authentication_survives_older_clients_and_workers() {
     let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
     session.run_tasks(1).await;
     let routed = &session.view.routed_services[&id];
+    assert_eq!(
+        (routed.routes[0].auth.len(), routed.routes[1].request_headers["remote-user"].as_str()),
+        (1, "")
+    );
     assert_eq!(
         (&routed.routes[0].allow[..], &routed.routes[0].forward_auth),
         (&["0.0.0.0/32".to_owned()][..], &None)
