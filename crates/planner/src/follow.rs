@@ -10,7 +10,7 @@ use cluster_model::alerts::{ClusterWarning, WarningKind};
 use cluster_model::follow::{
     FAILURE_LABEL, FOLLOW_LABEL, FollowFailure, FollowSchedule, SEEN_LABEL,
 };
-use cluster_model::{RolloutState, Service, ServiceSpec, State, registry};
+use cluster_model::{RolloutState, Service, ServiceSpec, State, TaskSpec, registry};
 
 use crate::cron::CronCalendar;
 use crate::ids::mix64;
@@ -35,11 +35,19 @@ impl Release {
 
     /// Whether the service has neither seen this release nor runs it.
     pub fn is_new_for(&self, spec: &ServiceSpec) -> bool {
-        let container = &spec.task.container;
-        let is_running = container.options.image_digest.as_ref() == Some(&self.digest)
+        !self.is_image_of(&spec.task) && spec.labels.get(SEEN_LABEL) != Some(&self.label())
+    }
+
+    /// Whether a revision that the service still keeps has this image. A stale mirror may offer it again.
+    pub fn was_deployed_by(&self, service: &Service) -> bool {
+        service.revisions.values().any(|revision| self.is_image_of(&revision.task))
+    }
+
+    fn is_image_of(&self, task: &TaskSpec) -> bool {
+        let container = &task.container;
+        container.options.image_digest.as_ref() == Some(&self.digest)
             && image_name::parse(&container.image)
-                .is_ok_and(|name| name.tag.as_ref() == Some(&self.tag));
-        !is_running && spec.labels.get(SEEN_LABEL) != Some(&self.label())
+                .is_ok_and(|name| name.tag.as_ref() == Some(&self.tag))
     }
 
     /// Returns the spec with this release recorded as seen and, with `deploys`, as its image.

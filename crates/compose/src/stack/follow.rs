@@ -1,5 +1,7 @@
 //! Parses `x-follow`, and keeps the image that a deployed service has followed to.
 
+use std::collections::BTreeMap;
+
 use cluster_input::image_name;
 use cluster_model::follow::{
     FAILURE_LABEL, FOLLOW_LABEL, FollowedTags, SCHEDULE_LABEL, SEEN_LABEL, followable_tag,
@@ -21,7 +23,9 @@ pub fn read(
     member: &mut StackService,
     deployed: &[pb::Service],
 ) -> Result<(), ComposeError> {
-    let Some(section) = service.get(FOLLOW_KEY) else { return Ok(()) };
+    let Some(section) = service.get(FOLLOW_KEY) else {
+        return reject_downgrade(service, &member.spec, deployed);
+    };
     let entries = if section.node.map().is_some() {
         section.entries()?
     } else {
@@ -44,7 +48,7 @@ pub fn read(
     let failure_action = member.spec.update.as_ref().map(pb::UpdatePolicy::failure_action);
     follow::set_tags(&mut member.spec, &tags);
     if tags == follow::OFF {
-        return Ok(());
+        return reject_downgrade(&section, &member.spec, deployed);
     }
     if member.build.is_some() {
         return Err(
@@ -68,15 +72,42 @@ fn keep_progress(spec: &mut pb::ServiceSpec, existing: &pb::Service) -> Option<(
     let progress =
         [SEEN_LABEL, FAILURE_LABEL].into_iter().filter_map(|key| old_labels.get_key_value(key));
     spec.labels.extend(progress.map(|(key, value)| (key.clone(), value.clone())));
-    let (running, container) =
-        (&deployed::container(existing)?.image, spec.task.as_mut()?.container.as_mut()?);
-    let (from, to) = (followable_tag(&container.image).ok()?, followable_tag(running).ok()?);
-    if repository(running) == repository(&container.image)
-        && FollowedTags::from_labels(&spec.labels)?.leads_to(&from, &to)
-    {
-        container.image.clone_from(running);
-    }
+    let running = followed_image(spec, existing, &spec.labels)?.clone();
+    spec.task.as_mut()?.container.as_mut()?.image = running;
     Some(())
+}
+
+/// Returns the running image if the pattern in `labels` leads to it from the lower tag in `spec`.
+fn followed_image<'a>(
+    spec: &pb::ServiceSpec,
+    existing: &'a pb::Service,
+    labels: &BTreeMap<String, String>,
+) -> Option<&'a String> {
+    let (written, running) =
+        (&spec.task.as_ref()?.container.as_ref()?.image, &deployed::container(existing)?.image);
+    let (from, to) = (followable_tag(written).ok()?, followable_tag(running).ok()?);
+    let has_followed = from != to
+        && repository(running) == repository(written)
+        && FollowedTags::from_labels(labels)?.leads_to(&from, &to);
+    has_followed.then_some(running)
+}
+
+/// Rejects a file that stops following but still names the tag from which the service started. The older program might not
+/// read the data of the newer one.
+fn reject_downgrade(
+    field: &YamlField<'_>,
+    spec: &pb::ServiceSpec,
+    deployed: &[pb::Service],
+) -> Result<(), ComposeError> {
+    let existing = deployed::find(deployed, &spec.name);
+    match existing.and_then(|existing| followed_image(spec, existing, &existing.spec.as_ref()?.labels)) {
+        None => Ok(()),
+        Some(running) => Err(field.error(format!(
+            "the service has followed its tag to {running}, and this file would downgrade it; write that image into the \
+             file, or run `clusterctl service update --follow off {}` first",
+            spec.name
+        ))),
+    }
 }
 
 /// Rejects a following service that depends on a job with its image. That job usually migrates a database, and it would

@@ -53,7 +53,10 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     loop {
         applied_states.mark_unchanged();
         let now_ms = context.clock.wall_clock_ms();
-        let due = find_due(&context.raft.view().state, &mut followers, now_ms);
+        let mut due = Vec::from_iter(find_due(&context.raft.view().state, &mut followers, now_ms));
+        due.sort_by_cached_key(|(_, services)| {
+            services.iter().map(|(_, follower)| follower.due_ms).min()
+        });
         for (repository, services) in due {
             if checks.len() < MAX_CONCURRENT_REPOSITORIES
                 && busy_repositories.insert(repository.clone())
@@ -176,7 +179,7 @@ async fn find_update(
     };
     let new_image = cluster_input::image_name::with_tag(image, &tag)?;
     let release = Release { tag, digest: queries.poll_digest(&new_image).await? };
-    if !release.is_new_for(spec) {
+    if !release.is_new_for(spec) || release.was_deployed_by(service) {
         return Ok(release.apply_to(spec, false)?);
     }
     // A registry may have an unrelated image under the name of a loaded one.
@@ -209,9 +212,11 @@ async fn find_update(
 /// Returns the spec with the failure recorded, if this is the failure that gets recorded.
 fn with_failure(spec: &ServiceSpec, reason: &str, failures: u32, now_ms: u64) -> ServiceSpec {
     let mut failed = spec.clone();
-    if failures == FAILURES_BEFORE_RECORDING {
-        let since_ms =
-            FollowFailure::from_labels(&spec.labels).map_or(now_ms, |earlier| earlier.since_ms);
+    let earlier = FollowFailure::from_labels(&spec.labels);
+    if failures == FAILURES_BEFORE_RECORDING
+        || failures > FAILURES_BEFORE_RECORDING && earlier.is_none()
+    {
+        let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms);
         // Part of the reason comes from the registry, and it is printed on terminals.
         let reason: String =
             reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();

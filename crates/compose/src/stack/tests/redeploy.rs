@@ -231,10 +231,18 @@ fn followed_tag_is_kept_unless_the_file_names_a_higher_or_another_one() {
         ("app:1.4.11", "1.4.*", "app:1.4.11"),
         ("app:1.3.0", "1.3.*", "app:1.3.0"),
         ("other:1.4.2", "1.4.*", "other:1.4.2"),
-        ("app:1.4.2", "off", "app:1.4.2"),
+        ("app:1.4.10", "off", "app:1.4.10"),
     ] {
         let stack = redeploy(Path::new("/nonexistent"), &file(image, follow), &running);
         assert_eq!(container(stack.services[0].spec.clone()).image, expected, "{image} {follow}");
+    }
+    let context =
+        StackContext { deployed_services: &running, ..default_context(Path::new("/nonexistent")) };
+    for text in [&file("app:1.4.2", "off"), "services:\n  app: {image: 'app:1.4.2'}"] {
+        assert!(
+            read_text(text, &context).unwrap_err().to_string().contains("would downgrade it"),
+            "{text}"
+        );
     }
     let with_migration = "services:
   migrate: {image: 'app:1.0', restart: 'no'}

@@ -141,7 +141,7 @@ fn host_network_traefik_on_both_ports_is_replaced() {
 fn files_with_unsupported_settings() -> Vec<(String, &'static str)> {
     let acme = |setting| with_flags(&format!("--certificatesresolvers.r.acme.{setting}"));
     vec![
-        (acme("dnsChallenge.provider=hidden"), "`route cert`"),
+        (acme("dnsChallenge.provider=hidden"), "--acme-dns-url"),
         (acme("caserver=hidden"), "--acme-directory"),
         (acme("eab.hmacencoded=hidden"), "--acme-eab"),
         (with_flags("--entrypoints.a.proxyprotocol.trustedips=10.0.0.1"), "proxyprotocol"),
