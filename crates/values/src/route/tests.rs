@@ -60,7 +60,7 @@ fn errors_suggest_valid_syntax() {
         ("a.test,port", "as in port=8080"),
         ("a.test,port=0", "1-65535"),
         ("a.test,port=1,port=2", "twice"),
-        ("a.test,tls=on", "auto, internal or off"),
+        ("a.test,tls=on", "auto, dns, internal or off"),
         ("a.test,timeout=5", "5s"),
         ("a.test,allow=10.0.0.0/8,10.1.0.0/16", "each range needs"),
         ("a.test,allow=office", "10.0.0.0/8"),

@@ -43,7 +43,7 @@ fn update_sends_routes_only_if_changed() {
     let routes: Vec<String> = sent.routing.unwrap().routes.iter().map(format_route).collect();
     assert_eq!(routes, ["a.test,sticky", "b.test"]);
     let sent = sent_update(script_with_routes(None), "--route-rm a.test --route-rm a.test/api");
-    assert_eq!(sent.routing, Some(pb::Routing::default()));
+    assert_eq!(sent.routing, Some(pb::Routing { removes_omitted: true, ..Default::default() }));
 }
 
 #[test]
