@@ -68,7 +68,9 @@ impl RequestAutoscaler {
                 let is_in_use = is_requested
                     || *has_older_ingress
                     || sleep::must_be_awake(state, service, at_ms);
-                if is_in_use {
+                if from > 0 && !*has_older_ingress && sleep::has_exited(state, service) {
+                    to = 0;
+                } else if is_in_use {
                     history.idle_since_ms = None;
                 } else {
                     let idle_ms = uptime_ms - *history.idle_since_ms.get_or_insert(uptime_ms);

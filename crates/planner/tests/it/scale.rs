@@ -8,7 +8,8 @@ use cluster_model::ingress::{
     AutoscalePolicy, DEFAULT_SLEEP_AFTER_MS, IngressChange, Route, RoutingSpec,
 };
 use cluster_model::rollout_gate::RolloutGate;
-use cluster_model::{Command, RolloutState, ServiceId};
+use cluster_model::spec::RestartCondition;
+use cluster_model::{Command, ObservedState, RolloutState, ServiceId};
 use cluster_planner::data::group::PartGroups;
 use cluster_planner::scale::{RequestAutoscaler, SCALE_DOWN_INTERVAL_MS, STABILIZATION_WINDOW_MS};
 use proptest::prelude::*;
@@ -95,6 +96,19 @@ fn sleeping_site() -> AutoscaledSite {
     let mut site = AutoscaledSite::with_minimum("web:1", 0);
     assert_eq!(site.replicas_under_load(0, 2 * DEFAULT_SLEEP_AFTER_MS), 0);
     site
+}
+
+#[test]
+fn program_that_exits_by_itself_is_started_by_the_next_request() {
+    let mut site = AutoscaledSite::with_minimum("web:1", 0);
+    site.world.scale(WEB, 1);
+    site.world
+        .update_service(WEB, |spec| spec.task.restart.condition = RestartCondition::OnFailure);
+    site.world.run_for(60_000);
+    site.world.exit_task(site.world.slot_task(WEB, 1).id, ObservedState::Complete);
+    site.world.settle();
+    assert_eq!(site.replicas_under_load(0, 1000), 0);
+    assert_eq!((site.replicas_under_load(1, 3000), site.world.serving_tasks(WEB).len()), (1, 1));
 }
 
 #[test]
