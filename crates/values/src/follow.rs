@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use cluster_input::duration::format_exact;
 use cluster_model::follow::{
-    FAILURE_LABEL, FOLLOW_LABEL, FollowSchedule, FollowedTags, OWN_TAG, SCHEDULE_LABEL, SEEN_LABEL,
+    FAILURE_LABEL, FOLLOW_LABEL, FollowSchedule, FollowedTags, MIN_INTERVAL_MS, OWN_TAG,
+    SCHEDULE_LABEL, SEEN_LABEL,
 };
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::FailureAction;
@@ -26,7 +27,10 @@ pub fn schedule(text: &str) -> Result<String, String> {
     if text.trim().contains([' ', '@', '*']) {
         return super::schedule::schedule(text);
     }
-    Ok(format!("{}s", u32::try_from(milliseconds(text)? / 1000).map_err(|_| "is too long")?))
+    let interval_ms = milliseconds(text).ok().filter(|ms| *ms >= MIN_INTERVAL_MS).ok_or_else(|| {
+        format!("write an interval of at least {}s, such as 1h, or a cron expression, such as \"0 4 * * *\"", MIN_INTERVAL_MS / 1000)
+    })?;
+    Ok(format!("{}s", u32::try_from(interval_ms / 1000).map_err(|_| "is too long")?))
 }
 
 /// Makes the service follow these tags. Its updates then run unattended, so a failed one is rolled back instead of

@@ -27,7 +27,10 @@ pub fn policy(
 
 /// Parses the idle time after which a service sleeps. 0 is refused here, because the API takes it for the default.
 pub fn sleep_after(text: &str) -> Result<u64, String> {
-    Some(milliseconds(text)?).filter(|ms| *ms > 0).ok_or_else(|| "must be at least 10s".to_owned())
+    milliseconds(text)
+        .ok()
+        .filter(|ms| *ms > 0)
+        .ok_or_else(|| "must be at least 10s, such as 15m".to_owned())
 }
 
 pub fn is_asleep(service: &pb::Service) -> bool {

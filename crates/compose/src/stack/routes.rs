@@ -45,13 +45,11 @@ pub fn read(
         member.routing.routes = routes.parse_each(route)?;
     }
     let Some(scaling) = service.get(SCALING_KEY) else { return Ok(()) };
-    let syntax_error = || scaling.error("write for example {replicas: \"2..10\", per-replica: 50}");
-    if scaling
-        .entries()?
-        .iter()
-        .any(|(key, _)| !["replicas", "per-replica", "sleep-after"].contains(key))
-    {
-        return Err(syntax_error());
+    let examples = r#"write for example {replicas: "2..10", per-replica: 50} or {replicas: "0..1", sleep-after: 15m}"#;
+    let syntax_error = || scaling.error(format!("needs a range in `replicas`; {examples}"));
+    let is_known = |key: &str| ["replicas", "per-replica", "sleep-after"].contains(&key);
+    if let Some((_, field)) = scaling.entries()?.into_iter().find(|(key, _)| !is_known(key)) {
+        return Err(field.error(format!("no such key; {examples}")));
     }
     let replicas = scaling.get("replicas").ok_or_else(syntax_error)?.parse(replicas_or_range)?;
     let ReplicaSetting::Range(min, max) = replicas else {
@@ -60,8 +58,10 @@ pub fn read(
     let requests = scaling.get("per-replica").map(|field| field.parse(per_replica)).transpose()?;
     let sleep_after_ms =
         scaling.get("sleep-after").map(|field| field.parse(sleep_after)).transpose()?;
-    member.routing.scaling =
-        Some(policy((min, max), requests, sleep_after_ms).ok_or_else(syntax_error)?);
+    member.routing.scaling = Some(
+        policy((min, max), requests, sleep_after_ms)
+            .ok_or_else(|| scaling.error(format!("this range needs `per-replica`; {examples}")))?,
+    );
     if !member.has_replicas && !member.is_global() {
         member.spec.replicas = replicas.initial_count();
     }
@@ -129,7 +129,7 @@ pub fn check(service: &YamlField<'_>, member: &StackService) -> Result<(), Compo
     let is_replicated = matches!(member.spec.mode(), Mode::Unspecified | Mode::Replicated);
     let has_only_redirects = member.routing.routes.iter().all(|route| !route.redirect.is_empty());
     let problem = if field_path == "scaling" && is_replicated && has_only_redirects {
-        "counts the requests of routes, and there is none; add one in `x-routes`".to_owned()
+        "counts the requests of routes other than redirects, and there is none; add one in `x-routes`".to_owned()
     } else {
         problem
     };

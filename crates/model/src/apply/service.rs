@@ -9,6 +9,7 @@ use super::ingress::has_routing_changed;
 use super::{ApplyContext, job};
 use crate::command::{ApplyError, ApplyReply};
 use crate::event::{EventDetail, EventKind};
+use crate::follow::SEEN_LABEL;
 use crate::id::{ServiceId, TaskId};
 use crate::service::{REVISIONS_KEPT, Revision, RolloutKind, Service};
 use crate::spec::{NodePort, PortSpec, ServiceSpec, TransportProtocol};
@@ -132,12 +133,16 @@ impl ApplyContext<'_> {
         if timing(&service.spec) != timing(spec) {
             service.last_launch_ms = at_ms;
         }
+        let seen_release = spec.labels.get(SEEN_LABEL);
+        let is_followed =
+            seen_release.is_some() && seen_release != service.spec.labels.get(SEEN_LABEL);
         service.spec = spec.clone();
         if has_new_task_spec {
             let revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
             let task = Arc::new(spec.task.clone());
             service.revisions.insert(revision, Revision { task, created_at_ms: at_ms });
-            service.record_event(at_ms, format!("updated by a user to revision {revision}"));
+            let action = if is_followed { "followed its tag" } else { "updated by a user" };
+            service.record_event(at_ms, format!("{action} to revision {revision}"));
             self.start_rollout(
                 &mut service,
                 revision,

@@ -118,7 +118,7 @@ fn check_autoscaling(
         return invalid("scaling", "only replicated services have a number of replicas");
     }
     if routes.iter().all(|route| route.redirect.is_some()) {
-        let problem = "counts the requests of routes, and there is none; add one with --route, or \
+        let problem = "counts the requests of routes other than redirects, and there is none; add one with --route, or \
                        give --replicas one number";
         return invalid("scaling", problem);
     }

@@ -157,10 +157,15 @@ fn check_autoscaling_range(
     let (name, spec_replicas) =
         service.spec.as_ref().map_or(("", 0), |spec| (&*spec.name, spec.replicas));
     let summary = format!("service {name} has {min} to {max} replicas, as its requests need");
-    let hint = format!("`clusterctl service update --replicas {replicas} {name}` fixes the number");
+    let hint = format!("`clusterctl service update --replicas {replicas} {name}` ends autoscaling");
     if !(min..=max).contains(&replicas) || replicas == spec_replicas && replicas != service.desired
     {
         let message = format!("{summary}; now {}", service.desired);
+        let hint = if service.desired == 0 {
+            format!("a request or `clusterctl exec` wakes it, and {hint}")
+        } else {
+            hint
+        };
         return Err(Error::refused(message).hint(hint));
     }
     Ok(format!("{summary}, so {replicas} holds only for now; {hint}"))

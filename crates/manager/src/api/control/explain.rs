@@ -159,7 +159,11 @@ fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String>
             ));
         }
         if service.is_asleep() {
-            remarks.push("is asleep; the next request on one of its routes wakes it".to_owned());
+            remarks.push(describe_sleep(state, service));
+        } else if policy.can_sleep()
+            && service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over())
+        {
+            remarks.push("does not sleep until its update is completed or rolled back".to_owned());
         } else if policy.can_sleep() {
             remarks.push(format!(
                 "sleeps after {} without requests; `clusterctl route logs {}` shows the requests that keep it awake",
@@ -186,4 +190,19 @@ fn service_remarks(state: &State, service: &Service, now_ms: u64) -> Vec<String>
     // A storm is the simultaneous loss of most nodes of a zone.
     remarks.extend(storm::detect(state, now_ms).map(|storm| storm.text));
     remarks
+}
+
+fn describe_sleep(state: &State, service: &Service) -> String {
+    let is_unavailable = |name: &&str| {
+        state
+            .volume(name)
+            .and_then(|volume| volume.parts.values().next())
+            .is_some_and(|part| state.is_home_down(part))
+    };
+    match service.spec.task.volumes().find(is_unavailable) {
+        Some(name) => format!(
+            "is asleep, and cannot wake while the node of its volume {name} is down; see `clusterctl volume ls`"
+        ),
+        None => "is asleep; the next request on one of its routes wakes it".to_owned(),
+    }
 }

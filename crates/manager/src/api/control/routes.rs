@@ -149,9 +149,9 @@ fn auth_problem(state: &State, auth: &ForwardAuth) -> Option<String> {
         0 if ports.len() > 1 => Some(format!(
             "the routes of {name} have several ports; write forward-auth={name}:PORT/…"
         )),
-        port if port != 0 && !ports.contains(&port) => {
-            Some(format!("no route of its authentication service {name} has `port={port}`"))
-        }
+        port if port != 0 && !ports.contains(&port) => Some(format!(
+            "no route of its authentication service {name} says `port={port}`; add that key, or omit the port in `forward-auth`"
+        )),
         _ => None,
     }
 }
