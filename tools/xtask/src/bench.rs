@@ -23,6 +23,7 @@ mod scale;
 mod scenarios;
 mod server;
 mod swarm;
+mod wake;
 
 use std::path::PathBuf;
 
@@ -67,6 +68,8 @@ enum BenchCommand {
     Check(check::CheckArgs),
     /// Measure one server: its idle cost, a deploy, and the start of 200 containers.
     Server(server::ServerBenchArgs),
+    /// Measure the first request to a sleeping service.
+    Wake(wake::WakeBenchArgs),
     /// Measure lists, deploys and an idle leader with thousands of services.
     Lists(lists::ListBenchArgs),
     /// Measure loading and pulling images, compared with Docker.
@@ -88,6 +91,7 @@ pub fn run(args: &BenchArgs) -> Result<()> {
         Some(BenchCommand::Scale(args)) => scale::run(args),
         Some(BenchCommand::Check(args)) => check::run(args),
         Some(BenchCommand::Server(args)) => server::run(args),
+        Some(BenchCommand::Wake(args)) => wake::run(args),
         Some(BenchCommand::Lists(args)) => lists::run(args),
         Some(BenchCommand::Images(args)) => images::run(args),
         Some(BenchCommand::Deploys(args)) => deploys::run(args),
