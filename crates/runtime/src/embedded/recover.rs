@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use crate::embedded::control::encode_request;
 use crate::embedded::entry::{ContainerEntry, EntryPhase, EntryStatus, InitHandle};
-use crate::embedded::lock::lock_holder;
+use crate::embedded::lock::{LockOutcome, lock_holder, try_lock};
 use crate::embedded::watch::{ContainerCondition, determine_condition};
 use crate::embedded::{EmbeddedInner, io_error, launch, probe, run_blocking, watch};
 use crate::error::Result;
@@ -152,7 +152,13 @@ fn probe_container(
         let record: Option<StateRecord> = read_json(&dir.state_path()).unwrap_or(None);
         let init_process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
         let shim_pid = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))?;
-        if shim_pid.is_none() && !dir.state_path().exists() && !dir.exit_path().exists() {
+        if shim_pid.is_none() && is_unfinished(dir) {
+            // A shim that the crashed worker started may still be on its way. Only the lock keeps it from creating the
+            // container, in which case the cleanup would wait for it in vain.
+            let lock = try_lock(dir).map_err(io_error("lock", dir.path()))?;
+            if matches!(lock, LockOutcome::HeldBy(_)) || !is_unfinished(dir) {
+                continue;
+            }
             tracing::info!(%id, "removing a container whose creation never finished");
             launch::clean_up_blocking(inner, id, dir)?;
             return Ok(ProbeOutcome::Removed);
@@ -209,6 +215,11 @@ fn probe_container(
             }
         }
     }
+}
+
+/// Returns whether no shim has recorded the container's creation or its exit.
+fn is_unfinished(dir: &ContainerDir) -> bool {
+    !dir.state_path().exists() && !dir.exit_path().exists()
 }
 
 fn query_state(socket: &Path, deadline: Instant) -> io::Result<ShimReply> {
