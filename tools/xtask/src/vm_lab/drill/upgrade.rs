@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{QemuAccelerator, VirtualMachine};
+use cluster_vmlab::{QemuAccelerator, VirtualMachine, VmRole};
 
 use crate::cargo;
 
@@ -22,9 +22,9 @@ const PORT: u16 = 85;
 /// An emulated worker can take half a minute to restart.
 const LEASE_DURING_UPGRADE: &str = "2m";
 
-/// A script that lists the containers and shims. PID, start time in ticks since boot, and name together identify a
-/// process uniquely.
-const LIST_CONTAINERS_SCRIPT: &str = "for pid in $(pgrep -x 'web|cluster-shim'); do \
+/// A script that lists the tasks' processes and their parents, the shims. Other shims come and go while a restarted worker
+/// probes its runtimes. PID, start time in ticks since boot, and name together identify a process uniquely.
+const LIST_CONTAINERS_SCRIPT: &str = "for pid in $(ps -C web -o ppid=,pid=); do \
      echo \"$pid $(cut -d ' ' -f 22 /proc/$pid/stat) $(cat /proc/$pid/comm)\"; done";
 
 pub(super) fn package_upgrade(drill: &DrillContext<'_>) -> Result<()> {
@@ -33,9 +33,13 @@ pub(super) fn package_upgrade(drill: &DrillContext<'_>) -> Result<()> {
         |machine: &VirtualMachine| drill.lab.script(&machine.name(), LIST_CONTAINERS_SCRIPT);
     under_load(drill, "the upgrade", || {
         roll_out(drill, |machine| {
-            let before = containers(machine)?;
+            let (name, before) = (machine.name(), containers(machine)?);
+            ensure!(
+                machine.role == VmRole::Manager || before.contains("cluster-shim"),
+                "{name}: no task with a shim was found before the upgrade:\n{before}"
+            );
             install(drill, machine, &packages)?;
-            let (name, after) = (machine.name(), containers(machine)?);
+            let after = containers(machine)?;
             ensure!(
                 before == after,
                 "{name}: the upgrade touched containers:\n{before}became\n{after}"
