@@ -153,8 +153,8 @@ fn probe_container(
         let init_process = record.as_ref().map(|record| InitHandle::new(record.init.clone()));
         let shim_pid = lock_holder(dir).map_err(io_error("check the lock of", dir.path()))?;
         if shim_pid.is_none() && is_unfinished(dir) {
-            // A shim that the crashed worker started may still be on its way. Only the lock keeps it from creating the
-            // container, in which case the cleanup would wait for it in vain.
+            // A shim that the crashed worker spawned may not have taken the lock yet. Take it first. Otherwise that shim
+            // could create the container now, and the cleanup would wait for its exit until the timeout.
             let lock = try_lock(dir).map_err(io_error("lock", dir.path()))?;
             if matches!(lock, LockOutcome::HeldBy(_)) || !is_unfinished(dir) {
                 continue;
