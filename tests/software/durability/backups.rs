@@ -111,6 +111,48 @@ fn postgres_is_restored_from_dump_in_s3() {
 }
 
 #[test]
+fn sleeping_service_wakes_for_its_dumps_and_their_restore() {
+    let mut s3 = start_s3();
+    let env = DataTestEnv::up("data-sleep", 1, &["postgres"]);
+    env.configure_backups(&s3.attach(env.lab()), S3Server::CREDENTIALS);
+    let mount = format!("source=db,target={}", DatabaseKind::Postgres.data_dir());
+    let options = ["--mount", &mount, "--health-cmd", "pg_isready -h 127.0.0.1"];
+    let db = env.create_database_with(DatabaseKind::Postgres, "db", 5432, &options);
+    db.query("INSERT INTO ledger VALUES (1, 'kept')").expect("inserted");
+    env.ctl_ok_with("volume update db --yes", &DUMP_ARGS);
+    env.ctl_ok(
+        "service update --publish-rm 5432 --route-add db.test,port=5432 --replicas 0..1 --sleep-after 10s db",
+    );
+    let wait_for_sleep = || {
+        env.wait("the service sleeps", || match env.cluster.json(&["service", "inspect", "db"]) {
+            service if service["desired"] == 0 && env.cluster.running("db").is_empty() => Ok(()),
+            service => Err(service.to_string()),
+        });
+    };
+    let query = |statement: &str| {
+        let wait = "until pg_isready -qh 127.0.0.1; do sleep 0.1; done";
+        env.shell("db", &format!("{wait}; psql -U postgres -Atc '{statement}'"))
+    };
+
+    wait_for_sleep();
+    let manual = env.ctl_json("volume backup db")["backup"].take();
+    assert_eq!(manual["method"], "dump", "{manual}");
+    query("DELETE FROM ledger");
+
+    wait_for_sleep();
+    env.ctl_ok(&format!("volume restore db --backup {} --yes", as_string(&manual["id"])));
+    assert_eq!(query("SELECT body FROM ledger").trim(), "kept");
+
+    wait_for_sleep();
+    let before = env.ctl_ok("volume backups db --quiet");
+    env.ctl_ok("volume update db --backup-every 15s --yes");
+    env.wait("a scheduled backup exists", || match env.ctl_ok("volume backups db --quiet") {
+        ids if ids != before => Ok(()),
+        ids => Err(ids),
+    });
+}
+
+#[test]
 fn open_connection_cannot_write_during_dump_restore() {
     let mut s3 = start_s3();
     let env = DataTestEnv::up("data-isolate", 1, &["postgres"]);

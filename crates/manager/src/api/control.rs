@@ -32,6 +32,7 @@ mod task;
 mod usage;
 pub(super) mod users;
 pub(crate) mod volumes;
+mod wake;
 mod warnings;
 mod watch;
 

@@ -22,7 +22,7 @@ pub struct LoadTable {
     /// The counts by session id. Sessions without in-flight requests have no entry.
     sessions: Mutex<HashMap<u64, RequestCounts>>,
     managers: Mutex<HashMap<NodeId, (Instant, RequestCounts)>>,
-    /// The services that users run programs in. An entry counts while a caller of [`Self::keep_awake`] shares it.
+    /// The services whose task a user's command needs. An entry counts while a caller of [`Self::keep_awake`] shares it.
     kept_awake: Mutex<Vec<Arc<ServiceId>>>,
     activations: watch::Sender<()>,
 }

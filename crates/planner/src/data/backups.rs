@@ -8,7 +8,7 @@ use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{PartAtEpoch, PartChange};
 use cluster_model::volume::copies::CopyState;
 use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
-use cluster_model::{NodeId, State, Task};
+use cluster_model::{NodeId, ServiceId, State, Task};
 
 use super::group::PartGroup;
 use super::{DataPlan, backup_sets, capable_node, find_part, is_capable};
@@ -151,6 +151,21 @@ pub fn serving_task<'a>(state: &'a State, volume: &Volume, part: &Part) -> Optio
     tasks
         .filter(|task| task.is_serving())
         .find(|task| owner.is_none_or(|owner| owner == task.service))
+}
+
+/// Returns the service that may be asleep although the part's backup command must run in its task.
+pub fn service_to_wake(state: &State, part_ref: &PartAtEpoch) -> Option<ServiceId> {
+    let (volume, part) = find_part(state, part_ref)?;
+    if volume.spec.protection.backup_command.is_empty() || state.is_home_down(part) {
+        return None;
+    }
+    let owner = state.service_named(&volume.owner);
+    let mut services = state.services_with_volume(&part_ref.volume).filter(|service| {
+        !service.removed && service.spec.task.volumes().any(|name| name == part_ref.volume)
+    });
+    services
+        .find(|service| service.can_sleep() && owner.is_none_or(|owner| owner == service.id))
+        .map(|service| service.id)
 }
 
 /// Returns whether the newest successful backup is older than two intervals.

@@ -24,14 +24,13 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
+use super::wake::wake_and_wait;
 use crate::context::ManagerContext;
 use crate::dispatch::exec::{self, EXEC_QUEUE_CAPACITY};
 use crate::lookup;
 
 /// Timeout for a consistent read, after which the local state is used: a shell is needed most when there is no leader.
 const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time that a sleeping service gets to start its task.
-const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of characters of a command that are logged.
 const LOGGED_COMMAND_CHARS_MAX: usize = 1000;
 
@@ -144,18 +143,8 @@ async fn wake_service(
     let service = lookup::service(state, &context.rights, &start.target).ok().or_else(of_task);
     let Some(service) = service.filter(|service| service.can_sleep()) else { return Ok(None) };
     context.refuse(check_exec(state, &context.rights, service, start.toolbox.is_some()))?;
-    let guard = context.dispatch.request_loads.keep_awake(service.id);
-    let mut applied = context.raft.subscribe_applied();
-    let is_running = || {
-        let state = context.raft.view().state;
-        state
-            .tasks_of_service(service.id)
-            .any(|task| task.should_run() && task.status.state == ObservedState::Running)
-    };
-    let started = async { while !is_running() && applied.changed().await.is_ok() {} };
-    // After the timeout, the caller finds no task and reports that.
-    let _ = tokio::time::timeout(WAKE_TIMEOUT, started).await;
-    Ok(Some(guard))
+    let is_running = |task: &Task| task.should_run() && task.status.state == ObservedState::Running;
+    Ok(Some(wake_and_wait(context, service.id, is_running).await))
 }
 
 /// An older worker would ignore `forward_port` and run the container's command, and an older manager would drop the field

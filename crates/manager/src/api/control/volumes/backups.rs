@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use cluster_daemon::error_chain;
-use cluster_model::State;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::BackupOperation;
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange, RestorePoint};
 use cluster_model::volume::protection::{DataSettings, ProtectionSpec, StorageKind};
 use cluster_model::volume::{PartName, PartScope, VolumeSpec};
+use cluster_model::{State, Task};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
@@ -24,6 +24,7 @@ use cluster_wire::{ApiError, Code};
 use super::{
     btrfs, find_part, find_worker, locate_part, propose_data_change, require_usable_volume,
 };
+use crate::api::control::wake::wake_and_wait;
 use crate::backup_passwords;
 use crate::context::ManagerContext;
 use crate::dispatch::volumes::repository;
@@ -160,9 +161,16 @@ pub async fn back_up_volume(
     context: &ManagerContext,
     request: pb::BackUpVolumeRequest,
 ) -> Result<pb::BackUpVolumeResponse, ApiError> {
-    let state = read_state_for_backups(context, &request.volume).await?;
-    let (at, part) = locate_part(&state, &request.volume, &request.part)?;
+    let mut state = read_state_for_backups(context, &request.volume).await?;
     let operation = if request.verify { BackupOperation::Verify } else { BackupOperation::Backup };
+    let (at, _) = locate_part(&state, &request.volume, &request.part)?;
+    // Once the backup has started, the autoscaler keeps the service awake.
+    let mut _keeps_awake = None;
+    if let Some(service) = backups::service_to_wake(&state, &at).filter(|_| !request.verify) {
+        _keeps_awake = Some(wake_and_wait(context, service, Task::is_serving).await);
+        state = context.raft.view().state;
+    }
+    let (at, part) = locate_part(&state, &request.volume, &request.part)?;
     if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == operation) {
         let partners =
             run.set.iter().filter(|member| **member != at).map(PartAtEpoch::to_string).collect();
