@@ -6,6 +6,7 @@ use cluster_client::Error;
 use cluster_client::view::ServiceView;
 use cluster_pb::control::v1::QueuedChange;
 use cluster_pb::types::v1::Service;
+use cluster_values::scaling::is_asleep;
 use cluster_wire::states::{HasState, JobOutcome, is_paused};
 use serde::Serialize;
 
@@ -58,7 +59,7 @@ pub struct StackInspectArgs {
     stale: bool,
 }
 
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct StackView {
     name: String,
     services: usize,
@@ -68,6 +69,21 @@ struct StackView {
     queued: usize,
     /// Number of services whose update or rollback is paused.
     paused: usize,
+    /// Number of services that have scaled to zero. They also count as running.
+    asleep: usize,
+}
+
+impl StackView {
+    /// Returns the number of running services, with remarks that would confuse a script.
+    fn describe_running(&self) -> String {
+        let counts = [(self.paused, "with a paused update"), (self.asleep, "asleep")];
+        let remarks = counts.iter().filter(|(count, _)| *count > 0);
+        let remarks: Vec<String> = remarks.map(|(count, text)| format!("{count} {text}")).collect();
+        match remarks.as_slice() {
+            [] => self.running.to_string(),
+            _ => format!("{} ({})", self.running, remarks.join(", ")),
+        }
+    }
 }
 
 const FILTER_KEYS: &[FilterKey<StackView>] = &[("name", |row, name| row.name.starts_with(name))];
@@ -83,19 +99,17 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     let pending = queue.iter().map(|queued| (&*queued.stack, queued.creates, false, true));
     let mut stacks: BTreeMap<&str, StackView> = BTreeMap::new();
     for (name, is_service, is_running, is_queued) in existing.chain(pending) {
-        let empty =
-            || StackView { name: name.to_owned(), services: 0, running: 0, queued: 0, paused: 0 };
+        let empty = || StackView { name: name.to_owned(), ..StackView::default() };
         let stack = stacks.entry(name).or_insert_with(empty);
         stack.services += usize::from(is_service);
         stack.running += usize::from(is_running);
         stack.queued += usize::from(is_queued);
     }
-    for service in services.iter().filter(|service| service.rollout.as_ref().is_some_and(is_paused))
-    {
-        stack_of(service)
-            .and_then(|name| stacks.get_mut(name))
-            .into_iter()
-            .for_each(|stack| stack.paused += 1);
+    for service in &services {
+        if let Some(stack) = stack_of(service).and_then(|name| stacks.get_mut(name)) {
+            stack.paused += usize::from(service.rollout.as_ref().is_some_and(is_paused));
+            stack.asleep += usize::from(is_asleep(service));
+        }
     }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
     apply_filters(&mut rows, &args.list_args.filter, FILTER_KEYS)?;
@@ -108,17 +122,12 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     }
     let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
     for row in rows {
-        table.row([
-            row.name,
-            row.services.to_string(),
-            match row.paused {
-                paused @ 1.. if printer.stdout_is_terminal() => {
-                    format!("{} ({paused} with a paused update)", row.running)
-                }
-                _ => row.running.to_string(),
-            },
-            row.queued.to_string(),
-        ]);
+        let running = if printer.stdout_is_terminal() {
+            row.describe_running()
+        } else {
+            row.running.to_string()
+        };
+        table.row([row.name, row.services.to_string(), running, row.queued.to_string()]);
     }
     printer.formatted_table(&table, args.list_args.format.as_ref())
 }
@@ -259,4 +268,19 @@ pub async fn inspect(args: &StackInspectArgs, invocation: &mut Invocation) -> Re
         ("configs", list(&view.configs)),
     ]);
     printer.write_stdout(text.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn running_count_mentions_paused_and_sleeping_services() {
+        let describe = |paused, asleep| {
+            StackView { running: 3, paused, asleep, ..StackView::default() }.describe_running()
+        };
+        assert_eq!(describe(0, 0), "3");
+        assert_eq!(describe(0, 2), "3 (2 asleep)");
+        assert_eq!(describe(1, 2), "3 (1 with a paused update, 2 asleep)");
+    }
 }
