@@ -119,6 +119,14 @@ fn moved_tag_is_deployed_and_a_rollback_holds() {
     fixture.wait_for_version("first");
     assert_eq!(fixture.revision_count("blog"), 2);
 
+    // A stale mirror offers an earlier image again.
+    fixture.push("stable", "WEB_VERSION=third");
+    fixture.wait_for_version("third");
+    fixture.push("stable", "WEB_VERSION=first");
+    fixture.wait_for_checks();
+    fixture.wait_for_version("third");
+    assert_eq!(fixture.revision_count("blog"), 3);
+
     // A failed check is shown, and changes no task.
     let absent = fixture.registry.image_reference("absent:1");
     cluster.ctl_ok(&["service", "create", "--name=lost", "--replicas=0", "--follow=tag", &absent]);

@@ -98,12 +98,25 @@ fn only_real_use_keeps_a_service_awake() {
     assert!(socket.0.wait().expect("the client ends").success(), "the WebSocket broke");
 
     wait_for_sleep(&cluster, "site");
+    assert!(cluster.ctl_ok(&["explain", "site"]).contains("is asleep; the next request"));
     let started = Instant::now();
     client.assert_status(200, "https://site.test/echo", &["--data", "a body"]);
     println!("the first request took {:?}", started.elapsed());
+    let events = cluster.ctl_ok(&["service", "inspect", "site"]);
+    assert!(events.contains("went to sleep") && events.contains("woke up"), "{events}");
+    assert!(!events.contains("scaled"), "{events}");
 
+    // The second command arrives while the task that the first one woke is starting.
     wait_for_sleep(&cluster, "chat");
-    assert_eq!(cluster.ctl_ok(&["exec", "chat", "/busybox", "echo", "awake"]).trim(), "awake");
+    let exec = || cluster.ctl_ok(&["exec", "chat", "/busybox", "echo", "awake"]);
+    std::thread::scope(|scope| {
+        let first = scope.spawn(exec);
+        until("the service wakes", SHORT_TIMEOUT, || {
+            if is_asleep(&cluster, "chat") { Err("asleep".to_owned()) } else { Ok(()) }
+        });
+        assert_eq!(exec().trim(), "awake");
+        assert_eq!(first.join().expect("the first command succeeds").trim(), "awake");
+    });
 
     wait_for_sleep(&cluster, "site");
     let broken = ["--env-add=START_DELAY_MS=soon", "--update-failure-action=rollback", "site"];
