@@ -45,13 +45,17 @@ pub fn status(state: &State, route: &Route, now_ms: u64) -> RouteCertificateStat
 
 fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String> {
     let host = &route.host;
-    let served = state.served_certificate(host);
     match issuer(state, route) {
-        CertificateIssuer::NotNeeded => served.filter(|(_, certificate)| expires_soon(certificate, now_ms)).map(|(name, certificate)| {
-            let expiry = describe_expiry(certificate, now_ms);
-            format!("the uploaded certificate {expiry}; replace it: `clusterctl route cert '{name}'`")
-        }),
-        CertificateIssuer::Wildcard => issuance_problem(state, state.covering_wildcard(host)?, now_ms),
+        CertificateIssuer::NotNeeded => {
+            let (name, certificate) = state.served_certificate(host)?;
+            expires_soon(certificate, now_ms).then(|| {
+                let expiry = describe_expiry(certificate, now_ms);
+                format!("the uploaded certificate {expiry}; replace it: `clusterctl route cert '{name}'`")
+            })
+        }
+        CertificateIssuer::Wildcard => {
+            issuance_problem(state, state.covering_wildcard(host)?, now_ms)
+        }
         CertificateIssuer::Internal => {
             host.strip_prefix("*.").filter(|parent| !parent.contains('.')).map(|parent| {
                 format!("clients accept no wildcard for a single label; use *.apps.{parent}")
@@ -66,7 +70,9 @@ fn issuance_problem(state: &State, route: &Route, now_ms: u64) -> Option<String>
              add `,tls=internal`"
                 .to_owned(),
         ),
-        CertificateIssuer::Acme if is_due(state, route, now_ms) => order_problem(state, host, now_ms),
+        CertificateIssuer::Acme if is_due(state, route, now_ms) => {
+            order_problem(state, host, now_ms)
+        }
         CertificateIssuer::Acme => None,
     }
 }
