@@ -9,6 +9,7 @@ use crate::env_file::{self, EnvSettings};
 use crate::systemd::{self, SystemdClient, UnitState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// A unit that is still inactive after this time, and has no queued job, is treated as failed.
 const INACTIVE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -363,11 +364,14 @@ fn wait_until_ready(
     let started_at = Instant::now();
     let (mut last_status, mut reported_at) = (String::new(), started_at);
     loop {
-        let state = match systemd.state(&service_name(plan)) {
+        let polled_at = Instant::now();
+        let state = systemd.state(&service_name(plan));
+        let pause = pause_after_poll(polled_at.elapsed());
+        let state = match state {
             Ok(state) => state,
             // A transient D-Bus error does not mean that the unit has failed, so retry.
             Err(_) if started_at.elapsed() < plan.ready_timeout => {
-                thread::sleep(POLL_INTERVAL);
+                thread::sleep(pause);
                 continue;
             }
             Err(_) => UnitState::default(),
@@ -394,8 +398,14 @@ fn wait_until_ready(
             report(&format!("waiting for {} ({} s)", plan.unit, started_at.elapsed().as_secs()));
             reported_at = Instant::now();
         }
-        thread::sleep(POLL_INTERVAL);
+        thread::sleep(pause);
     }
+}
+
+/// Returns a pause that limits polling to about a fifth of the time. On a slow machine, running `systemctl` continuously
+/// would take the CPU from the daemon that starts, and from a manager beside it.
+fn pause_after_poll(poll_duration: Duration) -> Duration {
+    (poll_duration * 4).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// Returns the state and last log lines of each required unit that is not active. The daemon's own journal only records
