@@ -138,10 +138,12 @@ impl RaftTiming {
 /// Returns the factor by which tests lengthen timeouts on a slow, emulated host, where managers would otherwise hold
 /// elections constantly.
 ///
-/// Release builds ignore the factor. A deposed leader renews the workers' leases until it notices that it has lost its
+/// Released programs ignore the factor. A deposed leader renews the workers' leases until it notices that it has lost its
 /// quorum, so a longer election timeout would also require longer leases.
 fn test_slowdown() -> u32 {
-    cluster_daemon::test_slowdown_from("CLUSTER_TEST_RAFT_SLOWDOWN")
+    let is_allowed = cfg!(any(debug_assertions, feature = "test-slowdown"));
+    let text = std::env::var("CLUSTER_TEST_RAFT_SLOWDOWN").ok().filter(|_| is_allowed);
+    text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
 }
 
 fn millis(duration: Duration) -> u64 {

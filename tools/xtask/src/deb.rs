@@ -64,7 +64,7 @@ pub struct DebArgs {
     /// fresh Debian 12. No package is kept; the test suite uses this. Without a value, the debug build is packaged.
     #[arg(long, value_name = "FOLDER", conflicts_with = "check")]
     programs: Option<Option<PathBuf>>,
-    /// Only build the packages into this directory, without xz and without checks: for `vm-lab up --packages`.
+    /// Only build the packages into this directory, without xz and without checks: for `vm-lab up --packages`, not for releases.
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "check")]
     quick: Option<PathBuf>,
     /// Build without checking the dependencies for security advisories. Not for releases.
@@ -105,7 +105,7 @@ pub fn run(args: &DebArgs) -> Result<()> {
         let checked = phases.run("dependencies", || dependencies::check_with_advisories(false));
         checked.context("packages for your own use can be built with --skip-advisories")?;
     }
-    phases.run("build", build_binaries)?;
+    phases.run("build", || build_binaries(&[]))?;
     let bin_dir = metadata.target_directory.join("release");
     let build_debs = || {
         build_packages(
@@ -144,12 +144,14 @@ pub fn run(args: &DebArgs) -> Result<()> {
 }
 
 /// Packages the binaries in `bin_dir`, or a release build, with gzip, because emulated VMs are slow at unpacking xz.
+/// That build differs from a release only in that tests can lengthen Raft's timeouts.
 pub fn build_quick_packages(bin_dir: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
     setup::ensure_tools(&[PACKAGING_TOOLS])?;
     let metadata = cargo::metadata()?;
     let bin_dir = match bin_dir {
         Some(bin_dir) => bin_dir.to_owned(),
-        None => build_binaries().map(|()| metadata.target_directory.join("release"))?,
+        None => build_binaries(&["cluster-raft/test-slowdown"])
+            .map(|()| metadata.target_directory.join("release"))?,
     };
     let staging = tempfile::tempdir().context("creating a directory")?;
     let version = format!("{}-{revision}", version(&metadata)?);
@@ -176,8 +178,9 @@ fn publish(debs: &[PathBuf], dir: &Path) -> Result<Vec<PathBuf>> {
     copies.collect()
 }
 
-fn build_binaries() -> Result<()> {
+fn build_binaries(features: &[&str]) -> Result<()> {
     let mut command = cargo::cargo(["build", "--release"]);
+    command.args(features.iter().flat_map(|feature| ["--features", feature]));
     // Building the whole workspace would enable test-only features that the released binaries must not have.
     for package in [
         "cluster-manager",
