@@ -29,7 +29,7 @@ use crate::text::{format_bytes, format_time_ago};
 /// Extra timeout for listing backups. A worker reads the list from the repository, which takes longer than requests
 /// that a manager serves itself.
 const LIST_EXTRA_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Extra timeout for starting a backup, because the managers wait this long for a sleeping service to wake.
+/// Extra timeout for starting a backup that runs a command, because the managers wait this long for a sleeping service to wake.
 const START_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restore throughput of restic, measured on two busy cores.
 const RESTORE_BYTES_PER_SEC: u64 = 16_000_000;
@@ -95,9 +95,15 @@ pub async fn run(
     let notice =
         found.and_then(|volume| impact_notice(operation, volume, select_part(volume, &part).ok()?));
     notice.iter().for_each(|line| invocation.printer.message(line));
+    let has_backup_command = found.is_some_and(|volume| {
+        ProtectionView::from_spec(volume.spec.as_ref()).backup_command.is_some()
+    });
+    let mut timeout = invocation.global.timeout;
+    if has_backup_command && operation == BackupOperation::Backup {
+        timeout = timeout.saturating_add(START_EXTRA_TIMEOUT);
+    }
     let request =
         BackUpVolumeRequest { volume, part, verify: operation == BackupOperation::Verify };
-    let timeout = invocation.global.timeout.saturating_add(START_EXTRA_TIMEOUT);
     let response = invocation.client()?.with_timeout(timeout).back_up_volume(request).await?;
     let started = StartedOperation { ticket: response.ticket, at_ms: invocation.clock.now_ms() };
     let name = response.part;
