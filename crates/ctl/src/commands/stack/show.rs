@@ -74,7 +74,7 @@ struct StackView {
 }
 
 impl StackView {
-    /// Returns the number of running services, with remarks that would confuse a script.
+    /// Returns the number of running services, and how many are paused or asleep. Scripts get only the number.
     fn describe_running(&self) -> String {
         let counts = [(self.paused, "with a paused update"), (self.asleep, "asleep")];
         let remarks = counts.iter().filter(|(count, _)| *count > 0);
