@@ -183,6 +183,9 @@ impl CertificateStore {
 
     /// Returns the certificate that an ACME server has issued for the wildcard above this host, with the wildcard.
     pub(crate) fn ordered_wildcard(&self, host: &str) -> Option<(&str, &TlsCertificate)> {
+        // Listings call this several times for each route. `*` sorts before every character of a hostname, so the first
+        // entry shows whether the cluster has any wildcard.
+        self.issuances.get_min().filter(|(first, _)| first.starts_with('*'))?;
         let (_, parent) = host.split_once('.').filter(|(label, _)| *label != "*")?;
         let (name, issuance) = self.issuances.get_key_value(&format!("*.{parent}"))?;
         let certificate = issuance.certificate.as_deref()?;
