@@ -33,4 +33,4 @@ pub use lock::{DataDirLock, LockError};
 pub use merge::merge_sorted;
 pub use mutex::lock;
 pub use scope::{DrainTimeoutError, OnError, Scope, ScopeFailure, SupervisedOutput};
-pub use slowdown::{test_slowdown, test_slowdown_from};
+pub use slowdown::test_slowdown;

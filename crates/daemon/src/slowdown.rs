@@ -2,11 +2,6 @@
 
 /// Returns the multiplier from `CLUSTER_TEST_SLOWDOWN`, or 1 by default.
 pub fn test_slowdown() -> u32 {
-    test_slowdown_from("CLUSTER_TEST_SLOWDOWN")
-}
-
-/// Returns the multiplier from the given environment variable, or 1 by default.
-pub fn test_slowdown_from(variable: &str) -> u32 {
-    let text = std::env::var(variable).ok().filter(|_| cfg!(debug_assertions));
+    let text = std::env::var("CLUSTER_TEST_SLOWDOWN").ok().filter(|_| cfg!(debug_assertions));
     text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
 }

@@ -74,7 +74,7 @@ struct StackView {
 }
 
 impl StackView {
-    /// Returns the number of running services, and how many are paused or asleep. Scripts get only the number.
+    /// Returns the number of running services, and how many are paused or asleep.
     fn describe_running(&self) -> String {
         let counts = [(self.paused, "with a paused update"), (self.asleep, "asleep")];
         let remarks = counts.iter().filter(|(count, _)| *count > 0);
@@ -122,6 +122,7 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
     }
     let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
     for row in rows {
+        // Scripts get only the number.
         let running = if printer.stdout_is_terminal() {
             row.describe_running()
         } else {
