@@ -15,8 +15,10 @@ mod volume;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use cluster_client::{Client, Error, Exit};
+use cluster_model::ingress::WAKE_TIMEOUT;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
 use maud::{Markup, html};
@@ -31,6 +33,8 @@ use crate::location::Url;
 
 /// Number of submitted forms that are remembered.
 const MAX_SUBMISSIONS: usize = 256;
+/// The managers may have to wake a sleeping service before they can start its backup.
+const BACKUP_START_TIMEOUT: Duration = WAKE_TIMEOUT.saturating_add(Duration::from_secs(10));
 
 macro_rules! action_kinds {
     ($($kind:ident: $name:literal,)*) => {
@@ -246,7 +250,12 @@ impl ActionRequest {
             Self::UpdateNode(request) => client.update_node(request).await.map(drop),
             Self::PauseHost(request) => client.pause_host(request).await.map(drop),
             Self::UpdateVolume(request) => client.update_volume(*request).await.map(drop),
-            Self::BackUp(request) => client.back_up_volume(request).await.map(drop),
+            Self::BackUp(request) => client
+                .clone()
+                .with_timeout(BACKUP_START_TIMEOUT)
+                .back_up_volume(request)
+                .await
+                .map(drop),
             Self::MoveVolume(request) => client.move_volume(request).await.map(drop),
             Self::Restore(request) => client.restore_volume(*request).await.map(drop),
             Self::Decide(request) => client.decide_proposal(request).await.map(drop),

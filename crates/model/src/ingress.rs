@@ -6,6 +6,8 @@ pub mod certificates;
 mod route;
 mod settings;
 
+use std::time::Duration;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::{NodeId, ServiceId};
@@ -23,6 +25,8 @@ pub const CONSOLE_ID: ServiceId = ServiceId(u64::MAX - 1);
 /// Maximum number of routes in a cluster.
 pub const MAX_ROUTES: usize = 20_000;
 pub const DEFAULT_SLEEP_AFTER_MS: u64 = 15 * 60_000;
+/// Time for which the managers hold a command while a sleeping service starts the task that the command needs.
+pub const WAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The routes and the autoscaling policy that a user specifies for one service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

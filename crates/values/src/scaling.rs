@@ -33,9 +33,13 @@ pub fn sleep_after(text: &str) -> Result<u64, String> {
         .ok_or_else(|| "must be at least 10s, such as 15m".to_owned())
 }
 
-pub fn is_asleep(service: &pb::Service) -> bool {
+pub fn can_sleep(service: &pb::Service) -> bool {
     let scaling = service.routing.as_ref().and_then(|routing| routing.scaling);
-    service.desired == 0 && scaling.is_some_and(|scaling| scaling.min_replicas == 0)
+    scaling.is_some_and(|scaling| scaling.min_replicas == 0)
+}
+
+pub fn is_asleep(service: &pb::Service) -> bool {
+    service.desired == 0 && can_sleep(service)
 }
 
 pub fn format_scaling(scaling: pb::Scaling) -> String {

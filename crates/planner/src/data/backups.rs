@@ -8,7 +8,7 @@ use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{PartAtEpoch, PartChange};
 use cluster_model::volume::copies::CopyState;
 use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
-use cluster_model::{NodeId, ServiceId, State, Task};
+use cluster_model::{NodeId, Service, State, Task};
 
 use super::group::PartGroup;
 use super::{DataPlan, backup_sets, capable_node, find_part, is_capable};
@@ -63,8 +63,8 @@ fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<Ba
         plan.now.corrected_ms(last.at_ms) / interval_ms < plan.now.ms / interval_ms
             || may_retry && last.error.is_some() && plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)
     };
-    let is_readable = part.written && part.is_settled() && !plan.state.is_home_down(part);
-    if interval_ms > 0 && is_readable && backups.last_attempt.iter().all(is_due) {
+    if interval_ms > 0 && is_readable(&plan.state, part) && backups.last_attempt.iter().all(is_due)
+    {
         return Some(BackupOperation::Backup);
     }
     backups.last.as_ref()?;
@@ -153,19 +153,25 @@ pub fn serving_task<'a>(state: &'a State, volume: &Volume, part: &Part) -> Optio
         .find(|task| owner.is_none_or(|owner| owner == task.service))
 }
 
-/// Returns the service that may be asleep although the part's backup command must run in its task.
-pub fn service_to_wake(state: &State, part_ref: &PartAtEpoch) -> Option<ServiceId> {
+/// Returns the service that may be asleep although the part's backup command must run in its task. The result is `None`
+/// if waking the service would not let a backup start.
+pub fn service_to_wake<'a>(state: &'a State, part_ref: &PartAtEpoch) -> Option<&'a Service> {
     let (volume, part) = find_part(state, part_ref)?;
-    if volume.spec.protection.backup_command.is_empty() || state.is_home_down(part) {
+    // Waking starts only the first replica.
+    let is_first_part = volume.parts.keys().next() == Some(&part_ref.part);
+    let can_start = is_readable(state, part) && part.backups.run.is_none();
+    if volume.spec.protection.backup_command.is_empty() || !is_first_part || !can_start {
         return None;
     }
     let owner = state.service_named(&volume.owner);
     let mut services = state.services_with_volume(&part_ref.volume).filter(|service| {
         !service.removed && service.spec.task.volumes().any(|name| name == part_ref.volume)
     });
-    services
-        .find(|service| service.can_sleep() && owner.is_none_or(|owner| owner == service.id))
-        .map(|service| service.id)
+    services.find(|service| service.can_sleep() && owner.is_none_or(|owner| owner == service.id))
+}
+
+fn is_readable(state: &State, part: &Part) -> bool {
+    part.written && part.is_settled() && !state.is_home_down(part)
 }
 
 /// Returns whether the newest successful backup is older than two intervals.

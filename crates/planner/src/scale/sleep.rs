@@ -52,9 +52,9 @@ fn runs_backup_command(state: &State, service: &Service, now_ms: u64) -> bool {
         };
         // Only the first replica is woken. The parts of other slots are backed up while those run.
         let first_part = volume.parts.values().next();
-        !protection.backup_command.is_empty()
-            && first_part.is_some_and(|part| {
-                part.backups.run.is_some() || part.restore.is_some() || is_due(part)
-            })
+        let mut runs = volume.parts.values().filter_map(|part| part.backups.run.as_ref());
+        runs.any(|run| run.task.is_some())
+            || !protection.backup_command.is_empty()
+                && first_part.is_some_and(|part| part.restore.is_some() || is_due(part))
     })
 }

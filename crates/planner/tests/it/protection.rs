@@ -17,6 +17,7 @@ mod restore_cancellation;
 mod restores;
 mod rollbacks;
 mod set_aside;
+mod sleeping_dumps;
 
 use cluster_model::spec::{Mount, MountKind, ServiceSpec};
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};

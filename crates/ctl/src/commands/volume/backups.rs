@@ -9,10 +9,12 @@ use cluster_client::{Client, Error};
 use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_model::alerts::WarningKind;
+use cluster_model::ingress::WAKE_TIMEOUT;
 use cluster_pb::control::v1::{
     BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, ListManagersRequest,
     Volume, VolumePart,
 };
+use cluster_values::scaling::can_sleep;
 use cluster_wire::Code;
 use cluster_wire::backups::SET_ASIDE_METHOD;
 use serde::Serialize;
@@ -29,8 +31,6 @@ use crate::text::{format_bytes, format_time_ago};
 /// Extra timeout for listing backups. A worker reads the list from the repository, which takes longer than requests
 /// that a manager serves itself.
 const LIST_EXTRA_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// Extra timeout for starting a backup that runs a command, because the managers wait this long for a sleeping service to wake.
-const START_EXTRA_TIMEOUT: Duration = Duration::from_secs(60);
 /// Restore throughput of restic, measured on two busy cores.
 const RESTORE_BYTES_PER_SEC: u64 = 16_000_000;
 
@@ -83,6 +83,17 @@ struct BackupListView {
     backups: Vec<BackupView>,
 }
 
+/// Returns whether the managers may have to wake a service before the volume's backup command can run.
+async fn may_wake_service(client: &mut Client, volume: &Volume) -> Result<bool, Error> {
+    if ProtectionView::from_spec(volume.spec.as_ref()).backup_command.is_none() {
+        return Ok(false);
+    }
+    let services = client.all_services(false).await?;
+    Ok(services.iter().any(|service| {
+        can_sleep(service) && service.spec.iter().any(|spec| volume.services.contains(&spec.name))
+    }))
+}
+
 pub async fn run(
     operation: BackupOperation,
     args: &VolumeBackupArgs,
@@ -95,16 +106,16 @@ pub async fn run(
     let notice =
         found.and_then(|volume| impact_notice(operation, volume, select_part(volume, &part).ok()?));
     notice.iter().for_each(|line| invocation.printer.message(line));
-    let has_backup_command = found.is_some_and(|volume| {
-        ProtectionView::from_spec(volume.spec.as_ref()).backup_command.is_some()
-    });
+    let mut client = invocation.client()?;
     let mut timeout = invocation.global.timeout;
-    if has_backup_command && operation == BackupOperation::Backup {
-        timeout = timeout.saturating_add(START_EXTRA_TIMEOUT);
+    if let Some(found) = found.filter(|_| operation == BackupOperation::Backup)
+        && may_wake_service(&mut client, found).await?
+    {
+        timeout = timeout.saturating_add(WAKE_TIMEOUT);
     }
     let request =
         BackUpVolumeRequest { volume, part, verify: operation == BackupOperation::Verify };
-    let response = invocation.client()?.with_timeout(timeout).back_up_volume(request).await?;
+    let response = client.with_timeout(timeout).back_up_volume(request).await?;
     let started = StartedOperation { ticket: response.ticket, at_ms: invocation.clock.now_ms() };
     let name = response.part;
     if !response.partners.is_empty() && !args.wait.quiet {

@@ -166,9 +166,19 @@ pub async fn back_up_volume(
     let (at, _) = locate_part(&state, &request.volume, &request.part)?;
     // Once the backup has started, the autoscaler keeps the service awake.
     let mut _keeps_awake = None;
-    if let Some(service) = backups::service_to_wake(&state, &at).filter(|_| !request.verify) {
+    let sleeper = backups::service_to_wake(&state, &at)
+        .filter(|service| !request.verify && context.rights.covers_service(service))
+        .map(|service| (service.id, service.spec.name.clone()));
+    if let Some((service, name)) = sleeper {
         _keeps_awake = Some(wake_and_wait(context, service, Task::is_serving).await);
         state = context.raft.view().state;
+        if !state.tasks_of_service(service).any(Task::is_serving) {
+            let message = format!(
+                "the backup command of {at} cannot run, because service `{name}` has no ready task; \
+                 `clusterctl explain {name}` shows why"
+            );
+            return Err(ApiError::new(Code::NotNow, message));
+        }
     }
     let (at, part) = locate_part(&state, &request.volume, &request.part)?;
     if let Some(run) = part.backups.run.as_ref().filter(|run| run.work == operation) {
