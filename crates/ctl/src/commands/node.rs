@@ -10,12 +10,18 @@ mod undrain;
 mod update;
 
 use clap::Subcommand;
-use cluster_client::Error;
+use cluster_client::{Client, Error};
+use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
+use cluster_pb::types::v1 as pb;
+use cluster_wire::Code;
 use cluster_wire::states::{HasState, NodeRole};
 
 pub use self::inspect::{NodeInspectArgs as Inspect, run as inspect};
 use crate::commands::top;
 use crate::invocation::Invocation;
+
+/// How often an update is repeated for a node that keeps changing.
+const MAX_UPDATE_RETRIES: u32 = 5;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -55,12 +61,44 @@ pub async fn run(command: &NodeCommand, invocation: &mut Invocation) -> Result<(
 }
 
 /// Fails for a manager: managers are listed as nodes, but only workers have an availability and labels.
-fn require_worker(node: &cluster_pb::types::v1::Node, action: &str) -> Result<(), Error> {
+fn require_worker(node: &pb::Node, action: &str) -> Result<(), Error> {
     if node.is(NodeRole::Manager) {
         let message = format!("{} is a manager; only workers can be {action}", node.name);
         return Err(Error::refused(message).hint("`clusterctl node ls` shows each node's role"));
     }
     Ok(())
+}
+
+async fn get_node(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
+    let request = GetNodeRequest { node: node.to_owned(), stale: false };
+    let response = client.get_node(request).await?;
+    response.node.ok_or_else(|| Error::refused(format!("the manager sent no node `{node}`")))
+}
+
+/// Sends an update that was derived from the node `original`.
+///
+/// A node's version also changes when its worker reports something new, which is frequent after a start. The update is
+/// then repeated. It fails if somebody else has changed the node's settings, so that their change is not overwritten.
+async fn send_update(
+    client: &mut Client,
+    original: &pb::Node,
+    mut request: UpdateNodeRequest,
+) -> Result<(), Error> {
+    for _ in 0..MAX_UPDATE_RETRIES {
+        let conflict = match client.update_node(request.clone()).await {
+            Err(error) if error.code == Some(Code::VersionMoved) => error,
+            result => return result.map(drop),
+        };
+        let current = get_node(client, &original.id).await?;
+        if current.availability != original.availability
+            || current.labels != original.labels
+            || current.drain_deadline_ms != original.drain_deadline_ms
+        {
+            return Err(conflict);
+        }
+        request.version = current.version;
+    }
+    client.update_node(request).await.map(drop)
 }
 
 #[cfg(test)]

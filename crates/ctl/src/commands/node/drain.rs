@@ -10,14 +10,13 @@ use cluster_client::{Client, Error, Exit};
 use cluster_input::duration;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{
-    ForecastRequest, ForecastResponse, GetNodeRequest, ListVolumesRequest, UpdateNodeRequest,
-    Volume, VolumePart,
+    ForecastRequest, ForecastResponse, ListVolumesRequest, UpdateNodeRequest, Volume, VolumePart,
 };
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::milliseconds;
 use cluster_wire::states::{HasState, NodeAvailability, StateName};
 
-use super::require_worker;
+use super::{get_node, require_worker, send_update};
 use crate::commands::proposal::{ProposeArgs, change_set};
 use crate::commands::service::{DryRun, show_forecast};
 use crate::invocation::Invocation;
@@ -65,7 +64,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         id: node.id.clone(),
         version: node.version,
         availability: NodeAvailability::Drain.name().to_owned(),
-        labels: node.labels,
+        labels: node.labels.clone(),
         drain_deadline_ms: args.deadline.filter(|_| !args.force),
         drain_force: Some(args.force),
     };
@@ -91,7 +90,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             return Ok(());
         }
     } else {
-        client.update_node(request).await?;
+        send_update(&mut client, &node, request).await?;
     }
     invocation.printer.print_result(&node.id, &format!("node {} is draining", node.name))?;
     if let Some(deadline_ms) = deadline_ms {
@@ -216,12 +215,6 @@ fn parts_with_replica_on(volumes: &[Volume], node: &str) -> Vec<String> {
 /// node; that part is excluded, because it is meant to stay there.
 fn is_left_on_node(part: &VolumePart, node: &str) -> bool {
     part.node == node && part.name != node && part.moves_to.is_empty()
-}
-
-async fn get_node(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
-    let request = GetNodeRequest { node: node.to_owned(), stale: false };
-    let response = client.get_node(request).await?;
-    response.node.ok_or_else(|| Error::refused(format!("the manager sent no node `{node}`")))
 }
 
 /// Polls the node and prints progress until the node has no tasks left.

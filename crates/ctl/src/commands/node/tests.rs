@@ -3,6 +3,7 @@
 use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
+use cluster_wire::{ApiError, Code};
 
 use crate::testing::fake::ManagerScript;
 use crate::testing::run;
@@ -142,6 +143,35 @@ fn drain_supports_detach_and_dry_run() {
     assert!(
         matches!(&manager.received::<control::ForecastRequest>()[0].change, Some(Change::Node(node)) if node.id == "n1")
     );
+}
+
+#[test]
+fn updates_are_repeated_after_a_workers_report_but_not_after_another_users_change() {
+    let reported = pb::Node { version: 4, ..node("pause", 0, &[]) };
+    let relabelled = pb::Node { labels: Default::default(), ..reported.clone() };
+    let activated = pb::Node { availability: "active".into(), ..reported.clone() };
+    let commands: [&[&str]; 3] = [
+        &["node", "update", "--label-add", "disk=ssd", "worker-1"],
+        &["node", "drain", "--detach", "worker-1"],
+        &["node", "undrain", "worker-1"],
+    ];
+    for args in commands {
+        for (current, is_repeated) in [(&reported, true), (&relabelled, false), (&activated, false)]
+        {
+            let node_sequence = vec![node("pause", 0, &[]), current.clone()];
+            let script = ManagerScript { node_sequence, ..Default::default() }.with_handler(
+                |request: &control::UpdateNodeRequest| match request.version {
+                    4 => Ok(control::UpdateNodeResponse { version: 5 }),
+                    _ => Err(ApiError::new(Code::VersionMoved, "the node changed")),
+                },
+            );
+            let (output, manager) = run(script, args);
+            let sent = manager.received::<control::UpdateNodeRequest>().len();
+            let expected = if is_repeated { (0, 2) } else { (1, 1) };
+            assert_eq!((output.code, sent), expected, "{args:?}: {}", output.err);
+            assert_eq!(output.err.contains("E0105"), !is_repeated, "{args:?}: {}", output.err);
+        }
+    }
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! `node undrain NODE…`: makes drained and paused nodes active again.
 
 use cluster_client::Error;
-use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
+use cluster_pb::control::v1::UpdateNodeRequest;
 use cluster_wire::states::{NodeAvailability, StateName};
 
-use super::require_worker;
+use super::{get_node, require_worker, send_update};
 use crate::invocation::{Invocation, for_each};
 
 #[derive(Debug, clap::Args)]
@@ -17,17 +17,16 @@ pub struct NodeUndrainArgs {
 pub async fn run(args: &NodeUndrainArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
     for_each(invocation, &args.nodes, async |invocation, name| {
-        let request = GetNodeRequest { node: name.clone(), stale: false };
-        let node = client.get_node(request).await?.node.unwrap_or_default();
+        let node = get_node(&mut client, name).await?;
         require_worker(&node, "drained")?;
         let request = UpdateNodeRequest {
             id: node.id.clone(),
             version: node.version,
             availability: NodeAvailability::Active.name().to_owned(),
-            labels: node.labels,
+            labels: node.labels.clone(),
             ..Default::default()
         };
-        client.update_node(request).await?;
+        send_update(&mut client, &node, request).await?;
         invocation.printer.print_result(&node.id, &format!("node {} accepts tasks", node.name))
     })
     .await

@@ -2,10 +2,10 @@
 
 use clap::ValueEnum;
 use cluster_client::Error;
-use cluster_pb::control::v1::{GetNodeRequest, UpdateNodeRequest};
+use cluster_pb::control::v1::UpdateNodeRequest;
 use cluster_values::label::{Label, label};
 
-use super::require_worker;
+use super::{get_node, require_worker, send_update};
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -37,10 +37,9 @@ enum AvailabilityArg {
 
 pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut client = invocation.client()?;
-    let request = GetNodeRequest { node: args.node.clone(), stale: false };
-    let node = client.get_node(request).await?.node.unwrap_or_default();
+    let node = get_node(&mut client, &args.node).await?;
     require_worker(&node, "updated")?;
-    let mut labels = node.labels;
+    let mut labels = node.labels.clone();
     for key in &args.label_rm {
         if labels.remove(key).is_none() {
             return Err(Error::refused(format!("{} has no label `{key}`", node.name)));
@@ -51,16 +50,15 @@ pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(
         Some(AvailabilityArg::Active) => "active".to_owned(),
         Some(AvailabilityArg::Pause) => "pause".to_owned(),
         Some(AvailabilityArg::Drain) => "drain".to_owned(),
-        None => node.availability,
+        None => node.availability.clone(),
     };
-    client
-        .update_node(UpdateNodeRequest {
-            id: node.id.clone(),
-            version: node.version,
-            availability,
-            labels,
-            ..Default::default()
-        })
-        .await?;
+    let request = UpdateNodeRequest {
+        id: node.id.clone(),
+        version: node.version,
+        availability,
+        labels,
+        ..Default::default()
+    };
+    send_update(&mut client, &node, request).await?;
     invocation.printer.print_result(&node.id, &format!("node {} is updated", node.name))
 }
