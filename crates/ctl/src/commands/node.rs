@@ -20,7 +20,7 @@ pub use self::inspect::{NodeInspectArgs as Inspect, run as inspect};
 use crate::commands::top;
 use crate::invocation::Invocation;
 
-/// How often an update is repeated for a node that keeps changing.
+/// Maximum number of retries of an update whose node keeps changing.
 const MAX_UPDATE_RETRIES: u32 = 5;
 
 #[derive(Debug, Subcommand)]
