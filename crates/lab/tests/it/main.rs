@@ -1,14 +1,19 @@
 //! Checks that lab nodes behave like separate hosts, using fake daemons. Needs root, `ip` and `nft`.
 //!
-//! The fakes are shell scripts around this crate's helper, so these tests need no other package. The black-box tests
-//! cover the real daemons in a lab.
+//! The fakes are this crate's helper and shell scripts around it, so these tests need no other package. The black-box
+//! tests cover the real daemons in a lab.
+//!
+//! Each lab runs its own copy of the helper, so the result does not depend on whether the manager's sandbox hides the
+//! checkout.
 #![allow(clippy::unwrap_used)] // Helpers outside test functions fail by panicking too.
 
+mod host_environment;
 mod recovery;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use cluster_lab::{Lab, LabOptions, LinkDirection, LinkShaping, NodeState};
@@ -16,6 +21,8 @@ use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 
 const HELPER: &str = env!("CARGO_BIN_EXE_cluster-lab-helper");
+/// The directory of the fakes. Its name needs quoting in a shell.
+const BIN_DIR: &str = "user's programs";
 /// A generous timeout that only stops a hanging test.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -28,16 +35,21 @@ struct LabFixture {
 
 impl LabFixture {
     fn options(name: &str) -> (LabOptions, tempfile::TempDir) {
+        Self::options_in(name, &std::env::temp_dir())
+    }
+
+    /// Installs the fakes in a new private directory below `parent`, as in a user's home directory.
+    fn options_in(name: &str, parent: &Path) -> (LabOptions, tempfile::TempDir) {
         assert!(nix::unistd::geteuid().is_root(), "these tests build namespaces: run them as root");
-        let dir = tempfile::tempdir().unwrap();
-        let bin = dir.path().join("bin");
+        let dir = tempfile::TempDir::with_prefix_in("lab-test-", parent).unwrap();
+        set_mode(dir.path(), 0o700);
+        let bin = dir.path().join(BIN_DIR);
         fs::create_dir(&bin).unwrap();
-        write_script(
-            &bin.join("cluster-manager"),
-            "case \"$*\" in *--bootstrap*) mkdir -p \"$2\"; echo '{\"name\":\"x\"}' >\"$2/admin.json\";; esac\n\
-             echo manager log line; cat /proc/self/status; touch /etc/changed 2>&1\n\
-             echo it sees $(ls -d \"$2\"/../../*/ | wc -l) folder; exec HELPER serve 0.0.0.0:7100",
+        // If this process wrote the copy, a child that another test forks could hold it open and cause ETXTBSY.
+        assert!(
+            Command::new("install").arg(HELPER).arg(bin.join("helper")).status().unwrap().success()
         );
+        fs::hard_link(bin.join("helper"), bin.join("cluster-manager")).unwrap();
         write_script(
             &bin.join("cluster-worker"),
             "case $1 in image) exit 0;; esac\n\
@@ -60,8 +72,12 @@ impl LabFixture {
 
     fn up(name: &str) -> Self {
         let (options, dir) = Self::options(name);
-        let lab = Lab::up(&options).unwrap_or_else(|error| panic!("{error}"));
-        Self { lab: Some(lab), name: name.to_owned(), dir }
+        Self::up_with(&options, dir)
+    }
+
+    fn up_with(options: &LabOptions, dir: tempfile::TempDir) -> Self {
+        let lab = Lab::up(options).unwrap_or_else(|error| panic!("{error}"));
+        Self { lab: Some(lab), name: options.name.clone(), dir }
     }
 
     fn lab(&self) -> &Lab {
@@ -86,6 +102,26 @@ impl LabFixture {
         }
     }
 
+    /// Asserts that the manager serves requests, and that it runs in its sandbox.
+    fn assert_manager_is_confined(&self) {
+        self.eventually("manager-1 responds", || {
+            self.responds("client", "10.77.0.11:7100", "manager-1")
+        });
+        let log = fs::read_to_string(self.lab().log_path("manager-1")).unwrap();
+        for expected in [
+            "Uid:\t64711\t",
+            "CapBnd:\t0000000000000000",
+            "NoNewPrivs:\t1",
+            "Seccomp:\t2",
+            "Read-only file system",
+            "visible nodes: 1\n",
+            "visible programs: 1\n",
+            "10.77.0.21 worker-1",
+        ] {
+            assert!(log.contains(expected), "the log lacks `{expected}`: {log}");
+        }
+    }
+
     fn state_of(&self, node: &str) -> NodeState {
         let status = self.lab().status().unwrap();
         status.into_iter().find(|row| row.name == node).unwrap().state
@@ -104,9 +140,15 @@ impl Drop for LabFixture {
     }
 }
 
+/// Writes a shell script, in which `HELPER` stands for the copy of the helper in the same directory.
 fn write_script(path: &Path, body: &str) {
-    fs::write(path, format!("#!/bin/sh\n{}\n", body.replace("HELPER", HELPER))).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
+    fs::write(path, format!("#!/bin/sh\n{}\n", body.replace("HELPER", r#""${0%/*}/helper""#)))
+        .unwrap();
+    set_mode(path, 0o755);
+}
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
 
 #[test]
@@ -131,12 +173,7 @@ fn nodes_have_own_addresses_hostnames_and_processes() {
     );
     assert_eq!(shell("worker-1", "tr '\\0' ' ' </proc/1/cmdline | grep -c node-init"), "1");
     assert_eq!(shell("client", "getent hosts worker-2 | cut -d' ' -f1"), "10.77.0.22");
-    let log = fs::read_to_string(fixture.lab().log_path("manager-1")).unwrap();
-    for expected in ["Uid:\t64711\t", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"]
-    {
-        assert!(log.contains(expected), "{log}");
-    }
-    assert!(log.contains("Read-only file system") && log.contains("it sees 1 folder"), "{log}");
+    fixture.assert_manager_is_confined();
     for target in ["client", "worker-1", "manager-1"] {
         assert_eq!(
             shell(target, "ip route show default | wc -l"),
@@ -258,8 +295,7 @@ fn exposed_port_and_managers_are_reachable_from_host() {
     let lab = fixture.lab();
     let address = lab.expose("127.0.0.1:0".parse().unwrap(), 80).unwrap();
     let probe = |address: &str| {
-        let output =
-            std::process::Command::new(HELPER).args(["probe", address, "3000"]).output().unwrap();
+        let output = Command::new(HELPER).args(["probe", address, "3000"]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     fixture.eventually("both workers respond", || {
@@ -295,7 +331,7 @@ fn running_worker_can_change_its_address() {
     // The exposed port is forwarded to the new address. Stop the other worker, so that it cannot respond instead.
     lab.kill("worker-2").unwrap();
     let exposed = exposed.to_string();
-    let probe = || std::process::Command::new(HELPER).args(["probe", &exposed, "3000"]).output();
+    let probe = || Command::new(HELPER).args(["probe", &exposed, "3000"]).output();
     assert!((0..3).all(|_| probe().unwrap().stdout.starts_with(b"worker-1")));
 
     // The new address survives a power-off, and can be changed again.

@@ -8,7 +8,7 @@ use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::{HELPER, LabFixture, write_script};
+use crate::{BIN_DIR, HELPER, LabFixture, write_script};
 
 /// Simulates a host reboot by destroying the lab's processes and namespaces.
 fn simulate_host_reboot(lab: &Lab) {
@@ -67,7 +67,7 @@ fn exited_agent_is_reported_with_last_log_line() {
     let fixture = LabFixture::up("lt-ended");
     let lab = fixture.lab();
     lab.kill("worker-2").unwrap();
-    let bin = fixture.dir.path().join("bin");
+    let bin = fixture.dir.path().join(BIN_DIR);
     write_script(&bin.join("cluster-worker"), "echo error: removed; exit 4");
     // Make the readiness probe fail, as if the worker were unreachable.
     write_script(&bin.join("clusterctl"), "case $1 in lab) exec HELPER \"$@\";; esac; exit 1");
@@ -107,7 +107,7 @@ fn removed_node_rejoins_with_empty_disk() {
     assert!(error.contains("clusterctl node rm --force worker-2"), "{error}");
 
     write_script(
-        &fixture.dir.path().join("bin/clusterctl"),
+        &fixture.dir.path().join(BIN_DIR).join("clusterctl"),
         "case \"$1 $2\" in lab\\ *) exec HELPER \"$@\";; 'cluster token') echo FRESH-$4;;\n\
          'node ls') echo '[{\"name\":\"worker-1\"}]';; esac",
     );
