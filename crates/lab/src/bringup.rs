@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -186,7 +186,10 @@ pub(crate) fn write_hosts(paths: &LabPaths, state: &LabState) -> Result<()> {
         let _ = writeln!(text, "{} {}", node.address, node.name);
     }
     let path = paths.hosts_file();
-    fs::write(&path, text).map_err(|source| LabError::file("writing", path, source))
+    // Managers run without privileges, and must be able to read the file regardless of the user's umask.
+    fs::write(&path, text)
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o644)))
+        .map_err(|source| LabError::file("writing", path, source))
 }
 
 fn managers(state: &LabState) -> impl Iterator<Item = &LabNode> {

@@ -24,6 +24,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -104,6 +105,8 @@ fn spawn_init(spec_path: &str) -> io::Result<()> {
 
 fn run_init(path: &Path) -> io::Result<()> {
     let spec: InitSpec = serde_json::from_slice(&fs::read(path)?)?;
+    // Use systemd's default. With a stricter umask of the user, the manager could not traverse its mount points.
+    umask(Mode::from_bits_truncate(0o022));
     nix::unistd::sethostname(&spec.node)?;
     prepare_mounts(&spec)
         .map_err(|error| io::Error::other(format!("preparing mounts: {error}")))?;
