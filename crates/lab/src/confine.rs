@@ -11,9 +11,9 @@ mod syscalls;
 
 use std::fs;
 use std::io::{self, Write as _};
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use nix::sys::prctl::set_no_new_privs;
@@ -22,6 +22,8 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 /// The manager's uid and gid, taken from systemd's range for dynamic users.
 const MANAGER_UID: u32 = 64_711;
+/// The directory for a copy of the manager's program, in the node's private /run.
+const PROGRAM_COPY_DIR: &str = "/run/programs";
 
 /// Entry point of `__confine DATA -- PROGRAM ARG…`. Returns an exit code only on failure.
 pub fn confine_main(args: &[String]) -> i32 {
@@ -30,7 +32,7 @@ pub fn confine_main(args: &[String]) -> i32 {
         return 2;
     }
     let error = match confine(Path::new(data_dir), Path::new(program)) {
-        Ok(()) => Command::new(program).args(args).exec(),
+        Ok(executable) => Command::new(executable).arg0(program).args(args).exec(),
         Err(error) => error,
     };
     // stderr is redirected to the agent's log.
@@ -38,9 +40,11 @@ pub fn confine_main(args: &[String]) -> i32 {
     1
 }
 
-fn confine(data_dir: &Path, program: &Path) -> io::Result<()> {
+/// Enters the sandbox, and returns the path of `program` in it.
+fn confine(data_dir: &Path, program: &Path) -> io::Result<PathBuf> {
     prepare_data_dir(data_dir)?;
-    mounts::restrict_mounts(data_dir, program)?;
+    let executable = prepare_executable(program)?;
+    mounts::restrict_mounts(data_dir, &executable)?;
     umask(Mode::from_bits_truncate(0o077));
     syscalls::drop_capabilities()?;
     let (user, group) = (Uid::from_raw(MANAGER_UID), Gid::from_raw(MANAGER_UID));
@@ -48,15 +52,28 @@ fn confine(data_dir: &Path, program: &Path) -> io::Result<()> {
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     set_no_new_privs()?;
-    syscalls::install_seccomp_filter()
+    syscalls::install_seccomp_filter()?;
+    Ok(executable)
+}
+
+/// Returns a path of `program` that the manager's user may execute, and that has no symbolic link into a hidden
+/// directory. A program that was built with a strict umask is copied, so that the user's file keeps its mode.
+fn prepare_executable(program: &Path) -> io::Result<PathBuf> {
+    if fs::metadata(program)?.mode() & 0o005 == 0o005 {
+        return program.canonicalize();
+    }
+    let copy = Path::new(PROGRAM_COPY_DIR).join(program.file_name().unwrap_or_default());
+    fs::create_dir_all(PROGRAM_COPY_DIR)?;
+    fs::copy(program, &copy)?;
+    fs::set_permissions(&copy, fs::Permissions::from_mode(0o755))?;
+    Ok(copy)
 }
 
 /// Makes the manager's user the owner of the data directory. As in systemd, the contents are skipped if the directory
 /// already has that owner.
 fn prepare_data_dir(data_dir: &Path) -> io::Result<()> {
     fs::create_dir_all(data_dir)?;
-    let mode = std::os::unix::fs::PermissionsExt::from_mode(0o700);
-    fs::set_permissions(data_dir, mode)?;
+    fs::set_permissions(data_dir, fs::Permissions::from_mode(0o700))?;
     match fs::metadata(data_dir)?.uid() {
         MANAGER_UID => Ok(()),
         _ => chown_recursive(data_dir),

@@ -1,11 +1,12 @@
 //! Checks that a lab works wherever its programs are, and whichever settings the user's shell has.
 
+use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
 
-use crate::LabFixture;
+use crate::{LabFixture, set_mode};
 
 #[test]
 fn manager_starts_from_hidden_and_private_directories() {
@@ -28,4 +29,26 @@ fn nodes_do_not_inherit_the_umask() {
         String::from_utf8_lossy(&init_status.stdout).contains("Umask:\t0022"),
         "{init_status:?}"
     );
+}
+
+#[test]
+fn manager_starts_if_only_the_owner_may_run_its_program() {
+    let (options, dir) = LabFixture::options("lt-mode");
+    set_mode(&options.bin_dir.join("cluster-manager"), 0o700);
+    let fixture = LabFixture::up_with(&options, dir);
+    fixture.assert_manager_is_confined();
+    fixture.lab().kill_agent("manager-1").unwrap();
+    fixture.lab().start_agent("manager-1").unwrap();
+    fixture.assert_manager_is_confined();
+}
+
+#[test]
+fn manager_starts_through_a_link_into_a_hidden_directory() {
+    let (mut options, dir) = LabFixture::options("lt-link");
+    let public_dir = tempfile::tempdir_in("/var/lib").unwrap();
+    set_mode(public_dir.path(), 0o755);
+    let link = public_dir.path().join("bin");
+    symlink(&options.bin_dir, &link).unwrap();
+    options.bin_dir = link;
+    LabFixture::up_with(&options, dir).assert_manager_is_confined();
 }
