@@ -45,6 +45,7 @@ pub(crate) fn up(options: &LabOptions) -> Result<Lab> {
 
 /// Creates a lab by calling `build`, and removes the lab if that fails.
 fn create_lab(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> Result<Lab> {
+    create_private_dir(&options.labs_dir)?;
     let lab = Lab::locate(&options.labs_dir, &options.name)?;
     if lab.paths().load()?.is_some_and(|state| state.complete) {
         return Err(LabError::AlreadyUp { name: options.name.clone() });
@@ -118,7 +119,6 @@ fn build_cluster(lab: &Lab, options: &LabOptions) -> Result<()> {
 
 /// Creates the lab's directory and saves the initial state, so that the lab can be removed from this point on.
 fn init_lab_dir(paths: &LabPaths, options: &LabOptions) -> Result<LabState> {
-    create_private_dir(&options.labs_dir)?;
     create_private_dir(&paths.root)?;
     let state = initial_state(options);
     paths.save(&state)?;

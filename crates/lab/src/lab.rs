@@ -77,6 +77,8 @@ impl Lab {
     pub(crate) fn locate(labs_dir: &Path, name: &str) -> Result<Self> {
         require_root()?;
         validate_name(name)?;
+        // The mount table has only canonical paths. If the directory is missing, it has no lab.
+        let labs_dir = labs_dir.canonicalize().unwrap_or_else(|_| labs_dir.to_owned());
         let paths = LabPaths { root: labs_dir.join(name) };
         Ok(Self { name: name.to_owned(), paths, cgroups: CgroupHierarchy::detect()? })
     }

@@ -52,3 +52,13 @@ fn manager_starts_through_a_link_into_a_hidden_directory() {
     options.bin_dir = link;
     LabFixture::up_with(&options, dir).assert_manager_is_confined();
 }
+
+#[test]
+fn labs_directory_may_be_reached_through_a_link() {
+    let (mut options, dir) = LabFixture::options("lt-labs-link");
+    symlink(".", dir.path().join("link")).unwrap();
+    options.labs_dir = dir.path().join("link/labs");
+    // The disks are mounts, which the lab must find again to remove them.
+    options.disk_bytes = Some(64 << 20);
+    LabFixture::up_with(&options, dir).assert_manager_is_confined();
+}
