@@ -30,6 +30,7 @@ mod forwarder;
 mod init;
 mod lab;
 mod loop_devices;
+mod mount_table;
 mod netns;
 mod network_layout;
 mod node;

@@ -15,6 +15,7 @@ use crate::cgroup::{CgroupHierarchy, node_path};
 use crate::child_setup::ChildSetup;
 use crate::error::{LabError, Result};
 use crate::init::{InitFiles, InitSpec};
+use crate::mount_table::is_mount_point;
 use crate::netns;
 use crate::process::{NodeProcess, ProcessHandle, innermost_pid, wait_for};
 use crate::relay::{LaneRule, RelayConfig};
@@ -284,11 +285,6 @@ impl NodeDriver<'_> {
 /// Derives a relay's random seed from the node's name, so that it differs between nodes and is the same in every run.
 fn relay_seed(name: &str) -> u64 {
     name.bytes().fold(0, |seed: u64, byte| seed.wrapping_mul(257).wrapping_add(byte.into()))
-}
-
-pub(crate) fn is_mount_point(path: &std::path::Path) -> bool {
-    let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    text.lines().filter_map(|line| line.split(' ').nth(4)).any(|mount_point| path == mount_point)
 }
 
 fn remove_if_exists(path: &std::path::Path) -> Result<()> {

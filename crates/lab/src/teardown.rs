@@ -12,6 +12,7 @@ use nix::mount::{MntFlags, umount2};
 
 use crate::error::{LabError, Result};
 use crate::lab::Lab;
+use crate::mount_table::mounts_below;
 use crate::netns::CLIENT;
 use crate::state::LabState;
 use crate::{loop_devices, netns};
@@ -88,11 +89,4 @@ pub(crate) fn unmount_below(dir: &Path) -> Result<()> {
         }
     }
     Ok(())
-}
-
-/// Returns the mount points at or below `dir`, outermost first.
-fn mounts_below(dir: &Path) -> Vec<PathBuf> {
-    let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let mount_points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(PathBuf::from);
-    mount_points.filter(|mount_point| mount_point.starts_with(dir)).collect()
 }

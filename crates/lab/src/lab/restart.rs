@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use super::Lab;
 use crate::error::{LabError, Result};
+use crate::mount_table::is_mount_point;
 use crate::netns::CLIENT;
-use crate::node::{NodeDriver, is_mount_point};
+use crate::node::NodeDriver;
 use crate::port_forward;
 use crate::state::{LabNode, LabState};
 use crate::teardown;

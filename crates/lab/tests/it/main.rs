@@ -41,7 +41,7 @@ impl LabFixture {
     /// Installs the fakes in a new private directory below `parent`, as in a user's home directory.
     fn options_in(name: &str, parent: &Path) -> (LabOptions, tempfile::TempDir) {
         assert!(nix::unistd::geteuid().is_root(), "these tests build namespaces: run them as root");
-        let dir = tempfile::TempDir::with_prefix_in("lab-test-", parent).unwrap();
+        let dir = tempfile::TempDir::with_prefix_in("lab test ", parent).unwrap();
         set_mode(dir.path(), 0o700);
         let bin = dir.path().join(BIN_DIR);
         fs::create_dir(&bin).unwrap();
@@ -432,7 +432,7 @@ fn agent_can_be_paused_and_disk_filled() {
 
     let file = lab.data_path("worker-1").join("grows").display().to_string();
     let write = || {
-        let line = format!("dd if=/dev/zero of={file} bs=64k count=4");
+        let line = format!("dd if=/dev/zero of='{file}' bs=64k count=4");
         lab.exec_output("worker-1", &["sh", "-c", &line]).unwrap().status.success()
     };
     assert!(write());
