@@ -1,10 +1,27 @@
-//! Checks that the binaries that a lab needs are installed, and suggests how to install missing ones.
+//! Finds the binaries that a lab needs, and suggests how to install missing ones.
 
+use std::ffi::OsString;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::error::{LabError, Result};
 use crate::options::LabOptions;
+
+/// Returns `PATH` followed by the `sbin` directories. Debian leaves them out for ordinary users, whose `PATH` root
+/// keeps after `su`.
+pub fn search_path_with_sbin() -> OsString {
+    let path = std::env::var_os("PATH").filter(|path| !path.is_empty());
+    let mut path = path.unwrap_or_else(|| "/usr/bin:/bin".into());
+    path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+    path
+}
+
+/// Returns a command for a tool that may be in an `sbin` directory.
+pub(crate) fn system_command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env("PATH", search_path_with_sbin());
+    command
+}
 
 pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
     // Each binary has the same name as its package.
@@ -31,7 +48,7 @@ pub(crate) fn check_helper_and_tools(options: &LabOptions) -> Result<()> {
     }
     for (program, package) in [("ip", "iproute2"), ("nft", "nftables")] {
         let status =
-            Command::new(program).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
+            system_command(program).arg("-V").stdout(Stdio::null()).stderr(Stdio::null()).status();
         if status.is_err() {
             return Err(missing_binary_error(
                 program,

@@ -13,6 +13,7 @@ use std::process::Command;
 use nix::sched::CloneFlags;
 use nix::sys::signal::{SigSet, Signal};
 
+use crate::binaries::search_path_with_sbin;
 use crate::cgroup::CgroupHierarchy;
 use crate::child_setup::{ChildSetup, unblock_signals};
 use crate::clock;
@@ -122,7 +123,7 @@ fn node_setup(state: &LabState, cgroups: &CgroupHierarchy, node: &LabNode) -> Re
 fn search_path(bin_dir: &Path) -> OsString {
     let mut path = bin_dir.as_os_str().to_owned();
     path.push(":");
-    path.push(std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into()));
+    path.push(search_path_with_sbin());
     path
 }
 

@@ -45,6 +45,7 @@ mod state;
 mod switch;
 mod teardown;
 
+pub use crate::binaries::search_path_with_sbin;
 pub use crate::cgroup::CgroupHierarchy;
 pub use crate::confine::confine_main;
 pub use crate::error::{LabError, Result};

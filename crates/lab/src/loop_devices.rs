@@ -5,7 +5,8 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+
+use crate::binaries::system_command;
 
 /// Detaches the loop devices of all volume disk images (`parts/*/*.img`) in a node's data directory. A device that is
 /// still mounted is detached when it is unmounted.
@@ -14,16 +15,16 @@ pub(crate) fn detach(data_dir: &Path) {
     for image in files.filter(|file| file.extension() == Some("img".as_ref())) {
         let args = ["--noheadings", "--output", "NAME", "--associated"];
         // If losetup is missing, no worker can have attached a device.
-        let Ok(listing) = Command::new("losetup").args(args).arg(&image).output() else { return };
+        let Ok(listing) = system_command("losetup").args(args).arg(&image).output() else { return };
         for device in String::from_utf8_lossy(&listing.stdout).split_whitespace() {
             // Keep the device open, so that it cannot be detached and reused for another file during the second check.
             let Ok(_open) = fs::File::open(device) else { continue };
-            let recheck = Command::new("losetup").args(args).arg(&image).output();
+            let recheck = system_command("losetup").args(args).arg(&image).output();
             let lists_device = |stdout: &[u8]| {
                 String::from_utf8_lossy(stdout).split_whitespace().any(|name| name == device)
             };
             if recheck.is_ok_and(|recheck| lists_device(&recheck.stdout)) {
-                let _ = Command::new("losetup").args(["--detach", device]).output();
+                let _ = system_command("losetup").args(["--detach", device]).output();
             }
         }
     }
@@ -43,7 +44,8 @@ mod tests {
         let image = data_dir.path().join("parts/db-1/1-1.img");
         fs::create_dir_all(image.parent().unwrap()).unwrap();
         fs::write(&image, [0; 4096]).unwrap();
-        let losetup = |flag| Command::new("losetup").arg(flag).arg(&image).output().unwrap().stdout;
+        let losetup =
+            |flag| system_command("losetup").arg(flag).arg(&image).output().unwrap().stdout;
         losetup("--find");
         assert!(!losetup("--associated").is_empty());
         detach(data_dir.path());

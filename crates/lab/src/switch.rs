@@ -11,11 +11,12 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use nix::sched::CloneFlags;
 use serde::{Deserialize, Serialize};
 
+use crate::binaries::system_command;
 use crate::child_setup::ChildSetup;
 use crate::error::{LabError, Result};
 use crate::netns::{self, CLIENT};
@@ -297,7 +298,7 @@ fn run_ip_in(namespace: &str, batch: &str) -> Result<()> {
 /// Runs a tool inside a namespace, with `input` on its stdin.
 fn run_with_input(program: &str, args: &[&str], namespace: &str, input: &str) -> Result<()> {
     let spawn_error = |source| LabError::Spawn { program: program.to_owned(), source };
-    let mut command = Command::new(program);
+    let mut command = system_command(program);
     command.args(args).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     ChildSetup::default()
         .join_namespace(&netns::path(namespace), CloneFlags::CLONE_NEWNET)?

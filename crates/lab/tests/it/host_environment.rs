@@ -2,6 +2,7 @@
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
@@ -61,4 +62,20 @@ fn labs_directory_may_be_reached_through_a_link() {
     // The disks are mounts, which the lab must find again to remove them.
     options.disk_bytes = Some(64 << 20);
     LabFixture::up_with(&options, dir).assert_manager_is_confined();
+}
+
+#[test]
+fn tools_are_found_without_sbin_in_the_search_path() {
+    const USER_PATH: &str = "/usr/bin:/bin";
+    if std::env::var("PATH").as_deref() != Ok(USER_PATH) {
+        // The variable belongs to the whole process, so this test runs again in its own.
+        let mut test = Command::new(std::env::current_exe().unwrap());
+        let output = test.arg("without_sbin").env("PATH", USER_PATH).output().unwrap();
+        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+        return;
+    }
+    let fixture = LabFixture::up("lt-sbin");
+    fixture.lab().partition("worker-1").unwrap();
+    let output = fixture.lab().exec_output("worker-1", &["nft", "--version"]).unwrap();
+    assert!(output.status.success(), "{output:?}");
 }
