@@ -25,6 +25,7 @@ mod vm_lab;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
+use nix::sys::stat::{Mode, umask};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Build, show, check and measure this repository")]
@@ -80,6 +81,14 @@ fn main() -> ExitCode {
     if let Some(error) = verify::lints::exec_if_rustc_wrapper() {
         eprintln!("error: starting a compiler: {error}");
         return ExitCode::FAILURE;
+    }
+    // Containers and unprivileged daemons read the files of tests, images and packages.
+    umask(Mode::from_bits_truncate(0o022));
+    // dpkg and many tests need programs in the `sbin` directories.
+    #[expect(unsafe_code, reason = "every child process must inherit the variable")]
+    // SAFETY: no other thread exists yet.
+    unsafe {
+        std::env::set_var("PATH", cluster_lab::search_path_with_sbin());
     }
     let outcome = match XtaskCli::parse().command {
         XtaskCommand::Demo(args) => demo::run(&args),

@@ -17,7 +17,7 @@ use crate::cargo;
 pub use self::tools::*;
 
 pub const RUN_AS_ROOT_HINT: &str =
-    "run the command as root (`sudo -E env PATH=$PATH cargo xtask …`)";
+    "run the command as root (`sudo -E env PATH=\"$PATH\" cargo xtask …`)";
 
 /// Sets up missing tools for a command that needs root.
 pub fn ensure_root_and_tools(tools: &[&[RequiredTool]]) -> Result<()> {
@@ -107,9 +107,7 @@ fn is_present(tool: &RequiredTool) -> bool {
 
 /// Returns whether this binary is installed on the host, in `PATH` or in an `sbin` directory.
 pub fn has_binary(program: &str) -> bool {
-    let path = env::var_os("PATH").unwrap_or_default();
-    let sbin = ["/usr/local/sbin", "/usr/sbin", "/sbin"].map(Into::into);
-    env::split_paths(&path).chain(sbin).any(|dir| dir.join(program).is_file())
+    env::split_paths(&cluster_lab::search_path_with_sbin()).any(|dir| dir.join(program).is_file())
 }
 
 pub fn is_root() -> bool {
