@@ -27,8 +27,6 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: rustup component add clippy rustfmt
-      # The checkout belongs to another user than the container's root.
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: cargo xtask test --strict --suite ${{ matrix.suite }}
       - uses: actions/upload-artifact@v4
         if: always()

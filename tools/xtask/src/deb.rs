@@ -13,9 +13,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 
 use crate::cargo::{self, WorkspaceMetadata};
+use crate::git;
 use crate::phases::PhaseTimer;
 use crate::setup::{self, RequiredTool};
 use crate::verify::dependencies;
@@ -239,16 +240,9 @@ fn generate_files(root: &Path, generator: &Path, version: &str) -> Result<()> {
 }
 
 fn commit_date(root: &Path, date_format: &str) -> Result<String> {
-    let mut git = Command::new("git");
-    git.arg("-C").arg(root).args(["log", "-1"]).arg(format!("--format={date_format}"));
-    let output = git.output().context("running git, for the date of the last commit")?;
-    if !output.status.success() {
-        bail!(
-            "failed to get the date of the last commit ({}): packages must be built from a git clone",
-            output.status
-        );
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    git::output(root, &["log", "-1", &format!("--format={date_format}")]).context(
+        "failed to get the date of the last commit; packages must be built from a git clone",
+    )
 }
 
 fn changelog(package: &str, version: &str, date: &str) -> String {

@@ -7,8 +7,8 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail, ensure};
 
-use crate::cargo;
 use crate::setup::{self, RequiredTool};
+use crate::{cargo, git};
 
 pub const TOOLS: &[RequiredTool] = &[
     RequiredTool { program: "git", package: "git", purpose: "listing the files of the repository" },
@@ -37,12 +37,9 @@ pub fn run() -> Result<()> {
 }
 
 fn lint_scripts(root: &Path) -> Result<()> {
-    let mut git = Command::new("git");
     // Include files that are not committed yet.
-    git.arg("-C").arg(root).args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]);
-    let output = git.output().context("listing the files with git")?;
-    ensure!(output.status.success(), "git listed no files ({})", output.status);
-    let names = String::from_utf8_lossy(&output.stdout).into_owned();
+    let names =
+        git::output(root, &["ls-files", "--cached", "--others", "--exclude-standard", "-z"])?;
     let scripts: Vec<&str> = names.split('\0').filter(|name| is_script(&root.join(name))).collect();
     ensure!(!scripts.is_empty(), "found no shell scripts, although the repository has some");
     cargo::run(

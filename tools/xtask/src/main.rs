@@ -10,6 +10,7 @@ mod deb;
 mod demo;
 mod fix;
 mod fuzz;
+mod git;
 mod image;
 mod images;
 mod interrupt;

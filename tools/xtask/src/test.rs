@@ -17,7 +17,7 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::phases::PhaseTimer;
-use crate::{cargo, image, setup, tidy, verify};
+use crate::{cargo, git, image, setup, tidy, verify};
 
 pub use self::binaries::{TestBinary, TestCase, build};
 use self::report::TestReport;
@@ -113,11 +113,8 @@ impl TestArgs {
 }
 
 fn commit_count() -> Result<usize> {
-    let output = Command::new("git").args(["rev-list", "--count", "HEAD"]).output();
-    let output = output.context("running git, which --rotate needs")?;
-    let error = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "--rotate cannot count the commits: {}", error.trim());
-    Ok(String::from_utf8_lossy(&output.stdout).trim().parse()?)
+    let count = git::output(&cargo::metadata()?.workspace_root, &["rev-list", "--count", "HEAD"]);
+    Ok(count.context("--rotate cannot count the commits")?.parse()?)
 }
 
 pub fn run(args: &TestArgs) -> Result<()> {

@@ -4,8 +4,8 @@ use anyhow::Result;
 
 use super::binaries;
 use super::runner::TestJob;
-use crate::images;
 use crate::setup::{self, RequiredTool, conda, docker_clients, python};
+use crate::{images, lint};
 
 pub struct TestSuite {
     pub name: &'static str,
@@ -259,8 +259,9 @@ const RELEASE: TestSuite = TestSuite {
         "cluster-tests::it install_script::",
         "cluster-tests::it releases::",
         "cluster-tests::promises ",
+        "xtask::xtask git::",
     ],
-    tools: &[setup::XZ, python::TOOLS],
+    tools: &[lint::TOOLS, setup::XZ, python::TOOLS],
     prepare: |_| Ok(()),
     commands: &[
         SuiteCommand { name: "scripts", arguments: "lint" },
