@@ -260,9 +260,8 @@ fn run_attaches_streams_or_terminal(cluster: &Cluster) {
     assert_eq!(services(), Some(1));
 
     // In a real terminal: the prompt appears, control keys send signals, and the shell's exit code is returned.
-    let shell =
-        ctl_argv(cluster, &["run", "--rm", "-it", "--entrypoint", "/bin/sh", "box:1"]).join(" ");
-    let script = ["script", "-qefc", &shell, "/dev/null"].map(str::to_owned);
+    let shell = "clusterctl run --rm -it --entrypoint /bin/sh box:1";
+    let script = ["script", "-qefc", shell, "/dev/null"].map(str::to_owned);
     let mut child = piped_command(cluster, script.into()).spawn().expect("the process starts");
     let mut keys = child.stdin.take().expect("piped stdin");
     read_until(&mut child, "# ");

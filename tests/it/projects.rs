@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use cluster_lab::ExecTarget;
 use cluster_tests::cluster::HANG_TIMEOUT;
-use cluster_tests::{Cluster, CommandOutput, install, until};
+use cluster_tests::{Cluster, CommandOutput, until};
 
 const COMPOSE: &str = r#"
 services:
@@ -44,13 +44,10 @@ impl Project {
 
     /// Runs a shell script in the project directory.
     fn shell(&self, script: &str) -> CommandOutput {
-        let (lab, bin_dir) = (self.cluster.lab(), install::bin_dir());
+        let lab = self.cluster.lab();
         let script = format!(
-            "cd {} && export PATH={}:$PATH CLUSTERCTL_SETTLE=100ms CLUSTERCTL_CONTEXT_FILE={} TERM=xterm && unset NO_COLOR \
-             MAIL && {script}",
+            "cd {} && export CLUSTERCTL_SETTLE=100ms TERM=xterm && unset NO_COLOR MAIL && {script}",
             self.dir.display(),
-            bin_dir.display(),
-            lab.client_context_file().display()
         );
         lab.exec_output(ExecTarget::Client, &["sh", "-c", &script]).expect("sh starts").into()
     }

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use cluster_test_programs::require;
 use cluster_tests::cluster::{HANG_TIMEOUT, WAIT_ON_DISCONNECT};
 use cluster_tests::{Cluster, install, until};
 
@@ -43,7 +42,7 @@ fn restart_worker(cluster: &Cluster, node: &str) {
 
 #[test]
 fn task_waits_until_a_node_has_its_runtime() {
-    let runc = require("runc");
+    let runc = install::oci_runtime_link("runc");
     let cluster = lab_with_runtimes(
         "runtime-wait",
         2,
@@ -85,8 +84,11 @@ fn task_waits_until_a_node_has_its_runtime() {
 /// Checks ports, routes, volumes, secrets, logs, `exec` and health checks, before and after the loss of the worker and the
 /// shim. Returns the cluster, in which the service `web` still runs.
 fn check_features(name: &str, isolation: &str) -> Cluster {
-    let cluster =
-        lab_with_runtimes(name, 1, &[&format!("runsc={} --network=host", require("runsc"))]);
+    let cluster = lab_with_runtimes(
+        name,
+        1,
+        &[&format!("runsc={} --network=host", install::oci_runtime_link("runsc"))],
+    );
     cluster.ctl_ok(&["secret", "create", "token", &write_file(&cluster, "token", "swordfish")]);
     let create = format!(
         "service create --name web {isolation} --publish 8080:80 --route web.test,tls=off --limit-memory 128M \

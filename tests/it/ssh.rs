@@ -65,6 +65,7 @@ impl Laptop {
         fs::create_dir_all(dir.join("cache")).expect("a server");
         // `cluster-manager` is a wrapper that adds the server's options.
         let words = machine.unit.command_line(&machine.args(&["VERB"]));
+        let words: Vec<_> = words.iter().map(|word| format!("'{word}'")).collect();
         let manager = format!(
             "verb=$1; shift; exec {} \"$verb\" {} \"$@\"",
             words[..3].join(" "),
@@ -212,7 +213,7 @@ fn start_sshd(laptop: &Laptop) -> ProcessGroupGuard {
     let ssh = cluster_test_programs::require("ssh");
     write_script(
         &laptop.path("ssh"),
-        &format!("#!/bin/sh\nexec {ssh} -F {dir}/ssh_config \"$@\"\n"),
+        &format!("#!/bin/sh\nexec '{ssh}' -F {dir}/ssh_config \"$@\"\n"),
     );
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &cluster_test_programs::sshd_script(), "sshd", "-D"]);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_lab::ExecTarget;
 use cluster_tests::cluster::SHORT_TIMEOUT;
 use cluster_tests::image::load_busybox;
-use cluster_tests::{Cluster, install, until};
+use cluster_tests::{Cluster, until};
 use serde_json::Value;
 
 /// Bytes that a sending or writing task transfers in each step.
@@ -201,16 +201,11 @@ fn top_counts_oom_killed_child_processes() {
 fn terminal_is_restored_on_every_exit() {
     let cluster = Cluster::up("topscreen", 1, 1);
     cluster.serve_web(1);
-    let (program, context) =
-        (install::bin_dir().join("clusterctl"), cluster.lab().client_context_file());
-    let top = format!("{} --context-file {} top web", program.display(), context.display());
-    let shell = format!(
-        "stty rows 24 cols 100; before=$(stty -g); TERM=xterm sh -c 'echo pid $$ .; exec {top}'; \
-         echo code $?; [ $before = $(stty -g) ] && echo restored"
-    );
+    let shell = "stty rows 24 cols 100; before=$(stty -g); TERM=xterm sh -c 'echo pid $$ .; exec clusterctl top web'; \
+                 echo code $?; [ $before = $(stty -g) ] && echo restored";
     for (trigger, code) in [("q", 0), ("\x03", 130), ("-TERM", 143), ("-QUIT", 131), ("rm", 1)] {
         // A test runner in the background may ignore signals, which its children would inherit.
-        let argv = ["env", "--default-signal", "script", "-qefc", &shell, "/dev/null"];
+        let argv = ["env", "--default-signal", "script", "-qefc", shell, "/dev/null"];
         let mut command = cluster.lab().command(ExecTarget::Client, &argv).expect("a command");
         let mut child = command
             .stdin(Stdio::piped())

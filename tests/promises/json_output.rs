@@ -119,12 +119,11 @@ fn add_command_lines(
     origin: ValueOrigin,
     lines: &mut LineSet,
 ) {
-    let snapshot = ReleaseFixtures::named("0.1.0").snapshot_path();
     let compose = env.dir.path().join("compose.yaml");
     std::fs::write(&compose, "services: {text: {image: 'web:1', networks: {}}}\n")
         .expect("the file is written");
     let arguments = arguments
-        .replace("SNAPSHOT", &snapshot)
+        .replace("SNAPSHOT", &env.dir.path().join("cluster.snapshot").display().to_string())
         .replace("LAB", LAB)
         .replace("DOCKER", &format!("unix://{}", env.dir.path().join(DOCKER_SOCKET).display()))
         .replace("FOLDER", &env.dir.path().join("import").display().to_string())
@@ -156,7 +155,10 @@ struct FakeEnvironment {
 
 fn start_environment() -> FakeEnvironment {
     let dir = tempfile::tempdir().expect("a directory");
-    released::unpack(&ReleaseFixtures::named("0.1.0").file("lab.tar.gz"), dir.path());
+    let release = ReleaseFixtures::named("0.1.0");
+    released::unpack(&release.file("lab.tar.gz"), dir.path());
+    // Commands are split at spaces, which the checkout's path may contain.
+    std::fs::copy(release.snapshot_path(), dir.path().join("cluster.snapshot")).expect("a copy");
     let definitions = Arc::new(ProtoDescriptors::current());
     let mut managers = BTreeMap::new();
     for variant in 0..=definitions.variant_count() {

@@ -152,9 +152,12 @@ pub fn load_curl(lab: &cluster_lab::Lab) {
 pub fn load_programs(lab: &cluster_lab::Lab, name: &str, programs: &[&str]) {
     let ldd_output = std::process::Command::new("ldd").args(programs).output().expect("ldd");
     let ldd_output = String::from_utf8(ldd_output.stdout).expect("paths");
-    let libraries = ldd_output.split_whitespace().filter(|word| word.starts_with('/'));
+    // The lines without indentation name the programs, whose paths may contain spaces.
+    let library_lines = ldd_output.lines().filter(|line| line.starts_with('\t'));
+    let libraries =
+        library_lines.flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));
     let files: std::collections::BTreeSet<&str> =
-        libraries.map(|path| path.trim_end_matches(':')).chain(programs.iter().copied()).collect();
+        libraries.chain(programs.iter().copied()).collect();
     load_busybox_with(lab, name, &files.into_iter().collect::<Vec<_>>());
 }
 

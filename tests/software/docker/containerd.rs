@@ -29,13 +29,12 @@ fn exported_image_runs_beside_a_container_of_containerd() {
         .stderr(Stdio::null());
     assert!(daemon.status().expect("setsid starts").success());
     let ctr = |line: &str| {
-        let line = format!("{} {line}", require("ctr"));
-        let argv: Vec<&str> = line.split_whitespace().collect();
+        let argv = ["sh", "-c", &format!("'{}' {line}", require("ctr"))];
         let output: CommandOutput = lab.exec_output(NODE, &argv).expect("ctr starts").into();
         if output.code == 0 { Ok(output.stdout) } else { Err(format!("{line}: {output:?}")) }
     };
     until("containerd responds", WAIT_TIMEOUT, || ctr("version"));
-    ctr(&format!("images import {}", install::web_archive().display())).unwrap();
+    ctr(&format!("images import '{}'", install::web_archive().display())).unwrap();
     let cgroup = format!("/clusterlab/{}/{NODE}/ctr/containerd/theirs", lab.name());
     ctr(&format!("run --detach --null-io --cgroup {cgroup} {IMAGE} theirs")).unwrap();
 

@@ -121,7 +121,7 @@ fn docker_state(docker: &Dockerd<'_>) -> String {
         docker service inspect --format '{{json .Spec}}' $(docker service ls -q | sort)
         docker inspect --format '{{.Id}} {{.State.StartedAt}} {{.ExecIDs}}' blog_db_1 blog_web_1 lone; docker ps -aq";
     let program = cluster_test_programs::require("docker");
-    docker.run_on_host(&["sh", "-ec", &script.replace("docker ", &format!("{program} "))])
+    docker.run_on_host(&["sh", "-ec", &script.replace("docker ", &format!("'{program}' "))])
 }
 
 fn check_finding_locations(machine: &TestMachine, docker: &Dockerd<'_>) {

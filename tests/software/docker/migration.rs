@@ -198,7 +198,8 @@ fn stack_migration_and_return_survive_kills_without_loss() {
     };
     let (go, back) = (["shop", "--go"], ["shop", "--back"]);
     let spec = || docker.inspect(&["service", "inspect", "shop_db"])["Spec"].take();
-    let list = format!("{} images --quiet --all | sort", cluster_test_programs::require("docker"));
+    let list =
+        format!("'{}' images --quiet --all | sort", cluster_test_programs::require("docker"));
     let images = || docker.run_on_host(&["sh", "-c", &list]);
     let (old_spec, old_images) = (spec(), images());
 

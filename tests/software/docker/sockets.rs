@@ -34,16 +34,15 @@ fn task_socket_enforces_grants_across_restarts_and_failures() {
         &cluster,
         "service create --name web --on-disconnect wait --env KEY=hidden --secret hidden-name web:1",
     );
-    ctl_ok(
-        &cluster,
-        &format!(
-            "service create --name tool --docker-api discover --read-only --user 65534 \
-             --on-disconnect wait --stop-grace-period 0s {HOST_USR_MOUNT} \
-             --mount type=bind,source={},target=/docker,readonly --entrypoint {} links:1 {}",
-            cluster_test_programs::require("docker"),
-            SLEEP[0],
-            SLEEP[1]
-        ),
+    let create = format!(
+        "service create --name tool --docker-api discover --read-only --user 65534 \
+         --on-disconnect wait --stop-grace-period 0s {HOST_USR_MOUNT}"
+    );
+    let docker = cluster_test_programs::require("docker");
+    let docker_mount = format!("--mount=type=bind,source={docker},target=/docker,readonly");
+    cluster.ctl_ok(
+        &[split_args(&create), vec![&docker_mount, "--entrypoint", SLEEP[0], "links:1", SLEEP[1]]]
+            .concat(),
     );
     let (tasks, socket) = (cluster.running("tool"), task_socket_path(&cluster));
     assert_eq!(socket_modes(&cluster), ["700", "666"]);

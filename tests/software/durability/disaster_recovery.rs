@@ -65,11 +65,12 @@ fn run_original_cluster(s3: &mut S3Server) -> (RecoveryKit, [BackupUnderLoad; 4]
     (RecoveryKit { target, key, daemon_args }, backups)
 }
 
+/// Returns a daemon's command line without the options for joining, with each word quoted for a shell.
 fn daemon_args(pid: i32) -> Vec<String> {
     let line =
         fs::read_to_string(format!("/proc/{pid}/cmdline")).expect("the command line is read");
     let args = line.split('\0').take_while(|arg| !["--bootstrap", "--join"].contains(arg));
-    args.map(str::to_owned).collect()
+    args.map(|arg| format!("'{arg}'")).collect()
 }
 
 fn start_command_file(data: &Path) -> PathBuf {
@@ -84,7 +85,7 @@ fn start_empty_hosts() -> DataTestEnv {
         (options.managers, options.workers, options.disk_bytes) =
             (1, WORKERS.len(), Some(DISK_BYTES));
         let wait = |machine: &LabMachine<'_>| {
-            let line = "until [ -e $0 ]; do sleep 0.1; done; exec $(cat $0)";
+            let line = "until [ -e $0 ]; do sleep 0.1; done; eval exec $(cat $0)";
             let file = start_command_file(machine.data_dir).display().to_string();
             ["sh", "-c", line, &file].map(str::to_owned).to_vec()
         };

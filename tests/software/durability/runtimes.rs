@@ -1,7 +1,6 @@
 //! The guest book with its application in gVisor and PostgreSQL in a user namespace.
 
-use cluster_test_programs::require;
-use cluster_tests::Cluster;
+use cluster_tests::{Cluster, install};
 
 use super::fixture::DataTestEnv;
 use crate::machine::{DISK_BYTES, TestMachine, ensure_contains, image_archive};
@@ -31,9 +30,10 @@ fn isolated_guest_book_survives_an_update_and_a_failover() {
     let cluster = Cluster::without_images("isolated", 1, 2, |options| {
         options.disk_bytes = Some(DISK_BYTES);
         // Debian's runsc refuses to start its own network stack on recent kernels.
-        options
-            .worker_args
-            .push(format!("--oci-runtime=runsc={} --network=host", require("runsc")));
+        options.worker_args.push(format!(
+            "--oci-runtime=runsc={} --network=host",
+            install::oci_runtime_link("runsc")
+        ));
     });
     for image in ["postgres", "guestbook"] {
         cluster.lab().load_image(&image_archive(image)).expect("the image loads");

@@ -93,7 +93,7 @@ pub fn run(args: &DemoArgs) -> Result<()> {
         println!("\nThe lab is still up: `clusterctl lab status --name {LAB_NAME}`.");
         let (clusterctl, context) = (&cluster.ctl, cluster.lab.context_file());
         println!(
-            "Open its console with:\n\n    {} --context-file {} console",
+            "Open its console with:\n\n    '{}' --context-file '{}' console",
             clusterctl.display(),
             context.display()
         );

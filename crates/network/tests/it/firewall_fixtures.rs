@@ -57,8 +57,8 @@ impl TestFirewall {
         let rules_dir = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/firewalls");
         hide_host_sockets();
         sh(&match kind {
-            FirewallKind::Ufw => format!("iptables-nft-restore < {rules_dir}/ufw.save"),
-            FirewallKind::Firewalld => format!("nft -j -f {rules_dir}/firewalld.json"),
+            FirewallKind::Ufw => format!("iptables-nft-restore < '{rules_dir}'/ufw.save"),
+            FirewallKind::Firewalld => format!("nft -j -f '{rules_dir}'/firewalld.json"),
         });
         TestFirewall { is_real: false, _daemons: Vec::new() }
     }
