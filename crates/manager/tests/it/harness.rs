@@ -110,11 +110,21 @@ fn spawn_manager(data_dir: &Path, address: &str, args: &[&str]) -> Child {
         .unwrap()
 }
 
+/// Returns an `unshare` command whose program runs as root. The real root gets no user namespace, in which it could not
+/// enter a checkout in another user's private directory.
+pub fn unshare_as_root() -> Command {
+    let mut command = Command::new("unshare");
+    if !nix::unistd::geteuid().is_root() {
+        command.arg("--map-root-user");
+    }
+    command
+}
+
 /// Returns a command that runs `program` in a mount namespace where names are resolved only from the file `hosts`.
 fn command_with_hosts_file(hosts: &Path, program: &str) -> Command {
     let script = r#"mount --bind "$0" /etc/hosts && mount --bind "$0.order" /etc/nsswitch.conf && exec "$@""#;
-    let mut command = Command::new("unshare");
-    command.args(["--map-root-user", "--mount", "sh", "-c", script]).arg(hosts).arg(program);
+    let mut command = unshare_as_root();
+    command.args(["--mount", "sh", "-c", script]).arg(hosts).arg(program);
     command.env("NO_PROXY", "127.0.0.1").env("RESOLV_MULTI", "on");
     command
 }

@@ -8,7 +8,7 @@ use tokio::net::TcpListener;
 
 use super::mock::MockAcmeServer;
 use super::test_env::{RouteTestEnv, read_request, serve_challenges};
-use crate::harness::TestCluster;
+use crate::harness::{TestCluster, unshare_as_root};
 
 const TEST_NAME: &str =
     "route_certificates::self_check::address_is_accepted_if_it_reaches_a_worker";
@@ -41,8 +41,8 @@ fn enter_network_namespace() -> bool {
         return true;
     }
     let unshare_command = || {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--net"]).env(PARENT_NETNS_VAR, &netns);
+        let mut command = unshare_as_root();
+        command.arg("--net").env(PARENT_NETNS_VAR, &netns);
         command
     };
     if succeeds(unshare_command().args(["ip", "-Version"])) {
