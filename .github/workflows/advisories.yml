@@ -16,6 +16,4 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v4
-      # xtask installs cargo-deny with a conda client from PyPI.
-      - run: apt-get update && apt-get install --yes python3-venv
       - run: cargo xtask dependencies --advisories

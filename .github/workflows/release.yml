@@ -20,10 +20,6 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      # The checkout belongs to another user than the container's root.
-      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      # xtask installs cargo-deny with a conda client from PyPI.
-      - run: apt-get update && apt-get install --yes python3-venv
       - run: cargo xtask deb
       - name: Check that the tag names this version
         run: test "$(target/release/clusterctl --version)" = "clusterctl ${GITHUB_REF_NAME#v}"

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use super::RequiredTool;
 use crate::cargo;
 
-pub const TOOLS: &[RequiredTool] = &[RequiredTool {
+const TOOLS: &[RequiredTool] = &[RequiredTool {
     program: "",
     package: "python3-venv",
     purpose: "environments of Python packages",
@@ -37,6 +37,10 @@ pub(super) fn ensure(name: &str, requirements: &str) -> Result<PathBuf> {
     let (python, marker) = (dir.join("bin/python"), dir.join("installed"));
     if python.exists() && fs::read_to_string(&marker).is_ok_and(|content| content == requirements) {
         return Ok(python);
+    }
+    // Where the package cannot be installed, Python may have the module anyway.
+    if super::is_root() && super::has_binary("apt-get") {
+        super::ensure_tools(&[TOOLS])?;
     }
     cargo::run(Command::new("python3").args(["-m", "venv", "--clear"]).arg(&dir))?;
     let options = ["--quiet", "--no-compile", "--disable-pip-version-check"];

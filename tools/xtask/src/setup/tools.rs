@@ -229,6 +229,7 @@ pub const BUILDERS: &[RequiredTool] = &[
         package: "golang-github-containers-common",
         purpose: "podman and buildah",
     },
+    RequiredTool { program: "", package: "libdevmapper1.02.1", purpose: "podman and buildah" },
     RequiredTool { program: "", package: "libgpgme11", purpose: "podman and buildah" },
     RequiredTool { program: "", package: "libsubid4", purpose: "podman and buildah" },
 ];

@@ -185,7 +185,7 @@ const DATA: TestSuite = TestSuite {
         "cluster-tests::software moves::",
         "cluster-worker::it backups::locks::",
     ],
-    tools: &[setup::DATA, setup::RUNTIMES, setup::SSH, python::TOOLS],
+    tools: &[setup::DATA, setup::RUNTIMES, setup::SSH],
     prepare: |_| {
         python::moto()?;
         images::build(&["postgres", "guestbook", "mariadb", "redis", "sqlite"]).map(drop)
@@ -197,14 +197,7 @@ const DOCKER: TestSuite = TestSuite {
     name: "docker",
     description: "Docker's API with its real clients, imports from dockerd, and image builds",
     tests: &["cluster-tests::software docker::"],
-    tools: &[
-        setup::DOCKER,
-        setup::BUILDERS,
-        setup::DATA,
-        setup::SSH,
-        setup::PROMETHEUS,
-        python::TOOLS,
-    ],
+    tools: &[setup::DOCKER, setup::BUILDERS, setup::DATA, setup::SSH, setup::PROMETHEUS],
     prepare: |_| {
         docker_clients::ensure()?;
         conda::traefik()?;
@@ -225,7 +218,7 @@ const MONITORING: TestSuite = TestSuite {
         "cluster-worker::cluster_worker forwarding::tests::real::",
         "cluster-worker::it measure::",
     ],
-    tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, setup::SSH, python::TOOLS],
+    tools: &[setup::PROMETHEUS, setup::RECEIVERS, setup::DATA, setup::SSH],
     prepare: |_| python::moto().and_then(|_| python::otlp()).map(drop),
     commands: &[],
 };
@@ -238,7 +231,7 @@ const CONSOLE: TestSuite = TestSuite {
         "cluster-tests::it roles::",
         "cluster-manager::it roles::proposals::random_series_",
     ],
-    tools: &[setup::BROWSER, python::TOOLS],
+    tools: &[setup::BROWSER],
     prepare: |_| python::mcp().map(drop),
     commands: &[],
 };
@@ -261,7 +254,7 @@ const RELEASE: TestSuite = TestSuite {
         "cluster-tests::promises ",
         "xtask::xtask git::",
     ],
-    tools: &[lint::TOOLS, setup::XZ, python::TOOLS],
+    tools: &[lint::TOOLS, setup::XZ],
     prepare: |_| Ok(()),
     commands: &[
         SuiteCommand { name: "scripts", arguments: "lint" },
