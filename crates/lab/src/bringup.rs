@@ -45,7 +45,6 @@ pub(crate) fn up(options: &LabOptions) -> Result<Lab> {
 
 /// Creates a lab by calling `build`, and removes the lab if that fails.
 fn create_lab(options: &LabOptions, build: impl FnOnce(&Lab) -> Result<()>) -> Result<Lab> {
-    create_private_dir(&options.labs_dir)?;
     let lab = Lab::locate(&options.labs_dir, &options.name)?;
     if lab.paths().load()?.is_some_and(|state| state.complete) {
         return Err(LabError::AlreadyUp { name: options.name.clone() });

@@ -16,9 +16,11 @@ const MIN_DISK_BYTES: u64 = 64 << 20;
 /// Maximum time by which the first manager's clock may be ahead. Certificates are backdated by this amount.
 const MAX_CLOCK_AHEAD_MS: i64 = 3_600_000;
 
+const LABS_DIR_VARIABLE: &str = "CLUSTER_LAB_DIR";
+
 /// Returns the default parent directory of labs: `$CLUSTER_LAB_DIR` or `/var/lib/cluster-lab`.
 pub fn default_labs_dir() -> PathBuf {
-    std::env::var_os("CLUSTER_LAB_DIR")
+    std::env::var_os(LABS_DIR_VARIABLE)
         .map_or_else(|| PathBuf::from("/var/lib/cluster-lab"), PathBuf::from)
 }
 
@@ -78,6 +80,8 @@ impl LabOptions {
     /// Returns options for three managers and three workers that use the binaries in `bin_dir`.
     pub fn new(name: impl Into<String>, bin_dir: impl Into<PathBuf>) -> Self {
         let bin_dir = bin_dir.into();
+        // Nodes start their programs with `/` as the working directory.
+        let bin_dir = std::path::absolute(&bin_dir).unwrap_or(bin_dir);
         Self {
             name: name.into(),
             managers: 3,
@@ -150,12 +154,13 @@ impl LabOptions {
         }
         self.validate_clock_offsets()?;
         for (option, path) in [
-            ("lab folder", &self.labs_dir),
-            ("program folder", &self.bin_dir),
+            (LABS_DIR_VARIABLE, &self.labs_dir),
+            ("program directory", &self.bin_dir),
             ("helper", &self.helper_binary),
         ] {
             check_visible_to_nodes(option, path)?;
         }
+        check_labs_dir(&self.labs_dir)?;
         for (listen, _) in &self.expose {
             if !listen.ip().is_loopback() {
                 let value = listen.to_string();
@@ -206,8 +211,9 @@ fn check_visible_to_nodes(option: &'static str, path: &Path) -> Result<()> {
     if !path.is_absolute() {
         return Err(LabError::BadOption { option, value: value(), fix: "give an absolute path" });
     }
+    let resolved = resolve_links(path);
     let hidden = ["/run", "/var/run", "/proc", "/sys"];
-    if hidden.iter().any(|root| path.starts_with(root)) {
+    if hidden.iter().any(|root| path.starts_with(root) || resolved.starts_with(root)) {
         return Err(LabError::BadOption {
             option,
             value: value(),
@@ -215,6 +221,28 @@ fn check_visible_to_nodes(option: &'static str, path: &Path) -> Result<()> {
         });
     }
     Ok(())
+}
+
+/// Rejects a directory in which workers could not store their images.
+fn check_labs_dir(path: &Path) -> Result<()> {
+    let path = resolve_links(path);
+    let value = path.display().to_string();
+    let fix = if value.contains([':', ',', '\\']) {
+        r"choose a path without `:`, `,` and `\`, which have a meaning in the mount options of containers"
+    } else if path.symlink_metadata().is_ok() && !path.is_dir() {
+        "it is a file or a broken link; give a directory"
+    } else {
+        return Ok(());
+    };
+    Err(LabError::BadOption { option: LABS_DIR_VARIABLE, value, fix })
+}
+
+/// Resolves the symbolic links in the part of `path` that exists.
+pub(crate) fn resolve_links(path: &Path) -> PathBuf {
+    path.canonicalize().unwrap_or_else(|_| match (path.parent(), path.file_name()) {
+        (Some(parent), Some(name)) => resolve_links(parent).join(name),
+        _ => path.to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -239,6 +267,29 @@ mod tests {
         assert!(options.validate().is_err());
         options.labs_dir = PathBuf::from("labs");
         assert!(options.validate().is_err());
+    }
+
+    #[test]
+    fn unusable_labs_directories_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/run", dir.path().join("link")).unwrap();
+        std::os::unix::fs::symlink("missing", dir.path().join("broken")).unwrap();
+        for (name, expected) in
+            [("link/labs", "own /run"), ("a,b", "without"), ("broken", "broken link")]
+        {
+            let options = LabOptions {
+                labs_dir: dir.path().join(name),
+                ..LabOptions::new("lab", "/usr/bin")
+            };
+            let error = options.validate().unwrap_err().to_string();
+            assert!(error.starts_with(LABS_DIR_VARIABLE) && error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn relative_program_directory_is_resolved() {
+        let options = LabOptions::new("lab", "target/debug");
+        assert_eq!(options.bin_dir, std::env::current_dir().unwrap().join("target/debug"));
     }
 
     #[test]

@@ -101,7 +101,8 @@ pub fn select_by_context(
         return Ok(SelectedLab { name: only.name.clone(), is_fallback: true });
     }
     if labs.is_empty() {
-        return Err(Error::refused("there is no lab on this machine")
+        let labs_dir = cluster_lab::default_labs_dir();
+        return Err(Error::refused(format!("there is no lab in {}", labs_dir.display()))
             .hint("`clusterctl lab up` starts one"));
     }
     let context = context.map_err(|error| ambiguous_lab_error(labs).cause(error.message))?;
