@@ -24,13 +24,14 @@ pub(crate) fn system_command(program: &str) -> Command {
 }
 
 pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
-    // Each binary has the same name as its package.
-    for program in ["cluster-manager", "cluster-worker"] {
+    let shim = (options.workers > 0).then_some(("cluster-shim", "cluster-worker"));
+    let daemons = ["cluster-manager", "cluster-worker"].map(|name| (name, name));
+    for (program, package) in daemons.into_iter().chain(shim) {
         let path = options.bin_dir.join(program);
         if !path.is_file() {
             return Err(missing_binary_error(
                 &path.display().to_string(),
-                &install_hint(&options.bin_dir, program),
+                &install_hint(&options.bin_dir, package),
             ));
         }
     }
@@ -68,13 +69,26 @@ fn install_hint(dir: &Path, package: &str) -> String {
     }
 }
 
-fn missing_binary_error(program: &str, fix: &str) -> LabError {
+pub(crate) fn missing_binary_error(program: &str, fix: &str) -> LabError {
     LabError::MissingBinary { program: program.to_owned(), fix: fix.to_owned() }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_shim_names_its_package() {
+        let dir = tempfile::tempdir().unwrap();
+        for daemon in ["cluster-manager", "cluster-worker"] {
+            std::fs::write(dir.path().join(daemon), "").unwrap();
+        }
+        let error = check_binaries(&LabOptions::new("x", dir.path())).unwrap_err().to_string();
+        assert!(
+            error.contains("cluster-shim") && error.contains("package cluster-worker"),
+            "{error}"
+        );
+    }
 
     #[test]
     fn cargo_is_suggested_only_in_cargo_output_dir() {

@@ -11,6 +11,7 @@ use nix::sched::CloneFlags;
 use nix::sys::signal::Signal;
 use nix::sys::stat::Mode;
 
+use crate::binaries::missing_binary_error;
 use crate::cgroup::{CgroupHierarchy, node_path};
 use crate::child_setup::ChildSetup;
 use crate::error::{LabError, Result};
@@ -47,6 +48,11 @@ impl NodeDriver<'_> {
     /// Powers a node on: creates its namespaces and veth pairs, and starts its init process, which starts the agent.
     pub fn power_on(&self, state: &LabState, name: &str) -> Result<ProcessHandle> {
         let node = state.node(name)?;
+        let program = state.helper_binary.display().to_string();
+        if !state.helper_binary.is_file() {
+            let fix = "the lab was created with this program; put it back, or remove the lab with `clusterctl lab down`";
+            return Err(missing_binary_error(&program, fix));
+        }
         self.switch.attach(name, node.original_address(), &node.interfaces())?;
         let cgroup = self.cgroups.create(&state.name, name, AGENT_CGROUP)?;
         self.cgroups.create(&state.name, name, CONTAINERS_CGROUP)?;
@@ -68,7 +74,6 @@ impl NodeDriver<'_> {
             .join_namespace(&netns::path(&self.switch.namespace(name)), CloneFlags::CLONE_NEWNET)?
             .unshare(new_namespaces)
             .apply(&mut command);
-        let program = state.helper_binary.display().to_string();
         let output = command.output().map_err(|source| LabError::Spawn { program, source })?;
         let stdout = String::from_utf8_lossy(&output.stdout);
         let start_error = |reason: &str| LabError::StartFailed {

@@ -7,7 +7,7 @@ use std::process::Command;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
 
-use crate::{LabFixture, set_mode};
+use crate::{BIN_DIR, LabFixture, set_mode};
 
 #[test]
 fn manager_starts_from_hidden_and_private_directories() {
@@ -78,4 +78,17 @@ fn tools_are_found_without_sbin_in_the_search_path() {
     fixture.lab().partition("worker-1").unwrap();
     let output = fixture.lab().exec_output("worker-1", &["nft", "--version"]).unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn moved_programs_are_reported_until_they_are_back() {
+    let fixture = LabFixture::up("lt-moved");
+    let [bin_dir, moved] = [BIN_DIR, "moved"].map(|name| fixture.dir.path().join(name));
+    fixture.lab().kill("manager-1").unwrap();
+    std::fs::rename(&bin_dir, &moved).unwrap();
+    let error = fixture.lab().start("manager-1").unwrap_err().to_string();
+    assert!(error.contains(BIN_DIR) && error.contains("put it back"), "{error}");
+    std::fs::rename(&moved, &bin_dir).unwrap();
+    fixture.lab().start("manager-1").unwrap();
+    fixture.assert_manager_is_confined();
 }
