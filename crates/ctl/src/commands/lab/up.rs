@@ -17,6 +17,7 @@ use cluster_values::port::port;
 
 use super::{DEFAULT_NAME, context, load_image, start, status, to_cli_error};
 use crate::invocation::Invocation;
+use crate::text::count_noun;
 
 #[derive(Debug, clap::Args)]
 pub struct LabUpArgs {
@@ -36,7 +37,7 @@ pub struct LabUpArgs {
     #[arg(long, value_name = "[IP:]PORT:PUBLISHED", value_parser = parse_expose)]
     expose: Vec<(SocketAddr, u16)>,
 
-    /// Directory with cluster-manager and cluster-worker (default: that of this program)
+    /// Directory with cluster-manager, cluster-worker and cluster-shim (default: that of this program)
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
 
@@ -156,11 +157,11 @@ fn create_lab(args: &LabUpArgs, invocation: &mut Invocation) -> Result<Lab, Erro
     let lab = Lab::up(&options).map_err(|error| to_cli_error(&error))?;
     context::import(&lab)?;
     let line = format!(
-        "lab {} is up after {:.1} s: {} managers, {} workers; it is the current context",
+        "lab {} is up after {:.1} s: {}, {}; it is the current context",
         args.name,
         started_at.elapsed().as_secs_f64(),
-        options.managers,
-        options.workers
+        count_noun(options.managers, "manager"),
+        count_noun(options.workers, "worker")
     );
     invocation.printer.message(&line);
     if options.workers > 0 {
