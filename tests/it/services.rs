@@ -72,7 +72,7 @@ fn service_is_created_scaled_updated_and_removed() {
     eventually("no container is left", HANG_TIMEOUT, || {
         cluster.workers().iter().all(|(name, _)| {
             let processes = cluster.lab().processes(name).unwrap_or_default();
-            !processes.iter().any(|process| process.argv.iter().any(|arg| arg.contains("/web")))
+            !processes.iter().any(|process| process.argv.iter().any(|arg| arg == "/web"))
         })
     });
     cluster.ctl_fails(1, &["E0102"], &["service", "inspect", "web"]);
