@@ -17,7 +17,7 @@ use crate::snapshot::{ClusterObjects, Connection, Snapshot};
 use crate::troubles::{self, Trouble};
 
 /// Timeout of a request for one region of a page. After it, the rest of the page is shown without that region.
-const REGION_TIMEOUT: Duration = Duration::from_secs(3);
+pub const REGION_TIMEOUT: Duration = Duration::from_secs(3);
 const DAY_MS: u64 = 24 * 3_600_000;
 
 pub struct PageContext {

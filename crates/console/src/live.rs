@@ -13,7 +13,7 @@ use futures::{SinkExt as _, StreamExt as _, future};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::context::PageContext;
+use crate::context::{PageContext, REGION_TIMEOUT};
 use crate::location::Url;
 use crate::log_stream::{self, LogSelection};
 use crate::monitor::{Monitor, pause_after};
@@ -89,7 +89,10 @@ pub async fn update_page(site: &Site, cluster: Arc<Cluster>, url: &Url, socket: 
                 // Without a manager, the tab keeps its last content.
                 if context.snapshot.client.is_some() && pages::is_live(url) {
                     let page = pages::render(&context).await;
-                    if snapshots.borrow().client.is_some() {
+                    // The page's requests can time out before the monitor notices that the manager is gone.
+                    let is_reachable =
+                        started.elapsed() < REGION_TIMEOUT || monitor.manager_responds().await;
+                    if is_reachable && snapshots.borrow().client.is_some() {
                         send_if_changed(
                             &sender,
                             &mut content,

@@ -96,6 +96,16 @@ impl Monitor {
         self.shared.snapshot.borrow().clone()
     }
 
+    /// Checks whether the manager responds now, with or without a leader.
+    pub async fn manager_responds(&self) -> bool {
+        let client = self.shared.snapshot.borrow().client.clone();
+        let Some(mut client) = client else { return false };
+        matches!(
+            timeout(PROBE_INTERVAL, Box::pin(read_settings(&mut client, true))).await,
+            Ok(Ok(_))
+        )
+    }
+
     /// Makes the workers measure their volumes soon. That may read whole directories, so it happens only on request.
     pub fn request_disk_usage(&self) {
         self.shared.disk_usage_requested.notify_one();
