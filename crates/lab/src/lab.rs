@@ -26,7 +26,7 @@ use crate::error::{LabError, Result};
 use crate::exec::{self, ExecTarget};
 use crate::netns::{self, CLIENT};
 use crate::node::NodeDriver;
-use crate::options::{LabMachine, LabOptions, resolve_links, validate_name};
+use crate::options::{LabMachine, LabOptions, validate_name};
 use crate::port_forward;
 use crate::process::NodeProcess;
 use crate::role::NodeRole;
@@ -77,8 +77,7 @@ impl Lab {
     pub(crate) fn locate(labs_dir: &Path, name: &str) -> Result<Self> {
         require_root()?;
         validate_name(name)?;
-        // The mount table has only canonical paths.
-        let paths = LabPaths { root: resolve_links(labs_dir).join(name) };
+        let paths = LabPaths { root: labs_dir.join(name) };
         Ok(Self { name: name.to_owned(), paths, cgroups: CgroupHierarchy::detect()? })
     }
 

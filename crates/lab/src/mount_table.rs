@@ -3,19 +3,23 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::options::resolve_links;
+
 /// The characters that the kernel escapes in a path. The backslash comes last, so that it cannot begin another escape.
 const ESCAPES: [(&str, &str); 4] =
     [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
 
 /// Returns the mount points at or below `dir`, outermost first.
 pub(crate) fn mounts_below(dir: &Path) -> Vec<PathBuf> {
+    // The table has only canonical paths.
+    let dir = resolve_links(dir);
     let text = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let mount_points = text.lines().filter_map(|line| line.split(' ').nth(4)).map(unescape);
-    mount_points.filter(|mount_point| mount_point.starts_with(dir)).collect()
+    mount_points.filter(|mount_point| mount_point.starts_with(&dir)).collect()
 }
 
 pub(crate) fn is_mount_point(path: &Path) -> bool {
-    mounts_below(path).iter().any(|mount_point| mount_point == path)
+    mounts_below(path).contains(&resolve_links(path))
 }
 
 fn unescape(field: &str) -> PathBuf {

@@ -225,7 +225,6 @@ fn check_visible_to_nodes(option: &'static str, path: &Path) -> Result<()> {
 
 /// Rejects a directory in which workers could not store their images.
 fn check_labs_dir(path: &Path) -> Result<()> {
-    let path = resolve_links(path);
     let value = path.display().to_string();
     let fix = if value.contains([':', ',', '\\']) {
         r"choose a path without `:`, `,` and `\`, which have a meaning in the mount options of containers"

@@ -61,7 +61,15 @@ fn labs_directory_may_be_reached_through_a_link() {
     options.labs_dir = dir.path().join("link/labs");
     // The disks are mounts, which the lab must find again to remove them.
     options.disk_bytes = Some(64 << 20);
-    LabFixture::up_with(&options, dir).assert_manager_is_confined();
+    let fixture = LabFixture::up_with(&options, dir);
+    fixture.assert_manager_is_confined();
+    // The stored command lines of existing labs have the path with the link, so the sandbox must provide that one.
+    assert!(fixture.lab().dir().starts_with(&options.labs_dir));
+    let file = fixture.lab().data_path("worker-1").join("kept");
+    std::fs::write(&file, "").unwrap();
+    fixture.lab().kill("worker-1").unwrap();
+    fixture.lab().start("worker-1").unwrap();
+    assert!(file.exists(), "the disk was covered with an empty one");
 }
 
 #[test]
