@@ -24,14 +24,14 @@ pub(crate) fn system_command(program: &str) -> Command {
 }
 
 pub(crate) fn check_binaries(options: &LabOptions) -> Result<()> {
-    let shim = (options.workers > 0).then_some(("cluster-shim", "cluster-worker"));
-    let daemons = ["cluster-manager", "cluster-worker"].map(|name| (name, name));
-    for (program, package) in daemons.into_iter().chain(shim) {
+    // Each binary has the same name as its package. The worker finds the shim itself, which is in another directory if
+    // `cluster-worker` is a link or a wrapper script.
+    for program in ["cluster-manager", "cluster-worker"] {
         let path = options.bin_dir.join(program);
         if !path.is_file() {
             return Err(missing_binary_error(
                 &path.display().to_string(),
-                &install_hint(&options.bin_dir, package),
+                &install_hint(&options.bin_dir, program),
             ));
         }
     }
@@ -76,19 +76,6 @@ pub(crate) fn missing_binary_error(program: &str, fix: &str) -> LabError {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn missing_shim_names_its_package() {
-        let dir = tempfile::tempdir().unwrap();
-        for daemon in ["cluster-manager", "cluster-worker"] {
-            std::fs::write(dir.path().join(daemon), "").unwrap();
-        }
-        let error = check_binaries(&LabOptions::new("x", dir.path())).unwrap_err().to_string();
-        assert!(
-            error.contains("cluster-shim") && error.contains("package cluster-worker"),
-            "{error}"
-        );
-    }
 
     #[test]
     fn cargo_is_suggested_only_in_cargo_output_dir() {

@@ -160,7 +160,7 @@ impl LabOptions {
         ] {
             check_visible_to_nodes(option, path)?;
         }
-        check_labs_dir(&self.labs_dir)?;
+        check_labs_dir(&self.labs_dir, self.workers > 0)?;
         for (listen, _) in &self.expose {
             if !listen.ip().is_loopback() {
                 let value = listen.to_string();
@@ -223,10 +223,10 @@ fn check_visible_to_nodes(option: &'static str, path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Rejects a directory in which workers could not store their images.
-fn check_labs_dir(path: &Path) -> Result<()> {
+/// Rejects a path that is no directory, or below which workers could not store their images.
+fn check_labs_dir(path: &Path, has_workers: bool) -> Result<()> {
     let value = path.display().to_string();
-    let fix = if value.contains([':', ',', '\\']) {
+    let fix = if has_workers && value.contains([':', ',', '\\']) {
         r"choose a path without `:`, `,` and `\`, which have a meaning in the mount options of containers"
     } else if path.symlink_metadata().is_ok() && !path.is_dir() {
         "it is a file or a broken link; give a directory"
@@ -283,6 +283,7 @@ mod tests {
             let error = options.validate().unwrap_err().to_string();
             assert!(error.starts_with(LABS_DIR_VARIABLE) && error.contains(expected), "{error}");
         }
+        check_labs_dir(Path::new("/srv/a,b"), false).unwrap();
     }
 
     #[test]

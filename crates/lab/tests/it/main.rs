@@ -65,7 +65,6 @@ impl LabFixture {
              'node ls') echo '[{\"name\":\"worker-1\",\"state\":\"ready\"},{\"name\":\"worker-2\",\"state\":\"ready\"}]';;\n\
              esac",
         );
-        write_script(&bin.join("cluster-shim"), "exit 1");
         let mut options = LabOptions::new(name, bin);
         options.labs_dir = dir.path().join("labs");
         (LabOptions { managers: 1, workers: 2, ready_timeout: HANG_TIMEOUT, ..options }, dir)
