@@ -174,7 +174,7 @@ impl RaftConfig {
             install_snapshot_timeout: 60_000,
             max_payload_entries: 512,
             api_channel_size: Some(8_192),
-            backoff: "50ms 100ms ...500ms".to_owned(),
+            backoff: Some("50ms 100ms ...500ms".to_owned()),
             ..openraft::Config::default()
         }
         .validate()

@@ -57,7 +57,7 @@ fn leads_alone(metrics: &Metrics) -> bool {
 /// Publishes the leadership and the first fatal error until Raft stops. `failures` receives the fatal errors of the log
 /// and of the state machine.
 ///
-/// This task also stops openraft's timer while the leader is alone. The timer drives only heartbeats and elections, and
+/// This task also stops openraft's heartbeat timer while the leader is alone, because the timer
 /// would cause most of the CPU usage of an idle manager.
 pub(crate) async fn watch_leadership(
     raft: Raft,
@@ -74,7 +74,10 @@ pub(crate) async fn watch_leadership(
             let raft_error = metrics.running_state.clone().err();
             (current_leadership(&metrics, quorum_timeout), leads_alone(&metrics), raft_error)
         };
-        raft.runtime_config().tick(!is_alone);
+        // Each call of `tick` publishes the metrics again, which would wake this loop at once.
+        if raft.runtime_config().is_tick_enabled() == is_alone {
+            raft.runtime_config().tick(!is_alone);
+        }
         let failure_reason =
             failures.iter_mut().find_map(|failure| failure.borrow_and_update().clone());
         if let Some(reason) = failure_reason.or_else(|| raft_error.map(|error| error.to_string())) {

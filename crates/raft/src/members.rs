@@ -167,7 +167,7 @@ impl RaftNode {
     }
 
     /// Adds a manager as a learner, and waits until it has replicated the log up to the entry that added it. openraft's
-    /// own wait is not enough: while the log is short, it considers a manager that never responded as caught up.
+    /// own wait is not enough: it also reports success if the manager has not caught up.
     async fn add_learner_and_wait(&self, id: NodeId, address: &str) -> Result<(), AttemptError> {
         let deadline = Instant::now() + self.timing().catch_up_timeout;
         let guard = self.lock_membership(deadline).await?;

@@ -30,19 +30,19 @@ use super::peers::{ConnectionPool, TrafficClass};
 use super::rollback_detection::{AckedPosition, RollbackDetector};
 use super::snapshot::SnapshotFile;
 use super::snapshot_stall::wait_for_stall;
-use super::types::{Node, Snapshot, StreamAppendResult, Types, Vote};
+use super::types::{AppendResult, Node, Snapshot, StreamAppendResult, Types, Vote};
 use super::vote_request::WireVoteRequest;
 
 /// Time within which a stream must open and an append must get a response. Otherwise the connection is considered dead.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Delay after a stream failed to open. openraft applies its own back-off only while the request stream is polled,
-/// which never happens if the stream does not open. Without this delay, a manager with an invalid certificate, or whose
-/// peer refuses connections, would retry in a busy loop.
+/// Delay after a stream failed to open. openraft backs off only from a peer that is unreachable, so without this delay a
+/// manager with an invalid certificate would retry in a busy loop.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
 /// Maximum number of snapshot bytes in one message.
 const SNAPSHOT_CHUNK_BYTES: u64 = 1 << 20;
 
 type RpcError = RPCError<Types>;
+type AppendResults<'a> = BoxStream<'a, Result<AppendResult, RpcError>>;
 
 /// The factory that creates openraft's clients.
 pub(crate) struct PeerClientFactory {
@@ -207,40 +207,56 @@ impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         appends: S,
-        _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult, RpcError>>, RpcError>>
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
+        if self.traffic_class != TrafficClass::Heartbeat {
+            return Box::pin(self.send_appends(appends));
+        }
+        // openraft sends no further heartbeat until this one has ended, so a lost one must end within its interval.
         Box::pin(async move {
-            let tracker = self.pool.track_request(&self.address, self.traffic_class);
-            let sent_count = Arc::new(AtomicU64::new(0));
-            let requests = encode_appends(
-                appends,
-                self.target_id,
-                (self.peer_versions.clone(), self.rollback_detector.clone()),
-                sent_count.clone(),
-            );
-            let responses = match self.open_append_stream(requests).await {
-                Ok(responses) => responses,
-                Err(error) => {
-                    tokio::time::sleep(REOPEN_DELAY).await;
-                    return Err(error);
-                }
-            };
-            let responses = AppendResponses {
-                peer: self,
-                responses,
-                sent_count,
-                received_count: 0,
-                tracker: Some(tracker),
-            };
-            let stream =
-                stream::unfold(Some(responses), |responses| async move { responses?.next().await });
-            // Fuse the stream, because `unfold` and openraft's streams panic if they are polled after their end.
-            let stream: BoxStream<'s, _> = Box::pin(stream.fuse());
-            Ok(stream)
+            let first_result = async { Ok(self.send_appends(appends).await?.into_future().await) };
+            let (first, rest) = tokio::time::timeout(option.hard_ttl(), first_result)
+                .await
+                .unwrap_or_else(|_| Err(network_error("the heartbeat timed out")))?;
+            Ok(stream::iter(first).chain(rest).boxed())
         })
+    }
+}
+
+impl PeerClient {
+    async fn send_appends<S>(&self, appends: S) -> Result<AppendResults<'_>, RpcError>
+    where
+        S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
+    {
+        let tracker = self.pool.track_request(&self.address, self.traffic_class);
+        let sent_count = Arc::new(AtomicU64::new(0));
+        let requests = encode_appends(
+            appends,
+            self.target_id,
+            (self.peer_versions.clone(), self.rollback_detector.clone()),
+            sent_count.clone(),
+        );
+        let responses = match self.open_append_stream(requests).await {
+            Ok(responses) => responses,
+            Err(error) => {
+                tokio::time::sleep(REOPEN_DELAY).await;
+                return Err(error);
+            }
+        };
+        let responses = AppendResponses {
+            peer: self,
+            responses,
+            sent_count,
+            received_count: 0,
+            tracker: Some(tracker),
+        };
+        let stream =
+            stream::unfold(Some(responses), |responses| async move { responses?.next().await });
+        // Fuse the stream, because `unfold` and openraft's streams panic if they are polled after their end.
+        Ok(stream.fuse().boxed())
     }
 }
 
@@ -279,7 +295,7 @@ struct AppendResponses<'a> {
 }
 
 /// The next response, with the stream's state if more responses can follow. `None` means that the stream has ended.
-type NextResponse<'a> = Option<(Result<StreamAppendResult, RpcError>, Option<AppendResponses<'a>>)>;
+type NextResponse<'a> = Option<(Result<AppendResult, RpcError>, Option<AppendResponses<'a>>)>;
 
 impl<'a> AppendResponses<'a> {
     async fn next(mut self) -> NextResponse<'a> {
@@ -294,8 +310,8 @@ impl<'a> AppendResponses<'a> {
                         tracker.mark_answered();
                     }
                     return match codec::decode::<StreamAppendResult>(&response.body) {
-                        Ok(result) if result.is_ok() => Some((Ok(result), Some(self))),
-                        Ok(result) => Some((Ok(result), None)),
+                        Ok(Ok(matched)) => Some((Ok(Ok(matched)), Some(self))),
+                        Ok(Err(rejection)) => Some((Ok(Err(rejection.into())), None)),
                         Err(error) => Some((Err(network_error(error)), None)),
                     };
                 }
@@ -368,4 +384,38 @@ fn snapshot_messages(
         }
     });
     stream::iter([first]).chain(chunks).fuse()
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_model::{ClusterVersion, NodeId};
+
+    use super::*;
+    use crate::log::StoredVote;
+    use crate::tests::fixture::{TestGroup, connector};
+    use crate::types::to_openraft_vote;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn unanswered_heartbeat_ends_after_its_interval() {
+        let group = TestGroup::start(1, |_| ()).await;
+        let mut factory = PeerClientFactory {
+            pool: ConnectionPool::new(connector(), tokio::runtime::Handle::current()),
+            peer_versions: PeerVersions::new(NodeId(1), ClusterVersion::CURRENT),
+            rollback_detector: group.managers[0].node().rollback_detector().clone(),
+        };
+        // The kernel accepts connections to this socket, but no server responds.
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let peer = Node::new(silent.local_addr().unwrap());
+        let mut client = factory.new_heartbeat_client(2, &peer).await;
+        let vote = to_openraft_vote(StoredVote { term: 1, node: 1, committed: true });
+        let heartbeat = AppendEntriesRequest {
+            vote,
+            prev_log_id: None,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let option = RPCOption::new(Duration::from_millis(10));
+        let error = client.stream_append(stream::iter([heartbeat]), option).await.err().unwrap();
+        assert!(error.to_string().contains("the heartbeat timed out"), "{error}");
+    }
 }

@@ -12,6 +12,7 @@ use cluster_model::NodeId;
 use cluster_pb::raft::v1 as pb;
 use cluster_pb::raft::v1::raft_server::RaftServer;
 use futures::{Stream, StreamExt, stream};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -20,7 +21,7 @@ use super::error::StorageError;
 use super::node::RaftNode;
 use super::peers::MAX_MESSAGE_BYTES;
 use super::propose::AttemptError;
-use super::types::{Snapshot, SnapshotMeta, Types, Vote};
+use super::types::{Snapshot, SnapshotMeta, StreamAppendResult, Types, Vote};
 use super::vote_request::WireVoteRequest;
 
 /// Maximum size of a received snapshot.
@@ -133,7 +134,8 @@ impl pb::raft_server::Raft for RaftService {
         });
         let own_version = u32::from(self.node.peer_versions().own_version());
         let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
-            let response = response.map_err(raft_stopped_status)?;
+            let response: StreamAppendResult =
+                response.map_err(raft_stopped_status)?.map_err(Into::into);
             let body = codec::encode(&response).map_err(encode_error_status)?;
             Ok(pb::AppendResponse { body, commands: own_version })
         });
@@ -151,9 +153,9 @@ impl pb::raft_server::Raft for RaftService {
         self.check_target(request.to)?;
         self.check_may_participate()?;
         self.node.check_can_vote()?;
-        let rpc =
-            codec::decode::<WireVoteRequest>(&request.body).map_err(decode_error_status)?.into();
+        let rpc: WireVoteRequest = codec::decode(&request.body).map_err(decode_error_status)?;
         let raft = self.node.raft();
+        let rpc = rpc.into_request(raft.metrics().borrow_watched().vote);
         let response =
             if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
         let body =

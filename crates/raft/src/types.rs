@@ -20,7 +20,7 @@ openraft::declare_raft_types!(
         Term = u64,
         LeaderId = openraft::impls::leader_id_std::LeaderId<Self::Term, Self::NodeId>,
         Vote = openraft::impls::Vote<Self::LeaderId>,
-        Payload = openraft::EntryPayload<Self::D, Self::NodeId, Self::Node>,
+        Payload = openraft::EntryPayload<Self::D, Self::Membership>,
         Entry = openraft::impls::Entry<
             <Self::LeaderId as openraft::vote::RaftLeaderId>::Committed,
             Self::Payload,
@@ -41,6 +41,8 @@ pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Type
 pub(crate) type Snapshot =
     openraft::type_config::alias::SnapshotOf<Types, super::snapshot::SnapshotFile>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<Types>;
+/// The wire format of an [`AppendResult`], which has no hint about a conflict.
 pub(crate) type StreamAppendResult = openraft::raft::StreamAppendResult<Types>;
 
 /// An encoded command, as it is sent and stored. The proposer encodes it once, and each manager decodes it once to

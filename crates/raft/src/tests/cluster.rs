@@ -420,3 +420,15 @@ async fn measure_throughput_and_failover() {
     outages.sort();
     eprintln!("failover: min {:?} median {:?} max {:?}", outages[0], outages[7], outages[14]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_single_manager_stops_publishing_metrics() {
+    use openraft::async_runtime::WatchReceiver as _;
+
+    let group = TestGroup::start(1, |_| ()).await;
+    let mut metrics = group.managers[0].node().raft().metrics();
+    let quiet = async {
+        while tokio::time::timeout(Duration::from_millis(300), metrics.changed()).await.is_ok() {}
+    };
+    tokio::time::timeout(hang_timeout(), quiet).await.expect("consensus never becomes idle");
+}
