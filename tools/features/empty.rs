@@ -1,0 +1,1 @@
+//! Cargo requires a target in every package. The manifest explains the purpose of this one.
