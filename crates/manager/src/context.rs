@@ -64,19 +64,11 @@ impl ManagerContext {
         .await
     }
 
-    /// Proposes a change to volume data, or its fallback if a manager is too old for the change.
     pub async fn propose_data_change(
         &self,
         change: DataChange,
     ) -> Result<(u64, ApplyReply), ApiError> {
-        let (fallback, at_ms) = (change.for_older_managers(), self.clock.now_ms());
-        let proposed = self.propose(Command::ChangeData { change, at_ms }).await;
-        let is_too_new =
-            proposed.as_ref().is_err_and(|failure| failure.code == Code::NotUnderstood);
-        match fallback.filter(|_| is_too_new) {
-            Some(change) => self.propose(Command::ChangeData { change, at_ms }).await,
-            None => proposed,
-        }
+        self.propose(Command::ChangeData { change, at_ms: self.clock.now_ms() }).await
     }
 
     /// Returns a copy of the context whose events are attributed to `user`.

@@ -10,7 +10,6 @@ mod envelope;
 mod plan;
 mod reply;
 pub(crate) mod service;
-mod version;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use crate::event::Event;
+use crate::format::since;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
@@ -293,7 +293,7 @@ pub struct StatusReport {
     /// worker restarts.
     #[serde(rename = "readiness")]
     pub readiness_seq: u64,
-    #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_4")]
     pub conditions: StatusConditions,
 }
 

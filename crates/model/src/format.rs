@@ -8,10 +8,13 @@
 //! postcard. Each such *row* (one task, plan step or report) ends with an optional JSON extension, which holds the
 //! row's newer fields.
 //!
-//! Until every manager of a cluster runs 0.4.0, the encoders write the formats of 0.3.0; see [`crate::legacy`].
+//! A name that is newer than 0.4.0 has a mark from `since`, which raises the first byte of a command that contains the
+//! name. Applying that command raises the version of the state. [`crate::legacy`] reads the formats of earlier releases.
 
 mod bulk;
+pub(crate) mod embedded_json;
 pub(crate) mod rows;
+pub(crate) mod since;
 #[cfg(test)]
 mod tests;
 
@@ -69,10 +72,14 @@ pub fn version_of(bytes: &[u8]) -> ClusterVersion {
 
 /// Encodes a command for the envelope's version, or for a newer one if the command needs that.
 pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
-    let version = envelope.version.max(envelope.body.min_version());
-    if version < ClusterVersion::V0_4 {
-        return Ok(legacy::command::encode(envelope)?);
-    }
+    let (bytes, min_version) = since::min_version_of(|| serialize_envelope(envelope));
+    let mut bytes = bytes?;
+    bytes[0] = envelope.version.max(min_version).max(ClusterVersion::V0_4).0;
+    Ok(bytes)
+}
+
+/// Serializes an envelope after one free byte, which is for the version.
+fn serialize_envelope(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
     let body = match &envelope.body {
         Command::Plan { at_ms, changes } => StoredBody::Plan {
             at_ms: *at_ms,
@@ -86,7 +93,7 @@ pub fn encode_command(envelope: &Envelope) -> Result<Vec<u8>, FormatError> {
     };
     let stored =
         StoredEnvelope { user: Cow::Borrowed(&envelope.user), at_ms: envelope.at_ms, body };
-    Ok(postcard::to_extend(&stored, vec![version.0])?)
+    Ok(postcard::to_extend(&stored, vec![0])?)
 }
 
 /// Decodes a command of this or any earlier release.
@@ -114,18 +121,20 @@ pub fn decode_command(bytes: &[u8]) -> Result<Envelope, FormatError> {
 /// Encodes a state in the format of its cluster version. Equal states yield equal bytes. `out` should be buffered.
 pub fn encode_state(state: &State, mut out: impl Write) -> Result<(), FormatError> {
     let is_legacy = state.version() < ClusterVersion::V0_4;
-    let Some((format, layout)) = is_legacy.then(|| legacy::state::downgrade(state)).flatten()
-    else {
-        return encode_state_as_json(state, &mut out);
-    };
-    Ok(out.write_all(&postcard::to_extend(&layout, vec![format])?)?)
+    match is_legacy.then(|| legacy::state::encode(state)).flatten() {
+        Some(bytes) => Ok(out.write_all(&bytes)?),
+        None => encode_state_as_json(state, &mut out),
+    }
 }
 
 /// Writes the version, one line of JSON with all tables except the tasks, and the blocks of tasks. An empty block is
 /// last.
 pub(crate) fn encode_state_as_json(state: &State, out: &mut dyn Write) -> Result<(), FormatError> {
-    let mut bytes = vec![state.version().max(ClusterVersion::V0_4).0];
-    serde_json::to_writer(&mut bytes, &state.tables)?;
+    let mut bytes = vec![0];
+    let (written, min_version) =
+        since::min_version_of(|| serde_json::to_writer(&mut bytes, &state.tables));
+    written?;
+    bytes[0] = state.version().max(min_version).max(ClusterVersion::V0_4).0;
     bytes.push(b'\n');
     out.write_all(&bytes)?;
     let mut tasks = state.tasks();
@@ -154,9 +163,11 @@ pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
         return Ok(legacy::state::upgrade(version_byte, layout).into());
     }
     supported_version(version_byte)?;
-    let mut bytes = Vec::new();
-    input.read_until(b'\n', &mut bytes)?;
-    let mut tables: Tables = serde_json::from_slice(&bytes)?;
+    // `from_slice` would compile a second decoder for every type that commands have too.
+    let mut json = String::new();
+    input.read_line(&mut json)?;
+    let mut tables: Tables = serde_json::from_str(&json)?;
+    drop(json);
     loop {
         let mut length = [0; 4];
         input.read_exact(&mut length)?;
@@ -165,7 +176,7 @@ pub fn decode_state(input: &mut dyn BufRead) -> Result<State, FormatError> {
             return Ok(tables.into());
         }
         // The buffer grows with the bytes that arrive, so a damaged length cannot exhaust the memory.
-        bytes = Vec::with_capacity(2 * TASK_BLOCK_BYTES);
+        let mut bytes = Vec::with_capacity(2 * TASK_BLOCK_BYTES);
         if (&mut *input).take(length.into()).read_to_end(&mut bytes)? < length as usize {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }

@@ -37,12 +37,6 @@ pub struct RoutingSpec {
 }
 
 impl RoutingSpec {
-    /// Whether release 0.3.0 would refuse or ignore a setting.
-    pub(crate) fn needs_0_4(&self) -> bool {
-        self.routes.iter().any(|route| route.forward_auth.is_some() || route.dns_challenge)
-            || self.scaling.is_some_and(AutoscalePolicy::can_sleep)
-    }
-
     /// Copies the settings that a client of 0.3.0 drops from `stored`. Otherwise such a client would remove the
     /// authentication of all routes by changing one of them.
     pub fn keep_omitted_settings(&mut self, stored: &Self) {

@@ -1,20 +1,17 @@
-//! Readers and writers for the stored formats and status messages of releases up to 0.3.0.
+//! Readers for the stored formats and status messages of releases up to 0.3.0.
 //!
 //! These releases stored commands and states with postcard, which has no field names, so a struct could not grow. Each
 //! feature stored its new data in a different way: in nested tables, the tag of the stop signal, hidden node labels, or
 //! the text of a message. This module converts between the old layouts and the flat types of the rest of the crate.
 //!
-//! The readers stay forever. The writers are needed for managers of 0.3.0 during a rolling upgrade, and for the
-//! snapshots that older clients download.
+//! The readers stay forever. Only states are still written, for the snapshots that older clients download, and so that the
+//! hash of an old state stays the same.
 //!
-//! The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. To add a field to a
-//! struct that 0.3.0 stored with postcard, give the field the serde attribute shown in [`added`]; this module needs no
-//! change.
+//! The module is frozen, and the golden files in `crates/raft/tests/golden` check every byte. A new field or variant needs
+//! no change here, only its mark from `format::since`.
 
-pub mod added;
 pub(crate) mod command;
 pub(crate) mod container;
-pub(crate) mod json;
 pub mod messages;
 pub(crate) mod node;
 pub(crate) mod ports;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::format::since;
 use crate::id::NodeId;
 use crate::legacy::messages::NoticeKind;
 use crate::runtime::NodeRuntimes;
@@ -127,7 +128,7 @@ pub struct NodeDescription {
     pub healthy: bool,
     /// Generic resources by kind.
     pub generic: BTreeMap<String, GenericCapacity>,
-    #[serde(default, skip_serializing_if = "crate::is_default", with = "crate::legacy::added")]
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_4")]
     pub worker: WorkerCapabilities,
 }
 

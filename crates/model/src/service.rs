@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::format::since;
 use crate::id::ServiceId;
 use crate::ingress::{AutoscalePolicy, Route, RoutingSpec, RoutingState};
 use crate::legacy::messages;
@@ -55,7 +56,7 @@ pub struct Service {
     #[serde(rename = "disconnect_before")]
     pub previous_disconnect: Option<(DisconnectPolicy, u64)>,
     /// `None` if the service has no routes.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "since::v0_4")]
     pub routed: Option<Arc<RoutingState>>,
 }
 

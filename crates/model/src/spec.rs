@@ -177,7 +177,12 @@ pub struct TaskSpec {
     /// The cluster version that introduced the newest field that this spec uses, if that is later than 0.3.0. Admission
     /// derives it from the fields' `since` option in the protobuf definitions. Older managers and workers never receive
     /// such a spec.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "crate::legacy::added")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        serialize_with = "crate::format::since::serialize_min_version",
+        deserialize_with = "crate::format::since::deserialize_field"
+    )]
     pub min_version: Option<ClusterVersion>,
 }
 

@@ -46,10 +46,10 @@ pub fn with_conditions(report: StatusReport) -> StatusReport {
     StatusReport { conditions, ..report }
 }
 
-/// Returns the oldest release that can read all of the state.
+/// Returns the oldest release that can read all of the state, or 0.4.0 if it needs the format with field names.
 pub fn min_reader_version(state: &State) -> ClusterVersion {
-    match crate::legacy::state::downgrade(state) {
-        Some((..=4, _)) => ClusterVersion::V0_2,
+    match crate::legacy::state::encode(state).map(|bytes| bytes[0]) {
+        Some(..=4) => ClusterVersion::V0_2,
         Some(_) => ClusterVersion::V0_3,
         None => ClusterVersion::V0_4,
     }

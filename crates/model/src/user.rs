@@ -93,10 +93,6 @@ impl User {
             .is_some_and(|key| key.digest == digest && now_ms < key.expires_at_ms)
     }
 
-    pub(crate) fn needs_0_4(&self) -> bool {
-        self.limited_rights.is_some() || self.invitation.is_some() || !self.sessions.is_empty()
-    }
-
     /// Ends the sessions that `is_ended` selects, and the sessions and the invitation that descend from them.
     pub(crate) fn end_sessions(&mut self, is_ended: impl Fn(&ConsoleKey) -> bool) {
         let mut kept: Vec<ConsoleKey> = Vec::new();
@@ -129,7 +125,7 @@ pub enum UserChange {
     /// Creates a user. It is rejected if the name is taken.
     Create {
         name: String,
-        #[serde(with = "crate::legacy::json")]
+        #[serde(with = "crate::format::embedded_json")]
         user: User,
     },
     /// Records a new certificate of the user. It is rejected if the user has been revoked in the meantime.

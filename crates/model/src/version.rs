@@ -29,8 +29,12 @@ impl ClusterVersion {
     /// Adds the stored format with field names, typed conditions, rollout gates, backup sets, and the replacement of
     /// second copies.
     pub const V0_4: Self = Self(13);
+    /// Adds the typed status of a service that follows a tag.
+    pub const V0_5: Self = Self(14);
+    /// The version of the previous release, which is the oldest whose daemons can be in one cluster with this program.
+    pub const PREVIOUS: Self = Self::V0_4;
     /// The version of this program. `Release` in `proto/types/v1/version.proto` lists the same numbers.
-    pub const CURRENT: Self = Self::V0_4;
+    pub const CURRENT: Self = Self::V0_5;
 }
 
 impl From<u32> for ClusterVersion {

@@ -63,12 +63,7 @@ fn load_golden(file: &str, current: &[(String, Vec<u8>)]) -> BTreeMap<String, Ve
         }
         std::fs::write(&path, lines).unwrap();
     }
-    let text = std::fs::read_to_string(&path).unwrap();
-    let golden: BTreeMap<_, _> = text
-        .lines()
-        .map(|line| line.split_once(' ').unwrap())
-        .map(|(name, bytes)| (name.to_owned(), unhex(bytes)))
-        .collect();
+    let golden = read_golden(file);
     let names: Vec<&String> = current.iter().map(|(name, _)| name).collect();
     for name in golden.keys() {
         assert!(names.contains(&name), "{file}: `{name}` has a golden line but no sample");
@@ -82,55 +77,42 @@ fn load_golden(file: &str, current: &[(String, Vec<u8>)]) -> BTreeMap<String, Ve
     golden
 }
 
-/// Encodes the sample commands as a cluster at `version` would write them.
-fn encoded_samples(version: ClusterVersion) -> Vec<(String, Envelope, Vec<u8>)> {
-    let encode = |(name, body): (String, Command)| {
-        let mut envelope = samples::envelope(&name, body);
-        envelope.version = envelope.version.max(version);
-        let bytes = format::encode_command(&envelope).unwrap();
-        (name, envelope, bytes)
-    };
-    samples::commands().into_iter().map(encode).collect()
+fn read_golden(file: &str) -> BTreeMap<String, Vec<u8>> {
+    let text = std::fs::read_to_string(golden_path(file)).unwrap();
+    let lines = text.lines().map(|line| line.split_once(' ').unwrap());
+    lines.map(|(name, bytes)| (name.to_owned(), unhex(bytes))).collect()
 }
 
-/// The first byte of an encoded command is its format version. A golden line starts with the oldest version that has
-/// the command, whereas this release always writes 11, the version of 0.3.0. The comparison therefore replaces that
-/// byte.
+/// Asserts that `bytes` decode to the sample, in whichever version they were written.
+fn assert_decodes_to_sample(name: &str, bytes: &[u8], sample: Command) {
+    let decoded = format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
+    let expected = Envelope { version: decoded.version, ..samples::envelope(name, sample) };
+    assert_eq!(decoded, expected, "{name} decodes to a different value");
+}
+
 #[test]
-fn commands_of_0_3_0_are_read_and_written_unchanged() {
-    let mut samples = encoded_samples(ClusterVersion::V0_3);
-    samples.retain(|(_, envelope, _)| envelope.body != Command::RaiseVersion);
-    let current: Vec<_> =
-        samples.iter().map(|(name, _, bytes)| (name.clone(), bytes.clone())).collect();
-    let golden = load_golden("commands.hex", &current);
-    for (name, envelope, written) in samples {
-        let bytes = &golden[&name];
-        let decoded =
-            format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
-        assert_eq!(decoded, envelope, "{name} decodes to a different value");
-        if envelope.version < ClusterVersion::V0_4 {
-            assert_eq!(
-                hex(&written),
-                hex(&[&[11], &bytes[1..]].concat()),
-                "{name} is encoded differently"
-            );
-        }
+fn commands_of_releases_up_to_0_3_0_are_read_unchanged() {
+    let mut samples = BTreeMap::from_iter(samples::commands());
+    for (name, bytes) in read_golden("commands.hex") {
+        assert_decodes_to_sample(&name, &bytes, samples.remove(&name).unwrap());
     }
 }
 
-/// Later releases may write more fields, so the golden bytes only have to be readable.
+/// The bytes must stay the same too, because managers of the release that introduced a command have to read it during an
+/// upgrade. The first byte shows that the command's marks ask for that release and for no later one.
 #[test]
-fn commands_of_0_4_0_are_read_unchanged() {
-    let samples = encoded_samples(ClusterVersion::V0_4);
-    let current: Vec<_> =
-        samples.iter().map(|(name, _, bytes)| (name.clone(), bytes.clone())).collect();
+fn commands_since_0_4_0_are_read_and_written_unchanged() {
+    let samples = samples::commands();
+    let encode = |(name, body): &(String, Command)| {
+        let envelope =
+            Envelope { version: ClusterVersion::V0_4, ..samples::envelope(name, body.clone()) };
+        (name.clone(), format::encode_command(&envelope).unwrap())
+    };
+    let current: Vec<_> = samples.iter().map(encode).collect();
     let golden = load_golden("commands-13.hex", &current);
-    for (name, envelope, written) in samples {
-        for bytes in [&golden[&name], &written] {
-            let decoded =
-                format::decode_command(bytes).unwrap_or_else(|error| panic!("{name}: {error}"));
-            assert_eq!(decoded, envelope, "{name} decodes to a different value");
-        }
+    for ((name, sample), (_, written)) in samples.into_iter().zip(current) {
+        assert_decodes_to_sample(&name, &golden[&name], sample);
+        assert_eq!(hex(&written), hex(&golden[&name]), "{name} is encoded differently");
     }
 }
 
@@ -223,9 +205,11 @@ fn applied_state_matches_golden_bytes() {
             decode(&named_field_golden[name]) == *upgraded,
             "{name} of 0.4.0 decodes to a different state"
         );
-        assert!(
-            decode(&encode_state_bytes(upgraded)) == *upgraded,
-            "{name} loses data when it is stored by field name"
+        // Managers of two releases compare the hashes of these bytes.
+        assert_eq!(
+            hex(&encode_state_bytes(upgraded)),
+            hex(&named_field_golden[name]),
+            "{name} is stored differently than by 0.4.0"
         );
     }
 }
@@ -236,9 +220,9 @@ fn encode_state_bytes(state: &State) -> Vec<u8> {
     bytes
 }
 
-/// Encodes a command as 0.1.0 did, for the golden log.
-fn encode_as_0_1_0(command: Command) -> bytes::Bytes {
-    [&[1], &format::encode_command(&command.into()).unwrap()[1..]].concat().into()
+/// Returns a sample command as 0.1.0 encoded it, for the golden log.
+fn command_of_0_1_0(name: &str) -> bytes::Bytes {
+    read_golden("commands.hex").remove(name).unwrap().into()
 }
 
 #[test]
@@ -269,7 +253,7 @@ fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
 
 fn records() -> Vec<(&'static str, LogRecord)> {
     let position = LogPosition { term: 3, index: 41 };
-    let payload = encode_as_0_1_0(samples::commands().remove(0).1);
+    let payload = command_of_0_1_0("bootstrap");
     let entry = |kind, payload| LogRecord::Entry(LogEntry { position, kind, payload });
     vec![
         ("blank", entry(EntryKind::Blank, Default::default())),
@@ -380,12 +364,17 @@ fn run_and_wait(start: impl FnOnce(DoneCallback) -> Result<(), StorageError>) {
     receiver.recv().unwrap().unwrap();
 }
 
+/// Returns `RegisterNode`, which has the variant index 7, as 0.1.0 encoded it.
+fn register_node_of_0_1_0(number: u64) -> bytes::Bytes {
+    postcard::to_extend(&(7u8, number, format!("n{number}"), number), vec![1]).unwrap().into()
+}
+
 fn entries() -> Vec<LogEntry> {
     (0..3)
         .map(|index| LogEntry {
             position: LogPosition { term: 3, index },
             kind: EntryKind::Command,
-            payload: encode_as_0_1_0(super::tests::fixture::write_command(index)),
+            payload: register_node_of_0_1_0(index),
         })
         .collect()
 }

@@ -58,7 +58,12 @@ mod tests {
     fn protobuf_and_model_have_the_same_versions() {
         let in_protobuf =
             (1..=u8::MAX).filter(|number| Release::try_from(i32::from(*number)).is_ok());
-        let in_model = [ClusterVersion::V0_2, ClusterVersion::V0_3, ClusterVersion::CURRENT];
+        let in_model = [
+            ClusterVersion::V0_2,
+            ClusterVersion::V0_3,
+            ClusterVersion::V0_4,
+            ClusterVersion::CURRENT,
+        ];
         assert_eq!(in_protobuf.map(ClusterVersion).collect::<Vec<_>>(), in_model);
     }
 

@@ -7,7 +7,8 @@ use crate::version::ClusterVersion;
 /// An entry of the log: a command with its version, its author and its time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Envelope {
-    /// The cluster version in whose format the entry is encoded. Applying the entry raises the cluster to this version.
+    /// The cluster version in whose format the entry is encoded. Applying the entry raises the cluster to this version. The
+    /// encoder chooses a later one if the command needs it.
     pub version: ClusterVersion,
     /// The user to whom the command's events are attributed. Empty if the managers acted on their own.
     pub user: String,
@@ -19,7 +20,9 @@ pub struct Envelope {
 
 impl From<Command> for Envelope {
     fn from(body: Command) -> Self {
-        Self { version: body.min_version(), user: String::new(), at_ms: None, body }
+        let is_raise = matches!(body, Command::RaiseVersion);
+        let version = if is_raise { ClusterVersion::CURRENT } else { ClusterVersion::default() };
+        Self { version, user: String::new(), at_ms: None, body }
     }
 }
 

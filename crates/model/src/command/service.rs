@@ -67,7 +67,7 @@ impl Command {
 #[serde(deny_unknown_fields)]
 pub struct NewVolume {
     pub name: String,
-    #[serde(with = "crate::legacy::json")]
+    #[serde(with = "crate::format::embedded_json")]
     pub spec: VolumeSpec,
 }
 

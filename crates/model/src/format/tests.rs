@@ -35,14 +35,17 @@ fn replicate(state: &mut State, index: u64, body: Command) -> u8 {
 }
 
 #[test]
-fn formats_of_0_3_0_are_written_until_the_version_is_raised() {
+fn version_of_the_previous_release_is_written_until_it_is_raised() {
     let (mut state, plan) = service_and_plan(1, PendingReason::Nodes, "the cluster has no workers");
-    assert_eq!((replicate(&mut state, 2, plan), encoded(&state)[0]), (11, 4));
+    assert_eq!(encoded(&state)[0], 4);
+    assert_eq!((replicate(&mut state, 2, plan), encoded(&state)[0]), (13, 13));
     assert_eq!(decode_state(&mut encoded(&state).as_slice()).unwrap(), state);
 
-    assert_eq!(replicate(&mut state, 3, Command::RaiseVersion), ClusterVersion::CURRENT.0);
+    let raise = encode_command(&Command::RaiseVersion.into()).unwrap();
+    apply_entry(&mut state, 3, &decode_command(&raise).unwrap()).reply.unwrap();
     let register = Command::RegisterNode { id: NodeId(1), name: "w1".into(), at_ms: 4 };
-    assert_eq!((replicate(&mut state, 4, register), encoded(&state)[0]), (13, 13));
+    let current = ClusterVersion::CURRENT.0;
+    assert_eq!((replicate(&mut state, 4, register), encoded(&state)[0]), (current, current));
     assert_eq!(decode_state(&mut encoded(&state).as_slice()).unwrap(), state);
 }
 

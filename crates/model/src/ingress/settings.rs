@@ -111,13 +111,6 @@ pub struct IngressSettingsChange {
     pub acme_dns_resolver: Option<String>,
 }
 
-impl IngressSettingsChange {
-    pub(crate) fn needs_0_4(&self) -> bool {
-        let dns = [&self.acme_dns_url, &self.acme_dns_secret, &self.acme_dns_resolver];
-        self.console.is_some() || dns.into_iter().any(Option::is_some)
-    }
-}
-
 impl IngressSettings {
     pub fn with_change(&self, change: &IngressSettingsChange) -> Self {
         let (old, new) = (self.clone(), change.clone());

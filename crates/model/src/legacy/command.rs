@@ -8,15 +8,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
-use super::{json, messages, node};
+use super::{messages, node};
 use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use crate::command::{
     Command, Envelope, NewContent, NewVolume, PlanStep, RolloutAction, ServiceChange, ServiceWrite,
     StatusReport,
 };
 use crate::event::Event;
+use crate::format::embedded_json as json;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::certificates::CertificateChange;
 use crate::ingress::{IngressChange, RoutingSpec};
@@ -28,7 +29,6 @@ use crate::registry::LoginCredentials;
 use crate::secrets::{FileContent, FileKind};
 use crate::security::SecurityCommand;
 use crate::spec::{PlacementStrategy, ServiceSpec};
-use crate::task::StatusConditions;
 use crate::user::UserChange;
 use crate::version::ClusterVersion;
 use crate::volume::change::DataChange;
@@ -36,11 +36,11 @@ use crate::volume::transfer::{ImportLocation, TransferReport};
 use crate::volume::{PartCopy, PartName, VolumeSpec};
 
 /// The newest set that 0.3.0 reads.
-pub(crate) const SET_OF_0_3: u8 = 11;
+const SET_OF_0_3: u8 = 11;
 pub(crate) const LAST_COMMAND_SET: u8 = 12;
 
 #[rustfmt::skip]
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 enum OldCommand {
     Bootstrap(Box<Cluster>),
     CreateService { id: ServiceId, spec: Arc<ServiceSpec>, at_ms: u64 },
@@ -97,19 +97,12 @@ enum OldCommand {
 
 type Labels = BTreeMap<String, String>;
 
-/// Generates both conversions for the variants that have the same fields in the old and the present enum.
+/// Generates the conversion for the variants that have the same fields in the old and the present enum.
 macro_rules! unchanged {
     ($($variant:ident $fields:tt)*) => {
         fn upgrade_unchanged(old: OldCommand) -> Option<Command> {
             match old {
                 $(OldCommand::$variant $fields => Some(Command::$variant $fields),)*
-                _ => None,
-            }
-        }
-
-        fn downgrade_unchanged(command: Command) -> Option<OldCommand> {
-            match command {
-                $(Command::$variant $fields => Some(OldCommand::$variant $fields),)*
                 _ => None,
             }
         }
@@ -159,19 +152,6 @@ pub(crate) fn decode(set: u8, bytes: &[u8]) -> postcard::Result<Envelope> {
     Ok(Envelope { version, user, at_ms, body })
 }
 
-/// Encodes a command as 0.3.0 does, including the number of the set.
-pub(crate) fn encode(envelope: &Envelope) -> postcard::Result<Vec<u8>> {
-    let mut bytes = vec![SET_OF_0_3];
-    if let Some(at_ms) = envelope.at_ms {
-        bytes = postcard::to_extend(&OldCommand::By { user: envelope.user.clone(), at_ms }, bytes)?;
-    }
-    let mut body = envelope.body.clone();
-    if let Command::RecordStatus { reports } = &mut body {
-        reports.iter_mut().for_each(|(_, report)| report.conditions = StatusConditions::default());
-    }
-    postcard::to_extend(&downgrade(body).ok_or(postcard::Error::SerdeSerCustom)?, bytes)
-}
-
 fn upgrade(old: OldCommand) -> Option<Command> {
     let write = match old {
         OldCommand::CreateService { id, spec, at_ms } => {
@@ -194,27 +174,4 @@ fn upgrade(old: OldCommand) -> Option<Command> {
         old => return upgrade_unchanged(old),
     };
     Some(write.into())
-}
-
-fn downgrade(command: Command) -> Option<OldCommand> {
-    let Command::WriteService(write) = command else { return downgrade_unchanged(command) };
-    let ServiceWrite { change, volumes, contents, routing, after, at_ms } = *write;
-    let has_no_volumes_or_files = volumes.is_empty() && contents.is_empty();
-    Some(match (routing, after, change) {
-        (Some(_), Some(after), _) if after.is_empty() => return None,
-        (Some(routing), after, change) => {
-            let after = after.unwrap_or_default();
-            OldCommand::WriteRoutedService { volumes, contents, change, after, routing, at_ms }
-        }
-        (None, Some(after), change) => OldCommand::QueueChange { change, volumes, after, at_ms },
-        (None, None, ServiceChange::Create { id, spec }) if has_no_volumes_or_files => {
-            OldCommand::CreateService { id, spec, at_ms }
-        }
-        (None, None, ServiceChange::Update { id, version, spec, remove_first: give_up })
-            if has_no_volumes_or_files =>
-        {
-            OldCommand::UpdateService { id, version, spec, at_ms, give_up }
-        }
-        (None, None, change) => OldCommand::WriteService { volumes, contents, change, at_ms },
-    })
 }

@@ -1,8 +1,6 @@
-//! Determines the minimum release that a spec needs, for features up to 0.4.0. Later features declare their version in
-//! the protobuf definitions or in `Command::min_version`.
+//! Determines the oldest worker that can run a spec, for features up to 0.3.0. Later features declare their version in the
+//! protobuf definitions.
 
-use crate::alerts::{AlertDestination, AlertTargetSpec, WebhookFormat};
-use crate::secrets::FileKind;
 use crate::spec::{ContainerOptions, TaskSpec};
 use crate::version::ClusterVersion;
 
@@ -35,18 +33,4 @@ pub(crate) fn worker_version(spec: &TaskSpec) -> ClusterVersion {
 
 pub(super) fn has_options_of_0_3(options: &ContainerOptions) -> bool {
     options.docker_socket.is_some() || options.log.keep_off
-}
-
-/// Whether managers of 0.3.0 refuse the spec. They accept writable files only as configs.
-pub(crate) fn spec_needs_0_4(spec: &TaskSpec) -> bool {
-    let mut files = spec.container.options.files.iter().filter(|file| file.variable.is_empty());
-    spec.min_version.is_some() || files.any(|file| file.writable && file.kind == FileKind::Secret)
-}
-
-pub(crate) fn alert_target_needs_0_4(target: &AlertTargetSpec) -> bool {
-    target.header_secret.is_some()
-        || matches!(
-            target.destination,
-            AlertDestination::Webhook { format: WebhookFormat::Teams | WebhookFormat::Text, .. }
-        )
 }

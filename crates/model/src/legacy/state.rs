@@ -14,10 +14,11 @@ use imbl::OrdMap;
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::json::EmbeddedJson;
 use super::{messages, state_requirements};
 use crate::cluster::Cluster;
 use crate::event::{Event, EventCursor, StoredHistory};
+use crate::format::embedded_json::EmbeddedJson;
+use crate::format::since;
 use crate::id::{NodeId, ServiceId};
 use crate::ingress::certificates::{
     AcmeChallenge, CertificateIssuers, CertificateStore, IssuanceState, TlsCertificate,
@@ -161,8 +162,15 @@ fn unless_empty<T: Default + PartialEq>(group: T) -> Option<T> {
     (group != T::default()).then_some(group)
 }
 
-/// Returns the format number and the layout of a state, or `None` if 0.3.0 cannot read all of it.
-pub(crate) fn downgrade(state: &State) -> Option<(u8, Format1)> {
+/// Encodes a state in the oldest format that holds it, or returns `None` if 0.3.0 cannot read all of it.
+pub(crate) fn encode(state: &State) -> Option<Vec<u8>> {
+    let (format, layout) = downgrade(state)?;
+    let (bytes, min_version) = since::min_version_of(|| postcard::to_extend(&layout, vec![format]));
+    bytes.ok().filter(|_| min_version < ClusterVersion::V0_4)
+}
+
+/// Returns the format number and the layout of a state, or `None` if it has a feature of 0.4.0 or a later table.
+fn downgrade(state: &State) -> Option<(u8, Format1)> {
     if state_requirements::state_needs_0_4(state) {
         return None;
     }
@@ -324,9 +332,7 @@ impl State {
         let fits_0_2 = *self.monitoring() == MonitoringSettings::default()
             && downgrade(&without_events).is_some_and(|(format, _)| format == FORMAT_OF_0_2);
         let state = if fits_0_2 { without_events } else { state };
-        let fits_old_format = downgrade(&state)
-            .is_some_and(|(_, layout)| postcard::to_io(&layout, std::io::sink()).is_ok());
-        if fits_old_format { state } else { self.clone() }
+        if encode(&state).is_some() { state } else { self.clone() }
     }
 }
 

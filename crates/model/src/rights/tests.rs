@@ -296,7 +296,6 @@ fn authentication_service_of_another_stack_needs_an_allowance() {
         let (rights, command) =
             (deployer(&["route=shop.example.com", allowance]), Command::WriteService(write));
         assert_eq!(fixture.permits(&rights, &command), is_permitted, "{service} {allowance}");
-        assert_eq!(command.min_version(), crate::ClusterVersion::V0_4);
     }
 }
 
@@ -488,7 +487,6 @@ fn state_with_a_limited_user_is_never_written_for_older_releases() {
     let mut fixture = ApplyFixture::bootstrapped();
     let user = User::new(NodeId(9), 1, "admin").with_rights(Rights::unlimited(UserRole::Viewer));
     let create = Command::ChangeUsers(UserChange::Create { name: "anna".into(), user });
-    assert_eq!(create.min_version(), crate::ClusterVersion::V0_4);
     fixture.apply(create).unwrap();
     assert_eq!(testing::min_reader_version(&fixture.state), crate::ClusterVersion::V0_4);
     assert_eq!(

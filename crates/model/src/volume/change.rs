@@ -187,19 +187,6 @@ impl DataChange {
     pub fn for_part(volume: &str, part: PartName, epoch: u64, change: PartChange) -> Self {
         DataChange::Part { at: PartAtEpoch { volume: volume.to_owned(), part, epoch }, change }
     }
-
-    /// Returns an equivalent that managers of 0.3.0 support, to be proposed instead of this change during an upgrade.
-    /// Backups must continue meanwhile, so the first member of a backup set (parts that are backed up together) is
-    /// backed up alone, and the other members are backed up when they are due. A rollback completes part by part
-    /// instead of atomically.
-    pub fn for_older_managers(&self) -> Option<Self> {
-        if let DataChange::RollBackSets { id, version, to, ref parts, ticket } = *self {
-            return Some(DataChange::RollBack { id, version, to, parts: parts.clone(), ticket });
-        }
-        let DataChange::BeginBackups { runs } = self else { return None };
-        let (at, run, after) = runs.first()?.clone();
-        Some(DataChange::Part { at, change: PartChange::BeginRun { run, after } })
-    }
 }
 
 impl std::fmt::Display for PartAtEpoch {

@@ -21,7 +21,7 @@ use serde::de::DeserializeOwned;
 use super::{hex, load_golden};
 use crate::codec;
 use crate::log::{LogPosition, StoredVote};
-use crate::tests::fixture::{snapshot_meta_at, write_command};
+use crate::tests::fixture::snapshot_meta_at;
 use crate::types::{self, ApplyResponse, EncodedCommand, Entry, Membership, Node, Payload};
 use crate::types::{StreamAppendResult, Types};
 use crate::vote_request::WireVoteRequest;
@@ -55,7 +55,7 @@ fn raft_messages() -> Vec<GoldenMessage> {
     let nodes = (1..=4).map(|id| (id, Node::new(format!("a:{id}")))).collect::<BTreeMap<_, _>>();
     // A joint configuration, with one learner.
     let joint = Membership::new(vec![[1, 2].into(), [1, 2, 3].into()], nodes).unwrap();
-    let command = EncodedCommand(super::encode_as_0_1_0(write_command(7)));
+    let command = EncodedCommand(super::register_node_of_0_1_0(7));
     let entries = [Payload::Blank, Payload::Normal(command), Payload::Membership(joint)];
     let append = AppendEntriesRequest::<Types> {
         vote: leader_vote,

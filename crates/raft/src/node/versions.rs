@@ -18,10 +18,10 @@ impl RaftNode {
             return Ok(());
         }
         let mut members = self.members();
-        // Every supported release reads commands from before 0.4.0. For such a command, managers that have not reported
-        // a version are therefore skipped.
+        // Every supported manager reads the commands of the previous release. For such a command, managers that have not
+        // reported a version are therefore skipped.
         members.retain(|member| {
-            required >= ClusterVersion::V0_4
+            required > ClusterVersion::PREVIOUS
                 || self.peer_versions().reported_version(member.id).is_some()
         });
         members.sort_by_key(|member| member.id);

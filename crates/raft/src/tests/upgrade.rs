@@ -12,9 +12,8 @@ use super::fixture::{TestGroup, bootstrap_command, connector, hang_timeout, writ
 use crate::propose::AttemptError;
 use crate::{RaftConfig, RaftNode};
 
-/// The version that managers of 0.3.0 report.
-const OLD: ClusterVersion = ClusterVersion(11);
-const NEW: ClusterVersion = ClusterVersion::V0_4;
+const OLD: ClusterVersion = ClusterVersion::PREVIOUS;
+const NEW: ClusterVersion = ClusterVersion::CURRENT;
 
 fn encode_as_new(command: &Command) -> Bytes {
     format::encode_command(&Envelope { version: NEW, ..command.clone().into() }).unwrap().into()
@@ -95,7 +94,7 @@ async fn newer_command_needs_support_from_every_manager() {
         (group.managers[2].address.to_string(), Instant::now() + hang_timeout());
     loop {
         let reason = propose_newer(&group, 200).await.unwrap_err();
-        if reason.contains(&address) && reason.contains("version 13") {
+        if reason.contains(&address) && reason.contains(&format!("version {NEW}")) {
             break;
         }
         assert!(Instant::now() < deadline, "{reason}");
@@ -115,7 +114,7 @@ async fn newer_command_needs_support_from_every_manager() {
 }
 
 fn assert_newer_command_error(reason: &str) {
-    for text in ["log index", "version 13", "start the newer program"] {
+    for text in ["log index", &format!("version {NEW}"), "start the newer program"] {
         assert!(reason.contains(text), "the error does not contain `{text}`: {reason}");
     }
 }

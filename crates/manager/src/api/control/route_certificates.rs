@@ -119,34 +119,14 @@ async fn remove_upload(
             now_ms: context.clock.wall_clock_ms(),
         }
     };
-    let fallback = CertificateChange::Upload { host: host.to_owned(), certificate: None };
-    let used_fallback = propose_with_fallback(context, change, fallback).await?;
+    context.propose(Command::ChangeCertificates(change)).await?;
     tracing::info!(host, immediately, "uploaded certificate removed");
-    if used_fallback {
-        let warning =
-            "the certificate was withdrawn at once, because a manager is older than 0.4.0";
-        return Ok((!immediately).then(|| warning.to_owned()));
-    }
     Ok(is_retired(&context.read(false).await?.state).then(|| {
         format!(
             "the certificate serves until the cluster has obtained another; \
              `clusterctl route cert --rm --now '{host}'` withdraws it at once"
         )
     }))
-}
-
-/// Proposes `change`, or `fallback` if a manager is too old for `change`. Returns true if `fallback` was applied.
-async fn propose_with_fallback(
-    context: &ManagerContext,
-    change: CertificateChange,
-    fallback: CertificateChange,
-) -> Result<bool, ApiError> {
-    match context.propose(Command::ChangeCertificates(change)).await {
-        Err(failure) if failure.code == Code::NotUnderstood => {
-            context.propose(Command::ChangeCertificates(fallback)).await.map(|_| true)
-        }
-        result => result.map(|_| false),
-    }
 }
 
 fn parse_upload(
@@ -210,12 +190,7 @@ pub async fn retry_route_certificate(
         })
     {
         let replace = CertificateChange::ReplaceKey { host: host.clone() };
-        if propose_with_fallback(context, replace, retry).await? {
-            tracing::warn!(
-                host,
-                "a manager is too old for revocations, so the certificate stays valid"
-            );
-        }
+        context.propose(Command::ChangeCertificates(replace)).await?;
     } else if new_key || acme::is_due(&state, route, wall_clock_ms) {
         context.propose(Command::ChangeCertificates(retry)).await?;
     }

@@ -8,6 +8,7 @@ use crate::alerts::*;
 use crate::cluster::Secret;
 use crate::command::{ApplyError, Command};
 use crate::monitoring::MonitoringChange;
+use crate::secrets::{FileContent, FileKind};
 use crate::testing::min_reader_version;
 
 fn apply_change(fixture: &mut ApplyFixture, change: AlertChange) -> Result<(), String> {
@@ -152,19 +153,20 @@ fn only_new_formats_and_headers_require_version_0_4() {
         let create = AlertChange::Create { name: "ops".into(), spec: Box::new(spec) };
         Command::ChangeMonitoring { change: MonitoringChange::Alerts(create), at_ms: 7 }
     };
-    assert_eq!(
-        command(WebhookFormat::Json, Some("token".into())).min_version(),
-        ClusterVersion::V0_4
-    );
     let (old, new) = (ClusterVersion::V0_3, ClusterVersion::V0_4);
-    for (format, version) in
-        [(WebhookFormat::Slack, old), (WebhookFormat::Teams, new), (WebhookFormat::Text, new)]
-    {
-        let mut fixture = ApplyFixture::default();
-        fixture.apply(command(format, None)).unwrap();
-        assert_eq!(
-            (command(format, None).min_version(), min_reader_version(&fixture.state)),
-            (version, version)
-        );
+    for (format, header_secret, version) in [
+        (WebhookFormat::Slack, None, old),
+        (WebhookFormat::Teams, None, new),
+        (WebhookFormat::Text, None, new),
+        (WebhookFormat::Json, Some("token".into()), new),
+    ] {
+        let mut fixture = ApplyFixture::with_web_service();
+        let labels = Default::default();
+        let (kind, template, at_ms) = (FileKind::Secret, false, 1);
+        let (name, content) = ("token".into(), FileContent::new(b"A: b".to_vec()));
+        let secret = Command::CreateFile { kind, name, labels, template, content, at_ms };
+        fixture.apply(secret).unwrap();
+        fixture.apply(command(format, header_secret)).unwrap();
+        assert_eq!(min_reader_version(&fixture.state), version);
     }
 }

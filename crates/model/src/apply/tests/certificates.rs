@@ -229,9 +229,6 @@ fn ca_rotation_has_two_idempotent_steps() {
     let ca = |root: &str| InternalCa { certificate_pem: root.into(), key_pem: key() };
     let begin = |root: &str| CertificateChange::BeginCaRotation(ca(root));
     let finish = |root: &str| CertificateChange::FinishCaRotation { certificate_pem: root.into() };
-    for change in [begin("new"), finish("new")] {
-        assert_eq!(Command::ChangeCertificates(change).min_version(), ClusterVersion::V0_4);
-    }
     let mut fixture = ApplyFixture::with_pending_order();
     assert!(fixture.change_certificates(begin("new")).is_err(), "there is no CA to rotate");
     fixture.change_certificates(CertificateChange::CreateCa(ca("old"))).unwrap();

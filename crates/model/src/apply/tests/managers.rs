@@ -1,6 +1,5 @@
 use super::fixture::ApplyFixture;
 use super::nodes::bootstrap_command;
-use crate::ClusterVersion;
 use crate::command::{ApplyError, Command};
 use crate::{MaintenanceSettings, ManagerMember, NodeId};
 
@@ -36,7 +35,6 @@ fn lease_update_checks_bounds_and_version() {
         assert!(matches!(refused, Err(ApplyError::Invalid(_))), "{lease_ms}");
     }
     let command = Command::SetLease { version, lease_ms: 2_000 };
-    assert!(command.min_version() > ClusterVersion::V0_3, "managers of 0.3.0 must not receive it");
     fixture.apply(command.clone()).unwrap();
     assert_eq!(fixture.state.cluster().unwrap().lease_ms, 2_000);
     assert!(matches!(fixture.apply(command), Err(ApplyError::VersionMoved { .. })));

@@ -111,7 +111,6 @@ fn writable_secret_requires_version_0_4() {
     use_version(0)(&mut service_spec);
     service_spec.task.container.options.files[0].writable = true;
     let command = Command::create_service(ServiceId(201), service_spec.into(), 3);
-    assert_eq!(command.min_version(), ClusterVersion::V0_4);
     fixture.apply(command).expect("created");
     assert_eq!(min_reader_version(&fixture.state), ClusterVersion::V0_4);
 }

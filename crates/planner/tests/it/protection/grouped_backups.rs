@@ -110,28 +110,6 @@ fn task_stops_once_after_the_repository_is_opened() {
 }
 
 #[test]
-fn backups_work_with_older_workers_and_managers() {
-    let mut world = world_with_two_volumes(with_backup_stop(), with_backup_stop());
-    let plan = |world: &TestWorld| {
-        let now = PlanTime { adjustment: world.last_clock_jump, ..world.now_ms.into() };
-        cluster_planner::data::plan(&world.state, now, &mut || 7).remove(0)
-    };
-    let min_version = |change| Command::ChangeData { change, at_ms: 0 }.min_version();
-    let newer_change = plan(&world);
-    let older_change = newer_change.for_older_managers().expect("a substitute");
-    assert_eq!(
-        (min_version(newer_change), min_version(older_change.clone())),
-        (ClusterVersion::V0_4, ClusterVersion::V0_3)
-    );
-    edit_node(&mut world, NodeId(1), |node| node.worker.version = ClusterVersion::V0_3);
-    assert_eq!(plan(&world), older_change);
-    world.change_data(older_change).expect("started");
-    assert!(
-        world.part("data").is_closed() && min_reader_version(&world.state) < ClusterVersion::V0_4
-    );
-}
-
-#[test]
 fn restore_of_a_set_is_atomic() {
     let mut world = world_with_two_volumes(ProtectionSpec::default(), ProtectionSpec::default());
     let epochs = |world: &TestWorld| VOLUMES.map(|volume| world.part(volume).epoch);

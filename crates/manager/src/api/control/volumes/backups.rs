@@ -120,11 +120,7 @@ async fn record_former_backup_target(
     if !has_backups || state.data_settings().backup_to == new_target {
         return Ok(());
     }
-    match propose_data_change(context, DataChange::RememberBackupTarget).await {
-        // The target can also be changed while a manager still runs 0.3.0.
-        Err(failure) if failure.code == Code::NotUnderstood => Ok(()),
-        other => other,
-    }
+    propose_data_change(context, DataChange::RememberBackupTarget).await
 }
 
 /// Rejects a backup target or credentials with which restic's first backup would fail. Missing credentials and invalid

@@ -1,5 +1,5 @@
-//! Serde adapter that embeds a value as a JSON string in the postcard layout of 0.3.0. Postcard has no field names, so
-//! only a value that was embedded in this way could gain fields.
+//! Serde adapter that embeds a value as a JSON string in a positional layout. Postcard has no field names, so only a value
+//! that is embedded in this way can gain fields.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde::ser::Error as _;
@@ -29,4 +29,4 @@ where
 /// The adapter as a wrapper type, for the values of tables.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(transparent, bound = "T: Serialize + DeserializeOwned")]
-pub(super) struct EmbeddedJson<T>(#[serde(with = "self")] pub T);
+pub(crate) struct EmbeddedJson<T>(#[serde(with = "self")] pub T);
