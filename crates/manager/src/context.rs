@@ -11,7 +11,7 @@ use cluster_model::volume::change::DataChange;
 use cluster_model::{ApplyReply, Command, Envelope, NodeId};
 use cluster_pb::peer::v1::ManagerWellbeing;
 use cluster_raft::{RaftNode, StateView};
-use cluster_wire::{ApiError, Code};
+use cluster_wire::ApiError;
 
 use crate::audit::AuditQueue;
 use crate::clock::ClusterClock;

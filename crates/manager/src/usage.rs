@@ -13,7 +13,6 @@ pub mod history;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_model::ClusterVersion;
 use cluster_model::{Node, NodeId, NodeState, State};
 use cluster_pb::dispatcher::v1::Usage;
 use cluster_pb::peer::v1::{CollectUsageRequest, CollectUsageResponse};
@@ -40,11 +39,7 @@ pub struct ClusterUsage {
 
 /// Returns whether this worker is expected to report its usage.
 pub fn reports_usage(node: &Node) -> bool {
-    node.state == NodeState::Ready && !predates_usage_reports(node)
-}
-
-fn predates_usage_reports(node: &Node) -> bool {
-    !node.supports(ClusterVersion::V0_3)
+    node.state == NodeState::Ready
 }
 
 /// Collects the reports from all managers concurrently, including this one.
@@ -107,13 +102,8 @@ impl ClusterUsage {
     /// Returns messages for users that name the ready workers among `nodes` without a report, and give the reason.
     pub fn missing_report_notices(&self, nodes: &[&Node]) -> Vec<String> {
         let missing = nodes.iter().copied().filter(|node| self.for_node(node.id).is_none());
-        let ready = missing.filter(|node| node.state == NodeState::Ready);
-        let (older, unreported): (Vec<&Node>, Vec<&Node>) =
-            ready.partition(|node| predates_usage_reports(node));
+        let unreported: Vec<&Node> = missing.filter(|node| reports_usage(node)).collect();
         let mut notices = Vec::new();
-        if !older.is_empty() {
-            notices.push(format!("no numbers from {}: older release", format_node_names(&older)));
-        }
         if !unreported.is_empty() {
             let reason = if self.peer_errors.is_empty() {
                 "nothing measured lately".to_owned()

@@ -26,7 +26,7 @@
 //! | `volume ls` | the node is down | `node_down` |
 //! | | moving, converting, filling, restoring, being taken over | This is progress. Failures are warnings. |
 //! | | an import awaits `volume finish` | A user asked for it. |
-//! | `log-target ls` | no report | `node_down`, or `log_forwarding_outdated` |
+//! | `log-target ls` | no report | `node_down` |
 //! | | nothing sent yet | The services may have written nothing. |
 //! | | the last rejection; earlier losses | These are in the past. New losses are `log_lines_lost`. |
 

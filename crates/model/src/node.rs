@@ -48,6 +48,12 @@ impl Node {
         self.description.worker.version >= version
     }
 
+    /// Whether the node's worker was, at its last session, too old to connect to managers of this release. A node that has
+    /// never connected has no known version.
+    pub fn is_outdated(&self) -> bool {
+        self.description.boot > 0 && !self.supports(ClusterVersion::PREVIOUS)
+    }
+
     /// Whether the node's worker supports every field of the spec.
     #[inline]
     pub fn supports_spec(&self, spec: &TaskSpec) -> bool {

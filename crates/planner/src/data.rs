@@ -16,7 +16,6 @@ mod takeovers;
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
@@ -147,18 +146,19 @@ pub(crate) fn find_part<'a>(
     Some((volume, volume.parts.get(&part_ref.part).filter(|part| part.epoch == part_ref.epoch)?))
 }
 
-/// Returns the node if it is ready and its worker supports data protection.
-pub fn capable_node(state: &State, id: NodeId) -> Option<&Node> {
-    state.node(id).filter(|node| is_capable(node))
+/// Returns the node if it is ready.
+pub fn ready_node(state: &State, id: NodeId) -> Option<&Node> {
+    state.node(id).filter(|node| is_ready(node))
 }
 
-fn is_capable(node: &Node) -> bool {
-    node.state == NodeState::Ready && node.supports(ClusterVersion::V0_3)
+/// An outdated worker can be ready only through a manager that is not upgraded yet, or until its lease ends.
+fn is_ready(node: &Node) -> bool {
+    node.state == NodeState::Ready && !node.is_outdated()
 }
 
 /// Whether the node can create a btrfs image now.
 fn supports_btrfs(node: &Node) -> bool {
-    is_capable(node) && !node.description.worker.lacks_btrfs
+    is_ready(node) && !node.description.worker.lacks_btrfs
 }
 
 fn plan_conversion(plan: &mut DataPlan<'_>, part_ref: &PartAtEpoch) {

@@ -6,9 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use cluster_model::spec::{ContainerSpec, TaskSpec};
-use cluster_model::{
-    ClusterVersion, Node, NodeId, NodeState, ObservedState, Service, State, Task, fit,
-};
+use cluster_model::{Node, NodeId, NodeState, ObservedState, Service, State, Task, fit};
 
 /// The number of workers that should have each current image.
 const DESIRED_COPIES: usize = 2;
@@ -37,7 +35,7 @@ pub struct CurrentImage<'a> {
 
 /// Returns whether other workers can fetch images from the node.
 pub fn can_serve_images(node: &Node) -> bool {
-    node.state == NodeState::Ready && node.supports(ClusterVersion::V0_4)
+    node.state == NodeState::Ready
 }
 
 fn pinned_digest(container: &ContainerSpec) -> Option<&str> {
@@ -122,9 +120,7 @@ impl CurrentImage<'_> {
         failures: usize,
     ) -> Option<NodeId> {
         let candidates = spare_candidates(state, self.spec, self.digest, holders);
-        // Wait for a worker of an older release. If it were passed over, the first upgraded worker would get all spares.
-        let chosen = candidates.get(failures % candidates.len().max(1));
-        chosen.filter(|node| can_serve_images(node)).map(|node| node.id)
+        candidates.get(failures % candidates.len().max(1)).map(|node| node.id)
     }
 }
 

@@ -9,11 +9,10 @@
 
 mod sleep;
 
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster_model::ingress::IngressChange;
-use cluster_model::{ClusterVersion, NodeState, Service, ServiceId, State, Task};
+use cluster_model::{Service, ServiceId, State, Task};
 
 /// Duration for which a peak in demand prevents scaling down.
 pub const STABILIZATION_WINDOW_MS: u64 = 5 * 60_000;
@@ -50,13 +49,6 @@ impl RequestAutoscaler {
     ) -> Vec<IngressChange> {
         let mut previous = std::mem::take(&mut self.services);
         let mut changes = Vec::new();
-        // An older worker reports neither short requests nor streams, and does not hold requests for a sleeping service.
-        let has_older_ingress = LazyCell::new(|| {
-            let mut serving = state
-                .nodes()
-                .filter(|node| node.state == NodeState::Ready && state.serves_routes(node));
-            serving.any(|node| !node.supports(ClusterVersion::V0_4))
-        });
         for service in state.routed_services() {
             let is_requested = requests.contains_key(&service.id);
             let requests = requests.get(&service.id).copied().unwrap_or(0);
@@ -65,10 +57,8 @@ impl RequestAutoscaler {
             let from = service.replicas();
             let mut to = history.next_replicas(from, needed, uptime_ms);
             if let Some(policy) = service.scaling().filter(|policy| policy.can_sleep()) {
-                let is_in_use = is_requested
-                    || *has_older_ingress
-                    || sleep::must_be_awake(state, service, at_ms);
-                if from > 0 && !*has_older_ingress && sleep::has_exited(state, service) {
+                let is_in_use = is_requested || sleep::must_be_awake(state, service, at_ms);
+                if from > 0 && sleep::has_exited(state, service) {
                     to = 0;
                 } else if is_in_use {
                     history.idle_since_ms = None;

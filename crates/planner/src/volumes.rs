@@ -13,7 +13,6 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
 use cluster_model::fit::{self, IncomingTask, PlacementRequest};
 use cluster_model::volume::transfer::{PartTransfer, TransferFailure};
 use cluster_model::volume::{Part, PartName};
@@ -61,9 +60,7 @@ pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
         // state without these parts, and their volume may no longer require btrfs.
         let is_btrfs = parts.iter().any(|(.., part)| part.is_btrfs());
         let nodes = view.state.nodes().take_while(|_| is_btrfs);
-        let incapable = nodes.filter(|node| {
-            !node.supports(ClusterVersion::V0_3) || node.description.worker.lacks_btrfs
-        });
+        let incapable = nodes.filter(|node| node.description.worker.lacks_btrfs);
         let incapable: Vec<NodeId> = incapable.map(|node| node.id).collect();
         avoided_nodes.extend(&incapable);
         let inspection =

@@ -3,7 +3,6 @@
 
 use std::borrow::Borrow;
 
-use cluster_model::ClusterVersion;
 use cluster_model::spec::{DisconnectPolicy, TransportProtocol};
 use cluster_model::{DesiredState, Service, ServiceId, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
@@ -27,14 +26,12 @@ pub struct AssignmentState {
 }
 
 impl AssignmentState {
-    /// Computes the state to send to a worker with the given feature version.
-    pub fn new(service: &Service, task: &Task, worker_version: ClusterVersion) -> Self {
+    /// Computes the state to send to a worker.
+    pub fn new(service: &Service, task: &Task) -> Self {
         let mut target_ports: Vec<u16> = published_tcp_targets(service).collect();
-        if worker_version >= ClusterVersion::V0_3 {
-            let mut route_ports = service.route_ports();
-            route_ports.retain(|port| !target_ports.contains(port));
-            target_ports.extend(route_ports);
-        }
+        let mut route_ports = service.route_ports();
+        route_ports.retain(|port| !target_ports.contains(port));
+        target_ports.extend(route_ports);
         // A task that the managers consider terminated must be stopped: a node that was declared down may still run it.
         let is_terminal = task.status.state.is_terminal();
         Self {

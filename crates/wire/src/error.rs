@@ -125,7 +125,7 @@ codes! {
     Busy = "E0304", ResourceExhausted, true, "the manager has too much to do; try again shortly";
     /// The named manager runs an older release, or has not reported its release yet.
     NotUnderstood = "E0310", FailedPrecondition, false, "finish the upgrade of all managers first (docs/guides/upgrade.md), or remove the one that is gone";
-    /// The task's worker runs an older release.
+    /// The worker runs a release that is too old for the managers or for the request.
     OlderWorker = "E0311", FailedPrecondition, false, "upgrade that worker (docs/guides/upgrade.md)";
     /// The managers do not know this call or option.
     OlderManager = "E0312", Unimplemented, false, "upgrade the managers first (docs/guides/upgrade.md)";

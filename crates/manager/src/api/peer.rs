@@ -70,10 +70,8 @@ impl Peer for PeerService {
         request: Request<pb::CollectLogsRequest>,
     ) -> Result<Response<Self::CollectLogsStream>, Status> {
         let missing = || ApiError::invalid_field("request", "is missing");
-        let pb::CollectLogsRequest { request, newer_request, kept_task_ids, .. } =
-            request.into_inner();
-        // Managers of 0.3.0 send some requests as `newer_request`.
-        let request = request.or(newer_request).ok_or_else(missing)?;
+        let pb::CollectLogsRequest { request, kept_task_ids, .. } = request.into_inner();
+        let request = request.ok_or_else(missing)?;
         // `kept_task_ids` requests lines from keepers, the workers that store the last log lines of other nodes. An
         // unresponsive keeper must not delay the other keepers, so their lines are merged as in follow mode.
         let (sources, merged_lines) = LogSources::new(request.follow || !kept_task_ids.is_empty());

@@ -151,11 +151,6 @@ impl ExecRequests {
         let no_session =
             || ApiError::new(Code::Stopping, format!("worker {name} has no session here"));
         let mailbox = self.sessions.get(node).ok_or_else(no_session)?;
-        if !mailbox.supports.exec {
-            let message =
-                format!("worker {name} is of an older release, which runs no programs for users");
-            return Err(ApiError::new(Code::OlderWorker, message));
-        }
         let id = ids::request_id();
         let (channel_tx, channel_rx) = oneshot::channel();
         let pending = &self.pending;

@@ -131,9 +131,8 @@ impl ImageRequests {
         request: &pb::ImageRequest,
         timeout: Duration,
     ) -> Vec<ImageAnswer> {
-        let supports_images = |node: &NodeId| {
-            self.sessions.get(*node).is_some_and(|mailbox| mailbox.supports.image_requests)
-        };
+        let supports_images =
+            |node: &NodeId| self.sessions.get(*node).is_some_and(|mailbox| mailbox.serves_images);
         let targets: BTreeSet<NodeId> = match nodes {
             [] => {
                 let candidates = self.sessions.nodes_supporting_images();

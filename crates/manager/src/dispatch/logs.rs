@@ -229,13 +229,6 @@ impl LogRequests {
         range: &LineRange,
         sources: &LogSources,
     ) {
-        // A worker that does not support search would send all its lines.
-        if range.search.is_some() && !mailbox.supports.log_search && !tasks.is_empty() {
-            let name = state.node(node).map_or("", |node| &node.name);
-            let text = format!("worker {name} is too old to search: its lines are missing");
-            sources.send_notice(text);
-            return;
-        }
         for (tasks, request) in range.split_new_and_resumed(tasks) {
             if !tasks.is_empty() {
                 let labels =

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::endpoint;
 use cluster_model::network::{BlockOwner, Network, ipv6_prefix};
 use cluster_model::spec::EndpointMode;
-use cluster_model::{ClusterVersion, NodeId, NodeState, ServiceId, State, StateDiff, Task, TaskId};
+use cluster_model::{NodeId, NodeState, ServiceId, State, StateDiff, Task, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 
 use super::volumes::{is_hidden_from_clients, tasks_awaiting_restore};
@@ -121,13 +121,7 @@ pub fn has_same_bypass_nodes(old: &State, new: &State) -> bool {
 }
 
 fn has_bypass(state: &State) -> bool {
-    state.networks().any(|network| allows_bypass(state, network))
-}
-
-/// The bypass begins once all managers are upgraded. Otherwise a worker that reconnects to an older manager would
-/// abort its bypass connections.
-fn allows_bypass(state: &State, network: &Network) -> bool {
-    state.version() >= ClusterVersion::V0_4 && network.allows_bypass()
+    state.networks().any(Network::allows_bypass)
 }
 
 /// Returns the changed tasks, plus all tasks of each service that started or stopped falling back to unhealthy tasks.
@@ -179,7 +173,7 @@ fn network_definitions(state: &State) -> pb::Networks {
         internal: network.spec.internal,
         encrypted: network.encrypted() == Some(true),
         ipv6_prefix: if network.spec.ipv6 { ipv6_prefix.clone() } else { String::new() },
-        allows_bypass: allows_bypass(state, network),
+        allows_bypass: network.allows_bypass(),
     };
     pb::Networks {
         pool: state.network_pool().map(|pool| pool.to_string()).unwrap_or_default(),

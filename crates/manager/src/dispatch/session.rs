@@ -42,7 +42,6 @@ use self::inbound::InboundHandler;
 use self::outbound::OutboundHandler;
 use super::DispatchState;
 use super::loads::RequestCounts;
-use super::table::SupportedRequests;
 use crate::ids::random_id;
 use crate::store;
 
@@ -118,7 +117,8 @@ struct WorkerHello {
     description: NodeDescription,
     /// Digest of the assignments that the worker already has.
     assignments_digest: Vec<u8>,
-    supports: SupportedRequests,
+    /// Whether the worker answers requests about images.
+    serves_images: bool,
 }
 
 async fn receive_hello(
@@ -128,6 +128,10 @@ async fn receive_hello(
     let invalid = |message: &str| ApiError::new(Code::InvalidField, message);
     match first_message {
         Ok(Ok(Some(pb::WorkerMessage { item: Some(FromWorker::Hello(hello)) }))) => {
+            if ClusterVersion::from(hello.understands) < ClusterVersion::PREVIOUS {
+                let message = "this worker is more than one release older than the managers";
+                return Err(ApiError::new(Code::OlderWorker, message));
+            }
             let description = hello
                 .description
                 .ok_or_else(|| ApiError::invalid_field("hello.description", "is missing"))?;
@@ -159,11 +163,7 @@ async fn receive_hello(
             Ok(WorkerHello {
                 description,
                 assignments_digest: hello.held,
-                supports: SupportedRequests {
-                    image_requests: hello.knows_image_requests,
-                    exec: hello.knows_exec,
-                    log_search: ClusterVersion::from(hello.understands) >= ClusterVersion::V0_3,
-                },
+                serves_images: hello.knows_image_requests,
             })
         }
         Ok(Ok(_)) => Err(invalid("the first message of a session must be hello")),
@@ -179,14 +179,14 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest, supports } = hello;
+    let WorkerHello { description, assignments_digest, serves_images } = hello;
     let worker = WorkerInstance { node, boot: description.boot };
     let features = WorkerFeatures {
         version: description.worker.version,
         has_router: description.worker.mtu.is_some(),
     };
     let session = random_id();
-    let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, supports);
+    let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, serves_images);
     let _guard = SessionGuard { dispatch, node, session };
     let endpoints = dispatch.endpoints.subscribe();
     // A known node counts as alive immediately, with endpoints version 0. It acknowledges its actual version later.

@@ -25,16 +25,8 @@ pub struct SessionMailbox {
     close_reason: watch::Sender<Option<&'static str>>,
     /// The queue of requests for the worker.
     pub requests: mpsc::Sender<ToWorker>,
-    pub supports: SupportedRequests,
-}
-
-/// The kinds of request that a worker supports. Older releases support fewer.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SupportedRequests {
-    pub image_requests: bool,
-    pub exec: bool,
-    /// Whether the worker can search logs, and serve the last lines of other workers.
-    pub log_search: bool,
+    /// Whether the worker answers requests about images.
+    pub serves_images: bool,
 }
 
 impl SessionMailbox {
@@ -81,7 +73,7 @@ impl SessionTable {
         node: NodeId,
         session: u64,
         boot: u64,
-        supports: SupportedRequests,
+        serves_images: bool,
     ) -> (Arc<SessionMailbox>, mpsc::Receiver<ToWorker>) {
         let (requests, receiver) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let mailbox = Arc::new(SessionMailbox {
@@ -92,7 +84,7 @@ impl SessionTable {
             wake: Notify::new(),
             close_reason: watch::Sender::new(None),
             requests,
-            supports,
+            serves_images,
         });
         if let Some(older) = lock(&self.by_node).insert(node, mailbox.clone()) {
             older.close(SUPERSEDED_REASON);
@@ -128,7 +120,7 @@ impl SessionTable {
     /// Returns the connected nodes whose workers support image requests.
     pub fn nodes_supporting_images(&self) -> Vec<NodeId> {
         let by_node = lock(&self.by_node);
-        let supporting = by_node.iter().filter(|(_, mailbox)| mailbox.supports.image_requests);
+        let supporting = by_node.iter().filter(|(_, mailbox)| mailbox.serves_images);
         supporting.map(|(node, _)| *node).collect()
     }
 
@@ -164,7 +156,7 @@ mod tests {
     #[test]
     fn old_sessions_are_closed_once_in_bounded_batches() {
         let table = SessionTable::default();
-        let open = |node| table.open(NodeId(node), node, 1, SupportedRequests::default()).0;
+        let open = |node| table.open(NodeId(node), node, 1, false).0;
         let mut sessions: Vec<_> = (1..=5).map(open).collect();
         let opened_at = Instant::now();
         let cutoff = std::iter::repeat_with(Instant::now).find(|now| *now > opened_at).unwrap();

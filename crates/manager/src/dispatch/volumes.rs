@@ -14,7 +14,6 @@ mod reports;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use cluster_model::ClusterVersion;
 use cluster_model::volume::protection::StorageKind;
 use cluster_model::volume::transfer::{TransferPass, TransferReport};
 use cluster_model::volume::{Part, PartCopy, PartName, Volume};
@@ -176,13 +175,10 @@ fn size_limited_parts(state: &State, node: NodeId, volumes: &NodeVolumes) -> Vec
     parts.filter(|part| part.size_bytes > 0).collect()
 }
 
-/// Encodes an outgoing transfer. Returns `None` while the receiving node cannot accept it.
+/// Encodes an outgoing transfer. Returns `None` if the receiving node is gone.
 fn outgoing_transfer(state: &State, pass: &TransferPass<'_>) -> Option<pb::SendPart> {
     let transfer = pass.transfer;
     let destination = state.node(transfer.to)?;
-    if !destination.supports(ClusterVersion::V0_2) {
-        return None;
-    }
     let (volume, record) = (pass.volume, pass.part);
     let part =
         NamedPart { volume_name: pass.volume_name, volume, part_name: pass.part_name, record };

@@ -153,7 +153,7 @@ fn desired_steps(state: &State) -> BTreeMap<PasswordStep, DesiredStep> {
     steps
 }
 
-/// Runs one step. Returns false if it has to wait, for example for the upgrade of a manager.
+/// Runs one step. Returns false if it has to wait.
 async fn run_step(
     context: &ManagerContext,
     (action, address): &PasswordStep,

@@ -47,7 +47,7 @@ pub async fn admit(context: &ManagerContext, request: AdmissionRequest) -> Resul
         return Err(ApiError::new(Code::Removed, message));
     }
     // An older binary would stop at the first log entry that it cannot read, possibly before it reports its version.
-    if version.max(ClusterVersion::V0_3) < view.state.version() {
+    if version < view.state.version().max(ClusterVersion::PREVIOUS) {
         let message = format!(
             "manager {id} runs an older program than the others; upgrade it and join again"
         );

@@ -7,7 +7,6 @@ use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
 use cluster_pb::dispatcher::v1::{LogProgress, LogReport};
 
 use super::{WorkerMeasurements, carry_over_warning};
-use crate::api::control::log_targets::nodes_without_log_forwarding;
 
 /// Time for which the warning about lost lines stays active after the latest loss.
 const LOSS_WARNING_DURATION_MS: u64 = 10 * 60 * 1000;
@@ -94,10 +93,6 @@ pub(super) fn warnings(state: &State, measurements: &WorkerMeasurements) -> Vec<
                 ..warning
             });
         }
-    }
-    if !targets.is_empty() && !nodes_without_log_forwarding(state).is_empty() {
-        let text = "workers of an earlier release forward no logs; see `clusterctl log-target ls`";
-        warnings.push(ClusterWarning::new(Kind::LogForwardingOutdated, "", text));
     }
     warnings
 }

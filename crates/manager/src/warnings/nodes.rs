@@ -85,7 +85,8 @@ pub(super) fn worker_warnings(
             Kind::IngressFailed,
         ];
         let kinds = kinds.into_iter().filter(|_| !is_drained);
-        return kinds.filter_map(|kind| carry_over_warning(state, kind, name)).collect();
+        let carried_over = kinds.filter_map(|kind| carry_over_warning(state, kind, name));
+        return carried_over.chain(outdated_warning(node)).collect();
     }
     let unhealthy_reason = node.description.unhealthy_reason().filter(|_| !is_drained);
     let panic_location = NoticeKind::Panic.find(&node.description.notices);
@@ -113,6 +114,17 @@ pub(super) fn worker_warnings(
         panic_location.map(|location| panic_warning(Kind::NodePanicked, name, location)),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+fn outdated_warning(node: &Node) -> Option<ClusterWarning> {
+    node.is_outdated().then(|| {
+        let text = format!(
+            "{} cannot connect, because its worker is more than one release older than the managers; upgrade it \
+             (docs/guides/upgrade.md)",
+            node.name
+        );
+        ClusterWarning::new(Kind::NodeOutdated, &node.name, text)
+    })
 }
 
 fn not_renewed_warning(kind: Kind, name: &str, not_after: u64) -> ClusterWarning {

@@ -4,8 +4,6 @@ use cluster_pb::control::v1 as control;
 use cluster_pb::control::v1::exec_request::Item as FromUser;
 use cluster_pb::control::v1::exec_response::Item as FromWorker;
 use cluster_pb::dispatcher::v1 as pb;
-use cluster_wire::Code;
-use cluster_wire::error::code_of;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -63,20 +61,5 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
         // The worker's stream ends when the user disconnects.
         drop((to_worker, from_worker));
         assert!(matches!(with_timeout(from_user.message()).await, Ok(None) | Err(_)));
-    }
-}
-
-#[tokio::test]
-async fn exec_error_names_worker_without_exec_support() {
-    let cluster = TestCluster::with_managers(3).await;
-    let mut worker = cluster.join_worker("worker-1").await;
-    worker.supports_exec = false;
-    let mut session = worker.connect(&cluster.managers[0]).await;
-    cluster.create_service("web", 1, 0).await;
-    session.run_tasks(1).await;
-    for manager in [0, 1] {
-        let error = with_timeout(start_exec(&cluster, manager)).await.map(drop).unwrap_err();
-        assert_eq!(code_of(&error), Some(Code::OlderWorker), "{error}");
-        assert!(error.message().contains("worker-1"), "{error}");
     }
 }

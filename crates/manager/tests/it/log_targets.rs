@@ -8,7 +8,6 @@ use cluster_pb::types::v1::FileKind;
 use cluster_wire::Code;
 
 use crate::harness::{TestCluster, eventually, expect_error};
-use cluster_model::ClusterVersion;
 
 const SECRET: i32 = FileKind::Secret as i32;
 
@@ -122,7 +121,7 @@ async fn workers_receive_changes_of_target_secret_and_service() {
 }
 
 #[tokio::test]
-async fn any_manager_aggregates_reports_and_lists_older_workers() {
+async fn any_manager_aggregates_reports() {
     let cluster = TestCluster::with_managers(3).await;
     cluster
         .control(0)
@@ -140,13 +139,9 @@ async fn any_manager_aggregates_reports_and_lists_older_workers() {
         session.send(ToManager::LogReport(pb::LogReport { targets: vec![progress] })).await;
         sessions.push(session);
     }
-    let mut older_worker = cluster.join_worker("older").await;
-    older_worker.feature_version = ClusterVersion::V0_2;
-    let older_session = older_worker.connect(&cluster.managers[0]).await;
-    assert!(older_session.view.log_targets.is_empty());
     let status = eventually("both reports", async || {
         let mut listed = list_targets(&cluster, 2).await;
-        listed.targets.pop().filter(|row| row.nodes == 2 && listed.older_nodes == ["older"])
+        listed.targets.pop().filter(|row| row.nodes == 2)
     })
     .await;
     assert_eq!((status.sent_lines, status.lost_lines), (20, 6));

@@ -8,7 +8,6 @@ use cluster_wire::Code;
 use tonic::Streaming;
 
 use crate::harness::{TestCluster, WorkerSession, eventually, expect_error, hang_timeout};
-use cluster_model::ClusterVersion;
 
 fn log_batch(request: &pb::LogRequest, entries: &[(u64, &str)]) -> pb::PublishLogsRequest {
     let line = |(unix_nanos, text): &(u64, &str)| pb::LogLine {
@@ -152,23 +151,15 @@ async fn notice_names_unresponsive_worker() {
 }
 
 #[tokio::test]
-async fn worker_without_search_support_is_skipped_with_notice() {
-    let cluster = TestCluster::with_managers(3).await;
-    let mut worker = cluster.join_worker("worker-1").await;
-    worker.feature_version = ClusterVersion::V0_2;
-    let mut session = worker.connect(&cluster.managers[0]).await;
+async fn invalid_search_pattern_is_refused() {
+    let cluster = TestCluster::new().await;
     cluster.create_service("web", 1, 0).await;
-    session.run_tasks(1).await;
-    let search = |pattern: &str| control::LogsRequest {
+    let request = control::LogsRequest {
         service: "web".into(),
-        search: Some(control::LogSearch { pattern: pattern.into(), ..Default::default() }),
+        search: Some(control::LogSearch { pattern: "(".into(), ..Default::default() }),
         ..Default::default()
     };
-    let mut reader = cluster.control(1).logs(search("error")).await.unwrap().into_inner();
-    let notice = next_line(&mut reader).await.unwrap();
-    assert_eq!(notice, "! worker worker-1 is too old to search: its lines are missing");
-    assert_eq!(next_line(&mut reader).await, None);
-    let (code, message) = expect_error(cluster.control(1).logs(search("(")).await);
+    let (code, message) = expect_error(cluster.control(0).logs(request).await);
     assert!(code == Code::InvalidField && message.contains("unclosed group"), "{message}");
 }
 

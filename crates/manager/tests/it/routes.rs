@@ -7,7 +7,6 @@ use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 
 use crate::harness::{TestCluster, eventually, expect_error, spec};
-use cluster_model::ClusterVersion;
 
 /// Creates the service `web` with plain HTTP routes.
 async fn create_web(
@@ -159,22 +158,7 @@ async fn routes_are_found_by_host_name() {
 #[tokio::test]
 async fn only_ingress_workers_receive_routes() {
     let cluster = TestCluster::new().await;
-    let mut older_worker = cluster.join_worker("older").await;
-    older_worker.feature_version = ClusterVersion::V0_2;
-    let mut older_session = older_worker.connect(&cluster.managers[0]).await;
     let id = create_web(&cluster, &["a.example"], None).await;
-    let task = older_session.run_tasks(1).await.remove(0);
-    older_session
-        .wait_for("the backend", |view| {
-            view.backends.get(&id).is_some_and(|tasks| tasks.contains(&task))
-        })
-        .await;
-    assert!(
-        older_session.view.routed_services.is_empty()
-            && older_session.view.assignments[&task].target_ports.is_empty()
-    );
-    assert!(list_routes(&cluster, "", 0).await.warnings[0].contains(": older; upgrade"));
-
     let mut session = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
     session.wait_for("the routes", |view| view.routed_services.contains_key(&id)).await;
     for (constraint, serves) in

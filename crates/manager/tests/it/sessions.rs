@@ -6,12 +6,11 @@ use std::time::Duration;
 use cluster_model::ClusterVersion;
 use cluster_model::TaskId;
 use cluster_pb::control::v1 as control;
-use cluster_pb::types::v1 as types;
 use cluster_wire::Code;
 use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::error::code_of;
 
-use crate::harness::{TestCluster, WorkerView, eventually, spec};
+use crate::harness::{TestCluster, WorkerView, eventually};
 
 #[tokio::test]
 async fn lease_can_be_changed_at_runtime() {
@@ -177,35 +176,17 @@ async fn withdrawal_completes_after_all_workers_acknowledge() {
     reconnected.wait_for("the withdrawal", |view| view.withdrawn_version >= version).await;
 }
 
-/// An older worker would silently run the container without its options.
+/// Such a worker would silently ignore parts of its tasks' specs and of its volumes' protection.
 #[tokio::test]
-async fn task_waits_for_worker_that_supports_its_spec() {
+async fn worker_before_the_previous_release_is_refused_until_it_is_upgraded() {
     let cluster = TestCluster::new().await;
-    let mut older = cluster.join_worker("older").await;
-    older.feature_version = ClusterVersion::V0_1;
-    let mut session = older.connect(&cluster.managers[0]).await;
-    let mut confined_spec = spec("confined", 1, 0);
-    let options = types::ContainerOptions { cap_drop: vec!["ALL".into()], ..Default::default() };
-    confined_spec.task.as_mut().unwrap().container.as_mut().unwrap().options =
-        Some(Box::new(options));
-    let request = control::CreateServiceRequest { spec: Some(confined_spec), ..Default::default() };
-    cluster.control(0).create_service(request).await.unwrap();
-    eventually("the task's pending reason", async || {
-        let tasks = cluster.tasks(0, "confined").await;
-        let mut waiting = tasks.iter().filter(|task| task.observed_state == "pending");
-        waiting.any(|task| task.message.contains("1 node runs an older release")).then_some(())
-    })
-    .await;
+    let mut worker = cluster.join_worker("older").await;
+    worker.feature_version = ClusterVersion(ClusterVersion::PREVIOUS.0 - 1);
+    let error = worker.open_session(&cluster.managers[0]).await.wait_for_close().await;
+    assert_eq!(code_of(&error), Some(Code::OlderWorker), "{error}");
 
-    // The older worker still receives other tasks, and receives this one after its upgrade.
-    let plain_id = cluster.create_service("plain", 1, 0).await;
-    session.wait_for("an assignment", |view| !view.assignments.is_empty()).await;
-    assert!(session.view.assignments.values().all(|task| task.service_id == plain_id));
-    older.feature_version = ClusterVersion::CURRENT;
-    let mut session = older.connect(&cluster.managers[0]).await;
-    let has_confined_task = |view: &WorkerView| {
-        let mut tasks = view.assignments.values();
-        tasks.any(|task| task.service_id != plain_id && task.desired_state == "running")
-    };
-    session.wait_for("the confined task", has_confined_task).await;
+    worker.feature_version = ClusterVersion::PREVIOUS;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    session.run_tasks(1).await;
 }

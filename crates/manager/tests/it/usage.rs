@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, TaskId};
 use cluster_pb::control::v1::{
     DiskSpace, GetUsageRequest, GetUsageResponse, InUse, ListWarningsRequest,
@@ -107,17 +106,14 @@ async fn usage_is_deduplicated_and_tolerates_hung_managers() {
 }
 
 #[tokio::test]
-async fn task_usage_is_on_demand_and_older_workers_are_named() {
+async fn task_usage_is_on_demand() {
     let cluster = TestCluster::new().await;
-    let (new_worker, mut old_worker) =
-        (cluster.join_worker("new").await, cluster.join_worker("old").await);
-    old_worker.feature_version = ClusterVersion::V0_2;
+    let new_worker = cluster.join_worker("new").await;
     let mut session = new_worker.connect(&cluster.managers[0]).await;
     cluster.create_service("web", 1, 0).await;
     let task: TaskId = session.run_tasks(1).await[0].parse().unwrap();
-    let _old = old_worker.connect(&cluster.managers[0]).await;
 
-    assert_eq!(get_usage(&cluster, 0, "").await.notices[0], "no numbers from old: older release");
+    get_usage(&cluster, 0, "").await;
     session.wait_for("a watch", |view| !view.usage_watches.is_empty()).await;
     assert!(!session.view.usage_watches[0].by_task);
 

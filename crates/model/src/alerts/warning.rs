@@ -45,11 +45,11 @@ warning_kinds! {
     NodeDiskAlmostFull: "node_disk_almost_full", "node ";
     NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";
     NodePanicked: "node_panicked", "node ";
+    NodeOutdated: "node_outdated", "node ";
     ReplicasShareNode: "replicas_share_node", "service ";
     ImageCopyMissing: "image_copy_missing", "the images of services";
     FollowFailed: "follow_failed", "service ";
     IngressFailed: "ingress_failed", "worker ";
-    IngressOutdated: "ingress_outdated", "workers of an older release serve no routes";
     IngressConstraintsUnmet: "ingress_constraints_unmet", "no ready worker meets the constraints for serving routes";
     RoutePortClosed: "route_port_closed", "route ";
     RouteRedirectLoop: "route_redirect_loop", "route ";
@@ -85,7 +85,6 @@ warning_kinds! {
     RollbackFailed: "rollback_failed", "volume ";
     LogTargetFails: "log_target_fails", "log target ";
     LogLinesLost: "log_lines_lost", "log target ";
-    LogForwardingOutdated: "log_forwarding_outdated", "log forwarding";
     ProposalWaits: "proposal_waits", "proposal ";
 }
 

@@ -12,11 +12,6 @@ pub fn host_name(name: &str, recoveries_ms: &[u64]) -> String {
     recoveries_ms.iter().fold(name.to_owned(), |host, at_ms| format!("{host}{SEPARATOR}{at_ms}"))
 }
 
-/// Returns the name that a host had before the last recovery.
-pub fn name_before_last_recovery(host: &str) -> &str {
-    host.rsplit_once(SEPARATOR).map_or(host, |(earlier, _)| earlier)
-}
-
 /// Whether the host name `other` equals `own`, or is the name that `own` had before some recovery.
 pub fn is_same_or_ancestor(other: &str, own: &str) -> bool {
     own.strip_prefix(other).is_some_and(|rest| rest.is_empty() || rest.starts_with(SEPARATOR))
@@ -39,7 +34,6 @@ mod tests {
     fn recovered_cluster_inherits_only_ancestor_backups() {
         assert_eq!(host_name("db-1", &[]), "db-1");
         let own = host_name("db-1", &[50, 70]);
-        assert_eq!(name_before_last_recovery(&own), "db-1@50");
         for (other, is_inherited, is_foreign) in [
             ("db-1", true, false),
             ("db-1@50", true, false),

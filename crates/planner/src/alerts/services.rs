@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
 use cluster_model::alerts::AlertKind;
 use cluster_model::task::RescheduleCause;
 use cluster_model::{
@@ -168,10 +167,7 @@ impl ServiceTracker {
         {
             self.last_serving_task = Some(task.id);
             if !is_down {
-                // Older workers report a task as ready before they have checked its ports.
-                let node = task.node.and_then(|node| state.node(node));
-                self.had_open_ports = !task.open_ports().is_empty()
-                    && node.is_some_and(|worker| worker.supports(ClusterVersion::V0_4));
+                self.had_open_ports = !task.open_ports().is_empty();
             }
             return None;
         }

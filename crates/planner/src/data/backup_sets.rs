@@ -6,12 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
+use cluster_model::State;
 use cluster_model::volume::backups::{BackupOperation, BackupRun};
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::restore::PartRestore;
 use cluster_model::volume::{Part, PartName, Volume};
-use cluster_model::{NodeId, State};
 
 use super::backups::stops_tasks;
 use super::find_part;
@@ -37,10 +36,7 @@ pub fn backup_set_members(
 ) -> Result<Vec<PartAtEpoch>, String> {
     let mut members = Vec::new();
     let Some((volume, part)) = find_part(state, part_ref) else { return Ok(members) };
-    if operation != BackupOperation::Backup
-        || !is_point_in_time(volume, part)
-        || !supports_backup_sets(state, part.home)
-    {
+    if operation != BackupOperation::Backup || !is_point_in_time(volume, part) {
         return Ok(members);
     }
     let every_ms = volume.spec.protection.backup_every_ms;
@@ -74,9 +70,8 @@ pub fn start_backup(
     let last_ticket = |part_ref: &PartAtEpoch| {
         Some(find_part(state, part_ref)?.1.backups.last_attempt.as_ref()?.ticket)
     };
-    // `stops` means that the tasks are stopped for the backup.
-    let opens_repository_first = run.stops_tasks && supports_backup_sets(state, run.node);
-    if members.is_empty() && !opens_repository_first {
+    // A backup that stops tasks also begins as a set, because its repository is then opened first.
+    if members.is_empty() && !run.stops_tasks {
         let change = PartChange::BeginRun { run, after: last_ticket(part_ref) };
         return DataChange::Part { at: part_ref.clone(), change };
     }
@@ -116,8 +111,4 @@ pub(super) fn member_failure(state: &State, restore: &PartRestore) -> Option<Str
 fn is_point_in_time(volume: &Volume, part: &Part) -> bool {
     let protection = &volume.spec.protection;
     protection.backup_command.is_empty() && (part.is_btrfs() || protection.backup_stop)
-}
-
-fn supports_backup_sets(state: &State, node: NodeId) -> bool {
-    state.node(node).is_some_and(|node| node.supports(ClusterVersion::V0_4))
 }

@@ -11,7 +11,7 @@ use cluster_model::volume::{OperationOutcome, Part, PartName, Volume};
 use cluster_model::{NodeId, Service, State, Task};
 
 use super::group::PartGroup;
-use super::{DataPlan, backup_sets, capable_node, find_part, is_capable};
+use super::{DataPlan, backup_sets, find_part, is_ready, ready_node};
 
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const CHECK_INTERVAL_MS: u64 = 7 * DAY_MS;
@@ -37,7 +37,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
     // home, because its user wants the latest writes too. A backup set also runs on the home, because the second copies
     // of its parts may be from different points in time.
     let second = part.second.as_ref().filter(|second| second.state == CopyState::Current);
-    if let Some(node) = second.and_then(|second| capable_node(&state, second.node))
+    if let Some(node) = second.and_then(|second| ready_node(&state, second.node))
         && run.task.is_none()
         && members.is_empty()
     {
@@ -117,7 +117,7 @@ pub fn prepare_run(
     if !part.written || !part.is_settled() {
         return Err("has no data yet, or is being moved or restored".to_owned());
     }
-    if capable_node(state, part.home).is_none() {
+    if ready_node(state, part.home).is_none() {
         return Err("is on a node that is down, or whose worker needs an upgrade".to_owned());
     }
     if volume.spec.protection.backup_command.is_empty() {
@@ -139,8 +139,8 @@ pub fn repository_readers<'a>(
     state: &'a State,
     part: Option<&Part>,
 ) -> impl Iterator<Item = NodeId> + 'a {
-    let home = part.and_then(|part| capable_node(state, part.home));
-    home.into_iter().chain(state.nodes().filter(|node| is_capable(node))).map(|node| node.id)
+    let home = part.and_then(|part| ready_node(state, part.home));
+    home.into_iter().chain(state.nodes().filter(|node| is_ready(node))).map(|node| node.id)
 }
 
 /// Returns the task in which dumps are created and restored. If the volume belongs to a service, the task must be of
@@ -198,7 +198,7 @@ fn orphaned_run_error(state: &State, run: &BackupRun) -> Option<String> {
     let node = state.node(run.node)?;
     let has_ended = |id| state.task(id).is_none_or(|task| task.status.state.is_terminal());
     match run.task {
-        _ if !is_capable(node) => Some(format!("node {} went down", node.name)),
+        _ if !is_ready(node) => Some(format!("node {} went down", node.name)),
         Some(task) if has_ended(task) => Some("its task ended".to_owned()),
         _ => None,
     }

@@ -3,7 +3,6 @@
 //! A *part* is one node-local instance of a volume, its *home* is the node that stores it, and its *second copy* is a
 //! replica on another node. A *ticket* is the id of one operation.
 
-use cluster_model::ClusterVersion;
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
@@ -59,7 +58,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup) {
         } else {
             !group.waits_for_home(&state)
         };
-        let (node, replacement_node) = match copy_to_replace(plan, part, node) {
+        let (node, replacement_node) = match copy_to_replace(part, node) {
             Some(old) => (old.node, Some(node)),
             None => (node, None),
         };
@@ -95,13 +94,8 @@ fn needs_copy(volume: &Volume, part: &Part) -> bool {
 /// Returns the part's second copy if it must be kept until a replacement on `node` is promoted. That includes a copy
 /// that is still in its initial sync, because it may be complete by the time the change is applied, and a copy whose
 /// node is down, because that node may return with the only remaining data.
-fn copy_to_replace<'a>(
-    plan: &DataPlan<'_>,
-    part: &'a Part,
-    node: NodeId,
-) -> Option<&'a SecondCopy> {
-    let home = plan.state.node(part.home)?;
-    if !home.supports(ClusterVersion::V0_4) || is(Mutant::CopyDroppedEarly) {
+fn copy_to_replace(part: &Part, node: NodeId) -> Option<&SecondCopy> {
+    if is(Mutant::CopyDroppedEarly) {
         return None;
     }
     part.second.as_ref().filter(|second| second.node != node)

@@ -13,7 +13,7 @@ use cluster_model::volume::restore::{ASIDE_RETENTION_MS, RestoreOrigin};
 use cluster_model::{Node, NodeId, State};
 
 use super::group::PartGroup;
-use super::{DataPlan, backup_sets, capable_node, find_part, is_capable, supports_btrfs};
+use super::{DataPlan, backup_sets, find_part, is_ready, ready_node, supports_btrfs};
 
 /// Delay before a failed restore is retried. It is short because the failure is often temporary: a database that has
 /// just started does not accept a dump yet.
@@ -75,10 +75,10 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
                 RestoreOrigin::Aside { number, .. } => {
                     // Data set aside from another volume is on the node on which this part was created.
                     let aside = part.set_aside.iter().find(|aside| aside.number == number);
-                    capable_node(&state, aside.map_or(part.home, |found| found.node))
+                    ready_node(&state, aside.map_or(part.home, |found| found.node))
                         .map(|node| node.id)
                 }
-                _ => capable_node(&state, part.home).map(|node| node.id),
+                _ => ready_node(&state, part.home).map(|node| node.id),
             };
             if let Some(node) = node {
                 let ticket = (plan.new_ticket)();
@@ -96,7 +96,7 @@ pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<
         Some(restore) if restore.node.is_some() => restore.node,
         _ => (!state.is_home_down(part)).then_some(part.home),
     });
-    if let Some(node) = locations.find_map(|node| capable_node(state, node)) {
+    if let Some(node) = locations.find_map(|node| ready_node(state, node)) {
         return Some(node.id);
     }
     let without_data = group.state_without_data(state);
@@ -110,7 +110,7 @@ pub fn node_for_restore(state: &State, group: &PartGroup, bytes: u64) -> Option<
     let mut parts = group.parts.iter().filter_map(|part_ref| find_part(state, part_ref));
     let needs_btrfs =
         parts.any(|(volume, part)| volume.next_storage(part) == Some(StorageKind::Btrfs));
-    let is_suitable = if needs_btrfs { supports_btrfs } else { is_capable };
+    let is_suitable = if needs_btrfs { supports_btrfs } else { is_ready };
     let mut nodes: Vec<&Node> = state
         .nodes()
         .filter(|candidate| is_suitable(candidate) && has_free_space(candidate))

@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use cluster_daemon::OnError;
 use cluster_identity::{Role, TlsPeer};
-use cluster_model::ClusterVersion;
 use cluster_model::event::{Event, EventDetail, EventKind};
 use cluster_model::rights::{Rights, check_exec};
 use cluster_model::{ObservedState, ServiceId, State, Task};
@@ -75,9 +74,8 @@ pub(super) async fn start(
         .state
         .service(task.service)
         .ok_or_else(|| ApiError::not_found("task", &start.target))?;
-    // Every role waits for rollouts, which includes this check. An older worker would list the processes instead.
-    let is_port_check = is_port_check(&start);
-    if !is_port_check {
+    // Every role waits for rollouts, which includes this check.
+    if !is_port_check(&start) {
         context.refuse(check_exec(
             &view.state,
             &context.rights,
@@ -85,19 +83,13 @@ pub(super) async fn start(
             start.toolbox.is_some(),
         ))?;
     }
-    let needed = if is_port_check && !context.rights.is_admin() {
-        ClusterVersion::V0_4
-    } else {
-        ClusterVersion::V0_3
-    };
-    let node = task.node.and_then(|id| view.state.node(id)).filter(|_| start.list_processes);
-    if let Some(old_worker) = node.filter(|node| !node.supports(needed)) {
+    // Such a worker would ignore parts of the request, and can still have a session with a manager that is not upgraded yet.
+    if let Some(node) =
+        task.node.and_then(|id| view.state.node(id)).filter(|node| node.is_outdated())
+    {
         let message =
-            format!("worker {} is of an older release, which lists no processes", old_worker.name);
+            format!("worker {} is more than one release older than this manager", node.name);
         return Err(ApiError::new(Code::OlderWorker, message));
-    }
-    if start.forward_port != 0 {
-        check_port_forwarding(&view.state, task)?;
     }
     let permit = context.dispatch.execs.acquire_permit()?;
     let command = describe_command(&start);
@@ -145,29 +137,6 @@ async fn wake_service(
     context.refuse(check_exec(state, &context.rights, service, start.toolbox.is_some()))?;
     let is_running = |task: &Task| task.should_run() && task.status.state == ObservedState::Running;
     Ok(Some(wake_and_wait(context, service.id, is_running).await))
-}
-
-/// An older worker would ignore `forward_port` and run the container's command, and an older manager would drop the field
-/// when it relays the request.
-fn check_port_forwarding(state: &State, task: &Task) -> Result<(), ApiError> {
-    if state.version() < ClusterVersion::V0_4 {
-        return Err(ApiError::new(
-            Code::OlderManager,
-            "port forwarding needs all managers at 0.4.0 or later",
-        ));
-    }
-    match task
-        .node
-        .and_then(|id| state.node(id))
-        .filter(|node| !node.supports(ClusterVersion::V0_4))
-    {
-        Some(node) => {
-            let message =
-                format!("worker {} is of an older release, which forwards no ports", node.name);
-            Err(ApiError::new(Code::OlderWorker, message))
-        }
-        None => Ok(()),
-    }
 }
 
 fn is_port_check(start: &pb::ExecStart) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use cluster_input::image_name::{self, ImageName};
 use cluster_model::rights::{Denial, UserRole};
 use cluster_model::spec::ContainerSpec;
-use cluster_model::{ClusterVersion, NodeId, NodeState, Service, State};
+use cluster_model::{NodeId, NodeState, Service, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, LayerList, ListStored, Prune};
@@ -186,13 +186,11 @@ pub async fn load_images(
 }
 
 /// A loaded image replaces its name for all stacks, so a deployer may upload only built images. Workers store these under
-/// a reserved registry, and services name them by digest. A worker before 0.4.0 would accept any name.
+/// a reserved registry, and services name them by digest. An outdated worker would accept any name.
 fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiError> {
     let state = context.raft.view().state;
-    let action = match state
-        .nodes()
-        .find(|node| !node.supports(ClusterVersion::V0_4) && node.state == NodeState::Ready)
-    {
+    let outdated = state.nodes().find(|node| node.is_outdated() && node.state == NodeState::Ready);
+    let action = match outdated {
         _ if context.rights.is_admin() => return Ok(()),
         _ if !is_built => "loading images".to_owned(),
         Some(node) => {
@@ -315,7 +313,7 @@ fn responses_by_node(nodes: NodeNames, responses: Vec<ImageAnswer>) -> Vec<pb::N
     let to_node_images = |(id, node_name): (NodeId, String)| {
         let node_id = id.to_string();
         let reply = replies.remove(&node_id).unwrap_or_else(|| ImageReply {
-            error: "the worker did not answer; it may be away, have restarted, or be of an older release".to_owned(),
+            error: "the worker did not answer; it may be away or have restarted".to_owned(),
             ..ImageReply::default()
         });
         pb::NodeImages {

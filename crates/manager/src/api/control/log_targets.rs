@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::log_target::{LogTarget, LogTargetChange, LogTargetSpec};
 use cluster_model::monitoring::MonitoringChange;
-use cluster_model::{Command, NodeState, State};
+use cluster_model::{Command, State};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::dispatcher::v1::LogReport;
 use cluster_pb::peer::v1::GatherLogReportsRequest;
@@ -55,11 +54,6 @@ pub async fn create_log_target(
         let host = &address.host;
         warnings.push(format!("no service is called `{host}`, so workers look it up as a host"));
     }
-    if let old_worker_count @ 1.. = nodes_without_log_forwarding(&state).len() {
-        warnings.push(format!(
-            "workers of an earlier release forward nothing ({old_worker_count} here)"
-        ));
-    }
     Ok(pb::CreateLogTargetResponse { warnings })
 }
 
@@ -87,11 +81,7 @@ pub async fn list_log_targets(
         .iter()
         .map(|(name, target)| log_target_to_pb(state, name, target, &reports))
         .collect();
-    Ok(pb::ListLogTargetsResponse {
-        targets,
-        index,
-        older_nodes: nodes_without_log_forwarding(state),
-    })
+    Ok(pb::ListLogTargetsResponse { targets, index, older_nodes: Vec::new() })
 }
 
 async fn propose(context: &ManagerContext, change: LogTargetChange) -> Result<(), ApiError> {
@@ -163,11 +153,4 @@ fn log_target_to_pb(
         }
     }
     target_pb
-}
-
-/// Returns the names of the ready workers whose release is too old to forward logs.
-pub fn nodes_without_log_forwarding(state: &State) -> Vec<String> {
-    let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
-    let older = ready.filter(|node| !node.supports(ClusterVersion::V0_3));
-    older.map(|node| node.name.clone()).collect()
 }

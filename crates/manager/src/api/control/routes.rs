@@ -4,7 +4,6 @@ mod not_listening;
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
 use cluster_model::ingress::{CONSOLE_ID, ForwardAuth, IngressChange, Route};
 use cluster_model::{Command, NodeState, Service, State};
@@ -237,17 +236,6 @@ fn ingress_warnings(state: &State) -> Vec<ClusterWarning> {
         Some(ClusterWarning::new(WarningKind::IngressFailed, &node.name, text))
     });
     let mut warnings: Vec<ClusterWarning> = failures.collect();
-    let older = ready().filter(|node| !node.supports(ClusterVersion::V0_3));
-    let older: Vec<&str> = older.map(|node| node.name.as_str()).collect();
-    if !older.is_empty() {
-        let more = if older.len() > LISTED_NAMES_MAX { ", …" } else { "" };
-        let text = format!(
-            "workers of an older release serve no routes, and their tasks get no requests: {}{more}; \
-             upgrade them (docs/guides/upgrade.md)",
-            older[..older.len().min(LISTED_NAMES_MAX)].join(", ")
-        );
-        warnings.push(ClusterWarning::new(WarningKind::IngressOutdated, "", text));
-    }
     if ready().next().is_some() && !ready().any(|node| state.is_ingress_node(node)) {
         let fix = "`clusterctl cluster update --ingress-nodes none` lets all serve";
         let text = format!("no ready worker meets the constraints for serving routes; {fix}");

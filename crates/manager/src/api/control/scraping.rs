@@ -2,7 +2,6 @@
 
 use cluster_daemon::error_chain;
 use cluster_identity::{ClusterCa, now_unix};
-use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::scrape::{MetricsCa, ScrapeToken, ScrapingChange};
 use cluster_pb::control::v1 as pb;
@@ -25,10 +24,7 @@ pub async fn get_scraping(
         created_at_ms: token.created_at_ms,
         ends_at_ms: token.ends_at_ms.unwrap_or(0),
     };
-    // The release of a worker that has never connected is unknown.
-    let older_workers = state
-        .nodes()
-        .filter(|node| node.description.boot > 0 && !node.supports(ClusterVersion::V0_3));
+    let older_workers = state.nodes().filter(|node| node.is_outdated());
     Ok(pb::GetScrapingResponse {
         cluster_id: lookup::cluster(state)?.id.to_string(),
         token: access.map(|access| token_to_pb(&access.token)),

@@ -49,6 +49,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeDiskAlmostFull
         | Kind::NodeCertificateNotRenewed
         | Kind::NodePanicked
+        | Kind::NodeOutdated
         | Kind::ReplicasShareNode
         | Kind::FollowFailed
         | Kind::RouteAuthMissing
@@ -61,8 +62,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::VolumeMoveFailed
         | Kind::LogTargetFails
         | Kind::LogLinesLost
-        | Kind::ProposalWaits
-        | Kind::LogForwardingOutdated => true,
+        | Kind::ProposalWaits => true,
         Kind::ManagerSilent
         | Kind::ManagerLeaving
         | Kind::ManagerOverloaded
@@ -70,7 +70,6 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::ManagerNotReplaced
         | Kind::ImageCopyMissing
         | Kind::IngressFailed
-        | Kind::IngressOutdated
         | Kind::IngressConstraintsUnmet
         | Kind::CertificateExpiring
         | Kind::CertificateExpired

@@ -9,8 +9,8 @@ mod service;
 use std::time::Duration;
 
 use cluster_daemon::OnError;
+use cluster_model::State;
 use cluster_model::event::EventCursor;
-use cluster_model::{ClusterVersion, State};
 use cluster_pb::control::v1::{WatchRequest, WatchResponse};
 use cluster_raft::StateView;
 use cluster_wire::event::{self, EventFilter};
@@ -74,12 +74,6 @@ fn validate_filter(view: &StateView, filter: &EventFilter, stale: bool) -> Resul
         let message = "this cluster keeps no events yet: they begin once every manager runs this release; \
                        `clusterctl manager ls` shows which do";
         return Err(ApiError::new(Code::NotUnderstood, message));
-    }
-    if filter.reads_audit_trail() && view.state.version() < ClusterVersion::V0_4 {
-        return Err(ApiError::new(
-            Code::NotUnderstood,
-            "the audit trail begins once every manager runs this release",
-        ));
     }
     match filter.after {
         Some(after) if after.0 > view.applied_index && !stale => {

@@ -10,7 +10,6 @@ use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Mutex;
 
 use cluster_daemon::lock;
-use cluster_model::ClusterVersion;
 use cluster_model::{Node, NodeId, NodeState};
 use cluster_pb::dispatcher::v1 as pb;
 
@@ -34,17 +33,15 @@ struct RingMember {
 impl RingMember {
     fn from_node(node: &Node) -> Option<Self> {
         let description = &node.description;
-        (node.state == NodeState::Ready && description.worker.version >= ClusterVersion::V0_3).then(
-            || Self {
-                zone: zone(node).cloned(),
-                keeper: pb::Keeper {
-                    node_id: node.id.to_string(),
-                    address: description.address.clone(),
-                    mesh_port: description.mesh_port.into(),
-                    boot: description.boot,
-                },
+        (node.state == NodeState::Ready).then(|| Self {
+            zone: zone(node).cloned(),
+            keeper: pb::Keeper {
+                node_id: node.id.to_string(),
+                address: description.address.clone(),
+                mesh_port: description.mesh_port.into(),
+                boot: description.boot,
             },
-        )
+        })
     }
 }
 
@@ -96,8 +93,7 @@ mod tests {
     use super::*;
 
     fn node(id: u64, zone: &str) -> Node {
-        let mut description = NodeDescription::default();
-        description.worker.version = ClusterVersion::V0_3;
+        let description = NodeDescription::default();
         Node {
             id: NodeId(id),
             version: 0,
@@ -135,7 +131,7 @@ mod tests {
         let mut nodes = [node(1, "a"), node(2, "a"), node(3, "b"), node(4, "b")];
         assert_eq!(keeper_ids(&nodes), [3, 3, 1, 1]);
         nodes[2].state = NodeState::Down;
-        nodes[0].description.worker.version = ClusterVersion::V0_2;
+        nodes[0].state = NodeState::Down;
         assert_eq!(keeper_ids(&nodes), [4, 4, 2, 2]);
     }
 

@@ -29,8 +29,7 @@ impl LogRequests {
         }
         let range = LineRange::from_request(request);
         for (keeper, tasks) in by_keeper {
-            let mailbox = self.sessions.get(keeper).filter(|mailbox| mailbox.supports.log_search);
-            let Some(mailbox) = mailbox else { continue };
+            let Some(mailbox) = self.sessions.get(keeper) else { continue };
             for (tasks, request) in range.split_new_and_resumed(tasks) {
                 if tasks.is_empty() {
                     continue;

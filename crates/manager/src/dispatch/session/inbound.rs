@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_model::ClusterVersion;
 use cluster_model::ingress::IngressChange;
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::runtime::NodeRuntimes;
@@ -175,12 +174,7 @@ impl<'a> InboundHandler<'a> {
             return Ok(());
         }
         // The stored runtimes stay until the worker has tested them again, so that its restart does not delay tasks.
-        let can_store = state.version() >= ClusterVersion::V0_4;
-        let runtimes = self
-            .runtimes
-            .as_ref()
-            .filter(|_| can_store)
-            .unwrap_or(&node.description.worker.runtimes);
+        let runtimes = self.runtimes.as_ref().unwrap_or(&node.description.worker.runtimes);
         if self.description.worker.runtimes != *runtimes {
             self.description.worker.runtimes = runtimes.clone();
         }

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use cluster_model::ClusterVersion;
 use cluster_model::{ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
@@ -216,9 +215,7 @@ impl<'a> OutboundHandler<'a> {
 
     /// Updates whether the worker serves routes. Returns whether it needs a full set of endpoints.
     fn update_ingress_role(&mut self, state: &State) -> bool {
-        let node = state.node(self.worker.node).filter(|node| {
-            self.features.version >= ClusterVersion::V0_3 && state.is_ingress_node(node)
-        });
+        let node = state.node(self.worker.node).filter(|node| state.is_ingress_node(node));
         let has_other_ingress_nodes =
             self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
         let address =

@@ -5,7 +5,7 @@
 //! must not start, and its user must learn why.
 
 use cluster_model::ClusterVersion;
-use cluster_model::{ObservedState, Service, State, StatusReport, Task, TaskSpec};
+use cluster_model::{ObservedState, Service, StatusReport, Task, TaskSpec};
 
 const UNSUPPORTED_SPEC_ERROR: &str = "the worker is of an older release and does not know all options of this \
                        container: upgrade it";
@@ -13,7 +13,6 @@ const UNSUPPORTED_SPEC_ERROR: &str = "the worker is of an older release and does
 /// Returns whether the task must not be sent to a worker with this feature version. Tasks that have already started are
 /// still sent.
 pub(super) fn must_withhold_task(
-    state: &State,
     service: &Service,
     task: &Task,
     worker_version: ClusterVersion,
@@ -21,12 +20,7 @@ pub(super) fn must_withhold_task(
     let observed = task.status.state;
     let has_not_started =
         observed <= ObservedState::Assigned || observed == ObservedState::Rejected;
-    let is_unsupported = |spec: &TaskSpec| {
-        let lacks_volumes =
-            worker_version < ClusterVersion::V0_2 && state.uses_volume_objects(spec);
-        let lacks_btrfs = worker_version < ClusterVersion::V0_3 && state.uses_btrfs(spec);
-        spec.min_worker_version() > worker_version || lacks_volumes || lacks_btrfs
-    };
+    let is_unsupported = |spec: &TaskSpec| spec.min_worker_version() > worker_version;
     has_not_started && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
 }
 

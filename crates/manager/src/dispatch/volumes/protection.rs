@@ -6,7 +6,6 @@
 
 use std::collections::BTreeSet;
 
-use cluster_model::ClusterVersion;
 use cluster_model::secrets::FileKind;
 use cluster_model::volume::backup_hosts;
 use cluster_model::volume::backups::{BackupOperation, BackupRetention, CHECK_SUBSETS};
@@ -191,7 +190,7 @@ fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::
                 restore.is_dump() && !restore.has_no_other_data && restore.set_aside_number == 0;
             let backup_command = &volume.spec.protection.backup_command;
             pb::restore_part::Source::Backup(pb::FromBackup {
-                repository: Some(repository_for_restore(state, node, source_volume, *part, id)),
+                repository: Some(repository(state, source_volume, *part)),
                 id: id.clone(),
                 command: command.clone(),
                 task_id: task.map(|task| task.id.to_string()).unwrap_or_default(),
@@ -227,24 +226,6 @@ pub fn repository(state: &State, volume: &str, part: PartName) -> pb::Repository
         credentials: credentials.map(|content| content.expose().to_vec()).unwrap_or_default(),
         host: backup_hosts::host_name(&name, &settings.recoveries_ms),
     }
-}
-
-/// Encodes the repository for a restore. An empty `backup_id` means the newest backup. A recovery of the cluster
-/// changes the restic host name under which backups are stored. A 0.3.0 worker looks for the newest backup only under
-/// the host name that it is given, so it gets the name from before the recovery.
-fn repository_for_restore(
-    state: &State,
-    node: NodeId,
-    volume: &str,
-    part: PartName,
-    backup_id: &str,
-) -> pb::Repository {
-    let mut repository = repository(state, volume, part);
-    let is_old_worker = state.node(node).is_some_and(|node| !node.supports(ClusterVersion::V0_4));
-    if is_old_worker && backup_id.is_empty() {
-        repository.host = backup_hosts::name_before_last_recovery(&repository.host).to_owned();
-    }
-    repository
 }
 
 /// Returns the nodes whose volume work may have changed although their volumes have not.

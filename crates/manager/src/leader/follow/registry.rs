@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use cluster_model::NodeState;
 use cluster_model::follow::TagPattern;
-use cluster_model::{ClusterVersion, NodeState};
 use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_pb::dispatcher::v1::{ImageReply, ImageRequest, Logins, TagQuery};
 use cluster_planner::follow::Platforms;
@@ -68,11 +68,8 @@ impl<'a> RegistryQueries<'a> {
     /// Asks a random worker, so that one with a broken network does not fail every check.
     async fn ask_worker(&self, image: &str, ask: Ask) -> Result<ImageReply, String> {
         let state = self.context.raft.view().state;
-        let capable = state
-            .nodes()
-            .filter(|node| node.state == NodeState::Ready && node.supports(ClusterVersion::V0_4));
-        let worker =
-            capable.choose(&mut rand::rng()).ok_or("no worker of this release is ready")?;
+        let ready = state.nodes().filter(|node| node.state == NodeState::Ready);
+        let worker = ready.choose(&mut rand::rng()).ok_or("no worker is ready")?;
         let logins = Logins { logins: login_for(&state, image).into_iter().collect() };
         let request =
             ImageRequest { ask: Some(ask), logins: Some(logins), ..ImageRequest::default() };

@@ -38,7 +38,7 @@ pub struct AlertFixture {
     pub evaluator: AlertEvaluator,
     /// Fault injection: alters the report of a task that would otherwise be running and ready, or complete.
     pub fault: Option<fn(&Task, &mut StatusReport)>,
-    unreachable_nodes: BTreeSet<NodeId>,
+    pub unreachable_nodes: BTreeSet<NodeId>,
     index: u64,
     ids: IdGenerator,
 }

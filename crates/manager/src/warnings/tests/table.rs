@@ -173,11 +173,11 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 description.notices.push(text_if(on, &NoticeKind::Panic.notice("")))
             })
         },
+        W::NodeOutdated => set_outdated,
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
             f.apply(Command::ChangeIngress(IngressChange::WorkerError { node, error: trouble }));
         },
-        W::IngressOutdated => |f, on| set_old_version(f, on),
         W::IngressConstraintsUnmet => |f, on| {
             let nodes = Vec::from_iter(on.then(|| "node.labels.edge==1".parse().unwrap()));
             f.change_ingress(IngressSettingsChange { nodes: Some(nodes), ..Default::default() });
@@ -272,14 +272,6 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         },
         W::LogTargetFails => |f, on| f.log_progress().error = text_if(on, "connection refused"),
         W::LogLinesLost => |f, on| f.log_progress().lost_lines += u64::from(on),
-        W::LogForwardingOutdated => |f, on| {
-            // Remove the route, for which an old worker would raise a second warning.
-            if on {
-                f.remove_service(WEB);
-            }
-            f.log_progress();
-            set_old_version(f, on);
-        },
     }
 }
 
@@ -318,10 +310,17 @@ fn set_paused(f: &mut AlertFixture, id: NodeId, on: bool) {
     f.apply(Command::UpdateNode { id, version, spec, at_ms: f.now_ms() });
 }
 
-fn set_old_version(f: &mut AlertFixture, on: bool) {
+/// The node is drained, so that its absence raises no second alert.
+fn set_outdated(f: &mut AlertFixture, on: bool) {
+    let id = NodeId(5);
+    let spec = NodeSpec { availability: NodeAvailability::Drain, ..Default::default() };
+    let version = f.state.node(id).unwrap().version;
+    f.apply(Command::UpdateNode { id, version, spec, at_ms: f.now_ms() });
     f.report_node(5, |description| {
-        description.worker.version = if on { ClusterVersion::V0_2 } else { ClusterVersion::CURRENT }
+        description.boot = 1;
+        description.worker.version = if on { ClusterVersion::V0_3 } else { ClusterVersion::CURRENT }
     });
+    f.unreachable_nodes = on.then_some(id).into_iter().collect();
 }
 
 fn set_leader_warning(f: &mut AlertFixture, on: bool, kind: W) {

@@ -30,7 +30,6 @@ pub struct FakeWorker {
     pub supports_images: bool,
     pub feature_version: ClusterVersion,
     pub lacks_btrfs: bool,
-    pub supports_exec: bool,
 }
 
 impl FakeWorker {
@@ -44,7 +43,6 @@ impl FakeWorker {
             supports_images: false,
             feature_version: ClusterVersion::CURRENT,
             lacks_btrfs: false,
-            supports_exec: true,
         }
     }
 
@@ -64,7 +62,7 @@ impl FakeWorker {
             held: self.assignments_digest.clone(),
             knows_image_requests: self.supports_images,
             understands: self.feature_version.into(),
-            knows_exec: self.supports_exec,
+            knows_exec: true,
             mtu: 0,
             encryption: None,
             volume_room_bytes: 0,

@@ -11,7 +11,6 @@ use cluster_model::volume::backups::BackupRun;
 use super::interruptions::backup_settings;
 use super::restores::file_backup_point;
 use super::*;
-use crate::node_resources::edit_node;
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 const VOLUMES: [&str; 2] = ["data", "log"];

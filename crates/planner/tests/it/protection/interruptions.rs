@@ -3,7 +3,6 @@
 //! A *part* is one node-local instance of a volume, and its *home* is the node that stores it. A *ticket* is the id of
 //! one operation. Replaced data is *set aside*: it is kept for a while instead of being deleted.
 
-use cluster_model::ClusterVersion;
 use cluster_model::NodeAvailability;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::PartScope;
@@ -17,7 +16,6 @@ use super::copies::{
 };
 use super::restores::{file_backup_point, start_restore};
 use super::*;
-use crate::node_resources::edit_node;
 use crate::world::UNREADY_IMAGE;
 
 pub(super) fn dump_restore_point() -> RestorePoint {
@@ -233,26 +231,6 @@ fn abandoned_revision_never_mounts_rolled_back_shared_part() {
     world.settle_with_timers();
     assert_eq!(world.serving_count(DB, 1), 4);
     assert_eq!(world.state.volume("data").expect("exists").parts[&PartName::All].rolled_back, None);
-}
-
-#[test]
-fn drain_sends_no_btrfs_data_to_older_workers() {
-    let mut world = world_with_copies(3, &["data"]);
-    set_protection(&mut world, ProtectionSpec::default());
-    world.run_data_planner(1);
-    let home = world.part("data").home;
-    let others: Vec<NodeId> = (1..=3).map(NodeId).filter(|node| *node != home).collect();
-    for node in &others {
-        edit_node(&mut world, *node, |description| {
-            description.worker.version = ClusterVersion::V0_2
-        });
-    }
-    world.set_availability(home, NodeAvailability::Drain);
-    world.run_data_planner(2);
-    assert_eq!(world.db_node(), Some(home));
-    world.join(others[1], 1024 * MIB);
-    world.run_data_planner(2);
-    assert_eq!(world.db_node(), Some(others[1]));
 }
 
 #[test]

@@ -53,7 +53,7 @@ pub async fn try_pin_digest(
             outdated.sort_unstable();
             Ok((!outdated.is_empty()).then(|| digest_mismatch_warning(&container.image, &outdated)))
         }
-        // There is no worker yet, or all workers run older releases.
+        // There is no worker yet.
         DigestResolution::NoWorker => Ok(None),
         DigestResolution::Failed(reason) => Err(format!(
             "the content of image {} could not be looked up ({reason})",

@@ -74,10 +74,10 @@ impl OutboundHandler<'_> {
 
     /// Returns whether `digest` matches the node's current assignments, and if so records them as sent.
     fn mark_sent_if_digest_matches(&mut self, state: &State, digest: &[u8]) -> bool {
-        let (tasks, version) = (state.tasks_of_node(self.worker.node), self.features.version);
+        let tasks = state.tasks_of_node(self.worker.node);
         let current: BTreeMap<TaskId, AssignmentState> = tasks
             .filter_map(|task| {
-                Some((task.id, AssignmentState::new(state.service(task.service)?, task, version)))
+                Some((task.id, AssignmentState::new(state.service(task.service)?, task)))
             })
             .collect();
         if assignment_state::digest(current.iter().map(|(id, summary)| (*id, summary))) != digest {
@@ -94,12 +94,12 @@ impl OutboundHandler<'_> {
     /// too old for it.
     fn build_assignment(&mut self, state: &State, task: &Task) -> Option<pb::Assignment> {
         let service = state.service(task.service)?;
-        if version_check::must_withhold_task(state, service, task, self.features.version) {
+        if version_check::must_withhold_task(service, task, self.features.version) {
             self.rejections
                 .extend(version_check::rejection_report(task, self.dispatch.clock.now_ms()));
             return None;
         }
-        let summary = AssignmentState::new(service, task, self.features.version);
+        let summary = AssignmentState::new(service, task);
         if self.sent_tasks.get(&task.id) == Some(&summary) {
             return None;
         }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use cluster_model::ClusterVersion;
 use cluster_model::State;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
@@ -46,7 +45,7 @@ impl OutboundHandler<'_> {
         state: &State,
         is_current: bool,
     ) -> Result<(), ApiError> {
-        if !is_current || self.features.version < ClusterVersion::V0_3 {
+        if !is_current {
             return Ok(());
         }
         let DispatchState { scraping, clock, .. } = self.dispatch;
@@ -94,8 +93,7 @@ impl OutboundHandler<'_> {
         view: &StateView,
         is_current: bool,
     ) -> Result<(), ApiError> {
-        let may_send = is_current && self.features.version >= ClusterVersion::V0_3;
-        let targets = self.dispatch.log_targets.to_pb(view).filter(|_| may_send);
+        let targets = self.dispatch.log_targets.to_pb(view).filter(|_| is_current);
         let Some(targets) =
             targets.filter(|targets| self.sent_log_targets.as_ref() != Some(targets))
         else {
@@ -107,7 +105,7 @@ impl OutboundHandler<'_> {
 
     /// Sends the worker's keeper (another worker that stores its last log lines), if it changed.
     async fn send_keeper(&mut self, state: &State) -> Result<(), ApiError> {
-        let node = state.node(self.worker.node).filter(|_| self.mailbox.supports.log_search);
+        let node = state.node(self.worker.node);
         let keeper = node.map(|node| self.dispatch.logs.keepers.keeper_for(node));
         match keeper.filter(|new| self.sent_keeper.replace(new.clone()).as_ref() != Some(new)) {
             Some(keeper) => self.send(ToWorker::Keeper(keeper)).await,
@@ -117,7 +115,7 @@ impl OutboundHandler<'_> {
 
     /// Sends the worker's volume work (moves, replication, backups and so on), if it changed.
     pub(super) async fn send_volume_work(&mut self, state: &State) -> Result<(), ApiError> {
-        if self.features.version < ClusterVersion::V0_2 || !state.has_had_volumes() {
+        if !state.has_had_volumes() {
             return Ok(());
         }
         // Sent even when empty: the worker may still be doing work from an earlier session.
