@@ -90,7 +90,11 @@ fn highest_matching_tag_is_deployed_and_a_broken_one_is_tried_once() {
 
     // The file still names 1.4.9.
     cluster.ctl_ok(&deploy);
+    let version = || cluster.json(&["service", "inspect", "shop_app"])["version"].clone();
+    let version_before = version();
+    cluster.ctl_ok(&deploy);
     fixture.wait_for_checks();
+    assert!(version_before.is_number() && version() == version_before, "an idle deploy wrote");
     assert_eq!(fixture.revision_count("shop_app"), 3);
     assert_eq!(pulls(), pulls_before, "checks without a release need no pull");
 

@@ -106,6 +106,7 @@ impl ApplyContext<'_> {
             Command::Bootstrap(cluster) => self.bootstrap(cluster),
             Command::RaiseVersion => Ok(ApplyReply::Done),
             Command::WriteService(write) => self.apply_service_write(write),
+            Command::RecordFollowCheck(check) => self.record_follow_check(check),
             Command::RemoveService { id, version, .. } => {
                 self.remove_service_and_unpause(*id, *version)
             }

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Cluster, MaintenanceSettings, ManagerMember, Secret};
 use crate::event::Event;
+use crate::follow::FollowCheck;
 use crate::format::since;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::IngressChange;
@@ -265,6 +266,8 @@ pub enum Command {
         change: ProposalChange,
         at_ms: u64,
     },
+    #[serde(with = "since::v0_5::variant")]
+    RecordFollowCheck(Box<FollowCheck>),
 }
 
 /// An action that a user applies to a running rollout.

@@ -1,20 +1,22 @@
 //! Following a tag: the leader polls a service's registry, and deploys each new image as an ordinary update.
 //!
-//! The settings and the progress are labels of the service. A rollback leaves labels unchanged, so an image that failed
-//! stays recorded as seen, and is not deployed again.
+//! The settings are labels of the service, and the leader's progress is its [`FollowStatus`]. A rollback changes neither, so
+//! an image that failed stays recorded as seen, and is not deployed again.
+
+mod status;
 
 use std::collections::BTreeMap;
 
 use cluster_input::image_name;
 
+pub use self::status::{
+    FAILURE_LABEL, FollowCheck, FollowFailure, FollowStatus, ImageRelease, PinnedImage, SEEN_LABEL,
+};
+
 /// The value is [`OWN_TAG`] or a [`TagPattern`].
 pub const FOLLOW_LABEL: &str = "cluster.follow";
 /// See [`FollowSchedule::parse`].
 pub const SCHEDULE_LABEL: &str = "cluster.follow.schedule";
-/// The registry's last answer, as `TAG@DIGEST`. The leader writes it.
-pub const SEEN_LABEL: &str = "cluster.follow.seen";
-/// A [`FollowFailure`]. The leader writes it.
-pub const FAILURE_LABEL: &str = "cluster.follow.failure";
 
 /// Follows the digest of the tag that the service runs.
 pub const OWN_TAG: &str = "tag";
@@ -43,13 +45,6 @@ pub enum FollowSchedule<'a> {
     },
     /// A cron expression in UTC.
     Cron(&'a str),
-}
-
-/// The reason why the checks of the registry fail, and the time of the first failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FollowFailure<'a> {
-    pub since_ms: u64,
-    pub reason: &'a str,
 }
 
 impl<'a> FollowedTags<'a> {
@@ -114,17 +109,6 @@ impl<'a> FollowSchedule<'a> {
         labels
             .get(SCHEDULE_LABEL)
             .map_or(Self::Interval { ms: DEFAULT_INTERVAL_MS }, |text| Self::parse(text))
-    }
-}
-
-impl<'a> FollowFailure<'a> {
-    pub fn from_labels(labels: &'a Labels) -> Option<Self> {
-        let (since_ms, reason) = labels.get(FAILURE_LABEL)?.split_once(' ')?;
-        Some(Self { since_ms: since_ms.parse().ok()?, reason })
-    }
-
-    pub fn write_to(self, labels: &mut Labels) {
-        labels.insert(FAILURE_LABEL.to_owned(), format!("{} {}", self.since_ms, self.reason));
     }
 }
 

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::follow::FollowStatus;
 use crate::format::since;
 use crate::id::ServiceId;
 use crate::ingress::{AutoscalePolicy, Route, RoutingSpec, RoutingState};
@@ -58,6 +59,9 @@ pub struct Service {
     /// `None` if the service has no routes.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "since::v0_4")]
     pub routed: Option<Arc<RoutingState>>,
+    /// Written by the leader while the service follows a tag. Read it with [`Service::follow_status`].
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "since::v0_5")]
+    pub follow: Option<Arc<FollowStatus>>,
 }
 
 /// A numbered version of a service's task spec. All tasks of the revision share it.
@@ -90,6 +94,7 @@ impl Service {
             events: Vec::new(),
             previous_disconnect: None,
             routed: None,
+            follow: None,
         }
     }
 

@@ -4,64 +4,73 @@
 //! therefore tried once, and a user's rollback holds until the next release.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use cluster_input::image_name;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
 use cluster_model::follow::{
-    FAILURE_LABEL, FOLLOW_LABEL, FollowFailure, FollowSchedule, SEEN_LABEL,
+    FOLLOW_LABEL, FollowCheck, FollowFailure, FollowSchedule, FollowStatus, ImageRelease,
 };
-use cluster_model::{RolloutState, Service, ServiceSpec, State, TaskSpec, registry};
+use cluster_model::{
+    ClusterVersion, Command, RolloutState, Service, ServiceSpec, State, TaskSpec, registry,
+};
 
 use crate::cron::CronCalendar;
 use crate::ids::mix64;
 
 /// Checks that have failed for this long raise a warning.
 const FAILURE_WARNING_MS: u64 = 24 * 3_600_000;
-
-/// The newest image that a registry has for a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Release {
-    pub tag: String,
-    pub digest: String,
-}
+/// Number of consecutive failures before one is recorded, so that a short outage of the registry is not shown.
+pub const FAILURES_BEFORE_RECORDING: u32 = 3;
+const MAX_REASON_CHARS: usize = 300;
 
 /// The digests of an image's manifests, by architecture. It is empty if the image has no index.
 pub type Platforms = BTreeMap<String, String>;
 
-impl Release {
-    fn label(&self) -> String {
-        format!("{}@{}", self.tag, self.digest)
-    }
+/// Whether the service has neither seen this release nor keeps a revision with it. A stale mirror may offer an earlier
+/// release again.
+pub fn is_new_release(service: &Service, release: &ImageRelease) -> bool {
+    let is_image_of = |task: &TaskSpec| {
+        task.container.options.image_digest.as_ref() == Some(&release.digest)
+            && image_name::parse(&task.container.image)
+                .is_ok_and(|name| name.tag.as_ref() == Some(&release.tag))
+    };
+    service.follow_status().seen.as_ref() != Some(release)
+        && !is_image_of(&service.spec.task)
+        && !service.revisions.values().any(|revision| is_image_of(&revision.task))
+}
 
-    /// Whether the service has neither seen this release nor runs it.
-    pub fn is_new_for(&self, spec: &ServiceSpec) -> bool {
-        !self.is_image_of(&spec.task) && spec.labels.get(SEEN_LABEL) != Some(&self.label())
+/// Returns the status after the `failures`th failed check in a row. A series of failures is recorded once, and keeps the
+/// time of an earlier record that no successful check has cleared.
+pub fn status_after_failure(
+    mut status: FollowStatus,
+    reason: &str,
+    failures: u32,
+    now_ms: u64,
+) -> FollowStatus {
+    if failures == FAILURES_BEFORE_RECORDING
+        || failures > FAILURES_BEFORE_RECORDING && status.failure.is_none()
+    {
+        let since_ms = status.failure.map_or(now_ms, |earlier| earlier.since_ms);
+        // Part of the reason comes from the registry, and it is printed on terminals.
+        let reason = reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
+        status.failure = Some(FollowFailure { since_ms, reason });
     }
+    status
+}
 
-    /// Whether a revision that the service still keeps has this image. A stale mirror may offer it again.
-    pub fn was_deployed_by(&self, service: &Service) -> bool {
-        service.revisions.values().any(|revision| self.is_image_of(&revision.task))
+/// Returns the command that records a check of `service`, or `None` if it would change nothing.
+pub fn record_check(state: &State, service: &Service, check: FollowCheck) -> Option<Command> {
+    if state.version() < ClusterVersion::V0_5 {
+        let mut spec = check.updated_spec(&service.spec);
+        // No user has asked for this write, so it must not raise the cluster's version during an upgrade.
+        check.status.write_to(&mut spec.labels);
+        return (spec != *service.spec).then(|| {
+            Command::update_service(service.id, check.version, Arc::new(spec), check.at_ms)
+        });
     }
-
-    fn is_image_of(&self, task: &TaskSpec) -> bool {
-        let container = &task.container;
-        container.options.image_digest.as_ref() == Some(&self.digest)
-            && image_name::parse(&container.image)
-                .is_ok_and(|name| name.tag.as_ref() == Some(&self.tag))
-    }
-
-    /// Returns the spec with this release recorded as seen and, with `deploys`, as its image.
-    pub fn apply_to(&self, spec: &ServiceSpec, deploys: bool) -> Result<ServiceSpec, &'static str> {
-        let mut spec = spec.clone();
-        spec.labels.remove(FAILURE_LABEL);
-        spec.labels.insert(SEEN_LABEL.to_owned(), self.label());
-        if deploys {
-            let container = &mut spec.task.container;
-            container.image = image_name::with_tag(&container.image, &self.tag)?;
-            container.options.image_digest = Some(self.digest.clone());
-        }
-        Ok(spec)
-    }
+    (check.new_image.is_some() || check.status != *service.follow_status())
+        .then(|| Command::RecordFollowCheck(Box::new(check)))
 }
 
 pub fn following_services(state: &State) -> impl Iterator<Item = &Service> {
@@ -116,7 +125,10 @@ pub fn has_same_content(architectures: &BTreeSet<&str>, old: &Platforms, new: &P
 
 pub fn warnings(state: &State, now_ms: u64) -> impl Iterator<Item = ClusterWarning> {
     following_services(state).filter_map(move |service| {
-        let failure = FollowFailure::from_labels(&service.spec.labels)
+        let failure = service
+            .follow_status()
+            .into_owned()
+            .failure
             .filter(|failure| now_ms.saturating_sub(failure.since_ms) >= FAILURE_WARNING_MS)?;
         let name = &service.spec.name;
         let text = format!(
@@ -144,18 +156,6 @@ mod tests {
 
     fn platforms(entries: &[(&str, &str)]) -> Platforms {
         entries.iter().map(|(arch, digest)| ((*arch).to_owned(), (*digest).to_owned())).collect()
-    }
-
-    #[test]
-    fn a_release_is_new_only_once_even_after_a_rollback() {
-        let (old, release) =
-            (spec("app:1.0"), Release { tag: "1.1".into(), digest: "sha256:b".into() });
-        assert!(release.is_new_for(&old));
-        let updated = release.apply_to(&old, true).unwrap();
-        assert_eq!(updated.task.container.image, "app:1.1");
-        let rolled_back = ServiceSpec { task: old.task, ..updated };
-        assert!(!release.is_new_for(&rolled_back));
-        assert!(Release { digest: "sha256:c".into(), ..release }.is_new_for(&rolled_back));
     }
 
     #[test]

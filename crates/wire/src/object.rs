@@ -70,12 +70,16 @@ pub fn service_with_counts(state: &State, service: &Service, counts: TaskCounts)
     let addresses = state.addresses_of_service(service);
     let addresses: Vec<_> =
         addresses.map(|(id, address, _)| network_address((id, address))).collect();
+    let mut spec = service_spec_to_pb(&service.spec);
+    if let Some(status) = &service.follow {
+        status.write_to(&mut spec.labels);
+    }
     pb::Service {
         id: service.id.to_string(),
         version: service.version,
         created_at_ms: service.created_at_ms,
         updated_at_ms: service.updated_at_ms,
-        spec: Some(service_spec_to_pb(&service.spec)),
+        spec: Some(spec),
         revision: service.revision,
         ports: ports(service),
         running,

@@ -6,15 +6,14 @@
 mod registry;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_model::follow::{
-    DEFAULT_INTERVAL_MS, FOLLOW_LABEL, FollowFailure, FollowSchedule, FollowedTags, SCHEDULE_LABEL,
-    SEEN_LABEL, followable_tag,
+    DEFAULT_INTERVAL_MS, FOLLOW_LABEL, FollowCheck, FollowSchedule, FollowStatus, FollowedTags,
+    ImageRelease, PinnedImage, SCHEDULE_LABEL, followable_tag,
 };
-use cluster_model::{Command, Service, ServiceId, ServiceSpec, State};
-use cluster_planner::follow::{self, Platforms, Release};
+use cluster_model::{Service, ServiceId, ServiceSpec, State};
+use cluster_planner::follow::{self, FAILURES_BEFORE_RECORDING, Platforms};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -29,10 +28,6 @@ const MIN_PASS_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_PASS_INTERVAL_MS: u64 = 60_000;
 /// Minimum interval between checks that a registry may count as pulls.
 const COUNTED_CHECK_INTERVAL_MS: u64 = 3_600_000;
-/// Number of consecutive failures before one is recorded. Recording changes the service's version, so a short outage of
-/// the registry should not cause it.
-const FAILURES_BEFORE_RECORDING: u32 = 3;
-const MAX_REASON_CHARS: usize = 300;
 
 /// The leader's memory of one service.
 #[derive(Clone, Default)]
@@ -102,7 +97,7 @@ fn find_due(
             Some(known) if known.settings == settings => known,
             known => {
                 // A user who has just changed the settings expects a result, unless a cron schedule confines the updates.
-                let is_new = known.is_some() || !labels.contains_key(SEEN_LABEL);
+                let is_new = known.is_some() || service.follow_status().seen.is_none();
                 let has_interval =
                     matches!(FollowSchedule::from_labels(labels), FollowSchedule::Interval { .. });
                 let due_ms =
@@ -142,11 +137,17 @@ async fn check_repository(
         if (1..=FAILURES_BEFORE_RECORDING).contains(&follower.failures) {
             follower.due_ms = retry_ms;
         }
-        let spec = outcome.unwrap_or_else(|reason| {
-            tracing::debug!(service_id = %id, reason, "failed to check for a new image");
-            with_failure(&service.spec, &reason, follower.failures, now_ms)
-        });
-        if let Err(failure) = write_spec(context, service, spec).await {
+        let (status, new_image) = match outcome {
+            Ok((release, image)) => (FollowStatus { seen: Some(release), failure: None }, image),
+            Err(reason) => {
+                tracing::debug!(service_id = %id, reason, "failed to check for a new image");
+                let status = service.follow_status().into_owned();
+                (follow::status_after_failure(status, &reason, follower.failures, now_ms), None)
+            }
+        };
+        let (version, at_ms) = (service.version, context.clock.now_ms());
+        let check = FollowCheck { service: *id, version, status, new_image, at_ms };
+        if let Err(failure) = record_check(context, service, check).await {
             tracing::info!(service_id = %id, reason = %failure, "failed to update a service that follows a tag");
             follower.due_ms = retry_ms;
         }
@@ -154,14 +155,14 @@ async fn check_repository(
     services
 }
 
-/// Returns the spec that the service should have after this check.
+/// Returns the registry's newest release, and the image to deploy, if any.
 async fn find_update(
     context: &ManagerContext,
     state: &State,
     service: &Service,
     follower: &mut FollowerState,
     queries: &mut RegistryQueries<'_>,
-) -> Result<ServiceSpec, String> {
+) -> Result<(ImageRelease, Option<PinnedImage>), String> {
     let (spec, container) = (&service.spec, &service.spec.task.container);
     let (image, running_tag) = (&container.image, followable_tag(&container.image)?);
     let tag = match FollowedTags::from_labels(&spec.labels).ok_or("the pattern is not valid")? {
@@ -178,9 +179,9 @@ async fn find_update(
         }
     };
     let new_image = cluster_input::image_name::with_tag(image, &tag)?;
-    let release = Release { tag, digest: queries.poll_digest(&new_image).await? };
-    if !release.is_new_for(spec) || release.was_deployed_by(service) {
-        return Ok(release.apply_to(spec, false)?);
+    let release = ImageRelease { tag, digest: queries.poll_digest(&new_image).await? };
+    if !follow::is_new_release(service, &release) {
+        return Ok((release, None));
     }
     // A registry may have an unrelated image under the name of a loaded one.
     if images::is_loaded(context, image).await {
@@ -206,42 +207,22 @@ async fn find_update(
         let old_platforms = queries.list_platforms(image, old_digest).await.unwrap_or_default();
         is_unchanged = follow::has_same_content(&architectures, &old_platforms, platforms);
     }
-    Ok(release.apply_to(spec, !is_unchanged)?)
+    let image = PinnedImage { name: new_image, digest: release.digest.clone() };
+    Ok((release, (!is_unchanged).then_some(image)))
 }
 
-/// Returns the spec with the failure recorded, if this is the failure that gets recorded.
-fn with_failure(spec: &ServiceSpec, reason: &str, failures: u32, now_ms: u64) -> ServiceSpec {
-    let mut failed = spec.clone();
-    let earlier = FollowFailure::from_labels(&spec.labels);
-    if failures == FAILURES_BEFORE_RECORDING
-        || failures > FAILURES_BEFORE_RECORDING && earlier.is_none()
-    {
-        let since_ms = earlier.map_or(now_ms, |earlier| earlier.since_ms);
-        // Part of the reason comes from the registry, and it is printed on terminals.
-        let reason: String =
-            reason.chars().filter(|c| !c.is_control()).take(MAX_REASON_CHARS).collect();
-        FollowFailure { since_ms, reason: &reason }.write_to(&mut failed.labels);
-    }
-    failed
-}
-
-/// Proposes the spec if it differs. The proposal fails if a user has changed the service during the check.
-async fn write_spec(
+/// Proposes the check's outcome unless it changes nothing. The proposal fails if a user has changed the service during the check.
+async fn record_check(
     context: &ManagerContext,
     service: &Service,
-    spec: ServiceSpec,
+    check: FollowCheck,
 ) -> anyhow::Result<()> {
-    if spec == *service.spec {
-        return Ok(());
-    }
     let state = context.raft.view().state;
+    let new_image = check.new_image.as_ref().map(|image| image.name.clone());
+    let Some(command) = follow::record_check(&state, service, check) else { return Ok(()) };
     let is_busy = state.service(service.id).is_some_and(|current| follow::is_busy(&state, current));
     anyhow::ensure!(!is_busy, "another update has begun");
-    let new_image = (spec.task != service.spec.task).then(|| spec.task.container.image.clone());
-    let at_ms = context.clock.now_ms();
-    context
-        .propose(Command::update_service(service.id, service.version, Arc::new(spec), at_ms))
-        .await?;
+    context.propose(command).await?;
     if let Some(image) = new_image {
         tracing::info!(service_id = %service.id, image, "service updated to a new release of its image");
     }

@@ -9,7 +9,7 @@ use super::ingress::has_routing_changed;
 use super::{ApplyContext, job};
 use crate::command::{ApplyError, ApplyReply};
 use crate::event::{EventDetail, EventKind};
-use crate::follow::SEEN_LABEL;
+use crate::follow::{FOLLOW_LABEL, FollowCheck, SEEN_LABEL};
 use crate::id::{ServiceId, TaskId};
 use crate::service::{REVISIONS_KEPT, Revision, RolloutKind, Service};
 use crate::spec::{NodePort, PortSpec, ServiceSpec, TransportProtocol};
@@ -18,6 +18,7 @@ use crate::validate;
 
 /// Range of the published ports that are allocated when a spec requests port 0.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
+const FOLLOWED_TAG: &str = "followed its tag";
 
 impl ApplyContext<'_> {
     pub(super) fn create_service(
@@ -93,7 +94,39 @@ impl ApplyContext<'_> {
         at_ms: u64,
         tasks_to_remove: &[TaskId],
     ) -> Result<ApplyReply, ApplyError> {
-        let mut service = self.service_at_version(id, version)?;
+        let service = self.service_at_version(id, version)?;
+        // While the status of following is stored in labels, the leader deploys a new image with an ordinary update.
+        let seen_release = spec.labels.get(SEEN_LABEL);
+        let is_followed =
+            seen_release.is_some() && seen_release != service.spec.labels.get(SEEN_LABEL);
+        let action = if is_followed { FOLLOWED_TAG } else { "updated by a user" };
+        self.replace_spec(service, spec, at_ms, tasks_to_remove, action)
+    }
+
+    pub(super) fn record_follow_check(
+        &mut self,
+        check: &FollowCheck,
+    ) -> Result<ApplyReply, ApplyError> {
+        let mut service = self.service_at_version(check.service, check.version)?;
+        let spec = Arc::new(check.updated_spec(&service.spec));
+        service.follow = Some(Arc::new(check.status.clone()));
+        if check.new_image.is_some() {
+            return self.replace_spec(service, &spec, check.at_ms, &[], FOLLOWED_TAG);
+        }
+        self.store_service(Service { spec, ..service });
+        Ok(ApplyReply::Done)
+    }
+
+    /// Checks and stores a new spec. If it has a new revision, `action` describes its cause in the service's history.
+    fn replace_spec(
+        &mut self,
+        mut service: Service,
+        spec: &Arc<ServiceSpec>,
+        at_ms: u64,
+        tasks_to_remove: &[TaskId],
+        action: &str,
+    ) -> Result<ApplyReply, ApplyError> {
+        let id = service.id;
         validate::service(spec).map_err(ApplyError::Invalid)?;
         let spec = &self.resolve_files(spec)?;
         self.check_networks(id, spec)?;
@@ -133,15 +166,12 @@ impl ApplyContext<'_> {
         if timing(&service.spec) != timing(spec) {
             service.last_launch_ms = at_ms;
         }
-        let seen_release = spec.labels.get(SEEN_LABEL);
-        let is_followed =
-            seen_release.is_some() && seen_release != service.spec.labels.get(SEEN_LABEL);
+        service.follow.take_if(|_| !spec.labels.contains_key(FOLLOW_LABEL));
         service.spec = spec.clone();
         if has_new_task_spec {
             let revision = service.revisions.keys().next_back().map_or(1, |last| last + 1);
             let task = Arc::new(spec.task.clone());
             service.revisions.insert(revision, Revision { task, created_at_ms: at_ms });
-            let action = if is_followed { "followed its tag" } else { "updated by a user" };
             service.record_event(at_ms, format!("{action} to revision {revision}"));
             self.start_rollout(
                 &mut service,

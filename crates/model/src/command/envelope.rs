@@ -31,6 +31,7 @@ impl Command {
     pub fn at_ms(&self) -> Option<u64> {
         match self {
             Command::WriteService(write) => Some(write.at_ms),
+            Command::RecordFollowCheck(check) => Some(check.at_ms),
             Command::RemoveService { at_ms, .. }
             | Command::RollBackService { at_ms, .. }
             | Command::SteerRollout { at_ms, .. }

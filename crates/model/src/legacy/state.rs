@@ -322,11 +322,18 @@ impl State {
     ///
     /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if they are the only
     /// data that 0.2.0 cannot read. The old formats have no typed task conditions, so the conditions are derived from
-    /// the tasks' messages when the snapshot is read. They have neither the audit trail nor proposals.
+    /// the tasks' messages when the snapshot is read. They have neither the audit trail nor proposals, and they hold the
+    /// status of following a tag in labels.
     pub fn for_older_clients(&self) -> State {
         let mut state = self.clone();
         state.tables.version = ClusterVersion::default();
         (state.tables.audit, state.tables.proposals) = Default::default();
+        for service in self.tables.services.values() {
+            let Some(status) = &service.follow else { continue };
+            let mut labelled = Service { follow: None, ..Service::clone(service) };
+            status.write_to(&mut Arc::make_mut(&mut labelled.spec).labels);
+            state.tables.services.insert(service.id, Arc::new(labelled));
+        }
         let mut without_events = state.clone();
         without_events.tables.monitoring = None;
         let fits_0_2 = *self.monitoring() == MonitoringSettings::default()

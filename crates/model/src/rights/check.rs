@@ -217,6 +217,7 @@ impl<'a> Checker<'a> {
             | Command::ChangeCertificates(_)
             | Command::ChangeMonitoring { .. }
             | Command::RecordEvents { .. }
+            | Command::RecordFollowCheck(_)
             | Command::SetLease { .. } => {
                 self.require_role(UserRole::Admin, || "this change".into())
             }

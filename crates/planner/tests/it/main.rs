@@ -13,6 +13,7 @@ mod drain;
 mod events;
 mod explain;
 mod faults;
+mod follow;
 mod forecast;
 mod gates;
 mod global;

@@ -93,6 +93,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("record-status", Command::RecordStatus { reports: reports() }),
         ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: maintenance_settings() }),
         ("set-lease", Command::SetLease { version: 1, lease_ms: 12_000 }),
+        ("record-follow-check", services::record_follow_check()),
         ("recover", Command::Recover { version: 1, id: NodeId(3), manager: manager("m3") }),
     ]
     .map(|(name, command)| (name.to_owned(), command))

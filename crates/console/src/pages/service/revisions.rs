@@ -122,10 +122,7 @@ pub fn render_settings(context: &PageContext, service: &Service) -> Markup {
     let automation = [
         ("scaling", routing.scaling.map(format_scaling)),
         ("follows", follow::describe(labels)),
-        (
-            "failed check",
-            FollowFailure::from_labels(labels).map(|failure| failure.reason.to_owned()),
-        ),
+        ("failed check", FollowFailure::from_labels(labels).map(|failure| failure.reason)),
     ];
     let all = [("mode".to_owned(), view.mode.to_owned())]
         .into_iter()

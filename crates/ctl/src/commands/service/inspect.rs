@@ -143,7 +143,7 @@ fn format_last_check(labels: &BTreeMap<String, String>, now_ms: u64) -> Option<S
             format!(
                 "failing, first {}: {}",
                 format_time_ago(failure.since_ms, now_ms),
-                one_line(failure.reason)
+                one_line(&failure.reason)
             )
         }
         None => format!("the newest image is {}", one_line(labels.get(SEEN_LABEL)?)),

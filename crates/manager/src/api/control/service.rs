@@ -223,6 +223,9 @@ pub fn update_command(
     let view = context.raft.view();
     let old_spec = view.state.service(id).map(|service| service.spec.as_ref());
     let mut spec = decode_spec(request.spec, old_spec)?;
+    if let Some(before) = old_spec {
+        follow::restore_stored_status_labels(&mut spec, before);
+    }
     if !has_options && let Some(before) = old_spec {
         // A 0.1.0 client drops the fields that it does not know, so they are copied from the stored spec.
         preserve_options(&mut spec.task.container, &before.task.container);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use cluster_model::ServiceId;
 use cluster_model::command::Command;
+use cluster_model::follow::{FollowCheck, FollowFailure, FollowStatus, ImageRelease, PinnedImage};
 use cluster_model::network::DEFAULT_NETWORK;
 use cluster_model::secrets::{FileKind, FileReference};
 use cluster_model::spec::{
@@ -232,4 +233,15 @@ pub(super) fn create_in_network() -> Command {
         AttachmentSpec { network: DEFAULT_NETWORK.into(), aliases: vec!["www".into()] };
     spec.task.container.options.networks = vec![attachment];
     Command::create_service(ServiceId(104), Arc::new(spec), AT_MS)
+}
+
+pub(super) fn record_follow_check() -> Command {
+    let (tag, digest) = ("1.1".to_owned(), format!("sha256:{}", "b".repeat(64)));
+    let new_image = Some(PinnedImage { name: "web:1.1".into(), digest: digest.clone() });
+    let status = FollowStatus {
+        seen: Some(ImageRelease { tag, digest }),
+        failure: Some(FollowFailure { since_ms: AT_MS, reason: "the registry is down".into() }),
+    };
+    let check = FollowCheck { service: SERVICE, version: 2, status, new_image, at_ms: AT_MS };
+    Command::RecordFollowCheck(Box::new(check))
 }

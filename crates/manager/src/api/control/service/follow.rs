@@ -1,12 +1,25 @@
 //! The admission rules for following a tag that need the planner, the state or the workers.
 
-use cluster_model::follow::{FOLLOW_LABEL, FollowSchedule};
+use cluster_model::follow::{FAILURE_LABEL, FOLLOW_LABEL, FollowSchedule, SEEN_LABEL};
 use cluster_model::{ServiceId, ServiceSpec};
 use cluster_planner::cron;
 use cluster_wire::ApiError;
 
 use crate::api::control::images;
 use crate::context::ManagerContext;
+
+/// Undoes the labels with which the API shows the status of following, because clients send them back. An unchanged spec
+/// then stays equal to the stored one.
+pub(super) fn restore_stored_status_labels(spec: &mut ServiceSpec, stored: &ServiceSpec) {
+    if !stored.labels.contains_key(FOLLOW_LABEL) {
+        return;
+    }
+    for key in [SEEN_LABEL, FAILURE_LABEL] {
+        spec.labels.remove(key);
+        let kept = stored.labels.get(key).filter(|_| spec.labels.contains_key(FOLLOW_LABEL));
+        spec.labels.extend(kept.map(|value| (key.to_owned(), value.clone())));
+    }
+}
 
 pub(super) fn check_schedule(spec: &ServiceSpec) -> Result<(), ApiError> {
     match FollowSchedule::from_labels(&spec.labels) {
@@ -47,4 +60,29 @@ pub(super) async fn admit(
             spec.name
         )
     }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn update_changes_no_status_label_while_the_service_follows() {
+        let spec = |labels: &[(&str, &str)]| ServiceSpec {
+            labels: labels.iter().map(|(key, value)| ((*key).into(), (*value).into())).collect(),
+            ..ServiceSpec::default()
+        };
+        let (follow, old, shown) =
+            ((FOLLOW_LABEL, "tag"), (SEEN_LABEL, "1@a"), (SEEN_LABEL, "2@b"));
+        for (stored, sent, expected) in [
+            (spec(&[follow]), spec(&[follow, shown]), spec(&[follow])),
+            (spec(&[follow, old]), spec(&[follow, shown]), spec(&[follow, old])),
+            (spec(&[follow, old]), spec(&[shown]), spec(&[])),
+            (spec(&[old]), spec(&[old]), spec(&[old])),
+        ] {
+            let mut admitted = sent;
+            restore_stored_status_labels(&mut admitted, &stored);
+            assert_eq!(admitted, expected);
+        }
+    }
 }
