@@ -1,5 +1,5 @@
-//! Rolling upgrades from earlier releases to the current build, while one service receives requests and others are
-//! created continuously.
+//! Upgrades from earlier releases to the current build. That from the previous release is a rolling one, while one service
+//! receives requests and others are created continuously.
 
 mod recorded_lab;
 mod stored_specs;
@@ -14,7 +14,7 @@ use cluster_identity::Context;
 use cluster_lab::{ExecTarget, NodeRole};
 use cluster_tests::cluster::{HANG_TIMEOUT, SHORT_TIMEOUT, WAIT_ON_DISCONNECT};
 use cluster_tests::released::{self, link_binaries};
-use cluster_tests::{Cluster, CommandOutput, TrafficGenerator, install, until};
+use cluster_tests::{Cluster, TrafficGenerator, install, until};
 
 use crate::upgrades::{
     StopOnDrop, assert_all_written, failed_requests, restart_daemon, running_nodes,
@@ -40,25 +40,16 @@ fn context_of_one_manager(cluster: &Cluster, manager: &str) -> PathBuf {
     path
 }
 
-/// Sends one manager a request that needs 0.4.0.
-fn change_lease(cluster: &Cluster, manager: &str) -> CommandOutput {
-    let context = context_of_one_manager(cluster, manager);
-    cluster.ctl_with(ExecTarget::Client, &context, &["cluster", "update", "--lease", "30s"])
-}
-
-/// Managers of 0.3.0 would ignore the role, and create an admin.
-fn create_viewer(cluster: &Cluster, context: &Path) -> CommandOutput {
-    let file = cluster.lab().dir().join("guest.json").display().to_string();
-    cluster.ctl_with(
-        ExecTarget::Client,
-        context,
-        &["user", "create", "guest", &file, "--role", "viewer"],
-    )
-}
-
 fn old_client_has_the_rights_of_its_user(cluster: &Cluster, old: &Path) {
-    assert_eq!(create_viewer(cluster, &cluster.lab().client_context_file()).code, 0);
     let context = cluster.lab().dir().join("guest.json");
+    cluster.ctl_ok(&[
+        "user",
+        "create",
+        "guest",
+        &context.display().to_string(),
+        "--role",
+        "viewer",
+    ]);
     let run = |args: &[&str]| cluster.ctl_of_build(old, ExecTarget::Client, &context, args);
     assert!(run(&["service", "ls"]).stdout.contains("web"));
     for args in [
@@ -82,56 +73,29 @@ fn old_client_has_the_rights_of_its_user(cluster: &Cluster, old: &Path) {
 }
 
 #[test]
-fn upgrades_from_0_1_0_under_load() {
-    check_upgrade("0.1.0");
+fn skips_releases_from_0_1_0() {
+    check_upgrade_with_interruption("0.1.0");
 }
 
 #[test]
-fn upgrades_from_0_2_0_under_load() {
-    check_upgrade("0.2.0");
+fn skips_releases_from_0_2_0() {
+    check_upgrade_with_interruption("0.2.0");
 }
 
 #[test]
-fn upgrades_from_0_3_0_under_load() {
-    check_upgrade("0.3.0");
+fn skips_releases_from_0_3_0() {
+    check_upgrade_with_interruption("0.3.0");
 }
 
-/// Upgrades the managers one by one. A feature of this release is refused until the last one is upgraded.
-fn upgrade_managers_one_by_one(cluster: &Cluster, managers: &[String]) {
-    for manager in managers {
-        let output = change_lease(cluster, manager);
-        // An old manager refuses the request itself (E0312), unless the client turns to an upgraded one (E0310).
-        let is_refused =
-            ["error[E0312]", "error[E0310]"].iter().any(|code| output.stderr.contains(code));
-        assert!(output.code == 1 && is_refused, "{output:?}");
-        for receiver in managers {
-            let output = create_viewer(cluster, &context_of_one_manager(cluster, receiver));
-            assert!(output.code == 1 && output.stderr.contains("error[E031"), "{output:?}");
-        }
-        assert!(!cluster.ctl_ok(&["user", "ls"]).contains("guest"));
-        restart_daemon(cluster, manager, "cluster-manager");
+/// Upgrades the managers one by one. Until the last one is upgraded, each can go back to the old release.
+fn upgrade_managers_one_by_one(cluster: &Cluster, bin_links: &Path, old: &Path) {
+    let (managers, new) = (running_nodes(cluster, NodeRole::Manager), install::bin_dir());
+    let steps = [(0, &*new), (1, &new), (0, old), (0, &new), (2, &new)];
+    for (position, programs) in steps {
+        link_binaries(bin_links, &["cluster-manager"], programs);
+        restart_daemon(cluster, &managers[position], "cluster-manager");
         wait_for_healthy_nodes(cluster, NODES);
-        if managers.last() != Some(manager) {
-            let output = change_lease(cluster, manager);
-            assert!(output.code == 1 && output.stderr.contains("error[E0310]"), "{output:?}");
-        }
     }
-}
-
-/// Managers before 0.3.0 cannot run in one group with this release.
-fn upgrade_managers_together(cluster: &Cluster, managers: &[String]) {
-    for manager in managers {
-        cluster.stop_agent(manager, "cluster-manager");
-    }
-    for manager in managers {
-        cluster.lab().start_agent(manager).expect("the manager starts");
-    }
-    until("the managers accept writes", SHORT_TIMEOUT, || {
-        match change_lease(cluster, &managers[0]) {
-            output if output.code == 0 => Ok(()),
-            output => Err(format!("{output:?}")),
-        }
-    });
 }
 
 /// Creates a service with a volume, which must start at any stage of the upgrade. Returns its task IDs.
@@ -166,10 +130,11 @@ fn create(
     task_ids(&cluster.wait_running(name, replicas, HANG_TIMEOUT))
 }
 
-fn check_upgrade(release: &str) {
-    let Some(old) = released::release_bin_dir(release) else { return };
+#[test]
+fn upgrades_from_0_4_0_under_load() {
+    let Some(old) = released::release_bin_dir("0.4.0") else { return };
     let new = install::bin_dir();
-    let bin_links = install::lab_base().join(format!("programs-of-{release}"));
+    let bin_links = install::lab_base().join("programs-of-0.4.0");
     let cluster = start_old_cluster(&bin_links, &old);
     let tasks = create(&cluster, &old, "web", 4, &["--publish", "80:80"]);
     let mut with_data = vec![("before", create_with_volume(&cluster, &old, "before"))];
@@ -180,20 +145,7 @@ fn check_upgrade(release: &str) {
     }
     let before = server_processes(&cluster);
     assert_eq!(before.len(), 6, "{before:?}");
-    let managers = running_nodes(&cluster, NodeRole::Manager);
-    let create_with_option =
-        ["service", "create", "--detach", "--name", "options", "--init", "web:1"];
-    if release == "0.1.0" {
-        // These managers would ignore the option, and mistake an unknown RPC for a missing object.
-        cluster.ctl_fails(1, &["E0312"], &create_with_option);
-        cluster.ctl_fails(1, &["E0312"], &["volume", "rm", "data"]);
-    }
     let traffic = TrafficGenerator::start(&cluster, &addresses, 80);
-    link_binaries(&bin_links, &["cluster-manager"], &new);
-    let is_previous_release = release == "0.3.0";
-    if !is_previous_release {
-        upgrade_managers_together(&cluster, &managers);
-    }
 
     let (stop, done) = (AtomicBool::new(false), Mutex::new(Vec::new()));
     std::thread::scope(|scope| {
@@ -203,43 +155,20 @@ fn check_upgrade(release: &str) {
             let (cluster, stop, done) = (&cluster, &stop, &done);
             scope.spawn(move || write_until_stopped(cluster, clusterctl, prefix, stop, done));
         }
-        if is_previous_release {
-            upgrade_managers_one_by_one(&cluster, &managers);
-            // The leader learns the last version with that manager's next response.
-            until("all managers are upgraded", SHORT_TIMEOUT, || {
-                match change_lease(&cluster, &managers[0]) {
-                    output if output.code == 0 => Ok(()),
-                    output => Err(format!("{output:?}")),
-                }
-            });
-        }
-        assert_eq!(
-            failed_requests(&traffic.stop()),
-            Vec::<String>::new(),
-            "while managers were upgraded"
-        );
-        cluster.ctl_ok(&create_with_option);
-        // Workers of 0.1.0 cannot run tasks with new volumes.
-        if release != "0.1.0" {
-            with_data.push(("managers", create_with_volume(&cluster, &new, "managers")));
-        }
+        upgrade_managers_one_by_one(&cluster, &bin_links, &old);
+        with_data.push(("managers", create_with_volume(&cluster, &new, "managers")));
         link_binaries(&bin_links, &["cluster-worker", "cluster-shim"], &new);
         for (worker, address) in &workers {
-            // In 0.1.0 the worker itself serves the published ports, so they close while it restarts.
-            let is_target = |other: &IpAddr| release != "0.1.0" || other != address;
-            let targets: Vec<_> = addresses.iter().copied().filter(is_target).collect();
-            let traffic = TrafficGenerator::start(&cluster, &targets, 80);
             restart_daemon(&cluster, worker, "cluster-worker");
             wait_for_healthy_nodes(&cluster, NODES);
             until("the upgraded worker responds", SHORT_TIMEOUT, || cluster.get(*address, 80, "/"));
-            let failed = failed_requests(&traffic.stop());
-            assert_eq!(failed, Vec::<String>::new(), "while {worker} was upgraded");
             if workers.last().is_none_or(|(last, _)| last != worker) {
                 with_data.push(("halfway", create_with_volume(&cluster, &new, "halfway")));
             }
         }
     });
 
+    assert_eq!(failed_requests(&traffic.stop()), Vec::<String>::new());
     assert_all_written(&cluster, &done.into_inner().expect("not poisoned"));
     let after = server_processes(&cluster);
     let unchanged = before.iter().all(|(server, started)| after.get(server) == Some(started));
@@ -248,19 +177,54 @@ fn check_upgrade(release: &str) {
     for (name, tasks) in with_data {
         assert_eq!(task_ids(&cluster.running(name)), tasks, "a task of {name} was replaced");
     }
-    // Workers of 0.1.0 could not run this service.
-    cluster.wait_running("options", 1, SHORT_TIMEOUT);
-    // The old `clusterctl` still works with the upgraded cluster.
+    old_client_works(&cluster, "0.4.0", &old);
+}
+
+/// Daemons of an older release cannot be in one cluster with this build, so all managers are upgraded at once, and the
+/// workers are refused until they follow.
+fn check_upgrade_with_interruption(release: &str) {
+    let Some(old) = released::release_bin_dir(release) else { return };
+    let bin_links = install::lab_base().join(format!("programs-of-{release}"));
+    let cluster = start_old_cluster(&bin_links, &old);
+    create(&cluster, &old, "web", 4, &["--publish", "80:80"]);
+    if release == "0.1.0" {
+        // These managers would ignore the option, and mistake an unknown RPC for a missing object.
+        let create = ["service", "create", "--detach", "--name", "options", "--init", "web:1"];
+        cluster.ctl_fails(1, &["E0312"], &create);
+        cluster.ctl_fails(1, &["E0312"], &["volume", "rm", "data"]);
+    }
+    link_binaries(&bin_links, &released::DAEMONS, &install::bin_dir());
+    let managers = running_nodes(&cluster, NodeRole::Manager);
+    for manager in &managers {
+        cluster.stop_agent(manager, "cluster-manager");
+    }
+    for manager in &managers {
+        cluster.lab().start_agent(manager).expect("the manager starts");
+    }
+    until("a warning names the old worker", HANG_TIMEOUT, || {
+        let output = cluster.ctl(&["cluster", "info"]);
+        let text = format!("{output:?}");
+        if text.contains("worker-1 cannot connect") { Ok(()) } else { Err(text) }
+    });
+    assert_eq!(server_processes(&cluster).len(), 4, "a refused worker keeps its containers");
+    for (worker, _) in cluster.workers() {
+        restart_daemon(&cluster, &worker, "cluster-worker");
+    }
+    wait_for_healthy_nodes(&cluster, NODES);
+    old_client_works(&cluster, release, &old);
+}
+
+fn old_client_works(cluster: &Cluster, release: &str, old: &Path) {
     let context = cluster.lab().client_context_file();
     let output =
-        cluster.ctl_of_build(&old, ExecTarget::Client, &context, &["service", "scale", "web=5"]);
+        cluster.ctl_of_build(old, ExecTarget::Client, &context, &["service", "scale", "web=5"]);
     assert_eq!(output.code, 0, "{output:?}");
     cluster.wait_running("web", 5, SHORT_TIMEOUT);
     if release != "0.1.0" {
-        old_client_saves_snapshots(&cluster, release, &old);
+        old_client_saves_snapshots(cluster, release, old);
     }
-    if is_previous_release {
-        old_client_has_the_rights_of_its_user(&cluster, &old);
+    if release >= "0.3.0" {
+        old_client_has_the_rights_of_its_user(cluster, old);
     }
 }
 
@@ -270,7 +234,7 @@ fn old_client_saves_snapshots(cluster: &Cluster, release: &str, old: &Path) {
     let args = ["cluster", "snapshot", "save", "--force", file.as_str()];
     let output = cluster.ctl_of_build(old, ExecTarget::Client, &context, &args);
     assert_eq!(output.code, 0, "{output:?}");
-    // After this, the state has a format that neither old release can decode.
+    // After this, the state has a format that no earlier release can decode.
     cluster.ctl_ok(&["route", "ca"]);
     cluster.ctl_ok(&["route", "rotate-ca"]);
     let output = cluster.ctl_of_build(old, ExecTarget::Client, &context, &args);

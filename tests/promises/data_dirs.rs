@@ -32,9 +32,21 @@ const VOLATILE: &[(&str, &[&str])] = &[
     ("alert ls", &["troubles", "targets/ops/waiting", "targets/ops/lost"]),
     ("alert ls", &["targets/ops/failure", "targets/ops/failing_since_ms"]),
     ("route ls", &["*/certificate/not_before_ms", "*/certificate/not_after_ms"]),
+    // Warnings are computed, and a proposal expires.
+    ("cluster info", &["warnings", "warning_details"]),
+    ("proposal ls --all", &["*/status"]),
+    // The leader checks the registry again, and records a failure with a new reason.
+    (
+        "service inspect follower",
+        &["spec/labels/cluster.follow.failure", "version", "updated_at_ms"],
+    ),
+    ("service ls", &["follower/spec/labels/cluster.follow.failure"]),
+    ("service ls", &["follower/version", "follower/updated_at_ms"]),
     // Workers report these, and the comparison is made before they start.
     ("log-target ls", &["lines/nodes"]),
     ("volume inspect ledger", &["parts/1/second_copy/age_ms", "parts/1/size_bytes"]),
+    ("volume inspect ledger", &["parts/1/loss"]),
+    ("volume ls", &["ledger/parts/1/loss"]),
     ("volume ls", &["ledger/parts/1/second_copy/age_ms", "ledger/parts/1/size_bytes"]),
 ];
 
@@ -118,6 +130,7 @@ of_each_release! {
     of_0_2_0 = "0.2.0";
     of_0_3_0_dev_1 = "0.3.0-dev.1";
     of_0_3_0 = "0.3.0";
+    of_0_4_0 = "0.4.0";
 }
 
 /// Fails today for a recorded value that would otherwise break the tests above on some later date.

@@ -9,20 +9,29 @@ use std::path::{Path, PathBuf};
 use cluster_tests::install;
 
 use crate::isolated_network::run_isolated;
-use crate::{commands, exit_codes, json_output, protocol};
+use crate::{commands, exit_codes, json_output, protocol, stored_names};
 
-/// The binaries and protobuf files of a build, from which the lists are computed.
+/// The binaries and sources of a build, from which the lists are computed.
 pub struct BuildArtifacts {
     /// The directory of the binaries.
     pub bin_dir: PathBuf,
     /// The `proto` directory.
     pub proto_dir: PathBuf,
+    /// The sources of `cluster-model`.
+    pub model_dir: PathBuf,
 }
 
 impl BuildArtifacts {
+    pub const SOURCE_DIRS: [&str; 2] = ["proto", "crates/model/src"];
+
     pub fn current() -> Self {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        Self { bin_dir: install::bin_dir(), proto_dir: root.join("proto") }
+        Self::new(install::bin_dir(), &root)
+    }
+
+    pub fn new(bin_dir: PathBuf, checkout: &Path) -> Self {
+        let [proto_dir, model_dir] = Self::SOURCE_DIRS.map(|dir| checkout.join(dir));
+        Self { bin_dir, proto_dir, model_dir }
     }
 }
 
@@ -55,7 +64,14 @@ impl CompatibilityList {
     }
 }
 
-pub const LISTS: [CompatibilityList; 4] = [
+pub const STORED_NAMES: CompatibilityList = CompatibilityList {
+    file: "stored.txt",
+    lines: stored_names::lines,
+    advice: "Logs and snapshots of releases contain these names. Keep a renamed field, variant or type under its old \
+           name with `#[serde(rename)]`.",
+};
+
+pub const LISTS: [CompatibilityList; 5] = [
     CompatibilityList {
         file: "protocol.txt",
         lines: protocol::lines,
@@ -80,6 +96,7 @@ pub const LISTS: [CompatibilityList; 4] = [
         advice: "Scripts distinguish failures by exit code and error code. A new kind of failure gets a new error \
                code; existing codes keep their meaning.",
     },
+    STORED_NAMES,
 ];
 
 /// Lists the recorded lines that are missing now, and the requirements that were added to existing commands.
@@ -137,6 +154,11 @@ fn json_output_is_backward_compatible() {
 #[test]
 fn exit_and_error_codes_are_stable() {
     assert_compatible(&LISTS[3]);
+}
+
+#[test]
+fn stored_names_are_kept() {
+    assert_compatible(&STORED_NAMES);
 }
 
 #[test]

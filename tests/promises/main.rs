@@ -15,4 +15,5 @@ mod json_output;
 mod lists;
 mod protocol;
 mod record;
+mod stored_names;
 mod volumes;

@@ -222,6 +222,29 @@ fn populate_0_3_0(ctl: &ReleaseCli<'_>) {
     });
 }
 
+/// Creates one object of every kind that was added in 0.4.0. The new services have no tasks.
+fn populate_0_4_0(ctl: &ReleaseCli<'_>) {
+    let dir = ctl.cluster.lab().dir();
+    ctl.run_line(&format!(
+        "user create dora {}/dora.json --role deployer --stack later --allow port=8099",
+        dir.display()
+    ));
+    ctl.run_line(
+        "alert create chat --webhook http://127.0.0.1:9/hook --format teams --only stack=later",
+    );
+    let create = "service create --detach --replicas 0 --name";
+    ctl.run_line(&format!("{create} boxed --userns auto --runtime runc nothing:1"));
+    ctl.run_line(&format!(
+        "{create} wiki --route wiki.internal,port=80,forward-auth=ledger/auth nothing:1"
+    ));
+    ctl.run_line(&format!("{create} follower --follow 1.* 127.0.0.1:9/app:1.0"));
+    until("the failed check is recorded", SHORT_TIMEOUT, || {
+        let labels = &ctl.json("service inspect follower")["spec"]["labels"];
+        if labels["cluster.follow.failure"].is_string() { Ok(()) } else { Err(labels.to_string()) }
+    });
+    ctl.run_line("service update --detach --propose kept --env-add WORD=proposed wiki");
+}
+
 fn collect_outputs(ctl: &ReleaseCli<'_>) -> BTreeMap<String, Value> {
     let mut commands: Vec<String> =
         ["cluster info", "cluster ca info", "manager ls", "node ls", "service ls"]
@@ -240,6 +263,10 @@ fn collect_outputs(ctl: &ReleaseCli<'_>) -> BTreeMap<String, Value> {
             ["route ls", "context users", "alert ls", "log-target ls", "stack inspect later"];
         commands.extend(objects.map(str::to_owned));
         commands.push(format!("volume inspect {LEDGER}"));
+    }
+    if has_command(ctl.bin_dir, "proposal") {
+        services.extend(["boxed", "wiki", "follower"]);
+        commands.extend(["user ls", "proposal ls --all"].map(str::to_owned));
     }
     for name in services {
         commands.extend(["inspect", "history", "ps"].map(|verb| format!("service {verb} {name}")));
@@ -294,6 +321,9 @@ fn record_data_dirs() {
     if has_routes {
         populate_0_3_0(&ctl);
     }
+    if has_command(&old, "proposal") {
+        populate_0_4_0(&ctl);
+    }
     for volume in volume_dirs(&dir.join(WORKER).join("data")) {
         fs::write(volume.join("kept.txt"), "kept\n").expect("a file in the volume");
     }
@@ -334,21 +364,22 @@ fn requested_release() -> (ReleaseFixtures, &'static str, PathBuf) {
     (release, released::commit(&version), bin_dir)
 }
 
-/// Records the list lines that are new in this release, from its binaries and from the protobuf files of its commit.
+/// Records the list lines that are new in this release, from its binaries and from the sources of its commit.
 #[test]
 #[ignore = "writes fixtures into the repository"]
 fn record_lists() {
     let (release, commit, bin_dir) = requested_release();
     let dir = tempfile::tempdir().expect("a directory");
-    let archive = dir.path().join("proto.tar");
+    let archive = dir.path().join("sources.tar");
+    let checkout = fs::canonicalize(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let checkout = checkout.expect("the checkout");
     let mut git = Command::new("git");
-    git.arg("-C")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(".."))
-        .args(["archive", "--output"]);
-    let status = git.arg(&archive).arg(format!("{commit}:proto")).status().expect("git runs");
-    assert!(status.success(), "the definitions of {commit} cannot be read: {status}");
-    released::unpack(&archive, &dir.path().join("proto"));
-    let build = BuildArtifacts { bin_dir, proto_dir: dir.path().join("proto") };
+    git.arg("-c").arg(format!("safe.directory={}", checkout.display())).current_dir(checkout);
+    git.args(["archive", "--output"]).arg(&archive).arg(commit).args(BuildArtifacts::SOURCE_DIRS);
+    let status = git.status().expect("git runs");
+    assert!(status.success(), "the sources of {commit} cannot be read: {status}");
+    released::unpack(&archive, dir.path());
+    let build = BuildArtifacts::new(bin_dir, dir.path());
     for list in &LISTS {
         let path = release.file(list.file);
         let _ = fs::remove_file(&path);

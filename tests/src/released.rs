@@ -15,12 +15,13 @@ use crate::install;
 
 /// The releases whose compatibility promises are tested, oldest first, with their commits. Only this table maps
 /// versions to commits: the binaries of the first three all print "0.1.0" for `--version`.
-pub const ALL: [(&str, &str); 4] = [
+pub const ALL: [(&str, &str); 5] = [
     ("0.1.0", "40552f7"),
     ("0.2.0", "8f49519"),
     // A commit on the main branch between 0.2.0 and 0.3.0.
     ("0.3.0-dev.1", "a5ac24b"),
     ("0.3.0", "1178763"),
+    ("0.4.0", "3cae885"),
 ];
 
 /// The binaries that run on nodes.

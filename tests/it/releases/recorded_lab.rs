@@ -1,4 +1,4 @@
-//! A rolling upgrade of the lab that was recorded with 0.3.0, in which every feature of that release is in use.
+//! A rolling upgrade of the lab that was recorded with 0.4.0, in which every feature of that release is in use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,17 +21,27 @@ use crate::upgrades::{
 const LAB: &str = "rel";
 const NODES: [&str; 5] = ["manager-1", "manager-2", "manager-3", "worker-1", "worker-2"];
 /// The services of the recording that run, with their numbers of tasks.
-const SERVICES: [(&str, usize); 9] = [
+const SERVICES: [(&str, usize); 17] = [
+    ("blog_site", 1),
+    ("boxed", 1),
     ("everywhere", 2),
+    ("follower", 1),
     ("ledger", 1),
     ("legacy", 2),
+    ("login", 1),
+    ("other-runtime", 1),
+    ("pair", 1),
+    ("registry", 2),
     ("rich", 2),
     ("shop_db", 1),
     ("shop_front", 2),
     ("sink", 1),
     ("watch", 1),
     ("web", 3),
+    ("wiki", 2),
 ];
+/// The number of these tasks whose program is the demo's web server.
+const WEB_SERVERS: usize = 18;
 /// `web` has a route on the first port, and publishes the second.
 const PORTS: [u16; 2] = [80, 8080];
 
@@ -47,13 +57,17 @@ fn start_recorded_lab(archive: &Path, programs: &Path) -> Cluster {
             let text = fs::read_to_string(file).expect("a text file");
             let text = text.replace(recorded, &format!("{}/", dir.display()));
             let text = if file.ends_with("/lab.json") {
+                // The workers find runc in the tests' base directory.
+                let search_path = format!("\"{}:/usr/local/sbin", install::lab_base().display());
                 text.replace("\"/usr/bin", &format!("\"{}", programs.display()))
+                    .replace("\"/usr/local/sbin", &search_path)
             } else {
                 text
             };
             fs::write(file, text).expect("the file is writable");
         }
     });
+    install::oci_runtime_link("runc");
     for node in NODES {
         cluster.lab().start(node).expect("the node starts");
     }
@@ -85,15 +99,16 @@ fn assert_equal_states(cluster: &Cluster) {
 
 #[test]
 #[cfg_attr(not(target_arch = "x86_64"), ignore = "the recorded containers hold x86-64 programs")]
-fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
-    let Some(old) = released::release_bin_dir("0.3.0") else { return };
+fn every_feature_of_0_4_0_survives_a_rolling_upgrade() {
+    let Some(old) = released::release_bin_dir("0.4.0") else { return };
     let (new, programs) =
         (install::bin_dir(), install::lab_base().join("programs-of-recorded-lab"));
     link_binaries(&programs, &released::DAEMONS, &old);
     link_binaries(&programs, &["clusterctl"], &new);
     let cluster =
-        start_recorded_lab(&released::recording("0.3.0").join("lab-rel.tar.xz"), &programs);
-    let backups = cluster.lab().dir().join("backups").display().to_string();
+        start_recorded_lab(&released::recording("0.4.0").join("lab-rel.tar.xz"), &programs);
+    // Managers refuse a target in /var/tmp, which systemd cleans. A lab has no systemd, so the path leads through a link.
+    let backups = format!("/proc/self/root{}/backups", cluster.lab().dir().display());
     until("the managers accept the new backup target", 2 * SHORT_TIMEOUT, || {
         let ran = cluster.ctl(&["cluster", "update", "--backup-to", &backups]);
         if ran.code == 0 { Ok(()) } else { Err(format!("{ran:?}")) }
@@ -102,7 +117,7 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
     until("all containers run again", 4 * SHORT_TIMEOUT, || {
         let running: usize = running_tasks(&cluster).values().map(BTreeSet::len).sum();
         let counts = (server_processes(&cluster).len(), running);
-        if counts == (expected, expected) { Ok(()) } else { Err(format!("{counts:?}")) }
+        if counts == (WEB_SERVERS, expected) { Ok(()) } else { Err(format!("{counts:?}")) }
     });
     let workers: Vec<IpAddr> = cluster.workers().into_iter().map(|(_, address)| address).collect();
     for (address, port) in workers.iter().flat_map(|address| PORTS.map(|port| (*address, port))) {
@@ -142,8 +157,6 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
         stop.store(false, std::sync::atomic::Ordering::Release);
         assert_equal_states(&cluster);
     }
-    // The manual recommends a longer lease for workers that restart slowly.
-    cluster.ctl_ok(&["cluster", "update", "--lease", "60s"]);
     for worker in &NODES[3..] {
         restart_daemon(&cluster, worker, "cluster-worker");
         until("the upgraded worker has a session", SHORT_TIMEOUT, || {
@@ -174,4 +187,21 @@ fn every_feature_of_0_3_0_survives_a_rolling_upgrade() {
         "a container was restarted"
     );
     assert_equal_states(&cluster);
+    assert_following_continues(&cluster);
+}
+
+/// 0.4.0 stored the release that `follower` has seen in a label, which must stay visible.
+fn assert_following_continues(cluster: &Cluster) {
+    let wait_for_release = |tag: &str| {
+        until(&format!("follower has seen and runs {tag}"), 2 * SHORT_TIMEOUT, || {
+            let service = cluster.json(&["service", "inspect", "follower"]);
+            let seen = service["spec"]["labels"]["cluster.follow.seen"].as_str();
+            let is_current = seen.is_some_and(|seen| seen.starts_with(&format!("{tag}@sha256:")))
+                && service["image"].as_str().is_some_and(|image| image.ends_with(tag));
+            if is_current { Ok(()) } else { Err(service.to_string()) }
+        });
+    };
+    wait_for_release("1.0.1");
+    cluster.ctl_ok(&["service", "update", "--env-add", "TAGS=1.0.0 1.0.1 1.0.2", "registry"]);
+    wait_for_release("1.0.2");
 }

@@ -152,6 +152,25 @@ fn upgrade_from_0_3_0_preserves_behaviour() {
     });
 }
 
+#[test]
+fn upgrade_from_0_4_0_preserves_behaviour() {
+    assert_preserved(&ReleaseBehaviour {
+        release: "0.4.0",
+        legacy_defaults: false,
+        services: &[
+            (ROOT, "mode=755 writes=yes executes=yes"),
+            (USER, "writes=yes executes=yes"),
+            (SHORT, "mode=755 writes=yes executes=no"),
+            (PROBED, UNHEALTHY),
+        ],
+        stack: Some(StackBehaviour {
+            db: "password=83 version=1.1",
+            watch: "socket=yes",
+            is_routed: true,
+        }),
+    });
+}
+
 fn assert_preserved(expected: &ReleaseBehaviour) {
     let Some(old) = released::release_bin_dir(expected.release) else { return };
     let daemons = format!("programs-of-meaning-{}-{}", expected.release, expected.legacy_defaults);

@@ -7,10 +7,11 @@ const SKIP_PREFIX: &str = "SKIPPED: ";
 
 /// Pairs of a test name's suffix and the reason why the test cannot run in a fresh clone.
 const ALLOWED_SKIPS: &[(&str, &str)] = &[
-    ("upgrades_from_0_1_0_under_load", "the binaries of 0.1.0, 19 MB, are not in the repository"),
-    ("upgrades_from_0_2_0_under_load", "needs the binaries of 0.2.0"),
-    ("upgrades_from_0_3_0_under_load", "needs the binaries of 0.3.0"),
-    ("every_feature_of_0_3_0_survives_a_rolling_upgrade", "it needs the same programs"),
+    ("skips_releases_from_0_1_0", "the binaries of 0.1.0, 19 MB, are not in the repository"),
+    ("skips_releases_from_0_2_0", "needs the binaries of 0.2.0"),
+    ("skips_releases_from_0_3_0", "needs the binaries of 0.3.0"),
+    ("upgrades_from_0_4_0_under_load", "needs the binaries of 0.4.0"),
+    ("every_feature_of_0_4_0_survives_a_rolling_upgrade", "it needs the same programs"),
     ("old_clusterctl_update_preserves_routes", "needs the binaries of 0.2.0"),
     ("_preserves_behaviour", "needs the binaries of each release"),
     (
