@@ -16,6 +16,7 @@ use bytes::Bytes;
 use cluster_daemon::lock;
 use cluster_model::{ApplyError, ApplyReply, Envelope, NodeId, format};
 use cluster_pb::raft::v1 as pb;
+use futures::future::BoxFuture;
 use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftError};
 use tokio::time::Instant;
 
@@ -130,19 +131,24 @@ pub(super) fn not_leader_error(leader: pb::NotLeader) -> AttemptError {
 
 impl RaftNode {
     /// Proposes a command and waits until it is applied locally.
-    pub async fn propose(
+    ///
+    /// The future is boxed, so that callers neither compile it again nor have to prove that it is `Send`.
+    pub fn propose(
         &self,
         command: impl Into<Envelope>,
-    ) -> Result<AppliedCommand, ProposeError> {
-        self.propose_with_timeout(command.into(), self.timing().propose_timeout).await
+    ) -> BoxFuture<'_, Result<AppliedCommand, ProposeError>> {
+        self.propose_envelope(command.into())
     }
 
-    /// Like `propose`, but searches for a leader for at most `timeout`.
-    pub async fn propose_with_timeout(
+    fn propose_envelope(
         &self,
-        mut command: Envelope,
-        timeout: Duration,
-    ) -> Result<AppliedCommand, ProposeError> {
+        command: Envelope,
+    ) -> BoxFuture<'_, Result<AppliedCommand, ProposeError>> {
+        Box::pin(self.replicate(command))
+    }
+
+    async fn replicate(&self, mut command: Envelope) -> Result<AppliedCommand, ProposeError> {
+        let timeout = self.timing().propose_timeout;
         command.version = command.version.max(self.with_view(|view| view.state.version()));
         let body = Bytes::from(format::encode_command(&command).map_err(ProposeError::Encode)?);
         if body.len() > MAX_COMMAND_BYTES {

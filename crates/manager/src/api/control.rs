@@ -41,6 +41,7 @@ use std::sync::Arc;
 use cluster_model::rights::Rights;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::control_server::Control;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -66,17 +67,28 @@ type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
 /// Implements `Control`. Each unary RPC whose handler has the RPC's name is declared by one line of the macro's input.
 /// The remaining methods follow in braces, because `async_trait` needs all methods in one block.
+///
+/// Each future is boxed in a plain function. In a method of an async trait, rustc cannot reuse its proof that the context
+/// and the calls into Raft are `Send` (rust-lang/rust#87012), and repeating it took most of this crate's compile time.
 macro_rules! control {
     ($($module:ident::$rpc:ident($request:ident) -> $response:ident;)* { $($others:tt)* }) => {
         #[tonic::async_trait]
         impl Control for ControlService {
-            $(async fn $rpc(
-                &self,
+            $(fn $rpc<'service: 'call, 'call>(
+                &'service self,
                 request: Request<pb::$request>,
-            ) -> Result<Response<pb::$response>, Status> {
-                let context = self.context_of(&request)?;
-                let handler = std::pin::pin!($module::$rpc(&context, request.into_inner()));
-                Ok(Response::new(context.computations.handle(stringify!($rpc), handler).await?))
+            ) -> BoxFuture<'call, Result<Response<pb::$response>, Status>> {
+                fn boxed(
+                    service: &ControlService,
+                    request: Request<pb::$request>,
+                ) -> BoxFuture<'_, Result<Response<pb::$response>, Status>> {
+                    Box::pin(async move {
+                        let context = service.context_of(&request)?;
+                        let handler = std::pin::pin!($module::$rpc(&context, request.into_inner()));
+                        Ok(Response::new(context.computations.handle(stringify!($rpc), handler).await?))
+                    })
+                }
+                boxed(self, request)
             })*
 
             $($others)*

@@ -7,6 +7,7 @@ use cluster_identity::Role;
 use cluster_pb::control::v1 as pb;
 use cluster_wire::error::code_of;
 use cluster_wire::{ApiError, Code};
+use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -72,13 +73,25 @@ fn to_rpc_stream<T: 'static>(
     responses.map_err(to_api_error).boxed()
 }
 
+/// Boxes each future in a plain function, for the same reason as `control!`.
 macro_rules! implement {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         #[async_trait::async_trait]
         impl Control for LocalControl {
-            $(async fn $call(&self, request: pb::$request) -> Result<pb::$response, ApiError> {
-                let handler = std::pin::pin!($call(&self.context, request));
-                self.context.computations.handle(stringify!($call), handler).await.map_err(to_api_error)
+            $(fn $call<'control: 'call, 'call>(
+                &'control self,
+                request: pb::$request,
+            ) -> BoxFuture<'call, Result<pb::$response, ApiError>> {
+                fn boxed(
+                    context: &ManagerContext,
+                    request: pb::$request,
+                ) -> BoxFuture<'_, Result<pb::$response, ApiError>> {
+                    Box::pin(async move {
+                        let handler = std::pin::pin!($call(context, request));
+                        context.computations.handle(stringify!($call), handler).await.map_err(to_api_error)
+                    })
+                }
+                boxed(&self.context, request)
             })*
 
             async fn watch(
