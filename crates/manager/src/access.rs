@@ -76,8 +76,12 @@ fn authorize(
 
 /// Returns the caller's identity from its client certificate.
 pub fn peer_of<T>(request: &tonic::Request<T>) -> Result<TlsPeer, ApiError> {
-    request
-        .extensions()
+    peer_in(request.extensions())
+}
+
+/// Like [`peer_of`], for the extensions of a request.
+pub fn peer_in(extensions: &http::Extensions) -> Result<TlsPeer, ApiError> {
+    extensions
         .get::<PeerInfo>()
         .and_then(|info| info.peer.clone())
         .ok_or_else(|| ApiError::new(Code::NoCertificate, "this call needs a client certificate"))

@@ -30,7 +30,6 @@ use cluster_identity::{
     TlsServer, serve_tls_until,
 };
 use cluster_pb::ca::v1::ca_server::CaServer;
-use cluster_pb::control::v1::control_server::ControlServer;
 use cluster_pb::dispatcher::v1::dispatcher_server::DispatcherServer;
 use cluster_pb::peer::v1::peer_server::PeerServer;
 use futures::StreamExt as _;
@@ -276,8 +275,7 @@ fn serve(
     stop: CancellationToken,
 ) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
     let incoming = ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
-    let control = ControlServer::new(ControlService { context: context.clone() })
-        .max_decoding_message_size(REQUEST_BYTES_MAX);
+    let control = ControlService { context: Arc::new(context.clone()) };
     let dispatcher =
         DispatcherServer::new(DispatcherService::new(context.clone(), host.user_runtime.clone()))
             .max_decoding_message_size(REQUEST_BYTES_MAX);

@@ -5,6 +5,7 @@
 mod codec;
 mod versions;
 
+pub use codec::{SmallCodec, buffer_settings};
 pub use versions::{VersionRequirement, min_version};
 
 /// The encoded `FileDescriptorSet` of all packages in this crate.

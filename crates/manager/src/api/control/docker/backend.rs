@@ -73,7 +73,8 @@ fn to_rpc_stream<T: 'static>(
     responses.map_err(to_api_error).boxed()
 }
 
-/// Boxes each future in a plain function, for the same reason as `control!`.
+/// Boxes each future in a plain function. In a method of an async trait, rustc cannot reuse its proof that the context is
+/// `Send` (rust-lang/rust#87012), and repeating the proof slows down the build.
 macro_rules! implement {
     ($($call:ident($request:ident) -> $response:ident;)*) => {
         #[async_trait::async_trait]

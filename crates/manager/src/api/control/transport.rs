@@ -1,0 +1,153 @@
+//! Serves the user API over gRPC.
+//!
+//! The server that tonic generates compiles its whole request path once for each RPC, which was a quarter of this crate's
+//! code. Here all unary RPCs share one path that carries bytes, and only the handlers know the types of the messages.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use cluster_model::rights::Rights;
+use cluster_pb::control::v1::control_server::SERVICE_NAME;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::{Grpc, NamedService};
+use tonic::{Request, Response, Status};
+
+use crate::access::users::user_name;
+use crate::access::{CONTROL_API_PREFIX, peer_in};
+use crate::api::REQUEST_BYTES_MAX;
+use crate::context::ManagerContext;
+
+pub(super) type HttpRequest = http::Request<Body>;
+pub(super) type HttpResponse = http::Response<Body>;
+
+pub(super) enum RpcHandler {
+    /// The name of the handler's function, and the function with encoded messages.
+    Unary(&'static str, UnaryHandler),
+    Streaming(fn(ManagerContext, HttpRequest) -> BoxFuture<'static, HttpResponse>),
+}
+
+type UnaryHandler = fn(&ManagerContext, Bytes) -> BoxFuture<'_, Result<Vec<u8>, Status>>;
+
+#[derive(Clone)]
+pub struct ControlService {
+    pub context: Arc<ManagerContext>,
+}
+
+impl ControlService {
+    /// Returns a context that acts for the request's user, with the rights that the access layer has found.
+    fn context_of(&self, extensions: &http::Extensions) -> Result<ManagerContext, Status> {
+        let rights = extensions.get::<Arc<Rights>>().cloned();
+        let rights = rights.ok_or_else(|| Status::internal("the request has no rights"))?;
+        Ok(self.context.for_user(user_name(&peer_in(extensions)?), rights))
+    }
+
+    async fn serve(self, request: HttpRequest) -> Result<HttpResponse, Status> {
+        let method = request.uri().path().strip_prefix(CONTROL_API_PREFIX);
+        let handler = method.and_then(super::handler).ok_or_else(|| Status::unimplemented(""))?;
+        let context = self.context_of(request.extensions())?;
+        Ok(match handler {
+            RpcHandler::Unary(name, handler) => serve_unary(&context, name, handler, request).await,
+            RpcHandler::Streaming(handler) => handler(context, request).await,
+        })
+    }
+}
+
+impl NamedService for ControlService {
+    const NAME: &'static str = SERVICE_NAME;
+}
+
+impl tower::Service<HttpRequest> for ControlService {
+    type Response = HttpResponse;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<HttpResponse, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: HttpRequest) -> Self::Future {
+        let response = self.clone().serve(request);
+        Box::pin(async { Ok(response.await.unwrap_or_else(Status::into_http)) })
+    }
+}
+
+async fn serve_unary(
+    context: &ManagerContext,
+    name: &'static str,
+    handler: UnaryHandler,
+    request: HttpRequest,
+) -> HttpResponse {
+    let service = tower::service_fn(|request: Request<Bytes>| async move {
+        let mut response = handler(context, request.into_inner());
+        context.computations.handle(name, response.as_mut()).await.map(Response::new)
+    });
+    grpc::<BytesCodec>().unary(service, request).await
+}
+
+pub(super) fn grpc<C: Codec + Default>() -> Grpc<C> {
+    Grpc::new(C::default()).max_decoding_message_size(REQUEST_BYTES_MAX)
+}
+
+/// Decodes a request. A malformed one gets the same status as from tonic.
+pub(super) fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
+    T::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+}
+
+pub(super) fn stream_response<T>(
+    stream: impl Stream<Item = Result<T, Status>> + Send + 'static,
+) -> Result<Response<BoxStream<'static, Result<T, Status>>>, Status> {
+    Ok(Response::new(stream.boxed()))
+}
+
+/// Passes encoded messages through.
+#[derive(Default)]
+struct BytesCodec;
+
+impl Codec for BytesCodec {
+    type Encode = Vec<u8>;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Vec<u8>;
+    type Error = Status;
+
+    fn encode(&mut self, message: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put_slice(&message);
+        Ok(())
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        cluster_pb::buffer_settings()
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        cluster_pb::buffer_settings()
+    }
+}
