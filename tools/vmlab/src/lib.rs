@@ -1,7 +1,7 @@
 //! Virtual machines for testing a cluster. Each has its own kernel, systemd and cgroup v2, which the namespaces of
-//! `crates/lab` cannot provide. `cargo xtask vm-lab` uses this crate.
+//! `crates/lab` cannot provide. The program in `cli`, which is `cargo xtask vm-lab`, uses this library.
 //!
-//! The crate handles the base image, the network, QEMU, SSH access and power control. It does not set up the cluster:
+//! The library handles the base image, the network, QEMU, SSH access and power control. It does not set up the cluster:
 //! installing packages, joining nodes and running the failure drill are up to the caller.
 //!
 //! No packet leaves the lab: the machines share a bridge in a dedicated network namespace without an external route. A

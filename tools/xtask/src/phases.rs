@@ -45,6 +45,12 @@ fn busy_time(stat: &str) -> Duration {
     Duration::from_millis(10 * [1, 2, 3, 6, 7].into_iter().filter_map(field).sum::<u64>())
 }
 
+impl Default for PhaseTimer {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl PhaseTimer {
     pub fn new() -> Self {
         Self { stopwatch: Stopwatch::start(), completed: Vec::new() }
