@@ -21,16 +21,17 @@ const PORT: u16 = 85;
 /// An emulated worker can take half a minute to restart.
 const LEASE_DURING_UPGRADE: &str = "2m";
 
-/// A script that lists the tasks' processes and their parents, the shims. Other shims come and go while a restarted worker
-/// probes its runtimes. PID, start time in ticks since boot, and name together identify a process uniquely.
-const LIST_CONTAINERS_SCRIPT: &str = "for pid in $(ps -C web -o ppid=,pid=); do \
-     echo \"$pid $(cut -d ' ' -f 22 /proc/$pid/stat) $(cat /proc/$pid/comm)\"; done";
+/// A command that prints the PIDs of the tasks' processes and of their parents, the shims.
+const TASK_PIDS: &str = "ps -C web -o ppid=,pid=";
+const SHIM_PIDS: &str = "pgrep -x cluster-shim";
 
 pub(super) fn package_upgrade(drill: &DrillContext<'_>) -> Result<()> {
     let packages = newer_packages(drill)?;
-    let containers =
-        |machine: &VirtualMachine| drill.lab.script(&machine.name(), LIST_CONTAINERS_SCRIPT);
+    let containers = |machine: &VirtualMachine| list_processes(drill, machine, TASK_PIDS);
     under_load(drill, "the upgrade", || {
+        let shims = provision::workers(drill.lab)
+            .map(|worker| Ok((worker, list_processes(drill, worker, SHIM_PIDS)?)))
+            .collect::<Result<Vec<_>>>()?;
         roll_out(drill, |machine| {
             let (name, before) = (machine.name(), containers(machine)?);
             ensure!(
@@ -44,7 +45,39 @@ pub(super) fn package_upgrade(drill: &DrillContext<'_>) -> Result<()> {
                 "{name}: the upgrade touched containers:\n{before}became\n{after}"
             );
             Ok(())
-        })
+        })?;
+        shims
+            .iter()
+            .try_for_each(|(worker, before)| wait_for_new_shims_to_exit(drill, worker, before))
+    })
+}
+
+/// Returns a line for each process whose PID the command prints. PID, start time in ticks since boot, and name together
+/// identify a process uniquely.
+fn list_processes(
+    drill: &DrillContext<'_>,
+    machine: &VirtualMachine,
+    pids: &str,
+) -> Result<String> {
+    let script = format!(
+        "for pid in $({pids}); do \
+         echo \"$pid $(cut -d ' ' -f 22 /proc/$pid/stat) $(cat /proc/$pid/comm)\"; done"
+    );
+    Ok(drill.lab.script(&machine.name(), &script)?)
+}
+
+/// A restarted worker probes its runtimes with short-lived containers, so a new shim is a leak only if it stays.
+fn wait_for_new_shims_to_exit(
+    drill: &DrillContext<'_>,
+    worker: &VirtualMachine,
+    before: &str,
+) -> Result<()> {
+    drill.retry("the exit of all shims without a task", || {
+        let after = list_processes(drill, worker, SHIM_PIDS)?;
+        let leaked: Vec<&str> =
+            after.lines().filter(|shim| !before.lines().any(|old| old == *shim)).collect();
+        ensure!(leaked.is_empty(), "{}: the upgrade leaked shims: {leaked:?}", worker.name());
+        Ok(())
     })
 }
 
