@@ -9,6 +9,9 @@ on:
     - cron: "17 5 * * *"
 permissions:
   contents: read
+env:
+  # Incremental compilation pays only from the second build on.
+  CARGO_INCREMENTAL: "0"
 jobs:
   advisories:
     runs-on: ubuntu-latest

@@ -6,6 +6,9 @@ on:
   pull_request:
 permissions:
   contents: read
+env:
+  # Incremental compilation pays only from the second build on.
+  CARGO_INCREMENTAL: "0"
 jobs:
   test:
     runs-on: ubuntu-latest

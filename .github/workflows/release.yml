@@ -6,6 +6,8 @@ on:
 permissions:
   contents: read
 env:
+  # Incremental compilation pays only from the second build on.
+  CARGO_INCREMENTAL: "0"
   # `cluster init` and `node add` download the servers' packages from the release that their program belongs to.
   CLUSTERCTL_RELEASE_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
 jobs:
