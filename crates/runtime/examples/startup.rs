@@ -3,8 +3,6 @@
 //! Run as root:
 //! `cargo build -p cluster-runtime --bins && cargo run -p cluster-runtime --features testing --example startup
 //! [runc|crun|runsc|userns]` The example looks for `cluster-shim` one directory above its own binary, as in `target/debug`.
-//!
-//! xtask refers to this example by name (`build_with_test_features`), so a rename must be made there too.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -42,10 +42,13 @@ pub struct CargoTarget {
     pub test: bool,
 }
 
-/// A `cargo build` that shares its compiled crates with the build of the tests. Cargo chooses the same features only if
-/// the whole workspace and a target with development dependencies are selected, so this also builds a small example.
+/// Selecting this package beside others makes cargo choose the features of the whole workspace and its tests.
+pub const FEATURES_PACKAGE: &str = "cluster-features";
+
+/// A `cargo build` that shares its compiled crates with the build of the tests, because the workspace includes
+/// [`FEATURES_PACKAGE`]. The caller selects the targets.
 pub fn build_with_test_features() -> Command {
-    cargo(["build", "--workspace", "--example=startup"])
+    cargo(["build", "--workspace"])
 }
 
 /// A `cargo build` that optimises the crates which the simulation spends its time in.
@@ -113,4 +116,47 @@ pub fn format_command(command: &Command) -> String {
         text.push_str(&arg.to_string_lossy());
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Returns each package of a dependency graph as `NAME VERSION|FEATURES`, or `None` without a compiler, which
+    /// `cargo tree` needs. A package can appear twice, because build scripts and macros get their own features.
+    fn resolved_features(selection: &[&str]) -> Option<BTreeSet<String>> {
+        cluster_test_programs::find_or_skip("rustc")?;
+        // Without `--target`, cargo merges some packages of build scripts with their twins, and hides their dependencies.
+        let target = format!("--target={}-unknown-linux-gnu", std::env::consts::ARCH);
+        let mut tree =
+            cargo(["tree", "--color=never", "--prefix=none", "--format={p}|{f}", &target]);
+        let output = tree.args(selection).output().unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        let text = String::from_utf8(output.stdout).unwrap();
+        let lines = text.lines().filter(|line| !line.is_empty());
+        Some(lines.map(|line| line.trim_end_matches(" (*)").to_owned()).collect())
+    }
+
+    #[test]
+    fn features_package_selects_the_features_of_the_workspace() {
+        let Some(workspace) = resolved_features(&["--workspace"]) else { return };
+        let selected = resolved_features(&["--package", FEATURES_PACKAGE]).unwrap();
+        // A package without features is the same in every build.
+        let missing: Vec<_> =
+            workspace.difference(&selected).filter(|line| !line.ends_with('|')).collect();
+        assert!(missing.is_empty(), "select these in tools/features/Cargo.toml: {missing:#?}");
+    }
+
+    #[test]
+    fn xtask_shares_its_dependencies_with_the_workspace() {
+        let Some(workspace) = resolved_features(&["--workspace"]) else { return };
+        let xtask = resolved_features(&["--package=xtask", "--edges=no-dev"]).unwrap();
+        let name = |line: &str| line.split('|').next().map(str::to_owned);
+        let differing: Vec<_> = xtask.difference(&workspace).map(|line| name(line)).collect();
+        let wanted: Vec<_> =
+            workspace.iter().filter(|line| differing.contains(&name(line))).collect();
+        assert!(wanted.is_empty(), "select these in tools/xtask/Cargo.toml: {wanted:#?}");
+    }
 }
