@@ -2,6 +2,7 @@
 
 mod binaries;
 mod cleanup;
+mod packages;
 mod panics;
 mod report;
 mod runner;
@@ -9,6 +10,7 @@ mod selection;
 mod skipped;
 mod suites;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -41,6 +43,14 @@ pub struct TestArgs {
     /// Also run one further suite, which is chosen in rotation by the number of commits. It needs a clone with the whole history.
     #[arg(long, conflicts_with_all = ["all", "filters"])]
     rotate: bool,
+    /// Build and run only the tests of these packages. The prefix `cluster-` is optional.
+    #[arg(long, short, value_name = "NAME", value_delimiter = ',', conflicts_with = "rotate")]
+    package: Vec<String>,
+    /// Build and run only the tests of the changed packages and their dependents, and name the suites to run. Changes
+    /// are the uncommitted ones, and with a value such as `--changed=main` also the commits since that branch.
+    #[arg(long, value_name = "COMMIT", num_args = 0..=1, require_equals = true, default_missing_value = "HEAD")]
+    #[arg(conflicts_with = "rotate")]
+    changed: Option<String>,
     /// Print the suite and the name of each selected test instead of running it.
     #[arg(long)]
     list: bool,
@@ -85,18 +95,24 @@ impl TestArgs {
         Ok(SUITES.iter().copied().filter(|suite| names.contains(&suite.name)).collect())
     }
 
+    fn selects_packages(&self) -> bool {
+        self.changed.is_some() || !self.package.is_empty()
+    }
+
     /// Returns the suite's selected commands. A filter must match a command's whole name, because a short filter could
-    /// otherwise start a command that takes an hour.
+    /// otherwise start a command that takes an hour. Commands belong to no package, and need the whole build.
     fn commands(&self, suite: &TestSuite) -> impl Iterator<Item = &'static SuiteCommand> {
         let is_named =
             |command: &SuiteCommand| self.filters.iter().any(|filter| filter == command.name);
-        suite.commands.iter().filter(move |command| self.filters.is_empty() || is_named(command))
+        suite.commands.iter().filter(move |command| {
+            !self.selects_packages() && (self.filters.is_empty() || is_named(command))
+        })
     }
 
     /// Fails for a filter that selects nothing, so that a misspelt name does not pass unnoticed beside a correct one.
     fn check_filters(&self, suites: &[&TestSuite], test_names: &[String]) -> Result<()> {
         for filter in &self.filters {
-            let mut commands = suites.iter().flat_map(|suite| suite.commands);
+            let mut commands = suites.iter().flat_map(|suite| self.commands(suite));
             ensure!(
                 commands.any(|command| command.name == filter)
                     || test_names.iter().any(|name| name.contains(filter.as_str())),
@@ -119,20 +135,44 @@ fn commit_count() -> Result<usize> {
 
 pub fn run(args: &TestArgs) -> Result<()> {
     cluster_tests::wait::try_slowdown().map_err(anyhow::Error::msg)?;
+    let metadata = cargo::metadata()?;
+    let checkout = &metadata.workspace_root;
+    let changed = args.changed.as_ref().map(|base| packages::changed_files(checkout, base));
+    let changed = changed.transpose()?.unwrap_or_default();
+    let mut selected = packages::affected(&metadata, &changed);
+    for name in &args.package {
+        selected.insert(packages::resolve_name(&metadata, name)?);
+    }
+    if args.selects_packages() && selected.is_empty() {
+        println!(
+            "test: no package has changed; `--changed=COMMIT` includes the commits since that one"
+        );
+        return Ok(());
+    }
     cleanup::install_signal_handler()?;
     let (mut phases, mut report) = (PhaseTimer::new(), TestReport::default());
-    let outcome = run_phases(args, &mut phases, &mut report);
+    let outcome = run_phases(args, &selected, &mut phases, &mut report);
     cleanup::remove_labs();
     if args.list {
         return outcome;
     }
     print!("\n{}", phases.table());
     println!("\n{}", verify::dependencies::ADVISORIES_SKIPPED);
-    report.print(&cargo::metadata()?.target_directory.join("test-times.txt"))?;
+    let recommended = packages::recommended_suites(checkout, &changed)?.join(",");
+    if !recommended.is_empty() {
+        println!("\nthe changed files ask for `cargo xtask test --suite {recommended}`");
+    }
+    report.print(&metadata.target_directory.join("test-times.txt"))?;
     outcome.and(report.verdict(args.strict))
 }
 
-fn run_phases(args: &TestArgs, phases: &mut PhaseTimer, report: &mut TestReport) -> Result<()> {
+/// An empty set of packages selects the whole workspace.
+fn run_phases(
+    args: &TestArgs,
+    packages: &BTreeSet<String>,
+    phases: &mut PhaseTimer,
+    report: &mut TestReport,
+) -> Result<()> {
     let suites = args.suites()?;
     if !setup::is_root() && !args.list {
         let wants_suite =
@@ -153,9 +193,13 @@ fn run_phases(args: &TestArgs, phases: &mut PhaseTimer, report: &mut TestReport)
     if suites.iter().any(|suite| !suite.tests.is_empty()) {
         let binaries = phases.run("build", || {
             image::build()?;
-            binaries::build(args.strict)
+            if packages.is_empty() {
+                binaries::build(args.strict)
+            } else {
+                binaries::build_packages(packages, args.strict)
+            }
         })?;
-        tests = selection::assign(binaries::list(&binaries)?)?;
+        tests = selection::assign(binaries::list(&binaries)?, packages)?;
     }
     tests.retain(|(suite, test)| {
         suites.iter().any(|selected| selected.name == suite.name)
@@ -222,7 +266,7 @@ fn run_suite(
 
 /// Lists the tests in these binaries: all of them, or only the default tests.
 pub fn list(binaries: &[TestBinary], only_default: bool) -> Result<Vec<TestCase>> {
-    let tests = selection::assign(binaries::list(binaries)?)?.into_iter();
+    let tests = selection::assign(binaries::list(binaries)?, &BTreeSet::new())?.into_iter();
     let tests = tests.filter(|(suite, _)| suite.is_default() || !only_default);
     Ok(tests.map(|(_, test)| test).collect())
 }
@@ -259,6 +303,15 @@ mod tests {
     fn command_is_selected_only_by_whole_name() {
         let selected = |filter| parse(&[filter]).commands(&suites::VM).count();
         assert_eq!((selected("drill"), selected("dri")), (1, 0));
+    }
+
+    #[test]
+    fn selection_of_packages_excludes_commands() {
+        for option in ["--changed", "--changed=main", "--package=model"] {
+            let args = parse(&[option, "drill"]);
+            assert_eq!(args.filters, ["drill"]);
+            assert_eq!(args.commands(&suites::VM).count(), 0);
+        }
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Builds the test binaries with cargo, and lists the tests in them.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -7,6 +8,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 
+use super::packages::{END_TO_END_PACKAGE, PROGRAM_PACKAGES};
 use crate::cargo;
 use crate::verify::lints;
 
@@ -57,8 +59,27 @@ struct MessageProfile {
 /// Builds everything that tests need, and returns the test binaries. With `strict`, any warning of rustc or clippy
 /// fails the build.
 pub fn build(strict: bool) -> Result<Vec<TestBinary>> {
-    // All suites share this build, because cargo would compile dependencies again for another set of packages.
-    let mut command = cargo::cargo(["build", "--workspace", "--lib", "--bins", "--tests"]);
+    build_targets(&["--workspace", "--lib", "--bins", "--tests"], strict)
+}
+
+/// Like [`build`], but builds only the tests of these packages, and the programs that they start.
+pub fn build_packages(packages: &BTreeSet<String>, strict: bool) -> Result<Vec<TestBinary>> {
+    let build = |targets: &str, packages: &[&str]| {
+        let packages = packages.iter().chain(&[cargo::FEATURES_PACKAGE]);
+        let mut selection: Vec<&str> = packages.flat_map(|name| ["--package", name]).collect();
+        selection.push(targets);
+        build_targets(&selection, strict)
+    };
+    // Cargo builds a package's own binaries for its integration tests, but not the binaries of other packages.
+    if packages.contains(END_TO_END_PACKAGE) {
+        build("--bins", &PROGRAM_PACKAGES)?;
+    }
+    build("--tests", &packages.iter().map(String::as_str).collect::<Vec<_>>())
+}
+
+fn build_targets(selection: &[&str], strict: bool) -> Result<Vec<TestBinary>> {
+    let mut command = cargo::cargo(["build"]);
+    command.args(selection);
     if strict {
         lints::deny_warnings(&mut command)?;
         // Continue after an error, to report all warnings in one build.

@@ -8,19 +8,31 @@ use super::binaries::TestCase;
 use super::suites::{DEFAULT, ROOT_ONLY_PREFIXES, SUITES, TestSuite, VM};
 
 /// Pairs each test with its suite. Fails if the table of suites does not match the existing tests.
-pub fn assign(tests: Vec<TestCase>) -> Result<Vec<(&'static TestSuite, TestCase)>> {
+/// Only the tests of `packages` were built, unless that set is empty.
+pub fn assign(
+    tests: Vec<TestCase>,
+    packages: &BTreeSet<String>,
+) -> Result<Vec<(&'static TestSuite, TestCase)>> {
     let names: Vec<String> = tests.iter().map(TestCase::full_name).collect();
-    for prefix in ROOT_ONLY_PREFIXES {
+    for prefix in ROOT_ONLY_PREFIXES.iter().filter(|prefix| is_built(prefix, packages)) {
         let is_used = names.iter().any(|name| name.starts_with(prefix));
         ensure!(is_used, "update tools/xtask/src/test/suites.rs: `{prefix}` selects no test");
     }
-    Ok(owning_suites(SUITES, &names)?.into_iter().zip(tests).collect())
+    Ok(owning_suites(SUITES, &names, packages)?.into_iter().zip(tests).collect())
+}
+
+fn is_built(prefix: &str, packages: &BTreeSet<String>) -> bool {
+    packages.is_empty() || prefix.split("::").next().is_some_and(|name| packages.contains(name))
 }
 
 /// Returns the suite of each test, which is the suite with the longest matching prefix. A crate's test without a match
 /// is a default test. End-to-end tests must have a match, so that a new module cannot slow down the default suite
 /// unnoticed.
-fn owning_suites<'a>(suites: &[&'a TestSuite], names: &[String]) -> Result<Vec<&'a TestSuite>> {
+fn owning_suites<'a>(
+    suites: &[&'a TestSuite],
+    names: &[String],
+    packages: &BTreeSet<String>,
+) -> Result<Vec<&'a TestSuite>> {
     let prefixes =
         suites.iter().flat_map(|suite| suite.tests.iter().map(move |prefix| (*prefix, *suite)));
     let prefixes: Vec<(&str, &TestSuite)> = prefixes.collect();
@@ -43,6 +55,7 @@ fn owning_suites<'a>(suites: &[&'a TestSuite], names: &[String]) -> Result<Vec<&
             None => owners.push(&DEFAULT),
         }
     }
+    unused.retain(|prefix| is_built(prefix, packages));
     problems.extend(unused.iter().map(|prefix| format!("`{prefix}` selects no test")));
     let problems = problems.join("\n    ");
     ensure!(problems.is_empty(), "update tools/xtask/src/test/suites.rs:\n    {problems}");
@@ -65,7 +78,10 @@ mod tests {
         let a = TestSuite { name: "a", tests: tests[0], ..DEFAULT };
         let b = TestSuite { name: "b", tests: tests[1], ..DEFAULT };
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        Ok(owning_suites(&[&a, &b], &names)?.iter().map(|suite| suite.name.to_owned()).collect())
+        Ok(owning_suites(&[&a, &b], &names, &BTreeSet::new())?
+            .iter()
+            .map(|suite| suite.name.to_owned())
+            .collect())
     }
 
     #[test]
@@ -89,6 +105,15 @@ mod tests {
             "`gone::` selects no test",
         ];
         assert_eq!(problems, expected);
+    }
+
+    #[test]
+    fn only_prefixes_of_built_packages_must_be_used() {
+        let suite = TestSuite { tests: &["x::it m::", "y::it m::"], ..DEFAULT };
+        let assign = |package: &str| {
+            owning_suites(&[&suite], &["x::it m::t".into()], &[package.into()].into()).is_ok()
+        };
+        assert!(assign("x") && !assign("y"));
     }
 
     #[test]
