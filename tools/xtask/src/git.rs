@@ -18,6 +18,14 @@ pub fn output(checkout: &Path, args: &[&str]) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
+/// Returns the first 32 bits of the checked-out commit's hash. Unlike the number of commits, they are the same in a
+/// shallow clone.
+pub fn commit_number(checkout: &Path) -> Result<u32> {
+    let hash = output(checkout, &["rev-parse", "HEAD"])?;
+    let number = hash.get(..8).and_then(|digits| u32::from_str_radix(digits, 16).ok());
+    number.with_context(|| format!("git printed the invalid commit hash `{hash}`"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,7 +40,7 @@ pub struct TestArgs {
     /// Run the default tests and all suites, including the virtual machines.
     #[arg(long, conflicts_with = "suite")]
     all: bool,
-    /// Also run one further suite, which is chosen in rotation by the number of commits. It needs a clone with the whole history.
+    /// Also run one further suite, which the hash of the checked-out commit chooses.
     #[arg(long, conflicts_with_all = ["all", "filters"])]
     rotate: bool,
     /// Build and run only the tests of these packages. The prefix `cluster-` is optional.
@@ -90,7 +90,9 @@ impl TestArgs {
             names.push(DEFAULT.name);
         }
         if self.rotate {
-            names.push(selection::rotating_suite(commit_count()?).name);
+            let commit = git::commit_number(&cargo::metadata()?.workspace_root)
+                .context("--rotate needs a git clone")?;
+            names.push(selection::rotating_suite(commit as usize).name);
         }
         Ok(SUITES.iter().copied().filter(|suite| names.contains(&suite.name)).collect())
     }
@@ -126,11 +128,6 @@ impl TestArgs {
     fn matches_filters(&self, name: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| name.contains(filter.as_str()))
     }
-}
-
-fn commit_count() -> Result<usize> {
-    let count = git::output(&cargo::metadata()?.workspace_root, &["rev-list", "--count", "HEAD"]);
-    Ok(count.context("--rotate cannot count the commits")?.parse()?)
 }
 
 pub fn run(args: &TestArgs) -> Result<()> {

@@ -62,12 +62,12 @@ fn owning_suites<'a>(
     Ok(owners)
 }
 
-/// Returns the suite that CI runs in addition to the default tests, chosen in rotation by the commit count.
-pub fn rotating_suite(commit_count: usize) -> &'static TestSuite {
+/// Returns the suite that CI runs in addition to the default tests for the commit with this number.
+pub fn rotating_suite(commit_number: usize) -> &'static TestSuite {
     let suites =
         SUITES.iter().copied().filter(|suite| !suite.is_default() && suite.name != VM.name);
     let suites: Vec<&TestSuite> = suites.collect();
-    suites[commit_count % suites.len()]
+    suites[commit_number % suites.len()]
 }
 
 #[cfg(test)]
@@ -119,7 +119,7 @@ mod tests {
     #[test]
     fn rotation_covers_all_suites_except_default_and_vm() {
         let covered: BTreeSet<&str> =
-            (0..SUITES.len()).map(|count| rotating_suite(count).name).collect();
+            (0..SUITES.len()).map(|number| rotating_suite(number).name).collect();
         let uncovered =
             SUITES.iter().map(|suite| suite.name).filter(|name| !covered.contains(name));
         assert_eq!(uncovered.collect::<Vec<_>>(), ["default", "vm"]);
