@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail};
 
-use crate::cargo;
+use crate::{cargo, git};
 
 #[derive(clap::Args)]
 pub struct SimArgs {
@@ -17,6 +17,9 @@ pub struct SimArgs {
     /// The first seed
     #[arg(long, default_value_t = 1)]
     seed: u64,
+    /// Derive the first seed from the hash of the checked-out commit
+    #[arg(long, conflicts_with = "seed")]
+    seed_from_commit: bool,
     /// Start no new seed after this many seconds
     #[arg(long)]
     seconds: Option<u64>,
@@ -42,9 +45,16 @@ pub fn run(args: &SimArgs) -> Result<()> {
     if let Some(seeds) = args.mutants {
         return check_mutants(&binary, seeds);
     }
+    let first_seed = if args.seed_from_commit {
+        let seed = git::commit_number(&cargo::metadata()?.workspace_root)?;
+        println!("sim: the first seed is {seed}");
+        u64::from(seed)
+    } else {
+        args.seed
+    };
     if args.sieve {
         let mut sieve = Command::new(&binary);
-        sieve.args(["--sieve", "--seed", &args.seed.to_string()]);
+        sieve.args(["--sieve", "--seed", &first_seed.to_string()]);
         return cargo::run(&mut sieve);
     }
     let cores = std::thread::available_parallelism().map_or(1, usize::from) as u64;
@@ -56,7 +66,7 @@ pub fn run(args: &SimArgs) -> Result<()> {
             let mut command = Command::new(&binary);
             let seed_count = (seeds + processes - 1 - index) / processes;
             command.args(["--seeds", &seed_count.to_string()]);
-            command.args(["--seed", &(args.seed + index).to_string()]);
+            command.args(["--seed", &(first_seed + index).to_string()]);
             command.args(["--step", &processes.to_string()]);
             command.args(["--seconds", &args.seconds.unwrap_or(0).to_string()]);
             if args.trace_hash {

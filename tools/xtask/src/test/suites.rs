@@ -273,7 +273,10 @@ const SIM: TestSuite = TestSuite {
         jobs.iter_mut().for_each(|job| job.program.clone_from(&optimised.path));
         Ok(())
     },
-    commands: &[SuiteCommand { name: "instructions", arguments: "bench check" }],
+    commands: &[
+        SuiteCommand { name: "new-seeds", arguments: "sim --seeds 30 --seed-from-commit" },
+        SuiteCommand { name: "instructions", arguments: "bench check" },
+    ],
 };
 
 pub const VM: TestSuite = TestSuite {
