@@ -9,6 +9,7 @@ mod glibc;
 mod pack;
 mod trial;
 
+use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,6 +36,8 @@ const BINARIES: [&str; 5] =
 const RELEASE_COMPRESSION: [&str; 1] = ["-Zxz"];
 /// Compression for temporary packages that are only used in tests.
 const FAST_COMPRESSION: [&str; 2] = ["-Zgzip", "-z1"];
+/// Separates the flags in `CARGO_ENCODED_RUSTFLAGS`, which may therefore contain spaces.
+const FLAG_SEPARATOR: &str = "\u{1f}";
 pub const TOOLS: &[RequiredTool] = &[
     RequiredTool { program: "git", package: "git", purpose: "the date of the packages" },
     RequiredTool { program: "strip", package: "binutils", purpose: "stripping binaries" },
@@ -106,7 +109,9 @@ pub fn run(args: &DebArgs) -> Result<()> {
         let checked = phases.run("dependencies", || dependencies::check_with_advisories(false));
         checked.context("packages for your own use can be built with --skip-advisories")?;
     }
-    phases.run("build", || build_binaries(&[]))?;
+    phases.run("build", || {
+        cargo::run(build_binaries().env("CARGO_ENCODED_RUSTFLAGS", release_flags(&metadata)?))
+    })?;
     let bin_dir = metadata.target_directory.join("release");
     let build_debs = || {
         build_packages(
@@ -145,13 +150,14 @@ pub fn run(args: &DebArgs) -> Result<()> {
 }
 
 /// Packages the binaries in `bin_dir`, or a release build, with gzip, because emulated VMs are slow at unpacking xz.
-/// That build differs from a release only in that tests can lengthen Raft's timeouts.
+/// That build differs from a release only in that tests can lengthen Raft's timeouts, and in that it keeps the paths of
+/// this host, so that it shares its dependencies with `cargo build --release`.
 pub fn build_quick_packages(bin_dir: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
     setup::ensure_tools(&[PACKAGING_TOOLS])?;
     let metadata = cargo::metadata()?;
     let bin_dir = match bin_dir {
         Some(bin_dir) => bin_dir.to_owned(),
-        None => build_binaries(&["cluster-raft/test-slowdown"])
+        None => cargo::run(build_binaries().arg("--features=cluster-raft/test-slowdown"))
             .map(|()| metadata.target_directory.join("release"))?,
     };
     let staging = tempfile::tempdir().context("creating a directory")?;
@@ -179,9 +185,34 @@ fn publish(debs: &[PathBuf], dir: &Path) -> Result<Vec<PathBuf>> {
     copies.collect()
 }
 
-fn build_binaries(features: &[&str]) -> Result<()> {
+/// Returns the user's compiler flags, followed by flags that keep this host's directories out of the binaries. Panic
+/// messages and log records contain the paths of dependencies and of generated code.
+fn release_flags(metadata: &WorkspaceMetadata) -> Result<String> {
+    let mut flags: Vec<String> = match env::var("CARGO_ENCODED_RUSTFLAGS") {
+        Ok(encoded) => encoded.split_terminator(FLAG_SEPARATOR).map(str::to_owned).collect(),
+        Err(_) => env::var("RUSTFLAGS")
+            .unwrap_or_default()
+            .split_whitespace()
+            .map(str::to_owned)
+            .collect(),
+    };
+    let default_cargo_home = || Some(env::home_dir()?.join(".cargo"));
+    let cargo_home = env::var_os("CARGO_HOME").map(PathBuf::from).or_else(default_cargo_home);
+    let cargo_home = cargo_home.context("failed to find cargo's home directory; set CARGO_HOME")?;
+    // The last matching prefix wins, so inner directories come later.
+    let prefixes = [
+        (&metadata.workspace_root, "."),
+        (&metadata.target_directory, "target"),
+        (&cargo_home, "cargo"),
+    ];
+    flags.extend(
+        prefixes.map(|(dir, name)| format!("--remap-path-prefix={}={name}", dir.display())),
+    );
+    Ok(flags.join(FLAG_SEPARATOR))
+}
+
+fn build_binaries() -> Command {
     let mut command = cargo::cargo(["build", "--release"]);
-    command.args(features.iter().flat_map(|feature| ["--features", feature]));
     // Building the whole workspace would enable test-only features that the released binaries must not have.
     for package in [
         "cluster-manager",
@@ -196,7 +227,7 @@ fn build_binaries(features: &[&str]) -> Result<()> {
     for binary in BINARIES.iter().chain(&["cluster-manual"]) {
         command.args(["--bin", binary]);
     }
-    cargo::run(&mut command)
+    command
 }
 
 fn version(metadata: &WorkspaceMetadata) -> Result<&str> {
@@ -274,6 +305,18 @@ fn lint(debs: &[PathBuf]) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn release_flags_hide_the_checkout() {
+        let metadata = WorkspaceMetadata {
+            packages: Vec::new(),
+            target_directory: "/my checkout/target".into(),
+            workspace_root: "/my checkout".into(),
+        };
+        let flags = release_flags(&metadata).unwrap();
+        let expected = "--remap-path-prefix=/my checkout=.\u{1f}--remap-path-prefix=/my checkout/target=target\u{1f}";
+        assert!(flags.contains(expected) && flags.ends_with("=cargo"), "{flags:?}");
+    }
 
     #[test]
     fn changelog_has_debian_format() {
