@@ -12,6 +12,7 @@
 
 pub mod actions;
 mod assets;
+mod backups;
 mod context;
 mod data_loss;
 mod format;

@@ -23,7 +23,7 @@ const TASK_USAGE_INTERVAL: Duration = Duration::from_secs(3);
 /// Scripts cannot see pings. Without heartbeats, a page whose worker has died would show old data as live.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(4);
 
-pub type RegionSender = mpsc::Sender<String>;
+type RegionSender = mpsc::Sender<String>;
 
 /// Sends the messages of `produce` until the browser disconnects. A slow browser slows down the producer.
 async fn serve<F: Future>(socket: WebSocket, produce: impl FnOnce(RegionSender) -> F) {

@@ -16,11 +16,11 @@ use cluster_wire::log_resume::LogDeduplicator;
 use futures::StreamExt as _;
 use jiff::tz::TimeZone;
 use maud::{Markup, html};
+use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, sleep};
 use tonic::Streaming;
 
 use crate::context::{PageContext, format_time};
-use crate::live::RegionSender;
 use crate::location::Url;
 use crate::monitor::Monitor;
 use crate::{format, html, terminal_text};
@@ -165,7 +165,7 @@ pub async fn follow(
     monitor: &Monitor,
     selection: &LogSelection,
     time_zone: &TimeZone,
-    sender: &RegionSender,
+    sender: &mpsc::Sender<String>,
 ) {
     let mut buffer =
         LineBuffer { items: VecDeque::new(), skipped: 0, allowance: MAX_LINES, is_first: true };

@@ -12,7 +12,7 @@ mod routes;
 mod service;
 mod services;
 mod task;
-pub mod volume;
+mod volume;
 mod volumes;
 
 use futures::FutureExt as _;

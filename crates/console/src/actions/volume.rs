@@ -15,8 +15,8 @@ use cluster_wire::states::{CopyStatus, HasState as _};
 use cluster_wire::time::format_time_ago;
 
 use super::{Action, ActionKind, ActionPlan, ActionRequest};
+use crate::backups::list_backups;
 use crate::html::Tone;
-use crate::pages::volume::list_backups;
 use crate::snapshot::part_name;
 
 /// The values of the action `Protect`, each with its label.

@@ -1,17 +1,15 @@
 //! The page of one volume, and the list of a part's backups. A *part* is one node-local instance of a volume.
 
-use std::time::Duration;
-
 use cluster_client::describe::protection::ProtectionView;
-use cluster_client::{Client, Error};
 use cluster_input::duration::format_exact;
-use cluster_pb::control::v1::{ListBackupsRequest, ListBackupsResponse, Volume, VolumePart};
+use cluster_pb::control::v1::{Volume, VolumePart};
 use cluster_wire::states::{CopyStatus, HasState as _, NodeAvailability, NodeState};
 use maud::{Markup, html};
 
 use super::volumes;
 use super::{Page, overview};
 use crate::actions::{self, Action, ActionKind};
+use crate::backups::list_backups;
 use crate::context::PageContext;
 use crate::data_loss::{self, PartLoss};
 use crate::format;
@@ -19,20 +17,7 @@ use crate::html::{self, ROWS_PER_PAGE};
 use crate::layout::Section;
 use crate::snapshot::part_name;
 
-/// A worker reads the list of backups from the repository, which may be slow.
-const LIST_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const PARTS_PER_PAGE: usize = 10;
-
-pub async fn list_backups(
-    client: Client,
-    volume: &str,
-    part: &str,
-) -> Result<ListBackupsResponse, Error> {
-    client
-        .with_timeout(LIST_TIMEOUT)
-        .list_backups(ListBackupsRequest { volume: volume.to_owned(), part: part.to_owned() })
-        .await
-}
 
 pub fn render(context: &PageContext, name: &str) -> Page {
     let Some(volume) = context.objects.volumes.iter().find(|volume| volume.name == name) else {
