@@ -7,6 +7,38 @@ use std::path::{Path, PathBuf};
 use prost::Message as _;
 use protox::prost_reflect::{DescriptorPool, FieldDescriptor};
 
+/// The enums and `oneof`s of the packages that `cluster-client` exports, as released in 0.4.0. Programs may match them
+/// without `_`, so they can neither become `#[non_exhaustive]` nor, apart from `Release`, gain a variant.
+const EXHAUSTIVE_ENUMS: &[&str] = &[
+    "CopyFiles.action",
+    "DecideProposalRequest.Decision",
+    "Dependency.Condition",
+    "Disconnect.Policy",
+    "EndpointMode",
+    "ExecRequest.item",
+    "ExecResponse.item",
+    "FileKind",
+    "ForecastRequest.change",
+    "LogsResponse.item",
+    "Mount.Kind",
+    "PortSpec.Protocol",
+    "PortSpec.Source",
+    "Probe.check",
+    "Release",
+    "RestartPolicy.Condition",
+    "RestoreVolumeRequest.source",
+    "Route.Protocol",
+    "Route.Tls",
+    "SaveSnapshotResponse.part",
+    "Schedule.Overlap",
+    "ServiceSpec.Mode",
+    "TaskConditions.Failure",
+    "TaskConditions.Reason",
+    "UpdatePolicy.FailureAction",
+    "UpdatePolicy.Order",
+    "UpdateScrapingRequest.change",
+];
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Read the variable at run time, because the checkout may have been moved since this script was compiled.
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("../../proto");
@@ -23,6 +55,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     std::fs::write(out.join("versioned_fields.rs"), versioned_fields(&compiler.descriptor_pool()))?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+    for name in extensible_enums(&compiler.descriptor_pool()) {
+        config.enum_attribute(format!(".{name}"), "#[non_exhaustive]");
+    }
     tonic_prost_build::configure()
         .emit_rerun_if_changed(false)
         .btree_map(".")
@@ -33,6 +68,22 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .codec_path("crate::codec::SmallCodec")
         .compile_fds_with_config(descriptors, config)?;
     Ok(())
+}
+
+/// Returns the exported enums and `oneof`s that later releases may extend.
+fn extensible_enums(pool: &DescriptorPool) -> Vec<String> {
+    let mut names: Vec<String> = pool.all_enums().map(|values| values.full_name().into()).collect();
+    for message in pool.all_messages() {
+        let oneofs = message.oneofs().filter(|oneof| !oneof.is_synthetic());
+        names.extend(oneofs.map(|oneof| oneof.full_name().to_owned()));
+    }
+    names.retain(|name| {
+        let exported = ["cluster.control.v1.", "cluster.types.v1."]
+            .iter()
+            .find_map(|package| name.strip_prefix(package));
+        exported.is_some_and(|name| !EXHAUSTIVE_ENUMS.contains(&name))
+    });
+    names
 }
 
 /// Generates the table for `src/versions.rs`. The protobuf option `since` names the release that introduced a field.
