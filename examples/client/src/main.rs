@@ -17,7 +17,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let request = CreateServiceRequest { spec: Some(spec), ..Default::default() };
     let created = client.create_service(request).await?;
 
-    let mut changes = client.watch_service(WatchServiceRequest { service: created.id }).await?;
+    let request = WatchServiceRequest { service: created.id, ..Default::default() };
+    let mut changes = client.watch_service(request).await?;
     while let Some(change) = changes.message().await? {
         let running = change.service.unwrap_or_default().running;
         println!("hello: {running} of 2 tasks run");
