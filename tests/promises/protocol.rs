@@ -1,5 +1,7 @@
-//! Lists the gRPC definitions as lines: RPCs, fields, enum values, and reserved numbers and names.
+//! Lists the gRPC definitions as lines: RPCs, fields, enum values, and reserved numbers and names. Also checks
+//! that older managers cannot silently ignore a new field of a request.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -7,8 +9,13 @@ use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{
     DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, ServiceDescriptorProto,
 };
+use protox::prost_reflect::{DescriptorPool, FieldDescriptor, MessageDescriptor};
 
-use crate::lists::{BuildArtifacts, LineSet};
+use crate::lists::{BuildArtifacts, LISTS, LineSet};
+
+/// New fields of released requests that need no `since`, because a request still has the right effect on a manager that
+/// ignores them. Each entry is a field's full name, with the reason in a comment.
+const SAFE_TO_IGNORE: &[&str] = &[];
 
 pub fn lines(build: &BuildArtifacts) -> LineSet {
     let mut files = Vec::new();
@@ -124,4 +131,53 @@ fn type_name(field: &FieldDescriptorProto) -> String {
         Type::Message | Type::Enum => field.type_name().trim_start_matches('.').to_owned(),
         plain => plain.as_str_name().trim_start_matches("TYPE_").to_lowercase(),
     }
+}
+
+/// Returns the fields that were added to the API's released requests, at any depth, and whose `since` does not name a
+/// new release.
+fn unmarked_request_fields(pool: &DescriptorPool, released: &LineSet) -> BTreeSet<String> {
+    let is_released = |prefix: String| released.iter().any(|line| line.starts_with(&prefix));
+    let since = pool.get_extension_by_name("cluster.types.v1.since").expect("the option");
+    let releases = pool.get_enum_by_name("cluster.types.v1.Release").expect("the enum");
+    let is_marked = |field: &FieldDescriptor| {
+        let number = field.options().get_extension(&since).as_enum_number().unwrap_or(0);
+        let release = releases.get_value(number).expect("a release");
+        !is_released(format!("{} {} = ", releases.full_name(), release.name()))
+    };
+    let api = pool.get_service_by_name("cluster.control.v1.Control").expect("the API");
+    let methods = api.methods().filter(|method| is_released(format!("{}: ", method.full_name())));
+    let mut pending: Vec<MessageDescriptor> = methods.map(|method| method.input()).collect();
+    let (mut visited, mut unmarked) = (BTreeSet::new(), BTreeSet::new());
+    while let Some(message) = pending.pop() {
+        if !visited.insert(message.full_name().to_owned()) {
+            continue;
+        }
+        for field in message.fields() {
+            if message.is_map_entry()
+                || is_released(format!("{} {} = ", message.full_name(), field.name()))
+            {
+                pending.extend(field.kind().as_message().cloned());
+            } else if !is_marked(&field) {
+                unmarked.insert(field.full_name().to_owned());
+            }
+        }
+    }
+    unmarked
+}
+
+#[test]
+fn new_request_fields_have_since_or_are_safe_to_ignore() {
+    let (proto_dir, mut files) =
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto"), Vec::new());
+    collect_proto_files(&proto_dir, &mut files);
+    let mut compiler = protox::Compiler::new([&proto_dir]).expect("the proto directory");
+    compiler.open_files(&files).expect("the definitions compile");
+    let released: LineSet = LISTS[0].recorded().into_iter().flat_map(|(_, lines)| lines).collect();
+    let mut unmarked = unmarked_request_fields(&compiler.descriptor_pool(), &released);
+    unmarked.retain(|field| !SAFE_TO_IGNORE.contains(&field.as_str()));
+    assert!(
+        unmarked.is_empty(),
+        "Older managers would silently ignore these fields. Give each the option `since` with the next release, or \
+         list it in `SAFE_TO_IGNORE`: {unmarked:#?}"
+    );
 }

@@ -69,6 +69,7 @@ pub const DEFAULT: TestSuite = TestSuite {
         "cluster-tests::promises commands::",
         "cluster-tests::promises data_dirs::of_0_3_0::a_cluster_goes_on",
         "cluster-tests::promises lists::",
+        "cluster-tests::promises protocol::",
     ],
     tools: &[setup::LAB, setup::BASIC],
     prepare: |_| Ok(()),
