@@ -8,6 +8,7 @@ use cluster_client::{Client, Clock, Error};
 use cluster_values::duration::duration;
 use futures::future::LocalBoxFuture;
 
+use crate::compat::CompatLevel;
 use crate::output::Printer;
 
 /// The shared state of one `clusterctl` run.
@@ -32,6 +33,19 @@ pub struct GlobalArgs {
     /// How long to look for a manager, and how long to wait for each response
     #[arg(long, global = true, value_name = "DURATION", default_value = "10s", value_parser = duration)]
     pub timeout: Duration,
+
+    /// Use the defaults of an earlier release, such as 0.3, for a script that was written for it
+    #[arg(
+        long,
+        global = true,
+        value_name = "RELEASE",
+        env = "CLUSTERCTL_COMPAT",
+        hide_env_values = true,
+        default_value = "",
+        hide_default_value = true,
+        value_parser = CompatLevel::parse
+    )]
+    pub compat: CompatLevel,
 }
 
 impl Invocation {

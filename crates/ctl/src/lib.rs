@@ -14,6 +14,7 @@
 mod checksum;
 mod cli;
 mod commands;
+mod compat;
 pub mod completion;
 mod confirmation;
 mod docker_config;

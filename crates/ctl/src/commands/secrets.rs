@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use super::service::DryRun;
 use super::service::converge::{self, ConvergenceGoal, WaitArgs};
+use crate::compat::Release;
 use crate::flags::read_secret_content;
 use crate::invocation::{Invocation, for_each};
 use crate::output::{OutputArgs, OutputFormat, Table, format_pairs};
@@ -234,6 +235,9 @@ async fn update(
     if !updated.rolling.is_empty() {
         let rolling = updated.rolling.join(", ");
         invocation.printer.message(&format!("these services are being updated to it: {rolling}"));
+    }
+    if invocation.global.compat.expects(Release::V0_2) {
+        return Ok(());
     }
     for_each(invocation, &updated.rolling, async |invocation, service| {
         let goal =

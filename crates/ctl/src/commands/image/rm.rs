@@ -5,6 +5,7 @@ use cluster_pb::control::v1::{NodeImages, RemoveImagesRequest};
 use cluster_wire::legacy::is_image_absent;
 
 use super::{check_node_errors, report_skipped_workers};
+use crate::compat::Release;
 use crate::invocation::{Invocation, for_each};
 use crate::text::format_bytes;
 
@@ -51,7 +52,8 @@ pub async fn run(args: &ImageRmArgs, invocation: &mut Invocation) -> Result<(), 
 }
 
 pub async fn prune(args: &ImagePruneArgs, invocation: &mut Invocation) -> Result<(), Error> {
-    let request = RemoveImagesRequest { all: args.all, ..base_request(args.node.as_ref()) };
+    let all = args.all || invocation.global.compat.expects(Release::V0_2);
+    let request = RemoveImagesRequest { all, ..base_request(args.node.as_ref()) };
     let nodes = invocation.client()?.remove_images(request).await?.nodes;
     let freed: u64 = nodes.iter().map(|node| node.freed_bytes).sum();
     invocation.printer.message(&format!("freed {}", format_bytes(freed)));

@@ -6,6 +6,7 @@ use cluster_compose::{YamlMap, YamlNode, YamlValue};
 
 use super::compare::validate_stack;
 use super::files::{ComposeFileArgs, fail_if_missing, warn_if_missing};
+use crate::compat::Release;
 use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
@@ -52,7 +53,7 @@ pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Er
         }
         invocation.printer.write_stdout(cluster_compose::emit(&document).as_bytes())?;
     }
-    if args.allow_missing {
+    if args.allow_missing || invocation.global.compat.expects(Release::V0_2) {
         warn_if_missing(&stack.missing_prerequisites, invocation);
         return Ok(());
     }

@@ -12,6 +12,7 @@ use cluster_wire::states::{CopyStatus, HasState};
 use super::protection::ProtectionView;
 use super::view::{OutcomeView, PartView, VolumeView};
 use super::{fetch_volumes, volume_not_found};
+use crate::compat::Release;
 use crate::invocation::{Invocation, for_each};
 use crate::local_time::UserTimeZone;
 use crate::output::{OutputArgs, OutputFormat, Table, format_pairs};
@@ -138,6 +139,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
         .map(|volume| VolumeView::new(volume, invocation.clock.now_ms()));
     let matching = volumes.filter(|volume| !args.unused || volume.services.is_empty());
     let volumes: Vec<VolumeView> = matching.collect();
+    let shows_usage = !args.no_usage && !invocation.global.compat.expects(Release::V0_2);
     let (now_ms, printer) = (invocation.clock.now_ms(), &mut invocation.printer);
     if args.output_args.quiet {
         return volumes.iter().try_for_each(|volume| printer.print_line(&volume.name));
@@ -163,10 +165,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
         };
     let visible_cells = |row: [String; 8]| -> Vec<String> {
         let cells = header.into_iter().zip(row).take(column_count);
-        cells
-            .filter(|(title, _)| !args.no_usage || *title != "USED")
-            .map(|(_, cell)| cell)
-            .collect()
+        cells.filter(|(title, _)| shows_usage || *title != "USED").map(|(_, cell)| cell).collect()
     };
     let mut table = Table::from_header(visible_cells(header.map(str::to_owned)));
     for volume in volumes {

@@ -40,9 +40,11 @@ fn ls_shows_node_and_state_of_parts() {
         output.out,
         output.err
     );
-    let (output, _manager) = run(script_with_part(part()), &["volume", "ls", "--no-usage"]);
-    let cells = output.out.split_whitespace().collect::<Vec<_>>().join(" ");
-    assert_eq!(cells, "VOLUME NODE STATE SERVICES db/1 worker-2 in use postgres");
+    for flag in ["--no-usage", "--compat=0.2"] {
+        let (output, _manager) = run(script_with_part(part()), &["volume", "ls", flag]);
+        let cells = output.out.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert_eq!(cells, "VOLUME NODE STATE SERVICES db/1 worker-2 in use postgres");
+    }
     let (output, _manager) = run(script_with_part(part()), &["volume", "ls", "--unused", "-q"]);
     assert_eq!((output.code, output.out.as_str()), (0, ""));
     let (output, _manager) = run(script_with_part(part()), &["volume", "inspect", "web"]);

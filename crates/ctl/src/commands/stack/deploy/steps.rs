@@ -31,6 +31,7 @@ use super::revisions::DeployedRevisions;
 use crate::commands::service::converge::ConvergenceGoal;
 use crate::commands::stack::cluster_objects::{ClusterObjects, name_of};
 use crate::commands::stack::queue::describe_skipped;
+use crate::compat::Release;
 use crate::invocation::Invocation;
 use crate::output::ServiceStage;
 use crate::signals::SignalListener;
@@ -129,7 +130,9 @@ impl<'a> StackDeployment<'a> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         self.send_services(remaining, invocation).await?;
-        if self.args.wait_queued || !(self.args.wait.is_detached() && remaining.is_empty()) {
+        let waits_for_queue =
+            self.args.wait_queued || invocation.global.compat.expects(Release::V0_2);
+        if waits_for_queue || !(self.args.wait.is_detached() && remaining.is_empty()) {
             for member in &self.stack.services {
                 Box::pin(self.follow_queued_change(member, invocation)).await?;
             }
