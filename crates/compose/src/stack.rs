@@ -41,7 +41,10 @@ use cluster_values::protection::ProtectionChange;
 pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
 
 pub use self::build::{BuildConfig, BuildSecret};
-pub use self::deployed::{COMPOSE_RULES_LABEL, IGNORED_ISOLATION_LABEL, IGNORED_SCHEDULE_LABEL};
+pub use self::deployed::{
+    COMPOSE_RULES_LABEL, IGNORED_ISOLATION_LABEL, IGNORED_SCHEDULE_LABEL,
+    may_have_ignored_isolation,
+};
 use self::field::{YamlField, unknown_key};
 use self::objects::StackObjects;
 pub use self::order::{DEPENDS_ON_LABEL, group_by_stop_order};
@@ -310,11 +313,6 @@ fn read_without_services(
         routes::read(field, &mut member, &mut notices)?;
         jobs::read_schedule(field, &mut member, context.deployed_services, &mut notices)?;
         follow::read(field, &mut member, context.deployed_services)?;
-        notices.extend(deployed::keep_isolation_ignored(
-            field,
-            &mut member,
-            context.deployed_services,
-        ));
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
         addresses::replace_static_addresses(&address_owners, field, container, &mut notices);

@@ -15,6 +15,10 @@ use super::StackNotice;
 use super::field::{YamlField, unknown_key};
 use crate::{ComposeError, YamlValue};
 
+/// The values of `userns_mode` that ask for IDs of the container's own. Podman's other values share IDs with a user or with
+/// another container.
+const ISOLATING_USERNS_MODES: [&str; 3] = [USERNS_AUTO, "nomap", "private"];
+
 type OptionParser = fn(&YamlField<'_>, &mut pb::ContainerOptions) -> Result<(), ComposeError>;
 
 /// The keys that each set one container option, with their parsers.
@@ -88,7 +92,7 @@ pub fn read(
         "userns_mode" => match field.text()? {
             "" | USERNS_HOST => {}
             // Podman accepts options after a colon.
-            mode if mode.split(':').next() == Some(USERNS_AUTO) => {
+            mode if ISOLATING_USERNS_MODES.contains(&mode.split(':').next().unwrap_or(mode)) => {
                 USERNS_AUTO.clone_into(&mut container.options.get_or_insert_default().userns);
                 if mode != USERNS_AUTO {
                     notices.push(field.notice("read as `auto`, which gives each task 65536 IDs"));

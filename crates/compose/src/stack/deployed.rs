@@ -1,15 +1,13 @@
 //! Compares a stack's services with their deployed versions.
 //!
 //! Different releases of `clusterctl` interpret some Compose keys differently. A deployed service keeps the
-//! interpretation that it was deployed with, so that deploying the same file again changes nothing.
-
-use std::mem::take;
+//! interpretation that it was deployed with, so that deploying the same file again changes nothing. The exception is
+//! isolation: a service never runs with less than its file asks for.
 
 use cluster_model::deploy_record::DEPLOY_LABEL;
 use cluster_pb::types::v1 as pb;
 
-use super::field::YamlField;
-use super::{StackNotice, StackService};
+use super::StackService;
 
 /// Marks a service that follows the Compose rules of release 0.3.0: Traefik labels create routes, and a mount of
 /// `docker.sock` gives the task a Docker API socket.
@@ -22,7 +20,7 @@ const COMPOSE_RULES_VERSION: &str = "0.3";
 /// Marks a service that runs without the `x-schedule` of its file, which releases before 0.4.0 ignored.
 pub const IGNORED_SCHEDULE_LABEL: &str = "cluster.ignored-schedule";
 
-/// Marks a service that runs without the `runtime` or `userns_mode` of its file, which releases before 0.4.0 ignored.
+/// Marks a service that 0.4.0 deployed without the `runtime` or `userns_mode` of its file. No other release writes it.
 pub const IGNORED_ISOLATION_LABEL: &str = "cluster.ignored-isolation";
 
 /// Finds a service by its name in the cluster. `deployed` must be sorted by name.
@@ -73,44 +71,14 @@ pub fn may_have_ignored_schedule(deployed: &[pb::Service], name: &str) -> bool {
     })
 }
 
-/// Removes the runtime and the user namespace from a service that a release before 0.4.0 deployed, and that still has
-/// neither. Such a release ignored these keys, and the service's nodes may lack the features.
-pub fn keep_isolation_ignored(
-    field: &YamlField<'_>,
-    member: &mut StackService,
-    deployed: &[pb::Service],
-) -> Option<StackNotice> {
-    let is_ordinary =
-        |options: &pb::ContainerOptions| options.runtime.is_empty() && options.userns.is_empty();
-    let service = find(deployed, &member.spec.name)
-        .filter(|service| options(service).is_none_or(is_ordinary))?;
-    let labels = &service.spec.as_ref()?.labels;
-    if labels.contains_key(DEPLOY_LABEL) && !labels.contains_key(IGNORED_ISOLATION_LABEL) {
-        return None;
-    }
-    let requested = member
-        .spec
-        .task
-        .as_mut()?
-        .container
-        .as_mut()?
-        .options
-        .as_mut()
-        .filter(|options| !is_ordinary(options))?;
-    let values =
-        [("runtime", take(&mut requested.runtime)), ("userns", take(&mut requested.userns))];
-    let flags = values
-        .iter()
-        .filter(|(_, value)| !value.is_empty())
-        .map(|(flag, value)| format!("--{flag} {value} "));
-    member.spec.labels.insert(IGNORED_ISOLATION_LABEL.to_owned(), "true".to_owned());
-    let key = if values[0].1.is_empty() { "userns_mode" } else { "runtime" };
-    Some(field.get(key)?.notice(format!(
-        "ignored, because a release without this key deployed the service, so it runs in an ordinary container; \
-         `clusterctl service update {}{}` applies it",
-        flags.collect::<String>(),
-        member.spec.name
-    )))
+/// Returns whether a release before 0.4.0 may have deployed the service, and it still runs in an ordinary container. Its
+/// file may then have had `runtime` or `userns_mode` all along, although no node offers them.
+pub fn may_have_ignored_isolation(service: &pb::Service) -> bool {
+    options(service).is_none_or(|options| options.runtime.is_empty() && options.userns.is_empty())
+        && service.spec.as_ref().is_some_and(|spec| {
+            !spec.labels.contains_key(DEPLOY_LABEL)
+                || spec.labels.contains_key(IGNORED_ISOLATION_LABEL)
+        })
 }
 
 /// Adds [`COMPOSE_RULES_LABEL`], unless the service has Traefik labels or a socket mount that 0.2.0 may have ignored.

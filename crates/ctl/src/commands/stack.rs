@@ -11,6 +11,7 @@ pub mod docker_import;
 mod files;
 mod forecast;
 mod immutable;
+mod isolation;
 pub mod project;
 pub mod protection;
 pub mod queue;

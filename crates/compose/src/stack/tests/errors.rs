@@ -78,7 +78,7 @@ fn unsupported_features_get_an_error_or_notice() {
     for key in [
         "cpu_rt_runtime: 1",
         "cgroup: host",
-        "userns_mode: private",
+        "userns_mode: keep-id",
         "annotations: [a=b]",
         "networks: {default: {gw_priority: 1}}",
     ] {
@@ -109,9 +109,12 @@ fn requested_isolation_is_kept_or_rejected() {
         ("userns_mode: host", ["", ""]),
         ("userns_mode: auto", ["", "auto"]),
         ("userns_mode: auto:size=200", ["", "auto"]),
+        ("userns_mode: private", ["", "auto"]),
+        ("userns_mode: nomap", ["", "auto"]),
     ] {
         let mut stack = stack(&file_with(key)).unwrap();
-        assert_eq!(stack.notices.is_empty(), !key.contains('='), "{key}");
+        let is_translated = expected[1] == "auto" && key != "userns_mode: auto";
+        assert_eq!(stack.notices.is_empty(), !is_translated, "{key}");
         let options = stack
             .services
             .remove(0)

@@ -192,7 +192,7 @@ fn schedule_stays_ignored_for_a_service_of_an_earlier_release() {
 }
 
 #[test]
-fn isolation_stays_ignored_for_a_service_of_an_earlier_release() {
+fn isolation_applies_to_a_service_of_an_earlier_release() {
     let text = format!("{WITHOUT_LABELS}    runtime: crun\n    userns_mode: auto\n");
     let deploy = |text: &str, services: &[pb::Service]| {
         let mut services = as_deployed(&redeploy(Path::new("/nonexistent"), text, services));
@@ -207,16 +207,12 @@ fn isolation_stays_ignored_for_a_service_of_an_earlier_release() {
     assert_eq!(isolation(deploy(&text, &[])), "crun/auto");
     assert_eq!(isolation(deploy(&text, &deploy(WITHOUT_LABELS, &[]))), "crun/auto");
 
-    let old = deployed_by_0_2(WITHOUT_LABELS);
-    let notices = notices_of(&redeploy(Path::new("/nonexistent"), &text, &old));
-    assert!(
-        notices.contains("clusterctl service update --runtime crun --userns auto shop_"),
-        "{notices}"
-    );
-    let mut redeployed = deploy(&text, &deploy(&text, &old));
-    assert_eq!(isolation(redeployed.clone()), "/");
-    options_mut(&mut redeployed[0]).runtime = "crun".into();
-    assert_eq!(isolation(deploy(&text, &redeployed)), "crun/auto");
+    assert_eq!(isolation(deploy(&text, &deployed_by_0_2(WITHOUT_LABELS))), "crun/auto");
+
+    let mut ignored_by_0_4 = deploy(WITHOUT_LABELS, &[]);
+    let labels = &mut ignored_by_0_4[0].spec.get_or_insert_default().labels;
+    labels.insert(IGNORED_ISOLATION_LABEL.into(), "true".into());
+    assert_eq!(isolation(deploy(&text, &ignored_by_0_4)), "crun/auto");
 }
 
 #[test]

@@ -13,7 +13,7 @@ use cluster_pb::control::v1::{
     ListFilesRequest, ListNetworksRequest, ListVolumesRequest, Network, ReadConfigRequest,
     StoredFile, Volume,
 };
-use cluster_pb::types::v1::Service;
+use cluster_pb::types::v1::{NodeRuntimes, Service};
 use cluster_values::secrets::file_kind_number;
 pub use cluster_values::stack::{name_of, stack_of};
 use cluster_wire::Code;
@@ -32,6 +32,8 @@ pub struct ClusterObjects {
     pub secrets: Vec<StoredFile>,
     pub configs: Vec<StoredFile>,
     pub worker_hosts: WorkerHosts,
+    /// The isolation that each worker offers. Workers before 0.4.0 have no entry.
+    pub node_runtimes: Vec<NodeRuntimes>,
     route_index: RouteConflictIndex,
 }
 
@@ -41,6 +43,8 @@ impl ClusterObjects {
             let request = ListFilesRequest { stale, kind: file_kind_number(kind) };
             client.list_files(request).await.map(|response| response.files)
         };
+        let nodes = client.all_nodes(stale).await?;
+        let descriptions = nodes.iter().filter_map(|node| node.description.as_ref());
         let mut cluster = Self {
             services: client.all_services(stale).await?,
             networks: client.list_networks(ListNetworksRequest { stale }).await?.networks,
@@ -50,7 +54,10 @@ impl ClusterObjects {
                 .volumes,
             secrets: list_files(client, FileKind::Secret).await?,
             configs: list_files(client, FileKind::Config).await?,
-            worker_hosts: WorkerHosts::from_nodes(client.all_nodes(stale).await?),
+            node_runtimes: descriptions
+                .filter_map(|description| description.runtimes.clone())
+                .collect(),
+            worker_hosts: WorkerHosts::from_nodes(nodes),
             route_index: RouteConflictIndex::default(),
         };
         cluster.volumes.sort_by(|a, b| a.name.cmp(&b.name));

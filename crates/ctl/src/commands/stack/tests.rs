@@ -1,5 +1,6 @@
 //! Tests that run complete command lines against a scripted fake manager.
 
+mod earlier_releases;
 mod private_files;
 mod queued;
 mod recreate;

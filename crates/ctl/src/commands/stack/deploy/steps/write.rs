@@ -5,9 +5,7 @@
 use std::time::{Duration, Instant};
 
 use cluster_client::{Error, Exit};
-use cluster_compose::stack::{
-    IGNORED_ISOLATION_LABEL, IGNORED_SCHEDULE_LABEL, ResolvePolicy, StackService, StoredFile,
-};
+use cluster_compose::stack::{IGNORED_SCHEDULE_LABEL, ResolvePolicy, StackService, StoredFile};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_model::registry::repository;
 use cluster_pb::control::v1 as control;
@@ -139,12 +137,11 @@ impl StackDeployment<'_> {
                 .report_unchanged(member, service, service.version, Vec::new(), invocation)
                 .await;
         }
-        // Even a write that changes only the image's digest marks the service as deployed by this release. Without these
-        // labels, the next deploy would then apply the ignored keys.
-        let markers = [IGNORED_ISOLATION_LABEL, IGNORED_SCHEDULE_LABEL]
-            .map(|key| member.spec.labels.get_key_value(key));
-        spec.labels
-            .extend(markers.into_iter().flatten().map(|(key, value)| (key.clone(), value.clone())));
+        // Even a write that changes only the image's digest marks the service as deployed by this release. Without this
+        // label, the next deploy would then apply the ignored schedule.
+        if let Some(value) = member.spec.labels.get(IGNORED_SCHEDULE_LABEL) {
+            spec.labels.insert(IGNORED_SCHEDULE_LABEL.to_owned(), value.clone());
+        }
         let registry = RegistryArgs {
             with_registry_auth: self.args.with_registry_auth,
             no_resolve_image: resolve == ResolvePolicy::Never,

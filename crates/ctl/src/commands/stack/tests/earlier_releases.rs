@@ -1,0 +1,73 @@
+//! Tests of keys that are added to the file of a service that an earlier release deployed.
+
+use cluster_compose::stack::COMPOSE_RULES_LABEL;
+use cluster_model::deploy_record::DEPLOY_LABEL;
+
+use super::*;
+
+const PLAIN: &str = "services:\n  web:\n    image: web:1\n";
+
+/// Returns a cluster with the service of [`PLAIN`], as 0.3.0 stored it.
+fn deployed_by_0_3() -> ManagerScript {
+    let mut spec = deployed_specs(PLAIN).remove(0);
+    spec.labels.retain(|key, _| key != DEPLOY_LABEL && key != COMPOSE_RULES_LABEL);
+    with_service(stored_service(spec))
+}
+
+/// Deploys [`PLAIN`] with one more line, and returns the request that updated the service, if any.
+fn deploy(
+    script: ManagerScript,
+    line: &str,
+    flags: &[&str],
+) -> (CliOutput, Option<UpdateServiceRequest>) {
+    let args = [&["deploy", "--detach"], flags].concat();
+    let (output, manager) = run(script, &format!("{PLAIN}    {line}\n"), &args);
+    assert!(manager.received::<CreateServiceRequest>().is_empty(), "{}", output.err);
+    (output, manager.received().pop())
+}
+
+fn options(request: Option<UpdateServiceRequest>) -> pb::ContainerOptions {
+    *request.unwrap().spec.unwrap().task.unwrap().container.unwrap().options.unwrap()
+}
+
+fn worker_with_isolation(works: bool) -> pb::Node {
+    let probe = pb::RuntimeProbe { works, ..Default::default() };
+    let runtimes = pb::NodeRuntimes {
+        oci: [("runsc".into(), probe.clone())].into(),
+        user_namespaces: Some(probe),
+    };
+    let description = pb::NodeDescription { runtimes: Some(runtimes), ..Default::default() };
+    pb::Node { role: "worker".into(), description: Some(description), ..Default::default() }
+}
+
+#[test]
+fn added_isolation_applies_at_every_compat_level() {
+    for (line, expected) in [("userns_mode: auto", ["", "auto"]), ("runtime: runsc", ["runsc", ""])]
+    {
+        for flags in [&[][..], &["--compat=0.3"]] {
+            let script =
+                ManagerScript { nodes: vec![worker_with_isolation(true)], ..deployed_by_0_3() };
+            let (output, request) = deploy(script, line, flags);
+            let options = options(request);
+            assert_eq!([options.runtime, options.userns], expected, "{}", output.err);
+            assert!(output.err.contains(&format!("its new tasks get `{line}`")), "{}", output.err);
+        }
+    }
+}
+
+#[test]
+fn added_isolation_that_no_node_offers_changes_nothing() {
+    for (line, works) in
+        [("userns_mode: auto", false), ("runtime: runsc", false), ("runtime: kata", true)]
+    {
+        let script =
+            ManagerScript { nodes: vec![worker_with_isolation(works)], ..deployed_by_0_3() };
+        let (output, request) = deploy(script, line, &[]);
+        let expected = format!("compose.yaml:4: services.web: no node offers `{line}`");
+        assert!(output.code == 1 && output.err.contains(&expected), "{}", output.err);
+        assert_eq!(request, None);
+    }
+    // A service of a later release waits for a node instead.
+    let script = with_service(stored_service(deployed_specs(PLAIN).remove(0)));
+    assert_eq!(options(deploy(script, "runtime: runsc", &[]).1).runtime, "runsc");
+}
