@@ -93,6 +93,13 @@ pub fn add_rules_label(member: &mut StackService, deployed: &[pb::Service], moun
     }
 }
 
+/// Makes [`super::read`] treat a deployed service as one that follows the rules of 0.3.0. The service itself does not show
+/// whether 0.2.0 or 0.3.0 deployed it, so only the user can know.
+pub fn assume_rules_of_0_3(service: &mut pb::Service) {
+    let labels = &mut service.spec.get_or_insert_default().labels;
+    labels.insert(COMPOSE_RULES_LABEL.to_owned(), COMPOSE_RULES_VERSION.to_owned());
+}
+
 /// Returns the Traefik labels in lower case, because 0.2.0 stored an unquoted `True` verbatim.
 fn traefik_labels(spec: &pb::ServiceSpec) -> Vec<String> {
     let containers = spec.task.iter().flat_map(|task| &task.container);

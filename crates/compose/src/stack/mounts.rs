@@ -178,8 +178,8 @@ fn add_docker_socket(
     if objects.omits_docker_socket(service) {
         return format!(
             "left out, because the service already runs without a Docker socket; to give it one, add \
-             `{DOCKER_API_LABEL}: discover` to its `deploy.labels`, or run `clusterctl service update --docker-api \
-             discover {}`",
+             `{DOCKER_API_LABEL}: discover` to its `deploy.labels`, deploy once with CLUSTERCTL_COMPAT=0.3, or run \
+             `clusterctl service update --docker-api discover {}`",
             objects.service_name(service)
         );
     }

@@ -149,7 +149,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     let started_ms = client.clock().now_ms();
     crate::hosts::require_managers_of_0_3(&client, "`stack deploy`")?;
     project.prunes_orphans = args.prune;
-    project.set_cluster_objects(&cluster);
+    project.set_cluster_objects(&cluster, invocation.global.compat);
     project.check_cluster_features(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {

@@ -68,7 +68,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     let mut client = invocation.client()?;
     let cluster = ClusterObjects::read(&mut client, false).await?;
     project.prunes_orphans = args.prune;
-    project.set_cluster_objects(&cluster);
+    project.set_cluster_objects(&cluster, invocation.global.compat);
     project.check_cluster_features(&mut client).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     for member in &mut stack.services {

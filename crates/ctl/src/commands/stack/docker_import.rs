@@ -16,6 +16,7 @@ use super::compare::{add_role_constraint, validate_against_cluster};
 use super::files::{ComposeFileArgs, fail_if_missing};
 use super::{forecast, queue};
 use crate::commands::service::dry_run;
+use crate::compat::CompatLevel;
 use crate::invocation::Invocation;
 
 #[derive(Parser)]
@@ -55,7 +56,7 @@ impl ClusterView for ClusterObjects {
             .map_err(invalid_args_error)?
             .files
             .load_project()?;
-        project.set_cluster_objects(self);
+        project.set_cluster_objects(self, CompatLevel::default());
         // Ignore the volumes that an import created. The volumes for writable bind-mounted directories are added below,
         // so that these directories count as already imported.
         for volume in &self.volumes {

@@ -17,6 +17,7 @@ use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
 use super::cluster_objects::ClusterObjects;
+use crate::compat::{CompatLevel, Release};
 use crate::invocation::Invocation;
 
 /// Default file names, in the order in which Compose searches for them. Each may have an `.override` file.
@@ -282,9 +283,13 @@ impl ComposeProject {
     }
 
     /// Records the cluster's volumes and services, which later conversions to a stack take into account.
-    pub fn set_cluster_objects(&mut self, cluster: &ClusterObjects) {
+    pub fn set_cluster_objects(&mut self, cluster: &ClusterObjects, compat: CompatLevel) {
         self.cluster_volumes = cluster.volumes.iter().map(|volume| volume.name.clone()).collect();
         self.cluster_services.clone_from(&cluster.services);
+        // Only 0.3.0 always applied Traefik's labels and mounts of Docker's socket. 0.2.0 ignored them.
+        if compat.expects(Release::V0_3) && !compat.expects(Release::V0_2) {
+            self.cluster_services.iter_mut().for_each(stack::assume_rules_of_0_3);
+        }
     }
 
     /// Asks for the features of the cluster that the stack's meaning depends on.

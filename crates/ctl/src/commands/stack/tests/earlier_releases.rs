@@ -71,3 +71,21 @@ fn added_isolation_that_no_node_offers_changes_nothing() {
     let script = with_service(stored_service(deployed_specs(PLAIN).remove(0)));
     assert_eq!(options(deploy(script, "runtime: runsc", &[]).1).runtime, "runsc");
 }
+
+#[test]
+fn added_socket_mount_applies_with_compat_0_3() {
+    let mount = "volumes: ['/var/run/docker.sock:/var/run/docker.sock']";
+    let (output, request) = deploy(deployed_by_0_3(), mount, &["--compat=0.3"]);
+    let spec = request.clone().unwrap().spec.unwrap();
+    assert!(options(request).docker_socket.is_some(), "{}", output.err);
+    // The service keeps its socket without the variable.
+    assert!(
+        options(deploy(with_service(stored_service(spec)), mount, &[]).1).docker_socket.is_some()
+    );
+
+    for flags in [&[][..], &["--compat=0.2"], &["--compat=0.4"]] {
+        let (output, request) = deploy(deployed_by_0_3(), mount, flags);
+        assert!(output.code == 0 && output.err.contains("CLUSTERCTL_COMPAT=0.3"), "{}", output.err);
+        assert_eq!(options(request).docker_socket, None);
+    }
+}
