@@ -61,14 +61,36 @@ pub fn may_have_ignored_traefik(deployed: &[pb::Service], spec: &pb::ServiceSpec
         })
 }
 
-/// Returns whether a release before 0.4.0 may have deployed the service and ignored its `x-schedule`. These releases did
-/// not write [`DEPLOY_LABEL`]. A later deploy that adds this label also adds [`IGNORED_SCHEDULE_LABEL`].
-pub fn may_have_ignored_schedule(deployed: &[pb::Service], name: &str) -> bool {
-    find(deployed, name).and_then(|service| service.spec.as_ref()).is_some_and(|spec| {
-        spec.job.as_ref().is_none_or(|job| job.schedule.is_none())
-            && (!spec.labels.contains_key(DEPLOY_LABEL)
-                || spec.labels.contains_key(IGNORED_SCHEDULE_LABEL))
-    })
+/// The effect of `x-schedule` on a service so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScheduleStatus {
+    /// The service is new, or its last deploy would have applied the key.
+    Unscheduled,
+    Scheduled,
+    /// An earlier deploy has recorded that the service runs without the key.
+    Ignored,
+    /// A release before 0.4.0 deployed the service. The key is either new, or was ignored and belongs to another tool.
+    Unknown,
+}
+
+pub fn schedule_status(service: Option<&pb::Service>) -> ScheduleStatus {
+    match service.and_then(|service| service.spec.as_ref()) {
+        None => ScheduleStatus::Unscheduled,
+        Some(spec) if spec.job.as_ref().is_some_and(|job| job.schedule.is_some()) => {
+            ScheduleStatus::Scheduled
+        }
+        Some(spec) if spec.labels.contains_key(IGNORED_SCHEDULE_LABEL) => ScheduleStatus::Ignored,
+        Some(spec) if spec.labels.contains_key(DEPLOY_LABEL) => ScheduleStatus::Unscheduled,
+        Some(_) => ScheduleStatus::Unknown,
+    }
+}
+
+/// Makes [`super::read`] ignore `x-schedule` if a release before 0.4.0 deployed the service, instead of refusing it.
+pub fn assume_schedule_ignored(service: &mut pb::Service) {
+    if schedule_status(Some(service)) == ScheduleStatus::Unknown {
+        let labels = &mut service.spec.get_or_insert_default().labels;
+        labels.insert(IGNORED_SCHEDULE_LABEL.to_owned(), "true".to_owned());
+    }
 }
 
 /// Returns whether a release before 0.4.0 may have deployed the service, and it still runs in an ordinary container. Its

@@ -9,7 +9,7 @@ use cluster_values::amount::count;
 use cluster_values::duration::milliseconds;
 use cluster_values::schedule::schedule;
 
-use super::deployed::{IGNORED_SCHEDULE_LABEL, may_have_ignored_schedule};
+use super::deployed::{self, IGNORED_SCHEDULE_LABEL, ScheduleStatus};
 use super::field::{YamlField, unknown_key};
 use super::{StackNotice, StackService, deploy};
 use crate::ComposeError;
@@ -27,7 +27,8 @@ pub fn read_schedule(
         ["cron", "timezone", "overlap", "starting_deadline", "keep_succeeded", "keep_failed"];
     let Some(section) = service.get(SCHEDULE_KEY) else { return Ok(()) };
     let name = &member.spec.name;
-    if may_have_ignored_schedule(deployed, name) {
+    let status = deployed::schedule_status(deployed::find(deployed, name));
+    if status == ScheduleStatus::Ignored {
         notices.push(section.notice(format!(
             "ignored, because a release without this key deployed the service; to schedule it, run \
              `clusterctl service rm {name}` and deploy again"
@@ -39,6 +40,14 @@ pub fn read_schedule(
     if section.text().is_err() && KEYS.iter().all(|key| section.get(key).is_none()) {
         notices.push(section.notice("ignored, because it has no `cron` expression"));
         return Ok(());
+    }
+    // Either guess could do harm: a job that runs all day, or a server that is stopped.
+    if status == ScheduleStatus::Unknown {
+        return Err(section.error(format!(
+            "a release without this key deployed the service, which runs without a schedule; to schedule it, run \
+             `clusterctl service rm {name}` and deploy again; to keep it as it is, remove the key, or deploy with \
+             CLUSTERCTL_COMPAT=0.4"
+        )));
     }
     let entries = if section.node.map().is_some() {
         section.entries()?

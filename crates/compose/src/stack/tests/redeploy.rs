@@ -167,7 +167,7 @@ secrets: {data-server.key: {content: declared}}
 }
 
 #[test]
-fn schedule_stays_ignored_for_a_service_of_an_earlier_release() {
+fn schedule_stays_ignored_once_a_deploy_has_recorded_that() {
     let text = format!("{WITHOUT_LABELS}    x-schedule: '@daily'\n");
     // Converts the file, and adds the label that the deploy would write.
     let deploy = |text: &str, services: &[pb::Service]| {
@@ -184,7 +184,9 @@ fn schedule_stays_ignored_for_a_service_of_an_earlier_release() {
 
     assert!(!is_scheduled(deploy(&text.replace("'@daily'", "{at: night}"), &[])));
 
-    let old = deployed_by_0_2(WITHOUT_LABELS);
+    let mut old = deployed_by_0_2(WITHOUT_LABELS);
+    let labels = &mut old[0].spec.get_or_insert_default().labels;
+    labels.insert(IGNORED_SCHEDULE_LABEL.into(), "true".into());
     let notices = notices_of(&redeploy(Path::new("/nonexistent"), &text, &old));
     assert!(notices.contains("clusterctl service rm"), "{notices}");
     assert!(!is_scheduled(deploy(&text, &old)));

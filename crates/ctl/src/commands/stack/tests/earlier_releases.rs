@@ -89,3 +89,21 @@ fn added_socket_mount_applies_with_compat_0_3() {
         assert_eq!(options(request).docker_socket, None);
     }
 }
+
+#[test]
+fn added_schedule_is_refused_unless_the_user_keeps_it_ignored() {
+    let schedule = "x-schedule: '@daily'";
+    let (output, request) = deploy(deployed_by_0_3(), schedule, &[]);
+    assert_eq!((output.code, request), (2, None), "{}", output.err);
+    for expected in
+        ["compose.yaml:4: services.web.x-schedule", "service rm shop_web", "CLUSTERCTL_COMPAT"]
+    {
+        assert!(output.err.contains(expected), "{}", output.err);
+    }
+    for level in ["--compat=0.3", "--compat=0.4"] {
+        let spec = deploy(deployed_by_0_3(), schedule, &[level]).1.unwrap().spec.unwrap();
+        // The service records the decision, so later deploys need no variable.
+        let (output, _) = deploy(with_service(stored_service(spec)), schedule, &[]);
+        assert!(output.code == 0 && output.err.contains("x-schedule: ignored"), "{}", output.err);
+    }
+}
