@@ -206,9 +206,9 @@ async fn wait_and_report(
         return Ok(ConvergenceOutcome::Reached);
     }
     let mut display = ProgressDisplay::new(&goal.name, wait_args.quiet);
-    let printer = &mut invocation.printer;
+    let (printer, compat) = (&mut invocation.printer, invocation.global.compat);
     let outcome = tokio::select! {
-        outcome = watch_with_retry(printer, &mut display, client, goal, wait_args) => outcome,
+        outcome = watch_with_retry(printer, &mut display, client, goal, wait_args, compat) => outcome,
         _ = tokio::signal::ctrl_c() => return Ok(ConvergenceOutcome::Interrupted),
     };
     match outcome {

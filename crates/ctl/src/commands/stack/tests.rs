@@ -1,5 +1,6 @@
 //! Tests that run complete command lines against a scripted fake manager.
 
+mod closed_ports;
 mod earlier_releases;
 mod private_files;
 mod queued;

@@ -8,7 +8,7 @@ use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::service_spec::Mode;
 use cluster_wire::states::{HasState, RolloutKind, is_paused};
 
-use super::ports::{PortBaseline, published_ports};
+use super::ports::PortBaseline;
 use crate::output::Printer;
 use crate::progress::ServiceBaseline;
 
@@ -75,8 +75,7 @@ impl ConvergenceGoal {
 
     /// Marks a new service as the replacement of `old`.
     pub fn with_replaced_service(self, old: &pb::Service) -> Self {
-        let port_baseline = PortBaseline { published: published_ports(old), is_replacement: true };
-        Self { port_baseline, ..self }
+        Self { port_baseline: PortBaseline::for_replacement(old), ..self }
     }
 
     /// Skips the port check, for commands whose success does not depend on the service's ports.
@@ -102,8 +101,7 @@ impl ConvergenceGoal {
             rollout: service.rollout.clone(),
             ..ServiceBaseline::default()
         };
-        let port_baseline =
-            PortBaseline { published: published_ports(service), is_replacement: false };
+        let port_baseline = PortBaseline::from_service(service);
         Self { baseline, port_baseline, ..Self::for_create(service.id.clone(), &spec, version) }
     }
 

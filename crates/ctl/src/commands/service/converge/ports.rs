@@ -14,10 +14,12 @@ use cluster_pb::control::v1::exec_response::Item;
 use cluster_pb::control::v1::{ExecStart, ListTasksRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::FailureAction;
+use cluster_values::route::route_name;
 use cluster_wire::Code;
 use cluster_wire::states::{DesiredState, HasState};
 
 use super::WaitArgs;
+use crate::compat::{CompatLevel, Release};
 use crate::output::Printer;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -29,26 +31,88 @@ const PORT_OPEN_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Maximum number of tasks that are checked. Replicas are identical, except that standby replicas may not listen.
 const MAX_CHECKED_TASKS: usize = 16;
 
-/// The service's ports before the change. Use the default value for a new or unchanged service.
+/// The service's ports before the change. Use the default value for a new service.
 #[derive(Default)]
 pub struct PortBaseline {
-    pub(super) published: Vec<pb::PortSpec>,
+    published: Vec<pb::PortSpec>,
+    routes: Vec<pb::Route>,
     /// Whether the service replaces another service. If so, it already has clients, so its first revision is checked
     /// like an update.
-    pub(super) is_replacement: bool,
+    is_replacement: bool,
 }
 
-/// Waits until some task listens on each [required port](required_ports), and warns of other closed ports.
+impl PortBaseline {
+    /// Returns the baseline of a service that is updated or stays unchanged.
+    pub fn from_service(before: &pb::Service) -> Self {
+        let routes = proxied_routes(before).cloned().collect();
+        Self { published: published_ports(before), routes, is_replacement: false }
+    }
+
+    /// Returns the baseline of a service that replaces `old`. All its routes count as new, because no gate has checked
+    /// that its tasks listen where the old ones did.
+    pub(super) fn for_replacement(old: &pb::Service) -> Self {
+        Self { published: published_ports(old), routes: Vec::new(), is_replacement: true }
+    }
+
+    /// Returns the container ports to which the change has directed a route or an existing published port.
+    fn changed_ports(&self, service: &pb::Service) -> BTreeSet<u32> {
+        let old_routes: BTreeSet<_> =
+            self.routes.iter().map(|route| (&route.host, &route.path, route.port)).collect();
+        let routed = proxied_routes(service)
+            .filter(|route| !old_routes.contains(&(&route.host, &route.path, route.port)))
+            .map(|route| route.port);
+        let (before, current) = (&self.published, published_ports(service));
+        let is_only_port = before.len() == 1 && current.len() == 1;
+        let retargeted = current.iter().filter(|new| {
+            let mut replaced =
+                before.iter().filter(|old| is_only_port || old.published == new.published);
+            replaced.clone().next().is_some() && replaced.all(|old| old.target != new.target)
+        });
+        routed.chain(retargeted.map(|port| port.target)).collect()
+    }
+}
+
+/// The container ports on which a service must listen. Its other ports may be unused on purpose, such as a debugger's.
+struct RequiredPorts {
+    /// Each of these must be open.
+    changed: BTreeSet<u32>,
+    /// The targets of all routes. At least one must be open, so that repeating a failed command does not succeed while
+    /// the whole site is down.
+    routed: BTreeSet<u32>,
+}
+
+impl RequiredPorts {
+    fn new(service: &pb::Service, baseline: &PortBaseline) -> Self {
+        let routed = proxied_routes(service).map(|route| route.port).collect();
+        Self { changed: baseline.changed_ports(service), routed }
+    }
+
+    fn all(&self) -> BTreeSet<u32> {
+        &self.changed | &self.routed
+    }
+
+    /// Returns the entries of `closed` that violate the requirements.
+    fn violations<'a>(&self, closed: &'a [ClosedPort]) -> Vec<&'a ClosedPort> {
+        let is_site_down =
+            self.routed.iter().all(|port| closed.iter().any(|entry| entry.port == *port));
+        let is_required =
+            |port| self.changed.contains(port) || is_site_down && self.routed.contains(port);
+        closed.iter().filter(|entry| is_required(&entry.port)).collect()
+    }
+}
+
+/// Waits until some task listens on the [`RequiredPorts`], and warns of other closed ports.
 pub async fn verify_ports(
     service: &pb::Service,
     baseline: &PortBaseline,
     client: &mut Client,
     printer: &mut Printer,
     wait_args: &WaitArgs,
+    compat: CompatLevel,
 ) -> Result<(), Error> {
-    let required = required_ports(service, &baseline.published);
+    let required = RequiredPorts::new(service, baseline);
     let published = published_ports(service).into_iter().map(|port| port.target);
-    let ports: BTreeSet<u32> = published.chain(required.iter().copied()).collect();
+    let ports: BTreeSet<u32> = published.chain(required.all()).collect();
     // Managers before 0.4.0, which `lists_warnings` detects, cannot check ports, so the check is skipped.
     if ports.is_empty() || service.desired == 0 || service.completed > 0 || !client.lists_warnings()
     {
@@ -56,21 +120,23 @@ pub async fn verify_ports(
     }
     let spec = service.spec.clone().unwrap_or_default();
     let name = &spec.name;
-    let is_enforced = !required.is_empty()
+    let is_enforced = !required.all().is_empty()
+        && !compat.expects(Release::V0_3)
         && spec.update.is_none_or(|policy| policy.failure_action() != FailureAction::Continue);
     // A first revision need not listen yet: a script may create a service before the database that it waits for.
     let must_listen = baseline.is_replacement || service.revision > 1;
-    let is_fatal = |entry: &&ClosedPort| {
-        is_enforced && required.contains(&entry.port) && (entry.listens_elsewhere || must_listen)
-    };
+    let is_fatal = |entry: &&ClosedPort| is_enforced && (entry.listens_elsewhere || must_listen);
     let (started_at, mut announced_timeout, mut last_port_error) = (Instant::now(), None, None);
     loop {
-        let (error, default_timeout) = match closed_ports(&service.id, &ports, client).await {
+        let (error, default_timeout) = match closed_ports(service, &ports, client).await {
             Ok(closed) => {
-                let Some(port) = closed.iter().find(is_fatal) else {
-                    let closed_required =
-                        closed.iter().find(|entry| required.contains(&entry.port));
-                    if let Some(port) = closed_required.or(closed.first()) {
+                let violations = required.violations(&closed);
+                let Some(port) = violations.iter().copied().find(is_fatal) else {
+                    let closed_route =
+                        closed.iter().find(|entry| required.routed.contains(&entry.port));
+                    if let Some(port) =
+                        violations.first().copied().or(closed_route).or(closed.first())
+                    {
                         printer.message(&format!(
                             "warning: service {name}: {}",
                             one_line(&port.message)
@@ -115,13 +181,15 @@ pub(super) async fn warn_if_unreachable(
     client: &mut Client,
     printer: &mut Printer,
 ) {
-    let required = required_ports(service, &baseline.published);
+    let required = RequiredPorts::new(service, baseline);
+    let ports = required.all();
     // Managers before 0.4.0, which `lists_warnings` detects, cannot check ports.
-    if required.is_empty() || !client.lists_warnings() {
+    if ports.is_empty() || !client.lists_warnings() {
         return;
     }
-    let closed = closed_ports(&service.id, &required, client).await.unwrap_or_default();
-    if let Some(port) = closed.iter().find(|port| port.listens_elsewhere) {
+    let closed = closed_ports(service, &ports, client).await.unwrap_or_default();
+    if let Some(port) = required.violations(&closed).into_iter().find(|port| port.listens_elsewhere)
+    {
         let name = service.spec.as_ref().map_or("", |spec| &spec.name);
         printer.message(&format!(
             "warning: service {name} is not reachable: {}",
@@ -131,34 +199,53 @@ pub(super) async fn warn_if_unreachable(
 }
 
 /// Returns the TCP ports that a service publishes, on all nodes or in host mode.
-pub(super) fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
+fn published_ports(service: &pb::Service) -> Vec<pb::PortSpec> {
     let task = service.spec.as_ref().and_then(|spec| spec.task.as_ref());
     let ports = [&service.ports[..], task.map_or(&[], |task| &task.host_ports)].concat();
     ports.into_iter().filter(|port| port.protocol() != pb::port_spec::Protocol::Udp).collect()
 }
 
-/// Returns the container ports on which the service must listen: the targets of its routes, and the targets of
-/// published ports that have changed. Other published ports may be unused on purpose, such as a debugger's port.
-fn required_ports(service: &pb::Service, before: &[pb::PortSpec]) -> BTreeSet<u32> {
+/// Returns the routes that lead to the service's tasks, as opposed to redirects.
+fn proxied_routes(service: &pb::Service) -> impl Iterator<Item = &pb::Route> {
     let routes = service.routing.iter().flat_map(|routing| &routing.routes);
-    let routed = routes.filter(|route| route.redirect.is_empty()).map(|route| route.port);
-    let current = published_ports(service);
-    let is_only_port = before.len() == 1 && current.len() == 1;
-    let retargeted = current.iter().filter(|new| {
-        let mut replaced =
-            before.iter().filter(|old| is_only_port || old.published == new.published);
-        replaced.clone().next().is_some() && replaced.all(|old| old.target != new.target)
-    });
-    routed.chain(retargeted.map(|port| port.target)).collect()
+    routes.filter(|route| route.redirect.is_empty())
+}
+
+/// Describes a closed port by the route that leads to it. A worker does not know the routes, and describes every port as
+/// a published one.
+fn describe_closed_route(route: &pb::Route, task: &pb::Task) -> String {
+    let port = match route.port {
+        0 => "the image's default port".to_owned(),
+        port => format!("port {port}"),
+    };
+    // The task's last report may predate the route, so the details are optional.
+    let reported = cluster_wire::conditions::from_task(task).closed_ports;
+    let detail = match reported.as_deref() {
+        Some(closed)
+            if closed.is_loopback_only
+                && (route.port == 0 || route.port == u32::from(closed.first)) =>
+        {
+            " (its program listens on 127.0.0.1 only; let it listen on 0.0.0.0)".to_owned()
+        }
+        Some(closed) if !closed.open.is_empty() => {
+            let open: Vec<String> = closed.open.iter().map(u16::to_string).collect();
+            format!(" (its programs listen on {})", open.join(", "))
+        }
+        _ => String::new(),
+    };
+    format!(
+        "{port} is the target of the route {}, but is closed in the container{detail}",
+        route_name(route)
+    )
 }
 
 /// Returns the ports on which none of the responding tasks listens. Fails if no task responds.
 async fn closed_ports(
-    service: &str,
+    service: &pb::Service,
     ports: &BTreeSet<u32>,
     client: &mut Client,
 ) -> Result<Vec<ClosedPort>, Error> {
-    let request = ListTasksRequest { service: service.to_owned(), ..Default::default() };
+    let request = ListTasksRequest { service: service.id.clone(), ..Default::default() };
     let tasks = client.list_tasks(request).await?.tasks;
     let ready = tasks.iter().filter(|task| task.ready && task.is(DesiredState::Running));
     let mut remaining: Vec<u32> = ports.iter().copied().collect();
@@ -169,7 +256,14 @@ async fn closed_ports(
                 .await;
         match response.unwrap_or_else(|_| Err(Error::timed_out("the worker did not respond"))) {
             Ok(closed) if closed.is_empty() => return Ok(closed),
-            Ok(closed) => {
+            Ok(mut closed) => {
+                for entry in &mut closed {
+                    if let Some(route) =
+                        proxied_routes(service).find(|route| route.port == entry.port)
+                    {
+                        entry.message = describe_closed_route(route, task);
+                    }
+                }
                 remaining = closed.iter().map(|port| port.port).collect();
                 result = Ok(closed);
             }
@@ -220,7 +314,8 @@ mod tests {
         };
         let required = |before, after| {
             let service = pb::Service { ports: specs(after), ..Default::default() };
-            Vec::from_iter(required_ports(&service, &specs(before)))
+            let baseline = PortBaseline { published: specs(before), ..Default::default() };
+            Vec::from_iter(baseline.changed_ports(&service))
         };
         assert_eq!(required(&[(8080, 80)], &[(8080, 81)]), [81]);
         assert_eq!(required(&[(8080, 80)], &[(8081, 81)]), [81]);

@@ -13,6 +13,7 @@ use super::{
     ConvergenceGoal, MANAGER_RECONNECT_TIMEOUT, WaitArgs, last_lines, ports, verify_ports,
 };
 use crate::commands::service::image_hints;
+use crate::compat::CompatLevel;
 use crate::output::Printer;
 use crate::progress::{ProgressTracker, ProgressVerdict, WaitLimits};
 
@@ -35,6 +36,7 @@ pub(super) async fn watch_with_retry(
     client: &mut Client,
     goal: &ConvergenceGoal,
     wait_args: &WaitArgs,
+    compat: CompatLevel,
 ) -> Result<WatchOutcome, Error> {
     let limits = WaitLimits {
         stall_timeout: wait_args.wait_timeout(),
@@ -64,8 +66,15 @@ pub(super) async fn watch_with_retry(
                         if !goal.skips_port_check && !wait_args.skips_port_check =>
                     {
                         let (service, port_baseline) = (tracker.service(), &goal.port_baseline);
-                        Box::pin(verify_ports(service, port_baseline, client, printer, wait_args))
-                            .await?;
+                        Box::pin(verify_ports(
+                            service,
+                            port_baseline,
+                            client,
+                            printer,
+                            wait_args,
+                            compat,
+                        ))
+                        .await?;
                         return Ok(WatchOutcome::Converged);
                     }
                     Ok(outcome) => return Ok(outcome),

@@ -218,8 +218,8 @@ impl StackDeployment<'_> {
             .collect();
         let (printer, wait_args) = (&mut invocation.printer, &self.args.wait);
         let verified = async {
-            // Also verify the ports of unchanged services. Otherwise a deploy that failed because a port was closed
-            // would succeed when it is repeated, although the port is still closed.
+            // Also verify the ports of unchanged services. Otherwise a deploy that failed because its site was
+            // unreachable would succeed when it is repeated, although the site is still down.
             let is_unchanged = |service: &&StackService| {
                 !self.goals.contains_key(&service.key) && !self.skipped.contains(&service.key)
             };
@@ -230,10 +230,11 @@ impl StackDeployment<'_> {
                 let service = converge::get_service(&mut self.client, &member.spec.name).await?;
                 converge::verify_ports(
                     &service,
-                    &PortBaseline::default(),
+                    &PortBaseline::from_service(&service),
                     &mut self.client,
                     printer,
                     wait_args,
+                    invocation.global.compat,
                 )
                 .await?;
             }
