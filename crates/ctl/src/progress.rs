@@ -369,7 +369,9 @@ impl ProgressTracker {
             };
         }
         ProgressVerdict::Stuck {
-            reason: "the job has not finished within --wait-timeout".to_owned(),
+            reason:
+                "the job has not finished within --job-timeout, which defaults to --wait-timeout"
+                    .to_owned(),
         }
     }
 

@@ -7,6 +7,7 @@ use std::any::Any;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use cluster_identity::{AlpnProtocol, ClusterCa, Role, TlsIdentity, TlsServer, serve_tls};
 use cluster_pb::control::v1 as pb;
@@ -47,6 +48,8 @@ pub struct ManagerScript {
     pub tasks: pb::ListTasksResponse,
     pub nodes: Vec<types::Node>,
     pub watch: Vec<pb::WatchServiceResponse>,
+    /// A further response of each watch, and the time after which it is sent.
+    pub delayed_watch: Option<(Duration, pb::WatchServiceResponse)>,
     /// Ends a watch after its last response, as if the service had been removed. Later requests fail with "not found".
     pub watch_ends: bool,
     /// Number of initial watches that end without a response, as when a manager stops.
@@ -281,7 +284,11 @@ macro_rules! impl_control {
 }
 
 fn watch(script: &mut ManagerScript) -> Streamed<pb::WatchServiceResponse> {
-    let responses = streamed(script.watch.clone());
+    let delayed = stream::iter(script.delayed_watch.clone()).then(|(delay, response)| async move {
+        tokio::time::sleep(delay).await;
+        Ok(response)
+    });
+    let responses: Streamed<_> = Box::pin(streamed(script.watch.clone()).chain(delayed));
     if script.aborted_watches > 0 {
         script.aborted_watches -= 1;
         Box::pin(stream::empty())

@@ -67,10 +67,6 @@ pub struct WaitArgs {
     #[arg(skip)]
     job_timeout: Option<Duration>,
 
-    /// Whether `--wait-timeout` does not apply to running jobs.
-    #[arg(skip)]
-    exempts_jobs_from_timeout: bool,
-
     /// Whether to skip the port check. A dependency may start listening only once its dependents exist.
     #[arg(skip)]
     skips_port_check: bool,
@@ -89,20 +85,17 @@ impl WaitArgs {
         self.wait_timeout.unwrap_or(DEFAULT_WAIT_TIMEOUT)
     }
 
-    /// Exempts jobs from `--wait-timeout`, for callers whose user did not choose that timeout for jobs.
-    pub fn without_job_timeout(self) -> Self {
-        Self { exempts_jobs_from_timeout: true, ..self }
-    }
-
     pub fn is_detached(&self) -> bool {
         self.detach
     }
 
     /// Returns the settings for waiting on a service that other services depend on. Such a service needs no settle
     /// time, and is awaited even with `--detach`.
-    pub fn for_dependency(&self, waits_only_for_start: bool) -> Self {
-        // The default timeout does not apply to a running job, because a migration may take hours.
-        let job_timeout = self.wait_timeout.filter(|_| !self.exempts_jobs_from_timeout);
+    pub fn for_dependency(
+        &self,
+        waits_only_for_start: bool,
+        job_timeout: Option<Duration>,
+    ) -> Self {
         Self {
             detach: false,
             settle: Duration::ZERO,

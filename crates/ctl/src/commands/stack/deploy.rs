@@ -10,13 +10,14 @@ mod revisions;
 mod steps;
 
 use std::collections::BTreeMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
 use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StackService, StoredFile};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
+use cluster_values::duration::millis_or_off;
 use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
@@ -34,6 +35,7 @@ use crate::commands::proposal::ProposeArgs;
 use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
 use crate::commands::service::warnings::print_warnings;
+use crate::compat::{CompatLevel, Release};
 use crate::flags;
 use crate::invocation::Invocation;
 
@@ -78,6 +80,11 @@ pub struct StackDeployArgs {
     )]
     wait_queued: bool,
 
+    /// Stop waiting for a job that other services depend on after this long; `off` waits until it ends [default: an
+    /// explicit --wait-timeout, else off]
+    #[arg(long, value_name = "DURATION", value_parser = millis_or_off)]
+    job_timeout: Option<u64>,
+
     #[command(flatten)]
     propose: ProposeArgs,
 
@@ -85,7 +92,23 @@ pub struct StackDeployArgs {
     dry_run: DryRun,
 
     #[command(flatten)]
-    pub(super) wait: WaitArgs,
+    wait: WaitArgs,
+}
+
+impl StackDeployArgs {
+    /// Returns how long to wait for a running job. By default there is no limit, because a migration may take hours.
+    fn job_timeout(&self, compat: CompatLevel) -> Option<Duration> {
+        match self.job_timeout {
+            Some(0) => None,
+            Some(ms) => Some(Duration::from_millis(ms)),
+            None => self.wait.explicit_timeout().filter(|_| !compat.expects(Release::V0_3)),
+        }
+    }
+
+    /// Exempts jobs from `--wait-timeout`, for callers whose user did not choose that timeout for jobs.
+    pub(super) fn without_job_timeout(self) -> Self {
+        Self { job_timeout: Some(0), ..self }
+    }
 }
 
 /// Cancels the changes that earlier deploys have queued. Fails if a later deploy has overtaken this one during its builds.

@@ -82,9 +82,8 @@ impl ClusterView for ClusterObjects {
 }
 
 pub async fn deploy(args: &[String], invocation: &mut Invocation) -> Result<(), Error> {
-    let mut cli = DeployCommandLine::try_parse_from(args).map_err(invalid_args_error)?;
-    cli.args.wait = cli.args.wait.without_job_timeout();
-    Box::pin(super::deploy::run(&cli.args, invocation)).await
+    let cli = DeployCommandLine::try_parse_from(args).map_err(invalid_args_error)?;
+    Box::pin(super::deploy::run(&cli.args.without_job_timeout(), invocation)).await
 }
 
 /// Removes the stack. Succeeds if none of its objects exist any more.

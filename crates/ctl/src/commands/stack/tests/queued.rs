@@ -1,5 +1,7 @@
 //! Tests of deploys whose services are queued until their dependencies are ready.
 
+use std::time::Duration;
+
 use cluster_pb::control::v1::dependency::Condition;
 use cluster_pb::control::v1::{
     CreateServiceRequest, Dependency, GetServiceRequest, GetServiceResponse,
@@ -100,6 +102,45 @@ fn dependency_timeout_leaves_change_queued() {
         run(with_task_state("pending"), APP_DEPENDS_ON_DB, &["deploy", "--wait-timeout", "100ms"]);
     assert!(output.code == 4 && output.err.contains("shop_app stays queued"), "{}", output.err);
     assert!(manager.received::<WithdrawQueuedChangesRequest>().is_empty());
+}
+
+/// Deploys an app that waits for a job, which succeeds after `duration`. Returns whether the command stopped waiting.
+fn job_times_out(duration: Duration, flags: &[&str]) -> bool {
+    let text = "services:
+  migrate: {image: a, restart: 'no'}
+  app: {image: a, depends_on: {migrate: {condition: service_completed_successfully}}}
+";
+    let mut script = with_task_state("running");
+    let job = script.watch[0].service.as_mut().unwrap();
+    (job.spec, job.run) = (Some(deployed_specs(text).remove(0)), Some(pb::JobRun::default()));
+    let mut ended = script.watch[0].clone();
+    let job = ended.service.as_mut().unwrap();
+    (job.completed, job.run) =
+        (1, Some(pb::JobRun { outcome: "succeeded".into(), ..Default::default() }));
+    ended.tasks[0].observed_state = "complete".into();
+    script.delayed_watch = Some((duration, ended));
+    let (output, _manager) = run(script, text, &[&["deploy"], flags].concat());
+    let has_timed_out = output.code == 4 && output.err.contains("the job has not finished within");
+    assert!(
+        has_timed_out || output.err.contains("service shop_migrate completed"),
+        "{}",
+        output.err
+    );
+    has_timed_out
+}
+
+#[test]
+fn wait_timeout_limits_a_job_except_with_compat_0_3() {
+    assert!(job_times_out(Duration::from_secs(3600), &["--wait-timeout=500ms"]));
+    assert!(!job_times_out(Duration::from_secs(1), &["--wait-timeout=500ms", "--compat=0.3"]));
+}
+
+#[test]
+fn job_timeout_overrides_wait_timeout() {
+    assert!(job_times_out(Duration::from_secs(3600), &["--job-timeout=100ms", "--compat=0.3"]));
+    for flag in ["--job-timeout=off", "--job-timeout=1h"] {
+        assert!(!job_times_out(Duration::from_secs(1), &["--wait-timeout=500ms", flag]));
+    }
 }
 
 #[test]

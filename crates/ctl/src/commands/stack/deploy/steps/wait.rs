@@ -91,8 +91,12 @@ impl StackDeployment<'_> {
         let only_started = dependency.condition == DependencyCondition::Started;
         let check_time =
             self.health_check_timeouts.get(&dependency.service).copied().unwrap_or_default();
-        let wait_args =
-            self.args.wait.for_dependency(only_started).with_health_check_timeout(check_time);
+        let job_timeout = self.args.job_timeout(invocation.global.compat);
+        let wait_args = self
+            .args
+            .wait
+            .for_dependency(only_started, job_timeout)
+            .with_health_check_timeout(check_time);
         let on_signal = |signal| {
             interrupted_error(signal, &format!("interrupted while {status}"), &self.stack.name)
         };
