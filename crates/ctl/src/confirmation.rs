@@ -3,6 +3,8 @@
 use cluster_client::Error;
 use cluster_input::quote::one_line;
 
+use crate::compat::Release;
+use crate::invocation::Invocation;
 use crate::output::Printer;
 
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -28,9 +30,15 @@ impl ConfirmArgs {
         }
     }
 
-    /// Like [`Self::confirm`], for commands that earlier releases ran without asking. Scripts need no `--yes`.
-    pub fn confirm_on_terminal(self, printer: &mut Printer, impact: &str) -> Result<(), Error> {
-        if self.yes || !printer.is_interactive() || !printer.stdout_is_terminal() {
+    /// Like [`Self::confirm`], for commands that 0.3.0 ran without asking. Scripts need no `--yes`.
+    pub fn confirm_on_terminal(
+        self,
+        invocation: &mut Invocation,
+        impact: &str,
+    ) -> Result<(), Error> {
+        let printer = &mut invocation.printer;
+        let is_on_terminal = printer.is_interactive() && printer.stdout_is_terminal();
+        if self.yes || !is_on_terminal || invocation.global.compat.expects(Release::V0_3) {
             Ok(())
         } else {
             self.confirm(printer, &[impact.to_owned()])

@@ -41,6 +41,7 @@ use std::process::ExitCode;
 use cluster_client::Clock;
 
 pub use crate::cli::Cli;
+use crate::compat::Release;
 use crate::invocation::Invocation;
 use crate::output::Printer;
 
@@ -62,6 +63,7 @@ pub fn main() -> ExitCode {
 
 /// Runs one command to completion and returns its exit code.
 pub(crate) fn run(cli: Cli, printer: Printer) -> i32 {
+    let printer = printer.with_ids_on_terminal(cli.global.compat.expects(Release::V0_3));
     let mut invocation = Invocation { printer, global: cli.global, clock: Clock::default() };
     match commands::run(&cli.command, &mut invocation) {
         Ok(code) => code,

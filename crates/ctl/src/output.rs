@@ -100,6 +100,8 @@ pub struct Printer {
     /// Whether the streams are this process's own. A board writes to stderr by itself.
     uses_process_streams: bool,
     board: Option<Rc<RefCell<ServiceBoard>>>,
+    /// Whether the result of a change is an id on a terminal too.
+    prints_ids: bool,
 }
 
 /// Returns the text that replaces the last `drawn_lines` lines of a terminal with `lines`.
@@ -134,6 +136,7 @@ impl Printer {
             drawn_lines: 0,
             uses_process_streams: true,
             board: None,
+            prints_ids: false,
             read_line: (err_is_terminal && io::stdin().is_terminal()).then(|| {
                 Box::new(|| io::stdin().lines().next().and_then(Result::ok).unwrap_or_default())
                     as _
@@ -157,6 +160,7 @@ impl Printer {
             read_line: None,
             uses_process_streams: false,
             board: None,
+            prints_ids: false,
         }
     }
 
@@ -201,7 +205,13 @@ impl Printer {
 
     /// Prints the result of a change: a `sentence` on a terminal, and otherwise the `id` or name that scripts read.
     pub fn print_result(&mut self, id: &str, sentence: &str) -> Result<(), Error> {
-        self.print_line(&if self.stdout_is_terminal() { one_line(sentence) } else { id.to_owned() })
+        let prints_sentence = self.stdout_is_terminal() && !self.prints_ids;
+        self.print_line(&if prints_sentence { one_line(sentence) } else { id.to_owned() })
+    }
+
+    /// Sets whether [`Self::print_result`] prints the id on a terminal too.
+    pub fn with_ids_on_terminal(self, prints_ids: bool) -> Self {
+        Self { prints_ids, ..self }
     }
 
     /// Writes bytes to stdout unchanged.

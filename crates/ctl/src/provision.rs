@@ -7,7 +7,7 @@
 //! *Guarantees.* Every step is idempotent, so a repeated or interrupted command resumes. An installed package is never
 //! replaced. Tokens are passed on standard input, because every user of a machine can read command lines.
 
-mod facts;
+pub mod facts;
 mod packages;
 pub mod remote;
 

@@ -53,12 +53,19 @@ pub struct CliOutput {
 
 /// Runs `clusterctl` with the given arguments and context, on this thread.
 pub fn clusterctl(context: &Context, args: &[&str]) -> CliOutput {
+    run_with_printer(context, args, CapturedOutput::printer(false))
+}
+
+fn run_with_printer(
+    context: &Context,
+    args: &[&str],
+    (printer, out, err): (Printer, CapturedOutput, CapturedOutput),
+) -> CliOutput {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("context.json");
     context.save(&file).unwrap();
     let file = file.to_string_lossy().into_owned();
     let argv = ["clusterctl", "--context-file", &file].into_iter().chain(args.iter().copied());
-    let (printer, out, err) = CapturedOutput::printer(false);
     let code = crate::run(Cli::parse_args(argv).unwrap(), printer);
     CliOutput { code, out: out.text(), err: err.text() }
 }
@@ -69,6 +76,19 @@ pub fn run(script: ManagerScript, args: &[&str]) -> (CliOutput, FakeManager) {
     let manager = FakeManager::start(&ca, script);
     let context = context(&ca, "test", vec![manager.address.to_string()]);
     (clusterctl(&context, args), manager)
+}
+
+/// Like [`run`], on a terminal whose user types `answer` at every prompt.
+pub fn run_on_terminal(
+    script: ManagerScript,
+    args: &[&str],
+    answer: &'static str,
+) -> (CliOutput, FakeManager) {
+    let ca = ca("c1");
+    let manager = FakeManager::start(&ca, script);
+    let context = context(&ca, "test", vec![manager.address.to_string()]);
+    let (printer, out, err) = CapturedOutput::printer(true);
+    (run_with_printer(&context, args, (printer.with_input(answer), out, err)), manager)
 }
 
 /// Re-runs a test alone in a child process, because signals affect the whole process. Returns true in the parent, once

@@ -95,8 +95,7 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
         VolumeCommand::Takeover(args) => takeover::run(args, invocation).await,
         VolumeCommand::Move(args) => move_part::run(args, invocation).await,
         VolumeCommand::Reset(args) => {
-            args.confirmation
-                .confirm_on_terminal(&mut invocation.printer, &deletion_warning(&args.parts))?;
+            args.confirmation.confirm_on_terminal(invocation, &deletion_warning(&args.parts))?;
             let mut client = invocation.client()?;
             for_each(invocation, &args.parts, async |invocation, part_arg| {
                 if let Some((part_name, number)) = set_aside::parse(part_arg)? {
@@ -109,8 +108,7 @@ pub async fn run(command: &VolumeCommand, invocation: &mut Invocation) -> Result
             .await
         }
         VolumeCommand::Rm(args) => {
-            args.confirmation
-                .confirm_on_terminal(&mut invocation.printer, &deletion_warning(&args.names))?;
+            args.confirmation.confirm_on_terminal(invocation, &deletion_warning(&args.names))?;
             let mut client = invocation.client()?;
             for_each(invocation, &args.names, async |invocation, name| {
                 if let Some((part_name, number)) = set_aside::parse(name)? {

@@ -9,6 +9,7 @@ use cluster_client::{Client, Error};
 use cluster_identity::Context;
 use cluster_pb::control::v1::GetClusterRequest;
 
+use crate::compat::{CompatLevel, Release};
 use crate::invocation::Invocation;
 use crate::provision::remote::RemoteInput;
 use crate::provision::{
@@ -54,6 +55,7 @@ pub struct ClusterInitArgs {
 
 pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (store, timeout) = (Store::of_user()?, invocation.global.timeout);
+    let compat = invocation.global.compat;
     let provisioner = Provisioner::new(&args.provision, &mut invocation.printer);
     let mut hosts: Vec<String> = Vec::new();
     for host in args.ssh.iter().chain(&args.workers) {
@@ -62,7 +64,7 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
         }
     }
     let mut machines = provisioner.inspect(&hosts).await?;
-    machines.iter_mut().for_each(|machine| assign_roles(args, machine, &provisioner));
+    machines.iter_mut().for_each(|machine| assign_roles(args, compat, machine, &provisioner));
     let [first, others @ ..] = machines.as_slice() else {
         return Err(Error::usage("--ssh names no machine"));
     };
@@ -99,10 +101,15 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
     invocation.printer.print_line(&context.cluster_id)
 }
 
-fn assign_roles(args: &ClusterInitArgs, machine: &mut Machine, provisioner: &Provisioner<'_>) {
+fn assign_roles(
+    args: &ClusterInitArgs,
+    compat: CompatLevel,
+    machine: &mut Machine,
+    provisioner: &Provisioner<'_>,
+) {
     let host = &machine.ssh.host;
-    let mut is_worker =
-        args.workers.contains(host) || args.workers.is_empty() && !args.managers_only;
+    let managers_only = args.managers_only || compat.expects(Release::V0_3);
+    let mut is_worker = args.workers.contains(host) || args.workers.is_empty() && !managers_only;
     // Up to 0.3.0, a call without `--workers` created managers alone, on machines that had only the manager's package.
     // Such a call must still succeed.
     let has_only_manager = machine.facts.has_program(DaemonRole::Manager.program())
@@ -178,4 +185,42 @@ async fn bootstrap(
 async fn is_directly_reachable(context: &Context) -> Result<bool, Error> {
     let request = GetClusterRequest { stale: true, ..Default::default() };
     Ok(Client::new(context, DIRECT_CONNECTION_TIMEOUT)?.get_cluster(request).await.is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Cli;
+    use crate::commands::Command;
+    use crate::commands::cluster::ClusterCommand;
+    use crate::provision::facts::MachineFacts;
+    use crate::provision::remote::SshSession;
+    use crate::testing::CapturedOutput;
+
+    /// Returns the roles of the machine `a`, which has both packages.
+    fn roles(flags: &str) -> Vec<DaemonRole> {
+        let cli = Cli::parse_args(
+            format!("clusterctl cluster init --ssh a b c {flags}").split_whitespace(),
+        )
+        .unwrap();
+        let Command::Cluster(ClusterCommand::Init(args)) = &cli.command else { panic!("{cli:?}") };
+        let facts = MachineFacts::parse("program.cluster-manager=yes\nprogram.cluster-worker=yes");
+        let mut machine =
+            Machine { ssh: SshSession::new("ssh".as_ref(), "a"), facts, roles: Vec::new() };
+        let (mut printer, ..) = CapturedOutput::printer(false);
+        assign_roles(
+            args,
+            cli.global.compat,
+            &mut machine,
+            &Provisioner::new(&args.provision, &mut printer),
+        );
+        machine.roles
+    }
+
+    #[test]
+    fn managers_become_workers_except_with_compat_0_3() {
+        assert_eq!(roles(""), [DaemonRole::Manager, DaemonRole::Worker]);
+        assert_eq!(roles("--compat=0.3"), [DaemonRole::Manager]);
+        assert_eq!(roles("--compat=0.3 --workers a"), [DaemonRole::Manager, DaemonRole::Worker]);
+    }
 }

@@ -1,4 +1,4 @@
-//! `route cert HOST --cert FILE --key FILE`, `route cert HOST --rm [--now]`
+//! `route cert HOST --cert FILE --key FILE`, `route cert HOST --rm [--now | --until-replaced]`
 
 use std::path::PathBuf;
 
@@ -8,6 +8,7 @@ use cluster_pb::control::v1::SetRouteCertificateRequest;
 
 use super::RouteHostArgs;
 use crate::commands::service::warnings::print_warnings;
+use crate::compat::Release;
 use crate::flags::read_pem;
 use crate::invocation::Invocation;
 use crate::text::format_rfc3339;
@@ -22,11 +23,11 @@ pub struct RouteCertArgs {
     route: RouteHostArgs,
 
     /// The host's certificate followed by its chain, in PEM, such as fullchain.pem
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now", "until_replaced"])]
     cert: Option<PathBuf>,
 
     /// Its private key, in PEM and without a password
-    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now"])]
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["rm", "now", "until_replaced"])]
     key: Option<PathBuf>,
 
     /// Remove the uploaded certificate; it serves until the cluster has obtained another
@@ -36,13 +37,19 @@ pub struct RouteCertArgs {
     /// With --rm, stop serving it at once, even if HTTPS fails until another is issued
     #[arg(long, requires = "rm", conflicts_with_all = ["cert", "key"])]
     now: bool,
+
+    /// With --rm, serve it until the cluster has obtained another; this is the default, except with --compat 0.3
+    #[arg(long, requires = "rm", conflicts_with_all = ["cert", "key", "now"])]
+    until_replaced: bool,
 }
 
 pub async fn run(args: &RouteCertArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let host = &args.route.host;
+    let is_immediate =
+        args.now || invocation.global.compat.expects(Release::V0_3) && !args.until_replaced;
     let mut request = SetRouteCertificateRequest {
         host: host.clone(),
-        keep_until_replaced: args.rm && !args.now,
+        keep_until_replaced: args.rm && !is_immediate,
         ..Default::default()
     };
     if let (Some(cert), Some(key)) = (&args.cert, &args.key) {

@@ -162,6 +162,21 @@ fn uploaded_chain_never_includes_the_private_key() {
 }
 
 #[test]
+fn cert_rm_withdraws_at_once_with_compat_0_3() {
+    for (flags, is_kept) in
+        [("--compat=0.3", false), ("--compat=0.4", true), ("--compat=0.3 --until-replaced", true)]
+    {
+        let (_, manager) =
+            run(ManagerScript::default(), &split_args(&format!("route cert a.test --rm {flags}")));
+        assert_eq!(
+            manager.received::<SetRouteCertificateRequest>()[0].keep_until_replaced,
+            is_kept,
+            "{flags}"
+        );
+    }
+}
+
+#[test]
 fn update_sends_only_the_given_ingress_settings() {
     let line = "cluster update --trusted-proxy 10.1.2.3/8 --trusted-proxy ::1 --ingress-nodes none \
                 --acme-directory production --proxy-protocol off --acme-eab none";

@@ -48,7 +48,9 @@ pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Er
     validate_stack(&stack)?;
     if !args.quiet {
         let mut document = project.resolved_document(&stack);
-        if args.resolve_env_files || invocation.printer.stdout_is_terminal() {
+        let resolves_by_default = invocation.printer.stdout_is_terminal()
+            && !invocation.global.compat.expects(Release::V0_3);
+        if args.resolve_env_files || resolves_by_default {
             inline_env_files(&mut document, &stack);
         }
         invocation.printer.write_stdout(cluster_compose::emit(&document).as_bytes())?;

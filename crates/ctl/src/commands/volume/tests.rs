@@ -17,7 +17,7 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_pb::types::v1::{Service, ServiceSpec, Task, VolumeSpec};
 
 use crate::testing::fake::ManagerScript;
-use crate::testing::run;
+use crate::testing::{run, run_on_terminal};
 
 fn script_with_part(part: VolumePart) -> ManagerScript {
     let (name, services) = ("db".to_owned(), vec!["postgres".to_owned()]);
@@ -165,5 +165,21 @@ fn removing_set_aside_data_keeps_live_data() {
         let (output, _manager) = run(ManagerScript::default(), &["volume", verb, "db/1~x"]);
         assert!(output.code != 0 && output.err.contains("VOLUME/PART~NUMBER"), "{}", output.err);
         assert!(!output.err.contains("volume reset"), "{}", output.err);
+    }
+}
+
+#[test]
+fn removal_asks_on_a_terminal_except_with_compat_0_3() {
+    for verb in ["rm", "reset"] {
+        for (level, asks) in [("--compat=0.4", true), ("--compat=0.3", false)] {
+            let (output, _manager) =
+                run_on_terminal(script_with_part(part()), &["volume", verb, "db", level], "n");
+            assert_eq!(
+                (output.err.contains("Continue?"), output.code),
+                (asks, i32::from(asks)),
+                "{}",
+                output.err
+            );
+        }
     }
 }

@@ -107,3 +107,20 @@ fn added_schedule_is_refused_unless_the_user_keeps_it_ignored() {
         assert!(output.code == 0 && output.err.contains("x-schedule: ignored"), "{}", output.err);
     }
 }
+
+/// A script under `ssh -t` has a terminal.
+#[test]
+fn terminal_does_not_change_the_output_with_compat_0_3() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("compose.yaml").display().to_string();
+    fs::write(&file, format!("{PLAIN}    env_file: web.env\n")).unwrap();
+    fs::write(dir.path().join("web.env"), "PASSWORD=secret\n").unwrap();
+    for (level, is_plain) in [("--compat=0.4", false), ("--compat=0.3", true)] {
+        let stdout = |args: &[&str]| {
+            let args = [&["stack"], args, &["-c", &file, "shop", level]].concat();
+            testing::run_on_terminal(ManagerScript::default(), &args, "").0.out
+        };
+        assert_eq!(stdout(&["deploy", "--detach"]) == "shop\n", is_plain, "{level}");
+        assert_eq!(stdout(&["config"]).contains("secret"), !is_plain, "{level}");
+    }
+}
