@@ -12,6 +12,7 @@ mod files;
 mod forecast;
 mod immutable;
 mod isolation;
+mod private_files;
 pub mod project;
 pub mod protection;
 pub mod queue;

@@ -22,7 +22,7 @@ use cluster_values::secrets::file_kind_number;
 
 use super::cluster_objects::{ClusterObjects, name_of, stack_of};
 use super::service_status::has_finished;
-use super::{immutable, isolation, routes, short_names};
+use super::{immutable, isolation, private_files, routes, short_names};
 use crate::commands::service::{check as spec, docker_socket, list_order};
 
 /// A validation error, with the line of the Compose file that causes it.
@@ -80,6 +80,7 @@ pub fn notices(stack: &Stack, cluster: &ClusterObjects) -> Vec<String> {
     let mut notices = immutable::network_notices(stack, cluster);
     notices.extend(immutable::recreate_notices(stack, cluster));
     notices.extend(isolation::notices(stack, cluster));
+    notices.extend(private_files::leftover_config_notices(stack, cluster));
     notices.extend(host_dir_notice(stack, cluster));
     notices.extend(per_slot_volume_notices(stack, cluster));
     notices.extend(short_names::notices(stack, cluster));

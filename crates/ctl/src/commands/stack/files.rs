@@ -17,6 +17,7 @@ use cluster_pb::control::v1::{ListManagersRequest, ListManagersResponse};
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
 use super::cluster_objects::ClusterObjects;
+use super::private_files;
 use crate::compat::{CompatLevel, Release};
 use crate::invocation::Invocation;
 
@@ -286,6 +287,7 @@ impl ComposeProject {
     pub fn set_cluster_objects(&mut self, cluster: &ClusterObjects, compat: CompatLevel) {
         self.cluster_volumes = cluster.volumes.iter().map(|volume| volume.name.clone()).collect();
         self.cluster_services.clone_from(&cluster.services);
+        private_files::forget_downgraded_uses(&mut self.cluster_services, cluster);
         // Only 0.3.0 always applied Traefik's labels and mounts of Docker's socket. 0.2.0 ignored them.
         if compat.expects(Release::V0_3) && !compat.expects(Release::V0_2) {
             self.cluster_services.iter_mut().for_each(stack::assume_rules_of_0_3);
