@@ -12,6 +12,7 @@ mod deploy;
 mod deployed;
 mod environment;
 mod expose;
+mod extensions;
 mod field;
 mod follow;
 mod gpus;
@@ -282,7 +283,7 @@ fn read_without_services(
     replaced: &[String],
 ) -> Result<Stack, ComposeError> {
     let top_level = YamlField::root(root);
-    let mut notices = Vec::new();
+    let mut notices = extensions::top_level_notices(&top_level);
     for (key, field) in top_level.entries()? {
         if TOP_LEVEL_KEYS.contains(&key) {
             continue;
@@ -310,9 +311,10 @@ fn read_without_services(
     for (key, field) in &selected {
         let mut member = service::read(key, field, &mut objects, &mut notices)?;
         member.dependencies.retain(|dependency| !is_replaced(&dependency.service));
-        routes::read(field, &mut member, &mut notices)?;
+        notices.extend(extensions::service_notices(field));
+        routes::read(field, &mut member)?;
         jobs::read_schedule(field, &mut member, context.deployed_services, &mut notices)?;
-        follow::read(field, &mut member, context.deployed_services)?;
+        follow::read(field, &mut member, context.deployed_services, &mut notices)?;
         let task = member.spec.task.get_or_insert_default();
         let container = task.container.get_or_insert_default();
         addresses::replace_static_addresses(&address_owners, field, container, &mut notices);

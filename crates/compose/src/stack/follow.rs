@@ -4,28 +4,61 @@ use std::collections::BTreeMap;
 
 use cluster_input::image_name;
 use cluster_model::follow::{
-    FAILURE_LABEL, FOLLOW_LABEL, FollowedTags, SCHEDULE_LABEL, SEEN_LABEL, followable_tag,
+    FAILURE_LABEL, FOLLOW_LABEL, FollowedTags, OWN_TAG, SCHEDULE_LABEL, SEEN_LABEL, followable_tag,
 };
 use cluster_model::registry::repository;
 use cluster_pb::types::v1 as pb;
 use cluster_pb::types::v1::update_policy::FailureAction;
 use cluster_values::follow;
 
+use super::extensions::{self, FOLLOW_KEY};
 use super::field::{YamlField, unknown_key};
-use super::{ResolvePolicy, StackService, deployed};
+use super::{ResolvePolicy, StackNotice, StackService, deployed};
 use crate::ComposeError;
 
-pub const FOLLOW_KEY: &str = "x-follow";
 const KEYS: [&str; 2] = ["tags", "schedule"];
+
+/// Returns whether a text is a pattern of tags, a version, or close to one of our keywords.
+fn resembles_tags(text: &str) -> bool {
+    text.contains('*')
+        || text.trim_start_matches('v').starts_with(|c: char| c.is_ascii_digit())
+            && text.contains('.')
+        || [OWN_TAG, follow::OFF].iter().any(|word| extensions::resembles(text, word))
+}
+
+/// Returns whether the value is meant for us, even if it has a mistake.
+fn is_ours(section: &YamlField<'_>) -> bool {
+    match section.node.map() {
+        Some(map) => {
+            map.iter().any(|(key, _)| KEYS.iter().any(|known| extensions::resembles(key, known)))
+        }
+        None => section
+            .items()
+            .unwrap_or_default()
+            .iter()
+            .any(|item| item.text().is_ok_and(resembles_tags)),
+    }
+}
 
 pub fn read(
     service: &YamlField<'_>,
     member: &mut StackService,
     deployed: &[pb::Service],
+    notices: &mut Vec<StackNotice>,
 ) -> Result<(), ComposeError> {
     let Some(section) = service.get(FOLLOW_KEY) else {
         return reject_downgrade(service, &member.spec, deployed);
     };
+    // A typing error must not silently end the updates of a service that follows a tag.
+    let deployed_spec =
+        deployed::find(deployed, &member.spec.name).and_then(|service| service.spec.as_ref());
+    let is_following = deployed_spec.is_some_and(|spec| spec.labels.contains_key(FOLLOW_LABEL));
+    if !is_following && !is_ours(&section) {
+        notices.push(section.notice(
+            "ignored, because it is neither `tag` nor a pattern of tags, such as \"1.4.*\"",
+        ));
+        return Ok(());
+    }
     let entries = if section.node.map().is_some() {
         section.entries()?
     } else {

@@ -10,11 +10,22 @@ use cluster_values::duration::milliseconds;
 use cluster_values::schedule::schedule;
 
 use super::deployed::{self, IGNORED_SCHEDULE_LABEL, ScheduleStatus};
+use super::extensions::SCHEDULE_KEY;
 use super::field::{YamlField, unknown_key};
 use super::{StackNotice, StackService, deploy};
 use crate::ComposeError;
 
-pub const SCHEDULE_KEY: &str = "x-schedule";
+/// Returns whether a text is a cron expression or a failed attempt at one. An empty text usually is an unset variable.
+fn resembles_cron(text: &str) -> bool {
+    let text = text.trim();
+    let is_numeric =
+        |field: &&str| field.chars().all(|c| c.is_ascii_digit() || "*/,-?".contains(c));
+    text.is_empty()
+        || text.starts_with('@')
+        || text.contains('*')
+        || text.split_whitespace().filter(is_numeric).count() >= 2
+        || schedule(&format!("@{text}")).is_ok()
+}
 
 /// Parses `x-schedule`, which makes the service a scheduled job. It is a cron expression, or a mapping with options.
 pub fn read_schedule(
@@ -36,9 +47,15 @@ pub fn read_schedule(
         member.spec.labels.insert(IGNORED_SCHEDULE_LABEL.to_owned(), "true".to_owned());
         return Ok(());
     }
-    // Another tool may use the same key, and earlier releases accepted such a file.
-    if section.text().is_err() && KEYS.iter().all(|key| section.get(key).is_none()) {
-        notices.push(section.notice("ignored, because it has no `cron` expression"));
+    let is_ours = match section.text() {
+        // A typing error must not turn a scheduled job into a service that runs all day.
+        Ok(text) => resembles_cron(text) || status == ScheduleStatus::Scheduled,
+        Err(_) => KEYS.iter().any(|key| section.get(key).is_some()),
+    };
+    if !is_ours {
+        notices.push(
+            section.notice("ignored, because it has no cron expression, such as \"30 2 * * *\""),
+        );
         return Ok(());
     }
     // Either guess could do harm: a job that runs all day, or a server that is stopped.

@@ -10,29 +10,12 @@ use cluster_values::scaling::{policy, sleep_after};
 use cluster_wire::ingress::{route_from_pb, routing_from_pb};
 use cluster_wire::spec::service_spec_from_pb;
 
+use super::extensions::{ROUTES_KEY, SCALING_KEY};
 use super::field::YamlField;
-use super::follow::FOLLOW_KEY;
-use super::jobs::SCHEDULE_KEY;
 use super::{StackNotice, StackService};
 use crate::{ComposeError, YamlValue};
 
-pub const ROUTES_KEY: &str = "x-routes";
-const SCALING_KEY: &str = "x-scaling";
-/// Common misspellings, each with the intended key. They get only a notice, because users may define any `x-` key.
-const MISSPELLED_KEYS: [(&str, &str); 5] = [
-    ("x-cron", SCHEDULE_KEY),
-    ("x-route", ROUTES_KEY),
-    ("x-routing", ROUTES_KEY),
-    ("x-scale", SCALING_KEY),
-    ("x-autoscaling", SCALING_KEY),
-];
-
-pub fn read(
-    service: &YamlField<'_>,
-    member: &mut StackService,
-    notices: &mut Vec<StackNotice>,
-) -> Result<(), ComposeError> {
-    notices.extend(ineffective_key_notices(service));
+pub fn read(service: &YamlField<'_>, member: &mut StackService) -> Result<(), ComposeError> {
     if let Some(routes) = service.get(ROUTES_KEY) {
         // YAML reads `[a.test/api,strip]` as two items, and the option `strip` would then be accepted as a host name.
         let is_stray_option = |item: &&YamlField<'_>| matches!(&item.node.value, YamlValue::Plain(text) if is_route_option(text));
@@ -100,22 +83,6 @@ pub fn sleeping_dependency_notices(
         )))
     };
     members.iter().filter(can_sleep).filter_map(notice).collect()
-}
-
-fn ineffective_key_notices(service: &YamlField<'_>) -> Vec<StackNotice> {
-    let mistyped = MISSPELLED_KEYS.into_iter().filter_map(|(misspelled, intended)| {
-        Some(service.get(misspelled)?.notice(format!("has no effect; did you mean `{intended}`?")))
-    });
-    let misplaced =
-        [ROUTES_KEY, SCALING_KEY, SCHEDULE_KEY, FOLLOW_KEY].into_iter().filter_map(|key| {
-            Some(
-                service
-                    .get("deploy")?
-                    .get(key)?
-                    .notice("has no effect here; write it beside `image`"),
-            )
-        });
-    mistyped.chain(misplaced).collect()
 }
 
 /// Rejects routing that managers would reject. Call it after all routes of the service are known.

@@ -1,6 +1,7 @@
 //! Tests for the conversion of Compose files to stacks, and their shared helpers.
 
 mod errors;
+mod extensions;
 mod redeploy;
 mod routes;
 mod samples;

@@ -34,7 +34,7 @@ use super::field::YamlField;
 use super::routes::WebPortUsage;
 use super::{STACK_LABEL, Stack, StackContext, StackNotice, StackService, deployed};
 
-const MODE_KEY: &str = "x-own-traefik";
+const MODE_KEY: &str = super::extensions::OWN_TRAEFIK_KEY;
 
 /// The result of converting the labels.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use super::traefik::{notices_of, routes_of};
 use super::*;
 
 /// Returns the services as the cluster stores them after a deploy.
-fn as_deployed(stack: &Stack) -> Vec<pb::Service> {
+pub(super) fn as_deployed(stack: &Stack) -> Vec<pb::Service> {
     let service = |member: &StackService| pb::Service {
         spec: Some(member.spec.clone()),
         routing: (!member.routing.routes.is_empty()).then(|| member.routing.clone()),

@@ -25,7 +25,7 @@ fn misspelled_or_misplaced_extension_gets_a_notice() {
     for (keys, expected) in [
         ("x-route: [a.test]", "services.web.x-route: has no effect; did you mean `x-routes`?"),
         ("x-scale: {}", "did you mean `x-scaling`?"),
-        ("deploy: {x-routes: [a.test]}", "deploy.x-routes: has no effect here; write it beside"),
+        ("deploy: {x-routes: [a.test]}", "deploy.x-routes: has no effect here; write `x-routes`"),
         ("deploy: {x-scaling: {}}", "deploy.x-scaling: has no effect here"),
     ] {
         let notices = notices_of(&stack(&file_with(keys)).unwrap());

@@ -10,7 +10,8 @@ use super::proxy::{EntryPoint, TraefikConfig, is_traefik};
 use super::redirect;
 use super::rule::{self, RuleAlternative};
 use crate::stack::StackNotice;
-use crate::stack::routes::{self, ROUTES_KEY};
+use crate::stack::extensions::ROUTES_KEY;
+use crate::stack::routes;
 
 /// Conventional names of the entry points on ports 80 and 443. An entry point with another name may be a private port.
 const HTTP_ENTRY_POINTS: [&str; 5] = ["web", "http", "insecure", "web-insecure", "webinsecure"];
