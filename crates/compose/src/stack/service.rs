@@ -57,7 +57,7 @@ pub fn read(
         key: key.to_owned(),
         location: field.node.location.clone(),
         key_locations: field
-            .entries()?
+            .all_entries()?
             .into_iter()
             .map(|(key, field)| (key.to_owned(), field.node.location.clone()))
             .collect(),

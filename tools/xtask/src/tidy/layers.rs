@@ -144,6 +144,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-ctl",
         &[
             "cluster-model",
+            "cluster-planner",
             "cluster-archive",
             "cluster-pb",
             "cluster-wire",

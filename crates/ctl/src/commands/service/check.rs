@@ -3,8 +3,10 @@
 
 use cluster_client::{Error, Exit};
 use cluster_compose::stack::routing_problem;
+use cluster_model::follow::FollowSchedule;
 use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
+use cluster_planner::cron;
 use cluster_wire::error::split_field_error;
 use cluster_wire::spec::service_spec_from_pb;
 
@@ -49,6 +51,23 @@ pub fn find_problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
     };
     let result = validate::service(&decoded).and_then(|()| validate::admission(None, &decoded));
     result.err().map(|invalid| (invalid.field, invalid.problem))
+}
+
+/// Like [`find_problem`], for the cron expressions of a spec, which only the planner can parse.
+pub fn find_cron_problem(spec: &pb::ServiceSpec) -> Option<(String, String)> {
+    let spec = service_spec_from_pb(spec.clone()).ok()?;
+    let job = spec
+        .job
+        .schedule
+        .as_ref()
+        .map(|job| ("job.schedule", job.cron.as_str(), job.time_zone.as_str()));
+    let follow = match FollowSchedule::from_labels(&spec.labels) {
+        FollowSchedule::Cron(expression) => Some(("follow_schedule", expression, "")),
+        FollowSchedule::Interval { .. } => None,
+    };
+    job.into_iter().chain(follow).find_map(|(field, expression, time_zone)| {
+        Some((field.to_owned(), cron::validate(expression, time_zone).err()?))
+    })
 }
 
 /// Returns whether two specs decode to the same model, even if they use different protobuf fields.

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cluster_client::Error;
+use cluster_client::{Code, Error, Exit};
 use cluster_compose::SourceLocation;
 use cluster_compose::stack::{
     COMPOSE_RULES_LABEL, DEPENDS_ON_LABEL, EXPOSE_LABEL, ExternalKind, IGNORED_ISOLATION_LABEL,
@@ -175,9 +175,19 @@ fn reject_shared_sandbox_networks(stack: &Stack) -> Result<(), StackValidationEr
 
 /// Rejects a spec that the managers would reject. The error names the Compose key instead of the spec's field.
 fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
-    let Some((field, problem)) = spec::find_problem(&member.spec) else { return Ok(()) };
+    if let Some((field, problem)) = spec::find_problem(&member.spec) {
+        return Err(locate_problem(member, &field, &problem));
+    }
+    let Some((field, problem)) = spec::find_cron_problem(&member.spec) else { return Ok(()) };
+    let mut located = locate_problem(member, &field, &problem);
+    // Scripts know the codes with which the managers reject a schedule.
+    (located.error.exit, located.error.code) = (Exit::Refused, Some(Code::InvalidField));
+    Err(located)
+}
+
+fn locate_problem(member: &StackService, field: &str, problem: &str) -> StackValidationError {
     /// Spec fields whose Compose key has a different name, as (field, key).
-    const COMPOSE_KEYS: [(&str, &str); 12] = [
+    const COMPOSE_KEYS: [(&str, &str); 13] = [
         ("aliases", "networks"),
         ("args", "command"),
         ("docker_socket", "volumes"),
@@ -188,6 +198,7 @@ fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
         ("limits", "mem_limit"),
         ("mounts", "volumes"),
         ("reservations", "mem_reservation"),
+        ("schedule", "x-schedule"),
         ("userns", "userns_mode"),
         ("workdir", "working_dir"),
     ];
@@ -206,14 +217,14 @@ fn validate_spec(member: &StackService) -> Result<(), StackValidationError> {
         Some((key, location)) => (location, format!("{}.{key}", member.key)),
         None => (&member.location, format!("{}: {field}", member.key)),
     };
-    let error = spec::field_error(&field, format!("services.{path}: {problem}"));
-    let error = match field.as_str() {
+    let error = spec::field_error(field, format!("services.{path}: {problem}"));
+    let error = match field {
         "name" if validate::name("", &member.key).is_ok() => {
             error.hint("the stack's name is a part of it: a shorter one helps")
         }
         _ => error,
     };
-    Err(StackValidationError { location: location.clone(), error })
+    StackValidationError { location: location.clone(), error }
 }
 
 fn validate_service(

@@ -384,3 +384,41 @@ fn diff_has_one_row_for_each_change() {
     let fields: Vec<_> = rows.filter_map(|row| row.split_whitespace().nth(3)).collect();
     assert_eq!(fields, ["image", "ports", "replicas"], "{}{}", output.out, output.err);
 }
+
+#[test]
+fn invalid_schedule_is_reported_with_its_line() {
+    for (line, problem) in [
+        ("x-schedule: '61 2 * * *'", "minute `61`"),
+        ("x-schedule: '30 2 * *'", "has 4 fields"),
+        ("x-schedule: '0 0 30 2 *'", "never comes"),
+        ("x-schedule: daily", "write five fields"),
+        ("x-schedule: {cron: '@daily', timezone: Mars/Base}", "time zone"),
+        ("x-follow: {tags: tag, schedule: '61 2 * * *'}", "minute `61`"),
+    ] {
+        let key = line.split(':').next().unwrap();
+        for verb in ["config", "deploy"] {
+            let text = format!("services:\n  web:\n    image: web:1\n    {line}\n");
+            let (output, _manager) = run(ManagerScript::default(), &text, &[verb, "--quiet"]);
+            let has_location =
+                output.err.contains(&format!("compose.yaml:4: services.web.{key}: "));
+            assert!(
+                output.code == 1 && has_location && output.err.contains(problem),
+                "{line}: {}",
+                output.err
+            );
+        }
+    }
+}
+
+#[test]
+fn config_refuses_more_services_than_a_deploy_can_create() {
+    let config = |count: usize, flags: &[&str]| {
+        let services: Vec<String> =
+            (0..count).map(|number| format!("  s{number}: {{image: a}}\n")).collect();
+        let args = [&["config", "--quiet"], flags].concat();
+        run(ManagerScript::default(), &format!("services:\n{}", services.concat()), &args).0
+    };
+    let output = config(1001, &[]);
+    assert!(output.code == 2 && output.err.contains("at most 1000"), "{}", output.err);
+    assert_eq!((config(1000, &[]).code, config(1001, &["--compat=0.4"]).code), (0, 0));
+}
