@@ -27,9 +27,13 @@ pub fn schedule(text: &str) -> Result<String, String> {
     if text.trim().contains([' ', '@', '*']) {
         return super::schedule::schedule(text);
     }
-    let interval_ms = milliseconds(text).ok().filter(|ms| *ms >= MIN_INTERVAL_MS).ok_or_else(|| {
-        format!("write an interval of at least {}s, such as 1h, or a cron expression, such as \"0 4 * * *\"", MIN_INTERVAL_MS / 1000)
-    })?;
+    let alternative = "or a cron expression, such as \"0 4 * * *\"";
+    let interval_ms = milliseconds(text)
+        .map_err(|problem| format!("{problem}; use an interval {alternative}"))?;
+    if interval_ms < MIN_INTERVAL_MS {
+        let min_s = MIN_INTERVAL_MS / 1000;
+        return Err(format!("write an interval of at least {min_s}s, such as 1h, {alternative}"));
+    }
     Ok(format!("{}s", u32::try_from(interval_ms / 1000).map_err(|_| "is too long")?))
 }
 

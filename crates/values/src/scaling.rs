@@ -27,10 +27,10 @@ pub fn policy(
 
 /// Parses the idle time after which a service sleeps. 0 is refused here, because the API takes it for the default.
 pub fn sleep_after(text: &str) -> Result<u64, String> {
-    milliseconds(text)
-        .ok()
-        .filter(|ms| *ms > 0)
-        .ok_or_else(|| "must be at least 10s, such as 15m".to_owned())
+    match milliseconds(text)? {
+        0 => Err("must be at least 10s, such as 15m".to_owned()),
+        ms => Ok(ms),
+    }
 }
 
 pub fn can_sleep(service: &pb::Service) -> bool {

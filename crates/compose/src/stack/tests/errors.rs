@@ -17,6 +17,11 @@ fn invalid_keys_are_reported_with_their_line() {
         ("volumes: ['data:/d']", "add it under `volumes:`"),
         ("healthcheck: {test: [ls]}", "CMD-SHELL"),
         ("stop_grace_period: 5", "write for example"),
+        ("x-scaling: {replicas: 0..1, sleep-after: 99999999999999999999d}", "is too long"),
+        ("x-scaling: {replicas: 0..1, sleep-after: soon}", "is not a duration"),
+        ("x-scaling: {replicas: 0..1, sleep-after: 0s}", "at least 10s"),
+        ("x-follow: {tags: tag, schedule: 99999999999999999999d}", "is too long"),
+        ("x-follow: {tags: tag, schedule: 1s}", "at least 5s"),
         ("deploy: {replicas: many}", "services.web.deploy.replicas"),
         ("secrets: [key]", "add it under `secrets:`"),
     ] {
