@@ -221,21 +221,22 @@ fn expand_volume(text: &str, node: &YamlNode) -> Result<YamlValue, ComposeError>
     let kind = if is_path { "bind" } else { "volume" };
     let mut fields = vec![("type", kind), ("source", source), ("target", target)];
     fields.retain(|(_, text)| !text.is_empty());
-    let mut nested: Vec<(&str, [(&str, &str); 1])> = Vec::new();
+    let (mut bind, mut volume) = (Vec::new(), Vec::new());
     for option in options.split(',') {
         match option {
             "ro" => fields.push(("read_only", "true")),
-            "nocopy" => nested.push(("volume", [("nocopy", "true")])),
-            "rslave" | "slave" | "rshared" | "shared" => {
-                nested.push(("bind", [("propagation", option)]));
-            }
+            "nocopy" => volume.push(("nocopy", "true")),
+            "rslave" | "slave" | "rshared" | "shared" => bind.push(("propagation", option)),
+            "z" | "Z" if is_path => bind.push(("selinux", option)),
             _ => {}
         }
     }
     let mut value = build_map(node, &fields);
     if let YamlValue::YamlMap(map) = &mut value {
-        for (key, fields) in &nested {
-            map.insert(*key, node.with_value(build_map(node, fields)));
+        for (key, fields) in [("volume", volume), ("bind", bind)] {
+            if !fields.is_empty() {
+                map.insert(key, node.with_value(build_map(node, &fields)));
+            }
         }
     }
     Ok(value)

@@ -116,12 +116,7 @@ fn parse_entry<'a>(
                 if let Some(creates) = field.get("create_host_path") {
                     entry.creates_source = creates.parse_bool()?;
                 }
-                let propagation = field.get("propagation").map(|field| (field.text(), field));
-                if let Some((Ok("rslave" | "slave" | "rshared" | "shared"), field)) = propagation {
-                    notices.push(field.notice(
-                        "not honoured: running containers do not see later mounts on the node",
-                    ));
-                }
+                notices.extend(ignored_bind_option_notices(item, &field));
             }
             // `consistency` has no effect on Linux, and `classify` rejects mounts of type `image`.
             "consistency" | "image" => {}
@@ -149,6 +144,29 @@ fn parse_entry<'a>(
         return Err(item.error("needs a target that begins with /, the path in the container"));
     }
     Ok(entry)
+}
+
+/// Returns a notice for each option below `bind` that changes the container's access in Docker, but not here.
+fn ignored_bind_option_notices(item: &YamlField<'_>, bind: &YamlField<'_>) -> Vec<StackNotice> {
+    // Other sources are uploaded or become volumes, so they have neither submounts nor labels of the node.
+    let is_node_path = item
+        .get("source")
+        .is_some_and(|source| source.text().is_ok_and(|path| path.starts_with('/')));
+    let notice = |(key, field): (&str, YamlField<'_>)| {
+        let consequence = match (key, field.text().ok()?) {
+            ("propagation", "rslave" | "slave" | "rshared" | "shared") => {
+                "running containers do not see later mounts on the node"
+            }
+            (_, "") | ("recursive", "enabled") => return None,
+            ("recursive", _) if is_node_path => {
+                "the mount includes the file systems below its source"
+            }
+            ("selinux", _) if is_node_path => "the files keep their SELinux labels",
+            _ => return None,
+        };
+        Some(field.notice(format!("not honoured: {consequence}")))
+    };
+    bind.entries().unwrap_or_default().into_iter().filter_map(notice).collect()
 }
 
 fn classify(entry: &MountEntry<'_>, item: &YamlField<'_>) -> Result<MountKind, ComposeError> {

@@ -1,5 +1,6 @@
 //! Tests for the conversion of Compose files to stacks, and their shared helpers.
 
+mod dropped_keys;
 mod errors;
 mod extensions;
 mod redeploy;

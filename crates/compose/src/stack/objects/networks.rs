@@ -48,7 +48,15 @@ impl StackObjects<'_> {
         request.name = self.resolve_name(key, &declared)?.0;
         for (key, field) in declared.entries()? {
             match key {
-                "name" | "external" | "attachable" | "enable_ipv4" => {}
+                "name" | "external" | "attachable" => {}
+                "enable_ipv4" => {
+                    if !field.node.is_null()
+                        && field.parse_bool().is_ok_and(|is_enabled| !is_enabled)
+                    {
+                        notices
+                            .push(field.notice("not honoured: every network has IPv4 addresses"));
+                    }
+                }
                 "driver" => match field.text()? {
                     // A single-host bridge network becomes a cluster-wide network.
                     "" | "overlay" | "bridge" | "default" => {}
@@ -78,6 +86,7 @@ impl StackObjects<'_> {
                         .extend(labels.map(|(key, value)| (key, value.unwrap_or_default())));
                 }
                 "ipam" => {
+                    notices.extend(ignored_ipam_notices(&field));
                     let configs = field.get("config").map(|configs| configs.items()).transpose()?;
                     for subnet in
                         configs.unwrap_or_default().iter().filter_map(|config| config.get("subnet"))
@@ -115,6 +124,23 @@ impl StackObjects<'_> {
         }
         Ok(request)
     }
+}
+
+/// Returns a notice for each setting below `ipam` that would choose addresses, other than a subnet.
+fn ignored_ipam_notices(ipam: &YamlField<'_>) -> Vec<StackNotice> {
+    let driver = ipam.get("driver").filter(|driver| !matches!(driver.text(), Ok("" | "default")));
+    let configs = ipam.get("config").and_then(|configs| configs.items().ok()).unwrap_or_default();
+    let addresses = configs
+        .iter()
+        .flat_map(|config| ["gateway", "ip_range", "aux_addresses"].map(|key| config.get(key)));
+    [driver, ipam.get("options")]
+        .into_iter()
+        .chain(addresses)
+        .flatten()
+        .map(|field| {
+            field.notice("not honoured: the cluster assigns addresses from the whole subnet")
+        })
+        .collect()
 }
 
 /// Returns whether the cluster accepts this subnet for a network.
