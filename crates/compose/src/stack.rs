@@ -332,7 +332,12 @@ fn read_without_services(
         services.get(key).map(|_| objects.scoped_name(key))
     });
     notices.extend(mounts::shared_bind_notices(&selected));
-    jobs::apply_exit_policies(&selected, &mut members, &mut notices);
+    jobs::apply_exit_policies(
+        &selected,
+        &mut members,
+        &objects.locally_bound_services,
+        &mut notices,
+    );
     follow::reject_job_dependencies(&services, &members)?;
     notices.extend(routes::sleeping_dependency_notices(&services, &members));
     notices.extend(shared_volumes::configure_sharing(

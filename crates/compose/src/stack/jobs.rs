@@ -101,6 +101,7 @@ pub fn read_schedule(
 pub fn apply_exit_policies(
     selected: &[(&str, YamlField<'_>)],
     members: &mut [StackService],
+    locally_bound_services: &BTreeSet<String>,
     notices: &mut Vec<StackNotice>,
 ) {
     let dependencies = members.iter().flat_map(|member| &member.dependencies);
@@ -108,8 +109,10 @@ pub fn apply_exit_policies(
         dependencies.map(|dependency| dependency.service.clone()).collect();
     for ((key, field), member) in selected.iter().zip(members) {
         let has_dependents = depended_on.contains(*key);
-        let is_server =
-            has_dependents || field.get("healthcheck").is_some() || !member.spec.ports.is_empty();
+        let is_server = has_dependents
+            || field.get("healthcheck").is_some()
+            || !member.spec.ports.is_empty()
+            || locally_bound_services.contains(*key);
         let is_job = member.is_job();
         // A service with no replicas waits to be scaled up, as with swarm-cronjob. It cannot become a job, because a
         // job runs at least once.

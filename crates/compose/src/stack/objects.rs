@@ -43,6 +43,8 @@ pub struct StackObjects<'a> {
     /// The keys of the services that mount the Docker socket in the file, including services that are deployed without
     /// it.
     pub docker_socket_users: BTreeSet<String>,
+    /// The keys of the services with a port that is not published because of its network's address.
+    pub locally_bound_services: BTreeSet<String>,
 }
 
 /// The networks, files and external objects that services use.
@@ -62,6 +64,7 @@ impl<'a> StackObjects<'a> {
             data_dirs: DataDirs::default(),
             volume_protection: BTreeMap::new(),
             docker_socket_users: BTreeSet::new(),
+            locally_bound_services: BTreeSet::new(),
         };
         if let Some(services) = top_level.get("services") {
             objects.data_dirs = DataDirs::from_services(&services, &objects);

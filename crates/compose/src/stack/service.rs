@@ -46,29 +46,7 @@ pub fn read(
     let (image, build) = read_image(key, field, objects, notices)?;
     let mut container = pb::ContainerSpec { image, ..Default::default() };
     read_env_and_label_files(field, &mut container, objects, notices)?;
-    let spec = pb::ServiceSpec {
-        name: objects.service_name(key),
-        labels: [objects.stack_label()].into(),
-        replicas: 1,
-        task: Some(pb::TaskSpec::default()),
-        ..Default::default()
-    };
-    let mut member = StackService {
-        key: key.to_owned(),
-        location: field.node.location.clone(),
-        key_locations: field
-            .all_entries()?
-            .into_iter()
-            .map(|(key, field)| (key.to_owned(), field.node.location.clone()))
-            .collect(),
-        spec,
-        routing: pb::Routing::default(),
-        has_replicas: false,
-        dependencies: Vec::new(),
-        on_manager_nodes: None,
-        build,
-        resolve_policy: None,
-    };
+    let mut member = new_member(key, field, build, objects)?;
     let network_owner = field
         .get("network_mode")
         .and_then(|mode| mode.text().ok()?.strip_prefix("service:"))
@@ -76,6 +54,8 @@ pub fn read(
     let is_for_swarm = field
         .get("deploy")
         .is_some_and(|deploy| SWARM_ONLY_KEYS.iter().any(|key| deploy.get(key).is_some()));
+    let local_default =
+        objects.default_host_address(field).filter(|address| is_node_local(address));
     let task = member.spec.task.get_or_insert_default();
     for (key, field) in field.entries()? {
         match key {
@@ -84,7 +64,10 @@ pub fn read(
             "environment" => {
                 read_environment(&member.key, &field, &mut container, objects, notices)?
             }
-            "ports" => read_ports(&field, &mut member.spec.ports, notices)?,
+            "ports" => {
+                member.spec.ports =
+                    read_ports(&member.key, &field, local_default, objects, notices)?
+            }
             "volumes" => mounts::read(&member.key, &field, &mut container, objects, notices)?,
             "secrets" => {
                 secrets::read_file_uses(FileKind::Secret, &field, &mut container, objects)?
@@ -136,6 +119,38 @@ pub fn read(
     task.container = Some(container);
     read_deploy_settings(field, &mut member)?;
     Ok(member)
+}
+
+/// Returns the service with its names, its locations and the default settings.
+fn new_member(
+    key: &str,
+    field: &YamlField<'_>,
+    build: Option<BuildConfig>,
+    objects: &StackObjects<'_>,
+) -> Result<StackService, ComposeError> {
+    let spec = pb::ServiceSpec {
+        name: objects.service_name(key),
+        labels: [objects.stack_label()].into(),
+        replicas: 1,
+        task: Some(pb::TaskSpec::default()),
+        ..Default::default()
+    };
+    Ok(StackService {
+        key: key.to_owned(),
+        location: field.node.location.clone(),
+        key_locations: field
+            .all_entries()?
+            .into_iter()
+            .map(|(key, field)| (key.to_owned(), field.node.location.clone()))
+            .collect(),
+        spec,
+        routing: pb::Routing::default(),
+        has_replicas: false,
+        dependencies: Vec::new(),
+        on_manager_nodes: None,
+        build,
+        resolve_policy: None,
+    })
 }
 
 /// Reads `env_file` and `label_file`. They are read before all other keys, so that `environment` and `labels` override
@@ -254,11 +269,16 @@ pub fn is_node_local(address: &str) -> bool {
     address.starts_with("127.") || HOST_LOCAL_ADDRESSES.contains(&address)
 }
 
+/// Parses `ports`. `local_default` is the node-local address, if any, that the service's network gives to ports without an
+/// address.
 fn read_ports(
+    service: &str,
     field: &YamlField<'_>,
-    ports: &mut Vec<pb::PortSpec>,
+    local_default: Option<&str>,
+    objects: &mut StackObjects<'_>,
     notices: &mut Vec<StackNotice>,
-) -> Result<(), ComposeError> {
+) -> Result<Vec<pb::PortSpec>, ComposeError> {
+    let mut ports = Vec::new();
     for item in field.items()? {
         let mut options = Vec::new();
         let mut address = "";
@@ -306,9 +326,19 @@ fn read_ports(
                  the port"
             )));
         }
-        ports.extend(publish(&options.join(",")).map_err(|error| item.error(error))?.0);
+        let published = publish(&options.join(",")).map_err(|error| item.error(error))?.0;
+        if let Some(local) = local_default.filter(|_| address.is_empty()) {
+            notices.push(item.notice(format!(
+                "not published: the network's `host_binding_ipv4` is {local}, which is local to each node; services reach \
+                 it by name, and your machine with `clusterctl port-forward`. With the address 0.0.0.0 the port is open on \
+                 every node"
+            )));
+            objects.locally_bound_services.insert(service.to_owned());
+            continue;
+        }
+        ports.extend(published);
     }
-    Ok(())
+    Ok(ports)
 }
 
 /// Parses `depends_on`. `network_owner` is the key of the service whose network this service shares, or empty.

@@ -1,13 +1,57 @@
 //! Converts the networks that the file's services attach to.
 
+use std::cmp::Reverse;
+
 use cluster_pb::control::v1::CreateNetworkRequest;
 
 use super::StackObjects;
 use crate::ComposeError;
 use crate::stack::field::{YamlField, unknown_key};
-use crate::stack::{ExternalKind, StackNotice};
+use crate::stack::{ExternalKind, StackNotice, is_node_local};
 
-impl StackObjects<'_> {
+/// The option of a bridge network that sets the address of published ports that name none.
+const HOST_BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+
+impl<'a> StackObjects<'a> {
+    /// Returns the address at which Docker would publish those ports of the service that name none. Docker publishes
+    /// through one network: the first by `gw_priority` and name that is not internal.
+    pub fn default_host_address(&self, service: &YamlField<'_>) -> Option<&'a str> {
+        if service.get("network_mode").is_some_and(|mode| !matches!(mode.text(), Ok(""))) {
+            return None;
+        }
+        let listed = service
+            .get("networks")
+            .and_then(|networks| networks.all_entries().ok())
+            .unwrap_or_default();
+        let mut attachments: Vec<(&str, i64)> = listed
+            .iter()
+            .map(|(key, field)| {
+                (
+                    *key,
+                    field
+                        .get("gw_priority")
+                        .and_then(|priority| priority.text().ok()?.parse().ok())
+                        .unwrap_or(0),
+                )
+            })
+            .collect();
+        if attachments.is_empty() {
+            attachments.push(("default", 0));
+        }
+        let candidates = attachments.into_iter().filter_map(|(key, priority)| {
+            let Some(declared) = self.declaration("networks", key) else {
+                return Some((Reverse(priority), self.scoped_name(key), None));
+            };
+            let is_internal =
+                declared.get("internal").is_some_and(|field| field.parse_bool().unwrap_or(false));
+            let (name, is_external) = self.resolve_name(key, &declared).ok()?;
+            (!is_internal).then(|| {
+                (Reverse(priority), name, host_binding(&declared).filter(|_| !is_external))
+            })
+        });
+        candidates.min()?.2
+    }
+
     /// Registers a network that a service uses, and returns its name in the cluster.
     pub fn register_network(
         &mut self,
@@ -71,6 +115,12 @@ impl StackObjects<'_> {
                     for (key, field) in field.entries()? {
                         match key {
                             "encrypted" => request.encrypted = Some(field.text()? != "false"),
+                            HOST_BINDING_OPTION if host_binding(&declared).is_some() => {
+                                // For a local address, each port gets its own notice.
+                                if !is_node_local(field.text()?) && field.text()? != "0.0.0.0" {
+                                    notices.push(field.notice("not honoured: ports are open at all addresses of the nodes"));
+                                }
+                            }
                             _ => notices.push(
                                 field.notice("is for Docker's own networks, and does nothing here"),
                             ),
@@ -124,6 +174,13 @@ impl StackObjects<'_> {
         }
         Ok(request)
     }
+}
+
+/// Returns the value of [`HOST_BINDING_OPTION`]. Docker ignores it for overlay networks.
+fn host_binding<'a>(network: &YamlField<'a>) -> Option<&'a str> {
+    let is_overlay =
+        network.get("driver").is_some_and(|driver| matches!(driver.text(), Ok("overlay")));
+    network.get("driver_opts")?.get(HOST_BINDING_OPTION)?.text().ok().filter(|_| !is_overlay)
 }
 
 /// Returns a notice for each setting below `ipam` that would choose addresses, other than a subnet.

@@ -47,3 +47,41 @@ fn ignored_network_option_gets_a_notice() {
     }
     assert_eq!(notice_paths("", "default: {enable_ipv4: true, ipam: {driver: default}}"), [""; 0]);
 }
+
+const LOCAL_BINDING: &str = "driver_opts: {com.docker.network.bridge.host_binding_ipv4: 127.0.0.1}";
+
+#[test]
+fn local_host_binding_keeps_ports_unpublished() {
+    let published = |keys: &str, networks: &str| {
+        let text = format!(
+            "services:\n  web: {{image: a, ports: ['81:80', '0.0.0.0:82:80'], {keys}}}\nnetworks: {{{}}}\n",
+            networks.replace("LOCAL", LOCAL_BINDING)
+        );
+        Vec::from_iter(
+            stack(&text).unwrap().services[0].spec.ports.iter().map(|port| port.published),
+        )
+    };
+    for (keys, networks, expected) in [
+        ("", "default: {LOCAL}", &[82][..]),
+        ("", "default: {driver: overlay, LOCAL}", &[81, 82]),
+        ("", "unused: {LOCAL}", &[81, 82]),
+        ("networks: [b, a]", "a: {LOCAL}, b: {}", &[82]),
+        ("networks: [b, a]", "a: {}, b: {LOCAL}", &[81, 82]),
+        ("networks: [b, a]", "a: {internal: true}, b: {LOCAL}", &[82]),
+        ("networks: {a: {}, b: {gw_priority: 1}}", "a: {}, b: {LOCAL}", &[82]),
+    ] {
+        assert_eq!(published(keys, networks), expected, "{keys} {networks}");
+    }
+}
+
+#[test]
+fn host_binding_gets_one_notice_and_makes_no_job() {
+    let networks = format!("default: {{{LOCAL_BINDING}}}");
+    assert_eq!(notice_paths("ports: ['81:80']", &networks), ["services.web.ports[0]"]);
+    let public = notice_paths("ports: ['81:80']", &networks.replace("127.0.0.1", "192.0.2.1"));
+    assert!(public.len() == 1 && public[0].ends_with("host_binding_ipv4"), "{public:?}");
+    let server = format!(
+        "services: {{web: {{image: a, ports: ['81:80'], restart: 'no'}}}}\nnetworks: {{{networks}}}"
+    );
+    assert!(!stack(&server).unwrap().services[0].is_job());
+}
