@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use cluster_client::{Client, Error};
+use cluster_client::{Client, Error, Exit};
 use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_model::alerts::WarningKind;
@@ -23,6 +23,7 @@ use super::protection::{ProtectionView, is_btrfs};
 use super::view::BackupView;
 use super::watch::{OperationProgress, StartedOperation, VolumeWaitArgs, VolumeWatcher};
 use super::{fetch_volumes, select_part, split_part_name};
+use crate::compat::Release;
 use crate::invocation::Invocation;
 use crate::local_time::UserTimeZone;
 use crate::output::{OutputFormat, Table};
@@ -131,7 +132,22 @@ pub async fn run(
             backup_progress(operation, started, partner, part)
         };
         let watcher = VolumeWatcher::from(args.wait);
-        done = done && Box::pin(watcher.wait_for_part(partner, invocation, check)).await?.is_some();
+        if !done {
+            break;
+        }
+        match Box::pin(watcher.wait_for_part(partner, invocation, check)).await {
+            Ok(outcome) => done = outcome.is_some(),
+            // 0.3.0 had no sets, so its scripts ask only whether the named part has a backup.
+            Err(error)
+                if error.exit == Exit::Refused
+                    && invocation.global.compat.expects(Release::V0_3) =>
+            {
+                let reason =
+                    [error.message].into_iter().chain(error.causes).collect::<Vec<_>>().join(": ");
+                invocation.printer.message(&format!("warning: {}", one_line(&reason)));
+            }
+            Err(error) => return Err(error),
+        }
     }
     let view = BackupRunView { part: name, done, backup: outcome.flatten().filter(|_| done) };
     if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {

@@ -97,11 +97,12 @@ fn volume_with(name: &str, backups: PartBackups) -> Volume {
 #[test]
 fn backup_fails_if_a_set_member_fails() {
     // The operation on `db/1` has ticket 9, so only the tickets 8 to 10 can belong to its set.
-    for (ticket, error, code, message) in [
-        (10, "", 0, "log/1"),
-        (8, "", 0, "log/1"),
-        (10, "damaged data", 1, "the backup of log/1 failed"),
-        (500, "", 1, "the backup of log/1 was called off"),
+    for (ticket, error, level, code, message) in [
+        (10, "", "", 0, "log/1"),
+        (8, "", "", 0, "log/1"),
+        (10, "damaged data", "", 1, "the backup of log/1 failed"),
+        (10, "damaged data", "0.3", 0, "warning: the backup of log/1 failed: damaged data"),
+        (500, "", "", 1, "the backup of log/1 was called off"),
     ] {
         let volumes = vec![
             volume_with("db", PartBackups { backed_up: work_outcome(9, ""), ..Default::default() }),
@@ -115,7 +116,7 @@ fn backup_fails_if_a_set_member_fails() {
                 let partners = vec!["log/1".into()];
                 Ok(BackUpVolumeResponse { part: "db/1".into(), ticket: 9, partners })
             });
-        let (output, _manager) = run(script, &["volume", "backup", "db"]);
+        let (output, _manager) = run(script, &["volume", "backup", "db", "--compat", level]);
         assert!(output.code == code && output.err.contains(message), "{ticket}: {}", output.err);
     }
 }
