@@ -26,7 +26,7 @@ use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_pb::control::v1::exec_request::Item;
 use cluster_wire::error::code_of;
 use cluster_wire::rights::rights_from_pb;
-use cluster_wire::{Code, contacts, time, version};
+use cluster_wire::{ApiError, Code, contacts, time, version};
 use futures::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -85,6 +85,8 @@ pub struct Client {
     ///
     /// [`ChannelOptions::TRANSFER_PING_TIMEOUT`]: cluster_identity::ChannelOptions::TRANSFER_PING_TIMEOUT
     is_transferring: bool,
+    /// See [`Self::rejected_field`].
+    rejected_field: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,6 +123,7 @@ impl Client {
             failed_managers: Vec::new(),
             renewal_checked: false,
             is_transferring: false,
+            rejected_field: None,
         })
     }
 
@@ -150,6 +153,12 @@ impl Client {
     /// Returns the cluster's clock, which each response updates.
     pub fn clock(&self) -> &Clock {
         &self.clock
+    }
+
+    /// Returns the path of the field for which the latest request was rejected, such as `ports[0]`. It is not part of
+    /// [`Error`], because programs construct that struct, so it cannot gain fields.
+    pub fn rejected_field(&self) -> Option<&str> {
+        self.rejected_field.as_deref()
     }
 
     /// Updates the clock, the manager's version and the managers' addresses from the headers of a response.
@@ -233,6 +242,7 @@ impl Client {
         requirement: Option<VersionRequirement>,
         send: &(dyn Fn(Control) -> Attempt + Sync),
     ) -> Result<AnyMessage, Error> {
+        self.rejected_field = None;
         let mut last_error: Option<Error> = None;
         let (start, timeout) = (Instant::now(), self.timeout);
         let mut backoff = BUSY_INITIAL_BACKOFF;
@@ -252,10 +262,14 @@ impl Client {
                 Ok(Ok(response)) => {
                     self.update_from_headers(response.metadata());
                     Box::pin(self.renew_if_due()).await;
+                    self.rejected_field = None;
                     return Ok(response.into_inner());
                 }
                 Ok(Err(status)) => status,
-                Err(_) => return Err(self.timeout_error(kind)),
+                Err(_) => {
+                    self.rejected_field = None;
+                    return Err(self.timeout_error(kind));
+                }
             };
             // The request had no effect. Retry on the same manager, because the other managers are just as busy.
             if code_of(&status) == Some(Code::Busy) && start.elapsed() + backoff < self.timeout {
@@ -265,6 +279,8 @@ impl Client {
             }
             attempts += 1;
             let error = self.convert_status(kind, &status);
+            self.rejected_field =
+                ApiError::from_status(&status).and_then(|error| error.field().map(str::to_owned));
             if !is_safe_to_retry(kind, &status) {
                 return Err(error);
             }

@@ -11,6 +11,7 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code as Grpc, Status};
 
 use crate::legacy;
+pub use crate::legacy::{split_field_error, split_field_prefix};
 
 const CODE_KEY: &str = "cluster-error-code";
 const HINT_KEY: &str = "cluster-error-hint";
@@ -199,6 +200,14 @@ impl ApiError {
         }
     }
 
+    /// Returns the path of the request's field that the error refers to.
+    pub fn field(&self) -> Option<&str> {
+        match &self.subject {
+            Some(ErrorSubject::Field(path)) => Some(path),
+            _ => None,
+        }
+    }
+
     fn with_subject(self, subject: ErrorSubject) -> Self {
         Self { subject: Some(subject), ..self }
     }
@@ -237,16 +246,12 @@ impl ApiError {
     }
 }
 
-/// Splits a message of [`ApiError::invalid_field`] into the field and the problem. Some callers only have the message,
-/// because the error type of the crate `client` is stable and has no field for an [`ErrorSubject`].
-pub fn split_field_error(message: &str) -> Option<(&str, &str)> {
-    let (field, rest) = split_field_prefix(message)?;
-    Some((field, rest.strip_prefix(": ")?))
-}
-
-/// Splits any message that begins with a field, such as that of [`Code::Immutable`], into the field and the rest.
-pub fn split_field_prefix(message: &str) -> Option<(&str, &str)> {
-    message.strip_prefix("field `")?.split_once('`')
+/// Returns the message without the name of its field, for callers that name the field in their own terms. The rest begins
+/// with its separator. A message that does not begin with the field is kept whole.
+pub fn text_after_field(message: &str, field: &str) -> String {
+    message
+        .strip_prefix(&format!("field `{field}`"))
+        .map_or_else(|| format!(": {message}"), str::to_owned)
 }
 
 impl From<ValidationError> for ApiError {

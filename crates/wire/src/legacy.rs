@@ -3,7 +3,7 @@
 use cluster_pb::control::v1::NodeImages;
 use cluster_pb::types::v1::Task;
 
-use crate::error::{Code, ErrorSubject, split_field_prefix};
+use crate::error::{Code, ErrorSubject};
 
 const IMAGE_ABSENT_PREFIX: &str = "there is no image ";
 
@@ -22,6 +22,18 @@ pub(crate) fn parse_error_subject(code: Code, message: &str) -> Option<ErrorSubj
         Code::NotNow => message.contains("service").then(|| ErrorSubject::Kind("service".into())),
         _ => split_field_prefix(message).map(|(field, _)| ErrorSubject::Field(field.to_owned())),
     }
+}
+
+/// Splits a message of [`crate::ApiError::invalid_field`] into the field and the problem. Prefer [`ErrorSubject::Field`],
+/// which does not depend on the text.
+pub fn split_field_error(message: &str) -> Option<(&str, &str)> {
+    let (field, rest) = split_field_prefix(message)?;
+    Some((field, rest.strip_prefix(": ")?))
+}
+
+/// Splits any message that begins with a field, such as that of [`Code::Immutable`], into the field and the rest.
+pub fn split_field_prefix(message: &str) -> Option<(&str, &str)> {
+    message.strip_prefix("field `")?.split_once('`')
 }
 
 /// Returns the error that a worker reports when it does not have the image to be removed. Released clients recognize

@@ -7,7 +7,7 @@ use cluster_model::rights::{Reach, spec_reaches};
 use cluster_model::validate;
 use cluster_pb::types::v1 as pb;
 use cluster_wire::ApiError;
-use cluster_wire::error::split_field_prefix;
+use cluster_wire::error::text_after_field;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 
 use super::types::Spec;
@@ -224,10 +224,10 @@ const SERVICE_FIELDS: [(&str, &str); 8] = [
     ("update", "UpdateConfig"),
 ];
 
-/// Converts a failure to a Docker error. If the message names one of our fields, it is rewritten to name Docker's
+/// Converts a failure to a Docker error. If it refers to one of our fields, the message is rewritten to name Docker's
 /// field.
 pub fn to_docker_error(mut failure: ApiError) -> DockerError {
-    if let Some((field, rest)) = split_field_prefix(&failure.message) {
+    if let Some(field) = failure.field() {
         let find = |table: &[(&str, &'static str)]| {
             table.iter().find(|(our_field, _)| field.starts_with(our_field)).map(|entry| entry.1)
         };
@@ -237,6 +237,7 @@ pub fn to_docker_error(mut failure: ApiError) -> DockerError {
         if let Some(docker_field) = docker_field {
             let suffix =
                 if field.contains(['.', '[']) { format!(" ({field})") } else { String::new() };
+            let rest = text_after_field(&failure.message, field);
             failure.message = format!("field {docker_field}{suffix}{rest}");
         }
     }

@@ -117,8 +117,10 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
             applied_groups.push("security");
         }
         if let Some(request) = ingress_request {
-            let updated =
-                client.update_ingress_settings(request).await.map_err(ingress::with_flag_name)?;
+            let updated = client
+                .update_ingress_settings(request)
+                .await
+                .map_err(|error| ingress::with_flag_name(&client, error))?;
             print_warnings(invocation, &updated.warnings);
         }
         Ok::<(), Error>(())

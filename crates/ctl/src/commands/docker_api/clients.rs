@@ -9,6 +9,7 @@ use cluster_client::{Client, Code, Error, Exit};
 use cluster_docker::{Control, RpcStream};
 use cluster_pb::control::v1 as pb;
 use cluster_wire::ApiError;
+use cluster_wire::error::ErrorSubject;
 use futures::{StreamExt, TryStreamExt};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tonic::Streaming;
@@ -64,10 +65,12 @@ impl Clients {
         result: Result<T, Error>,
     ) -> Result<T, ApiError> {
         let is_connected = result.as_ref().err().is_none_or(|error| error.exit == Exit::Refused);
+        let subject =
+            borrowed.client.rejected_field().map(|field| ErrorSubject::Field(field.to_owned()));
         if is_connected && borrowed.client.serves_docker() {
             self.lock_idle().push((borrowed.opened_at, borrowed.client));
         }
-        result.map_err(failure)
+        result.map_err(|error| ApiError { subject, ..failure(error) })
     }
 }
 

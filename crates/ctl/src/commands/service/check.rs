@@ -1,13 +1,13 @@
 //! Validates a spec with the managers' rules before it is sent, so that errors can name the flag. The managers validate
 //! it again.
 
-use cluster_client::{Error, Exit};
+use cluster_client::{Client, Error};
 use cluster_compose::stack::routing_problem;
 use cluster_model::follow::FollowSchedule;
 use cluster_model::{ServiceSpec, validate};
 use cluster_pb::types::v1 as pb;
 use cluster_planner::cron;
-use cluster_wire::error::split_field_error;
+use cluster_wire::error::text_after_field;
 use cluster_wire::spec::service_spec_from_pb;
 
 use super::options;
@@ -107,14 +107,18 @@ pub fn field_error(field: &str, message: String) -> Error {
     if is_refusal { Error::refused(message) } else { Error::usage(message) }
 }
 
-/// Replaces the field in a manager's error by the flag that set it.
-pub fn name_flag_in_error(verb: SpecVerb, spec: &pb::ServiceSpec, error: Error) -> Error {
-    let split = split_field_error(&error.message);
-    let Some((field, problem)) = split.filter(|_| error.exit == Exit::Refused) else {
-        return error;
-    };
+/// Replaces the field in the error of the client's latest request by the flag that set it.
+pub fn name_flag_in_error(
+    verb: SpecVerb,
+    spec: &pb::ServiceSpec,
+    client: &Client,
+    error: Error,
+) -> Error {
+    let Some(field) = client.rejected_field() else { return error };
     match flag_for_field(verb, field, spec) {
-        Some(flag) => Error { message: format!("{flag}: {problem}"), ..error },
+        Some(flag) => {
+            Error { message: format!("{flag}{}", text_after_field(&error.message, field)), ..error }
+        }
         None => error,
     }
 }
@@ -212,8 +216,6 @@ fn probe_flag(path: &str, spec: &pb::ServiceSpec) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use cluster_wire::{ApiError, Code};
-
     use super::*;
 
     #[test]
@@ -262,14 +264,5 @@ mod tests {
             );
         }
         assert_eq!(flag_for_field(SpecVerb::Create, "unheard_of", &spec), None);
-    }
-
-    #[test]
-    fn manager_error_names_the_flag() {
-        let message = "field `job.schedule.cron`: `61 * * * *`: minute 61 is not 0-59";
-        let error = Error::from_status(&ApiError::new(Code::InvalidField, message).into());
-        let error = name_flag_in_error(SpecVerb::Create, &pb::ServiceSpec::default(), error);
-        assert_eq!(error.message, "--schedule: `61 * * * *`: minute 61 is not 0-59");
-        assert_eq!((error.exit, error.code), (Exit::Refused, Some(Code::InvalidField)));
     }
 }

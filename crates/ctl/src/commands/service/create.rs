@@ -4,7 +4,7 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
 
 use clap::ValueEnum;
-use cluster_client::Error;
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1::CreateServiceRequest;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::types::v1 as pb;
@@ -177,14 +177,16 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
     let routing = routing::routing_if_changed(None, &desired_routing);
     let request =
         CreateServiceRequest { spec: Some(spec.clone()), keep_tag, routing, ..Default::default() };
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Create, &spec, error);
+    let name_flag = |client: &Client, error| {
+        check::name_flag_in_error(check::SpecVerb::Create, &spec, client, error)
+    };
     if args.dry_run.dry_run {
         let routes = routing::changes(&spec.name, None, &desired_routing);
         let plan =
             DryRunPlan { changes: vec![Change::Create(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
-            .map_err(name_flag);
+            .map_err(|error| name_flag(&client, error));
     }
     if args.propose.is_set() {
         args.propose.reject_flag("--with-registry-auth", args.registry.with_registry_auth)?;
@@ -192,10 +194,11 @@ pub async fn run(args: &ServiceCreateArgs, invocation: &mut Invocation) -> Resul
             .propose
             .submit(invocation, &mut client, change_set([Change::Create(request)]), &args.wait)
             .await
-            .map_err(name_flag);
+            .map_err(|error| name_flag(&client, error));
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
-    let created = client.create_service(request).await.map_err(name_flag)?;
+    let created =
+        client.create_service(request).await.map_err(|error| name_flag(&client, error))?;
     invocation.printer.print_line(&created.id)?;
     let goal = ConvergenceGoal::for_create(created.id, &spec, created.version)
         .with_warnings(created.warnings);

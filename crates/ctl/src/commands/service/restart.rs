@@ -66,8 +66,10 @@ async fn restart(client: &mut Client, name: &str) -> Result<ConvergenceGoal, Err
     let service = converge::get_service(client, name).await?;
     let request = restart_request(&service)?;
     let spec = request.spec.clone().unwrap_or_default();
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(name_flag)?.version;
+    let result = client.update_service(request).await;
+    let name_flag =
+        |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, client, error);
+    let version = result.map_err(name_flag)?.version;
     Ok(ConvergenceGoal::for_update(&service, version))
 }
 

@@ -99,8 +99,10 @@ async fn scale(
 ) -> Result<(ConvergenceGoal, Vec<String>), Error> {
     let (service, request, scale_warnings) = scale_request(client, target, args).await?;
     let spec = request.spec.clone().unwrap_or_default();
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
-    let version = client.update_service(request).await.map_err(name_flag)?.version;
+    let result = client.update_service(request).await;
+    let name_flag =
+        |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, client, error);
+    let version = result.map_err(name_flag)?.version;
     Ok((ConvergenceGoal::for_update(&service, version), scale_warnings))
 }
 

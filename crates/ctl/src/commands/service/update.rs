@@ -5,8 +5,8 @@ mod lists;
 
 use std::path::PathBuf;
 
-use cluster_client::Error;
 use cluster_client::describe::empty_volumes;
+use cluster_client::{Client, Error};
 use cluster_model::secrets::FileKind;
 use cluster_pb::control::v1::forecast_request::Change;
 use cluster_pb::control::v1::{FileData, UpdateServiceRequest};
@@ -177,24 +177,27 @@ pub async fn run(args: &ServiceUpdateArgs, invocation: &mut Invocation) -> Resul
         routing,
         deploy_started_ms: 0,
     };
-    let name_flag = |error| check::name_flag_in_error(check::SpecVerb::Update, &spec, error);
+    let name_flag = |client: &Client, error| {
+        check::name_flag_in_error(check::SpecVerb::Update, &spec, client, error)
+    };
     if args.dry_run.dry_run {
         let routes = routing::changes(&spec.name, service.routing.as_ref(), &new_routing);
         let plan =
             DryRunPlan { changes: vec![Change::Update(request)], routes, ..DryRunPlan::default() };
         return dry_run::show_plan(invocation, &mut client, &args.dry_run, plan)
             .await
-            .map_err(name_flag);
+            .map_err(|error| name_flag(&client, error));
     }
     if args.propose.is_set() {
         return args
             .propose
             .submit(invocation, &mut client, change_set([Change::Update(request)]), &args.wait)
             .await
-            .map_err(name_flag);
+            .map_err(|error| name_flag(&client, error));
     }
     args.registry.send_credentials(&mut client, &spec, invocation).await?;
-    let updated = client.update_service(request).await.map_err(name_flag)?;
+    let updated =
+        client.update_service(request).await.map_err(|error| name_flag(&client, error))?;
     invocation.printer.print_line(&service.id)?;
     let goal =
         ConvergenceGoal::for_update(&service, updated.version).with_warnings(updated.warnings);

@@ -2,13 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use cluster_client::Error;
+use cluster_client::{Client, Error};
 use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
 use cluster_pb::types::v1::Route;
 use cluster_values::constraint::constraint;
 use cluster_values::route::{ip_range, route};
-use cluster_wire::error::split_field_error;
+use cluster_wire::error::text_after_field;
 
 use crate::flags::{bool_parser, read_pem, read_text_file};
 
@@ -110,15 +110,15 @@ impl IngressSettingsArgs {
 }
 
 /// Rewrites a manager's validation error to name the flag instead of the request field.
-pub fn with_flag_name(error: Error) -> Error {
-    let Some((field, problem)) = split_field_error(&error.message) else { return error };
+pub fn with_flag_name(client: &Client, error: Error) -> Error {
+    let Some(field) = client.rejected_field() else { return error };
     let flag = match field.split(['.', '[']).next().unwrap_or_default() {
         "trusted_proxies" => "trusted-proxy".to_owned(),
         "header_secret" => "acme-dns-secret".to_owned(),
         "nodes" => "ingress-nodes".to_owned(),
         field => field.replace('_', "-"),
     };
-    Error { message: format!("--{flag}: {problem}"), ..error }
+    Error { message: format!("--{flag}{}", text_after_field(&error.message, field)), ..error }
 }
 
 fn parse_or_none(text: &str, parse: fn(&str) -> Result<String, String>) -> Result<String, String> {

@@ -362,3 +362,21 @@ fn manager_validation_error_names_the_flag() {
         output.err
     );
 }
+
+#[test]
+fn flag_is_named_whatever_the_wording_of_the_error() {
+    use cluster_pb::control::v1 as control;
+    use cluster_wire::ApiError;
+    let reworded =
+        |field| ApiError { message: "reworded".into(), ..ApiError::invalid_field(field, "") };
+    for (command, expected) in [
+        (&["service", "create", "web:1"][..], "--schedule: reworded"),
+        (&["cluster", "update", "--trusted-proxy", "::1"], "--trusted-proxy: reworded"),
+    ] {
+        let script = ManagerScript::default()
+            .with_failure::<control::CreateServiceRequest, control::CreateServiceResponse>(reworded("job.schedule.cron"))
+            .with_failure::<control::UpdateIngressSettingsRequest, control::UpdateIngressSettingsResponse>(reworded("trusted_proxies[0]"));
+        let (output, _manager) = run(script, command);
+        assert!(output.code == 1 && output.err.contains(expected), "{}", output.err);
+    }
+}
