@@ -118,6 +118,15 @@ impl<'a> StackObjects<'a> {
             )
     }
 
+    /// Returns whether the deployed service has all these ports.
+    pub fn already_publishes(&self, key: &str, ports: &[pb::PortSpec]) -> bool {
+        let service = deployed::find(self.context.deployed_services, &self.service_name(key));
+        let numbers = |port: &pb::PortSpec| (port.published, port.target);
+        service.and_then(|service| service.spec.as_ref()).is_some_and(|spec| {
+            ports.iter().all(|port| spec.ports.iter().any(|open| numbers(open) == numbers(port)))
+        })
+    }
+
     /// Makes a path relative if it is inside the Compose file's directory: `$PWD/data` becomes `./data`.
     pub fn relative_path(&self, path: &str) -> String {
         let relative = || {

@@ -327,16 +327,25 @@ fn read_ports(
             )));
         }
         let published = publish(&options.join(",")).map_err(|error| item.error(error))?.0;
-        if let Some(local) = local_default.filter(|_| address.is_empty()) {
+        let Some(local) = local_default.filter(|_| address.is_empty()) else {
+            ports.extend(published);
+            continue;
+        };
+        // Earlier releases ignored the option, and a proxy on the node may depend on the port.
+        if objects.already_publishes(service, &published) {
+            notices.push(item.notice(format!(
+                "open on every node, although the network's `host_binding_ipv4` is {local}, because the service already \
+                 publishes this port; write the address {local} before it to close it, or 0.0.0.0 to keep it"
+            )));
+            ports.extend(published);
+        } else {
             notices.push(item.notice(format!(
                 "not published: the network's `host_binding_ipv4` is {local}, which is local to each node; services reach \
                  it by name, and your machine with `clusterctl port-forward`. With the address 0.0.0.0 the port is open on \
                  every node"
             )));
             objects.locally_bound_services.insert(service.to_owned());
-            continue;
         }
-        ports.extend(published);
     }
     Ok(ports)
 }

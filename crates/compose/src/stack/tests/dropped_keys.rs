@@ -85,3 +85,17 @@ fn host_binding_gets_one_notice_and_makes_no_job() {
     );
     assert!(!stack(&server).unwrap().services[0].is_job());
 }
+
+#[test]
+fn host_binding_closes_no_port_that_is_already_published() {
+    let file = |ports: &str, options: &str| {
+        format!(
+            "services: {{web: {{image: a, ports: [{ports}]}}}}\nnetworks: {{default: {{{options}}}}}"
+        )
+    };
+    let deployed = super::redeploy::as_deployed(&stack(&file("'81:80'", "")).unwrap());
+    let again =
+        redeploy(Path::new("/nonexistent"), &file("'81:80', '82:80'", LOCAL_BINDING), &deployed);
+    let published = Vec::from_iter(again.services[0].spec.ports.iter().map(|port| port.published));
+    assert_eq!((published, again.notices.len()), (vec![81], 2));
+}
