@@ -38,11 +38,10 @@ mod warnings;
 mod watch;
 
 use cluster_pb::SmallCodec;
-use prost::Message as _;
 use tonic::Request;
 
 pub use self::transport::ControlService;
-use self::transport::{RpcHandler, decode, grpc, stream_response};
+use self::transport::{AnyResponse, RpcHandler, decode, grpc, stream_response};
 use self::volumes::{backups, copies, restores};
 use crate::access::peer_of;
 
@@ -58,7 +57,10 @@ macro_rules! routes {
         fn handler(rpc: &str) -> Option<RpcHandler> {
             Some(match rpc {
                 $(stringify!($rpc) => RpcHandler::Unary(stringify!($function), |context, bytes| {
-                    Box::pin(async move { Ok($module::$function(context, decode(bytes)?).await?.encode_to_vec()) })
+                    Box::pin(async move {
+                        let response = $module::$function(context, decode(bytes)?).await?;
+                        Ok(Box::new(response) as Box<dyn AnyResponse>)
+                    })
                 }),)*
                 $(stringify!($stream_rpc) => RpcHandler::Streaming(|context, request| {
                     let service = tower::service_fn(move |$request: Request<_>| {
@@ -196,6 +198,8 @@ routes! {
 
 #[cfg(test)]
 mod tests {
+    use prost::Message as _;
+
     use super::*;
 
     #[test]

@@ -1,13 +1,13 @@
 //! Serves the user API over gRPC.
 //!
 //! The server that tonic generates compiles its whole request path once for each RPC, which was a quarter of this crate's
-//! code. Here all unary RPCs share one path that carries bytes, and only the handlers know the types of the messages.
+//! code. Here all unary RPCs share one path, and only the handlers know the types of the messages.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::{Buf as _, Bytes};
 use cluster_model::rights::Rights;
 use cluster_pb::control::v1::control_server::SERVICE_NAME;
 use futures::future::BoxFuture;
@@ -28,12 +28,24 @@ pub(super) type HttpRequest = http::Request<Body>;
 pub(super) type HttpResponse = http::Response<Body>;
 
 pub(super) enum RpcHandler {
-    /// The name of the handler's function, and the function with encoded messages.
+    /// The name of the handler's function, and a wrapper that hides the types of its messages.
     Unary(&'static str, UnaryHandler),
     Streaming(fn(ManagerContext, HttpRequest) -> BoxFuture<'static, HttpResponse>),
 }
 
-type UnaryHandler = fn(&ManagerContext, Bytes) -> BoxFuture<'_, Result<Vec<u8>, Status>>;
+type UnaryHandler =
+    fn(&ManagerContext, Bytes) -> BoxFuture<'_, Result<Box<dyn AnyResponse>, Status>>;
+
+/// A response of any type. It is encoded straight into tonic's buffer, so that a large list is not copied.
+pub(super) trait AnyResponse: Send {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError>;
+}
+
+impl<T: Message> AnyResponse for T {
+    fn encode_to(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), prost::EncodeError> {
+        self.encode(buffer)
+    }
+}
 
 #[derive(Clone)]
 pub struct ControlService {
@@ -88,7 +100,7 @@ async fn serve_unary(
         let mut response = handler(context, request.into_inner());
         context.computations.handle(name, response.as_mut()).await.map(Response::new)
     });
-    grpc::<BytesCodec>().unary(service, request).await
+    grpc::<UntypedCodec>().unary(service, request).await
 }
 
 pub(super) fn grpc<C: Codec + Default>() -> Grpc<C> {
@@ -106,12 +118,12 @@ pub(super) fn stream_response<T>(
     Ok(Response::new(stream.boxed()))
 }
 
-/// Passes encoded messages through.
+/// Leaves the decoding of a request to its handler.
 #[derive(Default)]
-struct BytesCodec;
+struct UntypedCodec;
 
-impl Codec for BytesCodec {
-    type Encode = Vec<u8>;
+impl Codec for UntypedCodec {
+    type Encode = Box<dyn AnyResponse>;
     type Decode = Bytes;
     type Encoder = Self;
     type Decoder = Self;
@@ -125,13 +137,12 @@ impl Codec for BytesCodec {
     }
 }
 
-impl Encoder for BytesCodec {
-    type Item = Vec<u8>;
+impl Encoder for UntypedCodec {
+    type Item = Box<dyn AnyResponse>;
     type Error = Status;
 
-    fn encode(&mut self, message: Vec<u8>, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
+    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        message.encode_to(buffer).map_err(|error| Status::internal(error.to_string()))
     }
 
     fn buffer_settings(&self) -> BufferSettings {
@@ -139,7 +150,7 @@ impl Encoder for BytesCodec {
     }
 }
 
-impl Decoder for BytesCodec {
+impl Decoder for UntypedCodec {
     type Item = Bytes;
     type Error = Status;
 
