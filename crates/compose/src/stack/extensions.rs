@@ -56,9 +56,15 @@ fn misspelling_notices(parent: &YamlField<'_>, known: &[&'static str]) -> Vec<St
         .collect()
 }
 
-/// Returns the notices for misspelled keys at the top level of the file.
+/// Returns the notices for misspelled or misplaced keys at the top level of the file.
 pub fn top_level_notices(top_level: &YamlField<'_>) -> Vec<StackNotice> {
-    misspelling_notices(top_level, &[OWN_TRAEFIK_KEY])
+    let mut notices = misspelling_notices(top_level, &[OWN_TRAEFIK_KEY]);
+    // The other keys of a service may be here to define a YAML anchor.
+    let misplaced = top_level.get(SAFE_UPDATES_KEY);
+    notices.extend(
+        misplaced.map(|field| field.notice("has no effect here; write it in each service")),
+    );
+    notices
 }
 
 /// Returns the notices for a service's keys that are misspelled, or misplaced below `deploy`.

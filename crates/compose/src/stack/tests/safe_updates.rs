@@ -68,3 +68,10 @@ fn later_update_config_keeps_the_order_unless_it_names_one() {
         "a rollback stops first too"
     );
 }
+
+#[test]
+fn switch_at_the_top_level_gets_a_notice() {
+    let stack = stack("x-safe-updates: true\nservices: {web: {image: nginx}}").unwrap();
+    let notices = format!("{:?}", stack.notices);
+    assert!(notices.contains("has no effect here"), "{notices}");
+}
