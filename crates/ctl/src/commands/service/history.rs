@@ -2,8 +2,9 @@
 
 use cluster_client::view::RevisionView;
 use cluster_client::{Client, Error};
-use cluster_pb::control::v1::ListRevisionsRequest;
+use cluster_pb::control::v1::{GetServiceRequest, ListRevisionsRequest};
 use cluster_pb::types::v1::Revision;
+use cluster_wire::states::{HasState, RolloutState};
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
@@ -29,10 +30,15 @@ pub async fn run(args: &ServiceHistoryArgs, invocation: &mut Invocation) -> Resu
     if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
+    let request =
+        GetServiceRequest { service: args.service.clone(), stale: args.output_args.stale };
+    let rollout = client.get_service(request).await?.service.and_then(|service| service.rollout);
+    let has_failed = rollout.is_some_and(|rollout| rollout.is(RolloutState::Paused));
     let mut table = Table::new(["REVISION", "CREATED", "IMAGE", "TASKS", ""]);
     let now = invocation.clock.now_ms();
     for row in rows {
         let mark = match (row.current, row.previous) {
+            (true, _) if has_failed => "current, but its rollout failed",
             (true, _) => "current",
             (false, true) => "previous",
             (false, false) => "",

@@ -264,6 +264,19 @@ fn revisions() -> Vec<pb::Revision> {
 }
 
 #[test]
+fn history_marks_a_revision_whose_rollout_failed() {
+    let failed =
+        pb::Service { rollout: Some(rollout("update", "paused", "")), ..Default::default() };
+    let script = ManagerScript {
+        revisions: revisions(),
+        service: service_response(failed),
+        ..Default::default()
+    };
+    let (output, _manager) = run(script, &["service", "history", "web"]);
+    assert!(output.out.contains("current, but its rollout failed\n"), "{}", output.out);
+}
+
+#[test]
 fn history_and_diff_show_revisions() {
     let script = || ManagerScript { revisions: revisions(), ..Default::default() };
     let (output, _manager) = run(script(), &["service", "history", "web"]);
