@@ -174,6 +174,8 @@ fn state_label(task: &pb::Task) -> &str {
         Some(ObservedState::Running) if !task.ready && is_starting(task) => "starting",
         Some(ObservedState::Running) if !task.ready => "not ready",
         _ if task.crash_loop => "crash loop",
+        // To users, "ready" would mean that the task serves.
+        Some(ObservedState::Ready) => "prepared",
         _ => &task.observed_state,
     }
 }

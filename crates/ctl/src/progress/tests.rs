@@ -1,3 +1,4 @@
+use super::verdict::RESTARTS_EXHAUSTED;
 use super::*;
 
 const LIMITS: WaitLimits = WaitLimits {
@@ -521,7 +522,7 @@ fn stop_grace_period_extends_the_stall_timeout() {
     let tasks = [new, old];
     assert!(is_waiting(&fixture.observe(0, &tasks)));
     assert!(is_waiting(&fixture.observe(359_000, &tasks)));
-    let reason = "slot 1: ready, on w3, waits until the task before it has ended (old)";
+    let reason = "slot 1: prepared, on w3, waits until the task before it has ended (old)";
     assert_eq!(fixture.observe(360_000, &tasks), ProgressVerdict::Stuck { reason: reason.into() });
 }
 
