@@ -29,6 +29,8 @@ use crate::probe::check::fetch_status;
 /// A route that takes longer counts as slow.
 const SLOW_RESPONSE_TIME: Duration = Duration::from_secs(5);
 const OLD_TASK_ATTEMPTS: usize = 3;
+const NO_COMPARISON: &str =
+    "and no old task ran for a comparison (if this path always fails, deploy again while one runs)";
 /// A request to a new task is sent again after this time, in case the task has lost it while it started.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between two requests grows to the maximum, at which even a costly error page leaves the task idle.
@@ -144,7 +146,7 @@ async fn repeat_until_passed<Response: Future<Output = Result<StatusCode, String
         Some(OldResponse::Failed) => return,
         Some(OldResponse::Good) => (RESPONSE_TIMEOUT, "unlike the previous version"),
         Some(OldResponse::Slow) => (SLOW_RESPONSE_TIME, "unlike the previous version"),
-        None => (SLOW_RESPONSE_TIME, "while no old task was running for a comparison"),
+        None => (SLOW_RESPONSE_TIME, NO_COMPARISON),
     };
     let (started_at, mut broken_since) = (Instant::now(), None);
     status.send_replace(RouteCheckStatus::Waiting(url.to_owned()));
