@@ -73,6 +73,12 @@ async fn service_crud_returns_specific_error_codes() {
     let list = pb::ListTasksRequest { service: web.id, ..Default::default() };
     assert_eq!(expect_error(api.list_tasks(list).await).0, Code::NotFound);
     api.create_service(create(spec("web", 1, 8080))).await.expect("its name and port are free");
+
+    let mut of_stack = spec("shop_db", 1, 8081);
+    of_stack.labels.insert("com.docker.stack.namespace".into(), "shop".into());
+    api.create_service(create(of_stack)).await.expect("the stack's service is created");
+    let by_key = pb::ListTasksRequest { service: "db".into(), ..Default::default() };
+    assert!(expect_error(api.list_tasks(by_key).await).1.ends_with("did you mean `shop_db`?"));
 }
 
 #[tokio::test]

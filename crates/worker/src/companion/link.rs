@@ -197,20 +197,7 @@ impl<K: CompanionKind> CompanionLink<K> {
         if K::IS_TRUSTED {
             return std::future::pending().await;
         }
-        // Sleep in steps of one second, so that a pause of the whole host does not count against the process. Nor does a
-        // second count in which it was starved, because a new process would fare no better and all connections would drop.
-        let (mut counted_secs, mut waited) = (0, None);
-        for _ in 0..STARVED_REPLY_TIMEOUT_SECS {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            let before = std::mem::replace(&mut waited, self.pid.and_then(time_waited_for_cpu));
-            let is_starved = before
-                .zip(waited)
-                .is_some_and(|(before, now)| now.saturating_sub(before) >= STARVED_WAIT);
-            counted_secs += u32::from(!is_starved);
-            if counted_secs >= UNTRUSTED_REPLY_TIMEOUT_SECS {
-                break;
-            }
-        }
+        reply_timeout(|| self.pid.and_then(time_waited_for_cpu)).await;
         tracing::warn!("the process that serves {} does not reply; killing it", K::DESCRIPTION);
         self.kill();
     }
@@ -248,6 +235,25 @@ impl<K: CompanionKind> CompanionLink<K> {
     }
 }
 
+/// Ends when a process has had enough time to reply.
+///
+/// It sleeps in steps of one second, so that a pause of the whole host does not count against the process. Nor does a second
+/// count in which the process was starved, because a new process would fare no better and all connections would drop.
+async fn reply_timeout(time_waited_for_cpu: impl Fn() -> Option<Duration>) {
+    let (mut counted_secs, mut waited) = (0, None);
+    for _ in 0..STARVED_REPLY_TIMEOUT_SECS {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let before = std::mem::replace(&mut waited, time_waited_for_cpu());
+        let is_starved = before
+            .zip(waited)
+            .is_some_and(|(before, now)| now.saturating_sub(before) >= STARVED_WAIT);
+        counted_secs += u32::from(!is_starved);
+        if counted_secs >= UNTRUSTED_REPLY_TIMEOUT_SECS {
+            return;
+        }
+    }
+}
+
 /// Returns how long the threads of a process have been runnable without running: the second field of `schedstat`, in
 /// nanoseconds (Linux's `Documentation/scheduler/sched-stats.rst`).
 fn time_waited_for_cpu(pid: Pid) -> Option<Duration> {
@@ -262,6 +268,16 @@ fn time_waited_for_cpu(pid: Pid) -> Option<Duration> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn starved_process_gets_more_time_to_reply() {
+        assert!(time_waited_for_cpu(Pid::this()).is_some());
+        for (starved_percent, expected_secs) in [(10, 10), (90, 120)] {
+            let started = tokio::time::Instant::now();
+            reply_timeout(|| Some(started.elapsed() * starved_percent / 100)).await;
+            assert_eq!(started.elapsed().as_secs(), expected_secs);
+        }
+    }
 
     #[tokio::test]
     async fn frames_round_trip_and_malformed_ones_are_rejected() {

@@ -154,8 +154,13 @@ fn series_have_dashboard_labels_and_follow_task_lifetime() {
         let (mut session, _) = host.manager.accept_session().await;
         let readiness = Some(probe(exec_check("test ! -e /tmp/sick")));
         let health = Some(types::Health { readiness, ..Default::default() });
-        let probed_task =
-            pb::Assignment { stack: "shop".into(), ..idle_task(1, |spec| spec.health = health) };
+        // A scheduled job has a new name in each run, so its series carry the name of its service.
+        let probed_task = pb::Assignment {
+            stack: "shop".into(),
+            service_name: "web-1700000000".into(),
+            parent_name: "web".into(),
+            ..idle_task(1, |spec| spec.health = health)
+        };
         let host_network_task = idle_task(2, |spec| {
             let network = types::NetworkAttachment { network: "host".into(), ..Default::default() };
             spec.container.as_mut().unwrap().options.get_or_insert_default().networks =

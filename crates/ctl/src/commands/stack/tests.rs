@@ -422,3 +422,25 @@ fn config_warns_of_more_services_than_a_deploy_can_create() {
     assert!(output.code == 0 && output.err.contains("at most 1000"), "{}", output.err);
     assert!(!config(1000).err.contains("at most"));
 }
+
+#[test]
+fn file_name_is_refused_as_the_name_of_a_new_stack() {
+    // The file would be found in the working directory, so the test gives the command its own.
+    if testing::rerun_in_subprocess(
+        "commands::stack::tests::file_name_is_refused_as_the_name_of_a_new_stack",
+    ) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("compose.yaml"), "services: {web: {image: web:1}}").unwrap();
+    std::env::set_current_dir(dir.path()).unwrap();
+    let deploy = |options: &[&str]| {
+        let args = [&["stack", "deploy", "--detach", "x.yaml"], options].concat();
+        testing::run(ManagerScript::default(), &args).0
+    };
+    assert!(deploy(&[]).err.contains("write `-c x.yaml`"));
+    for options in [&["--compat=0.4"][..], &["-c", "compose.yaml"]] {
+        let output = deploy(options);
+        assert_eq!(output.code, 0, "{}", output.err);
+    }
+}

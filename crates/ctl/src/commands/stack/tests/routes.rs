@@ -99,7 +99,7 @@ fn route_conflicts_are_rejected_before_any_change() {
         (
             ManagerScript::default(),
             compose_file(route, "ports: ['443:443']"),
-            "routes need port 443",
+            "remove port 443 from the `ports:` of b",
         ),
         (with_port("edge", "other"), compose_file(route, ""), "which service `edge` publishes"),
         (with_port("shop_old", "shop"), compose_file(route, ""), "--prune removes it"),
