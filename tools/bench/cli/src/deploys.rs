@@ -1,5 +1,7 @@
-//! `cargo xtask bench deploys`: measures the upload of a rebuilt image, a failover while the registry is down, and
-//! `image load`. The layers are random bytes, so compression does not improve the results.
+//! `cargo xtask bench deploys`: measures the upload of a rebuilt image, a failover while the registry is down, the time
+//! until a release serves, and `image load`. The layers are random bytes, so compression does not improve the results.
+
+mod releases;
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -71,6 +73,11 @@ pub fn run(args: &DeployBenchArgs) -> Result<()> {
         (0..runs).map(|_| with_lab(&options, |cluster| measure_failover(cluster, &archive)));
     let time = format_duration(median_of(times.collect::<Result<_>>()?));
     println!("| node lost while the registry is down, 200 MB image, until it answers | {time} |");
+    for megabytes in [10, 120] {
+        with_lab(&options, |cluster| {
+            releases::measure(cluster, &bin_dir, project, &builder, (megabytes, runs))
+        })?;
+    }
     if let Some(peer_dir) = &args.peer_bin_dir {
         compare_image_load(
             &bin_dir,
@@ -105,6 +112,20 @@ fn write_random(path: &Path, megabytes: u64) -> io::Result<()> {
         .map(drop)
 }
 
+fn deploy(cluster: &LabCluster, bin_dir: &Path, project: &Path, builder: &Path) -> Result<()> {
+    let command = [
+        "env".to_owned(),
+        format!("--chdir={}", project.display()),
+        format!("CLUSTERCTL_BUILDER={}", builder.display()),
+        bin_dir.join("clusterctl").display().to_string(),
+        "stack".to_owned(),
+        "deploy".to_owned(),
+    ];
+    let output = cluster.lab.exec_output("client", &command)?;
+    ensure!(output.status.success(), "stack deploy: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
 /// Returns the number of bytes that leave the client's network interface during a second deploy.
 fn measure_upload(
     cluster: &LabCluster,
@@ -112,23 +133,10 @@ fn measure_upload(
     project: &Path,
     builder: &Buildah,
 ) -> Result<u64> {
-    let deploy = [
-        "env".to_owned(),
-        format!("--chdir={}", project.display()),
-        format!("CLUSTERCTL_BUILDER={}", builder.program.display()),
-        bin_dir.join("clusterctl").display().to_string(),
-        "stack".to_owned(),
-        "deploy".to_owned(),
-    ];
     write_random(&project.join("context/base"), 108)?;
     let deploy_new_layer = || {
         write_random(&project.join("context/app"), 10)?;
-        let output = cluster.lab.exec_output("client", &deploy)?;
-        ensure!(
-            output.status.success(),
-            "stack deploy: {}",
-            String::from_utf8_lossy(&output.stderr)
-        );
+        deploy(cluster, bin_dir, project, &builder.program)?;
         transmitted_bytes(cluster)
     };
     let before = deploy_new_layer()?;
