@@ -232,7 +232,7 @@ fn cp_and_run_work(cluster: &Cluster, dir: &tempfile::TempDir) {
     assert_eq!((result.code, result.stdout.as_str()), (5, "hello 1\n"), "{result:?}");
     assert!(result.stderr.contains("err\n"), "{result:?}");
     let sleeper =
-        ["run", "--entrypoint", "/bin/sh", "box:1", "-c", "echo started; /busybox sleep 600"];
+        ["run", "--entrypoint", "/bin/sh", "box:1", "-c", "echo started; /bin/busybox sleep 600"];
     let mut child =
         piped_command(cluster, ctl_argv(cluster, &sleeper)).spawn().expect("the process starts");
     read_until(&mut child, "started");
