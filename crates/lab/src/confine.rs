@@ -94,7 +94,7 @@ mod tests {
     const UNIT: &str = include_str!("../../../deploy/systemd/cluster-manager.service");
 
     /// Settings of the unit that `confine` applies.
-    const APPLIED: [&str; 24] = [
+    const APPLIED: [&str; 23] = [
         "User",
         "Group",
         "StateDirectory",
@@ -111,7 +111,6 @@ mod tests {
         "ProtectKernelTunables",
         "ProtectControlGroups",
         "ProtectProc",
-        "ProcSubset",
         "RestrictAddressFamilies",
         "RestrictNamespaces",
         "RestrictRealtime",
@@ -137,7 +136,8 @@ mod tests {
     const OMITTED: [&str; 2] = ["PrivateUsers", "RemoveIPC"];
 
     /// Settings that control supervision and memory handling rather than privileges.
-    const SUPERVISION: [&str; 14] = [
+    const SUPERVISION: [&str; 15] = [
+        "OOMScoreAdjust",
         "LimitCORE",
         "MemorySwapMax",
         "Type",

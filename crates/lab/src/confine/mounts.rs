@@ -68,7 +68,7 @@ pub(super) fn restrict_mounts(data_dir: &Path, program: &Path) -> io::Result<()>
         bind_mount(fd, &path)?;
     }
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
-    mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible,subset=pid"))?;
+    mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible"))?;
     Ok(())
 }
 

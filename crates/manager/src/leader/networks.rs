@@ -90,8 +90,6 @@ mod tests {
                      tun0 0000C80A 00000000 0001 0 0 0 0000FFFF 0 0 0";
         let found: Vec<String> = parse_routes(table).iter().map(ToString::to_string).collect();
         assert_eq!(found, ["10.200.0.0/16"]);
-        // The path must be readable under `ProcSubset=pid`; see systemd.exec(5).
-        assert!(ROUTE_TABLE_PATH.starts_with("/proc/self/"));
         assert!(std::fs::read_to_string(ROUTE_TABLE_PATH).unwrap().starts_with("Iface"));
     }
 
