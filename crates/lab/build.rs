@@ -1,26 +1,28 @@
-//! Compiles the preload library that skews a node's clock (`clock/lib.rs`).
+//! Compiles the preload libraries in `preload`, which skew a node's clock and slow down its disk.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs, io};
 
 fn main() -> io::Result<()> {
-    println!("cargo::rerun-if-changed=clock");
-    let out = PathBuf::from(cargo_env("OUT_DIR")?).join("clock.so");
-    if let Err(error) = compile(&out) {
-        // The library is optional: without it, labs only lack clock skew.
-        println!("cargo::warning=labs will not support clock offsets: {error}");
-        fs::write(out, [])?;
+    println!("cargo::rerun-if-changed=preload");
+    for (name, feature) in [("clock", "clock offsets"), ("slow_sync", "slow disks")] {
+        let out = PathBuf::from(cargo_env("OUT_DIR")?).join(format!("{name}.so"));
+        if let Err(error) = compile(name, &out) {
+            // The libraries are optional.
+            println!("cargo::warning=labs will not support {feature}: {error}");
+            fs::write(out, [])?;
+        }
     }
     Ok(())
 }
 
-fn compile(out: &Path) -> io::Result<()> {
+fn compile(name: &str, out: &Path) -> io::Result<()> {
     let mut rustc = Command::new(cargo_env("RUSTC")?);
     rustc
-        .args(["--crate-name", "clock", "--crate-type", "cdylib", "--edition", "2024"])
+        .args(["--crate-name", name, "--crate-type", "cdylib", "--edition", "2024"])
         .args(["--target", &cargo_env("TARGET")?, "-C", "panic=abort", "-C", "opt-level=2"])
-        .args(["-C", "strip=symbols", "clock/lib.rs", "-o"])
+        .args(["-C", "strip=symbols", &format!("preload/{name}.rs"), "-o"])
         .arg(out);
     if let Ok(linker) = env::var("RUSTC_LINKER") {
         rustc.arg(format!("-Clinker={linker}"));

@@ -16,10 +16,10 @@ use nix::sys::signal::{SigSet, Signal};
 use crate::binaries::search_path_with_sbin;
 use crate::cgroup::CgroupHierarchy;
 use crate::child_setup::{ChildSetup, unblock_signals};
-use crate::clock;
 use crate::error::{LabError, Result};
 use crate::netns::{self, CLIENT};
 use crate::node::AGENT_CGROUP;
+use crate::preload::PreloadSettings;
 use crate::state::{LabNode, LabPaths, LabState};
 use crate::switch::LabSwitch;
 
@@ -71,7 +71,10 @@ pub(crate) fn build_command<S: AsRef<OsStr>>(
             command.args(["lab", "__enter", "--"]).arg(program).args(args);
             let node = state.node(name)?;
             node_setup(state, cgroups, node)?.apply(&mut command);
-            command.envs(clock::skew_env_vars(node.clock_offset_ms));
+            command.envs(
+                PreloadSettings { clock_offset_ms: node.clock_offset_ms, can_delay_syncs: false }
+                    .env_vars(),
+            );
             command
         }
     };

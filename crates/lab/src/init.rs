@@ -30,7 +30,7 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use crate::child_setup::unblock_signals;
-use crate::clock;
+use crate::preload::PreloadSettings;
 
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -42,6 +42,8 @@ pub(crate) struct InitSpec {
     pub env: Vec<(String, String)>,
     #[serde(default)]
     pub clock_offset_ms: i64,
+    #[serde(default)]
+    pub can_delay_syncs: bool,
     /// If set, the agent runs sandboxed, with this path as its data directory.
     #[serde(default)]
     #[serde(rename = "confined")]
@@ -49,6 +51,15 @@ pub(crate) struct InitSpec {
     pub log: PathBuf,
     pub hosts: PathBuf,
     pub files: InitFiles,
+}
+
+impl InitSpec {
+    fn preload(&self) -> PreloadSettings {
+        PreloadSettings {
+            clock_offset_ms: self.clock_offset_ms,
+            can_delay_syncs: self.can_delay_syncs,
+        }
+    }
 }
 
 /// The files through which the lab communicates with a node's init process.
@@ -187,7 +198,7 @@ impl AgentProcess<'_> {
             .args(args)
             .env_clear()
             .envs(self.spec.env.iter().map(|(name, value)| (name, value)))
-            .envs(clock::skew_env_vars(self.spec.clock_offset_ms))
+            .envs(self.spec.preload().env_vars())
             .envs(self.spec.sandbox_data_dir.iter().map(|data_dir| ("HOME", data_dir)))
             .current_dir("/")
             .stdin(Stdio::null())
@@ -267,9 +278,7 @@ fn prepare_mounts(spec: &InitSpec) -> io::Result<()> {
     umount2("/run/cgroup", MntFlags::MNT_DETACH)?;
     fs::remove_dir("/run/cgroup")?;
     mount(Some(&spec.hosts), "/etc/hosts", none, MsFlags::MS_BIND, none)?;
-    if spec.clock_offset_ms != 0 {
-        clock::install_library()?;
-    }
+    spec.preload().install()?;
     // With the host's boot id, a restarted node would not detect that it was powered off.
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/uuid")?;
     write_atomic(&spec.files.boot_id, &boot_id)?;

@@ -111,6 +111,7 @@ impl NodeDriver<'_> {
             argv: node.argv.clone(),
             env: node.env.clone(),
             clock_offset_ms: node.clock_offset_ms,
+            can_delay_syncs: state.disk_size(node.role).is_some(),
             sandbox_data_dir: node.confined.then(|| self.paths.data_dir(&node.name)),
             log: self.paths.log_file(&node.name),
             hosts: self.paths.hosts_file(),

@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::clock;
 use crate::error::{LabError, Result};
 use crate::network_layout::NetworkLayout;
+use crate::preload;
 use crate::role::NodeRole;
 
 const MAX_MANAGERS: usize = 7;
@@ -121,7 +121,7 @@ impl LabOptions {
         let reject = |value: &str, fix| {
             Err(LabError::BadOption { option: "clock offset", value: value.to_owned(), fix })
         };
-        if !self.clock_offsets.is_empty() && !clock::is_skew_supported() {
+        if !self.clock_offsets.is_empty() && !preload::is_skew_supported() {
             return reject("", "this clusterctl was built without the clock library");
         }
         let is_node = |name: &str| {

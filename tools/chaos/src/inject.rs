@@ -57,6 +57,7 @@ enum RevertAction {
     ResumeProcess(i32),
     HealNetwork,
     FreeDisk,
+    SpeedUpDisk,
     /// Restores the data directory from this copy.
     Restore(PathBuf),
     /// Removes the manager from the cluster, wipes its data directory and lets it rejoin.
@@ -142,6 +143,11 @@ impl FaultInjector<'_> {
             Fault::Disks => {
                 self.lab.fill_disk(&node)?;
                 on_node("its disk is full".to_owned(), RevertAction::FreeDisk)
+            }
+            Fault::SlowDisks => {
+                let delay = Duration::from_millis([200, 700, 2_000][(selector % 3) as usize]);
+                self.lab.slow_down_disk(&node, delay)?;
+                on_node(format!("each fsync takes {delay:?}"), RevertAction::SpeedUpDisk)
             }
             Fault::Files => {
                 let (description, revert) = self.corrupt_state(&node, selector)?;
@@ -257,6 +263,10 @@ impl FaultInjector<'_> {
                 Some("its links are restored".to_owned())
             }
             RevertAction::FreeDisk => Some(self.free_disk(node)?),
+            RevertAction::SpeedUpDisk => {
+                self.lab.slow_down_disk(node, Duration::ZERO)?;
+                Some("its disk is fast again".to_owned())
+            }
             RevertAction::Restore(copy) => Some(self.restore(node, copy)?),
             RevertAction::Replace => Some(self.replace(node)?),
         };

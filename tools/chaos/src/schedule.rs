@@ -39,6 +39,7 @@ faults! {
     Cuts "cuts" "a network partition that drops packets in one or both directions";
     Links "links" "latency, packet loss or low bandwidth on a link";
     Disks "disks" "a full disk";
+    SlowDisks "slow-disks" "a disk that takes up to 2 s for each fsync";
     Files "files" "state files corrupted or deleted between restarts";
     Blackout "blackout" "all hosts lose power at once";
 }
@@ -78,7 +79,7 @@ impl PlannedFault {
 pub struct FaultTargets {
     pub managers: Vec<String>,
     pub workers: Vec<String>,
-    /// Whether the nodes' disks have a size limit and can therefore be filled.
+    /// Whether the nodes' disks have a size limit and can therefore be filled or slowed down.
     pub bounded_disks: bool,
 }
 
@@ -102,7 +103,7 @@ fn duration_range_secs(fault: Fault) -> std::ops::Range<u64> {
         Fault::Pauses => 1..8,
         Fault::Hangs => 3..12,
         Fault::Cuts => 1..8,
-        Fault::Links => 4..10,
+        Fault::Links | Fault::SlowDisks => 4..10,
         Fault::Disks => 3..7,
         Fault::Files => 1..3,
         Fault::Blackout => 1..4,
@@ -120,7 +121,7 @@ pub fn plan(
     let possible: Vec<Fault> = faults
         .iter()
         .copied()
-        .filter(|fault| *fault != Fault::Disks || targets.bounded_disks)
+        .filter(|fault| !matches!(fault, Fault::Disks | Fault::SlowDisks) || targets.bounded_disks)
         .collect();
     let mut remaining: Vec<Fault> = Vec::new();
     let mut availability = NodeAvailability::new(targets);

@@ -1,5 +1,7 @@
-//! Disk-full faults. In a lab that was created with [`crate::LabOptions::disk_bytes`], each node's data directory is a
+//! Full and slow disks. In a lab that was created with [`crate::LabOptions::disk_bytes`], each node's data directory is a
 //! separate file system that can be resized while it is in use.
+
+use std::time::Duration;
 
 use nix::mount::{MsFlags, mount};
 use nix::sys::statvfs::statvfs;
@@ -34,6 +36,16 @@ impl Lab {
     pub fn restore_disk_size(&self, node: &str) -> Result<()> {
         let size = self.disk_size(node)?;
         self.resize(node, size)
+    }
+
+    /// Delays each fsync of the node's daemons, until it is set to zero or the node loses power.
+    pub fn slow_down_disk(&self, node: &str, delay: Duration) -> Result<()> {
+        self.disk_size(node)?;
+        self.require_running(node)?;
+        let init_pid = self.load()?.node(node)?.running_init().map_or(0, |init| init.pid);
+        crate::preload::set_sync_delay(init_pid, delay).map_err(|source| {
+            LabError::file("slowing down the disk at", self.data_path(node), source)
+        })
     }
 
     fn disk_size(&self, node: &str) -> Result<u64> {
