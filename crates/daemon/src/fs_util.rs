@@ -7,6 +7,11 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::delays::SyncMeter;
+
+/// The times of this module's fsyncs. A daemon writes these files only to its data directory.
+pub static SYNC_TIMES: SyncMeter = SyncMeter::new();
+
 /// Suffix of the temporary file during an atomic write. `cluster-identity` uses the same suffix.
 const TEMP_SUFFIX: &str = ".tmp";
 
@@ -88,6 +93,7 @@ pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
 
 /// Syncs `dir`, which makes the creation, renaming and removal of its entries durable.
 pub fn sync_dir(dir: &Path) -> Result<(), FsError> {
+    let _timer = SYNC_TIMES.start();
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(|source| FsError {
         operation: "syncing the directory",
         path: dir.to_owned(),
@@ -101,6 +107,7 @@ fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(bytes)?;
+    let _timer = SYNC_TIMES.start();
     file.sync_all()
 }
 

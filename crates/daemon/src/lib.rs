@@ -8,6 +8,7 @@ mod backoff;
 mod blocking;
 mod build;
 mod date;
+pub mod delays;
 mod error_chain;
 pub mod fs_util;
 mod lock;

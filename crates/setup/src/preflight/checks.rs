@@ -6,6 +6,7 @@ mod fixtures;
 mod metrics;
 mod network;
 mod routes;
+mod speed;
 mod volumes;
 mod worker;
 
@@ -58,6 +59,18 @@ const CHECKS: &[PreflightCheck] = &[
         evaluate: common::data_dir,
     },
     PreflightCheck {
+        name: "disk-speed",
+        role: None,
+        rationale: "every change of the cluster and every start of a task waits for the disk several times",
+        evaluate: speed::disk,
+    },
+    PreflightCheck {
+        name: "cpu-steal",
+        role: None,
+        rationale: "a virtual machine pauses while its provider gives the processor to others",
+        evaluate: speed::cpu_steal,
+    },
+    PreflightCheck {
         name: "port",
         role: None,
         rationale: "managers listen at 7100 for everybody, workers at 7101 for each other",
@@ -96,7 +109,7 @@ const CHECKS: &[PreflightCheck] = &[
     PreflightCheck {
         name: "distance",
         role: MANAGER,
-        rationale: "each write waits for a majority of the managers, and a leader that answers late is replaced",
+        rationale: "each write waits for a majority of the managers",
         evaluate: common::manager_latency,
     },
     PreflightCheck {

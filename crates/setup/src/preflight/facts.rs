@@ -20,6 +20,8 @@ pub struct HostFacts {
     pub capabilities: u64,
     pub node_name: String,
     pub data_dir: DataDirFacts,
+    /// The share of CPU time that a hypervisor has withheld since the boot.
+    pub steal_percent: u32,
     pub port: PortProbe,
     /// State of the role's default metrics port.
     pub metrics_port: PortProbe,
@@ -116,6 +118,8 @@ pub struct DataDirFacts {
     pub free_bytes: u64,
     /// Result of creating and removing a scratch directory.
     pub write_probe: Result<(), String>,
+    /// The median time for a small write and its fsync, if the directory is writable.
+    pub sync_time: Option<Duration>,
 }
 
 #[derive(Clone, Debug)]

@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use nix::sys::resource::{Resource, getrlimit};
 
+use cluster_daemon::delays::CpuTimes;
+
 use crate::preflight::facts::{FileLimits, HostFacts, ResticStatus, WorkerFacts};
 use crate::preflight::{DaemonRole, PreflightOptions};
 
@@ -48,6 +50,7 @@ pub async fn gather_common(options: &PreflightOptions) -> HostFacts {
         capabilities: effective_capabilities().unwrap_or(0),
         node_name: name.unwrap_or_default(),
         data_dir,
+        steal_percent: CpuTimes::read().steal_percent_since(CpuTimes::default()),
         port: port::probe(options.listen, options.port),
         metrics_port: port::probe(options.listen, metrics_port),
         firewall_blockers,

@@ -32,7 +32,7 @@ const WORKER_WARN_FREE_BYTES: u64 = 5 << 30;
 /// An open file limit below this value causes a warning.
 const MIN_OPEN_FILES: u64 = 65_536;
 /// Maximum recommended round-trip time between managers.
-const MAX_MANAGER_RTT: Duration = Duration::from_millis(50);
+const MAX_MANAGER_RTT: Duration = Duration::from_millis(150);
 /// Maximum clock skew that managers accept.
 const MAX_SKEW_MS: u64 = 30 * 60 * 1000;
 const WARN_SKEW_MS: u64 = 2_000;
@@ -276,7 +276,7 @@ pub(super) fn manager_latency(facts: &HostFacts) -> Option<CheckVerdict> {
         return ok(observed);
     }
     let fix = format!(
-        "keep managers within {} ms of each other, as in one region; workers may be farther away",
+        "keep managers within {} ms of each other, as on one continent; workers may be farther away",
         MAX_MANAGER_RTT.as_millis()
     );
     problem_verdict(Severity::Warn, observed, fix)
@@ -504,13 +504,13 @@ mod tests {
             let managers = ms.iter().copied().map(manager).collect();
             check_with(DaemonRole::Manager, "distance", |f| f.managers = managers)
         };
-        assert_eq!(check(&[50, 90]).level, Severity::Ok);
-        let far = check(&[90, 62]);
+        assert_eq!(check(&[150, 190]).level, Severity::Ok);
+        let far = check(&[190, 162]);
         assert_eq!(
             (far.level, far.observed.as_str()),
-            (Severity::Warn, "62.0 ms to m62:1 and back")
+            (Severity::Warn, "162.0 ms to m162:1 and back")
         );
-        assert!(far.fix.contains("50 ms"), "{}", far.fix);
+        assert!(far.fix.contains("150 ms"), "{}", far.fix);
     }
 
     #[test]

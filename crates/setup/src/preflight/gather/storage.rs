@@ -2,8 +2,9 @@
 //! inside its nearest existing ancestor.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nix::dir::Dir;
 use nix::fcntl::OFlag;
@@ -32,9 +33,23 @@ pub(super) fn probe_data_dir(path: &Path) -> DataDirFacts {
         write_probe: create_scratch_dir(&nearest_existing)
             .map(drop)
             .map_err(|error| error.to_string()),
+        sync_time: time_syncs(&nearest_existing).ok(),
         path,
         nearest_existing,
     }
+}
+
+fn time_syncs(dir: &Path) -> io::Result<Duration> {
+    let mut file = tempfile::tempfile_in(dir)?;
+    let mut times = [Duration::ZERO; 5];
+    for time in &mut times {
+        let started = Instant::now();
+        file.write_all(&[0; 4096])?;
+        file.sync_data()?;
+        *time = started.elapsed();
+    }
+    times.sort();
+    Ok(times[times.len() / 2])
 }
 
 pub(super) fn create_scratch_dir(dir: &Path) -> io::Result<TempDir> {
@@ -114,6 +129,7 @@ mod tests {
         assert_eq!(facts.nearest_existing, dir.path());
         assert!(facts.free_bytes > 0 && !facts.read_only);
         assert_eq!(facts.write_probe, Ok(()));
+        assert!(facts.sync_time.is_some());
         let unwritable = probe_data_dir(Path::new("/proc/cluster"));
         assert!(unwritable.write_probe.is_err(), "{unwritable:?}");
     }
