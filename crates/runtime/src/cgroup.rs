@@ -8,6 +8,7 @@ pub(crate) mod counters;
 mod freezer;
 pub(crate) mod ingress;
 mod limits;
+pub(crate) mod parent;
 mod usage;
 
 use std::collections::BTreeMap;

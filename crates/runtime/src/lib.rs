@@ -28,6 +28,7 @@ pub mod status;
 mod sys;
 
 pub use cgroup::ingress::IngressCgroup;
+pub use cgroup::parent::ParentCgroup;
 pub use cgroup::{CPU_PERIOD_US, cpu_quota_us};
 pub use counters::ContainerCounters;
 pub use embedded::{EmbeddedConfig, EmbeddedRuntime};

@@ -40,7 +40,7 @@ impl IngressCgroup {
         };
         dirs.iter().try_for_each(fs::create_dir_all)?;
         if cgroup.hierarchies.is_unified() {
-            self.delegate_controllers();
+            cgroup.delegate_controllers();
         }
         let memory_result = cgroup.set_limits(&ContainerLimits {
             memory_bytes: Some(memory_bytes),
@@ -55,27 +55,6 @@ impl IngressCgroup {
             .v1_dir("memory")
             .or_else(|| cgroup.v2_dir())
             .ok_or_else(|| missing_controller("memory"))
-    }
-
-    /// Enables the memory and pids controllers in all ancestors, which is needed if no container has run on this host
-    /// yet. Errors are ignored: a missing controller is reported when the limits are set.
-    fn delegate_controllers(&self) {
-        let ancestors: Vec<&Path> = self.0.path.ancestors().skip(1).collect();
-        for dir in
-            ancestors.into_iter().rev().filter_map(|path| self.0.hierarchies.cgroup(path).v2_dir())
-        {
-            // In a cgroup that has processes, the kernel would reject `memory` but accept `pids`. That makes the cgroup
-            // the root of a threaded subtree, where no container can start. Only the host's root cgroup, which has no
-            // `cgroup.type`, may both have processes and delegate controllers.
-            let has_processes =
-                fs::read(dir.join("cgroup.procs")).is_ok_and(|procs| !procs.is_empty());
-            if has_processes && dir.join("cgroup.type").exists() {
-                continue;
-            }
-            for controller in ["+memory", "+pids"] {
-                let _ = fs::write(dir.join("cgroup.subtree_control"), controller);
-            }
-        }
     }
 
     /// Kills all processes in the cgroup and removes it. Succeeds if the cgroup does not exist.

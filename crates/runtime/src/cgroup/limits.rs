@@ -1,7 +1,7 @@
 //! Sets the resource limits of a cgroup.
 
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use super::{Cgroup, missing_controller, read_number, write_file};
 use crate::spec::ContainerLimits;
@@ -37,6 +37,27 @@ impl Cgroup {
             write_file(&dir.join("pids.max"), &pids.to_string())?;
         }
         Ok(())
+    }
+
+    /// Enables the memory and pids controllers in all ancestors, which is needed if no container has run on this host
+    /// yet. Errors are ignored: a missing controller is reported when the limits are set.
+    pub(super) fn delegate_controllers(&self) {
+        let ancestors: Vec<&Path> = self.path.ancestors().skip(1).collect();
+        for dir in
+            ancestors.into_iter().rev().filter_map(|path| self.hierarchies.cgroup(path).v2_dir())
+        {
+            // In a cgroup that has processes, the kernel would reject `memory` but accept `pids`. That makes the cgroup
+            // the root of a threaded subtree, where no container can start. Only the host's root cgroup, which has no
+            // `cgroup.type`, may both have processes and delegate controllers.
+            let has_processes =
+                fs::read(dir.join("cgroup.procs")).is_ok_and(|procs| !procs.is_empty());
+            if has_processes && dir.join("cgroup.type").exists() {
+                continue;
+            }
+            for controller in ["+memory", "+pids"] {
+                let _ = fs::write(dir.join("cgroup.subtree_control"), controller);
+            }
+        }
     }
 
     /// Sets both the memory limit and the memory+swap limit. The latter must never be below the former, so the order of
