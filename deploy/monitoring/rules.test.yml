@@ -46,6 +46,21 @@ tests:
     - exp_labels: {severity: warning, cluster: a, job: cluster-managers, instance: "m1:7105"}
       exp_annotations: {summary: "m1:7105 cannot be scraped."}
 
+- name: a rolling restart is no alert, and constant elections are one
+  interval: 1m
+  input_series:
+  - series: 'cluster_term{cluster="a", instance="m1:7105"}'
+    values: 1 2 3x10 4+1x6
+  alert_rule_test:
+  - eval_time: 10m
+    alertname: ClusterLeaderUnstable
+    exp_alerts: []
+  - eval_time: 18m
+    alertname: ClusterLeaderUnstable
+    exp_alerts:
+    - exp_labels: {severity: warning, cluster: a}
+      exp_annotations: {summary: "The managers hold frequent elections: clusterctl cluster info"}
+
 - name: a node that is down is one alert, and a closed port another
   interval: 1m
   input_series:

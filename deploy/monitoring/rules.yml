@@ -17,6 +17,11 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: No manager leads. Containers keep running, but failed ones are not replaced.
+  - alert: ClusterLeaderUnstable
+    expr: max by (cluster) (delta(cluster_term[10m])) > 3
+    labels: {severity: warning}
+    annotations:
+      summary: "The managers hold frequent elections: clusterctl cluster info"
   - alert: ClusterTargetDown
     expr: up{job=~"cluster-(managers|workers)"} == 0 unless on (cluster, node) cluster_node_up == 0
     for: 2m
