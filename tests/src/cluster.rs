@@ -26,10 +26,6 @@ const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 /// The default of `clusterctl --timeout`, in seconds.
 const CLIENT_TIMEOUT_S: u32 = 10;
 
-/// Debug builds of the manager multiply Raft's timeouts by this variable. Only labs set it, because they also lengthen
-/// the lease.
-const RAFT_SLOWDOWN_VARIABLE: &str = "CLUSTER_TEST_RAFT_SLOWDOWN";
-
 /// Service options with which tasks are not replaced while their node is unreachable, however long that lasts.
 pub const WAIT_ON_DISCONNECT: [&str; 2] = ["--on-disconnect", "wait"];
 
@@ -93,9 +89,7 @@ impl Cluster {
         options.workers = workers;
         adjust(&mut options);
         if slowdown() > 1 {
-            for variable in [crate::wait::SLOWDOWN_VARIABLE, RAFT_SLOWDOWN_VARIABLE] {
-                options.env.push((variable.to_owned(), slowdown().to_string()));
-            }
+            options.env.push((crate::wait::SLOWDOWN_VARIABLE.to_owned(), slowdown().to_string()));
             options.ready_timeout *= slowdown();
             options.lease = options.lease.max(Some(DEFAULT_LEASE * slowdown()));
         }

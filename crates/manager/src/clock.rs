@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::unix_time_ms;
-use cluster_planner::ClockAdjustment;
+use cluster_planner::{ClockAdjustment, PlanTime};
 use tokio::sync::watch;
 
 /// Distance into the future that is used instead of a time that the monotonic clock cannot represent.
@@ -51,6 +51,12 @@ impl ClockReading {
             Some(since) => self.origin_ms.saturating_add(millis(since)),
             None => self.origin_ms.saturating_sub(millis(self.origin - instant)),
         }
+    }
+
+    /// Returns the current time as the planners need it.
+    pub fn plan_time(&self, wall_ms: u64, leader_since: Instant) -> PlanTime {
+        let leader_since_ms = self.at_ms(leader_since);
+        PlanTime { ms: self.now_ms(), wall_ms, leader_since_ms, adjustment: self.last_adjustment }
     }
 
     /// Converts a cluster time to an instant of this process.

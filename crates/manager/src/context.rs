@@ -9,8 +9,9 @@ use cluster_identity::{TlsIdentity, now_unix};
 use cluster_model::rights::Rights;
 use cluster_model::volume::change::DataChange;
 use cluster_model::{ApplyReply, Command, Envelope, NodeId};
+use cluster_pb::control::v1::HostDelays;
 use cluster_pb::peer::v1::ManagerWellbeing;
-use cluster_raft::{RaftNode, StateView};
+use cluster_raft::{RaftDelays, RaftNode, StateView};
 use cluster_wire::ApiError;
 
 use crate::audit::AuditQueue;
@@ -86,6 +87,11 @@ impl ManagerContext {
         store::read(&self.raft, stale).await
     }
 
+    /// Returns whether this manager runs the leader's loops.
+    pub fn is_leader(&self) -> bool {
+        self.health.leader_since().is_some()
+    }
+
     /// Returns this manager's health, which is reported to other managers and to users.
     pub fn local_health(&self) -> ManagerWellbeing {
         let mut health = self.health.own_report();
@@ -95,6 +101,17 @@ impl ManagerContext {
         health.panic = cluster_daemon::panics::first_recent_panic()
             .map(|panic| panic.to_string())
             .unwrap_or_default();
+        let RaftDelays { slow_sync, pauses: (pauses, longest_pause), elections, .. } =
+            self.raft.delays();
+        let millis =
+            |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+        health.delays = Some(HostDelays {
+            slow_fsync_ms: slow_sync.map_or(0, millis),
+            pauses,
+            longest_pause_ms: millis(longest_pause),
+            elections: elections.map_or(0, |count| u32::try_from(count).unwrap_or(u32::MAX)),
+            ..health.delays.unwrap_or_default()
+        });
         health.overdue_certificate_not_after =
             self.identity.leaf().expiry_if_renewal_overdue(now_unix());
         health

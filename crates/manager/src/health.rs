@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use cluster_model::NodeId;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
-use cluster_pb::control::v1::DiskSpace;
+use cluster_pb::control::v1::{DiskSpace, HostDelays};
 use cluster_pb::peer::v1::ManagerWellbeing;
 
 use self::overload::{OverloadDetector, OverloadPeriod};
@@ -29,6 +29,7 @@ pub struct HealthTracker {
     /// Warnings that the leader's control loops have set.
     warnings: Mutex<BTreeMap<WarningKind, String>>,
     overload: Mutex<OverloadDetector>,
+    pub applied_log: crate::leader::applied_log::AppliedLog,
 }
 
 impl HealthTracker {
@@ -70,6 +71,11 @@ impl HealthTracker {
 
     pub fn record_disk_space(&self, disk: Option<DiskSpace>) {
         lock(&self.local_report).disk = disk;
+    }
+
+    pub fn record_host(&self, data_directory: String, steal_percent: u32) {
+        let delays = HostDelays { data_directory, steal_percent, ..HostDelays::default() };
+        lock(&self.local_report).delays = Some(delays);
     }
 
     pub fn record_snapshot_success(&self, at_ms: u64) {

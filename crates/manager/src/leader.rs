@@ -2,10 +2,11 @@
 //!
 //! Each term of leadership has one scope, which owns its async tasks. Losing leadership drops that scope, which stops
 //! all its loops. A new leader plans only after it has applied all entries of earlier terms. The followers report their
-//! live nodes to the leader. A node's *lease* is the time without a heartbeat after which the node is declared down.
+//! live nodes to the leader. Loops whose waits must outlast a leader run on every manager, and act only on the leader. A node's *lease* is the time without a heartbeat after which the node is declared down.
 
 mod acme;
 pub mod alerts;
+pub mod applied_log;
 mod ca_rotation;
 mod endpoint_acks;
 mod events;
@@ -50,6 +51,9 @@ pub async fn run(context: ManagerContext, scope: Scope, mut was_recovered: bool)
             dispatch.leader_contact.run(&raft, &dispatch.sessions, &health, &clock).await
         },
     );
+    spawn_loop(&scope, "applied log", &context, applied_log::run);
+    spawn_loop(&scope, "scaling", &context, scaling::run);
+    spawn_loop(&scope, "state backups and alerts", &context, run_backups_and_alerts);
     let mut leadership = context.raft.leadership();
     let mut active_role: Option<(LeadershipState, Scope)> = None;
     // When this manager noticed the loss of the last leader. It is `None` while there is a leader.
@@ -78,6 +82,17 @@ pub async fn run(context: ManagerContext, scope: Scope, mut was_recovered: bool)
         if leadership.changed().await.is_err() {
             return;
         }
+    }
+}
+
+async fn run_backups_and_alerts(context: ManagerContext) {
+    let (mut state_backups, mut alert_loop) =
+        (state_backup::StateBackups::default(), alerts::AlertLoop::default());
+    loop {
+        tokio::time::sleep_until(context.clock.next_tick(Duration::from_secs(1))).await;
+        let view = context.raft.view();
+        state_backups.poll(&context, &view);
+        alert_loop.ensure_running(&context, &view.state);
     }
 }
 
@@ -111,7 +126,6 @@ fn start_role(
         spawn_loop(&role, "image copies", context, image_copies::run);
         spawn_loop(&role, "networks", context, networks::run);
         spawn_loop(&role, "repository keys", context, repository_keys::run);
-        spawn_loop(&role, "scaling", context, scaling::run);
         spawn_loop(&role, "transfers", context, volume_maintenance::run);
         spawn_loop(&role, "withdrawn", context, endpoint_acks::run);
         return Some(role);

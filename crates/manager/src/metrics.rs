@@ -47,6 +47,12 @@ cluster_daemon::metrics! {
     CERTIFICATE_EXPIRES: Gauge "cluster_certificate_expires_seconds" [];
     /// Panics in this manager's panic record, which persists across restarts.
     PANICS: Counter "cluster_panics_total" [];
+    /// The slowest fsync of this manager's log in the last minute.
+    FSYNC: Gauge "cluster_fsync_seconds" [];
+    /// The longest pause of this manager in the last minute. A single manager does not measure it.
+    PAUSE: Gauge "cluster_pause_seconds" [];
+    /// The extra time after which a manager or worker counts as failed. Absent while it is zero.
+    PAUSE_ALLOWANCE: Gauge "cluster_pause_allowance_seconds" ["node", "role"];
     /// Time since this manager wrote its last scheduled snapshot.
     SNAPSHOT_AGE: Gauge "cluster_snapshot_age_seconds" [];
     /// Free space of the file system that holds this manager's data directory.
@@ -168,6 +174,23 @@ pub async fn render(context: &ManagerContext) -> String {
     peers.sort_by(|a, b| a.name.cmp(&b.name));
     peers.dedup_by(|a, b| a.name == b.name);
     peers.iter().for_each(|peer| own_metrics.add(LAG, &[&peer.name], peer.lag as f64));
+    let delays = context.raft.delays();
+    own_metrics.add(FSYNC, &[], delays.recent_sync.as_secs_f64());
+    own_metrics.add(PAUSE, &[], delays.recent_pause.as_secs_f64());
+    let (state, now_ms) = (context.raft.view().state, context.clock.now_ms());
+    let of_managers = peers
+        .iter()
+        .map(|peer| (&peer.name, "manager", context.raft.peer_timing(peer.id).allowance));
+    let of_workers = state.cluster().filter(|_| is_leader).into_iter().flat_map(|cluster| {
+        state.nodes().map(move |node| {
+            (&node.name, "worker", Duration::from_millis(cluster.node_allowance_ms(node, now_ms)))
+        })
+    });
+    for (name, role, allowance) in
+        of_managers.chain(of_workers).filter(|(.., allowance)| !allowance.is_zero())
+    {
+        own_metrics.add(PAUSE_ALLOWANCE, &[name, role], allowance.as_secs_f64());
+    }
     let cluster_metrics =
         if is_leader { render_cluster_metrics(context).await } else { String::new() };
     [

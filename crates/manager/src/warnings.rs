@@ -34,6 +34,7 @@ mod log_targets;
 pub mod nodes;
 mod observations;
 mod replicas;
+mod slow_servers;
 mod space;
 
 use cluster_model::State;
@@ -45,7 +46,7 @@ use self::observations::WarningInputs;
 pub use self::observations::WorkerMeasurements;
 use crate::api::control::{proposals, routes};
 use crate::context::ManagerContext;
-use crate::managers::member_status::list_managers;
+use crate::managers::member_status::{list_from_leader, list_managers};
 
 /// Fetches the status of the managers, and computes the warnings on a background thread.
 pub async fn gather(
@@ -53,7 +54,23 @@ pub async fn gather(
     measurements: &WorkerMeasurements,
     stale: bool,
 ) -> Result<Vec<ClusterWarning>, ApiError> {
-    let managers = list_managers(context, stale).await;
+    compute(context, list_managers(context, stale).await, measurements).await
+}
+
+/// Like [`gather`], but returns `None` if no leader responds.
+pub async fn gather_from_leader(
+    context: &ManagerContext,
+    measurements: &WorkerMeasurements,
+) -> Result<Option<Vec<ClusterWarning>>, ApiError> {
+    let Some(managers) = list_from_leader(context).await else { return Ok(None) };
+    compute(context, managers, measurements).await.map(Some)
+}
+
+async fn compute(
+    context: &ManagerContext,
+    managers: cluster_pb::control::v1::ListManagersResponse,
+    measurements: &WorkerMeasurements,
+) -> Result<Vec<ClusterWarning>, ApiError> {
     let (state, measurements) = (context.raft.view().state, measurements.clone());
     let now = crate::leader::alerts::planner_now(context);
     let evaluation = context
@@ -74,6 +91,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
             .nodes()
             .flat_map(|node| nodes::worker_warnings(state, node, measurements.usage.get(&node.id))),
     );
+    active.extend(slow_servers::warnings(state, &managers.managers, &measurements.usage, now.ms));
     active.extend(replicas::warnings(state));
     active.extend(follow::warnings(state, now.wall_ms));
     active.extend(routes::warnings(state));

@@ -134,6 +134,8 @@ impl ApplyContext<'_> {
             Command::Plan { at_ms, changes } => Ok(self.apply_plan(*at_ms, changes)),
             Command::RecordStatus { reports } => Ok(self.record_status(reports)),
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
+            Command::RecordPause(pause) => self.record_pause(*pause),
+            Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
             Command::Recover { version, id, manager } => {
                 self.recover_quorum(*version, *id, manager).inspect(|_| self.sign_out_all_users())

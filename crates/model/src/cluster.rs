@@ -32,6 +32,13 @@ pub struct Cluster {
     /// The managers' maintenance settings. Set by users.
     #[serde(rename = "upkeep")]
     pub maintenance: MaintenanceSettings,
+    /// The pause allowance of every worker and, within their limit, of the managers. With `None`, each adapts. Set by users.
+    #[serde(
+        default,
+        skip_serializing_if = "crate::is_default",
+        with = "crate::format::since::v0_5"
+    )]
+    pub pause_allowance_ms: Option<u64>,
 }
 
 /// Settings for the automatic maintenance of the managers' Raft group.
@@ -55,6 +62,12 @@ pub const MAX_SNAPSHOTS_KEPT: u32 = 1_000;
 const MAX_DURATION_MS: u64 = 366 * 24 * 3600 * 1000;
 
 impl Cluster {
+    /// Returns the time beyond the lease after which a silent node is declared down.
+    pub fn node_allowance_ms(&self, node: &crate::Node, now_ms: u64) -> u64 {
+        let learned = || node.pause_allowance.at(now_ms, &crate::pause_allowance::WORKER_STEPS_MS);
+        self.pause_allowance_ms.unwrap_or_else(learned)
+    }
+
     /// Refuses a lease (see [`Cluster::lease_ms`]) that would expire after a single late heartbeat.
     pub fn check_lease(&self, lease_ms: u64) -> Result<(), ValidationError> {
         let min_ms = self.heartbeat_period_ms.saturating_mul(2);

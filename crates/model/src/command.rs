@@ -23,6 +23,7 @@ use crate::ingress::certificates::CertificateChange;
 use crate::monitoring::MonitoringChange;
 use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{NodeDescription, NodeSpec};
+use crate::pause_allowance::{FixedAllowance, NodePause};
 use crate::proposal::ProposalChange;
 use crate::registry::LoginCredentials;
 use crate::secrets::{FileContent, FileKind};
@@ -266,6 +267,10 @@ pub enum Command {
     },
     #[serde(with = "since::v0_5::variant")]
     RecordFollowCheck(Box<FollowCheck>),
+    #[serde(with = "since::v0_5::variant")]
+    RecordPause(NodePause),
+    #[serde(with = "since::v0_5::variant")]
+    SetPauseAllowance(FixedAllowance),
 }
 
 /// An action that a user applies to a running rollout.

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::since;
 use crate::id::NodeId;
 use crate::legacy::messages::NoticeKind;
+use crate::pause_allowance::PauseAllowance;
 use crate::runtime::NodeRuntimes;
 use crate::scrape::WORKER_PORT;
 use crate::spec::{Resources, TaskSpec};
@@ -41,6 +42,9 @@ pub struct Node {
     /// version since then is no conflict, although the worker has reported meanwhile.
     #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
     pub spec_version: u64,
+    /// Written by the manager of the worker's session.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub pause_allowance: PauseAllowance,
     /// Whether a manager runs on the same host. This is derived from their addresses, and is not stored.
     #[serde(skip)]
     pub is_manager_host: bool,

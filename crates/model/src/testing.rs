@@ -71,5 +71,6 @@ pub fn cluster(id: u64) -> Cluster {
         managers: BTreeMap::new(),
         strategy: Default::default(),
         maintenance: Default::default(),
+        pause_allowance_ms: None,
     }
 }

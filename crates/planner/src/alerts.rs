@@ -6,8 +6,8 @@
 //! `notifications` turns these changes into messages, and `rate_limit` holds messages back that would flood a target.
 //!
 //! *Guarantees:* an alert is written to the Raft log when it opens, is notified, changes its cause or resolves, but not
-//! when its condition repeats. The [`AlertEvaluator`] measures durations by the leader's uptime, so a clock adjustment
-//! opens and resolves nothing; a new leader only restarts the timers.
+//! when its condition repeats. The [`AlertEvaluator`] measures durations by the manager's uptime, so a clock adjustment
+//! opens and resolves nothing.
 
 mod degraded;
 mod finding;
@@ -50,7 +50,7 @@ const MAX_CHANGES_PER_EVAL: usize = 100;
 /// for node and service alerts that have their own notifications.
 const MINOR_ALERT_LIMIT: usize = MAX_OPEN_ALERTS * 4 / 5;
 
-/// Evaluates the alert conditions, and holds the leader's in-memory state between evaluations.
+/// Evaluates the alert conditions, and holds the manager's in-memory state between evaluations.
 #[derive(Debug, Default)]
 pub struct AlertEvaluator {
     services: BTreeMap<ServiceId, services::ServiceTracker>,

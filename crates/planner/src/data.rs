@@ -19,6 +19,7 @@ use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::{Part, Volume};
 use cluster_model::{Command, Node, NodeId, NodeState, State, apply};
 
+use crate::applied_times::{AppliedTimes, LeaderTime};
 use crate::now::PlanTime;
 use crate::storm::StormGuard;
 pub(crate) use copies::drain_blockers;
@@ -41,6 +42,7 @@ struct DataPlan<'a> {
     /// The state with the changes so far applied, so that two parts are not assigned the same free space.
     state: State,
     now: PlanTime,
+    applied: AppliedTimes,
     new_operation_id: &'a mut dyn FnMut() -> u64,
     changes: Vec<DataChange>,
     /// Nodes that are running an operation on a backup repository.
@@ -51,17 +53,19 @@ struct DataPlan<'a> {
 /// Returns the changes that are due. `new_operation_id` generates the random ids of operations.
 pub fn plan(
     state: &State,
-    now: PlanTime,
+    time: impl Into<LeaderTime>,
     new_operation_id: &mut dyn FnMut() -> u64,
 ) -> Vec<DataChange> {
     if !state.has_had_protection() {
         return Vec::new();
     }
+    let LeaderTime { now, applied } = time.into();
     let (busy_nodes, failed_searches_left) =
         (backups::busy_nodes(state).collect(), MAX_FAILED_SEARCHES);
     let mut plan = DataPlan {
         state: state.clone(),
         now,
+        applied,
         new_operation_id,
         changes: Vec::new(),
         busy_nodes,
@@ -97,6 +101,7 @@ pub(crate) fn with_copies_planned(state: &State, groups: &[&PartGroup], now: Pla
     let mut plan = DataPlan {
         state: state.clone(),
         now,
+        applied: AppliedTimes::default(),
         new_operation_id: &mut new_operation_id,
         changes: Vec::new(),
         busy_nodes: BTreeSet::new(),

@@ -10,6 +10,7 @@
 
 pub mod acme;
 pub mod alerts;
+pub mod applied_times;
 mod budget;
 pub mod ca_rotation;
 pub mod checks;

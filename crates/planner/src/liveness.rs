@@ -1,10 +1,10 @@
 //! Node liveness: a ready node whose lease has expired is declared down.
 //!
 //! Nodes that become unreachable together are declared down together, although their leases expire up to one heartbeat
-//! apart. Otherwise the tasks of the first node would be replaced before the outage is recognized as a *storm*: an
+//! and a pause allowance apart. Otherwise the tasks of the first node would be replaced before the outage is recognized as a *storm*: an
 //! outage of many nodes at once, during which replacements are held back.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cluster_model::{Node, NodeId, NodeState, PlanStep, State};
 
@@ -20,11 +20,13 @@ pub struct NodeLease {
     /// The start of the lease. It is later than `last_heartbeat_ms` if the lease was extended because the missing
     /// heartbeats may not be the node's fault.
     pub start_ms: u64,
+    /// The part of the node's pause allowance that is left at the start of the lease.
+    pub allowance_ms: u64,
 }
 
 impl From<u64> for NodeLease {
     fn from(last_heartbeat_ms: u64) -> Self {
-        Self { last_heartbeat_ms, start_ms: last_heartbeat_ms }
+        Self { last_heartbeat_ms, start_ms: last_heartbeat_ms, allowance_ms: 0 }
     }
 }
 
@@ -42,20 +44,15 @@ pub fn plan<L: Into<NodeLease>>(
     let ready = view.nodes().filter(|node| node.state == NodeState::Ready);
     let leased: Vec<(&Node, NodeLease)> =
         ready.filter_map(|node| Some((node, leases(node.id)?.into()))).collect();
-    let lease_age_ms = |lease: &NodeLease| now_ms.saturating_sub(lease.start_ms);
-    let lease_ages: Vec<(&Node, u64)> =
-        leased.iter().map(|(node, lease)| (*node, lease_age_ms(lease))).collect();
-    // A healthy node sends more than two heartbeats within one lease.
-    let is_late = |age_ms: u64| age_ms > lease_ms / 2;
-    let suspect_zones = possible_storm_zones(view, &lease_ages, is_late, lease_ms);
+    let suspect_zones = possible_storm_zones(view, &leased, lease_ms, now_ms);
     for (node, lease) in &leased {
-        let age_ms = lease_age_ms(lease);
-        // The wait for the other nodes of a zone is limited to about one heartbeat.
-        let timeout_ms = if suspect_zones.contains(storm::node_zone(node)) {
-            lease_ms.saturating_add(lease_ms / 3)
-        } else {
-            lease_ms
-        };
+        let age_ms = now_ms.saturating_sub(lease.start_ms);
+        let own_timeout_ms = lease_ms.saturating_add(lease.allowance_ms);
+        // The wait for the other nodes of a zone is limited to their allowances and about one heartbeat.
+        let timeout_ms =
+            suspect_zones.get(storm::node_zone(node)).map_or(own_timeout_ms, |allowance_ms| {
+                lease_ms.saturating_add(lease_ms / 3).saturating_add(*allowance_ms)
+            });
         if age_ms > timeout_ms {
             plan.changes.push(PlanStep::NodeDown {
                 node: node.id,
@@ -67,7 +64,7 @@ pub fn plan<L: Into<NodeLease>>(
                 .into(),
             });
         } else {
-            let limit_ms = if age_ms > lease_ms { timeout_ms } else { lease_ms };
+            let limit_ms = if age_ms > own_timeout_ms { timeout_ms } else { own_timeout_ms };
             let remaining_ms = limit_ms.saturating_sub(age_ms).saturating_add(1);
             plan.wake_at_ms = earliest(plan.wake_at_ms, Some(now_ms.saturating_add(remaining_ms)));
         }
@@ -76,22 +73,26 @@ pub fn plan<L: Into<NodeLease>>(
 }
 
 /// Returns the zones in which so many nodes are late that a storm may be starting, and in which not all of their leases
-/// have expired.
+/// have expired. Each has the largest allowance of its late nodes.
 fn possible_storm_zones<'a>(
     view: &'a State,
-    lease_ages: &[(&'a Node, u64)],
-    is_late: impl Fn(u64) -> bool,
+    leased: &[(&'a Node, NodeLease)],
     lease_ms: u64,
-) -> BTreeSet<&'a str> {
-    let mut zones: BTreeMap<&str, (usize, bool)> = BTreeMap::new();
-    for (node, age_ms) in
-        lease_ages.iter().filter(|(node, ms)| is_late(*ms) && storm::counts_for_storms(node))
-    {
-        let (count, has_unexpired) = zones.entry(storm::node_zone(node)).or_default();
-        *count += 1;
-        *has_unexpired |= *age_ms <= lease_ms;
+    now_ms: u64,
+) -> BTreeMap<&'a str, u64> {
+    let mut zones: BTreeMap<&str, (usize, bool, u64)> = BTreeMap::new();
+    for (node, lease) in leased {
+        let age_ms = now_ms.saturating_sub(lease.start_ms);
+        // A healthy node sends more than two heartbeats within one lease.
+        if age_ms > lease_ms / 2 && storm::counts_for_storms(node) {
+            let (count, has_unexpired, allowance_ms) =
+                zones.entry(storm::node_zone(node)).or_default();
+            *count += 1;
+            *has_unexpired |= age_ms <= lease_ms.saturating_add(lease.allowance_ms);
+            *allowance_ms = lease.allowance_ms.max(*allowance_ms);
+        }
     }
-    zones.retain(|_, (count, has_unexpired)| *has_unexpired && *count >= MIN_LATE_NODES);
+    zones.retain(|_, (count, has_unexpired, _)| *has_unexpired && *count >= MIN_LATE_NODES);
     // The size of a zone is computed only for the remaining candidates.
     let zone_size = |zone: &str| {
         view.nodes()
@@ -100,7 +101,7 @@ fn possible_storm_zones<'a>(
     };
     zones
         .into_iter()
-        .filter(|(zone, (count, _))| count * 2 > zone_size(zone))
-        .map(|(z, _)| z)
+        .filter(|(zone, (count, ..))| count * 2 > zone_size(zone))
+        .map(|(zone, (.., allowance_ms))| (zone, allowance_ms))
         .collect()
 }

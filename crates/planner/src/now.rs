@@ -19,7 +19,7 @@ pub struct PlanTime {
     /// The host's current wall-clock time, which cron schedules follow. It may have been adjusted.
     pub wall_ms: u64,
     /// The time at which this manager became leader. Earlier timestamps come from other clocks, so a wait that must not
-    /// be too short starts no earlier than this.
+    /// be too short starts no earlier than this, or than the [application](crate::applied_times) of its entry.
     pub leader_since_ms: u64,
     /// The last adjustment of this manager's cluster time, or `None` if there was none since it started.
     pub adjustment: Option<ClockAdjustment>,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use cluster_model::spec::ServiceMode;
 use cluster_model::{PlanStep, Service, ServiceId, State};
 
+use crate::applied_times::{AppliedTimes, LeaderTime};
 use crate::draft::PlanDraft;
 use crate::now::PlanTime;
 use crate::schedule::ScanLimits;
@@ -104,7 +105,7 @@ fn stages_for(service: &Service) -> &'static [StageFn] {
 pub fn plan(
     view: &State,
     scope: PlanScope<'_>,
-    now: impl Into<PlanTime>,
+    now: impl Into<LeaderTime>,
     ids: &mut IdGenerator,
 ) -> ReconcilePlan {
     plan_with_limits(view, scope, now, ids, ScanLimits::default())
@@ -115,11 +116,11 @@ pub fn plan(
 pub fn plan_with_limits(
     view: &State,
     scope: PlanScope<'_>,
-    now: impl Into<PlanTime>,
+    now: impl Into<LeaderTime>,
     ids: &mut IdGenerator,
     scan_limits: ScanLimits,
 ) -> ReconcilePlan {
-    let now = now.into();
+    let LeaderTime { now, applied } = now.into();
     let now_ms = now.ms;
     let mut services: Vec<ServiceId> = match scope {
         PlanScope::All => view.services().map(|service| service.id).collect(),
@@ -131,6 +132,7 @@ pub fn plan_with_limits(
     let first = ids.allocate_range(1).0 as usize % services.len().max(1);
     services.rotate_left(first);
     let mut pass = PlanningPass::new(view, now, scan_limits);
+    pass.applied = applied;
     pass.allow_launches = !matches!(scope, PlanScope::Forecast(_));
     for _ in 0..MAX_ROUNDS {
         pass.truncated = false;
@@ -176,6 +178,7 @@ struct PlanningPass {
     draft: PlanDraft,
     storm_guard: Arc<StormGuard>,
     now: PlanTime,
+    applied: AppliedTimes,
     /// The plan without its changes, which are in the draft.
     plan: ReconcilePlan,
     /// Caches whether no node is down or drained. Nodes do not change within a pass.
@@ -201,6 +204,7 @@ impl PlanningPass {
             draft: PlanDraft::new(view, now.ms),
             storm_guard: Arc::new(StormGuard::new(view, now.ms)),
             now,
+            applied: AppliedTimes::default(),
             plan: ReconcilePlan::default(),
             all_nodes_usable: None,
             visited_replicas: 0,
@@ -270,7 +274,8 @@ impl PlanningPass {
         let service = state.service(id).filter(|service| service.removed == was_removed)?;
         let slots = ServiceSlots::for_service(state, id);
         let storm_guard = self.storm_guard.clone();
-        let view = ServicePlanInput::new(state, service, &slots, &storm_guard, self.now);
+        let mut view = ServicePlanInput::new(state, service, &slots, &storm_guard, self.now);
+        view.applied = self.applied.clone();
         stages.map(|stage| self.run_stage(*stage, &view, ids)).find(|changes| !changes.is_empty())
     }
 

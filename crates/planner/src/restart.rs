@@ -42,7 +42,11 @@ pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
         for task in slot.ended_tasks().filter(|task| Some(task.id) != last.map(|last| last.id)) {
             let was_replacement = task.extras.overlaps_with.is_some()
                 && slot.active_task().map(|t| t.id) == task.extras.overlaps_with;
-            let reason = if was_replacement { TaskReason::Withdrawn } else { TaskReason::Restart };
+            let reason = match task.status.state {
+                _ if was_replacement => TaskReason::Withdrawn,
+                ObservedState::Lost => TaskReason::Reschedule(RescheduleCause::NodeDown),
+                _ => TaskReason::Restart,
+            };
             steps.set_desired(task, DesiredState::Shutdown, reason);
         }
         if let Some(last) = last {

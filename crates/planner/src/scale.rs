@@ -1,8 +1,7 @@
 //! Autoscaling by the number of in-flight requests: scales up at once and down slowly.
 //!
-//! A service keeps the peak number of replicas that it needed in the last five minutes. Only the leader holds that
-//! history, and initializes it with the current replicas, so a new leader does not scale down in its first five
-//! minutes.
+//! A service keeps the peak number of replicas that it needed in the last five minutes. Each manager holds that
+//! history in memory, and initializes it with the current replicas, so it does not scale down in its first five minutes.
 //!
 //! A service with a minimum of 0 also *sleeps*: it scales to zero once it has been idle for long enough, and to one
 //! replica at the next request.
@@ -12,14 +11,14 @@ mod sleep;
 use std::collections::{BTreeMap, VecDeque};
 
 use cluster_model::ingress::IngressChange;
-use cluster_model::{Service, ServiceId, State, Task};
+use cluster_model::{Service, ServiceId, State};
 
 /// Duration for which a peak in demand prevents scaling down.
 pub const STABILIZATION_WINDOW_MS: u64 = 5 * 60_000;
 /// Minimum time between two scale-down steps, so that the remaining tasks show whether they keep up.
 pub const SCALE_DOWN_INTERVAL_MS: u64 = 10_000;
 
-/// The autoscaler, with the leader's in-memory history of each service's demand.
+/// The autoscaler, with an in-memory history of each service's demand.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RequestAutoscaler {
     services: BTreeMap<ServiceId, DemandHistory>,
@@ -89,7 +88,8 @@ fn needed_replicas(state: &State, service: &Service, requests: u32) -> Option<u3
     let scaling = service.scaling()?;
     let needed = scaling.clamp_replicas(requests.div_ceil(scaling.requests_per_replica.max(1)));
     // If requests pile up because no task is serving, more replicas would not help.
-    let none_serving = || !state.tasks_of_service(service.id).any(Task::is_serving);
+    let none_serving =
+        || !state.tasks_of_service(service.id).any(|task| crate::budget::is_healthy(state, task));
     let needed =
         if needed > service.replicas() && none_serving() { service.replicas() } else { needed };
     Some(needed.max(1))

@@ -17,6 +17,7 @@ use cluster_model::{
     State, Task, TaskId, TaskReason,
 };
 
+use crate::applied_times::AppliedTimes;
 use crate::now::PlanTime;
 use crate::rollout::RolloutProgress;
 use crate::storm::StormGuard;
@@ -31,6 +32,7 @@ pub(crate) struct ServicePlanInput<'a> {
     pub now: PlanTime,
     /// A copy of `now.ms`, the cluster time.
     pub now_ms: u64,
+    pub applied: AppliedTimes,
     /// Computed when a rollout stage first needs it. Its inputs do not change during the view's lifetime.
     pub rollout_progress: OnceCell<RolloutProgress<'a>>,
 }
@@ -50,6 +52,7 @@ impl<'a> ServicePlanInput<'a> {
             storm_guard,
             now,
             now_ms: now.ms,
+            applied: AppliedTimes::default(),
             rollout_progress: OnceCell::new(),
         }
     }

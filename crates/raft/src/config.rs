@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use cluster_daemon::BackgroundExecutor;
 use cluster_model::ClusterVersion;
-use cluster_model::mutants::{Mutant, is};
 use cluster_model::{ClusterId, NodeId};
 use openraft::SnapshotPolicy;
 
@@ -66,7 +65,7 @@ impl RaftConfig {
             node_id,
             cluster_id,
             advertise_address: advertise,
-            timing: RaftTiming::default().slowed_down(test_slowdown()),
+            timing: RaftTiming::default(),
             log: LogSettings::default(),
             snapshot_entries: 8_000,
             snapshot_bytes: 16 << 20,
@@ -83,7 +82,8 @@ impl RaftConfig {
 /// Intervals and timeouts of Raft.
 ///
 /// A follower waits for the old leader's lease (`election_max`) to expire, and then for another
-/// `election_min..election_max`. A failover therefore takes about twice `election_max`.
+/// `election_min..election_max`. A failover therefore takes about twice `election_max`. On slow servers,
+/// `failure_detector` adds to these times.
 #[derive(Debug, Clone, Copy)]
 pub struct RaftTiming {
     /// Interval between the leader's heartbeats.
@@ -92,7 +92,7 @@ pub struct RaftTiming {
     pub election_min: Duration,
     /// Maximum election timeout, and the duration of a leader's lease.
     pub election_max: Duration,
-    /// Timeout of a proposal or membership change. The search for a leader is also limited by `quorum_timeout`.
+    /// Timeout of a proposal, a read or a membership change while the group has a quorum.
     pub propose_timeout: Duration,
     /// Time after which a request fails if the group has no leader, or the leader has no quorum.
     pub quorum_timeout: Duration,
@@ -111,7 +111,7 @@ impl Default for RaftTiming {
             heartbeat_interval: Duration::from_millis(100),
             election_min: Duration::from_millis(250),
             election_max: Duration::from_millis(400),
-            propose_timeout: Duration::from_secs(10),
+            propose_timeout: Duration::from_secs(30),
             quorum_timeout: Duration::from_millis(2_500),
             catch_up_timeout: Duration::from_secs(30),
             rollback_check_timeout: Duration::from_secs(2),
@@ -120,33 +120,7 @@ impl Default for RaftTiming {
     }
 }
 
-impl RaftTiming {
-    pub(crate) fn slowed_down(self, factor: u32) -> Self {
-        Self {
-            heartbeat_interval: self.heartbeat_interval * factor,
-            election_min: self.election_min * factor,
-            election_max: self.election_max * factor,
-            propose_timeout: self.propose_timeout * factor,
-            quorum_timeout: self.quorum_timeout * factor,
-            catch_up_timeout: self.catch_up_timeout * factor,
-            rollback_check_timeout: self.rollback_check_timeout * factor,
-            snapshot_retry_delay: self.snapshot_retry_delay,
-        }
-    }
-}
-
-/// Returns the factor by which tests lengthen timeouts on a slow, emulated host, where managers would otherwise hold
-/// elections constantly.
-///
-/// Released programs ignore the factor. A deposed leader renews the workers' leases until it notices that it has lost its
-/// quorum, so a longer election timeout would also require longer leases.
-fn test_slowdown() -> u32 {
-    let is_allowed = cfg!(any(debug_assertions, feature = "test-slowdown"));
-    let text = std::env::var("CLUSTER_TEST_RAFT_SLOWDOWN").ok().filter(|_| is_allowed);
-    text.and_then(|text| text.parse().ok()).unwrap_or(1).clamp(1, 100)
-}
-
-fn millis(duration: Duration) -> u64 {
+pub(crate) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -159,15 +133,10 @@ impl RaftConfig {
             election_timeout_max: millis(self.timing.election_max),
             // With pre-vote, a manager that was merely slow does not depose a working leader.
             enable_pre_vote: Some(true),
-            // Elections are enabled after the rollback check has passed; see `rollback_detection`.
+            // `LeadershipWatcher` enables elections whenever this manager may campaign.
             enable_elect: false,
             // A restarted leader must be elected again, because its state may be stale.
             enable_leader_restore: Some(false),
-            // A leader that has lost its quorum pauses its heartbeats periodically. Otherwise the followers that it
-            // still reaches could not vote for a new leader, even if they form a quorum with other managers.
-            // A `Mutant` is a deliberate bug that only tests can enable.
-            quorum_loss_probe_interval: (!is(Mutant::LeaderWithoutMajority))
-                .then(|| millis(self.timing.election_max * 5 / 2)),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.jittered_snapshot_entries()),
             max_in_snapshot_log_to_keep: self.keep_entries,
             purge_batch_size: (self.keep_entries / 4).max(1),

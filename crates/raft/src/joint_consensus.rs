@@ -19,7 +19,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::node::{RaftNode, RaftNodeInner};
-use super::propose::AttemptError;
+use super::propose::{AttemptError, ELECTION_WAIT};
 use super::types::{Metrics, Node, Raft, Types};
 
 /// Delay between attempts while another membership change is in progress.
@@ -92,7 +92,7 @@ impl RaftNode {
     pub(super) async fn leave_joint_config(&self) -> Result<(), AttemptError> {
         let is_joint = || is_joint_config(&self.raft().metrics().borrow_watched());
         if is_joint() {
-            let deadline = Instant::now() + self.timing().quorum_timeout;
+            let deadline = Instant::now() + ELECTION_WAIT;
             let _guard = self.lock_membership(deadline).await?;
             // Check again: the previous holder of the lock has usually committed the second step by now.
             if is_joint() {

@@ -8,7 +8,8 @@
 //! - `rollback_detection` and `uninitialized`: managers whose log was restored from an old copy, or is empty.
 //! - `recent_commands`: the results of recently applied commands.
 //! - `peer_versions`: the command versions that all managers support.
-//! - `leadership`: the current leader.
+//! - `leadership`: the current leader. `failure_detector` decides when it counts as failed, and `liveness` applies that to
+//!   requests.
 //! - `state_machine`: applies commands and publishes read-only views of the state. `snapshot_policy` decides when to
 //!   write a snapshot.
 //! - `network` and `service`: the gRPC client and server, with `vote_request` (a wire format) and `snapshot_stall` (the
@@ -25,12 +26,14 @@ mod codec;
 mod config;
 pub mod disk;
 mod error;
+mod failure_detector;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 #[cfg(test)]
 mod golden;
 mod joint_consensus;
 mod leadership;
+mod liveness;
 mod log;
 mod members;
 pub mod metrics;
@@ -63,6 +66,7 @@ pub use config::{RaftConfig, RaftTiming, ThreadingMode};
 pub use error::StorageError;
 pub use joint_consensus::MembersError;
 pub use leadership::LeadershipState;
+pub use liveness::{PeerTiming, RaftDelays};
 pub use log::LogSettings;
 pub use members::RaftMember;
 pub use node::{BootstrapError, RaftNode, StartError};

@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use cluster_daemon::delays::SyncMeter;
 use cluster_daemon::lock;
 use tokio::sync::{Notify, watch};
 
@@ -99,6 +100,7 @@ struct SharedLogState {
     /// Number of operations queued for the writer.
     queued: AtomicUsize,
     failure: watch::Sender<Option<String>>,
+    sync_times: SyncMeter,
 }
 
 impl SharedLogState {
@@ -166,6 +168,7 @@ impl RaftLog {
             index: Mutex::new(index),
             queued: AtomicUsize::new(0),
             failure: watch::Sender::new(None),
+            sync_times: SyncMeter::new(),
         });
         let (ops, queue): (_, Receiver<WriteOp>) = sync_channel(QUEUE_CAPACITY);
         let writer = LogWriter::new(files, shared.clone(), active_segment);
@@ -184,6 +187,10 @@ impl RaftLog {
     /// Returns a receiver that gets the reason when the log fails permanently.
     pub(crate) fn subscribe_failure(&self) -> watch::Receiver<Option<String>> {
         self.shared.failure.subscribe()
+    }
+
+    pub(crate) fn sync_times(&self) -> &SyncMeter {
+        &self.shared.sync_times
     }
 
     /// Waits until the queue can accept another operation without blocking.

@@ -64,7 +64,7 @@ impl RaftNode {
         learner: bool,
     ) -> Result<u64, MembersError> {
         let result = self
-            .run_on_leader(self.timing().quorum_timeout, |remote_leader| async move {
+            .run_on_leader(|remote_leader| async move {
                 let Some((leader_id, leader_address)) = remote_leader else {
                     return self.add_manager_as_leader(id, address, learner).await;
                 };
@@ -81,7 +81,7 @@ impl RaftNode {
     /// Removes a manager from the group. If that manager is the leader, it gives up the leadership.
     pub async fn remove_manager(&self, id: NodeId) -> Result<u64, MembersError> {
         let result = self
-            .run_on_leader(self.timing().quorum_timeout, |remote_leader| async move {
+            .run_on_leader(|remote_leader| async move {
                 let Some((leader_id, leader_address)) = remote_leader else {
                     return self.remove_manager_as_leader(id).await;
                 };

@@ -25,6 +25,7 @@ use openraft::{OptionalSend, RaftNetworkFactory};
 use tonic::transport::Channel;
 
 use super::codec;
+use super::liveness::SharedDetector;
 use super::peer_versions::PeerVersions;
 use super::peers::{ConnectionPool, TrafficClass};
 use super::rollback_detection::{AckedPosition, RollbackDetector};
@@ -33,8 +34,11 @@ use super::snapshot_stall::wait_for_stall;
 use super::types::{AppendResult, Node, Snapshot, StreamAppendResult, Types, Vote};
 use super::vote_request::WireVoteRequest;
 
-/// Time within which a stream must open and an append must get a response. Otherwise the connection is considered dead.
-const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time within which a stream must open and an append must get a response. Both may wait for several slow fsyncs,
+/// whereas the connection's keep-alive notices a dead peer sooner.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of a heartbeat or a pre-vote. Neither waits for a disk, unless the peer is syncing its vote.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay after a stream failed to open. openraft backs off only from a peer that is unreachable, so without this delay a
 /// manager with an invalid certificate would retry in a busy loop.
 const REOPEN_DELAY: Duration = Duration::from_millis(50);
@@ -46,6 +50,7 @@ type AppendResults<'a> = BoxStream<'a, Result<AppendResult, RpcError>>;
 
 /// The factory that creates openraft's clients.
 pub(crate) struct PeerClientFactory {
+    pub(crate) detector: SharedDetector,
     pub(crate) pool: ConnectionPool,
     /// Records the versions that peers report.
     pub(crate) peer_versions: PeerVersions,
@@ -61,6 +66,7 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
         let (pool, peer_versions) = (self.pool.clone(), self.peer_versions.clone());
         let (rollback_detector, address) = (self.rollback_detector.clone(), node.addr.clone());
         PeerClient {
+            detector: self.detector.clone(),
             pool,
             peer_versions,
             rollback_detector,
@@ -77,6 +83,7 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
 
 /// The Raft client for one other manager.
 pub(crate) struct PeerClient {
+    detector: SharedDetector,
     pool: ConnectionPool,
     peer_versions: PeerVersions,
     rollback_detector: RollbackDetector,
@@ -111,12 +118,12 @@ impl PeerClient {
     /// Runs one short RPC on the connection for heartbeats and votes.
     async fn call<T>(
         &self,
-        option: &RPCOption,
+        timeout: Duration,
         rpc: impl AsyncFnOnce(pb::raft_client::RaftClient<Channel>) -> Result<T, tonic::Status>,
     ) -> Result<T, RpcError> {
         let client = self.client(TrafficClass::Heartbeat)?;
         let tracker = self.pool.track_request(&self.address, TrafficClass::Heartbeat);
-        match tokio::time::timeout(option.soft_ttl(), rpc(client)).await {
+        match tokio::time::timeout(timeout, rpc(client)).await {
             Ok(Ok(response)) => {
                 tracker.mark_answered();
                 Ok(response)
@@ -144,14 +151,21 @@ impl PeerClient {
     async fn request_vote(
         &self,
         rpc: VoteRequest<Types>,
-        option: &RPCOption,
         pre_vote: bool,
     ) -> Result<VoteResponse<Types>, RpcError> {
+        let term = rpc.vote.leader_id.term;
+        if pre_vote && !self.detector.with(|detector, now| detector.may_request_pre_vote(term, now))
+        {
+            return Err(network_error("an election is under way"));
+        }
         let body = codec::encode(&WireVoteRequest::from(rpc)).map_err(network_error)?;
         let request = pb::VoteRequest { to: self.target_id, body, pre_vote };
+        let timeout = if pre_vote { PROBE_TIMEOUT } else { STALL_TIMEOUT };
         let response = self
-            .call(option, async move |mut client| Ok(client.vote(request).await?.into_inner()))
+            .call(timeout, async move |mut client| Ok(client.vote(request).await?.into_inner()))
             .await?;
+        self.detector
+            .with(|detector, now| detector.record_message(self.target_id, response.sender, now));
         let response: VoteResponse<Types> = codec::decode(&response.body).map_err(network_error)?;
         if response.vote_granted && !pre_vote {
             let term = response.vote.leader_id.term;
@@ -172,17 +186,17 @@ impl NetVote<Types> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.request_vote(rpc, &option, false).await
+        self.request_vote(rpc, false).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<VoteResponse<Types>, RpcError> {
-        self.request_vote(rpc, &option, true).await
+        self.request_vote(rpc, true).await
     }
 }
 
@@ -190,12 +204,12 @@ impl NetTransferLeader<Types> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<Types>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Result<TransferLeaderResponse<Types>, RpcError> {
         let body = codec::encode(&req).map_err(network_error)?;
         let request = pb::TransferLeaderRequest { to: self.target_id, body };
         let response = self
-            .call(&option, async move |mut client| {
+            .call(STALL_TIMEOUT, async move |mut client| {
                 Ok(client.transfer_leader(request).await?.into_inner())
             })
             .await?;
@@ -207,20 +221,30 @@ impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         appends: S,
-        option: RPCOption,
+        _: RPCOption,
     ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
+        if self.detector.with(|detector, now| detector.must_leave_alone(self.target_id, now)) {
+            return Box::pin(async { Err(unreachable("this leader has no majority")) });
+        }
         if self.traffic_class != TrafficClass::Heartbeat {
             return Box::pin(self.send_appends(appends));
         }
-        // openraft sends no further heartbeat until this one has ended, so a lost one must end within its interval.
+        // openraft sends no further heartbeat until this one has ended, so a lost one must end soon.
         Box::pin(async move {
-            let first_result = async { Ok(self.send_appends(appends).await?.into_future().await) };
-            let (first, rest) = tokio::time::timeout(option.hard_ttl(), first_result)
+            let (sent_at, this) = (std::time::Instant::now(), &*self);
+            let first_result = async { Ok(this.send_appends(appends).await?.into_future().await) };
+            let (first, rest) = tokio::time::timeout(PROBE_TIMEOUT, first_result)
                 .await
                 .unwrap_or_else(|_| Err(network_error("the heartbeat timed out")))?;
+            this.detector.with(|detector, now| {
+                // The average forgets a single slow reply within a few seconds.
+                if let Some(peer) = detector.peers.get_mut(&this.target_id) {
+                    peer.round_trip = (peer.round_trip * 7 + (now - sent_at)) / 8;
+                }
+            });
             Ok(stream::iter(first).chain(rest).boxed())
         })
     }
@@ -236,7 +260,7 @@ impl PeerClient {
         let requests = encode_appends(
             appends,
             self.target_id,
-            (self.peer_versions.clone(), self.rollback_detector.clone()),
+            (self.peer_versions.clone(), self.rollback_detector.clone(), self.detector.clone()),
             sent_count.clone(),
         );
         let responses = match self.open_append_stream(requests).await {
@@ -263,7 +287,7 @@ impl PeerClient {
 fn encode_appends<S>(
     appends: S,
     to: u64,
-    (peer_versions, rollback_detector): (PeerVersions, RollbackDetector),
+    (peer_versions, rollback_detector, detector): (PeerVersions, RollbackDetector, SharedDetector),
     sent_count: Arc<AtomicU64>,
 ) -> impl Stream<Item = pb::AppendRequest> + Send + 'static
 where
@@ -280,7 +304,16 @@ where
         sent_count.fetch_add(1, Ordering::Relaxed);
         // In the protocol, `commands` holds each manager's version, and `held` its highest acknowledged log position.
         let (commands, held) = (peer_versions.known_versions(), rollback_detector.to_pb());
-        std::future::ready(body.map(|body| pb::AppendRequest { to, body, commands, held }))
+        let (sender, peers) = detector
+            .with(|detector, now| (Some(detector.sender(now)), detector.peer_histories(now)));
+        std::future::ready(body.map(|body| pb::AppendRequest {
+            to,
+            body,
+            commands,
+            held,
+            sender,
+            peers,
+        }))
     });
     encoded.fuse()
 }
@@ -306,6 +339,10 @@ impl<'a> AppendResponses<'a> {
                 Ok(Ok(Some(response))) => {
                     self.received_count += 1;
                     self.peer.peer_versions.record(self.peer.target_id, response.commands);
+                    let PeerClient { detector, target_id, .. } = self.peer;
+                    detector.with(|detector, now| {
+                        detector.record_heartbeat(*target_id, response.sender, now)
+                    });
                     if let Some(tracker) = self.tracker.take() {
                         tracker.mark_answered();
                     }
@@ -396,9 +433,10 @@ mod tests {
     use crate::types::to_openraft_vote;
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn unanswered_heartbeat_ends_after_its_interval() {
+    async fn unanswered_heartbeat_times_out() {
         let group = TestGroup::start(1, |_| ()).await;
         let mut factory = PeerClientFactory {
+            detector: group.managers[0].node().detector().clone(),
             pool: ConnectionPool::new(connector(), tokio::runtime::Handle::current()),
             peer_versions: PeerVersions::new(NodeId(1), ClusterVersion::CURRENT),
             rollback_detector: group.managers[0].node().rollback_detector().clone(),

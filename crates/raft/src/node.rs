@@ -28,7 +28,8 @@ use super::config::{RaftConfig, RaftTiming, ThreadingMode};
 use super::disk::{Disk as _, OsDisk};
 use super::error::StorageError;
 use super::joint_consensus::finish_joint_changes;
-use super::leadership::{LeadershipState, current_leader, watch_leadership};
+use super::leadership::{LeadershipState, LeadershipWatcher, current_leader};
+use super::liveness::SharedDetector;
 use super::log::{self, LogOwner, LogThread, RaftLog};
 use super::network::PeerClientFactory;
 use super::peer_versions::PeerVersions;
@@ -89,6 +90,7 @@ pub(super) struct RaftNodeInner {
     peers: ConnectionPool,
     peer_versions: PeerVersions,
     rollback_detector: RollbackDetector,
+    detector: SharedDetector,
     publisher: StatePublisher,
     snapshots: SnapshotStore,
     leadership: watch::Sender<LeadershipState>,
@@ -203,7 +205,9 @@ impl RaftNode {
         let handle = runtime.as_ref().and_then(RaftRuntime::handle).unwrap_or_else(Handle::current);
         let peers = ConnectionPool::new(connector, handle.clone());
         let peer_versions = PeerVersions::new(config.node_id, config.version);
+        let detector = SharedDetector::new(&config);
         let network = PeerClientFactory {
+            detector: detector.clone(),
             pool: peers.clone(),
             peer_versions: peer_versions.clone(),
             rollback_detector: rollback_detector.clone(),
@@ -219,7 +223,6 @@ impl RaftNode {
         let is_only_voter = other_voters.is_empty();
         let other_voters = (peers.clone(), other_voters);
         let rollback_check = rollback_detection::check_at_startup(
-            raft.clone(),
             rollback_detector.clone(),
             storage,
             other_voters,
@@ -239,6 +242,7 @@ impl RaftNode {
             peers,
             peer_versions,
             rollback_detector,
+            detector,
             publisher,
             snapshots,
             leadership: watch::Sender::new(LeadershipState::default()),
@@ -260,8 +264,7 @@ impl RaftNode {
         handle: &Handle,
         pending_reads: mpsc::Receiver<ReadWaiter>,
     ) {
-        let RaftNodeInner { config, raft, log, publisher, leadership, fatal_error, .. } = &**inner;
-        let failures = [log.subscribe_failure(), publisher.failure.subscribe()];
+        let RaftNodeInner { config, raft, log, publisher, .. } = &**inner;
         handle.spawn(trigger_snapshots_by_size(
             raft.clone(),
             log.clone(),
@@ -273,13 +276,16 @@ impl RaftNode {
             publisher.snapshot_failure.subscribe(),
             config.timing.snapshot_retry_delay,
         ));
-        handle.spawn(watch_leadership(
-            raft.clone(),
-            config.timing,
-            leadership.clone(),
-            fatal_error.clone(),
-            failures,
-        ));
+        let watcher = LeadershipWatcher {
+            raft: raft.clone(),
+            log: log.clone(),
+            publisher: publisher.clone(),
+            detector: inner.detector.clone(),
+            rollback_detector: inner.rollback_detector.clone(),
+            leadership: inner.leadership.clone(),
+            fatal_error: inner.fatal_error.clone(),
+        };
+        handle.spawn(watcher.run());
         handle.spawn(finish_joint_changes(raft.clone(), Arc::downgrade(inner)));
         let weak_node = Arc::downgrade(inner);
         let fetch_read_index = move || {
@@ -463,6 +469,10 @@ impl RaftNode {
 
     pub(crate) fn rollback_detector(&self) -> &RollbackDetector {
         &self.inner.rollback_detector
+    }
+
+    pub(crate) fn detector(&self) -> &SharedDetector {
+        &self.inner.detector
     }
 
     pub(super) fn log(&self) -> &RaftLog {

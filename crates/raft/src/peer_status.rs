@@ -26,6 +26,8 @@ pub struct PeerStatus {
     pub member: RaftMember,
     /// Time since the manager's last response, or `None` if it has not responded since this manager became the leader.
     pub since_last_contact: Option<Duration>,
+    /// The length of the manager's silence, which may have begun under an earlier leader.
+    pub silence: Duration,
     /// Number of entries that the manager is not yet known to have.
     pub lag: u64,
 }
@@ -48,7 +50,8 @@ impl RaftNode {
                     .map(|acked_at| acked_at.elapsed())
             };
             let lag = last_index.saturating_sub(member.matched_index.unwrap_or(0));
-            PeerStatus { member, since_last_contact, lag }
+            let silence = self.detector().with(|detector, now| detector.silence(member.id.0, now));
+            PeerStatus { member, since_last_contact, silence, lag }
         };
         Some(members.into_iter().map(to_status).collect())
     }
@@ -105,8 +108,8 @@ impl RaftNode {
         None
     }
 
-    /// Waits until another manager is the leader and one of the new leader's entries is applied locally, for at most
-    /// the quorum timeout. If this manager shut down before that, it would never learn the outcome of its pending
+    /// Waits until another manager is the leader and one of the new leader's entries is applied locally, while the
+    /// group works. If this manager shut down before that, it would never learn the outcome of its pending
     /// requests.
     async fn wait_for_new_leader(&self) -> Option<NodeId> {
         let other_leader = |metrics: &Metrics| {
@@ -119,7 +122,7 @@ impl RaftNode {
             while !is_following(&metrics.borrow_watched()) && metrics.changed().await.is_ok() {}
         };
         // Return the current leader whether or not the wait timed out.
-        let _ = tokio::time::timeout(self.timing().quorum_timeout, following).await;
+        self.while_group_works(super::propose::ELECTION_WAIT, following).await;
         other_leader(&self.raft().metrics().borrow_watched())
     }
 }

@@ -21,7 +21,9 @@ pub type ConnectorError = Box<dyn Error + Send + Sync>;
 /// Maximum size of a message between managers: a batch of entries, or one large command.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 32 << 20;
 /// Number of consecutive requests without a response after which a connection is dropped.
-const MAX_UNANSWERED_REQUESTS: u32 = 8;
+const MAX_UNANSWERED_REQUESTS: u32 = 5;
+/// A handshake takes several round trips, and may queue behind those of thousands of workers.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A kind of traffic between managers. Each class has its own connection, so that it cannot delay the other classes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,18 +37,6 @@ pub(crate) enum TrafficClass {
     Replication,
     /// Non-Raft RPCs between managers.
     Auxiliary,
-}
-
-impl TrafficClass {
-    /// Returns the timeout for establishing a connection of this class.
-    fn connect_timeout(self) -> Duration {
-        match self {
-            // Raft detects a dead peer with its own timers and retries.
-            Self::Heartbeat | Self::Forwarded | Self::Replication => Duration::from_secs(1),
-            // The handshake may queue behind the handshakes of thousands of workers.
-            Self::Auxiliary => Duration::from_secs(3),
-        }
-    }
 }
 
 struct PeerConnection {
@@ -95,7 +85,7 @@ impl ConnectionPool {
             return Ok(connection.channel.clone());
         }
         let _guard = self.runtime.enter();
-        let channel = (self.connector)(address, class.connect_timeout())?;
+        let channel = (self.connector)(address, CONNECT_TIMEOUT)?;
         connections
             .insert(key, PeerConnection { channel: channel.clone(), unanswered_requests: 0 });
         Ok(channel)

@@ -21,6 +21,7 @@ use openraft::errors::{ClientWriteError, ForwardReason, ForwardToLeader, RaftErr
 use tokio::time::Instant;
 
 use super::codec;
+use super::config::millis;
 use super::node::RaftNode;
 use super::peer_versions::VersionConflict;
 use super::peers::TrafficClass;
@@ -30,6 +31,8 @@ use super::types::{ApplyResponse, EncodedCommand, Types};
 pub const MAX_COMMAND_BYTES: usize = 8 << 20;
 /// Delay before the next attempt to reach the leader.
 const LEADER_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// The longest wait for a slow election. It is below a client's default timeout, so that the client learns the cause.
+pub(crate) const ELECTION_WAIT: Duration = Duration::from_secs(8);
 
 /// The result of a successfully applied command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -160,11 +163,11 @@ impl RaftNode {
         // command.
         let unknown_reason: Mutex<Option<String>> = Mutex::new(None);
         let result = self
-            .run_on_leader(timeout, |leader| {
+            .run_on_leader(|leader| {
                 let (body, unknown_reason) = (body.clone(), &unknown_reason);
                 async move {
                     let attempt_result = match leader {
-                        None => self.propose_as_leader(body, self.timing().quorum_timeout).await,
+                        None => self.propose_as_leader(body, timeout).await,
                         Some((id, address)) => self.forward_proposal(id, &address, body).await,
                     };
                     attempt_result.map_err(|failure| match failure {
@@ -181,7 +184,7 @@ impl RaftNode {
         let (index, response) = match (result, unknown_reason) {
             (Ok(applied), None) => {
                 // The write is committed either way, so it does not fail if this manager lags behind.
-                let _ = self.wait_applied(applied.0, self.timing().quorum_timeout).await;
+                self.catch_up_to(applied.0).await;
                 applied
             }
             (Ok(applied), Some(reason)) => {
@@ -217,7 +220,7 @@ impl RaftNode {
         body: &[u8],
         unknown_reason: String,
     ) -> Result<(u64, ApplyResponse), ProposeError> {
-        let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
+        let is_applied = self.catch_up_to(index).await;
         match self.recent_commands().find_first(index_before_send, body).filter(|_| is_applied) {
             Some(first) => Ok(first),
             // The last attempt succeeded, so the outcome of the first does not matter.
@@ -239,18 +242,17 @@ impl RaftNode {
     }
 
     /// Runs `attempt` with the leader's id and address, or with `None` if this manager is the leader. Retries until a
-    /// leader handles the request, for at most `timeout` or the quorum timeout, whichever is shorter.
+    /// leader handles the request, for the quorum timeout, or longer while an election is under way.
     pub(crate) async fn run_on_leader<T, F>(
         &self,
-        timeout: Duration,
         mut attempt: impl FnMut(Option<(NodeId, String)>) -> F,
     ) -> Result<T, AttemptError>
     where
         F: Future<Output = Result<T, AttemptError>>,
     {
         let start = Instant::now();
-        let timeout = timeout.min(self.timing().quorum_timeout);
         let mut leader_hint = None;
+        let mut worked_for = Duration::ZERO;
         loop {
             if let Some(reason) = self.fatal_error().borrow().clone() {
                 return Err(AttemptError::NoEffect(format!("this manager has stopped: {reason}")));
@@ -265,14 +267,17 @@ impl RaftNode {
                 Err(AttemptError::NotLeader(redirect)) => {
                     // Follow a redirect immediately, unless it points back to the same manager.
                     let follow_redirect = redirect.is_some() && redirect != leader;
-                    if start.elapsed() >= timeout {
+                    if self.is_group_working() {
+                        worked_for = start.elapsed();
+                    }
+                    if start.elapsed()
+                        >= ELECTION_WAIT.min(worked_for + self.timing().quorum_timeout)
+                    {
+                        let cause = self.describe_missing_leader();
                         let reason = match leader {
-                            None => {
-                                "no leader: no majority of the managers can be reached".to_owned()
-                            }
+                            None => format!("no leader: {cause}"),
                             Some((id, address)) => format!(
-                                "manager {id} at {address} led last and does not lead or answer now: \
-                                 no majority of the managers can be reached"
+                                "manager {id} at {address} led last and does not lead or answer now: {cause}"
                             ),
                         };
                         return Err(AttemptError::NoEffect(reason));
@@ -302,21 +307,21 @@ impl RaftNode {
             }
         })?;
         let writing = self.raft().client_write(EncodedCommand(body));
-        match tokio::time::timeout(timeout.min(self.timing().quorum_timeout), writing).await {
-            Ok(Ok(response)) => Ok((response.log_id.index, response.data)),
-            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
+        match self.while_group_works(timeout, writing).await {
+            Some(Ok(response)) => Ok((response.log_id.index, response.data)),
+            Some(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward)))) => {
                 Err(forward.into())
             }
-            Ok(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
+            Some(Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)))) => {
                 Err(AttemptError::Unknown(
                     "the leader was replaced before the command was committed".into(),
                 ))
             }
-            Ok(Err(RaftError::APIError(other))) => Err(AttemptError::NoEffect(other.to_string())),
-            Ok(Err(RaftError::Fatal(fatal))) => {
+            Some(Err(RaftError::APIError(other))) => Err(AttemptError::NoEffect(other.to_string())),
+            Some(Err(RaftError::Fatal(fatal))) => {
                 Err(AttemptError::Unknown(format!("the leader has stopped: {fatal}")))
             }
-            Err(_) => Err(AttemptError::Unknown(
+            None => Err(AttemptError::Unknown(
                 "no majority of the managers confirmed it in time".into(),
             )),
         }
@@ -324,7 +329,7 @@ impl RaftNode {
 
     /// Waits until the command at `index` is applied locally, and returns this manager's own response to it.
     pub(crate) async fn local_response(&self, index: u64, body: &[u8]) -> Option<ApplyResponse> {
-        let is_applied = self.wait_applied(index, self.timing().quorum_timeout).await;
+        let is_applied = self.catch_up_to(index).await;
         let found =
             self.recent_commands().find_first(index.checked_sub(1)?, body).filter(|_| is_applied);
         found.filter(|(applied_index, _)| *applied_index == index).map(|(_, response)| response)
@@ -337,13 +342,13 @@ impl RaftNode {
         body: Bytes,
     ) -> Result<(u64, ApplyResponse), AttemptError> {
         use pb::propose_response::Outcome;
-        let timeout = self.timing().quorum_timeout;
-        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let timeout = self.timing().propose_timeout;
+        let timeout_ms = millis(timeout);
         let mut client = self.leader_client(address)?;
         let request =
             client.propose(pb::ProposeRequest { to: to.0, body: body.clone(), timeout_ms });
         let result = tokio::select! {
-            result = tokio::time::timeout(timeout + LEADER_RETRY_DELAY * 4, request) => result.ok(),
+            result = self.while_group_works(timeout + LEADER_RETRY_DELAY * 4, request) => result,
             // A leader that has lost power neither responds nor closes the connection, so stop waiting once another
             // leader is elected.
             () = self.wait_for_leader_change(to) => None,

@@ -11,6 +11,7 @@ use cluster_model::NodeId;
 use cluster_pb::raft::v1 as pb;
 use openraft::ReadPolicy;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::sync::{mpsc, oneshot};
 
 use super::node::RaftNode;
@@ -72,7 +73,7 @@ impl RaftNode {
         let (waiter, receiver) = oneshot::channel();
         self.read_queue().send(waiter).await.map_err(|_| stopping_error())?;
         let index = receiver.await.map_err(|_| stopping_error())??;
-        if !self.wait_applied(index, self.timing().quorum_timeout).await {
+        if !self.catch_up_to(index).await {
             let reason = format!("this manager is behind: it has not applied index {index} yet");
             return Err(ReadError { reason, leader: self.leader() });
         }
@@ -81,7 +82,7 @@ impl RaftNode {
 
     pub(super) async fn fetch_read_index(&self) -> ReadResult {
         let result = self
-            .run_on_leader(self.timing().quorum_timeout, |leader| async move {
+            .run_on_leader(|leader| async move {
                 match leader {
                     None => self.read_index_as_leader(self.timing().quorum_timeout).await,
                     Some((id, address)) => self.forward_read_index(id, &address).await,
@@ -103,8 +104,10 @@ impl RaftNode {
         &self,
         timeout: Duration,
     ) -> Result<u64, AttemptError> {
-        let request = self.raft().get_read_log_id(ReadPolicy::ReadIndex);
-        match tokio::time::timeout(timeout.min(self.timing().quorum_timeout), request).await {
+        // Only a new round of heartbeats confirms a read. A lease would not be safe on a server that pauses.
+        let timeout = timeout.min(self.timing().quorum_timeout);
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(timeout / 2);
+        match tokio::time::timeout(timeout, self.raft().get_read_log_id(option)).await {
             Ok(Ok((read, _))) => Ok(read.index()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
                 Err(forward.into())
@@ -116,21 +119,20 @@ impl RaftNode {
             Ok(Err(RaftError::Fatal(fatal))) => {
                 Err(AttemptError::NoEffect(format!("the leader has stopped: {fatal}")))
             }
-            Err(_) => Err(AttemptError::NoEffect(
-                "no majority of the managers answered the leader".into(),
-            )),
+            // This manager is paused, or is syncing its vote.
+            Err(_) => Err(AttemptError::NotLeader(None)),
         }
     }
 
     async fn forward_read_index(&self, to: NodeId, address: &str) -> Result<u64, AttemptError> {
         use pb::read_index_response::Outcome;
         let timeout = self.timing().quorum_timeout;
-        let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let timeout_ms = super::config::millis(timeout);
         let mut client = self.leader_client(address)?;
         let request = client.read_index(pb::ReadIndexRequest { to: to.0, timeout_ms });
         // The request is idempotent, so it has a short timeout and is retried.
         let result = tokio::select! {
-            result = tokio::time::timeout(self.timing().election_max * 2, request) => result.ok(),
+            result = tokio::time::timeout(timeout, request) => result.ok(),
             // A leader that has lost power neither responds nor closes the connection, so stop waiting once another
             // leader is elected.
             () = self.wait_for_leader_change(to) => None,
@@ -158,6 +160,17 @@ mod tests {
     use tokio::sync::{Semaphore, watch};
 
     use super::*;
+
+    /// A server can pause between checking its lease and using it.
+    #[test]
+    fn reads_never_rely_on_a_lease() {
+        let forbidden = ["Lease", "Read"].concat();
+        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src")).unwrap() {
+            let path = entry.unwrap().path();
+            let source = std::fs::read_to_string(&path).unwrap_or_default();
+            assert!(!source.contains(&forbidden), "{} uses {forbidden}", path.display());
+        }
+    }
 
     /// A fake leader that picks the read index immediately, but responds only when it gets a permit.
     #[derive(Clone)]

@@ -46,8 +46,9 @@ use super::types::{self, Raft};
 const POSITIONS_FILE: &str = "heard";
 /// Interval at which changed positions are persisted.
 const PERSIST_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout of one request to a peer.
-const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of the first request to a peer. It doubles, because a distant peer needs longer for the handshake alone.
+const MIN_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
 /// Initial delay after a failed request. It doubles up to `MAX_RETRY_DELAY`.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(400);
@@ -175,6 +176,10 @@ impl RollbackDetector {
     /// records the contact.
     pub(crate) fn may_participate(&self) -> bool {
         self.0.peer_contacted.send_replace(true);
+        self.has_passed()
+    }
+
+    pub(crate) fn has_passed(&self) -> bool {
         *self.0.state.borrow() == CheckState::Passed
     }
 
@@ -269,7 +274,6 @@ fn own_position(log: &RaftLog, snapshots: &SnapshotStore) -> AckedPosition {
 /// Runs the rollback check. Lets this manager vote, lead and acknowledge, unless a peer has recorded a higher position
 /// for this manager than its own log contains.
 pub(super) async fn check_at_startup(
-    raft: Raft,
     detector: RollbackDetector,
     (log, snapshots): (RaftLog, SnapshotStore),
     (pool, voters): (ConnectionPool, Vec<(u64, String)>),
@@ -300,7 +304,6 @@ pub(super) async fn check_at_startup(
         }
     }
     state.send_replace(CheckState::Passed);
-    raft.runtime_config().elect(true);
 }
 
 /// Returns the ids and addresses of the voters other than `id`. Reads openraft's state, because its metrics may still
@@ -322,16 +325,19 @@ async fn query_peer(
     (to, address): (u64, String),
     id: u64,
 ) -> Option<AckedPosition> {
-    let mut delay = MIN_RETRY_DELAY;
+    let (mut delay, mut timeout) = (MIN_RETRY_DELAY, MIN_REQUEST_TIMEOUT);
     loop {
         if let Ok(mut client) = pool.client(&address, TrafficClass::Heartbeat) {
             let request = client.recall(pb::RecallRequest { to, id });
-            match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+            match tokio::time::timeout(timeout, request).await {
                 Ok(Ok(response)) => return response.into_inner().held.map(AckedPosition::from),
                 // The peer runs an older release, which records no positions.
                 Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => return None,
                 Ok(Err(_)) => {}
-                Err(_) => pool.disconnect(&address, TrafficClass::Heartbeat),
+                Err(_) => {
+                    pool.disconnect(&address, TrafficClass::Heartbeat);
+                    timeout = MAX_REQUEST_TIMEOUT.min(timeout * 2);
+                }
             }
         }
         tokio::time::sleep(delay).await;

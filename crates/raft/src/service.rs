@@ -110,7 +110,7 @@ impl pb::raft_server::Raft for RaftService {
         self.check_may_participate()?;
         let own_id = self.node.id();
         let peer_versions = self.node.peer_versions().clone();
-        let (node, detector) = (self.node.clone(), self.node.rollback_detector().clone());
+        let (node, rollback_detector) = (self.node.clone(), self.node.rollback_detector().clone());
         let first_error = Arc::new(OnceLock::new());
         let stream_error = first_error.clone();
         let decode_error_logged = self.decode_error_logged.clone();
@@ -121,9 +121,12 @@ impl pb::raft_server::Raft for RaftService {
                 // each manager's version.
                 node.check_log_not_lost(&message.held)?;
                 peer_versions.record_all(&message.commands);
-                detector.record_all(message.held);
-                codec::decode::<AppendEntriesRequest<Types>>(&message.body)
-                    .map_err(decode_error_status)
+                let request: AppendEntriesRequest<Types> =
+                    codec::decode(&message.body).map_err(decode_error_status)?;
+                let leader = (request.vote.leader_id.voted_for, request.vote.leader_id.term);
+                node.detector().with(|detector, now| detector.record_append(leader, &message, now));
+                rollback_detector.record_all(message.held);
+                Ok(request)
             });
             let request = decoded.map_err(|status| {
                 log_stream_end(&status, &decode_error_logged);
@@ -133,11 +136,13 @@ impl pb::raft_server::Raft for RaftService {
             std::future::ready(request.ok())
         });
         let own_version = u32::from(self.node.peer_versions().own_version());
+        let detector = self.node.detector().clone();
         let responses = self.node.raft().stream_append(requests.fuse()).map(move |response| {
             let response: StreamAppendResult =
                 response.map_err(raft_stopped_status)?.map_err(Into::into);
             let body = codec::encode(&response).map_err(encode_error_status)?;
-            Ok(pb::AppendResponse { body, commands: own_version })
+            let sender = Some(detector.with(|detector, now| detector.sender(now)));
+            Ok(pb::AppendResponse { body, commands: own_version, sender })
         });
         // End with the error, so that the leader knows the cause when it opens a new stream.
         let trailing_error = stream::once(async move { stream_error.get().cloned().map(Err) });
@@ -156,11 +161,20 @@ impl pb::raft_server::Raft for RaftService {
         let rpc: WireVoteRequest = codec::decode(&request.body).map_err(decode_error_status)?;
         let raft = self.node.raft();
         let rpc = rpc.into_request(raft.metrics().borrow_watched().vote);
+        self.node.detector().with(|detector, now| {
+            detector
+                .peers
+                .entry(rpc.vote.leader_id.voted_for)
+                .and_modify(|peer| peer.campaigned_at = Some(now));
+        });
         let response =
             if request.pre_vote { raft.pre_vote(rpc).await } else { raft.vote(rpc).await };
-        let body =
-            codec::encode(&response.map_err(raft_stopped_status)?).map_err(encode_error_status)?;
-        Ok(Response::new(pb::VoteResponse { body }))
+        let mut response = response.map_err(raft_stopped_status)?;
+        // A pre-vote changes nothing, so it may be refused for any reason. A real vote is left to openraft.
+        response.vote_granted &= !request.pre_vote || self.node.suspects_failure();
+        let body = codec::encode(&response).map_err(encode_error_status)?;
+        let sender = Some(self.node.detector().with(|detector, now| detector.sender(now)));
+        Ok(Response::new(pb::VoteResponse { body, sender }))
     }
 
     async fn snapshot(

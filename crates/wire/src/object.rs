@@ -269,6 +269,8 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
         },
         // Only the planner knows which tasks block a drain.
         drain_waits: Vec::new(),
+        // It depends on the time, and only `GetNode` reports it.
+        pause_allowance_ms: 0,
     }
 }
 

@@ -149,6 +149,9 @@ pub(crate) struct RunArgs {
         env = "CLUSTER_WORKER_SYSTEM_RESERVE",
     )]
     system_reserve: Option<Resources>,
+    /// Memory that all containers together cannot take from the host; 0: no limit [default: 200M, at most a fifth].
+    #[arg(long, value_parser = resources::parse_headroom, value_name = "BYTES", env = "CLUSTER_WORKER_MEMORY_HEADROOM")]
+    memory_headroom: Option<u64>,
     /// Directory for sockets and network namespaces; emptied by a reboot.
     #[arg(long, default_value = "/run/cluster-worker", env = "CLUSTER_WORKER_RUN_DIR")]
     run_dir: PathBuf,

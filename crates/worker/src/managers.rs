@@ -1,7 +1,7 @@
 //! The worker's communication with managers: joining the cluster, renewing its certificate, and the session.
 
 pub mod addresses;
-mod image_requests;
+pub(crate) mod image_requests;
 pub mod join;
 pub mod member;
 pub mod renewal;

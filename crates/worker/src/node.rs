@@ -5,6 +5,7 @@
 pub mod adapters;
 pub(crate) mod atomic_file;
 pub mod data_dir;
+pub mod delays;
 pub mod description;
 pub mod disk;
 mod drivers;
@@ -48,6 +49,7 @@ pub struct Node {
     pub backup_bandwidth_kib: Option<u32>,
     pub drivers: NodeDrivers,
     pub health: NodeHealth,
+    pub delays: delays::WorkerDelays,
     pub advertised: AdvertisedState,
 }
 

@@ -35,6 +35,10 @@ pub use usage::{IoBytes, NodeUsage, ResourceUsage, TaskUsage};
 cluster_daemon::metrics! {
     /// Panics of the worker, its traffic and ingress processes and its shims, according to the node's panic record.
     PANICS: Counter "cluster_worker_panics_total" [];
+    /// The slowest fsync of the worker's own files in the last minute.
+    FSYNC: Gauge "cluster_worker_fsync_seconds" [];
+    /// The longest delay of a heartbeat in the last minute.
+    PAUSE: Gauge "cluster_worker_pause_seconds" [];
 }
 
 /// Returns the declarations of all metrics that a worker exports, including the metrics of its companion processes.
@@ -125,6 +129,7 @@ impl StatsCollector {
 
     async fn take_sample(&self) -> Option<StatsSample> {
         let (at, at_ms) = (Instant::now(), unix_time_ms());
+        self.0.node.delays.sample_steal();
         let containers = self.read_containers().await?;
         let inner = self.0.clone();
         let read =
@@ -176,6 +181,8 @@ impl StatsCollector {
                 &HostTotals::read(root),
             );
             exposition.add(PANICS, &[], panics::read_own_record().len() as f64);
+            exposition.add(FSYNC, &[], cluster_daemon::fs_util::SYNC_TIMES.recent().as_secs_f64());
+            exposition.add(PAUSE, &[], inner.node.delays.recent_pause().as_secs_f64());
             if inner.export_host_metrics {
                 host::write(&mut exposition, root);
                 inner.mounts.write(&mut exposition, &inner.node.data);

@@ -115,13 +115,11 @@ impl TaskSupervisors {
         );
         for assignment in table.tasks.values() {
             let recovered = recovered.remove(&assignment.task).unwrap_or_default();
-            supervisors
-                .spawn_supervisor(
-                    assignment.task,
-                    DesiredTask::Assigned(assignment.clone()),
-                    recovered,
-                )
-                .await;
+            supervisors.spawn_supervisor(
+                assignment.task,
+                DesiredTask::Assigned(assignment.clone()),
+                recovered,
+            );
         }
         supervisors.orphans = recovered;
         Ok(supervisors)
@@ -172,14 +170,14 @@ impl TaskSupervisors {
     }
 
     /// Updates the desired state of every supervisor to match the table.
-    pub async fn apply_assignments(&mut self, table: &AssignmentTable) {
+    pub fn apply_assignments(&mut self, table: &AssignmentTable) {
         self.context.logs.last_lines_config.set_tasks(table);
         for assignment in table.tasks.values() {
-            self.assign(assignment).await;
+            self.assign(assignment);
         }
         for (task, recovered) in std::mem::take(&mut self.orphans) {
             tracing::info!(task_id = %task, "removing a container that is no longer assigned");
-            self.spawn_supervisor(task, DesiredTask::Unassigned, recovered).await;
+            self.spawn_supervisor(task, DesiredTask::Unassigned, recovered);
         }
         self.supervisors.retain(|task, desired| {
             if desired.is_closed() {
@@ -197,7 +195,7 @@ impl TaskSupervisors {
         });
     }
 
-    async fn assign(&mut self, assignment: &Arc<Assignment>) {
+    fn assign(&mut self, assignment: &Arc<Assignment>) {
         if let Some(desired) = self.supervisors.get(&assignment.task)
             && !desired.is_closed()
         {
@@ -217,30 +215,20 @@ impl TaskSupervisors {
             assignment.task,
             DesiredTask::Assigned(assignment.clone()),
             recovered,
-        )
-        .await;
+        );
     }
 
-    async fn spawn_supervisor(
-        &mut self,
-        task: TaskId,
-        desired: DesiredTask,
-        recovered: RecoveredTask,
-    ) {
-        let path = self.node.data.task_dir(task);
-        let record = cluster_daemon::run_blocking(move || TaskRecord::load(&path)).await;
-        let record = record.unwrap_or_default();
+    fn spawn_supervisor(&mut self, task: TaskId, desired: DesiredTask, recovered: RecoveredTask) {
         let (sender, receiver) = watch::channel(desired);
-        let supervisor = TaskSupervisor::new(
-            self.node.clone(),
-            self.context.clone(),
-            task,
-            receiver,
-            recovered,
-            record,
-        );
         self.supervisors.insert(task, sender);
-        self.scope.spawn("task", OnError::Log, supervisor.run());
+        let (node, context) = (self.node.clone(), self.context.clone());
+        self.scope.spawn("task", OnError::Log, async move {
+            let path = node.data.task_dir(task);
+            let record = cluster_daemon::run_blocking(move || TaskRecord::load(&path)).await;
+            let record = record.unwrap_or_default();
+            Box::pin(TaskSupervisor::new(node, context, task, receiver, recovered, record).run())
+                .await
+        });
     }
 
     /// Returns whether the task has a supervisor, or a recovered container that is waiting for its assignment.

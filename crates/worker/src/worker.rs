@@ -23,6 +23,7 @@ use crate::images::RevisionImages;
 use crate::ingress;
 use crate::logs::LogService;
 use crate::managers::ManagerAddresses;
+use crate::managers::image_requests::ImageWorkPool;
 use crate::managers::member::MemberRecord;
 use crate::managers::renewal;
 use crate::managers::session::WorkerAgent;
@@ -38,6 +39,8 @@ use crate::task::{self, SupervisorContext, TaskSupervisors};
 /// Name of the async task that runs the session. Its only possible error is
 /// [`crate::managers::session::NodeRemovedError`].
 pub const SESSION_TASK: &str = "session";
+/// The announcement of a restart needs only half a round trip, whereas its acknowledgement may take a second.
+const ANNOUNCEMENT_TIMEOUT: std::time::Duration = std::time::Duration::from_millis(200);
 
 /// The identity, configuration and drivers that a worker starts with.
 pub struct WorkerConfig {
@@ -74,6 +77,20 @@ pub struct WorkerHandle {
     pub watchdog: Arc<WatchdogTimer>,
     /// The stats collector, which samples periodically only while [`StatsCollector::run`] is running.
     pub stats: StatsCollector,
+    /// Set when the worker is about to exit while its containers go on.
+    restart: watch::Sender<bool>,
+    supervision: Arc<SupervisorContext>,
+}
+
+impl WorkerHandle {
+    /// Tells the managers that this worker will be back soon, and briefly waits for their acknowledgement.
+    pub async fn announce_restart(&self) {
+        let acknowledged = self.supervision.manager_contact.acknowledged.notified();
+        self.restart.send_replace(true);
+        if self.session.borrow().connected {
+            let _ = tokio::time::timeout(ANNOUNCEMENT_TIMEOUT, acknowledged).await;
+        }
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -109,6 +126,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         backup_bandwidth_kib,
         drivers,
         health: NodeHealth::default(),
+        delays: Default::default(),
         advertised: AdvertisedState::new(&description),
     });
     let supervision = Arc::new(SupervisorContext::new(&node));
@@ -126,6 +144,8 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         manager_channel: endpoints.ingress.manager_channel.subscribe(),
         revision_images: Arc::default(),
         watchdog: Arc::default(),
+        restart: watch::Sender::default(),
+        supervision: supervision.clone(),
         stats: stats.clone(),
     };
 
@@ -148,7 +168,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
     )
     .await?;
 
-    let trust = TrustTracker::new(tls.clone(), node.drivers.balancers.clone());
+    let trust = TrustTracker::start(tls.clone(), node.drivers.balancers.clone(), scope);
     let managers = Arc::new(ManagerAddresses::new(data.clone(), member, join_addresses));
     scope.spawn(
         "renewal",
@@ -168,17 +188,16 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         managers,
         description: description_to_pb(&description),
         assignments,
+        writer: Default::default(),
+        heartbeat_due_at: None,
+        restart: worker.restart.clone(),
+        image_pool: Arc::new(ImageWorkPool::new(scope.child("transfers"))),
         tasks,
         endpoints,
         scope: scope.child("sessions"),
         exec_pool: Arc::new(ExecPool::new(scope.child("programs"))),
     };
-    scope.spawn(SESSION_TASK, OnError::Shutdown, async move {
-        match agent.run().await {
-            Ok(never) => match never {},
-            Err(removed) => Err(removed),
-        }
-    });
+    scope.spawn(SESSION_TASK, OnError::Shutdown, async { agent.run().await.map(drop) });
     Ok(worker)
 }
 

@@ -80,6 +80,7 @@ static NODE: LazyLock<Node> = LazyLock::new(|| Node {
     last_down_ms: 0,
     down_index: 0,
     spec_version: 0,
+    pause_allowance: Default::default(),
     is_manager_host: false,
 });
 

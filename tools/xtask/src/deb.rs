@@ -150,15 +150,16 @@ pub fn run(args: &DebArgs) -> Result<()> {
 }
 
 /// Packages the binaries in `bin_dir`, or a release build, with gzip, because emulated VMs are slow at unpacking xz.
-/// That build differs from a release only in that tests can lengthen Raft's timeouts, and in that it keeps the paths of
-/// this host, so that it shares its dependencies with `cargo build --release`.
+/// That build differs from a release only in that it keeps the paths of this host, so that it shares its dependencies with
+/// `cargo build --release`.
 pub fn build_quick_packages(bin_dir: Option<&Path>, revision: u32, directory: &Path) -> Result<()> {
     setup::ensure_tools(&[PACKAGING_TOOLS])?;
     let metadata = cargo::metadata()?;
     let bin_dir = match bin_dir {
         Some(bin_dir) => bin_dir.to_owned(),
-        None => cargo::run(build_binaries().arg("--features=cluster-raft/test-slowdown"))
-            .map(|()| metadata.target_directory.join("release"))?,
+        None => {
+            cargo::run(&mut build_binaries()).map(|()| metadata.target_directory.join("release"))?
+        }
     };
     let staging = tempfile::tempdir().context("creating a directory")?;
     let version = format!("{}-{revision}", version(&metadata)?);

@@ -238,7 +238,7 @@ async fn receive_reports(
 ) {
     let mut leadership = context.raft.leadership();
     let mut acked_by_all = context.dispatch.endpoints.watch_acked_by_all();
-    let mut ack_pending = true;
+    let (mut ack_pending, mut is_first_reply) = (true, true);
     let mut monitor = FollowerMonitor::new(&context, caller);
     loop {
         if !leadership.borrow_and_update().this_node_leads_and_caught_up {
@@ -265,10 +265,10 @@ async fn receive_reports(
             },
             permit = sender.reserve(), if ack_pending => {
                 let Ok(permit) = permit else { return };
+                let mut reply = describe_leader_memory(&context, std::mem::take(&mut is_first_reply));
                 // Tasks that left the endpoints up to this version get no new connections from any worker.
-                let withdrawn_version = *acked_by_all.borrow_and_update();
-                let now_ms = Some(context.clock.now_ms());
-                permit.send(Ok(pb::Heard { withdrawn_version, now_ms }));
+                reply.withdrawn_version = *acked_by_all.borrow_and_update();
+                permit.send(Ok(reply));
                 ack_pending = false;
             }
             changed = acked_by_all.changed(), if !ack_pending => {
@@ -280,6 +280,23 @@ async fn receive_reports(
             changed = leadership.changed() => if changed.is_err() { return },
             () = tokio::time::sleep_until(monitor.deadline) => monitor.handle_timeout(),
         }
+    }
+}
+
+/// Returns what a follower needs to continue this leader's waits.
+fn describe_leader_memory(context: &ManagerContext, is_first_reply: bool) -> pb::Heard {
+    let dispatch = &context.dispatch;
+    let requests = loads::encode(dispatch.request_loads.cluster_totals());
+    let silences = dispatch.live_nodes.silences().into_iter();
+    let export = || context.health.applied_log.export(dispatch.leader_contact.outage_end());
+    pb::Heard {
+        withdrawn_version: 0,
+        now_ms: Some(context.clock.now_ms()),
+        load: Some(cluster_pb::dispatcher::v1::Load { requests }),
+        silent_ms: silences
+            .map(|(node, since)| (node.0, since.elapsed().as_millis() as u64))
+            .collect(),
+        applied_ms_ago: is_first_reply.then(export).unwrap_or_default(),
     }
 }
 

@@ -28,6 +28,8 @@ const CLOSE_BATCH_DIVISOR: usize = 8;
 /// A check that is this late indicates that this process was stalled, and that the leader's responses may be waiting
 /// unread.
 const STALL_THRESHOLD: Duration = Duration::from_millis(750);
+/// A longer time without a leader is an outage, and no election.
+const MAX_ELECTION_TIME: Duration = Duration::from_secs(30);
 const LOST_CONTACT_REASON: &str = "this manager has lost contact with the leader";
 
 /// Returns the interval of the checks for overload and for expired leases. With one manager and one worker, nothing can
@@ -46,17 +48,31 @@ pub struct LeaderContact {
     last_contact: watch::Sender<Instant>,
     /// The last time that this process resumed after a stall, because it was paused or got no CPU time.
     resumed_at: Mutex<Option<Instant>>,
+    outage_end: Mutex<Option<Instant>>,
 }
 
 impl Default for LeaderContact {
     fn default() -> Self {
-        Self { last_contact: watch::Sender::new(Instant::now()), resumed_at: Mutex::default() }
+        Self {
+            last_contact: watch::Sender::new(Instant::now()),
+            resumed_at: Mutex::default(),
+            outage_end: Mutex::default(),
+        }
     }
 }
 
 impl LeaderContact {
     pub fn record_contact(&self) {
-        self.last_contact.send_replace(Instant::now());
+        let (now, mut outage_end) = (Instant::now(), lock(&self.outage_end));
+        if now - self.last_contact.send_replace(now).min(now) > MAX_ELECTION_TIME {
+            *outage_end = Some(now);
+        }
+    }
+
+    /// Returns the end of the last long time without a leader. Only a leader may call this.
+    pub fn outage_end(&self) -> Option<Instant> {
+        self.record_contact();
+        *lock(&self.outage_end)
     }
 
     pub fn watch(&self) -> watch::Receiver<Instant> {
@@ -95,6 +111,9 @@ impl LeaderContact {
             if now.saturating_duration_since(next_tick.into_std()) > STALL_THRESHOLD {
                 tracing::warn!("this manager was stalled");
                 *lock(&self.resumed_at) = Some(now);
+            }
+            if raft.leadership().borrow().this_node_leads_and_caught_up {
+                self.record_contact();
             }
             let state = raft.view().state;
             let Some(cluster) = state.cluster().filter(|cluster| cluster.managers.len() > 1) else {

@@ -3,7 +3,7 @@
 //! Each manager tracks its own sessions and reports them to the leader, which therefore knows all nodes. This data
 //! never goes through Raft: only the resulting transitions between ready and down do.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
@@ -34,6 +34,8 @@ struct NodeLiveness {
     reported_by: Option<NodeId>,
     /// End of the grace period that the node gets when its manager is lost.
     grace_until: Option<Instant>,
+    /// Whether the worker has announced its restart, and has not opened a session since.
+    is_restarting: bool,
 }
 
 impl NodeLiveness {
@@ -45,6 +47,7 @@ impl NodeLiveness {
             is_unreported: false,
             reported_by: None,
             grace_until: None,
+            is_restarting: false,
         }
     }
 }
@@ -53,6 +56,8 @@ pub struct LiveNodes {
     nodes: Mutex<HashMap<NodeId, NodeLiveness>>,
     /// Sequence number of the newest report stream of each manager.
     streams: Mutex<HashMap<NodeId, u64>>,
+    /// The start of each silence that uses a pause allowance. The leader shares them, so that the next one continues.
+    silences: Mutex<BTreeMap<NodeId, Instant>>,
     /// Counts changes of acknowledged versions, to wake waiting loops.
     ack_changes: watch::Sender<u64>,
 }
@@ -60,7 +65,7 @@ pub struct LiveNodes {
 impl Default for LiveNodes {
     fn default() -> Self {
         let (nodes, streams) = (Mutex::default(), Mutex::default());
-        Self { nodes, streams, ack_changes: watch::Sender::new(0) }
+        Self { nodes, streams, silences: Mutex::default(), ack_changes: watch::Sender::new(0) }
     }
 }
 
@@ -77,6 +82,24 @@ impl LiveNodes {
             entry.endpoints_version = endpoints_version;
         });
         self.ack_changes.send_modify(|count| *count += 1);
+    }
+
+    pub fn set_restarting(&self, node: NodeId, is_restarting: bool) {
+        self.update(node, |entry| {
+            (entry.seen_at, entry.is_restarting) = (Instant::now(), is_restarting)
+        });
+    }
+
+    pub fn is_restarting(&self, node: NodeId) -> bool {
+        lock(&self.nodes).get(&node).is_some_and(|entry| entry.is_restarting)
+    }
+
+    pub fn set_silences(&self, silences: BTreeMap<NodeId, Instant>) {
+        *lock(&self.silences) = silences;
+    }
+
+    pub fn silences(&self) -> BTreeMap<NodeId, Instant> {
+        lock(&self.silences).clone()
     }
 
     fn update(&self, node: NodeId, edit: impl FnOnce(&mut NodeLiveness)) {
@@ -98,6 +121,7 @@ impl LiveNodes {
             let seen_at = now.checked_sub(Duration::from_millis(entry.age_ms)).unwrap_or(now);
             let liveness = NodeLiveness {
                 reported_by: Some(manager),
+                is_restarting: entry.restarting,
                 ..NodeLiveness::seen_at(seen_at, entry.endpoints_version)
             };
             match nodes.get_mut(&node) {
@@ -132,6 +156,7 @@ impl LiveNodes {
                     node_id: node.to_string(),
                     age_ms: u64::try_from(age).unwrap_or(u64::MAX),
                     endpoints_version: entry.endpoints_version,
+                    restarting: entry.is_restarting,
                 }
             })
             .collect()
@@ -237,7 +262,12 @@ mod tests {
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert_eq!(leader.acknowledged_by_all([node, NodeId(8)].into_iter()), 0);
         // A stale report does not move the time back.
-        let old = HeardNode { node_id: node.to_string(), age_ms: 60_000, endpoints_version: 1 };
+        let old = HeardNode {
+            node_id: node.to_string(),
+            age_ms: 60_000,
+            endpoints_version: 1,
+            restarting: false,
+        };
         leader.record_report(NodeId(2), &[old]);
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert!(
@@ -252,7 +282,7 @@ mod tests {
         let leader = LiveNodes::default();
         let report = |manager, nodes: std::ops::Range<u64>, age_ms| {
             let entry =
-                |id| HeardNode { node_id: NodeId(id).to_string(), age_ms, endpoints_version: 0 };
+                |id| HeardNode { node_id: NodeId(id).to_string(), age_ms, ..Default::default() };
             leader.record_report(NodeId(manager), &nodes.map(entry).collect::<Vec<_>>());
         };
         let [first, second, third] =

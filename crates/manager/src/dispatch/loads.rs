@@ -25,6 +25,8 @@ pub struct LoadTable {
     /// The services whose task a user's command needs. An entry counts while a caller of [`Self::keep_awake`] shares it.
     kept_awake: Mutex<Vec<Arc<ServiceId>>>,
     activations: watch::Sender<()>,
+    /// The totals that the leader has sent last. Leaders before 0.5.0 send none.
+    leader_totals: Mutex<Option<RequestCounts>>,
 }
 
 impl LoadTable {
@@ -47,6 +49,14 @@ impl LoadTable {
             has_new_service(managers.get(&manager).map(|(_, old)| old), &requests);
         managers.insert(manager, (Instant::now(), requests));
         self.activations.send_if_modified(|()| has_new_service);
+    }
+
+    pub fn set_leader_totals(&self, totals: Option<RequestCounts>) {
+        *lock(&self.leader_totals) = totals;
+    }
+
+    pub fn leader_totals(&self) -> Option<RequestCounts> {
+        lock(&self.leader_totals).clone()
     }
 
     /// Counts the service as in use until the result is dropped.
@@ -76,6 +86,10 @@ impl LoadTable {
         let fresh = managers.values().filter(|(at, _)| at.elapsed() < REPORT_TTL);
         fresh.map(|(_, requests)| requests).fold(own, add_counts)
     }
+}
+
+pub fn encode<T: FromIterator<(String, u32)>>(requests: RequestCounts) -> T {
+    requests.into_iter().map(|(id, count)| (id.to_string(), count)).collect()
 }
 
 /// Decodes reported counts, and ignores keys that are not service ids.

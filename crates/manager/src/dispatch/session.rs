@@ -18,6 +18,7 @@
 mod heartbeats;
 mod inbound;
 mod outbound;
+mod pauses;
 mod report_acks;
 mod version_check;
 
@@ -195,6 +196,7 @@ async fn serve(
     }
     let shared = SharedSessionState::new(Box::pin(catch_up(&dispatch.raft, worker)).await?);
     dispatch.live_nodes.record_ack(node, 0);
+    dispatch.live_nodes.set_restarting(node, false);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = worker.boot, "session opened");
     let (committed_tx, committed_rx) = watch::channel(0);
     let heartbeats = HeartbeatResponder::new(dispatch, worker, &shared, mailbox.clone());

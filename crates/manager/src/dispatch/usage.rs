@@ -92,6 +92,7 @@ impl UsageTable {
             let age_ms = usage.age_ms.saturating_add(arrived_at.elapsed().as_millis() as u64);
             let usage = Usage {
                 age_ms,
+                delays: usage.delays.clone(),
                 services: if request.services { usage.services.clone() } else { Vec::new() },
                 tasks: usage
                     .tasks

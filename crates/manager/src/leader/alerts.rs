@@ -3,6 +3,8 @@
 //! The planner decides which messages go to which target. A message is stored in the state before it is sent, and stays
 //! there until its delivery is recorded. The next leader therefore sends undelivered messages, and any duplicate has
 //! the same id. Nothing runs in a cluster without an alert target.
+//!
+//! Followers evaluate too, and discard the result, so that a change of the leader restarts no delay.
 
 pub mod channel;
 mod last_lines;
@@ -40,7 +42,7 @@ const WARNINGS_INTERVAL: Duration = Duration::from_secs(5);
 /// Measurements are requested from the workers once in this many warning intervals.
 const INTERVALS_PER_MEASUREMENT: u32 = 3;
 
-/// Owns the alert loop for one term of leadership. Dropping it stops the loop and its senders.
+/// Owns the alert loop. Dropping it stops the loop and its senders.
 #[derive(Default)]
 pub struct AlertLoop(JoinSet<()>);
 
@@ -64,10 +66,8 @@ pub async fn propose_change(context: &ManagerContext, change: AlertChange) -> Re
 
 /// Returns the current time as the planner needs it. This works on any manager.
 pub fn planner_now(context: &ManagerContext) -> PlanTime {
-    let clock = context.clock.reading();
     let leader_since = context.health.leader_since().unwrap_or_else(Instant::now);
-    let (wall_ms, leader_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leader_since));
-    PlanTime { ms: clock.now_ms(), wall_ms, leader_since_ms, adjustment: clock.last_adjustment }
+    context.clock.reading().plan_time(context.clock.wall_clock_ms(), leader_since)
 }
 
 /// Runs until the last target is removed.
@@ -88,8 +88,10 @@ async fn gather_warnings(
     loop {
         measurements.refresh(context).await;
         for _ in 0..INTERVALS_PER_MEASUREMENT {
-            match warnings::gather(context, &measurements, false).await {
-                Ok(gathered) => drop(sender.send_replace(Arc::new(gathered))),
+            match warnings::gather_from_leader(context, &measurements).await {
+                // Without a leader some warnings are unknown, which must not reset their delays.
+                Ok(None) => {}
+                Ok(Some(gathered)) => drop(sender.send_replace(Arc::new(gathered))),
                 Err(failure) => tracing::error!(reason = %failure, "failed to compute warnings"),
             }
             sleep(WARNINGS_INTERVAL).await;
@@ -116,13 +118,17 @@ async fn evaluate(context: ManagerContext, warnings: watch::Receiver<Arc<Vec<Clu
             tracing::error!(%error, "failed to evaluate alerts");
             Default::default()
         });
-        if let Some(record) = record
+        if let Some(record) = record.filter(|_| context.is_leader())
             && let Err(failure) =
                 propose_change(&context, AlertChange::Record(Box::new(record))).await
         {
             tracing::warn!(reason = %failure, "failed to record alerts");
         }
-        senders.reconcile(&context);
+        if context.is_leader() {
+            senders.reconcile(&context);
+        } else {
+            senders = AlertSenders::default();
+        }
         tokio::time::sleep_until(context.clock.next_tick(EVALUATION_INTERVAL)).await;
     }
 }

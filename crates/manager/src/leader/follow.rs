@@ -26,6 +26,7 @@ const MAX_CONCURRENT_REPOSITORIES: usize = 4;
 const MIN_PASS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two passes while a service follows a tag, because the wall clock can be changed.
 const MAX_PASS_INTERVAL_MS: u64 = 60_000;
+const HANDOVER_WINDOW_MS: u64 = 20_000;
 /// Minimum interval between checks that a registry may count as pulls.
 const COUNTED_CHECK_INTERVAL_MS: u64 = 3_600_000;
 
@@ -100,8 +101,11 @@ fn find_due(
                 let is_new = known.is_some() || service.follow_status().seen.is_none();
                 let has_interval =
                     matches!(FollowSchedule::from_labels(labels), FollowSchedule::Interval { .. });
+                // The previous leader may not have finished a check that was due a moment ago.
+                let after_ms =
+                    if is_new { now_ms } else { now_ms.saturating_sub(HANDOVER_WINDOW_MS) };
                 let due_ms =
-                    if is_new && has_interval { now_ms } else { next_check_ms(spec, now_ms) };
+                    if is_new && has_interval { now_ms } else { next_check_ms(spec, after_ms) };
                 let failures = if is_new { FAILURES_BEFORE_RECORDING - 1 } else { 0 };
                 FollowerState { settings, due_ms, failures, last_index: None }
             }

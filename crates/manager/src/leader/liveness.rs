@@ -1,5 +1,8 @@
 //! Declares nodes down when their lease, which each heartbeat renews, expires. Only that transition goes through Raft.
 //!
+//! A node's [pause allowance](cluster_model::pause_allowance) is added to its lease. A worker that has announced its restart
+//! gets the largest allowance.
+//!
 //! Missed heartbeats do not count if the managers may have caused them:
 //!
 //! - If a manager's threads run 300 ms late, workers are credited the lost time (at most two leases), plus a full
@@ -18,8 +21,11 @@
 //! managers were still declared down), and a rate limit on declaring nodes down (a failed rack would have to wait).
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
+use cluster_daemon::lock;
+use cluster_model::pause_allowance::MAX_WORKER_ALLOWANCE_MS;
 use cluster_model::{Command, NodeId, NodeState, PlanStep, State};
 use cluster_planner::liveness::{self, NodeLease};
 
@@ -40,16 +46,17 @@ const ORPHAN_CHECK_DELAY: Duration = Duration::from_millis(1500);
 /// Runs the lease checks. A new leader has not seen any node yet, so each node counts as seen at `since`.
 pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> {
     let mut leases = LeaseTracker::new(since);
+    let inherited_silences = context.dispatch.live_nodes.silences();
     loop {
         // Read the time first: if this process is paused after this point, leases are still checked against this time.
         let (now, clock) = (Instant::now(), context.clock.reading());
         let now_ms = clock.at_ms(now);
-        context.dispatch.leader_contact.record_contact();
         let view = context.raft.view();
-        let Some(lease_ms) = view.state.cluster().map(|cluster| cluster.lease_ms) else {
+        let Some(cluster) = view.state.cluster() else {
             tokio::time::sleep(check_interval(&view.state)).await;
             continue;
         };
+        let lease_ms = cluster.lease_ms;
         leases.update(&view.state, now);
         leases.set_lease_duration(lease_ms, now);
         let (lease, live_nodes) = (Duration::from_millis(lease_ms), &context.dispatch.live_nodes);
@@ -64,6 +71,7 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         let after_pause =
             context.dispatch.leader_contact.resumed_at().map(|resumed| resumed + grace);
         let after_overload = context.health.overload_grace_deadline(grace);
+        let silences = Mutex::new(BTreeMap::new());
         let node_lease = |node: NodeId| {
             let seen = leases.last_seen(node, live_nodes.last_seen(node));
             let after_manager_loss =
@@ -74,9 +82,27 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
                 lease,
             );
             let [last_heartbeat_ms, start_ms] = [seen, start].map(|instant| clock.at_ms(instant));
-            Some(NodeLease { last_heartbeat_ms, start_ms })
+            // Only a late node needs its allowance, which spares the lookups for thousands of others.
+            let is_late = now - seen.min(now) > lease / 2;
+            let full_ms = is_late.then(|| view.state.node(node)).flatten().map_or(0, |late| {
+                if live_nodes.is_restarting(node) {
+                    cluster.pause_allowance_ms.unwrap_or(MAX_WORKER_ALLOWANCE_MS)
+                } else {
+                    cluster.node_allowance_ms(late, now_ms)
+                }
+            });
+            // A new leader grants a new lease, but only the rest of the allowance.
+            let inherited = inherited_silences.get(&node).filter(|_| seen <= leases.since);
+            let silent_since = inherited.map_or(seen, |since| seen.min(*since));
+            if full_ms > 0 || inherited.is_some() {
+                lock(&silences).insert(node, silent_since);
+            }
+            let allowance_ms =
+                full_ms.saturating_sub(start_ms.saturating_sub(clock.at_ms(silent_since)));
+            Some(NodeLease { last_heartbeat_ms, start_ms, allowance_ms })
         };
         let plan = liveness::plan(&view.state, &node_lease, lease_ms, now_ms);
+        live_nodes.set_silences(std::mem::take(&mut lock(&silences)));
         if !plan.changes.is_empty() {
             declare_down(&context, plan.changes).await;
         }

@@ -10,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::{ApplyReply, Command, PlanStep, Service, ServiceId, State};
+use cluster_planner::applied_times::LeaderTime;
 use cluster_planner::storm::{self, StormReport};
-use cluster_planner::{ClockAdjustment, IdGenerator, PlanNote, PlanScope, PlanTime, ReconcilePlan};
+use cluster_planner::{ClockAdjustment, IdGenerator, PlanNote, PlanScope, ReconcilePlan};
 
+use super::applied_log::LeaderClock;
 use crate::clock::ClockReading;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
@@ -40,7 +42,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut wake_at: Option<Instant> = None;
     let mut storms = StormLog::default();
     let mut last_full_pass = LastFullPass::default();
-    let leader_since = Instant::now();
+    let leader_clock = LeaderClock::start(&context);
     let plan_durations = context.metrics.histogram(PLAN, &[]);
     let mut clock_updates = context.clock.watch();
     let mut clock = *clock_updates.borrow_and_update();
@@ -63,7 +65,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         // Plan at a lower priority than the sessions: a pass over thousands of tasks must not delay heartbeats, and its
         // plan cannot be dispatched faster than the sessions run.
         let pass = context.background_executor.run({
-            let (context, state) = (context.clone(), state.clone());
+            let (context, state, leader_clock) =
+                (context.clone(), state.clone(), leader_clock.clone());
             move || {
                 let scope = match &previous_state {
                     None => PassScope::All,
@@ -73,15 +76,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
                         PassScope::from_changes(previous, &state, last_full_pass.is_allowed(now))
                     }
                 };
-                let wall_ms = context.clock.wall_clock_ms();
-                let leader_since_ms = clock.at_ms(leader_since);
-                let now = PlanTime {
-                    ms: clock.now_ms(),
-                    wall_ms,
-                    leader_since_ms,
-                    adjustment: clock.last_adjustment,
-                };
-                let plan = scope.plan(&state, now);
+                let plan = scope.plan(&state, leader_clock.time(&context, clock));
                 (scope, plan)
             }
         });
@@ -237,7 +232,7 @@ impl PassScope {
         PassScope::Services { services, needs_full_pass: nodes_changed }
     }
 
-    fn plan(&self, state: &State, now: PlanTime) -> Option<ReconcilePlan> {
+    fn plan(&self, state: &State, now: LeaderTime) -> Option<ReconcilePlan> {
         let mut ids = IdGenerator::new(random_id());
         let scope = match self {
             PassScope::All => PlanScope::All,

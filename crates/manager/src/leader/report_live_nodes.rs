@@ -1,7 +1,8 @@
 //! A follower reports to the leader when it last saw each of its workers.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use cluster_model::NodeId;
 use cluster_pb::peer::v1::HeardNodes;
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
@@ -10,6 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::clock::LeaderClockSync;
 use crate::context::ManagerContext;
+use crate::dispatch::loads;
 
 /// Interval between reports. It is much shorter than a lease, so that it adds little to the time until a lost node is
 /// detected.
@@ -43,6 +45,18 @@ async fn report(context: &ManagerContext, leader_address: &str) -> anyhow::Resul
             context.dispatch.leader_contact.record_contact();
             let reply = reply?;
             clock_sync.observe(reply.now_ms);
+            context.health.applied_log.import(reply.applied_ms_ago, Instant::now());
+            context
+                .dispatch
+                .request_loads
+                .set_leader_totals(reply.load.map(|load| loads::decode(load.requests)));
+            let silence = |(node, ms)| {
+                Some((NodeId(node), Instant::now().checked_sub(Duration::from_millis(ms))?))
+            };
+            context
+                .dispatch
+                .live_nodes
+                .set_silences(reply.silent_ms.into_iter().filter_map(silence).collect());
             // `withdrawn_version` is the endpoints version that all workers have acknowledged.
             context.dispatch.endpoints.raise_acked_by_all(reply.withdrawn_version);
         }
@@ -71,8 +85,7 @@ async fn send_reports(
         loop {
             let (nodes, more) = rest.split_at(rest.len().min(MAX_NODES_PER_MESSAGE));
             let health = Some(context.local_health());
-            let requests = context.dispatch.request_loads.local_totals().into_iter();
-            let requests = requests.map(|(id, count)| (id.to_string(), count)).collect();
+            let requests = loads::encode(context.dispatch.request_loads.local_totals());
             sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager: health }).await?;
             if more.is_empty() {
                 break;

@@ -1,7 +1,10 @@
 //! The autoscaler loop: adjusts the replica counts of services to their in-flight requests.
+//!
+//! Followers run it on the leader's totals and discard the result, so that the next leader knows the history of the demand.
 
 use std::time::{Duration, Instant};
 
+use cluster_model::ingress::IngressChange;
 use cluster_model::{Command, Service};
 use cluster_planner::scale::RequestAutoscaler;
 use tokio::time::{sleep, timeout_at};
@@ -12,6 +15,7 @@ use crate::context::ManagerContext;
 const EVALUATION_INTERVAL: Duration = Duration::from_millis(250);
 /// Limits how often the reports of a large cluster are summed between two evaluations.
 const ACTIVATION_DEBOUNCE: Duration = Duration::from_millis(10);
+const FIRST_REPORTS_TIME: Duration = Duration::from_secs(2);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let (mut scaler, started) = (RequestAutoscaler::default(), Instant::now());
@@ -39,9 +43,22 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             sleep(ACTIVATION_DEBOUNCE).await;
         }
         let uptime_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let (requests, at_ms) =
-            (context.dispatch.request_loads.cluster_totals(), context.clock.now_ms());
-        let changes = scaler.plan(&context.raft.view().state, &requests, uptime_ms, at_ms);
+        let (loads, is_leader) = (&context.dispatch.request_loads, context.is_leader());
+        let Some(requests) =
+            is_leader.then(|| loads.cluster_totals()).or_else(|| loads.leader_totals())
+        else {
+            scaler = RequestAutoscaler::default();
+            continue;
+        };
+        let mut changes =
+            scaler.plan(&context.raft.view().state, &requests, uptime_ms, context.clock.now_ms());
+        // A new leader lacks the followers' requests at first, so it would take a busy service for an idle one.
+        let is_informed =
+            context.health.leader_since().is_some_and(|since| since.elapsed() > FIRST_REPORTS_TIME);
+        changes.retain(|change| {
+            is_informed
+                || is_leader && matches!(change, IngressChange::Scale { from, to, .. } if to > from)
+        });
         let proposals =
             changes.into_iter().map(|change| context.propose(Command::ChangeIngress(change)));
         for failure in

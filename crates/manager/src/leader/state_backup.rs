@@ -11,6 +11,7 @@ mod storage;
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use cluster_archive::ArchiveHeader;
@@ -38,8 +39,10 @@ pub const STATE_FILE: &str = "state.snapshot";
 pub const STATE_METHOD: &str = "state";
 /// Another cluster counts as a second writer to the backup target for this long after it has stored its state there.
 const SECOND_WRITER_WINDOW_MS: u64 = 2 * 60 * 60 * 1000;
+const FIRST_BACKUP_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
-/// Runs the state backups for one term of leadership. Dropping it stops restic.
+/// Runs the state backups. Only a leader starts one, but it is finished and recorded under any leader. Dropping this stops
+/// restic.
 #[derive(Default)]
 pub struct StateBackups {
     schedule: BackupSchedule,
@@ -47,16 +50,27 @@ pub struct StateBackups {
     running: JoinSet<bool>,
     /// The [`StateFingerprint::target_access`] with which the running backup was started.
     access_hash: u64,
+    /// Since when the target has had no backup of the state at all.
+    unprotected_since: Option<Instant>,
+    /// The start of the leadership to which the schedule belongs.
+    leader_since: Option<Instant>,
 }
 
 impl StateBackups {
     /// Starts a backup if one is due. Call this about every second.
     pub fn poll(&mut self, context: &ManagerContext, view: &StateView) {
         let settings = view.state.data_settings();
-        if settings.backup_to.is_empty() && self.running.is_empty() {
+        context.health.set_warning(
+            WarningKind::StateBackupOverdue,
+            self.first_backup_warning(settings, Instant::now()),
+        );
+        let may_start = !settings.backup_to.is_empty() && context.is_leader();
+        if settings.backup_to.is_empty() {
             context.health.set_warning(WarningKind::BackupStateKey, None);
             context.health.set_warning(WarningKind::BackupSecondWriter, None);
             context.health.set_warning(WarningKind::BackupTargetLocal, None);
+        }
+        if !may_start && self.running.is_empty() {
             return;
         }
         let (fingerprint, now_ms) = (compute_fingerprint(&view.state), context.clock.now_ms());
@@ -66,13 +80,27 @@ impl StateBackups {
         if fingerprint.target_access != self.access_hash {
             self.running.abort_all();
         }
+        // A new leader lacks the warnings that a backup finds, and its predecessor's backup may have failed.
+        let leader_since = context.health.leader_since();
         if self.running.is_empty()
-            && !settings.backup_to.is_empty()
-            && self.schedule.start_if_due(fingerprint, now_ms)
+            && std::mem::replace(&mut self.leader_since, leader_since) != leader_since
         {
+            self.schedule = BackupSchedule::default();
+        }
+        if self.running.is_empty() && may_start && self.schedule.start_if_due(fingerprint, now_ms) {
             self.access_hash = fingerprint.target_access;
             self.running.spawn(store_and_record(context.clone(), view.clone(), now_ms));
         }
+    }
+
+    fn first_backup_warning(&mut self, settings: &DataSettings, now: Instant) -> Option<String> {
+        let is_unprotected = !settings.backup_to.is_empty() && settings.state_backup_at_ms == 0;
+        self.unprotected_since = is_unprotected.then(|| self.unprotected_since.unwrap_or(now));
+        (now - self.unprotected_since? >= FIRST_BACKUP_TIMEOUT).then(|| {
+            "the backup of the cluster's state is overdue: none has succeeded since the target was set; \
+             `clusterctl cluster snapshot save FILE` saves the state meanwhile"
+                .to_owned()
+        })
     }
 }
 
@@ -239,5 +267,20 @@ fn with_advice(repository: &ResticRepository, error: ResticError) -> anyhow::Err
             "{error}; if this cluster last used the target with release 0.3.0, move that directory's contents elsewhere"
         ),
         _ => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_backup_is_overdue_after_fifteen_minutes() {
+        let (mut backups, start) = (StateBackups::default(), Instant::now());
+        let mut settings = DataSettings { backup_to: "/backups".into(), ..Default::default() };
+        assert_eq!(backups.first_backup_warning(&settings, start), None);
+        assert!(backups.first_backup_warning(&settings, start + FIRST_BACKUP_TIMEOUT).is_some());
+        settings.state_backup_at_ms = 1;
+        assert_eq!(backups.first_backup_warning(&settings, start + FIRST_BACKUP_TIMEOUT), None);
     }
 }

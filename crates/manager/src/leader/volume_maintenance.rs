@@ -1,13 +1,11 @@
 //! The leader's loop for volume data: aborts moves that wait for a node that is down, and proposes the changes for
-//! second copies (replicas), backups and restores. It also drives the state backups and starts the alert loop.
+//! second copies (replicas), backups and restores.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_model::{Command, State};
-use cluster_planner::PlanTime;
 
-use super::alerts::AlertLoop;
-use super::state_backup::StateBackups;
+use super::applied_log::LeaderClock;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
 
@@ -15,16 +13,11 @@ use crate::ids::random_id;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
-    let leader_since = Instant::now();
-    let mut state_backups = StateBackups::default();
-    let mut alert_loop = AlertLoop::default();
+    let leader_clock = LeaderClock::start(&context);
     let mut previous = context.raft.view().state;
     loop {
         tokio::time::sleep_until(context.clock.next_tick(POLL_INTERVAL)).await;
-        let view = context.raft.view();
-        state_backups.poll(&context, &view);
-        alert_loop.ensure_running(&context, &view.state);
-        let state = view.state;
+        let state = context.raft.view().state;
         for command in
             cluster_planner::transfers::fail_stranded_moves(&state, context.clock.now_ms())
         {
@@ -33,7 +26,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
                 Err(failure) => tracing::warn!(reason = %failure, "failed to abort a volume move"),
             }
         }
-        reconcile_data_protection(&context, &state, leader_since).await;
+        reconcile_data_protection(&context, &state, &leader_clock).await;
         let current = context.raft.view().state;
         record_cancelled_takeovers(&context, &previous, &current).await;
         previous = current;
@@ -53,15 +46,8 @@ async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, 
     }
 }
 
-async fn reconcile_data_protection(context: &ManagerContext, state: &State, leader_since: Instant) {
-    let clock = context.clock.reading();
-    let (wall_ms, leader_since_ms) = (context.clock.wall_clock_ms(), clock.at_ms(leader_since));
-    let now = PlanTime {
-        ms: clock.now_ms(),
-        wall_ms,
-        leader_since_ms,
-        adjustment: clock.last_adjustment,
-    };
+async fn reconcile_data_protection(context: &ManagerContext, state: &State, clock: &LeaderClock) {
+    let now = clock.time(context, context.clock.reading());
     for change in cluster_planner::data::plan(state, now, &mut random_id) {
         tracing::debug!(?change, "proposing a volume data change");
         if let Err(failure) = Box::pin(context.propose_data_change(change)).await {

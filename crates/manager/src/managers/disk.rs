@@ -1,9 +1,10 @@
 //! Measures the free space for this manager's data directory, so that users are warned before the disk is full. A
-//! manager stops when it cannot write its log.
+//! manager stops when it cannot write its log. The same loop samples the host's CPU steal.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
+use cluster_daemon::delays::StealMeter;
 use cluster_pb::control::v1::DiskSpace;
 
 use crate::context::ManagerContext;
@@ -11,7 +12,9 @@ use crate::context::ManagerContext;
 const MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 pub async fn run(context: ManagerContext, data_dir: PathBuf) {
+    let mut steal = StealMeter::default();
     loop {
+        context.health.record_host(data_dir.display().to_string(), steal.sample());
         let path = data_dir.clone();
         let space = cluster_daemon::run_blocking(move || rustix::fs::statvfs(path)).await;
         context.health.record_disk_space(space.ok().and_then(Result::ok).map(|stat| {

@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use cluster_daemon::delays::SLOW_SYNC;
 use cluster_model::{Cluster, ManagerMember, NodeId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::peer::v1::SurveyManagersRequest;
@@ -18,7 +19,7 @@ use crate::warnings::nodes::membership_warnings;
 /// Timeout for the status request to the leader.
 const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to another manager's port, after which that manager counts as unreachable.
-pub const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
+pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Returns the leader's list of managers if it is available and `stale` is false, and the result of local probes
 /// otherwise.
@@ -48,22 +49,21 @@ pub async fn list_from_leader(context: &ManagerContext) -> Option<pb::ListManage
 
 /// Returns the name and replication status of each Raft member, or `None` unless this manager is the leader.
 pub fn peer_statuses(context: &ManagerContext) -> Option<Vec<ManagerPeer>> {
-    let leader_since = context.health.leader_since()?;
+    context.health.leader_since()?;
     let state = context.raft.view().state;
     let cluster = state.cluster();
-    // A manager that has not responded in this term has been unreachable at least since the term began.
-    let term_age = leader_since.elapsed();
-    let peers = context.raft.peer_statuses()?.into_iter().map(|peer| {
-        let since_contact_ms = peer.since_last_contact.unwrap_or(term_age).as_millis();
-        ManagerPeer {
-            id: peer.member.id,
-            name: manager_name(cluster, peer.member.id),
-            is_voter: peer.member.voter,
-            since_contact_ms: u64::try_from(since_contact_ms).unwrap_or(u64::MAX),
-            lag: peer.lag,
-        }
+    let peers = context.raft.peer_statuses()?.into_iter().map(|peer| ManagerPeer {
+        id: peer.member.id,
+        name: manager_name(cluster, peer.member.id),
+        is_voter: peer.member.voter,
+        since_contact_ms: millis(peer.since_last_contact.unwrap_or(peer.silence)),
+        lag: peer.lag,
     });
     Some(peers.collect())
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn manager_name(cluster: Option<&Cluster>, id: NodeId) -> String {
@@ -83,6 +83,7 @@ pub fn list_as_leader(context: &ManagerContext) -> Option<pb::ListManagersRespon
         .map(|peer| {
             let is_self = peer.id == context.node_id;
             let report = if is_self { context.local_health() } else { health.peer_report(peer.id) };
+            let timing = context.raft.peer_timing(peer.id);
             let member = members.iter().find(|member| member.id == peer.id);
             let address = member.map(|member| member.address.clone()).unwrap_or_default();
             pb::ManagerStatus {
@@ -104,6 +105,9 @@ pub fn list_as_leader(context: &ManagerContext) -> Option<pb::ListManagersRespon
                 panic: report.panic,
                 disk: report.disk,
                 overdue_certificate_not_after: report.overdue_certificate_not_after,
+                delays: report.delays,
+                pause_allowance_ms: millis(timing.allowance),
+                round_trip_ms: millis(timing.round_trip),
             }
         })
         .collect();
@@ -165,7 +169,14 @@ async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
         let is_self = member.id == context.node_id;
         let is_leader =
             leader == Some(member.id) && reachable && (!is_self || is_current_leader(context));
+        let timing = context.raft.peer_timing(member.id);
+        let peer_delays = (timing.recent_sync > SLOW_SYNC).then(|| pb::HostDelays {
+            slow_fsync_ms: millis(timing.recent_sync),
+            ..Default::default()
+        });
         pb::ManagerStatus {
+            delays: if is_self { context.local_health().delays } else { peer_delays },
+            pause_allowance_ms: millis(timing.allowance),
             id: member.id.to_string(),
             name: manager_name(state.cluster(), member.id),
             address: member.address.clone(),

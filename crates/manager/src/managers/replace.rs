@@ -1,8 +1,7 @@
 //! If enabled, the leader promotes spares (non-voting managers) to replace voters that have been unreachable for too
 //! long.
 //!
-//! The planner decides from the current peer status on each check. No state is kept, so a new leader measures the
-//! unreachable time from zero.
+//! The planner decides from the current peer status on each check.
 
 use std::time::{Duration, Instant};
 

@@ -7,6 +7,10 @@ use cluster_pb::control::v1::ManagerStatus;
 use cluster_pb::dispatcher::v1::Usage;
 
 use super::{carry_over_warning, space};
+use cluster_daemon::delays::HIGH_STEAL_PERCENT;
+
+/// A shorter silence may be a pause or a restart.
+const MIN_SILENCE_FOR_REMOVAL_SECS: u64 = 60;
 
 /// Returns the warnings about the Raft membership, which `manager ls` shows too.
 pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
@@ -24,16 +28,27 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
         // `heard` means reachable, and `silent_ms` is the time for which the manager has been unreachable.
         } else if !manager.heard && manager.silent_ms > 0 {
             let seconds = manager.silent_ms / 1000;
-            let text = format!(
-                "({role}) is not heard for {seconds} s; start it, or, if it is gone for good, \
-                 {remove_command} and join another"
-            );
+            let mut text = format!("({role}) is not heard for {seconds} s");
+            if seconds >= MIN_SILENCE_FOR_REMOVAL_SECS {
+                text += &format!(
+                    "; start it, or, if it is gone for good, {remove_command} and join another"
+                );
+            }
             warn(Kind::ManagerSilent, &text);
         }
         if manager.busy {
-            let text = "cannot keep up: lost nodes are noticed later, by up to 45 s while that \
-                        lasts; give it more processors, or move other programs off its machine";
-            warn(Kind::ManagerOverloaded, text);
+            let remedy = match manager.delays.as_ref().map_or(0, |delays| delays.steal_percent) {
+                steal @ HIGH_STEAL_PERCENT.. => {
+                    format!(
+                        "its provider withholds {steal} % of its CPU time, so choose a server with dedicated cores"
+                    )
+                }
+                _ => "give it more processors, or move other programs off its machine".to_owned(),
+            };
+            let text = format!(
+                "cannot keep up: lost nodes are noticed later, by up to 45 s while that lasts; {remedy}"
+            );
+            warn(Kind::ManagerOverloaded, &text);
         }
         if !manager.snapshot_failure.is_empty() {
             let text = format!("could not write its last snapshot: {}", manager.snapshot_failure);

@@ -103,7 +103,6 @@ fn spawn_manager(data_dir: &Path, address: &str, args: &[&str]) -> Child {
     command
         .args(["--data-dir", data_dir.to_str().unwrap(), "--listen", address, "--name", name])
         .args(args)
-        .env("CLUSTER_TEST_RAFT_SLOWDOWN", test_slowdown().to_string())
         .stdin(Stdio::null())
         .stdout(Stdio::null())
         .stderr(log)

@@ -26,9 +26,12 @@ async fn tasks_of_unreachable_worker_are_replaced_then_stopped() {
     let elapsed = start.elapsed();
     assert!(elapsed >= lease / 2, "the worker counts as alive until its lease expires");
     assert_eq!(cluster.node(0, "worker-1").await.state, "down");
-    let tasks = cluster.tasks(0, &id).await;
-    let old = tasks.iter().find(|task| task.id == lost_task).unwrap();
-    assert_eq!(old.observed_state, "lost");
+    healthy_session.run_tasks(1).await;
+    eventually("the old task to be lost", async || {
+        let tasks = cluster.tasks(0, &id).await;
+        tasks.iter().any(|task| task.id == lost_task && task.observed_state == "lost").then_some(())
+    })
+    .await;
 
     // The session is still open, so any message makes the node ready again, and its stale task is stopped.
     failing_session.acknowledge_endpoints(0).await;

@@ -41,6 +41,9 @@ warning_kinds! {
     ManagerCertificateNotRenewed: "manager_certificate_not_renewed", "manager ";
     ManagerPanicked: "manager_panicked", "manager ";
     ManagerNotReplaced: "manager_not_replaced", "spare managers";
+    LeaderUnstable: "leader_unstable", "the leader";
+    DiskSlow: "disk_slow", "server ";
+    ServerPauses: "server_pauses", "server ";
     NodeUnhealthy: "node_unhealthy", "node ";
     NodeDiskAlmostFull: "node_disk_almost_full", "node ";
     NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";

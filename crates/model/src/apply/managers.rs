@@ -5,6 +5,7 @@ use super::ApplyContext;
 use crate::cluster::{MaintenanceSettings, ManagerMember};
 use crate::command::{ApplyError, ApplyReply};
 use crate::id::NodeId;
+use crate::pause_allowance::FixedAllowance;
 
 impl ApplyContext<'_> {
     pub(super) fn put_manager(
@@ -55,6 +56,15 @@ impl ApplyContext<'_> {
         let cluster = self.state.cluster().ok_or(ApplyError::NotBootstrapped)?;
         cluster.check_lease(lease_ms).map_err(ApplyError::Invalid)?;
         self.edit_cluster(|cluster| cluster.lease_ms = lease_ms)
+    }
+
+    pub(super) fn set_pause_allowance(
+        &mut self,
+        fixed: FixedAllowance,
+    ) -> Result<ApplyReply, ApplyError> {
+        self.check_cluster_version(fixed.version)?;
+        fixed.check().map_err(ApplyError::Invalid)?;
+        self.edit_cluster(|cluster| cluster.pause_allowance_ms = fixed.ms)
     }
 
     /// Makes `manager` the only member of the group.

@@ -6,6 +6,7 @@ use crate::event::{EventDetail, EventKind};
 use crate::id::{NodeId, TaskId};
 use crate::mutants::{Mutant, is};
 use crate::node::{Node, NodeDescription, NodeSpec, NodeState};
+use crate::pause_allowance::NodePause;
 use crate::validate;
 use crate::version::ClusterVersion;
 
@@ -36,6 +37,7 @@ impl ApplyContext<'_> {
             last_down_ms: 0,
             down_index: 0,
             spec_version: 0,
+            pause_allowance: Default::default(),
             is_manager_host: false,
         });
         Ok(ApplyReply::Node { id, version: self.index })
@@ -71,6 +73,13 @@ impl ApplyContext<'_> {
             self.state.tables.endpoints_version = self.index;
         }
         Ok(ApplyReply::Node { id, version: self.index })
+    }
+
+    pub(super) fn record_pause(&mut self, pause: NodePause) -> Result<ApplyReply, ApplyError> {
+        let node =
+            Node { pause_allowance: pause.allowance, ..self.existing_node(pause.node)?.clone() };
+        self.write_node(node);
+        Ok(ApplyReply::Done)
     }
 
     pub(super) fn update_node(

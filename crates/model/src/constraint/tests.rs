@@ -21,6 +21,7 @@ fn node(labels: &[(&str, &str)]) -> Node {
         last_down_ms: 0,
         down_index: 0,
         spec_version: 0,
+        pause_allowance: Default::default(),
         is_manager_host: false,
     }
 }

@@ -347,7 +347,11 @@ impl State {
                 .insert(service.id, Arc::new(Service { routed, ..Service::clone(service) }));
         }
         for node in self.nodes().filter(|node| node.spec_version != 0) {
-            state.put_node(Node { spec_version: 0, ..node.clone() });
+            state.put_node(Node {
+                spec_version: 0,
+                pause_allowance: Default::default(),
+                ..node.clone()
+            });
         }
         let mut without_events = state.clone();
         without_events.tables.monitoring = None;

@@ -218,6 +218,8 @@ impl<'a> Checker<'a> {
             | Command::ChangeMonitoring { .. }
             | Command::RecordEvents { .. }
             | Command::RecordFollowCheck(_)
+            | Command::RecordPause(_)
+            | Command::SetPauseAllowance(_)
             | Command::SetLease { .. } => {
                 self.require_role(UserRole::Admin, || "this change".into())
             }

@@ -78,8 +78,11 @@ pub(super) fn outage_causes(eval: AlertEvaluation<'_>, task: &Task) -> Option<[S
     let replaces_lost =
         is_starting && task.reason == TaskReason::Reschedule(RescheduleCause::NodeDown);
     let history = state.tasks_of_slot(task.service, task.slot);
-    let mut lost =
-        history.filter(|earlier| replaces_lost && earlier.status.state == ObservedState::Lost);
+    let mut lost = history.filter(|earlier| {
+        replaces_lost
+            && (earlier.status.state == ObservedState::Lost
+                || task.extras.overlaps_with == Some(earlier.id))
+    });
     Some(node_alert_keys(state.node(down_node(task).or_else(|| lost.find_map(down_node))?)?))
 }
 
@@ -124,13 +127,17 @@ pub(super) fn affected_services<'a>(
 fn describe_impact(state: &State, service: &Service, tasks: &[&Task]) -> (bool, String) {
     let (name, count) = (&service.spec.name, messages::pluralize(tasks.len(), "task"));
     let active_task = |task: &&Task| {
-        state.tasks_of_slot(task.service, task.slot).find(|other| other.fills_slot())
+        let active =
+            state.tasks_of_slot(task.service, task.slot).filter(|other| other.fills_slot());
+        active.max_by_key(|other| other.id != task.id)
     };
     let active_tasks: Vec<&Task> = tasks.iter().filter_map(active_task).collect();
     if let Some(task) = active_tasks.iter().find(|task| task.node.is_none()) {
         return (false, messages::describe_pending(state, task));
     }
-    if let Some(task) = tasks.iter().find(|task| task.fills_slot()) {
+    if let Some(task) =
+        tasks.iter().find(|task| active_task(task).is_some_and(|active| active.id == task.id))
+    {
         return (false, format!("{} is not replaced for now", schedule::task_name(state, task)));
     }
     let nodes = active_tasks.iter().filter_map(|task| Some(state.node(task.node?)?.name.as_str()));

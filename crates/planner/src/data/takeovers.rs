@@ -156,9 +156,8 @@ fn advance_takeover(
         return;
     }
     // The home stops its containers when its lease expires. That lease began with a manager's response that the home
-    // received before it was declared down, so the lease began before the takeover. The takeover's start time may come
-    // from a previous leader's clock, so the wait starts no earlier than the start of this leader's term.
-    let since_ms = plan.now.corrected_ms(takeover.begun_at_ms).max(plan.now.leader_since_ms);
+    // received before it was declared down, so the lease began before the takeover.
+    let since_ms = plan.applied.wait_start_ms(plan.now, order, takeover.begun_at_ms);
     let home_has_stopped = takeover.cause != TakeoverCause::Down
         || plan.now.ms >= since_ms.saturating_add(LEASE_EXPIRY_MS);
     if home_has_stopped || is(Mutant::TakeoverTooEarly) {

@@ -20,6 +20,9 @@ use crate::now::upcoming_deadline;
 use crate::slots::{ServicePlanInput, Slot, StageSteps, is_unplaced};
 use crate::{drain, restart};
 
+/// The time within which a node that has returned reports its tasks.
+const RETURN_REPORT_MS: u64 = 2_000;
+
 enum PairAction {
     /// Both tasks stay unchanged.
     Wait,
@@ -74,7 +77,7 @@ pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
 }
 
 /// Decides on a pair with the same revision. Either the old task must leave its node, and then the drain decides when
-/// the replacement takes over, or another service needs the task on the replacement's node.
+/// the replacement takes over, or another service needs the task on the replacement's node, or its node was down.
 fn move_action(view: &ServicePlanInput<'_>, slot: &Slot<'_>, old: &Task, new: &Task) -> PairAction {
     if must_leave(view, new) {
         return PairAction::Withdraw;
@@ -85,8 +88,21 @@ fn move_action(view: &ServicePlanInput<'_>, slot: &Slot<'_>, old: &Task, new: &T
             return if new.is_serving() { PairAction::HandOver } else { PairAction::Wait };
         }
         // While a node is down, both tasks are kept, so that one remains if the other is lost.
-        let both_reachable = [old, new].iter().all(|task| view.down_node(task).is_none());
-        return if both_reachable { PairAction::Withdraw } else { PairAction::Wait };
+        if [old, new].iter().any(|task| view.down_node(task).is_some()) {
+            return PairAction::Wait;
+        }
+        if new.reason != TaskReason::Reschedule(RescheduleCause::NodeDown) || !new.holds_resources()
+        {
+            return PairAction::Withdraw;
+        }
+        // The old task's node has returned, and may yet report that the task has ended, as after a reboot.
+        let returned_at_ms =
+            old.node.and_then(|id| view.state.node(id)).map_or(0, |node| node.state_since_ms);
+        return match upcoming_deadline(view.now_ms, returned_at_ms, RETURN_REPORT_MS) {
+            _ if new.is_serving() => PairAction::HandOver,
+            Some(at_ms) => PairAction::WaitUntil(at_ms),
+            None => PairAction::Withdraw,
+        };
     }
     if new.is_serving() || !is_update_due(view, slot, old) {
         return PairAction::Wait;

@@ -25,8 +25,8 @@ fn has_rollout(service: &Service) -> bool {
 
 pub(super) fn must_be_awake(state: &State, service: &Service, now_ms: u64) -> bool {
     // A service that fails to start stays awake, so that it counts as down and raises an alert.
-    let is_starting =
-        !service.is_asleep() && !state.tasks_of_service(service.id).any(Task::is_serving);
+    let is_starting = !service.is_asleep()
+        && !state.tasks_of_service(service.id).any(|task| crate::budget::is_healthy(state, task));
     let waiting = state.queue().filter(|queued| queued.is_waiting());
     let is_dependency = waiting
         .flat_map(|queued| &queued.after)

@@ -4,7 +4,7 @@ use cluster_model::spec::DisconnectPolicy;
 use cluster_model::{Command, DesiredState, NodeId, ObservedState, ServiceId, TaskReason};
 use cluster_planner::{UnreachableTasks, explain};
 
-use crate::world::{LEASE_MS, TestWorld, spec};
+use crate::world::{LEASE_MS, TestWorld, UNREADY_IMAGE, spec};
 
 fn create_service(world: &mut TestWorld, replicas: u32, disconnect: DisconnectPolicy) -> ServiceId {
     let mut spec = spec("web", replicas);
@@ -173,4 +173,35 @@ fn new_leader_times_stop_after_with_its_own_clock() {
     assert_eq!(plan.changes, []);
     assert!(plan.wake_at_ms.is_some_and(|at_ms| at_ms > now_ms + 30_000), "{:?}", plan.wake_at_ms);
     assert_eq!(world.tasks_per_node(id), [1, 1]);
+}
+
+#[test]
+fn task_that_cannot_move_survives_a_false_alarm() {
+    let mut world = TestWorld::with_nodes(1);
+    let id = create_service(&mut world, 1, DisconnectPolicy::Replace);
+    let task = world.slot_task(id, 1).id;
+    lose_node(&mut world, 1);
+    world.run_for(3_600_000);
+    world.disconnected.clear();
+    world.settle_with_timers();
+    assert_eq!(Vec::from_iter(world.containers.keys()), [&task]);
+    assert_eq!(Vec::from_iter(world.slot_tasks(id).iter().map(|task| task.id)), [task]);
+    assert!(world.slot_task(id, 1).is_serving());
+}
+
+#[test]
+fn replacement_that_is_not_ready_gives_way_to_a_returning_task() {
+    let mut world = TestWorld::with_nodes(2);
+    let mut slow_starter = spec("web", 1);
+    slow_starter.task.container.image = UNREADY_IMAGE.into();
+    world.images_fixed = true;
+    let id = world.create(1, slow_starter);
+    world.settle();
+    let (task, node) = (world.slot_task(id, 1).id, world.slot_task(id, 1).node.expect("placed"));
+    world.images_fixed = false;
+    lose_node(&mut world, node.0);
+    assert_eq!(world.containers.len(), 2, "the replacement starts at once");
+    world.disconnected.clear();
+    world.settle_with_timers();
+    assert_eq!(Vec::from_iter(world.containers.keys()), [&task]);
 }

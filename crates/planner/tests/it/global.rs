@@ -92,6 +92,8 @@ fn unreachable_node_gets_a_task_again_on_return() {
     world.disconnect(NodeId(2));
     world.advance_time(LEASE_MS + 1);
     world.settle();
+    assert_eq!(world.tasks_per_node(service), [1, 1], "the node may only have paused");
+    world.run_for(61_000);
     assert_eq!(world.tasks_per_node(service), [1, 0]);
     assert_eq!(world.slot_tasks(service).len(), 1, "no task is pending either");
     world.disconnected.clear();

@@ -28,10 +28,19 @@ fn node_without_a_lease_is_ignored() {
 #[test]
 fn delayed_lease_start_still_reports_time_since_heartbeat() {
     let world = TestWorld::with_nodes(1);
-    let leases = |_| Some(NodeLease { last_heartbeat_ms: 10_000, start_ms: 13_000 });
+    let leases =
+        |_| Some(NodeLease { last_heartbeat_ms: 10_000, start_ms: 13_000, allowance_ms: 0 });
     let plan = |now_ms| liveness::plan(&world.state, &leases, 3_000, now_ms);
     assert_eq!((plan(16_000).changes, plan(16_000).wake_at_ms), (vec![], Some(16_001)));
     let changes = plan(16_001).changes;
     let [PlanStep::NodeDown { message, .. }] = &changes[..] else { panic!("{changes:?}") };
     assert_eq!(&**message, "no heartbeat for 6 s");
+}
+
+#[test]
+fn nodes_with_different_allowances_go_down_together() {
+    let world = TestWorld::with_nodes(3);
+    let lease = |node: NodeId| Some(NodeLease { allowance_ms: (node.0 - 1) * 8_000, ..0.into() });
+    let down_after = |ms| liveness::plan(&world.state, &lease, 3_000, ms).changes.len();
+    assert_eq!([4_100, 12_100, 19_001].map(down_after), [0, 0, 3]);
 }

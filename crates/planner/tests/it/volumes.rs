@@ -49,9 +49,9 @@ fn slot_waits_for_its_home_and_explains_why() {
     world.disconnect(home);
     world.advance_time(60_000);
     world.settle();
-    let pending = world.slot_tasks(db);
-    assert_eq!((pending.len(), pending[0].node), (1, None));
-    let reason = pending[0].status.details.message.clone().expect("has a message");
+    let pending = world.slot_task(db, 1);
+    assert_eq!(pending.node, None);
+    let reason = pending.status.details.message.clone().expect("has a message");
     let home_name = &world.state.node(home).expect("exists").name;
     assert!(reason.contains(&format!("the data of volume data is on {home_name}")), "{reason}");
     assert!(reason.contains("down"), "{reason}");

@@ -365,16 +365,22 @@ impl TestWorld {
     }
 
     pub fn serving_tasks(&self, service: ServiceId) -> Vec<&Task> {
-        self.state.tasks_of_service(service).filter(|task| task.is_serving()).collect()
+        let is_reachable =
+            |task: &Task| task.node.is_some_and(|node| !self.state.is_node_down(node));
+        self.state
+            .tasks_of_service(service)
+            .filter(|task| task.is_serving() && is_reachable(task))
+            .collect()
     }
 
-    /// Returns the task that occupies `slot`. If a new task runs beside an old one, returns the old task.
+    /// Returns the task that occupies `slot`. If a new task runs beside an old one, returns the old task, unless its node is down.
     pub fn slot_task(&self, service: ServiceId, slot: u32) -> &Task {
         let tasks: Vec<&Task> =
             self.state.tasks_of_slot(service, slot).filter(|task| task.fills_slot()).collect();
         let is_surge =
             |task: &Task| tasks.iter().any(|other| task.extras.overlaps_with == Some(other.id));
-        tasks.iter().find(|task| !is_surge(task)).expect("slot is filled")
+        let is_down = |task: &Task| task.node.is_some_and(|node| self.state.is_node_down(node));
+        tasks.iter().min_by_key(|task| (is_down(task), is_surge(task))).expect("slot is filled")
     }
 
     /// Returns the number of the service's slot tasks on each node, in node order.

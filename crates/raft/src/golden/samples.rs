@@ -23,6 +23,7 @@ use cluster_model::network::{DEFAULT_NETWORK, NetworkSpec};
 use cluster_model::node::{
     DrainPolicy, GenericCapacity, NodeAvailability, NodeDescription, NodeSpec,
 };
+use cluster_model::pause_allowance::{FixedAllowance, NodePause, PauseAllowance};
 use cluster_model::registry::LoginCredentials;
 use cluster_model::secrets::{FileContent, FileKind};
 use cluster_model::security::{CaPhase, NewCa, SecurityCommand};
@@ -94,6 +95,17 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: maintenance_settings() }),
         ("set-lease", Command::SetLease { version: 1, lease_ms: 12_000 }),
         ("record-follow-check", services::record_follow_check()),
+        (
+            "record-pause",
+            Command::RecordPause(NodePause {
+                node: NODE,
+                allowance: PauseAllowance { ms: 8_000, confirmed_at_ms: AT_MS },
+            }),
+        ),
+        (
+            "set-pause-allowance",
+            Command::SetPauseAllowance(FixedAllowance { version: 1, ms: Some(30_000) }),
+        ),
         ("recover", Command::Recover { version: 1, id: NodeId(3), manager: manager("m3") }),
     ]
     .map(|(name, command)| (name.to_owned(), command))
@@ -255,6 +267,7 @@ fn cluster() -> Cluster {
         managers: [(NodeId(1), manager("m1"))].into(),
         strategy: Default::default(),
         maintenance: maintenance_settings(),
+        pause_allowance_ms: None,
     }
 }
 

@@ -102,7 +102,9 @@ impl LogWriter {
         let mut closing = false;
         while !closing {
             wake.notified().await;
+            let timer = self.shared.sync_times.start();
             tokio::time::sleep(self.files.disk.latency()).await;
+            drop(timer);
             while let Ok(first) = queue.try_recv() {
                 match self.process_batch(first, &queue) {
                     Some(is_closed) => closing = is_closed,
@@ -279,6 +281,7 @@ impl LogWriter {
         let ActiveSegment { segment, end, durable_len: durable } = &mut self.active;
         // A `Mutant` is a deliberate bug that only tests can enable.
         if !is(Mutant::AckBeforeSync) {
+            let _timer = self.shared.sync_times.start();
             segment.file.sync().map_err(StorageError::io("sync", &segment.path))?;
         }
         *durable = *end;

@@ -155,7 +155,6 @@ impl TestGroup {
             let address = reserve_address();
             let raft_dir: PathBuf = dir.path().join(id.to_string());
             let mut config = RaftConfig::new(raft_dir, CLUSTER, NodeId(id), address.to_string());
-            config.timing = config.timing.slowed_down(cluster_daemon::test_slowdown());
             configure(&mut config);
             let (id, connector) = (NodeId(id), connector(NodeId(id)));
             let mut manager = TestManager { id, address, config, connector, running: None };

@@ -1,14 +1,20 @@
-//! Parses `--generic-resource` and `--system-reserve`, which determine the resources that this node offers to tasks.
+//! Parses `--generic-resource`, `--system-reserve` and `--memory-headroom`, which determine the resources that this node offers to tasks.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use cluster_model::node::GenericCapacity;
 use cluster_model::spec::Resources;
+use cluster_runtime::ParentCgroup;
+
+use crate::node::description;
 
 const MAX_NAME_LEN: usize = 63;
 const MAX_NAMES_PER_KIND: usize = 1024;
 /// Maximum number of resource kinds. It is bounded because a node's description is replicated.
 const MAX_KINDS: usize = 64;
+/// Memory for the kernel, systemd, a manager and a worker, including the pages of their programs.
+const DEFAULT_HEADROOM_BYTES: u64 = 200 << 20;
 
 /// Parses one `--generic-resource` value.
 pub(crate) fn parse_generic(text: &str) -> Result<(String, GenericCapacity), String> {
@@ -108,6 +114,32 @@ pub(crate) fn parse_reserve(text: &str) -> Result<Resources, String> {
         }
     }
     Ok(Resources { cpu_nanos: cpu.unwrap_or_default(), memory_bytes: memory.unwrap_or_default() })
+}
+
+/// Parses the value of `--memory-headroom`.
+pub(crate) fn parse_headroom(text: &str) -> Result<u64, String> {
+    let bytes = parse_bytes(text)
+        .ok_or_else(|| format!("`{text}` is not an amount; write for example 300M"))?;
+    if bytes > description::capacity().memory_bytes / 10 * 9 {
+        return Err(format!(
+            "`{text}` leaves containers almost nothing of this machine's memory; give less"
+        ));
+    }
+    Ok(bytes)
+}
+
+/// Limits all containers together, so that a task without a limit runs out of memory before the host does. Blocking.
+pub(crate) fn limit_container_memory(cgroup_parent: &Path, headroom: Option<u64>) {
+    let total = description::capacity().memory_bytes;
+    let result = ParentCgroup::new(cgroup_parent).and_then(|cgroup| match headroom {
+        None => cgroup.lower_memory_limit(total - DEFAULT_HEADROOM_BYTES.min(total / 5)),
+        Some(0) => cgroup.set_memory_limit(None),
+        Some(headroom) => cgroup.set_memory_limit(Some(total.saturating_sub(headroom))),
+    });
+    if let Err(error) = result {
+        let error = &error as &dyn std::error::Error;
+        tracing::warn!(error, "failed to limit the memory of all containers together");
+    }
 }
 
 fn parse_bytes(text: &str) -> Option<u64> {

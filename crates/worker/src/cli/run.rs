@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 use super::resources::collect_generic_resources;
 use super::shutdown::extend_stop_timeout;
-use super::stop_request::{StopRequest, StopSignals};
+use super::stop_request::{StopRequest, StopSignals, has_leased_volumes};
 use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
 use crate::images::socket::ImageServer;
@@ -87,7 +87,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     let (worker, replication, is_first_start) = tokio::select! {
         started = &mut starting => started?,
         request = signals.recv() => {
-            if !request.needs_final_sync(&data).await {
+            if !(has_leased_volumes(&data) && request.stops_containers().await) {
                 tracing::info!("stopping before start-up completed");
                 systemd::notify_stopping("stopping");
                 return Ok(());
@@ -104,7 +104,9 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         async { if is_stopping { StopRequest::WholeNode } else { signals.recv().await } };
     let outcome = tokio::select! {
         request = stop_signal => {
-            if request.needs_final_sync(&data).await {
+            if !request.stops_containers().await {
+                worker.announce_restart().await;
+            } else if has_leased_volumes(&data) {
                 prepare_planned_stop(&replication, &mut signals, &scope).await;
             }
             tracing::info!("worker stopping; containers keep running");
@@ -213,6 +215,7 @@ async fn start_worker(
     };
     let tls = TlsIdentity::new(identity)?;
     let node_id = tls.identity().node_id.clone();
+    resources::limit_container_memory(&args.cgroup_parent, args.memory_headroom);
     let store = open_images(&data).await?;
     scope.spawn("image socket", OnError::Log, ImageServer::bind(&data, store.clone())?.run());
     let ingress = ingress::IngressOptions {

@@ -1,7 +1,7 @@
 //! Determines why the worker is asked to exit: for a restart, or because its containers stop too.
 //!
 //! The difference matters for volumes that this node uses under a *lease* (a time-limited permission to write) and
-//! replicates to another node (the *second copy*).
+//! replicates to another node (the *second copy*). The managers also wait longer for a worker that only restarts.
 
 use std::process::Stdio;
 use std::time::Duration;
@@ -49,13 +49,9 @@ impl StopSignals {
 }
 
 impl StopRequest {
-    /// Returns whether the tasks of leased volumes must stop and replicate their last changes. systemd sends the same
-    /// signal for a restart and for a reboot, so its job queue is used to distinguish them.
-    pub async fn needs_final_sync(self, data: &DataDir) -> bool {
-        let leases = std::fs::read_dir(data.volumes().leases_dir());
-        if !leases.is_ok_and(|mut files| files.next().is_some()) {
-            return false;
-        }
+    /// Returns whether the containers stop too. systemd sends the same signal for a restart and for a reboot, so its job
+    /// queue is used to distinguish them.
+    pub async fn stops_containers(self) -> bool {
         if self == Self::WholeNode {
             return true;
         }
@@ -69,6 +65,11 @@ impl StopRequest {
             true
         })
     }
+}
+
+/// Returns whether a stop of the containers must replicate the last changes of volumes.
+pub(super) fn has_leased_volumes(data: &DataDir) -> bool {
+    std::fs::read_dir(data.volumes().leases_dir()).is_ok_and(|mut files| files.next().is_some())
 }
 
 async fn list_jobs() -> anyhow::Result<String> {

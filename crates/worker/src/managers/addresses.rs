@@ -11,7 +11,8 @@ use crate::managers::member::MemberRecord;
 use crate::node::data_dir::DataDir;
 
 pub struct ManagerAddresses {
-    data: DataDir,
+    /// The lock keeps writes in order.
+    data: Mutex<DataDir>,
     book: Mutex<AddressBook>,
 }
 
@@ -35,7 +36,7 @@ impl ManagerAddresses {
             last_returned: String::new(),
         };
         book.shuffle();
-        Self { data, book: Mutex::new(book) }
+        Self { data: Mutex::new(data), book: Mutex::new(book) }
     }
 
     /// Returns the next address to try, in round-robin order.
@@ -65,16 +66,22 @@ impl ManagerAddresses {
         }
     }
 
-    /// Replaces the addresses with the list that a manager sent, and saves them for the next start.
-    pub fn update(&self, addresses: Vec<String>) {
+    /// Replaces the addresses with the list that a manager sent. Returns whether they have changed.
+    pub fn update(&self, addresses: Vec<String>) -> bool {
         let mut book = lock(&self.book);
-        if !book.member.update_managers(addresses) {
-            return;
+        let has_changed = book.member.update_managers(addresses);
+        if has_changed {
+            book.shuffle();
+            tracing::info!(managers = book.member.managers.join(","), "managers changed");
         }
-        book.shuffle();
-        tracing::info!(managers = book.member.managers.join(","), "managers changed");
-        // This write is rare and small, so it does not need a blocking thread.
-        if let Err(error) = book.member.store(&self.data) {
+        has_changed
+    }
+
+    /// Saves the addresses for the next start. Blocking.
+    pub fn save(&self) {
+        let data = lock(&self.data);
+        let member = lock(&self.book).member.clone();
+        if let Err(error) = member.store(&data) {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "failed to save the manager addresses");
         }
@@ -110,7 +117,8 @@ mod tests {
         let mut seen: Vec<_> = (0..2).map(|_| managers.next()).collect();
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1"]);
-        managers.update(vec!["c:1".into(), "d:1".into()]);
+        assert!(managers.update(vec!["c:1".into(), "d:1".into()]));
+        managers.save();
         let mut seen: Vec<_> = (0..4).map(|_| managers.next()).collect();
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1", "c:1", "d:1"]);

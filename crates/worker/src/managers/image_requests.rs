@@ -1,11 +1,16 @@
 //! Handles managers' requests about this node's images: resolve, list, load, prefetch and remove. The same request type
 //! is also used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
+//!
+//! Loads and prefetches outlast that session, because they may take minutes and often cause the delay that ends it. They use
+//! a connection of their own. A request that is repeated in the next session waits for the running transfer.
 
+use std::collections::HashMap;
 use std::io::{self, Read};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_daemon::{OnError, Scope, error_chain};
+use cluster_daemon::{OnError, Scope, error_chain, lock};
+use cluster_identity::{ChannelOptions, ConnectError, connect};
 use cluster_image::{ArchiveKind, ImageReference, ImageStore, PullPolicy};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
@@ -14,9 +19,9 @@ use cluster_pb::dispatcher::v1::image_request::Ask;
 use cluster_volume::storage::usage::measure;
 use cluster_volume::{LocalVolumes, backup};
 use prost::Message as _;
-use tokio::sync::{Semaphore, mpsc};
-use tonic::transport::Channel;
+use tokio::sync::{Semaphore, mpsc, watch};
 
+use crate::docker_socket::SessionManager;
 use crate::images::{
     RegistryLogins, has_room_for_spare, images_in_use, images_to_keep, short_pull_error,
 };
@@ -32,6 +37,8 @@ const MAX_QUEUED_REPLIES: usize = 64;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a question about new releases. A list of tags may have many pages.
 const POLL_TIMEOUT: Duration = Duration::from_secs(50);
+/// A transfer has no other manager to turn to, so it waits out a pause of either server.
+const TRANSFER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of archive chunks queued for unpacking.
 const MAX_QUEUED_CHUNKS: usize = 8;
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
@@ -50,6 +57,8 @@ enum RequestError {
     MeasureVolumes(#[from] tokio::task::JoinError),
     #[error("{}", .0.message())]
     Manager(#[from] tonic::Status),
+    #[error("{}", error_chain(.0))]
+    Connect(#[from] ConnectError),
     #[error("this worker has no image store")]
     NoStore,
     #[error("the disk is too full for a spare copy; free space, or raise --image-disk-limit")]
@@ -66,14 +75,33 @@ enum RequestError {
     Unsupported,
 }
 
+/// The part of the request handling that all sessions share.
+pub struct ImageWorkPool {
+    permits: Semaphore,
+    prefetch_permits: Semaphore,
+    scope: Scope,
+    /// The result of each running transfer, by its archive or image.
+    transfers: Mutex<HashMap<String, watch::Receiver<Option<pb::ImageReply>>>>,
+}
+
+impl ImageWorkPool {
+    pub fn new(scope: Scope) -> Self {
+        Self {
+            permits: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
+            scope,
+            transfers: Mutex::default(),
+        }
+    }
+}
+
 /// The image requests of one session.
 pub struct ImageRequests {
     node: Arc<Node>,
     volumes: Arc<LocalVolumes>,
-    channel: Channel,
+    manager: SessionManager,
+    pool: Arc<ImageWorkPool>,
     scope: Scope,
-    permits: Arc<Semaphore>,
-    prefetch_permits: Arc<Semaphore>,
     replies: mpsc::Sender<pb::ImageReply>,
     pub finished_replies: mpsc::Receiver<pb::ImageReply>,
 }
@@ -82,38 +110,52 @@ impl ImageRequests {
     pub fn new(
         node: Arc<Node>,
         volumes: Arc<LocalVolumes>,
-        channel: Channel,
+        manager: SessionManager,
+        pool: Arc<ImageWorkPool>,
         scope: Scope,
     ) -> Self {
         let (replies, finished_replies) = mpsc::channel(MAX_QUEUED_REPLIES);
-        Self {
-            node,
-            volumes,
-            channel,
-            scope,
-            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
-            prefetch_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_PREFETCHES)),
-            replies,
-            finished_replies,
-        }
+        Self { node, volumes, manager, pool, scope, replies, finished_replies }
     }
 
     pub fn start(&self, request: pb::ImageRequest) {
-        let (node, volumes, channel) =
-            (self.node.clone(), self.volumes.clone(), self.channel.clone());
-        let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_)));
-        let permits = if is_prefetch { &self.prefetch_permits } else { &self.permits };
-        let (permits, replies) = (permits.clone(), self.replies.clone());
-        self.scope.spawn("image request", OnError::Log, async move {
+        let (node, volumes, manager) =
+            (self.node.clone(), self.volumes.clone(), self.manager.clone());
+        let (request_id, pool) = (request.request_id.clone(), self.pool.clone());
+        let transfer = match &request.ask {
+            Some(Ask::Load(name) | Ask::Prefetch(name)) => Some(name.clone()),
+            _ => None,
+        };
+        let (sender, mut result) = watch::channel(None);
+        let work = async move {
+            let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_)));
+            let permits = if is_prefetch { &pool.prefetch_permits } else { &pool.permits };
             let Ok(_permit) = permits.acquire().await else { return };
-            let request_id = request.request_id.clone();
-            let result = handle(&node, &volumes, channel, request).await;
-            let reply = result.unwrap_or_else(|error| pb::ImageReply {
+            let reply = handle(&node, &volumes, &manager, request).await;
+            let error_reply = |error: RequestError| pb::ImageReply {
                 error: error.to_string(),
                 ..Default::default()
+            };
+            sender.send_replace(Some(reply.unwrap_or_else(error_reply)));
+        };
+        if let Some(name) = transfer {
+            let mut transfers = lock(&self.pool.transfers);
+            transfers.retain(|_, result| result.borrow().is_none() && result.has_changed().is_ok());
+            let running = transfers.entry(name).or_insert_with(|| {
+                self.pool.scope.spawn("image transfer", OnError::Log, work);
+                result
             });
-            // The session may have ended, in which case the manager reports the failure to its client.
-            let _ = replies.send(pb::ImageReply { request_id, ..reply }).await;
+            result = running.clone();
+        } else {
+            self.scope.spawn("image request", OnError::Log, work);
+        }
+        let replies = self.replies.clone();
+        self.scope.spawn("image reply", OnError::Log, async move {
+            let reply = result.wait_for(Option::is_some).await.ok().and_then(|reply| reply.clone());
+            if let Some(reply) = reply {
+                // The session may have ended, in which case the manager repeats the request or reports the failure.
+                let _ = replies.send(pb::ImageReply { request_id, ..reply }).await;
+            }
         });
     }
 }
@@ -121,7 +163,7 @@ impl ImageRequests {
 async fn handle(
     node: &Node,
     volumes: &Arc<LocalVolumes>,
-    channel: Channel,
+    manager: &SessionManager,
     request: pb::ImageRequest,
 ) -> Result<pb::ImageReply, RequestError> {
     if let Some(Ask::Measure(query)) = request.ask {
@@ -195,7 +237,7 @@ async fn handle(
         }
         Some(Ask::Load(archive_id)) => {
             let kind = if request.built { ArchiveKind::Built } else { ArchiveKind::Complete };
-            reply.names = load_archive(access, channel, archive_id, kind).await?;
+            reply.names = load_archive(access, manager, archive_id, kind).await?;
         }
         Some(Ask::ServableLayers(pb::LayerList { mut diff_ids })) => {
             diff_ids.retain(|diff_id| {
@@ -265,11 +307,16 @@ async fn query_registry(
 /// Downloads an archive from the manager and imports it. Returns the names of its images.
 async fn load_archive(
     StoreAccess { store, registries, .. }: StoreAccess<'_>,
-    channel: Channel,
+    manager: &SessionManager,
     archive_id: String,
     kind: ArchiveKind,
 ) -> Result<Vec<String>, RequestError> {
     let request = pb::FetchArchiveRequest { archive_id };
+    let options = ChannelOptions {
+        connect_timeout: TRANSFER_CONNECT_TIMEOUT,
+        ..ChannelOptions::for_transfer()
+    };
+    let channel = connect(&manager.address, &manager.tls, &options).await?;
     let mut chunks = DispatcherClient::new(channel).fetch_archive(request).await?.into_inner();
     let (sender, archive) = ArchiveReader::new();
     let download = async move {

@@ -42,7 +42,7 @@ use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::Code;
 use cluster_wire::error::code_of;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -51,7 +51,7 @@ use crate::docker_socket::SessionManager;
 use crate::endpoints::EndpointReconciler;
 use crate::images::RevisionImages;
 use crate::managers::ManagerAddresses;
-use crate::managers::image_requests::ImageRequests;
+use crate::managers::image_requests::{ImageRequests, ImageWorkPool};
 use crate::managers::trust::TrustTracker;
 use crate::managers::usage::UsageReporter;
 use crate::managers::watchdog_timer::WatchdogTimer;
@@ -107,7 +107,14 @@ pub struct WorkerAgent {
     pub metrics_endpoint: MetricsEndpoint,
     pub managers: Arc<ManagerAddresses>,
     pub description: NodeDescription,
+    /// The assignments that are saved and applied.
     pub assignments: AssignmentTable,
+    pub writer: assignments::AssignmentWriter,
+    /// When the open session's next heartbeat is due.
+    pub heartbeat_due_at: Option<Instant>,
+    /// Whether the worker is about to restart.
+    pub restart: watch::Sender<bool>,
+    pub image_pool: Arc<ImageWorkPool>,
     pub tasks: TaskSupervisors,
     pub endpoints: Arc<EndpointReconciler>,
     pub scope: Scope,
@@ -128,6 +135,11 @@ impl WorkerAgent {
             let start = Instant::now();
             self.last_message_at = start;
             let end = self.run_session(&address, timeouts, &mut failures).await;
+            // A pause may have ended the session before the late heartbeat was sent.
+            if let Some(due_at) = self.heartbeat_due_at.take() {
+                self.node.delays.check_heartbeat(due_at);
+            }
+            self.writer.end_session();
             self.endpoints.ingress.manager_channel.send_replace(None);
             let was_connected = self.supervision.session.borrow().connected;
             self.supervision.session.send_modify(|session| {
@@ -160,7 +172,7 @@ impl WorkerAgent {
     /// Stops all tasks of a node that was removed.
     async fn stop_all_tasks(&mut self) {
         tracing::warn!("this node was removed from the cluster; stopping its containers");
-        self.tasks.apply_assignments(&AssignmentTable::default()).await;
+        self.tasks.apply_assignments(&AssignmentTable::default());
         let start = Instant::now();
         while self.tasks.active_count() > 0 && start.elapsed() < LEAVE_TIMEOUT {
             self.watchdog.reset();
@@ -198,7 +210,7 @@ impl WorkerAgent {
         let hello = pb::Hello {
             description,
             // The digest lets the manager skip assignments that this node already has.
-            held: self.assignments.digest(),
+            held: self.newest_assignments().digest(),
             knows_image_requests,
             // The worker's feature version.
             understands: ClusterVersion::CURRENT.into(),
@@ -229,15 +241,15 @@ impl WorkerAgent {
         self.endpoints.ingress.manager_channel.send_replace(Some(channel.clone()));
         let manager = SessionManager { address: address.to_owned(), tls: tls.clone() };
         self.endpoints.ingress.console_manager.send_replace(Some(manager.clone()));
-        self.supervision.manager.send_replace(Some(manager));
+        self.supervision.manager.send_replace(Some(manager.clone()));
         let scope = self.scope.child("session");
-        let images_scope = scope.child("images");
         let handlers = RequestHandlers {
             images: ImageRequests::new(
                 self.node.clone(),
                 self.supervision.volumes.clone(),
-                channel,
-                images_scope,
+                manager,
+                self.image_pool.clone(),
+                scope.child("images"),
             ),
             logs: logs::LogRequests::new(
                 &self.node,

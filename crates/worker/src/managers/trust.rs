@@ -5,6 +5,7 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use cluster_daemon::{OnError, Scope};
 use cluster_identity::{TlsIdentity, now_unix};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_runtime::lease::BootInstant;
@@ -56,14 +57,21 @@ pub struct TrustState {
 /// Applies the trust settings that a session receives, and publishes them to the renewal loop.
 pub struct TrustTracker {
     tls: TlsIdentity,
-    balancers: Arc<dyn LoadBalancers>,
     state: watch::Sender<TrustState>,
-    removed_nodes: HashSet<String>,
+    removed_nodes: watch::Sender<HashSet<String>>,
 }
 
 impl TrustTracker {
-    pub fn new(tls: TlsIdentity, balancers: Arc<dyn LoadBalancers>) -> Self {
-        Self { tls, balancers, state: watch::Sender::default(), removed_nodes: HashSet::new() }
+    /// Starts the loop that closes the load balancers' connections to removed nodes.
+    pub fn start(tls: TlsIdentity, balancers: Arc<dyn LoadBalancers>, scope: &Scope) -> Self {
+        let (removed_nodes, mut changes) = watch::channel(HashSet::new());
+        scope.spawn("removed nodes", OnError::Log, async move {
+            while changes.changed().await.is_ok() {
+                let removed = changes.borrow_and_update().clone();
+                balancers.remove_nodes(&removed).await;
+            }
+        });
+        Self { tls, state: watch::Sender::default(), removed_nodes }
     }
 
     /// Returns a receiver for the latest settings.
@@ -92,16 +100,15 @@ impl TrustTracker {
         });
     }
 
-    pub async fn apply(&mut self, message: pb::Trust) {
+    pub fn apply(&mut self, message: pb::Trust) {
         let removed: HashSet<String> = message.revoked.into_iter().collect();
         self.tls.set_denied_nodes(removed.clone());
-        for node in removed.difference(&self.removed_nodes) {
-            tracing::info!(node_id = node, "a node was removed; closing its connections");
-        }
-        if removed != self.removed_nodes {
-            self.balancers.remove_nodes(&removed).await;
-        }
-        self.removed_nodes = removed;
+        self.removed_nodes.send_if_modified(|known| {
+            for node in removed.difference(known) {
+                tracing::info!(node_id = node, "a node was removed; closing its connections");
+            }
+            std::mem::replace(known, removed) != *known
+        });
         let pb::Trust { cas, cert_validity_s, confirm, .. } = message;
         let requirements = Some(CertificateRequirements {
             ca_bundle: cas,

@@ -52,11 +52,6 @@ impl NodeHealth {
         save_error.replace(reason.to_owned()).as_deref() != Some(reason)
     }
 
-    /// Returns whether the last attempt to save the assignments failed.
-    pub fn has_save_error(&self) -> bool {
-        lock(&self.save_error).is_some()
-    }
-
     /// Records that the assignments were saved. Returns whether an error was cleared.
     pub fn clear_save_error(&self) -> bool {
         lock(&self.save_error).take().is_some()

@@ -244,7 +244,7 @@ impl SimulatedWorker {
                 () = sleep_until(next_start) => self.start_due_tasks(),
                 () = tokio::time::sleep_until(next_heartbeat) => {
                     heartbeats += 1;
-                    let heartbeat = pb::Heartbeat { trouble: String::new(), sequence: heartbeats };
+                    let heartbeat = pb::Heartbeat { sequence: heartbeats, ..Default::default() };
                     if !send(ToManager::Heartbeat(heartbeat)) {
                         return false;
                     }

@@ -2,7 +2,7 @@
 //! replace a dead voter. In a *storm*, so many nodes become unreachable at once that their tasks are not replaced. The
 //! *lease* is the time after which an unreachable worker is declared down.
 
-use cluster_client::view::{ClusterView, DataView, IngressView};
+use cluster_client::view::{ClusterView, DataView, IngressView, ManagerView};
 use cluster_client::{Client, Error};
 use cluster_input::duration;
 use cluster_input::quote::one_line;
@@ -40,6 +40,8 @@ struct ClusterInfo {
     /// The caller. The name is empty if the managers are older than 0.4.0.
     user: Value,
     acme_dns: AcmeDnsView,
+    /// `None` if the pause allowances adapt.
+    fixed_pause_allowance_ms: Option<u64>,
 }
 
 /// The settings of DNS challenges. An empty value is not set.
@@ -54,7 +56,9 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     let request =
         GetClusterRequest { stale: args.output_args.stale, state_hash: !args.output_args.quiet };
     let mut client = invocation.client()?;
-    let mut view = ClusterView::from(client.get_cluster(request).await?);
+    let cluster = client.get_cluster(request).await?;
+    let fixed_pause_allowance_ms = cluster.fixed_pause_allowance_ms;
+    let mut view = ClusterView::from(cluster);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
     }
@@ -98,7 +102,13 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     if args.output_args.output == OutputFormat::Json {
         let pb::Rights { role, stacks, allow } = rights;
         let user = json!({"name": user_name, "role": role, "stacks": stacks, "allow": allow});
-        return invocation.printer.json(&ClusterInfo { view, warning_details, user, acme_dns });
+        return invocation.printer.json(&ClusterInfo {
+            view,
+            warning_details,
+            user,
+            acme_dns,
+            fixed_pause_allowance_ms,
+        });
     }
     // A later release may have rights that this one cannot parse.
     let rights = rights_from_pb(rights.clone()).map_or(rights.role, |parsed| parsed.to_string());
@@ -118,6 +128,10 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         ("tasks", view.tasks.to_string()),
         ("workers", format!("{} of {} ready", view.workers_ready, view.workers)),
         ("heartbeat", format!("{} ms, lease {} ms", view.heartbeat_period_ms, view.lease_ms)),
+        (
+            "pause allowance",
+            fixed_pause_allowance_ms.map(duration::format_exact).unwrap_or_default(),
+        ),
         ("snapshots", format_snapshot_schedule(&view)),
         ("spares", format_spare_policy(&view)),
         ("term, index", format!("{}, {}", view.term, view.index)),
@@ -126,8 +140,17 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     let volume_rows = volume_setting_rows(&view.data, invocation.clock.now_ms());
     let text =
         format_pairs(&[&rows[..], &volume_rows, &ingress_rows(&view.ingress, acme_dns)].concat());
+    let table = manager_table(view.managers);
+    invocation.printer.write_stdout(format!("{text}\n{table}").as_bytes())?;
+    for warning in &view.warnings {
+        invocation.printer.message(&format!("warning: {}", one_line(warning)));
+    }
+    Ok(())
+}
+
+fn manager_table(managers: Vec<ManagerView>) -> Table {
     let mut table = Table::new(["MANAGER", "ID", "ADDRESS", "STATUS", "HEARD", "HOLDS"]);
-    for manager in view.managers {
+    for manager in managers {
         let responder_mark = if manager.answering { " (answering)" } else { "" };
         let match_index =
             if manager.matched == 0 { String::new() } else { manager.matched.to_string() };
@@ -141,11 +164,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             match_index,
         ]);
     }
-    invocation.printer.write_stdout(format!("{text}\n{table}").as_bytes())?;
-    for warning in &view.warnings {
-        invocation.printer.message(&format!("warning: {}", one_line(warning)));
-    }
-    Ok(())
+    table
 }
 
 /// Adds the volume settings to `view`, and warnings about volumes that have less protection than their settings

@@ -8,8 +8,10 @@ use std::time::Duration;
 
 use clap::ArgGroup;
 use cluster_client::Error;
-use cluster_pb::control::v1::{GetClusterRequest, UpdateClusterRequest, UpdateSecurityRequest};
-use cluster_values::duration::{duration, millis_or_off};
+use cluster_pb::control::v1::{
+    GetClusterRequest, PauseAllowanceSetting, UpdateClusterRequest, UpdateSecurityRequest,
+};
+use cluster_values::duration::{duration, millis_or_off, milliseconds};
 
 use self::data::DataSettingsArgs;
 use self::ingress::IngressSettingsArgs;
@@ -21,7 +23,7 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([
     "strategy", "replace_dead_managers_after", "snapshot_every", "snapshot_keep", "cert_validity",
-    "rotate_data_keys", "lease",
+    "rotate_data_keys", "lease", "pause_allowance",
 ])))]
 pub struct ClusterUpdateArgs {
     /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the fullest nodes that have
@@ -32,6 +34,10 @@ pub struct ClusterUpdateArgs {
     /// How long an unreachable worker counts as alive before it is declared down; at least twice the heartbeat period
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     lease: Option<Duration>,
+
+    /// Extra time before a silent server counts as failed, at most 60s; auto: it adapts to each server's pauses
+    #[arg(long, value_name = "auto|DURATION", value_parser = parse_pause_allowance)]
+    pause_allowance: Option<PauseAllowanceSetting>,
 
     /// Promote a spare when a voting manager has been unreachable for this long; off: never
     #[arg(long, value_name = "DURATION|off", value_parser = millis_or_off)]
@@ -64,6 +70,13 @@ pub struct ClusterUpdateArgs {
     mail: MailSettingsArgs,
 }
 
+fn parse_pause_allowance(text: &str) -> Result<PauseAllowanceSetting, String> {
+    let fixed_ms = (text != "auto").then(|| milliseconds(text)).transpose();
+    Ok(PauseAllowanceSetting {
+        fixed_ms: fixed_ms.map_err(|problem| format!("{problem}; use auto, or 0s up to 60s"))?,
+    })
+}
+
 pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let strategy = args.strategy.map(|strategy| strategy.as_str().to_owned()).unwrap_or_default();
     let general_request = UpdateClusterRequest {
@@ -72,6 +85,7 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
         replace_dead_managers_after_ms: args.replace_dead_managers_after,
         snapshot_every_ms: args.snapshot_every,
         snapshot_keep: args.snapshot_keep,
+        pause_allowance: args.pause_allowance,
         lease_ms: args.lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
     };
     let updates_security = args.cert_validity.is_some() || args.rotate_data_keys;

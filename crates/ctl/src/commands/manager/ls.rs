@@ -3,7 +3,7 @@
 use cluster_client::Error;
 use cluster_client::view::ManagerView;
 use cluster_input::duration;
-use cluster_pb::control::v1::ListManagersRequest;
+use cluster_pb::control::v1::{ListManagersRequest, ManagerStatus};
 
 use crate::invocation::Invocation;
 use crate::output::{OutputArgs, OutputFormat, Table};
@@ -15,13 +15,24 @@ pub struct ManagerLsArgs {
     output_args: OutputArgs,
 }
 
+#[derive(serde::Serialize)]
+struct ManagerRow {
+    #[serde(flatten)]
+    view: ManagerView,
+    pause_allowance_ms: u64,
+}
+
 pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request = ListManagersRequest { stale: args.output_args.stale };
     let response = invocation.client()?.list_managers(request).await?;
-    let rows: Vec<ManagerView> = response.managers.into_iter().map(ManagerView::from).collect();
+    let to_row = |manager: ManagerStatus| ManagerRow {
+        pause_allowance_ms: manager.pause_allowance_ms,
+        view: manager.into(),
+    };
+    let rows: Vec<ManagerRow> = response.managers.into_iter().map(to_row).collect();
     let printer = &mut invocation.printer;
     if args.output_args.quiet {
-        return rows.iter().try_for_each(|row| printer.print_line(&row.id));
+        return rows.iter().try_for_each(|row| printer.print_line(&row.view.id));
     }
     if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
@@ -29,7 +40,11 @@ pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<()
     let mut table =
         Table::new(["NAME", "ID", "ADDRESS", "ROLE", "HEARD", "LAG", "VERSION", "SNAPSHOT"])
             .optional_columns(&["SNAPSHOT", "VERSION", "ID", "LAG"]);
-    for row in rows {
+    for ManagerRow { view: row, pause_allowance_ms } in rows {
+        let allowance = match pause_allowance_ms {
+            ms @ 1.. if row.heard => format!(" (may pause {})", duration::format_exact(ms)),
+            _ => String::new(),
+        };
         let snapshot = match (row.snapshot_failure.is_empty(), row.snapshot_at_ms) {
             (false, _) => "failed".to_owned(),
             (true, 0) => String::new(),
@@ -42,7 +57,7 @@ pub async fn run(args: &ManagerLsArgs, invocation: &mut Invocation) -> Result<()
             row.id.clone(),
             row.address.clone(),
             format!("{}{responder_mark}", row.role),
-            format_reachability(&row),
+            format_reachability(&row) + &allowance,
             row.lag.map(|lag| lag.to_string()).unwrap_or_default(),
             row.version.clone(),
             snapshot,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster_client::Error;
 use cluster_client::view::{GenericView, NodeView};
+use cluster_input::duration;
 use cluster_model::runtime::NodeRuntimes;
 use cluster_pb::control::v1::GetNodeRequest;
 use cluster_wire::states::{HasState, NodeRole};
@@ -32,6 +33,7 @@ struct NodeDetails {
     view: NodeView,
     /// `None` for a manager, and for a worker that has not reported its runtimes.
     runtimes: Option<NodeRuntimes>,
+    pause_allowance_ms: u64,
 }
 
 pub async fn run(args: &NodeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -51,6 +53,7 @@ async fn inspect_node(
     let node = response.node.unwrap_or_default();
     let runtimes = node.description.as_ref().and_then(|description| description.runtimes.clone());
     let runtimes = runtimes.map(cluster_wire::runtimes::from_pb);
+    let pause_allowance_ms = node.pause_allowance_ms;
     let view = NodeView::from(node);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
@@ -58,13 +61,17 @@ async fn inspect_node(
     if let Some(template) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::node_object(&view), template);
     }
+    let details = NodeDetails { view, runtimes, pause_allowance_ms };
     if args.output_args.output == OutputFormat::Json {
-        return invocation.printer.json(&NodeDetails { view, runtimes });
+        return invocation.printer.json(&details);
     }
-    invocation.printer.write_stdout(describe(view, runtimes.as_ref()).as_bytes())
+    invocation.printer.write_stdout(describe(details).as_bytes())
 }
 
-fn describe(view: NodeView, runtimes: Option<&NodeRuntimes>) -> String {
+fn describe(NodeDetails { view, runtimes, pause_allowance_ms }: NodeDetails) -> String {
+    let runtimes = runtimes.as_ref();
+    let pause_allowance =
+        (pause_allowance_ms > 0).then(|| duration::format_exact(pause_allowance_ms));
     let is_worker = view.is(NodeRole::Worker);
     let worker_only = |text: String| if is_worker { text } else { String::new() };
     let resources = |cpu: u64, memory: u64| {
@@ -78,6 +85,7 @@ fn describe(view: NodeView, runtimes: Option<&NodeRuntimes>) -> String {
         ("state", view.state),
         ("message", view.message),
         ("manager status", view.manager_status),
+        ("pause allowance", pause_allowance.unwrap_or_default()),
         ("availability", worker_only(view.availability)),
         ("drain deadline", view.drain_deadline_ms.map(format_rfc3339).unwrap_or_default()),
         ("drain waits for", view.drain_waits.join("; ")),

@@ -3,6 +3,7 @@
 use cluster_daemon::{error_chain, lock};
 use cluster_identity::{CaDigest, JoinSecret, JoinToken, Role};
 use cluster_model::cluster::Secret;
+use cluster_model::pause_allowance::FixedAllowance;
 use cluster_model::{Command, MaintenanceSettings, NodeState};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::storm;
@@ -44,6 +45,7 @@ pub async fn get_cluster(
         index: view.applied_index,
         heartbeat_period_ms: cluster.heartbeat_period_ms,
         lease_ms: cluster.lease_ms,
+        fixed_pause_allowance_ms: cluster.pause_allowance_ms,
         services: to_u32(state.services().filter(|service| !service.removed).count()),
         tasks: to_u32(state.task_count()),
         workers_ready: to_u32(state.nodes().filter(|n| n.state == NodeState::Ready).count()),
@@ -96,11 +98,18 @@ pub async fn update_cluster(
     // Validate first, so that an invalid setting changes nothing.
     upkeep.check().map_err(ApiError::from)?;
     let mut version = request.version;
+    let allowance_ms = request.pause_allowance.map_or(cluster.pause_allowance_ms, |it| it.fixed_ms);
+    FixedAllowance { version, ms: allowance_ms }.check().map_err(ApiError::from)?;
     // Change the workers' heartbeat lease first. That command is rejected if the value is invalid or a manager runs too
     // old a release, and such a rejection must leave the other settings unchanged.
     if let Some(lease_ms) = request.lease_ms.filter(|lease_ms| *lease_ms != cluster.lease_ms) {
         (version, _) = context.propose(Command::SetLease { version, lease_ms }).await?;
         tracing::info!(lease_ms, "cluster updated");
+    }
+    if allowance_ms != cluster.pause_allowance_ms {
+        let fixed = FixedAllowance { version, ms: allowance_ms };
+        (version, _) = context.propose(Command::SetPauseAllowance(fixed)).await?;
+        tracing::info!(pause_allowance_ms = allowance_ms, "cluster updated");
     }
     if let Some(strategy) = strategy {
         (version, _) = context.propose(Command::UpdateCluster { version, strategy }).await?;

@@ -252,7 +252,7 @@ fn matches_image(reference: &ImageName, container: &ContainerSpec) -> bool {
 
 type NodeNames = BTreeMap<NodeId, String>;
 
-/// Asks one worker to load the archive. A worker that reconnects has lost the request, so it is asked again.
+/// Asks one worker to load the archive. A worker that reconnects may have lost the request, so it is asked again.
 async fn load_on_node(
     context: &ManagerContext,
     request: &ImageRequest,

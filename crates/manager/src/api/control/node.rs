@@ -62,10 +62,12 @@ async fn find_node(
     match lookup::any_node(&view.state, name_or_id)? {
         AnyNode::Worker(node) => {
             let mut node_pb = object::node(&view.state, node);
+            let now_ms = context.clock.now_ms();
+            node_pb.pause_allowance_ms =
+                view.state.cluster().map_or(0, |cluster| cluster.node_allowance_ms(node, now_ms));
             if node.spec.availability == NodeAvailability::Drain
                 && !context.rights.is_limited_to_stacks()
             {
-                let now_ms = context.clock.now_ms();
                 // `drain_waits` has one message for each task that blocks the drain.
                 node_pb.drain_waits = explain::drain(&view.state, node.id, now_ms);
                 let omitted = node_pb.drain_waits.len().saturating_sub(DRAIN_BLOCKERS_MAX);
@@ -108,6 +110,7 @@ async fn managers_as_nodes(
             name: manager.name.clone(),
             created_at_ms: manager.joined_at_ms,
             availability: "active".to_owned(),
+            pause_allowance_ms: context.raft.peer_timing(*id).allowance.as_millis() as u64,
             state: if is_reachable { "ready" } else { "down" }.to_owned(),
             role: "manager".to_owned(),
             manager_status: status.to_owned(),

@@ -1,7 +1,7 @@
 //! Handlers for listing tasks, and the encoding of tasks for users.
 
-use cluster_model::task::{StatusConditions, StatusReason};
-use cluster_model::{ObservedState, State, Task, TaskId};
+use cluster_model::task::{RescheduleCause, StatusConditions, StatusReason};
+use cluster_model::{ObservedState, State, Task, TaskId, TaskReason};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use cluster_planner::{UnreachableTasks, explain};
@@ -73,6 +73,13 @@ impl<'a> TaskEncoder<'a> {
     /// Encodes one task.
     pub fn encode(&self, task: &Task) -> types::Task {
         let mut task_pb = object::task(self.state, task);
+        // After a failover, the lost task is only history.
+        let is_lost = |id| self.state.task(id).is_none_or(|old| !old.fills_slot());
+        if task.reason == TaskReason::Reschedule(RescheduleCause::NodeDown)
+            && task.extras.overlaps_with.is_some_and(is_lost)
+        {
+            task_pb.beside.clear();
+        }
         let reason =
             self.unreachable_tasks.wait_reason(task).or_else(|| self.unhealthy_node_reason(task));
         if let Some(reason) = reason.or_else(|| explain::traffic_withheld_reason(self.state, task))

@@ -45,6 +45,9 @@ fn is_reported_only_here(kind: Kind) -> bool {
         Kind::ManagerDiskAlmostFull
         | Kind::ManagerCertificateNotRenewed
         | Kind::ManagerPanicked
+        | Kind::LeaderUnstable
+        | Kind::DiskSlow
+        | Kind::ServerPauses
         | Kind::NodeUnhealthy
         | Kind::NodeDiskAlmostFull
         | Kind::NodeCertificateNotRenewed

@@ -110,6 +110,7 @@ mod tests {
             last_down_ms: 0,
             down_index: 0,
             spec_version: 0,
+            pause_allowance: Default::default(),
             is_manager_host: false,
         }
     }

@@ -4,6 +4,7 @@
 //! *Guarantees*: most heartbeats are acknowledged once this manager has been in contact with the leader after the
 //! heartbeat, and the local state shows the node as ready. That state may be stale, which is unsafe for a node with a
 //! *leased part*: replicated volume data whose containers are stopped when neither a manager nor the replica responds.
+//! The same holds for a node with a `stop-after` task, because a leader may notice only seconds later that it was deposed.
 //! For such a node, the leader must confirm after the heartbeat that the local state is current. The node is thus
 //! declared down only after it has sent every heartbeat that was acknowledged.
 //!
@@ -30,11 +31,17 @@ pub(super) struct SharedSessionState {
     is_current: AtomicBool,
     /// Whether the volume work that was sent last includes a leased part.
     has_leased_part: AtomicBool,
+    /// Whether the worker has a task that it stops by itself without acknowledgements.
+    has_stop_after_task: AtomicBool,
 }
 
 impl SharedSessionState {
     pub fn new(is_current: bool) -> Self {
-        Self { is_current: AtomicBool::new(is_current), has_leased_part: AtomicBool::new(false) }
+        Self {
+            is_current: AtomicBool::new(is_current),
+            has_leased_part: AtomicBool::new(false),
+            has_stop_after_task: AtomicBool::new(false),
+        }
     }
 
     pub fn is_current(&self) -> bool {
@@ -43,6 +50,16 @@ impl SharedSessionState {
 
     pub fn set_has_leased_part(&self, has_leased_part: bool) {
         self.has_leased_part.store(has_leased_part, Ordering::Release);
+    }
+
+    pub fn set_has_stop_after_task(&self, has_task: bool) {
+        self.has_stop_after_task.store(has_task, Ordering::Release);
+    }
+
+    fn needs_confirmation(&self) -> bool {
+        !self.is_current()
+            || self.has_leased_part.load(Ordering::Acquire)
+            || self.has_stop_after_task.load(Ordering::Acquire)
     }
 }
 
@@ -118,7 +135,7 @@ impl<'a> HeartbeatResponder<'a> {
         // A heartbeat does not count while this manager is cut off from the leader.
         let in_contact = self.leader_contact.wait_for(|last| *last >= received_at).await.is_ok();
         self.pending = None;
-        if self.shared.is_current() && !self.shared.has_leased_part.load(Ordering::Acquire) {
+        if !self.shared.needs_confirmation() {
             return in_contact.then_some(sequence);
         }
         let raft = &self.dispatch.raft;

@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
 use super::heartbeats::HeartbeatResponder;
+use super::pauses::GapTracker;
 use super::{SessionSender, WorkerInstance};
 use crate::dispatch::{DispatchState, images, loads, reports, volumes};
 use crate::store;
@@ -63,6 +64,7 @@ pub(super) struct InboundHandler<'a> {
     /// acknowledgement covers that heartbeat.
     out: SessionSender,
     heartbeats: HeartbeatResponder<'a>,
+    gaps: GapTracker,
     /// How far the worker's clock is behind the cluster's, estimated from the report that arrived fastest.
     clock_lag_ms: Option<i64>,
     /// The task that answers a request for the images to keep. There is at most one, and it ends with the session.
@@ -92,6 +94,7 @@ impl<'a> InboundHandler<'a> {
             committed_sequence,
             out,
             heartbeats,
+            gaps: GapTracker::default(),
             clock_lag_ms: None,
             kept_images_reply: JoinSet::new(),
         }
@@ -172,7 +175,7 @@ impl<'a> InboundHandler<'a> {
     }
 
     /// Proposes a command if the replicated state is out of date: first to mark the node as ready with its description,
-    /// then to record its ingress error, and then to reject a failing task. One proposal runs at a time without blocking the
+    /// then to record its ingress error and its pauses, and then to reject a failing task. One proposal runs at a time without blocking the
     /// session, and its outcome shows in the state. This is called for each message, so a node that was declared down is ready again as soon as
     /// it sends a message.
     fn sync_node_status(&mut self, state: &State) -> Result<(), ApiError> {
@@ -196,6 +199,10 @@ impl<'a> InboundHandler<'a> {
         {
             let error = Some(error.clone()).filter(|error| !error.is_empty());
             Command::ChangeIngress(IngressChange::WorkerError { node: id, error })
+        } else if let Some(command) =
+            self.gaps.take_command(state, node, || dispatch.clock.now_ms())
+        {
+            command
         } else {
             self.reject_failing_task(state, node);
             return Ok(());
@@ -254,7 +261,9 @@ impl<'a> InboundHandler<'a> {
                 live_nodes.record_ack(node, acknowledge.endpoints_version);
             }
             Some(FromWorker::Heartbeat(heartbeat)) => {
-                live_nodes.record_seen(node);
+                live_nodes.set_restarting(node, heartbeat.restarting);
+                let resumed_at = self.dispatch.leader_contact.resumed_at();
+                self.gaps.on_heartbeat(heartbeat.gap_ms, resumed_at, std::time::Instant::now());
                 if heartbeat.sequence > 0 {
                     self.heartbeats.on_heartbeat(heartbeat.sequence);
                 }

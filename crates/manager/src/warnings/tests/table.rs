@@ -21,6 +21,7 @@ use cluster_model::{
     testing,
 };
 use cluster_pb::control::v1 as pb;
+use cluster_pb::control::v1::HostDelays;
 
 use super::fixture::{AlertFixture, DAY_MS, HOST, WEB};
 use super::{disk_with_usage, failed_outcome, hang};
@@ -137,6 +138,18 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 ProposalChange::Close { number: 1 }
             };
             f.apply(Command::ChangeProposals { change, at_ms });
+        },
+        W::LeaderUnstable => |f, on| {
+            f.manager().delays =
+                Some(HostDelays { elections: if on { 9 } else { 0 }, ..Default::default() })
+        },
+        W::DiskSlow => |f, on| {
+            f.usage().delays =
+                Some(HostDelays { slow_fsync_ms: if on { 2100 } else { 0 }, ..Default::default() })
+        },
+        W::ServerPauses => |f, on| {
+            f.usage().delays =
+                Some(HostDelays { pauses: if on { 2 } else { 1 }, ..Default::default() })
         },
         W::ManagerLeaving => |f, on| f.manager().role = text_if(on, "leaving"),
         W::ManagerOverloaded => |f, on| f.manager().busy = on,

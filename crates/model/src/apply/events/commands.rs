@@ -121,6 +121,7 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
             setting_changed("the set-up of routes")
         }
         Command::UpdateCluster { .. } => setting_changed("the placement strategy"),
+        Command::SetPauseAllowance(_) => setting_changed("the pause allowance"),
         Command::SetLease { .. } => setting_changed("the workers' lease"),
         Command::UpdateUpkeep { .. } => setting_changed("the managers' upkeep"),
         Command::ChangeData { change: DataChange::Settings { .. }, .. } => {

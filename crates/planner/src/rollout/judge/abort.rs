@@ -90,9 +90,7 @@ pub(super) fn check_stalled(
         old_spec.drain_timeout_ms.saturating_add(old_spec.container.stop_grace_period_ms)
     });
     let allowance_ms = policy.delay_ms.saturating_add(shutdown_ms);
-    // A timestamp from another leader's clock does not show how much time has passed, so the deadline restarts with
-    // each leader.
-    let since_ms = view.now.corrected_ms(rollout.progress_at_ms).max(view.now.leader_since_ms);
+    let since_ms = view.applied.wait_start_ms(view.now, rollout.version, rollout.progress_at_ms);
     let at_ms = since_ms.saturating_add(allowance_ms).saturating_add(deadline_ms);
     if view.now_ms < at_ms {
         steps.wake_at(at_ms);

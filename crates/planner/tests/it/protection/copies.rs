@@ -336,7 +336,7 @@ fn promotion_of_replacements_is_atomic() {
     world.run_data_planner(1);
     report_replacement_current(&mut world, "data");
     report_replacement_current(&mut world, "log");
-    let mut planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
+    let mut planned = cluster_planner::data::plan(&world.state, world.now_ms, &mut || 1);
     assert_eq!(planned.len(), 1, "{planned:?}");
 
     let operation_id = world.part("log").replacement.as_ref().expect("placed").operation_id;
@@ -356,7 +356,7 @@ fn copy_that_completes_during_proposed_removal_is_kept() {
     world.run_data_planner(2);
     let old = world.second_copy("data").node;
     world.set_availability(old, NodeAvailability::Drain);
-    let planned = cluster_planner::data::plan(&world.state, world.now_ms.into(), &mut || 1);
+    let planned = cluster_planner::data::plan(&world.state, world.now_ms, &mut || 1);
     world.report_copy_state("data", CopyState::Current);
     for change in planned {
         world.change_data(change).ok();

@@ -15,7 +15,7 @@ use tonic::Streaming;
 
 use super::WorkerAgent;
 use super::end_reason::{SessionEnd, end_from_status};
-use crate::assignments::{AssignmentReceiver, AssignmentTable};
+use crate::assignments::AssignmentReceiver;
 use crate::contact::PendingHeartbeats;
 use crate::endpoints::EndpointsReceiver;
 use crate::ingress::IngressHandle;
@@ -30,8 +30,6 @@ use crate::{exec, logs};
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum age of a session before it is restarted to announce a changed node description.
 const MIN_SESSION_AGE: Duration = Duration::from_secs(5);
-/// Delay before a failed write of the assignments is retried.
-const SAVE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Handlers for the requests that a manager sends during one session.
 pub(super) struct RequestHandlers {
@@ -48,9 +46,6 @@ struct LoopState<'a> {
     endpoints: EndpointsReceiver,
     /// The version of the first complete endpoint table since the manager asked this node to serve ingress routes.
     routes_since_version: Option<u64>,
-    /// Assignments that could not be saved yet. The write is retried at `save_retry_at`.
-    unsaved_assignments: Option<AssignmentTable>,
-    save_retry_at: Instant,
     heartbeats: PendingHeartbeats,
     heartbeat_interval: Duration,
     next_heartbeat_at: Instant,
@@ -71,8 +66,6 @@ impl WorkerAgent {
             assignments: AssignmentReceiver::default(),
             endpoints: EndpointsReceiver::default(),
             routes_since_version: None,
-            unsaved_assignments: None,
-            save_retry_at: Instant::now(),
             heartbeats: PendingHeartbeats::default(),
             heartbeat_interval: HEARTBEAT_INTERVAL,
             // Send the first heartbeat immediately. A welcome only shows that the manager is listening, whereas an
@@ -90,6 +83,7 @@ impl WorkerAgent {
         let mut log_reports = supervision.log_forwarder.report.subscribe();
         let mut runtimes = node.advertised.runtimes.subscribe();
         runtimes.mark_changed();
+        let mut restart = self.restart.subscribe();
         let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
         idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let changed = description_changed(&node.advertised, self.description.clone());
@@ -98,6 +92,7 @@ impl WorkerAgent {
             self.watchdog.reset();
             let serves_routes =
                 state.routes_since_version.is_some_and(|since| *applied_version.borrow() >= since);
+            self.heartbeat_due_at = Some(state.next_heartbeat_at);
             tokio::select! {
                 _ = idle_tick.tick() => {}
                 () = &mut changed => return Err(SessionEnd::DescriptionChanged),
@@ -106,20 +101,18 @@ impl WorkerAgent {
                     self.last_message_at = Instant::now();
                     // A newer manager may send item types that this release does not support.
                     if let Some(item) = message.item {
-                        self.handle_message(item, &mut state, &mut handlers).await?;
+                        self.handle_message(item, &mut state, &mut handlers)?;
                     }
                 }
-                () = tokio::time::sleep_until(state.save_retry_at), if state.unsaved_assignments.is_some() => {
-                    if let Some(table) = state.unsaved_assignments.take() {
-                        state.unsaved_assignments = self.apply_assignments(table).await?;
-                    }
-                    state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
-                }
+                event = self.writer.next_event() => if self.handle_write_event(event) {
+                    state.next_heartbeat_at = Instant::now();
+                },
                 report = state.reports.next() => outgoing.send(ToManager::Report(report))?,
                 Some(reply) = handlers.images.finished_replies.recv() => outgoing.send(ToManager::ImageReply(reply))?,
                 usage = handlers.usage.next() => {
                     let failing_routes = ingress.failing_routes.borrow().clone();
-                    outgoing.send(ToManager::Usage(pb::Usage { failing_routes, ..usage }))?;
+                    let delays = Some(node.delays.report(node.data.root()));
+                    outgoing.send(ToManager::Usage(pb::Usage { failing_routes, delays, ..usage }))?;
                 }
                 () = supervision.volumes.report_pending.notified() => {
                     if let Some(report) = supervision.volumes.report() {
@@ -129,12 +122,8 @@ impl WorkerAgent {
                 () = revision_images.refresh_requested.notified() => {
                     outgoing.send(ToManager::KeptImagesWanted(pb::KeptImagesWanted {}))?;
                 }
-                () = tokio::time::sleep_until(state.next_heartbeat_at) => {
-                    let sequence = state.heartbeats.record_sent(BootInstant::now());
-                    let trouble = node.health.unhealthy_reason().unwrap_or_default();
-                    outgoing.send(ToManager::Heartbeat(pb::Heartbeat { trouble, sequence }))?;
-                    state.next_heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
-                }
+                () = tokio::time::sleep_until(state.next_heartbeat_at) => self.send_heartbeat(&mut state, &outgoing)?,
+                Ok(()) = restart.changed() => self.send_heartbeat(&mut state, &outgoing)?,
                 Ok(()) = ingress_error.changed(), if serves_routes => outgoing.send(ingress_status(&ingress))?,
                 Ok(()) = failing_tasks.changed(), if serves_routes => outgoing.send(ingress_status(&ingress))?,
                 Ok(()) = load.changed(), if serves_routes => {
@@ -159,7 +148,23 @@ impl WorkerAgent {
         }
     }
 
-    async fn handle_message(
+    fn send_heartbeat(
+        &self,
+        state: &mut LoopState<'_>,
+        outgoing: &OutgoingQueue,
+    ) -> Result<(), SessionEnd> {
+        self.node.delays.check_heartbeat(state.next_heartbeat_at);
+        state.next_heartbeat_at = Instant::now() + jittered(state.heartbeat_interval);
+        outgoing.send(ToManager::Heartbeat(pb::Heartbeat {
+            trouble: self.node.health.unhealthy_reason().unwrap_or_default(),
+            sequence: state.heartbeats.record_sent(BootInstant::now()),
+            gap_ms: self.node.delays.recent_gap_ms(state.heartbeat_interval),
+            restarting: *self.restart.borrow(),
+        }))
+    }
+
+    /// Nothing here may wait, because the same loop sends the heartbeats and renews the leases of volumes.
+    fn handle_message(
         &mut self,
         item: FromManager,
         state: &mut LoopState<'_>,
@@ -176,16 +181,10 @@ impl WorkerAgent {
                 tracing::debug!(session_id = welcome.session_id, ?period, "welcome");
             }
             FromManager::Assignments(message) => {
-                let base = state.unsaved_assignments.as_ref().unwrap_or(&self.assignments);
-                let accepted = state.assignments.accept(base, message);
+                let accepted = state.assignments.accept(self.newest_assignments(), message);
                 self.reject_unreadable_tasks(state.assignments.take_unreadable());
                 if let Some(table) = accepted.map_err(SessionEnd::InvalidAssignments)? {
-                    state.unsaved_assignments = self.apply_assignments(table).await?;
-                    state.save_retry_at = Instant::now() + SAVE_RETRY_DELAY;
-                    if state.unsaved_assignments.is_some() {
-                        // Send a heartbeat now, to report the write failure.
-                        state.next_heartbeat_at = Instant::now();
-                    }
+                    self.accept_assignments(table);
                 }
             }
             // `Reported` acknowledges a status report.
@@ -220,9 +219,18 @@ impl WorkerAgent {
             FromManager::KeptImages(kept) => {
                 drop(self.revision_images.latest_list.send_replace(kept))
             }
-            FromManager::Trust(trust) => self.trust.apply(trust).await,
+            FromManager::Trust(trust) => self.trust.apply(trust),
             FromManager::Scraping(scraping) => self.metrics_endpoint.update_access(scraping),
-            FromManager::Managers(managers) => self.managers.update(managers.addresses),
+            FromManager::Managers(managers) => {
+                if self.managers.update(managers.addresses) {
+                    let managers = self.managers.clone();
+                    self.scope.spawn(
+                        "addresses",
+                        cluster_daemon::OnError::Log,
+                        cluster_daemon::run_blocking(move || managers.save()),
+                    );
+                }
+            }
             // `Heard` acknowledges a heartbeat.
             FromManager::Heard(ack) => {
                 if let Some(sent_at) = state.heartbeats.acknowledge(ack.sequence) {
@@ -239,7 +247,8 @@ impl WorkerAgent {
     fn record_contact(&self, sent_at: BootInstant) {
         self.supervision.manager_contact.acknowledge(sent_at);
         self.supervision.volumes.leases.renew_all(sent_at);
-        let is_needed = || self.assignments.tasks.values().any(|task| task.stop_after_ms > 0);
+        let is_needed =
+            || self.newest_assignments().tasks.values().any(|task| task.stop_after_ms > 0);
         if self.supervision.manager_contact.needs_saving() && is_needed() {
             let supervision = self.supervision.clone();
             tokio::spawn(cluster_daemon::run_blocking(move || supervision.manager_contact.save()));

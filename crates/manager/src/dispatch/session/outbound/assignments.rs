@@ -46,7 +46,7 @@ impl OutboundHandler<'_> {
         if tasks.is_empty() && removed.is_empty() {
             return Ok(());
         }
-        self.send_secrets(&view.state).await?;
+        self.prepare_assignments(&view.state).await?;
         self.send_assignments(view, false, tasks, removed).await?;
         self.send_withdrawn_if_awaited().await
     }
@@ -58,7 +58,7 @@ impl OutboundHandler<'_> {
         digest: &[u8],
     ) -> Result<(), ApiError> {
         if !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest) {
-            self.send_secrets(&view.state).await?;
+            self.prepare_assignments(&view.state).await?;
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
             let confirmation =
@@ -68,7 +68,7 @@ impl OutboundHandler<'_> {
         let tasks = view.state.tasks_of_node(self.worker.node);
         let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
         self.record_rejections().await?;
-        self.send_secrets(&view.state).await?;
+        self.prepare_assignments(&view.state).await?;
         self.send_assignments(view, true, tasks, Vec::new()).await
     }
 
@@ -184,8 +184,11 @@ impl OutboundHandler<'_> {
         }
     }
 
-    /// Sends the secrets and configs of the tasks that the next message assigns.
-    async fn send_secrets(&mut self, state: &State) -> Result<(), ApiError> {
+    /// Does what must precede the next message of assignments: it tightens the confirmation of heartbeats if a task needs
+    /// that, and sends the tasks' secrets and configs.
+    async fn prepare_assignments(&mut self, state: &State) -> Result<(), ApiError> {
+        self.shared
+            .set_has_stop_after_task(self.sent_tasks.values().any(|sent| sent.stop_after_ms > 0));
         let live = self.sent_tasks.iter().filter(|(_, sent)| sent.desired < DesiredState::Shutdown);
         let live = live.map(|(id, _)| *id);
         let needed = secrets::files_for_tasks(state, self.worker.node, live, &self.sent_files);
