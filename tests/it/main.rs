@@ -41,6 +41,7 @@ mod scraping;
 mod secrets_and_configs;
 mod service_discovery;
 mod services;
+mod slow_servers;
 mod snapshots;
 mod ssh;
 mod stacks;

@@ -40,6 +40,9 @@ ordeals! {
     tasks_go_on_without_their_copy: CopyLosesPower, "conversions";
     tasks_go_on_without_managers: ManagersAreAway, "conversions";
     a_drained_copy_is_replaced_by_one_that_takes_over: CopyIsDrained, "replacements-of-copies";
+    tasks_go_on_through_pauses: ServersPause, "conversions";
+    a_slow_home_without_managers_is_taken_over: SlowHomeLosesManagers, "takeovers";
+    a_takeover_outlasts_its_leaders: LeadersChange, "takeovers";
 }
 
 macro_rules! bugs {
@@ -56,6 +59,7 @@ macro_rules! bugs {
 bugs! {
     finds_a_late_copy_that_takes_over: LateCopyTakesOver, LateCopy, "younger than max-loss";
     finds_a_takeover_that_is_too_early: TakeoverTooEarly, HomeLosesManagers, "one container of a slot";
+    finds_two_writers_on_slow_servers: TakeoverTooEarly, SlowHomeLosesManagers, "one container of a slot";
     finds_an_old_epoch: OldEpochAccepted, HomeLosesPower, "epochs only grow";
     finds_an_answer_before_the_sync: AnswerBeforeSync, Move, "durable and whole";
     finds_an_answer_after_the_order: AnswerAfterOrder, HomeLosesManagers, "one container of a slot";

@@ -223,7 +223,7 @@ impl FaultGenerator {
             }
             "reset" => Fault::Reset { one: host, other },
             "slow-disk" => {
-                let latency_ms = *rng.pick(&[5, 60, 500]);
+                let latency_ms = *rng.pick(&[5, 60, 500, 1_500]);
                 Fault::SlowDisk { manager, latency_ms, for_ms }
             }
             "fsync-error" => Fault::SyncFails { manager, down_ms },

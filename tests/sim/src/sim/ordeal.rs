@@ -56,6 +56,12 @@ ordeals! {
     ManagersAreAway = "managers-are-away",
     /// The node of the second copy is drained. The home loses power as soon as the replacement is promoted.
     CopyIsDrained = "copy-is-drained",
+    /// The managers' disks are slow, and the home and the leader pause three times.
+    ServersPause = "servers-pause",
+    /// After shorter pauses have given the servers different allowances, the home is partitioned from the managers.
+    SlowHomeLosesManagers = "slow-home-loses-managers",
+    /// The home loses power, and the leader is killed more often than a takeover waits.
+    LeadersChange = "leaders-change",
 }
 
 /// The part that an ordeal affects, with the host indexes of its home and its second copy.
@@ -88,7 +94,8 @@ impl Simulation {
             return self.run_for(duration_ms * MILLI);
         }
         self.verify_ordeal(ordeal, &target, duration_ms)?;
-        if matches!(ordeal, Ordeal::ManagersAreAway | Ordeal::CopyLosesPower) {
+        if matches!(ordeal, Ordeal::ManagersAreAway | Ordeal::CopyLosesPower | Ordeal::ServersPause)
+        {
             let now = self.running_containers();
             let is_on_home = |(host, _): &&(usize, String)| host == home;
             let stopped =
@@ -128,7 +135,12 @@ impl Simulation {
                 self.request(OwnerRequest::RollBackWithData { service: target.service.clone() });
                 return Ok(5_000);
             }
-            Ordeal::HomeLosesPower => self.inject_fault(lose_power(home)),
+            Ordeal::ServersPause => return self.pause_servers(home, 5_000).map(|()| 5_000),
+            Ordeal::HomeLosesPower | Ordeal::LeadersChange => self.inject_fault(lose_power(home)),
+            Ordeal::SlowHomeLosesManagers => {
+                self.pause_servers(home, 1_900)?;
+                return self.start_ordeal(Ordeal::HomeLosesManagers, target);
+            }
             Ordeal::HomeIsCutOff => {
                 let ignore_stop =
                     SimulationScript { ignore_stop: true, ..SimulationScript::default() };
@@ -169,6 +181,25 @@ impl Simulation {
         Ok(TAKEOVER_DURATION_MS)
     }
 
+    fn pause_servers(&mut self, home: usize, home_pause_ms: u64) -> anyhow::Result<()> {
+        for manager in 0..self.managers.len() {
+            self.inject_fault(Fault::SlowDisk {
+                manager,
+                latency_ms: 300,
+                for_ms: UNTIL_HEALED_MS,
+            });
+        }
+        for _ in 0..3 {
+            self.inject_fault(Fault::Freeze { host: home, for_ms: home_pause_ms });
+            self.run_for(7 * SECOND)?;
+            if let Some(host) = self.leader() {
+                self.inject_fault(Fault::Freeze { host, for_ms: 2_000 });
+            }
+            self.run_for(4 * SECOND)?;
+        }
+        Ok(())
+    }
+
     /// Checks the expected result of an ordeal. Valid only if no other faults are injected.
     fn verify_ordeal(
         &mut self,
@@ -177,7 +208,7 @@ impl Simulation {
         duration_ms: u64,
     ) -> anyhow::Result<()> {
         match ordeal {
-            Ordeal::ManagersAreAway | Ordeal::CopyLosesPower => {
+            Ordeal::ManagersAreAway | Ordeal::CopyLosesPower | Ordeal::ServersPause => {
                 return self.run_for(duration_ms * MILLI);
             }
             Ordeal::Rollback => {
@@ -198,6 +229,16 @@ impl Simulation {
                     sim.has_replaced_copies(target)
                 })?;
                 self.inject_fault(Fault::PowerLoss { host: target.home, down_ms: UNTIL_HEALED_MS });
+            }
+            Ordeal::LeadersChange => {
+                for _ in 0..3 {
+                    self.run_for(12 * SECOND)?;
+                    if let Some(host) = self.leader() {
+                        self.inject_fault(Fault::Kill { host, down_ms: 1_000 });
+                    }
+                }
+                self.run_for(12 * SECOND)?;
+                ensure!(self.has_failed_over(target), "each leader waited anew for the takeover");
             }
             _ => {}
         }

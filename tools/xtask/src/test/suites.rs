@@ -96,6 +96,7 @@ const CLUSTER: TestSuite = TestSuite {
         "cluster-tests::it panics::",
         "cluster-tests::it partitions::",
         "cluster-tests::it recovery::",
+        "cluster-tests::it slow_servers::",
         "cluster-tests::it bad_clients::",
         "cluster-tests::it upgrades::",
         "cluster-worker::it containers::task_is_fenced_when_heartbeats_go_unacknowledged",
