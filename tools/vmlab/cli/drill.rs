@@ -115,6 +115,9 @@ fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer
             }
         }
     }
+    if let Ok(info) = drill.ctl_json("cluster info") {
+        println!("the managers are in term {}", info["term"]);
+    }
     let doctor = phases.run("doctor", || health::doctor(drill));
     let steps = if failed.is_empty() {
         Ok(())

@@ -53,7 +53,7 @@ enum VmLabCommand {
     /// Take three plain machines to the guest book over HTTPS with `cluster init` and `stack deploy`, and cut their power.
     FirstDay {
         /// The scenarios to run, each on new machines.
-        #[arg(value_enum, default_values = ["three", "grow"])]
+        #[arg(value_enum, default_values = ["three", "grow", "overload"])]
         scenarios: Vec<FirstDayScenario>,
         /// Directory with the packages [default: build them].
         #[arg(long)]
@@ -99,8 +99,8 @@ struct UpArgs {
     /// The kernel that the machines boot.
     #[arg(long, value_enum, default_value = "debian")]
     kernel: KernelChoice,
-    /// How long an unreachable worker counts as alive; applies only to a new cluster [default: 20s under emulation,
-    /// otherwise that of `cluster-manager init`].
+    /// How long an unreachable worker counts as alive; applies only to a new cluster [default: that of
+    /// `cluster-manager init`].
     #[arg(long, value_name = "DURATION")]
     lease: Option<String>,
     /// Directory with the packages [default: `debian` in the target directory, where `cargo xtask deb` puts them].
@@ -196,8 +196,9 @@ fn run_first_day(
 ) -> Result<()> {
     let packages = absolute_path(&prepare_new_lab(dir, packages)?)?;
     // On plain machines, the role decides only the host name.
-    let machines = UpArgs { plain: true, managers: 0, workers: 3, ..UpArgs::parse_from(["up"]) };
     for scenario in scenarios {
+        let workers = if matches!(scenario, FirstDayScenario::Overload) { 1 } else { 3 };
+        let machines = UpArgs { plain: true, managers: 0, workers, ..UpArgs::parse_from(["up"]) };
         let lab = up(dir, &machines, None)?;
         first_day::run(&lab, &packages, *scenario)
             .context("the scenario failed; `cargo xtask vm-lab down` removes its machines")?;

@@ -13,7 +13,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use cluster_vmlab::{QemuAccelerator, VirtualMachine, VmLab, VmRole};
+use cluster_vmlab::{VirtualMachine, VmLab, VmRole};
 use serde_json::Value;
 use xtask::cargo;
 use xtask::phases::format_elapsed;
@@ -23,8 +23,6 @@ const DEPLOY_DIR: &str = "/root/deploy";
 /// The join token is stored on a tmpfs, so it does not survive a power cut.
 const TOKEN_PATH: &str = "/run/cluster-join-token";
 const MANAGER_PORT: u16 = 7100;
-/// An emulated worker takes about 14 s to restart, and must not count as down meanwhile.
-const EMULATED_LEASE: &str = "20s";
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The packages of one build.
@@ -187,8 +185,7 @@ fn role_name(machine: &VirtualMachine) -> &'static str {
 }
 
 fn init_cluster(lab: &VmLab, machine: &VirtualMachine, lease: Option<&str>) -> Result<()> {
-    let emulated = lab.accelerator() == QemuAccelerator::Emulation;
-    let lease = lease.or(emulated.then_some(EMULATED_LEASE)).unwrap_or_default();
+    let lease = lease.unwrap_or_default();
     let address = machine.address();
     let script =
         format!("CLUSTER_LEASE='{lease}' sh {DEPLOY_DIR}/provision/join.sh manager {address}");
@@ -290,14 +287,6 @@ fn tools_dir(lab: &VmLab) -> PathBuf {
 /// Returns the directory with the packaged clusterctl, which is also the first in that program's `PATH`.
 pub fn client_bin_dir(lab: &VmLab) -> PathBuf {
     tools_dir(lab).join("usr/bin")
-}
-
-/// Gives the workers of a cluster that `cluster init` created the same lease as in a provisioned lab.
-pub fn extend_lease_under_emulation(lab: &VmLab) -> Result<()> {
-    if lab.accelerator() == QemuAccelerator::Emulation {
-        ctl_output(lab, &["cluster", "update", "--lease", EMULATED_LEASE])?;
-    }
-    Ok(())
 }
 
 /// Returns a command that runs the packaged clusterctl on the host. It uses the exported context file or, on plain

@@ -1,26 +1,23 @@
 //! A new user's first day: from plain Debian servers to `examples/guestbook` over HTTPS, and then through power cuts.
 //!
-//! The client reaches only the servers' ports 22 and 443. Two steps differ from real servers. The lab has no registry, so
-//! the base images are local stand-ins and PostgreSQL is loaded with `image load`. Emulated servers get a longer lease
-//! and longer Raft timeouts.
+//! The client reaches only the servers' ports 22 and 443. The lab has no registry, so the base images are local stand-ins
+//! and PostgreSQL is loaded with `image load`.
 
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{QemuAccelerator, VirtualMachine, VmLab};
+use cluster_vmlab::{VirtualMachine, VmLab};
 use xtask::buildah::{Buildah, write_script};
 use xtask::{cargo, images};
 
 use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
 use super::super::provision::{self, PackageSet};
 use super::volumes::wait_for_current_copy;
-use super::{DrillContext, health, print_progress};
+use super::{DrillContext, health, memory, print_progress};
 
 const VOLUME: &str = "guestbook_data";
-/// With the normal timeouts, three idle emulated managers use more than one core, and any load makes them lose their quorum.
-const EMULATED_RAFT_SLOWDOWN: u32 = 5;
 const CLIENT_FIREWALL: &str = "table inet client { chain out { type filter hook output priority 0; tcp dport != { 22, 443 } drop; }; }";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
@@ -29,6 +26,8 @@ pub enum FirstDayScenario {
     Three,
     /// Create a cluster of one server, deploy, add two servers, and cut the power of the first.
     Grow,
+    /// Create a cluster of one server, and let tasks use all of its memory and its disk.
+    Overload,
 }
 
 struct FirstDay<'a> {
@@ -44,16 +43,18 @@ struct FirstDay<'a> {
 pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Result<()> {
     let drill = DrillContext { lab, upgrade_dir: None, timeout_factor: 3 };
     let builder = prepare_client(lab, package_dir)?;
-    slow_down_raft_under_emulation(lab)?;
     let mut day =
         FirstDay { drill, package_dir, builder, started: Instant::now(), guests: Vec::new() };
     let servers = lab.machines();
     let (initial, added, victims) = match scenario {
         FirstDayScenario::Three => (servers, &[][..], servers),
         FirstDayScenario::Grow => (&servers[..1], &servers[1..], &servers[..1]),
+        FirstDayScenario::Overload => (&servers[..1], &[][..], &[][..]),
     };
     day.run_with_servers(&["cluster", "init", "--ssh"], initial)?;
-    provision::extend_lease_under_emulation(lab)?;
+    if matches!(scenario, FirstDayScenario::Overload) {
+        return memory::overload(&day.drill, &servers[0].name());
+    }
     day.deploy()?;
     day.sign_and_read(&servers[0])?;
     print_progress(day.started, "the guest book answers over HTTPS");
@@ -63,22 +64,8 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     for victim in victims {
         day.survive_power_cut(victim)?;
     }
+    println!("    the managers are in term {}", day.drill.ctl_json("cluster info")?["term"]);
     health::check(&day.drill)
-}
-
-/// Only the managers of `deb --quick` obey the variable.
-fn slow_down_raft_under_emulation(lab: &VmLab) -> Result<()> {
-    if lab.accelerator() != QemuAccelerator::Emulation {
-        return Ok(());
-    }
-    let dir = "/etc/systemd/system/cluster-manager.service.d";
-    let script = format!("mkdir -p {dir} && cat >{dir}/slowdown.conf");
-    let drop_in =
-        format!("[Service]\nEnvironment=CLUSTER_TEST_RAFT_SLOWDOWN={EMULATED_RAFT_SLOWDOWN}\n");
-    for server in lab.machines() {
-        lab.script_with_input(&server.name(), &script, drop_in.as_bytes())?;
-    }
-    Ok(())
 }
 
 /// Gives this machine what a user's laptop has: clusterctl, an `ssh` that knows the servers, and an image builder.

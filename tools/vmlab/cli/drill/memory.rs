@@ -13,6 +13,7 @@ use super::{DrillContext, print_progress};
 const SERVICE: &str = "greedy";
 const PORT: u16 = 8081;
 const LIMIT_MB: u64 = 64;
+const OVERLOAD_TIME: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) fn oom_kill(drill: &DrillContext<'_>) -> Result<()> {
@@ -53,6 +54,42 @@ pub(super) fn oom_kill(drill: &DrillContext<'_>) -> Result<()> {
     print_progress(started, "service ps says that it ran out of memory");
     drill.retry("the replacement task", || Ok(get("/")??))?;
     print_progress(started, "its successor answers");
+    Ok(())
+}
+
+/// On a server that is manager and worker, one task without a limit takes all memory, and another writes as fast as it can.
+pub(super) fn overload(drill: &DrillContext<'_>, server: &str) -> Result<()> {
+    let started = Instant::now();
+    provision::ctl_output(
+        drill.lab,
+        &["image", "load", &xtask::image::build()?.to_string_lossy()],
+    )?;
+    let daemons =
+        || drill.shell(server, "systemctl show --property MainPID cluster-manager cluster-worker");
+    let downs = || {
+        drill.ctl(&format!("events --kind node --node {server}")).map(|text| text.lines().count())
+    };
+    let before = (daemons()?, downs()?);
+    let options = format!("--constraint node.hostname=={server} --stop-signal SIGKILL");
+    drill.create_with_script(
+        "writer",
+        &options,
+        "while :; do dd if=/dev/zero of=/file bs=1M count=300 status=none; done",
+    )?;
+    drill.create_with_script(SERVICE, &options, "while sleep 5; do tail /dev/zero; done")?;
+    std::thread::sleep(OVERLOAD_TIME);
+    drill.retry("a report of the kill", || {
+        let tasks = drill.ctl(&format!("service ps --no-trunc {SERVICE}"))?;
+        ensure!(tasks.contains("out of memory"), "`service ps` shows no kill:\n{tasks}");
+        Ok(())
+    })?;
+    drill.ctl(&format!("service rm writer {SERVICE}"))?;
+    let after = (daemons()?, downs()?);
+    ensure!(
+        after == before,
+        "a daemon restarted or the node went down: {before:?} became {after:?}"
+    );
+    print_progress(started, "the daemons ran on, and the node stayed ready");
     Ok(())
 }
 

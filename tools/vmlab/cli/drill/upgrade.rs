@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use cluster_vmlab::{QemuAccelerator, VirtualMachine, VmRole};
+use cluster_vmlab::{VirtualMachine, VmRole};
 use xtask::cargo;
 
 use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
@@ -18,8 +18,6 @@ use super::{DrillContext, print_progress};
 
 const SERVICE: &str = "loaded";
 const PORT: u16 = 85;
-/// An emulated worker can take half a minute to restart.
-const LEASE_DURING_UPGRADE: &str = "2m";
 
 /// A command that prints the PIDs of the tasks' processes and of their parents, the shims.
 const TASK_PIDS: &str = "ps -C web -o ppid=,pid=";
@@ -89,20 +87,12 @@ pub(super) fn newer_packages(drill: &DrillContext<'_>) -> Result<provision::Pack
     }
 }
 
-/// Calls `upgrade` for each machine as docs/guides/upgrade.md describes: managers first, and with a longer lease while slow
-/// workers restart.
+/// Calls `upgrade` for each machine as docs/guides/upgrade.md describes: managers first.
 pub(super) fn roll_out(
     drill: &DrillContext<'_>,
     upgrade: impl Fn(&VirtualMachine) -> Result<()>,
 ) -> Result<()> {
-    provision::managers(drill.lab).try_for_each(&upgrade)?;
-    let lease_ms = drill.ctl_json("cluster info")?["lease_ms"].clone();
-    if drill.lab.accelerator() == QemuAccelerator::Emulation {
-        drill.ctl(&format!("cluster update --lease {LEASE_DURING_UPGRADE}"))?;
-    }
-    let result = provision::workers(drill.lab).try_for_each(upgrade);
-    drill.ctl(&format!("cluster update --lease {lease_ms}ms"))?;
-    result
+    provision::managers(drill.lab).chain(provision::workers(drill.lab)).try_for_each(upgrade)
 }
 
 /// Restarts system services as a system update does. Debian's nftables service flushes all rules when it starts.
