@@ -22,6 +22,7 @@ mod report;
 mod scale;
 mod scenarios;
 mod server;
+mod slow_servers;
 mod swarm;
 mod wake;
 
@@ -84,6 +85,8 @@ enum BenchCommand {
     Ingress(ingress::IngressBenchArgs),
     /// Measure the impact of moves, second copies, takeovers, backups and rollbacks on PostgreSQL.
     Data(data::DataBenchArgs),
+    /// Measure elections, restarts and failed commands on servers that pause, have slow disks or are far apart.
+    SlowServers(slow_servers::SlowServerArgs),
     /// Measure the CPU time that a worker needs to collect the metrics of 200 containers.
     Measure,
 }
@@ -104,6 +107,7 @@ fn run(args: &BenchArgs) -> Result<()> {
         Some(BenchCommand::Network(args)) => network::run(args),
         Some(BenchCommand::Ingress(args)) => ingress::run(args),
         Some(BenchCommand::Data(args)) => data::run(args),
+        Some(BenchCommand::SlowServers(args)) => slow_servers::run(args),
         Some(BenchCommand::Measure) => measure::run(),
         None => compare_with_swarm(args),
     }
