@@ -58,7 +58,7 @@ pub(crate) struct RaftRole {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PeerRecord {
     /// The arrival of the peer's last append or reply.
-    pub heard_at: Option<Instant>,
+    pub last_message_at: Option<Instant>,
     /// The arrival of the peer's last request for a vote or pre-vote.
     pub campaigned_at: Option<Instant>,
     /// The start of the current gap, while the peer is expected to send heartbeats or their replies.
@@ -167,7 +167,7 @@ impl FailureDetector {
     /// Records a message of a peer. Peers before 0.5.0 send no `sender`, and teach nothing.
     pub fn record_message(&mut self, from: u64, sender: Option<pb::Sender>, now: Instant) {
         let peer = self.peers.entry(from).or_default();
-        (peer.heard_at, peer.silent_since) = (Some(now), None);
+        (peer.last_message_at, peer.silent_since) = (Some(now), None);
         peer.recent_sync = Duration::from_millis(sender.unwrap_or_default().recent_sync_ms);
     }
 
@@ -261,7 +261,7 @@ impl FailureDetector {
             return Duration::ZERO;
         };
         let since_election =
-            peer.heard_at.map_or(self.role_changed_at, |at| at.max(self.role_changed_at));
+            peer.last_message_at.map_or(self.role_changed_at, |at| at.max(self.role_changed_at));
         now.saturating_duration_since(peer.silent_since.unwrap_or(since_election))
     }
 
@@ -306,14 +306,14 @@ impl FailureDetector {
 
     /// Returns whether a leader should send nothing to this follower. A leader without a majority would otherwise keep the
     /// followers that it still reaches from voting for another.
-    pub fn must_leave_alone(&self, follower: u64, now: Instant) -> bool {
-        let heard_at = self.peers.get(&follower).and_then(|peer| peer.heard_at);
+    pub fn must_withhold_heartbeats(&self, follower: u64, now: Instant) -> bool {
+        let last_message_at = self.peers.get(&follower).and_then(|peer| peer.last_message_at);
         let answers_alone = |at: Instant| {
             at > self.last_contact + self.timing.election_max
                 && now.saturating_duration_since(at) < QUIET_PERIOD
         };
         // A `Mutant` is a deliberate bug that only tests can enable.
-        heard_at.is_some_and(answers_alone)
+        last_message_at.is_some_and(answers_alone)
             && !self.has_majority(now)
             && !is(Mutant::LeaderWithoutMajority)
     }
@@ -321,7 +321,7 @@ impl FailureDetector {
     /// Returns the recent fsync time of this manager and of each peer that answers it.
     pub fn reachable(&self, now: Instant) -> impl Iterator<Item = (u64, Duration)> {
         let is_reachable = move |peer: &PeerRecord| {
-            peer.heard_at.max(peer.campaigned_at).is_some_and(|at| {
+            peer.last_message_at.max(peer.campaigned_at).is_some_and(|at| {
                 now.saturating_duration_since(at)
                     < REACHABLE_FOR + peer.recent_sync.min(MAX_COUNTED_SYNC)
             })

@@ -226,7 +226,10 @@ impl NetStreamAppend<Types> for PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + OptionalSend + Unpin + 'static,
     {
-        if self.detector.with(|detector, now| detector.must_leave_alone(self.target_id, now)) {
+        if self
+            .detector
+            .with(|detector, now| detector.must_withhold_heartbeats(self.target_id, now))
+        {
             return Box::pin(async { Err(unreachable("this leader has no majority")) });
         }
         if self.traffic_class != TrafficClass::Heartbeat {

@@ -265,7 +265,7 @@ async fn receive_reports(
             },
             permit = sender.reserve(), if ack_pending => {
                 let Ok(permit) = permit else { return };
-                let mut reply = describe_leader_memory(&context, std::mem::take(&mut is_first_reply));
+                let mut reply = build_report_reply(&context, std::mem::take(&mut is_first_reply));
                 // Tasks that left the endpoints up to this version get no new connections from any worker.
                 reply.withdrawn_version = *acked_by_all.borrow_and_update();
                 permit.send(Ok(reply));
@@ -284,7 +284,7 @@ async fn receive_reports(
 }
 
 /// Returns what a follower needs to continue this leader's waits.
-fn describe_leader_memory(context: &ManagerContext, is_first_reply: bool) -> pb::Heard {
+fn build_report_reply(context: &ManagerContext, is_first_reply: bool) -> pb::Heard {
     let dispatch = &context.dispatch;
     let requests = loads::encode(dispatch.request_loads.cluster_totals());
     let silences = dispatch.live_nodes.silences().into_iter();

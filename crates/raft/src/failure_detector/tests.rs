@@ -128,10 +128,10 @@ fn leader_without_a_majority_leaves_only_answering_followers_alone() {
         fixture.run_for(ms);
         fixture.detector.record_heartbeat(3, None, fixture.now);
         assert_eq!(
-            [2, 3].map(|id| fixture.detector.must_leave_alone(id, fixture.now)),
+            [2, 3].map(|id| fixture.detector.must_withhold_heartbeats(id, fixture.now)),
             [false, is_quiet]
         );
     }
     fixture.run_for(6_000);
-    assert!(!fixture.detector.must_leave_alone(3, fixture.now), "it probes again");
+    assert!(!fixture.detector.must_withhold_heartbeats(3, fixture.now), "it probes again");
 }
