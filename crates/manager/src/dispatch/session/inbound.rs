@@ -193,7 +193,9 @@ impl<'a> InboundHandler<'a> {
         let recorded_error = state.ingress_errors().get(&id).map_or("", String::as_str);
         let command = if node.state != NodeState::Ready || node.description != self.description {
             let description = Box::new(self.description.clone());
-            Command::NodeReady { id, description, at_ms: dispatch.clock.now_ms() }
+            let at_ms = dispatch.clock.now_ms();
+            self.gaps.on_return(state, node, description.boot, at_ms);
+            Command::NodeReady { id, description, at_ms }
         } else if let Some(error) =
             self.ingress_error.as_ref().filter(|reported| *reported != recorded_error)
         {

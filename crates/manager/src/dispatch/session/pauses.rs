@@ -1,12 +1,13 @@
 //! Finds the gaps between a worker's heartbeats from which its [pause allowance](cluster_model::pause_allowance) is learned.
 //!
 //! A worker reports the pauses that it has noticed, also from before this session. A gap within the session counts too,
-//! because the clock of a virtual machine may stop with it, unless this manager was stalled in that time.
+//! because the clock of a virtual machine may stop with it, unless this manager was stalled in that time. So does the
+//! silence of a node that was declared down and returns without a restart.
 
 use std::time::{Duration, Instant};
 
 use cluster_model::pause_allowance::{DetectionTiming, NodePause, WORKER_STEPS_MS};
-use cluster_model::{ClusterVersion, Command, Node, State};
+use cluster_model::{ClusterVersion, Command, Node, NodeState, State};
 
 #[derive(Default)]
 pub(super) struct GapTracker {
@@ -30,6 +31,16 @@ impl GapTracker {
         }
         self.arrivals = [self.arrivals[1], Some(now)];
         self.longest = self.longest.max(Duration::from_millis(reported_gap_ms));
+    }
+
+    /// Records the silence of a node that is about to be marked as ready. `boot` is the start count of its worker.
+    pub fn on_return(&mut self, state: &State, node: &Node, boot: u64, now_ms: u64) {
+        let has_paused = node.state == NodeState::Down && node.description.boot == boot;
+        if let Some(cluster) = state.cluster().filter(|_| has_paused) {
+            let timeout_ms = cluster.lease_ms + cluster.node_allowance_ms(node, now_ms);
+            let silence_ms = now_ms.saturating_sub(node.state_since_ms).saturating_add(timeout_ms);
+            self.longest = self.longest.max(Duration::from_millis(silence_ms));
+        }
     }
 
     /// Returns the command that stores the node's new allowance, if the gaps since the last call change it.
