@@ -3,7 +3,7 @@
 //! match index.
 //!
 //! The leader has the most accurate status, so other managers query it. If there is no leader, or the caller accepts a
-//! stale result, a manager probes the ports of its peers instead.
+//! stale result, a manager probes its peers instead.
 
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use cluster_planner::managers::{self as rules, ManagerPeer};
 use crate::context::ManagerContext;
 use crate::warnings::nodes::membership_warnings;
 
-/// Timeout for the status request to the leader.
-const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the status request to another manager.
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for connecting to another manager's port, after which that manager counts as unreachable.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -41,7 +41,7 @@ pub async fn list_from_leader(context: &ManagerContext) -> Option<pb::ListManage
     }
     let mut client = context.peers.shared_client(&address).ok()?;
     let request = client.survey_managers(SurveyManagersRequest {});
-    match tokio::time::timeout(LEADER_REQUEST_TIMEOUT, request).await {
+    match tokio::time::timeout(PEER_REQUEST_TIMEOUT, request).await {
         Ok(Ok(list)) => Some(list.into_inner()),
         _ => None,
     }
@@ -157,12 +157,12 @@ fn sort_by_name(managers: &mut [pb::ManagerStatus]) {
     managers.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
 }
 
-/// Builds the list of managers without the leader, by probing the port of each member.
+/// Builds the list of managers without the leader, by probing each member.
 async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
     let members = context.raft.members();
     let state = context.raft.view().state;
     let leader = context.raft.leader().map(|(id, _)| id);
-    let probes = members.iter().map(|member| is_reachable(context, member.id, &member.address));
+    let probes = members.iter().map(|member| is_answering(context, member.id, &member.address));
     let reachability = futures::future::join_all(probes).await;
     // An unreachable manager is not shown as the leader, even if it is the last known leader.
     let to_status = |(member, reachable): (&cluster_raft::RaftMember, bool)| {
@@ -216,6 +216,19 @@ async fn list_by_probing(context: &ManagerContext) -> pb::ListManagersResponse {
 
 fn is_current_leader(context: &ManagerContext) -> bool {
     context.raft.leadership().borrow().this_node_leads_and_caught_up
+}
+
+/// Returns whether manager `id` answers a request. The kernel also accepts connections for a process that is frozen.
+async fn is_answering(context: &ManagerContext, id: NodeId, address: &str) -> bool {
+    let request = async {
+        let Ok(mut client) = context.peers.shared_client(address) else { return false };
+        let response = client.survey_managers(SurveyManagersRequest {}).await;
+        // A manager's refusal has an error code, and is an answer too.
+        response.err().is_none_or(|status| cluster_wire::ApiError::from_status(&status).is_some())
+    };
+    id == context.node_id
+        || (is_reachable(context, id, address).await
+            && tokio::time::timeout(PEER_REQUEST_TIMEOUT, request).await == Ok(true))
 }
 
 /// Returns whether this manager can currently connect to the port of manager `id`.
