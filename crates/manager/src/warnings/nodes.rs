@@ -37,11 +37,16 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
             warn(Kind::ManagerSilent, &text);
         }
         if manager.busy {
-            let remedy = match manager.delays.as_ref().map_or(0, |delays| delays.steal_percent) {
+            let delays = manager.delays.clone().unwrap_or_default();
+            let remedy = match delays.steal_percent {
                 steal @ HIGH_STEAL_PERCENT.. => {
                     format!(
                         "its provider withholds {steal} % of its CPU time, so choose a server with dedicated cores"
                     )
+                }
+                _ if delays.pauses > 0 => {
+                    "it has paused, so look for swapping, snapshots or migrations of its server"
+                        .to_owned()
                 }
                 _ => "give it more processors, or move other programs off its machine".to_owned(),
             };

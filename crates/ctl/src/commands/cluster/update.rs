@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::ArgGroup;
 use cluster_client::Error;
+use cluster_model::pause_allowance::FixedAllowance;
 use cluster_pb::control::v1::{
     GetClusterRequest, PauseAllowanceSetting, UpdateClusterRequest, UpdateSecurityRequest,
 };
@@ -72,9 +73,9 @@ pub struct ClusterUpdateArgs {
 
 fn parse_pause_allowance(text: &str) -> Result<PauseAllowanceSetting, String> {
     let fixed_ms = (text != "auto").then(|| milliseconds(text)).transpose();
-    Ok(PauseAllowanceSetting {
-        fixed_ms: fixed_ms.map_err(|problem| format!("{problem}; use auto, or 0s up to 60s"))?,
-    })
+    let fixed_ms = fixed_ms.map_err(|problem| format!("{problem}; use auto, or 0s up to 60s"))?;
+    FixedAllowance { version: 0, ms: fixed_ms }.check().map_err(|error| error.problem)?;
+    Ok(PauseAllowanceSetting { fixed_ms })
 }
 
 pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Result<(), Error> {

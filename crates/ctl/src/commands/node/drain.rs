@@ -13,7 +13,7 @@ use cluster_pb::control::v1::{
 };
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::milliseconds;
-use cluster_wire::states::{HasState, NodeAvailability, StateName};
+use cluster_wire::states::{HasState, NodeAvailability, NodeState, StateName};
 
 use super::{get_node, require_worker, send_update};
 use crate::commands::proposal::{ProposeArgs, change_set};
@@ -101,6 +101,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     if args.detach {
         return Ok(());
     }
+    let is_down = node.is(NodeState::Down);
     let name = node.name;
     let printer = &mut invocation.printer;
     tokio::select! {
@@ -136,6 +137,11 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         let parts = unused.join(", ");
         printer.message(&format!(
             "data that no service uses stays on {name}: {parts}; `clusterctl volume move PART NODE` takes it elsewhere"
+        ));
+    }
+    if is_down {
+        printer.message(&format!(
+            "node {name} is down: containers that still run there stop only when it returns"
         ));
     }
     printer.message(&format!(

@@ -1,6 +1,7 @@
 //! Handlers for nodes. Managers are listed as nodes alongside the workers.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::volume::copies::CopyState;
@@ -37,7 +38,17 @@ pub async fn list_nodes(
     let mut workers: Vec<_> = view.state.nodes().filter(|node| node.name > request.after).collect();
     workers.sort_unstable_by_key(|node| &node.name);
     // One extra node shows whether another page follows.
-    all.extend(workers.into_iter().take(limit + 1).map(|node| object::node(&view.state, node)));
+    let silences = context.dispatch.live_nodes.silences();
+    let lease = Duration::from_millis(view.state.cluster().map_or(0, |cluster| cluster.lease_ms));
+    all.extend(workers.into_iter().take(limit + 1).map(|node| {
+        let mut row = object::node(&view.state, node);
+        let silence = silences.get(&node.id).map(Instant::elapsed).unwrap_or_default();
+        if node.state == cluster_model::NodeState::Ready && silence > lease {
+            let seconds = silence.as_secs();
+            row.message = format!("no heartbeat for {seconds} s, within its pause allowance");
+        }
+        row
+    }));
     all.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     all.retain(|node| node.name > request.after);
     let (nodes, more) = take_page(all.into_iter(), limit);

@@ -89,6 +89,9 @@ impl<'a> TaskEncoder<'a> {
             task_pb.conditions =
                 cluster_wire::conditions::to_pb(&conditions, &reason, &task_pb.error);
             task_pb.message = reason;
+        } else if task.reason == TaskReason::Withdrawn && task.node.is_none() {
+            // The stored message says why the task was pending.
+            (task_pb.message, task_pb.conditions) = (task.reason.to_string(), None);
         } else if task.conditions().reason == Some(StatusReason::NotListening)
             && !task_pb.message.is_empty()
             && self.is_job_without_ports(task)
