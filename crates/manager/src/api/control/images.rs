@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use cluster_input::image_name::{self, ImageName};
+use cluster_model::pause_allowance::MAX_WORKER_ALLOWANCE_MS;
 use cluster_model::rights::{Denial, UserRole};
 use cluster_model::spec::ContainerSpec;
 use cluster_model::{NodeId, NodeState, Service, State};
@@ -262,14 +263,28 @@ async fn load_on_node(
     for _ in 0..MAX_LOAD_ATTEMPTS {
         let timeout = deadline.saturating_duration_since(Instant::now());
         let responses = context.dispatch.images.query_workers(&[node], request, timeout).await;
-        let is_ready =
-            context.raft.view().state.node(node).is_some_and(|node| node.state == NodeState::Ready);
-        if !responses.is_empty() || !is_ready || Instant::now() >= deadline {
+        if !responses.is_empty()
+            || Instant::now() >= deadline
+            || !wait_until_ready(context, node).await
+        {
             return responses;
         }
         tokio::time::sleep(LOAD_RETRY_DELAY).await;
     }
     Vec::new()
+}
+
+/// Returns whether the node is ready, or becomes ready as soon as a server that has only paused would.
+async fn wait_until_ready(context: &ManagerContext, node: NodeId) -> bool {
+    let deadline = Instant::now() + Duration::from_millis(MAX_WORKER_ALLOWANCE_MS);
+    loop {
+        match context.raft.view().state.node(node).map(|node| node.state) {
+            Some(NodeState::Ready) => return true,
+            Some(_) if Instant::now() < deadline => {}
+            _ => return false,
+        }
+        tokio::time::sleep(LOAD_RETRY_DELAY).await;
+    }
 }
 
 async fn load_on_nodes(
