@@ -3,6 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
+use cluster_lab::LinkShaping;
 use cluster_tests::cluster::{Cluster, HANG_TIMEOUT};
 use cluster_tests::{install, until};
 use serde_json::Value;
@@ -23,6 +24,13 @@ fn wait_for_warning(cluster: &Cluster, kind: &str) -> String {
         warning.map(|warning| warning["text"].to_string()).ok_or_else(|| details.to_string())
     };
     until(&format!("the warning {kind}"), HANG_TIMEOUT, find).0
+}
+
+fn wait_for_node(cluster: &Cluster, name: &str, is_expected: impl Fn(&Value) -> bool) {
+    until(&format!("the expected state of {name}"), HANG_TIMEOUT, || {
+        let node = cluster.json(&["node", "inspect", name]);
+        if is_expected(&node) { Ok(()) } else { Err(node.to_string()) }
+    });
 }
 
 #[test]
@@ -64,18 +72,12 @@ fn paused_worker_keeps_its_volume_task_and_gets_an_allowance() {
     ]);
     let before = cluster.wait_running("db", 1, HANG_TIMEOUT);
     let node = before[0].node.as_str();
-    let wait_for_node = |what: &str, is_expected: &dyn Fn(&Value) -> bool| {
-        until(what, HANG_TIMEOUT, || {
-            let node = cluster.json(&["node", "inspect", node]);
-            if is_expected(&node) { Ok(()) } else { Err(node.to_string()) }
-        });
-    };
     // The first pause is so long that the manager closes the session.
     for seconds in [8, 5] {
         cluster.lab().pause(node).expect("the node pauses");
         sleep(Duration::from_secs(seconds));
         cluster.lab().resume(node).expect("the node resumes");
-        wait_for_node("an allowance", &|node| {
+        wait_for_node(&cluster, node, |node| {
             node["state"] == "ready" && node["pause_allowance_ms"].as_u64() >= Some(8_000)
         });
         sleep(Duration::from_secs(3));
@@ -83,7 +85,73 @@ fn paused_worker_keeps_its_volume_task_and_gets_an_allowance() {
     assert_eq!(cluster.running("db"), before);
     assert!(wait_for_warning(&cluster, "server_pauses").contains(&format!("{node} paused")));
 
-    cluster.ctl_fails(1, &["60s"], &["cluster", "update", "--pause-allowance", "2m"]);
+    cluster.ctl_fails(
+        2,
+        &["--pause-allowance", "60s"],
+        &["cluster", "update", "--pause-allowance", "2m"],
+    );
     cluster.ctl_ok(&["cluster", "update", "--pause-allowance", "0s"]);
-    wait_for_node("no allowance", &|node| node["pause_allowance_ms"] == 0);
+    wait_for_node(&cluster, node, |node| node["pause_allowance_ms"] == 0);
+}
+
+/// To the managers, a partition looks like a pause during which the worker's clock stops.
+#[test]
+fn silence_that_the_worker_does_not_notice_gives_an_allowance() {
+    let cluster = Cluster::without_images("unnoticed", 1, 1, |_| {});
+    cluster.lab().partition("worker-1").expect("a partition");
+    sleep(Duration::from_secs(8));
+    cluster.lab().heal("worker-1").expect("the partition ends");
+    wait_for_node(&cluster, "worker-1", |node| node["pause_allowance_ms"].as_u64() >= Some(8_000));
+
+    cluster.lab().kill("worker-1").expect("the node loses power");
+    until("the silence in the list", HANG_TIMEOUT, || {
+        let list = cluster.ctl_ok(&["node", "ls"]);
+        if list.contains("within its pause allowance") { Ok(()) } else { Err(list) }
+    });
+    wait_for_node(&cluster, "worker-1", |node| node["state"] == "down");
+    let drain = cluster.ctl(&["node", "drain", "worker-1"]);
+    assert!(drain.stderr.contains("node worker-1 is down"), "{}", drain.stderr);
+}
+
+#[test]
+fn worker_that_announced_its_restart_stays_ready_beyond_its_lease() {
+    let cluster = Cluster::up("announced", 1, 2);
+    let before = cluster.serve_web(1);
+    let node = before[0].node.as_str();
+    cluster.stop_agent(node, "cluster-worker");
+    sleep(Duration::from_secs(7));
+    assert_eq!(cluster.json(&["node", "inspect", node])["state"], "ready");
+    cluster.lab().start_agent(node).expect("the worker starts");
+    assert_eq!(cluster.tasks("web"), before);
+}
+
+#[test]
+fn image_transfer_outlasts_its_session() {
+    let cluster = Cluster::without_images("long-load", 1, 1, |_| {});
+    let slow_link = LinkShaping { rate_kbit: 600, ..LinkShaping::default() };
+    cluster.lab().shape_traffic("worker-1", slow_link).expect("a slow link");
+    let archive = install::web_archive().display().to_string();
+    std::thread::scope(|scope| {
+        let load = scope.spawn(|| cluster.ctl_ok(&["image", "load", &archive]));
+        sleep(Duration::from_secs(2));
+        assert!(!load.is_finished(), "the link is too fast for this test");
+        cluster.lab().pause("worker-1").expect("the node pauses");
+        sleep(Duration::from_secs(8));
+        cluster.lab().resume("worker-1").expect("the node resumes");
+    });
+    assert!(cluster.ctl_ok(&["image", "ls", "--node", "worker-1"]).contains("web"));
+}
+
+#[test]
+fn frozen_managers_are_listed_as_silent_without_a_leader() {
+    let cluster = Cluster::without_images("frozen", 3, 1, |_| {});
+    for manager in ["manager-2", "manager-3"] {
+        cluster.lab().pause_agent(manager).expect("the manager freezes");
+    }
+    until("the frozen managers in the list", HANG_TIMEOUT, || {
+        let list = cluster.ctl(&["manager", "ls"]);
+        let text = list.stdout + &list.stderr;
+        let is_named = text.contains("do not answer this one: manager-2, manager-3");
+        if is_named { Ok(()) } else { Err(text) }
+    });
 }
