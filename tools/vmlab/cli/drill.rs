@@ -96,6 +96,7 @@ fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer
         reset::machines(drill)?;
         provision::ctl_output(drill.lab, &["image", "load", &archive.to_string_lossy()]).map(drop)
     })?;
+    print_term(drill);
     let mut failed = Vec::new();
     for &step in DrillStep::value_variants().iter().filter(|step| args.is_selected(**step)) {
         let (name, run_step) = step.definition();
@@ -107,6 +108,7 @@ fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer
             // A panic often explains why the step failed, so both results are reported.
             all_ok([run_step(drill), health::check(drill)])
         });
+        print_term(drill);
         if let Err(error) = outcome {
             eprintln!("error: {error:#}");
             failed.push(name);
@@ -115,9 +117,6 @@ fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer
             }
         }
     }
-    if let Ok(info) = drill.ctl_json("cluster info") {
-        println!("the managers are in term {}", info["term"]);
-    }
     let doctor = phases.run("doctor", || health::doctor(drill));
     let steps = if failed.is_empty() {
         Ok(())
@@ -125,6 +124,13 @@ fn run_steps(drill: &DrillContext<'_>, args: &DrillArgs, phases: &mut PhaseTimer
         Err(anyhow!("these steps failed: {}", failed.join(", ")))
     };
     all_ok([doctor, steps])
+}
+
+/// Prints the Raft term. It rises with each election, so it shows the elections that no fault of a step explains.
+fn print_term(drill: &DrillContext<'_>) {
+    if let Ok(info) = drill.ctl_json("cluster info") {
+        println!("    the managers are in term {}", info["term"]);
+    }
 }
 
 /// Combines all errors into one.

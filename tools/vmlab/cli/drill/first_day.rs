@@ -15,7 +15,7 @@ use xtask::{cargo, images};
 use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
 use super::super::provision::{self, PackageSet};
 use super::volumes::wait_for_current_copy;
-use super::{DrillContext, health, memory, print_progress};
+use super::{DrillContext, health, memory, print_progress, print_term};
 
 const VOLUME: &str = "guestbook_data";
 const CLIENT_FIREWALL: &str = "table inet client { chain out { type filter hook output priority 0; tcp dport != { 22, 443 } drop; }; }";
@@ -61,10 +61,11 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     if !added.is_empty() {
         day.run_with_servers(&["node", "add"], added)?;
     }
+    print_term(&day.drill);
     for victim in victims {
         day.survive_power_cut(victim)?;
+        print_term(&day.drill);
     }
-    println!("    the managers are in term {}", day.drill.ctl_json("cluster info")?["term"]);
     health::check(&day.drill)
 }
 
