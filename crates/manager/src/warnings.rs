@@ -91,6 +91,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
             .nodes()
             .flat_map(|node| nodes::worker_warnings(state, node, measurements.usage.get(&node.id))),
     );
+    active.extend(state.nodes().filter_map(|node| nodes::duplicate_warning(state, node, now.ms)));
     active.extend(slow_servers::warnings(state, &managers.managers, &measurements.usage, now.ms));
     active.extend(replicas::warnings(state));
     active.extend(follow::warnings(state, now.wall_ms));

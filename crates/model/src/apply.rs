@@ -13,6 +13,7 @@ mod log_targets;
 mod managers;
 mod monitoring;
 mod network;
+mod node_instances;
 mod nodes;
 mod plan;
 mod proposals;
@@ -134,6 +135,7 @@ impl ApplyContext<'_> {
             Command::Plan { at_ms, changes } => Ok(self.apply_plan(*at_ms, changes)),
             Command::RecordStatus { reports } => Ok(self.record_status(reports)),
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
+            Command::ChangeInstance(change) => self.change_instance(change),
             Command::RecordPause(pause) => self.record_pause(*pause),
             Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),

@@ -23,6 +23,7 @@ use crate::ingress::certificates::CertificateChange;
 use crate::monitoring::MonitoringChange;
 use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{NodeDescription, NodeSpec};
+use crate::node_instance::InstanceChange;
 use crate::pause_allowance::{FixedAllowance, NodePause};
 use crate::proposal::ProposalChange;
 use crate::registry::LoginCredentials;
@@ -271,6 +272,8 @@ pub enum Command {
     RecordPause(NodePause),
     #[serde(with = "since::v0_5::variant")]
     SetPauseAllowance(FixedAllowance),
+    #[serde(with = "since::v0_5::variant")]
+    ChangeInstance(Box<InstanceChange>),
 }
 
 /// An action that a user applies to a running rollout.

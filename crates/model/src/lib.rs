@@ -27,6 +27,7 @@ pub mod monitoring;
 pub mod mutants;
 pub mod network;
 pub mod node;
+pub mod node_instance;
 pub mod pause_allowance;
 pub mod proposal;
 pub mod queue;

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::format::since;
 use crate::id::NodeId;
 use crate::legacy::messages::NoticeKind;
+use crate::node_instance::NodeInstance;
 use crate::pause_allowance::PauseAllowance;
 use crate::runtime::NodeRuntimes;
 use crate::scrape::WORKER_PORT;
@@ -45,6 +46,9 @@ pub struct Node {
     /// Written by the manager of the worker's session.
     #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
     pub pause_allowance: PauseAllowance,
+    /// Written by the managers of the sessions that use this node's identity.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub instance: NodeInstance,
     /// Whether a manager runs on the same host. This is derived from their addresses, and is not stored.
     #[serde(skip)]
     pub is_manager_host: bool,

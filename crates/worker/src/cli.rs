@@ -30,6 +30,7 @@ use cluster_setup::command::print_stderr;
 use cluster_volume::transfer::{pipe, sandbox};
 
 use crate::ingress;
+use crate::managers::instance::DuplicateNodeError;
 use crate::managers::join;
 use crate::managers::session::NodeRemovedError;
 use crate::node::runtimes;
@@ -39,7 +40,7 @@ use crate::traffic::process;
 const EXIT_FAILURE: u8 = 1;
 /// Exit code for a join during which no manager responded.
 const EXIT_UNREACHABLE: u8 = 3;
-/// Exit code for a node that was removed from the cluster. A restart would fail in the same way.
+/// Exit code for a node that was removed from the cluster, or that runs on another server. A restart would fail in the same way.
 const EXIT_REMOVED: u8 = 4;
 
 static VERSION: LazyLock<String> = LazyLock::new(|| build_info().to_string());
@@ -335,7 +336,7 @@ pub fn main() -> ExitCode {
 }
 
 fn exit_code(error: &anyhow::Error) -> u8 {
-    if error.is::<NodeRemovedError>() {
+    if error.is::<NodeRemovedError>() || error.is::<DuplicateNodeError>() {
         return EXIT_REMOVED;
     }
     let unreachable =

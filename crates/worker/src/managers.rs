@@ -2,6 +2,7 @@
 
 pub mod addresses;
 pub(crate) mod image_requests;
+pub mod instance;
 pub mod join;
 pub mod member;
 pub mod renewal;

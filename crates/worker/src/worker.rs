@@ -99,6 +99,8 @@ pub enum WorkerStartError {
     Adopt(#[from] task::AdoptError),
     #[error("loading the assignments was interrupted")]
     Interrupted,
+    #[error("storing the id of this boot")]
+    Instance(#[from] crate::node::atomic_file::FileError),
 }
 
 /// Spawns the worker's async tasks in `scope`. A fatal error triggers [`Scope::failed`].
@@ -176,6 +178,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         renewal::run(tls.clone(), data.root().to_owned(), managers.clone(), trust.subscribe()),
     );
     let agent = WorkerAgent {
+        instance_id: crate::managers::instance::load_or_create_id(&data)?,
         last_message_at: tokio::time::Instant::now(),
         node,
         supervision,

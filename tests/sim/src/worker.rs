@@ -160,6 +160,9 @@ impl WorkerHost {
         if data.volumes().leases_dir().exists() {
             std::fs::remove_dir_all(data.volumes().leases_dir())?;
         }
+        if data.instance_file().exists() {
+            std::fs::remove_file(data.instance_file())?;
+        }
         self.disk.lose_power(&data.volumes().parts_dir())
     }
 }

@@ -25,6 +25,7 @@ for program in cluster-manager cluster-worker clusterctl; do
     '' | installed | not-installed | config-files)
         if command -v $program >/dev/null; then echo "program.$program=yes"; fi ;;
     esac
+    if $sudo test -e /var/lib/$program/duplicate 2>/dev/null; then continue; fi
     if $sudo test -e /var/lib/$program/identity.json 2>/dev/null; then echo "identity.$program=yes"; fi
 done
 "#;
@@ -67,7 +68,7 @@ impl MachineFacts {
         self.0.contains_key("installing")
     }
 
-    /// Returns whether the daemon's default data directory has the certificate of a cluster.
+    /// Returns whether the daemon's default data directory has the certificate of a cluster, and is not a refused copy.
     pub fn is_member(&self, role: DaemonRole) -> bool {
         self.0.contains_key(&format!("identity.{}", role.program()))
     }

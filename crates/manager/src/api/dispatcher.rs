@@ -49,8 +49,10 @@ impl Dispatcher for DispatcherService {
     ) -> Result<Response<Self::SessionStream>, Status> {
         let node = node_of(&request)?;
         let (sender, receiver) = mpsc::channel(session::SEND_QUEUE_CAPACITY);
+        let peer = request.extensions().get::<cluster_identity::PeerInfo>();
+        let source = peer.map(|peer| peer.addr.ip().to_canonical());
         let session =
-            session::run(self.context.dispatch.clone(), node, request.into_inner(), sender);
+            session::run(self.context.dispatch.clone(), node, source, request.into_inner(), sender);
         self.context.dispatch.request_scope.spawn("session", OnError::Log, session);
         Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
     }

@@ -1,6 +1,7 @@
 //! The session of one worker.
 //!
-//! *Flow*: the worker sends a hello. The manager subscribes to changes before it reads the state. It sends a welcome,
+//! *Flow*: the worker sends a hello, and passes the [`admission`].
+//! The manager subscribes to changes before it reads the state. It sends a welcome,
 //! the full set of assignments (unless the worker already has exactly that set) and the full set of endpoints. After
 //! that it sends deltas of both, acknowledgements of reports, and log requests.
 //!
@@ -15,6 +16,7 @@
 //!
 //! *On failure*: the session ends, and the worker opens a new session with this or another manager.
 
+mod admission;
 mod heartbeats;
 mod inbound;
 mod outbound;
@@ -22,6 +24,7 @@ mod pauses;
 mod report_acks;
 mod version_check;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ use cluster_model::node::WorkerCapabilities;
 use cluster_model::scrape::WORKER_PORT;
 use cluster_model::{Node, NodeDescription, NodeId, State, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
+use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code, object};
@@ -38,6 +42,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
+use self::admission::Admission;
 use self::heartbeats::{HeartbeatResponder, SharedSessionState};
 use self::inbound::InboundHandler;
 use self::outbound::OutboundHandler;
@@ -63,6 +68,8 @@ struct WorkerInstance {
     node: NodeId,
     /// Counter that increases with each start of the worker.
     boot: u64,
+    /// The id of the host's boot, or 0 for a worker before 0.5.0.
+    id: u64,
 }
 
 impl WorkerInstance {
@@ -75,7 +82,8 @@ impl WorkerInstance {
                 format!("node `{}` is not in the cluster", self.node),
             ));
         };
-        if node.description.boot > self.boot {
+        let is_replaced = self.id != 0 && ![0, self.id].contains(&node.instance.id);
+        if node.description.boot > self.boot || is_replaced {
             return Err(ApiError::new(
                 Code::Stopping,
                 "a later start of this worker has taken over",
@@ -89,11 +97,12 @@ impl WorkerInstance {
 pub async fn run(
     dispatch: Arc<DispatchState>,
     node: NodeId,
+    source: Option<IpAddr>,
     mut inbound: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) {
     // The future is boxed, so that its memory is not held for the lifetime of the session.
-    let result = match Box::pin(receive_hello(&mut inbound)).await {
+    let result = match Box::pin(open(&dispatch, node, source, &mut inbound, &out)).await {
         Ok(hello) => serve(&dispatch, node, hello, inbound, out.clone()).await,
         Err(failure) => Err(failure),
     };
@@ -101,6 +110,30 @@ pub async fn run(
         tracing::info!(node_id = %node, reason = %failure, "session ended");
         // The worker may have disconnected already.
         let _ = timeout(SEND_TIMEOUT, out.send(Err(failure.into()))).await;
+    }
+}
+
+/// Returns the hello of an admitted worker.
+async fn open(
+    dispatch: &DispatchState,
+    node: NodeId,
+    source: Option<IpAddr>,
+    inbound: &mut Streaming<pb::WorkerMessage>,
+    out: &SessionSender,
+) -> Result<WorkerHello, ApiError> {
+    let mut hello = receive_hello(inbound).await?;
+    let worker = WorkerInstance { node, boot: hello.description.boot, id: hello.instance };
+    match admission::admit(dispatch, worker, &hello.description.address, source).await? {
+        Admission::Admitted { boot } => {
+            hello.description.boot = boot;
+            Ok(hello)
+        }
+        Admission::Duplicate { address } => {
+            let item = Some(ToWorker::Duplicate(pb::Duplicate { address }));
+            // The queue is empty, because this is the first message.
+            let _ = out.try_send(Ok(pb::ManagerMessage { item }));
+            Err(ApiError::new(Code::Stopping, "another server runs as this node"))
+        }
     }
 }
 
@@ -120,6 +153,7 @@ struct WorkerHello {
     assignments_digest: Vec<u8>,
     /// Whether the worker answers requests about images.
     serves_images: bool,
+    instance: u64,
 }
 
 async fn receive_hello(
@@ -165,6 +199,7 @@ async fn receive_hello(
                 description,
                 assignments_digest: hello.held,
                 serves_images: hello.knows_image_requests,
+                instance: hello.instance,
             })
         }
         Ok(Ok(_)) => Err(invalid("the first message of a session must be hello")),
@@ -180,8 +215,8 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest, serves_images } = hello;
-    let worker = WorkerInstance { node, boot: description.boot };
+    let WorkerHello { description, assignments_digest, serves_images, instance } = hello;
+    let worker = WorkerInstance { node, boot: description.boot, id: instance };
     let features = WorkerFeatures {
         version: description.worker.version,
         has_router: description.worker.mtu.is_some(),

@@ -11,6 +11,8 @@ use cluster_daemon::delays::HIGH_STEAL_PERCENT;
 
 /// A shorter silence may be a pause or a restart.
 const MIN_SILENCE_FOR_REMOVAL_SECS: u64 = 60;
+/// A refused copy does not connect again, so the managers never learn whether it still exists.
+const DUPLICATE_WARNING_MS: u64 = 24 * 3_600_000;
 
 /// Returns the warnings about the Raft membership, which `manager ls` shows too.
 pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
@@ -134,6 +136,20 @@ pub(super) fn worker_warnings(
         panic_location.map(|location| panic_warning(Kind::NodePanicked, name, location)),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+pub(super) fn duplicate_warning(state: &State, node: &Node, now_ms: u64) -> Option<ClusterWarning> {
+    let claim = node.instance.claim.as_ref()?;
+    let is_recent = now_ms.saturating_sub(claim.refused_at_ms?) < DUPLICATE_WARNING_MS;
+    let has_joined = || state.nodes().any(|other| other.description.address == claim.address);
+    (is_recent && !has_joined()).then(|| {
+        let text = format!(
+            "two servers have the disk of {}: the node runs at {}, and the worker at {} was refused and has \
+             stopped; `clusterctl node add` makes that server a new node",
+            node.name, node.description.address, claim.address
+        );
+        ClusterWarning::new(Kind::NodeDuplicated, &node.name, text)
+    })
 }
 
 fn outdated_warning(node: &Node) -> Option<ClusterWarning> {

@@ -48,6 +48,7 @@ warning_kinds! {
     NodeDiskAlmostFull: "node_disk_almost_full", "node ";
     NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";
     NodePanicked: "node_panicked", "node ";
+    NodeDuplicated: "node_duplicated", "node ";
     NodeOutdated: "node_outdated", "node ";
     ReplicasShareNode: "replicas_share_node", "service ";
     ImageCopyMissing: "image_copy_missing", "the images of services";

@@ -38,6 +38,7 @@ impl ApplyContext<'_> {
             down_index: 0,
             spec_version: 0,
             pause_allowance: Default::default(),
+            instance: Default::default(),
             is_manager_host: false,
         });
         Ok(ApplyReply::Node { id, version: self.index })

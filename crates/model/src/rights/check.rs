@@ -219,6 +219,7 @@ impl<'a> Checker<'a> {
             | Command::RecordEvents { .. }
             | Command::RecordFollowCheck(_)
             | Command::RecordPause(_)
+            | Command::ChangeInstance(_)
             | Command::SetPauseAllowance(_)
             | Command::SetLease { .. } => {
                 self.require_role(UserRole::Admin, || "this change".into())

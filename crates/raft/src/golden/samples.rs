@@ -23,6 +23,7 @@ use cluster_model::network::{DEFAULT_NETWORK, NetworkSpec};
 use cluster_model::node::{
     DrainPolicy, GenericCapacity, NodeAvailability, NodeDescription, NodeSpec,
 };
+use cluster_model::node_instance::{InstanceChange, InstanceStep};
 use cluster_model::pause_allowance::{FixedAllowance, NodePause, PauseAllowance};
 use cluster_model::registry::LoginCredentials;
 use cluster_model::secrets::{FileContent, FileKind};
@@ -41,6 +42,16 @@ const SERVICE: ServiceId = ServiceId(100);
 const NODE: NodeId = NodeId(11);
 const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
+
+fn claim_instance() -> Command {
+    let step = InstanceStep::Claim { id: 7, address: "10.0.0.9".into() };
+    Command::ChangeInstance(Box::new(InstanceChange {
+        node: NODE,
+        admitted: 0,
+        step,
+        at_ms: AT_MS,
+    }))
+}
 
 pub(super) fn commands() -> Vec<(String, Command)> {
     let mut all: Vec<(String, Command)> = [
@@ -102,6 +113,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
                 allowance: PauseAllowance { ms: 8_000, confirmed_at_ms: AT_MS },
             }),
         ),
+        ("change-instance", claim_instance()),
         (
             "set-pause-allowance",
             Command::SetPauseAllowance(FixedAllowance { version: 1, ms: Some(30_000) }),

@@ -33,10 +33,10 @@ use super::{RunArgs, address, network, resources};
 use crate::contact::SessionState;
 use crate::images::socket::ImageServer;
 use crate::images::{ManagerPeerFinder, RegistryLogins, StoredImages, run_image_gc};
-use crate::managers::join;
 use crate::managers::member::MemberRecord;
 use crate::managers::session::NodeRemovedError;
 use crate::managers::watchdog_timer::WatchdogTimer;
+use crate::managers::{instance, join};
 use crate::node::NodeDrivers;
 use crate::node::data_dir::DataDir;
 use crate::node::description;
@@ -80,6 +80,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
         .with_run_dir(std::path::absolute(&args.run_dir)?);
     let _lock = DataDirLock::acquire(data.root())?;
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
+    instance::check_not_duplicate(&data)?;
     let scope = Scope::root("worker");
     systemd::notify_status("starting");
     let (mut starting, mut is_stopping) =
@@ -129,6 +130,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     if outcome.as_ref().is_err_and(|cause| cause.is::<NodeRemovedError>()) {
         ingress::stop_and_clean_up(&args.run_dir, &args.cgroup_parent).await;
         ingress::remove_files(&data);
+        instance::check_not_duplicate(&data)?;
     }
     outcome
 }

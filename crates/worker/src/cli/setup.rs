@@ -18,8 +18,8 @@ use cluster_setup::preflight::{PreflightOptions, run_checks};
 use cluster_setup::{EnrollOutcome, EnrollPlan, EnrollState, SystemdClient, TokenSource, enroll};
 
 use super::{parse_label, print_lines};
-use crate::managers::join;
 use crate::managers::member::MemberRecord;
+use crate::managers::{instance, join};
 use crate::node::data_dir::DataDir;
 
 const UNIT: &str = "cluster-worker";
@@ -80,8 +80,14 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     let source = TokenSource { argument: args.token.as_deref(), file, role: "worker" };
     let token = source.read()?;
     let ca_digest = join::parse_token(&token)?.ca_digest;
-    check_data_dir(&args.data_dir, &ca_digest)?;
     check_name_and_labels(args)?;
+    let data = DataDir::new(&args.data_dir);
+    if instance::check_not_duplicate(&data).is_err() {
+        let aside = instance::set_duplicate_aside(&data)
+            .with_context(|| format!("moving the contents of {}", args.data_dir.display()))?;
+        print_stderr(&format!("the copy of the other node's data is now in {}", aside.display()));
+    }
+    check_data_dir(&args.data_dir, &ca_digest)?;
     let join_settings =
         vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), token)];
     if enroll_state(&args.data_dir) != EnrollState::Member {
@@ -111,7 +117,7 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     if outcome == EnrollOutcome::AlreadyMember {
         print_stderr("this machine is a worker already; nothing was changed");
     }
-    let member = MemberRecord::load(&DataDir::new(&args.data_dir))?;
+    let member = MemberRecord::load(&data)?;
     let name = member.map_or_else(String::new, |member| format!(" `{}`", member.name));
     print_lines(&[
         format!("This machine is the worker{name} of the cluster."),

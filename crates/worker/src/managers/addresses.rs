@@ -77,7 +77,11 @@ impl ManagerAddresses {
         has_changed
     }
 
-    /// Saves the addresses for the next start. Blocking.
+    pub fn set_start_count(&self, count: u64) {
+        lock(&self.book).member.start_count = count;
+    }
+
+    /// Saves the addresses and the start count for the next start. Blocking.
     pub fn save(&self) {
         let data = lock(&self.data);
         let member = lock(&self.book).member.clone();

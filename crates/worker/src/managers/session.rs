@@ -10,7 +10,7 @@
 //!
 //! *On failure*: a failed manager closes the connection or stops responding to pings. Either ends the session within
 //! two seconds. Detection takes longer after repeated timeouts, because the managers may only be slow. Only removal
-//! from the cluster ends the reconnect loop.
+//! from the cluster, or another server with this node's identity, ends the reconnect loop.
 //!
 //! *Slow managers*: reconnecting workers make a slow manager slower, so timeouts that prove too short are doubled until
 //! a session lasts 30 s. Managers limit reconnections for the same reason: a manager listens only after it has loaded
@@ -107,6 +107,7 @@ pub struct WorkerAgent {
     pub metrics_endpoint: MetricsEndpoint,
     pub managers: Arc<ManagerAddresses>,
     pub description: NodeDescription,
+    pub instance_id: u64,
     /// The assignments that are saved and applied.
     pub assignments: AssignmentTable,
     pub writer: assignments::AssignmentWriter,
@@ -152,6 +153,18 @@ impl WorkerAgent {
                 self.stop_all_tasks().await;
                 return Err(NodeRemovedError);
             }
+            if let SessionEnd::Duplicate(other) = &end {
+                if let Err(error) = super::instance::mark_duplicate(&self.node.data, other) {
+                    let error = &error as &dyn std::error::Error;
+                    tracing::error!(
+                        error,
+                        other,
+                        "failed to record that another server is this node"
+                    );
+                }
+                self.stop_all_tasks().await;
+                return Err(NodeRemovedError);
+            }
             if matches!(end, SessionEnd::Connect(ConnectError::LocalCertDatesRejected { .. })) {
                 self.trust.record_certificate_refusal();
             }
@@ -171,7 +184,7 @@ impl WorkerAgent {
 
     /// Stops all tasks of a node that was removed.
     async fn stop_all_tasks(&mut self) {
-        tracing::warn!("this node was removed from the cluster; stopping its containers");
+        tracing::warn!("this server is no longer a node of the cluster; stopping its containers");
         self.tasks.apply_assignments(&AssignmentTable::default());
         let start = Instant::now();
         while self.tasks.active_count() > 0 && start.elapsed() < LEAVE_TIMEOUT {
@@ -215,6 +228,7 @@ impl WorkerAgent {
             // The worker's feature version.
             understands: ClusterVersion::CURRENT.into(),
             knows_exec: true,
+            instance: self.instance_id,
             metrics_port: self.metrics_endpoint.configured_port.map(u32::from),
             mtu: self.node.drivers.network.mtu(),
             volume_room_bytes: image_files::capacity(&self.node.data.volumes()).unwrap_or(0),

@@ -6,6 +6,8 @@
 //! | `worker.sock` | the socket through which `cluster-worker image …` reaches the running worker |
 //! | `identity.json` | key, certificate, CA |
 //! | `member.json` | node name, boot counter, known managers |
+//! | `duplicate` | exists if another server runs as this node, and has that server's address |
+//! | `copied-<number>/` | the earlier contents of such a directory, after its server has joined as a new node |
 //! | `wireguard.json` | private key for encrypted networks |
 //! | `assignments` | the tasks assigned to this node |
 //! | `panics.log` | one line for each panic of the worker, its companion processes and its shims |
@@ -63,6 +65,15 @@ impl DataDir {
 
     pub fn member_file(&self) -> PathBuf {
         self.root.join("member.json")
+    }
+
+    /// Path of the id of this boot of the host.
+    pub fn instance_file(&self) -> PathBuf {
+        self.run_dir.join("instance")
+    }
+
+    pub fn duplicate_marker(&self) -> PathBuf {
+        self.root.join("duplicate")
     }
 
     /// Path of the private key for a pending join, which is kept until the join succeeds.

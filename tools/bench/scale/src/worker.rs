@@ -177,6 +177,7 @@ impl SimulatedWorker {
             volume_room_bytes: 0,
             lacks_btrfs: false,
             metrics_port: None,
+            instance: 0,
         };
         out.try_send(pb::WorkerMessage { item: Some(ToManager::Hello(hello)) })
             .map_err(|_| false)?;

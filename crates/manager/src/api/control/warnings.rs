@@ -52,6 +52,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeDiskAlmostFull
         | Kind::NodeCertificateNotRenewed
         | Kind::NodePanicked
+        | Kind::NodeDuplicated
         | Kind::NodeOutdated
         | Kind::ReplicasShareNode
         | Kind::FollowFailed

@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tonic::Streaming;
 
+use super::admission::ClaimRefuter;
 use super::heartbeats::HeartbeatResponder;
 use super::pauses::GapTracker;
 use super::{SessionSender, WorkerInstance};
@@ -65,6 +66,7 @@ pub(super) struct InboundHandler<'a> {
     out: SessionSender,
     heartbeats: HeartbeatResponder<'a>,
     gaps: GapTracker,
+    claims: ClaimRefuter,
     /// How far the worker's clock is behind the cluster's, estimated from the report that arrived fastest.
     clock_lag_ms: Option<i64>,
     /// The task that answers a request for the images to keep. There is at most one, and it ends with the session.
@@ -95,6 +97,7 @@ impl<'a> InboundHandler<'a> {
             out,
             heartbeats,
             gaps: GapTracker::default(),
+            claims: ClaimRefuter::default(),
             clock_lag_ms: None,
             kept_images_reply: JoinSet::new(),
         }
@@ -175,9 +178,9 @@ impl<'a> InboundHandler<'a> {
     }
 
     /// Proposes a command if the replicated state is out of date: first to mark the node as ready with its description,
-    /// then to record its ingress error and its pauses, and then to reject a failing task. One proposal runs at a time without blocking the
-    /// session, and its outcome shows in the state. This is called for each message, so a node that was declared down is ready again as soon as
-    /// it sends a message.
+    /// then to refute the claim of another server, to record its ingress error and its pauses, and then to reject a failing
+    /// task. One proposal runs at a time without blocking the session, and its outcome shows in the state. This is called for
+    /// each message, so a node that was declared down is ready again as soon as it sends a message.
     fn sync_node_status(&mut self, state: &State) -> Result<(), ApiError> {
         let node = self.worker.current_node(state)?;
         let is_throttled = self.proposed_at.is_some_and(|at| at.elapsed() < READY_RETRY_INTERVAL);
@@ -196,6 +199,8 @@ impl<'a> InboundHandler<'a> {
             let at_ms = dispatch.clock.now_ms();
             self.gaps.on_return(state, node, description.boot, at_ms);
             Command::NodeReady { id, description, at_ms }
+        } else if let Some(command) = self.claims.on_message(node, || dispatch.clock.now_ms()) {
+            command
         } else if let Some(error) =
             self.ingress_error.as_ref().filter(|reported| *reported != recorded_error)
         {

@@ -193,6 +193,7 @@ impl<'a> OutboundHandler<'a> {
             node_name: name,
             session_id: TaskId(self.mailbox.session_id).to_string(),
             now_ms: self.dispatch.clock.wall_clock_ms(),
+            boot: self.worker.boot,
         }))
         .await
     }

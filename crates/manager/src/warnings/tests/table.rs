@@ -14,6 +14,7 @@ use cluster_model::ingress::certificates::{
 };
 use cluster_model::ingress::{IngressChange, IngressSettingsChange, Route};
 use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::node_instance::{InstanceChange, InstanceStep};
 use cluster_model::proposal::{Proposal, ProposalChange};
 use cluster_model::spec::{OverlapPolicy, ServiceMode};
 use cluster_model::{
@@ -146,6 +147,14 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         W::DiskSlow => |f, on| {
             f.usage().delays =
                 Some(HostDelays { slow_fsync_ms: if on { 2100 } else { 0 }, ..Default::default() })
+        },
+        W::NodeDuplicated => |f, on| {
+            let address = if on { "10.0.0.9" } else { "10.0.0.2" }.to_owned();
+            let (id, at_ms) = (1 + u64::from(on), f.now_ms());
+            for step in [InstanceStep::Claim { id, address }, InstanceStep::Refuse { id }] {
+                let change = InstanceChange { node: NodeId(1), admitted: 0, step, at_ms };
+                f.apply(Command::ChangeInstance(Box::new(change)));
+            }
         },
         W::ServerPauses => |f, on| {
             f.usage().delays =

@@ -68,6 +68,7 @@ impl FakeWorker {
             volume_room_bytes: 0,
             lacks_btrfs: self.lacks_btrfs,
             metrics_port: None,
+            instance: 0,
         }
     }
 
@@ -181,6 +182,7 @@ impl WorkerView {
         match item {
             FromManager::Welcome(welcome) => self.welcome = Some(welcome),
             FromManager::Managers(managers) => self.managers = managers.addresses,
+            FromManager::Duplicate(other) => panic!("{} runs as this node", other.address),
             FromManager::Assignments(message) => self.apply_assignments(message),
             FromManager::Endpoints(message) => {
                 if message.full {

@@ -32,6 +32,8 @@ pub enum SessionEnd {
     InvalidEndpoints(#[source] endpoints::EndpointsError),
     #[error("failed to save the assignments: the write was interrupted")]
     Interrupted,
+    #[error("the server {0} runs as this node")]
+    Duplicate(String),
     /// The node description is sent only in the hello, so a change requires a new session.
     #[error("this node's address, key, notices or labels changed")]
     DescriptionChanged,

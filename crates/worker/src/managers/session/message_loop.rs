@@ -173,6 +173,11 @@ impl WorkerAgent {
         match item {
             FromManager::Welcome(welcome) => {
                 self.trust.record_manager_time(welcome.now_ms);
+                if welcome.boot > self.description.boot {
+                    self.description.boot = welcome.boot;
+                    self.managers.set_start_count(welcome.boot);
+                    self.save_member_file();
+                }
                 let period = Duration::from_millis(welcome.heartbeat_period_ms)
                     .clamp(Duration::from_millis(50), Duration::from_secs(60));
                 state.heartbeat_interval = period;
@@ -219,16 +224,12 @@ impl WorkerAgent {
             FromManager::KeptImages(kept) => {
                 drop(self.revision_images.latest_list.send_replace(kept))
             }
+            FromManager::Duplicate(other) => return Err(SessionEnd::Duplicate(other.address)),
             FromManager::Trust(trust) => self.trust.apply(trust),
             FromManager::Scraping(scraping) => self.metrics_endpoint.update_access(scraping),
             FromManager::Managers(managers) => {
                 if self.managers.update(managers.addresses) {
-                    let managers = self.managers.clone();
-                    self.scope.spawn(
-                        "addresses",
-                        cluster_daemon::OnError::Log,
-                        cluster_daemon::run_blocking(move || managers.save()),
-                    );
+                    self.save_member_file();
                 }
             }
             // `Heard` acknowledges a heartbeat.
@@ -239,6 +240,12 @@ impl WorkerAgent {
             }
         }
         Ok(())
+    }
+
+    fn save_member_file(&self) {
+        let managers = self.managers.clone();
+        let save = cluster_daemon::run_blocking(move || managers.save());
+        self.scope.spawn("addresses", cluster_daemon::OnError::Log, save);
     }
 
     /// Records that a manager acknowledged the heartbeat sent at `sent_at`. The time is persisted only if a task must
