@@ -60,7 +60,7 @@ pub struct SecondCopy {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "trouble")]
     pub error: Option<String>,
-    /// Whether the home has reported I/O errors on its own file system.
+    /// Whether the home has reported that its own data is unreadable, or older than this copy.
     #[serde(default, skip_serializing_if = "is_default")]
     pub home_failed: bool,
     #[serde(default, skip_serializing_if = "is_default")]

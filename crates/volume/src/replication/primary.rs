@@ -8,7 +8,8 @@
 //! needs a manager: the last work orders stay valid until new ones arrive.
 //!
 //! *On failure*: a crash of this worker only delays replication. To resume, both sides list their snapshots to find a
-//! common one.
+//! common one. If the secondary has a newer round, this disk was rolled back. It then counts as failed, and the second copy
+//! takes over.
 
 mod bases;
 mod consistency_group;
@@ -254,7 +255,7 @@ impl Primaries {
             let outcome = catch_panic(primaries.replicate(&group, is_whole_group, false)).await;
             let outcome = outcome.unwrap_or_else(|error| {
                 group.iter().for_each(|member| {
-                    lock(&member.status).record_round_failure(error.to_string(), false)
+                    lock(&member.status).record_round_failure(error.to_string(), None)
                 });
                 Err(io::Error::other(error))
             });
@@ -290,6 +291,7 @@ impl Primaries {
             to: member.to.clone(),
             size_bytes: lock(&member.order).size_bytes,
             link: (!is_final_round).then(|| member.clone()),
+            may_be_outdated: lock(&member.status).may_be_outdated,
         });
         let parts: Vec<OutgoingPart> = parts.collect();
         let peer = group.first().ok_or(io::ErrorKind::InvalidInput)?.peer();
@@ -310,7 +312,7 @@ impl Primaries {
                 ),
                 Err(error) => status.record_round_failure(
                     error_chain(error),
-                    round::is_data_lost(error, &member.copy_dir),
+                    round::data_loss(error, &member.copy_dir),
                 ),
             }
         }

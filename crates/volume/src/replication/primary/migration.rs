@@ -38,6 +38,7 @@ impl Primaries {
             to: decode_required_copy(&item.to)?,
             size_bytes: item.size_bytes,
             link: None,
+            may_be_outdated: false,
         };
         let pb::SendPart { node_id, address, mesh_port, .. } = item.clone();
         let peer = PeerWorker { node_id, address, mesh_port };

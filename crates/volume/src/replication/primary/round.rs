@@ -38,6 +38,9 @@ pub(super) struct OutgoingPart {
     pub size_bytes: u64,
     /// If this is set and the part is unchanged since the link's last confirmed round, the secondary is not contacted.
     pub link: Option<Arc<ReplicationLink>>,
+    /// Whether the secondary has only rounds that this copy has made, but none of them was confirmed to this process. If it
+    /// has a newer round than this copy, this disk was restored from an earlier state.
+    pub may_be_outdated: bool,
 }
 
 impl OutgoingPart {
@@ -83,12 +86,20 @@ impl RoundResult {
 #[error("{reason}")]
 struct DataLostError {
     copy_dir: PathBuf,
+    loss: DataLoss,
     reason: String,
 }
 
-pub fn is_data_lost(error: &io::Error, copy_dir: &Path) -> bool {
-    let lost = error.get_ref().and_then(|inner| inner.downcast_ref::<DataLostError>());
-    lost.is_some_and(|lost| lost.copy_dir == copy_dir)
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataLoss {
+    Unreadable,
+    /// The data of this copy, or of another one of its consistency group, is older than that of the secondary.
+    Outdated,
+}
+
+pub fn data_loss(error: &io::Error, copy_dir: &Path) -> Option<DataLoss> {
+    let lost = error.get_ref()?.downcast_ref::<DataLostError>()?;
+    (lost.copy_dir == copy_dir || lost.loss == DataLoss::Outdated).then_some(lost.loss)
 }
 
 /// An outgoing part whose copy is mounted and listed.
@@ -148,6 +159,9 @@ impl Primaries {
         let remote_listings: Vec<SnapshotListing> = messages::read_reply(&mut reader).await?;
         if remote_listings.len() != parts.len() {
             return Err(io::Error::other("the other node answered for other parts"));
+        }
+        for (part, remote_listing) in parts.iter().zip(&remote_listings) {
+            check_not_outdated(part, remote_listing)?;
         }
         let parents = parts.iter().zip(&remote_listings).map(|(part, remote_listing)| {
             newest_common_snapshot(&part.listing, remote_listing)
@@ -218,8 +232,13 @@ impl Primaries {
         let format = StorageFormat { size_bytes: outgoing.size_bytes, btrfs: true };
         let space = blocking(move || {
             let copy_dir = ref_clone.copy_dir();
-            let lost_error =
-                |reason| io::Error::other(DataLostError { copy_dir: copy_dir.to_owned(), reason });
+            let lost_error = |reason| {
+                io::Error::other(DataLostError {
+                    copy_dir: copy_dir.to_owned(),
+                    loss: DataLoss::Unreadable,
+                    reason,
+                })
+            };
             let missing_reason =
                 |path: &Path| format!("its data is missing: {} is not there", path.display());
             match file_systems.kind(copy_dir)? {
@@ -281,6 +300,24 @@ fn unchanged_round(parts: &[MountedPart<'_>]) -> Option<u64> {
         outgoing.confirmed_round() == Some(current) && listing.unchanged_since.contains(&round)
     };
     parts.iter().all(is_unchanged).then_some(round)
+}
+
+/// Keeps a disk that was restored from a provider's backup from overwriting the newer data on the secondary. A copy without
+/// any round proves nothing, because its rounds may have been deleted to free space.
+fn check_not_outdated(part: &MountedPart<'_>, remote: &SnapshotListing) -> io::Result<()> {
+    let newest = part.listing.rounds.keys().next_back();
+    if part.outgoing.may_be_outdated
+        && newest.is_some()
+        && newest < remote.rounds.keys().next_back()
+    {
+        return Err(io::Error::other(DataLostError {
+            copy_dir: part.outgoing.copy_dir.clone(),
+            loss: DataLoss::Outdated,
+            reason: "the disk of its home was restored from an older snapshot, and the second copy is newer"
+                .into(),
+        }));
+    }
+    Ok(())
 }
 
 fn build_offer(parts: &[MountedPart<'_>], options: RoundOptions) -> RoundOffer {

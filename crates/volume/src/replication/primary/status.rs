@@ -8,7 +8,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::shipped_part::State;
 use tokio::time::Instant;
 
-use super::round::ConfirmedRound;
+use super::round::{ConfirmedRound, DataLoss};
 use crate::replication::protocol::PastInstant;
 use crate::replication::protocol::messages::HeartbeatResponse;
 
@@ -30,7 +30,9 @@ pub struct ReplicationStatus {
     is_age_unknown: bool,
     round_failures: FailureStreak,
     heartbeat_failures: FailureStreak,
-    is_data_lost: bool,
+    data_loss: Option<DataLoss>,
+    /// The copy has been current under this operation id, but not in this process. A move or a restore gives a new id.
+    pub may_be_outdated: bool,
     /// The final round before a planned stop of the worker failed, so the copy counts as late, even if its data is
     /// recent.
     missed_final_round: bool,
@@ -66,7 +68,8 @@ impl ReplicationStatus {
             is_age_unknown: is_synced,
             round_failures: FailureStreak::default(),
             heartbeat_failures: FailureStreak::default(),
-            is_data_lost: false,
+            data_loss: None,
+            may_be_outdated: is_synced,
             missed_final_round: false,
             read_only_since: None,
         }
@@ -81,15 +84,26 @@ impl ReplicationStatus {
     /// container.
     pub fn record_round(&mut self, confirmed: ConfirmedRound, as_of: Option<PastInstant>) {
         (self.confirmed, self.as_of) = (Some(confirmed), as_of);
-        (self.round_failures, self.is_age_unknown, self.is_data_lost) =
-            (FailureStreak::default(), false, false);
+        (self.round_failures, self.data_loss) = (FailureStreak::default(), None);
+        (self.is_age_unknown, self.may_be_outdated) = (false, false);
     }
 
-    /// Records a failed round. `is_data_lost` means that the primary's own data is missing or unreadable.
-    pub fn record_round_failure(&mut self, error: String, is_data_lost: bool) {
+    /// Records a failed round. `loss` is set if the primary's own data is unusable.
+    pub fn record_round_failure(&mut self, error: String, loss: Option<DataLoss>) {
+        // The secondary refuses rounds once it takes over, and that must not hide the reason for the takeover.
+        if self.is_outdated() {
+            return;
+        }
         self.round_failures.add(error);
-        self.is_data_lost = is_data_lost;
+        self.data_loss = loss;
+        if self.is_outdated() {
+            self.round_failures.count = REPORT_AFTER_FAILURES;
+        }
         self.is_age_unknown &= self.round_failures.reportable_error().is_none();
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.data_loss == Some(DataLoss::Outdated)
     }
 
     pub fn mark_final_round_missed(&mut self) {
@@ -148,6 +162,9 @@ impl ReplicationStatus {
 
     /// Returns whether the copy may lag by more than `max-loss`, or `None` if that is not known yet.
     pub fn is_late(&self) -> Option<bool> {
+        if self.is_outdated() {
+            return Some(false);
+        }
         if self.missed_final_round {
             return Some(true);
         }
@@ -177,7 +194,7 @@ impl ReplicationStatus {
             age_ms: self.age_ms().filter(|_| state == State::Late).unwrap_or(0),
             trouble: error.unwrap_or_default().to_owned(),
             home_failed: self.read_only_since.is_some()
-                || self.is_data_lost && self.has_initial_sync,
+                || self.data_loss.is_some() && self.has_initial_sync,
         })
     }
 }

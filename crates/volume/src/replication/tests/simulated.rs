@@ -226,6 +226,28 @@ async fn primary_with_missing_data_sends_no_empty_copy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn rolled_back_primary_does_not_overwrite_the_newer_copy() {
+    let ReplicatedPair { a, b, ship, root, .. } = synced_pair().await;
+    let (parts, backup) = (a.volumes.node.dirs.parts_dir(), root.path().join("backup"));
+    let copied = std::process::Command::new("cp").arg("-a").args([&parts, &backup]).status();
+    assert!(copied.expect("cp runs").success());
+    a.write(1, 1, "second");
+    b.wait_for_replica(1, 2, "second").await;
+    a.stop();
+    sleep(LEASE_EXPIRY * 4).await;
+    fs::remove_dir_all(&parts).expect("removed");
+    fs::rename(&backup, &parts).expect("restored");
+
+    let a = a.restart();
+    a.set_primary_orders(&[ship]);
+    a.wait_for_error(12, "older snapshot").await;
+    sleep(LEASE_EXPIRY).await;
+    let status = a.status(12).expect("a status");
+    assert!(status.home_failed && status.state() == State::Current, "{status:?}");
+    assert_eq!(b.read_replica(1, 2).as_deref(), Some("second"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn lost_second_copy_refuses_takeover_and_is_resynced() {
     let ReplicatedPair { a, b, hold, root: _root, .. } = synced_pair().await;
     a.net.stalled.send_replace(true);
