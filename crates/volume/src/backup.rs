@@ -151,7 +151,7 @@ fn same_result_for_all(operation_ids: &[u64], error: &str) -> Vec<pb::FinishedWo
     let result = |&operation_id: &u64| pb::FinishedWork {
         ticket: operation_id,
         error: error.to_owned(),
-        backup: None,
+        ..Default::default()
     };
     operation_ids.iter().map(result).collect()
 }
@@ -201,7 +201,12 @@ impl BackupJob {
             Ok(()) => tracing::info!(work, volume, part, "backup job finished"),
             Err(error) => tracing::warn!(work, volume, part, %error, "backup job failed"),
         }
-        Some(pb::FinishedWork { ticket: self.operation_id, error: error_message(outcome), backup })
+        let is_partly_loaded = matches!(
+            outcome,
+            Err(BackupError::Interrupted { .. } | BackupError::DumpPartlyRead(_))
+        );
+        let (ticket, error) = (self.operation_id, error_message(outcome));
+        Some(pb::FinishedWork { ticket, error, backup, is_partly_loaded })
     }
 
     /// Awaits `step`, or drops it when the job is cancelled. The step must be cancel-safe.

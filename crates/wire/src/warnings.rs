@@ -15,6 +15,9 @@ use crate::states::{CopyStatus, HasState};
 use crate::time::format_time_ago;
 pub use remedies::{missing_copy_remedy, stalled_copy_remedy};
 
+/// The time for which a failed restore is reported, unless it is being retried.
+const RESTORE_WARNING_MS: u64 = 3_600_000;
+
 /// Maximum number of volume warnings that are listed. A single node that is down can affect hundreds of parts.
 const MAX_LISTED_WARNINGS: usize = 20;
 /// Age at which the backup of the cluster's state is overdue. The leader makes one every hour.
@@ -242,9 +245,18 @@ fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningChe
         .map(|text| format!("{text}; `clusterctl volume backup {part_name}` tries again"));
     let check_failure = failure_text("the last check of its backups", backups.checked.as_ref())
         .map(|text| format!("{text}; `clusterctl volume verify {part_name}` checks again"));
-    // `restored` is the outcome of the last restore. A failed restore is retried, and the part's tasks wait in the
-    // meantime.
-    let restore_failure = failure_text("its restore", part.restored.as_ref().filter(|_| part.restoring)).map(|text| {
+    // `restored` is the outcome of the last restore. A failed rollback has its own warning.
+    let is_current = |outcome: &&WorkOutcome| {
+        part.restoring
+            || part.rollback_remedy.is_empty()
+                && now_ms.saturating_sub(outcome.at_ms) < RESTORE_WARNING_MS
+    };
+    let restore_failure = failure_text("its restore", part.restored.as_ref().filter(is_current)).map(|text| {
+        if part.is_partly_loaded {
+            let next = if part.restore_waits_for_user { "you act" } else { "a retry succeeds" };
+            let remedy = partial_dump_remedy(part_name, part);
+            return format!("{text}; it gets no connections and no backups until {next}; {remedy}");
+        }
         format!(
             "{text}; to try other data, choose from `clusterctl volume backups {part_name}` and run \
              `clusterctl volume restore {part_name} --backup ID`"
@@ -256,6 +268,23 @@ fn check_backups(part_name: &str, part: &VolumePart, now_ms: u64) -> [WarningChe
         (Kind::BackupCheckFailed, check_failure),
         (Kind::RestoreFailed, restore_failure),
     ]
+}
+
+/// Returns the ways out for a part into which only some of a dump was loaded.
+pub fn partial_dump_remedy(part_name: &str, part: &VolumePart) -> String {
+    let earlier_data = match part.set_aside.last() {
+        Some(aside) => format!(
+            "`clusterctl volume restore {part_name}~{}` brings its earlier data back",
+            aside.number
+        ),
+        None => {
+            format!("`clusterctl volume backups {part_name}` lists its earlier data as set aside")
+        }
+    };
+    format!(
+        "{earlier_data}, and `clusterctl volume restore --cancel {part_name}` opens it as it is, which is safe if the \
+         dump is loaded in one transaction"
+    )
 }
 
 #[cfg(test)]

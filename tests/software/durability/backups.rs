@@ -111,6 +111,50 @@ fn postgres_is_restored_from_dump_in_s3() {
 }
 
 #[test]
+fn partly_loaded_dump_is_neither_served_nor_backed_up() {
+    let mut s3 = start_s3();
+    let env = DataTestEnv::up("data-half", 1, &["postgres"]);
+    env.configure_backups(&s3.attach(env.lab()), S3Server::CREDENTIALS);
+    let db = env.create_database(DatabaseKind::Postgres, "db", 5432, "");
+    env.ctl_ok_with("volume update db --yes", &DUMP_ARGS);
+    let mut writer = env.start_writer(&db);
+    let backup = BackupUnderLoad::create(&env, &writer, "dump");
+    writer.stop();
+    let wait_for_warning = |text: &str| {
+        env.wait(text, || match env.cluster.json(&["cluster", "info"])["warnings"].to_string() {
+            warnings if warnings.contains(text) => Ok(()),
+            warnings => Err(warnings),
+        });
+    };
+
+    // Like a dump of MariaDB, this command commits before it has loaded everything.
+    let erase = "psql -U postgres -c 'DELETE FROM ledger'";
+    let command = format!(
+        "{erase}; touch /tmp/begun; until [ -e /tmp/go ]; do sleep 0.1; done; {}",
+        DUMP_ARGS[3]
+    );
+    env.ctl_ok_with("volume restore db --yes --detach --restore-command", &[command.as_str()]);
+    env.wait("the restore command runs", || match env.shell("db", "ls /tmp") {
+        files if files.contains("begun") => Ok(()),
+        files => Err(files),
+    });
+    env.lab().kill_agent("worker-1").expect("the worker is killed");
+    env.lab().start_agent("worker-1").expect("the worker starts");
+    wait_for_warning("no connections and no backups until a retry succeeds");
+    assert!(db.query("SELECT 1").is_err(), "a client has reached the partly loaded database");
+    env.cluster.ctl_fails(1, &["restored"], &split_args("volume backup db"));
+    env.shell("db", "touch /tmp/go");
+    backup.assert_restored_in(&env, &db);
+
+    let command = format!("{erase}; false");
+    env.ctl_ok_with("volume restore db --yes --detach --restore-command", &[command.as_str()]);
+    wait_for_warning("no connections and no backups until you act");
+    assert!(db.query("SELECT 1").is_err(), "a client has reached the erased database");
+    env.ctl_ok(&format!("volume restore db --backup {} --yes", backup.id));
+    backup.assert_restored_in(&env, &db);
+}
+
+#[test]
 fn sleeping_service_wakes_for_its_dumps_and_their_restore() {
     let mut s3 = start_s3();
     let env = DataTestEnv::up("data-sleep", 1, &["postgres"]);
@@ -331,5 +375,7 @@ fn sftp_backup_restores_and_corruption_is_detected() {
     std::fs::rename(&repository, repository.with_extension("damaged")).expect("renamed");
     env.ctl_ok("volume backup keys");
     env.ctl_ok("volume verify keys");
-    assert_eq!(env.warnings("keys"), "");
+    let warnings = env.warnings("keys");
+    assert!(warnings.starts_with("volume keys/1: its restore failed"), "{warnings}");
+    assert!(!warnings.contains("move the contents of"), "{warnings}");
 }

@@ -7,6 +7,7 @@
 mod backup_sets;
 mod backups;
 mod cancel_restore;
+mod dump_loads;
 mod replication;
 mod restores;
 mod set_aside;
@@ -172,6 +173,10 @@ impl ApplyContext<'_> {
             PartChange::Restore { from, node, home_is_off, operation_id } => {
                 self.begin_restore(at, from, (*node, *home_is_off), *operation_id, at_ms)?;
             }
+            PartChange::DumpLoad(report) => match &report.error {
+                None => self.begin_dump_load(at, report.operation_id)?,
+                Some(error) => self.fail_dump_load(at, report.operation_id, error, at_ms)?,
+            },
             PartChange::TryRestore { node, operation_id } => {
                 self.attempt_restore(at, *node, *operation_id, at_ms)?;
             }

@@ -12,6 +12,7 @@ use super::restore::PartSnapshot;
 use super::transfer::ImportLocation;
 use super::{PartName, VolumeSpec};
 use crate::cluster::Secret;
+use crate::format::since;
 use crate::id::{NodeId, ServiceId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -195,6 +196,17 @@ pub enum PartChange {
         #[serde(rename = "ticket")]
         operation_id: u64,
     },
+    #[serde(with = "since::v0_5::variant")]
+    DumpLoad(DumpLoadReport),
+}
+
+/// A step of the restore with this operation id, which loads a dump.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DumpLoadReport {
+    pub operation_id: u64,
+    /// `None` if the load may begin now. Otherwise it has failed after it may have changed the data.
+    pub error: Option<String>,
 }
 
 /// The earlier data that a user selects for a restore.

@@ -10,11 +10,14 @@ use serde::{Deserialize, Serialize};
 
 use super::protection::StorageKind;
 use super::{OperationOutcome, PartAtEpoch, PartCopy, PartName};
+use crate::format::since;
 use crate::id::{NodeId, ServiceId};
 use crate::is_default;
 
 /// The time for which set-aside data is kept.
 pub const ASIDE_RETENTION_MS: u64 = 7 * 24 * 60 * 60 * 1000;
+/// After this many failed loads of a dump, the restore waits for a user.
+pub const MAX_DUMP_LOADS: u32 = 3;
 
 /// A btrfs snapshot of a part, taken between two revisions of a service. It is stored in the part's disk image, and
 /// moves with that image.
@@ -80,6 +83,18 @@ pub struct PartRestore {
     /// Empty unless other parts are restored together with this one.
     #[serde(default, skip_serializing_if = "is_default")]
     pub set: RestoreSet,
+    #[serde(default, skip_serializing_if = "is_default", with = "since::v0_5")]
+    pub dump: DumpProgress,
+}
+
+/// How far a dump has changed the part that it is loaded into.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct DumpProgress {
+    /// Whether a task has been ready to read the dump.
+    pub may_have_begun: bool,
+    /// The number of attempts that have left the part's earlier data partly overwritten.
+    pub failed_loads: u32,
 }
 
 /// Parts that are restored atomically: either all get their restored data, or all keep their current data. They stay
@@ -134,6 +149,10 @@ impl SetAsideData {
 impl PartRestore {
     pub fn is_dump(&self) -> bool {
         self.origin.is_dump()
+    }
+
+    pub fn waits_for_user(&self) -> bool {
+        self.dump.failed_loads >= MAX_DUMP_LOADS
     }
 
     /// Whether a failed attempt is retried, because no task may start with the part's current data.

@@ -6,11 +6,12 @@
 
 use std::collections::BTreeMap;
 
-use cluster_model::volume::change::{PartAtEpoch, PartChange};
+use cluster_model::volume::change::{DumpLoadReport, PartAtEpoch, PartChange};
 use cluster_model::volume::protection::StorageKind;
 use cluster_model::volume::restore::{ASIDE_RETENTION_MS, RestoreOrigin};
-use cluster_model::{Node, NodeId, State};
+use cluster_model::{ClusterVersion, Node, NodeId, State};
 
+use super::backups::serving_task;
 use super::group::PartGroup;
 use super::{DataPlan, backup_sets, find_part, is_ready, ready_node, supports_btrfs};
 
@@ -40,6 +41,7 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
         }
         return;
     }
+    let replaces_data_by_dump = restore.is_dump() && !restore.has_no_other_data;
     match restore.node {
         // An in-place restore is not failed here: it may already have changed the part, and only the home knows that.
         Some(node) if state.is_node_down(node) && !in_place => {
@@ -48,16 +50,27 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
                 (restore.operation_id, Some(format!("node {name} went down")));
             plan.change_part(part_ref, PartChange::Finished { operation_id, error, backup: None });
         }
+        // Only the worker knows whether the part has some of the dump. It reports that when a task runs again.
+        Some(_) if replaces_data_by_dump && restore.dump.may_have_begun => {}
         // A dump is restored through a running task. While the restore waited for one, it would block backups and
         // moves, and it would replace the data whenever a task eventually starts.
-        Some(_) if restore.is_dump() && !restore.has_no_other_data && group.tasks.is_empty() => {
+        Some(_) if replaces_data_by_dump && group.tasks.is_empty() => {
             let error = Some("no task could read the dump; start its service first".to_owned());
             plan.change_part(
                 part_ref,
                 PartChange::Finished { operation_id: restore.operation_id, error, backup: None },
             );
         }
-        Some(_) => {}
+        Some(_) => {
+            if replaces_data_by_dump
+                && state.version() >= ClusterVersion::V0_5
+                && serving_task(&state, volume, part).is_some()
+            {
+                let report = DumpLoadReport { operation_id: restore.operation_id, error: None };
+                plan.change_part(part_ref, PartChange::DumpLoad(report));
+            }
+        }
+        None if restore.waits_for_user() => {}
         None => {
             let last_attempt = part
                 .last_restore

@@ -11,8 +11,7 @@ use crate::error::TransferError;
 use crate::orders::InvalidCopy;
 use crate::unwind::PanicError;
 
-const PARTIAL_READ_HINT: &str =
-    "the task may have read a part of the dump: look at its data, or restore again";
+const PARTIAL_READ_HINT: &str = "the task may have read a part of the dump";
 
 /// Failure of a backup, check or restore. The message includes all causes, because it is sent to the managers as one
 /// string.

@@ -53,7 +53,7 @@ pub(crate) async fn run(volumes: &Arc<LocalVolumes>) {
                 volumes.record_finished(pb::FinishedWork {
                     ticket: operation_id,
                     error,
-                    backup: None,
+                    ..Default::default()
                 });
             };
             started.insert(operation_id, running.spawn(job));

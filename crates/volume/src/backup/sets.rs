@@ -131,7 +131,12 @@ impl BackupJob {
             let mut backup = None;
             let outcome = Box::pin(self.finalize(item, opened, stored, &mut backup)).await;
             let error = error_message(outcome);
-            finished.push(pb::FinishedWork { ticket: item.ticket, error, backup });
+            finished.push(pb::FinishedWork {
+                ticket: item.ticket,
+                error,
+                backup,
+                is_partly_loaded: false,
+            });
         }
         Ok(finished)
     }

@@ -247,6 +247,10 @@ pub fn restore_progress(
             let error =
                 Error::refused(format!("{full_name} is not restored")).cause(outcome.error.clone());
             Err(match part.restoring {
+                true if part.is_partly_loaded => error.hint(format!(
+                    "it gets no connections while the managers try again; {}",
+                    cluster_wire::warnings::partial_dump_remedy(full_name, part)
+                )),
                 true => error.hint("it has no other data, so the managers try again"),
                 false if part.rollback_remedy.is_empty() => error,
                 false => error.hint(format!("its tasks wait; {}", part.rollback_remedy)),

@@ -3,7 +3,9 @@
 //!
 //! A *takeover* is the failover to the second copy.
 
+use cluster_model::ClusterVersion;
 use cluster_model::volume::backups::BackupRecord;
+use cluster_model::volume::change::DumpLoadReport;
 use cluster_model::volume::change::{DataChange, PartChange};
 use cluster_model::volume::copies::{CopyState, SecondCopy};
 use cluster_model::volume::restore::PartSnapshot;
@@ -34,7 +36,7 @@ pub(super) fn to_changes(
         let from_any_node = [
             takeover_change(part, node, report),
             repository_change(part, node, report),
-            completion_change(part, node, report),
+            completion_change(state, part, node, report),
         ];
         let updates = from_home.filter(|_| is_home).chain(from_any_node).flatten();
         changes.extend(updates.map(|change| {
@@ -136,6 +138,7 @@ fn repository_change(
 }
 
 fn completion_change(
+    state: &State,
     part: NamedPart<'_>,
     node: NodeId,
     report: &pb::VolumeReport,
@@ -150,6 +153,10 @@ fn completion_change(
     let mut operation_ids = backup_operation_id.chain(restore.map(|restore| restore.operation_id));
     let finished = operation_ids
         .find_map(|operation_id| report.finished.iter().find(|work| work.ticket == operation_id))?;
+    if finished.is_partly_loaded && state.version() >= ClusterVersion::V0_5 {
+        let error = Some(bounded_text(&finished.error).unwrap_or_default());
+        return Some(PartChange::DumpLoad(DumpLoadReport { operation_id: finished.ticket, error }));
+    }
     let backup = finished.backup.as_ref().and_then(|created| {
         let method = created.method.parse().ok()?;
         Some(BackupRecord {

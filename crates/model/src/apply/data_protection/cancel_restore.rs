@@ -40,7 +40,7 @@ fn cancel_blocker(at: &PartAtEpoch, part: &Part, restore: &PartRestore) -> Optio
         let volume = &at.volume;
         return Some(format!("has no data yet; `clusterctl volume rm {volume}` ends its restore"));
     }
-    if restore.has_no_other_data {
+    if restore.has_no_other_data && restore.dump.failed_loads == 0 {
         // `volume reset` would also delete the set-aside data, so it is suggested only if there is none.
         let remedy = match part.set_aside.last() {
             Some(aside) => format!(

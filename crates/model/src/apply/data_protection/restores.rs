@@ -10,7 +10,9 @@ use crate::command::ApplyError;
 use crate::id::NodeId;
 use crate::volume::backups::BackupMethod;
 use crate::volume::change::{PartAtEpoch, RestorePoint};
-use crate::volume::restore::{AsideCause, PartRestore, RestoreOrigin, RestoreSet, SetAsideData};
+use crate::volume::restore::{
+    AsideCause, DumpProgress, PartRestore, RestoreOrigin, RestoreSet, SetAsideData,
+};
 use crate::volume::{OperationOutcome, Part, PartName, PartScope, Volume, VolumeSpec};
 
 impl ApplyContext<'_> {
@@ -62,6 +64,9 @@ impl ApplyContext<'_> {
         // `is_needed` means that the part has no data without the restore. This stays true even if a task wrote to the
         // empty part while it waited for its dump.
         let was_needed = part.restore.iter().any(|restore| restore.has_no_other_data);
+        // A part with some of a dump stays closed if this restore fails too.
+        let is_partly_loaded = part.restore.iter().any(|restore| restore.dump.failed_loads > 0);
+        let dump = DumpProgress { may_have_begun: false, failed_loads: is_partly_loaded.into() };
         for task in part.tasks.clone().into_iter().filter(|_| is_home_down) {
             self.mark_task_lost(task, at_ms, "its data was restored elsewhere");
         }
@@ -91,6 +96,7 @@ impl ApplyContext<'_> {
                 set_aside_number: sets_aside,
                 has_no_other_data: is_needed,
                 set,
+                dump,
             });
             node.into_iter()
                 .for_each(|node| start_restore_on(volume, part, node, is_home_down, at_ms));
@@ -261,6 +267,7 @@ impl ApplyContext<'_> {
                 set_aside_number: sets_aside,
                 has_no_other_data: is_needed,
                 set,
+                dump: DumpProgress::default(),
             });
             start_restore_on(volume, part, node, false, at_ms);
         });
@@ -376,6 +383,7 @@ fn start_restore_on(
         swap_in_restored_copy(volume, part, &restore, (node, is_home_down), at_ms);
         part.written = false;
         (restore.set_aside_number, restore.has_no_other_data) = (0, true);
+        restore.dump = DumpProgress::default();
     }
     part.restore = Some(PartRestore { node: Some(node), ..restore });
 }
@@ -410,7 +418,7 @@ fn swap_in_restored_copy(
     part.snapshots.clear();
 }
 
-fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at_ms: u64) {
+pub(super) fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at_ms: u64) {
     if restore.set_aside_number > 0 {
         let cause = match restore.origin {
             RestoreOrigin::Snapshot { .. } => AsideCause::Rollback,

@@ -47,6 +47,8 @@ pub(super) fn protection_to_pb(
         backups: (backups != pb::PartBackups::default()).then_some(backups),
         former_backup_target: part.former_backup_target.clone(),
         restoring: part.restore.is_some(),
+        is_partly_loaded: part.restore.iter().any(|restore| restore.dump.failed_loads > 0),
+        restore_waits_for_user: part.restore.iter().any(|restore| restore.waits_for_user()),
         restored: part.last_restore.as_ref().map(outcome_to_pb),
         rollback_remedy: state
             .service_with_failed_rollback(part)

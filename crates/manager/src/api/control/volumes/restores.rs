@@ -28,9 +28,10 @@ pub async fn cancel_restore(
     for at in group_parts.unwrap_or_else(|| vec![requested]) {
         let part = state.volume(&at.volume).and_then(|volume| volume.parts.get(&at.part));
         let Some(restore) = part.and_then(|part| part.restore.as_ref()) else { continue };
-        if restore.is_dump() && !restore.has_no_other_data {
-            let warning =
-                format!("the task may have read some of the dump; check the data of {at}");
+        if restore.is_dump() && !restore.has_no_other_data || restore.dump.failed_loads > 0 {
+            let warning = format!(
+                "the task may have read some of the dump, and serves clients again; check the data of {at}"
+            );
             response.warnings.push(warning);
         }
         response.parts.push(at.to_string());
