@@ -67,7 +67,13 @@ impl DataDirLock {
             }
             Err((_, errno)) => return Err(to_error(errno.into())),
         };
-        write_pid(&mut file).map_err(to_error)?;
+        // The pid only improves a message, so a full disk must not keep the daemon from starting.
+        match write_pid(&mut file) {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => {
+                return Err(to_error(error));
+            }
+            _ => {}
+        }
         // Temporary files are safe to remove: only the lock holder writes them, so any that exist are left from an
         // earlier process.
         crate::fs_util::remove_temp_files(dir)

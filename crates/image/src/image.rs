@@ -84,6 +84,8 @@ pub struct KeepSet {
     /// Whether to keep images loaded from archives while they still have their references. Such an image may exist
     /// nowhere else.
     pub keep_loaded_images: bool,
+    /// Images that were loaded or used within this time are kept.
+    pub keep_used_within: Duration,
 }
 
 /// Size and free space of the file system that holds the store.

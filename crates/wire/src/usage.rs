@@ -12,6 +12,7 @@ pub fn add(sum: &mut InUse, usage: &InUse) {
         transmit_rate: sum.transmit_rate.saturating_add(usage.transmit_rate),
         read_rate: sum.read_rate.saturating_add(usage.read_rate),
         write_rate: sum.write_rate.saturating_add(usage.write_rate),
+        disk_bytes: sum.disk_bytes.saturating_add(usage.disk_bytes),
         cpu_permille: sum.cpu_permille.max(usage.cpu_permille),
         memory_permille: sum.memory_permille.max(usage.memory_permille),
         oom_kills_last_hour: sum.oom_kills_last_hour.saturating_add(usage.oom_kills_last_hour),

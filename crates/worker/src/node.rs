@@ -8,6 +8,7 @@ pub mod data_dir;
 pub mod delays;
 pub mod description;
 pub mod disk;
+pub mod disk_pressure;
 mod drivers;
 pub mod health;
 pub mod panic_notice;
@@ -49,6 +50,7 @@ pub struct Node {
     pub backup_bandwidth_kib: Option<u32>,
     pub drivers: NodeDrivers,
     pub health: NodeHealth,
+    pub disk_pressure: disk_pressure::DiskPressure,
     pub delays: delays::WorkerDelays,
     pub advertised: AdvertisedState,
 }

@@ -154,6 +154,9 @@ impl StatsCollector {
         );
         let mut containers: Vec<_> = samples.collect();
         containers.sort_by_key(ContainerSample::task);
+        for container in &mut containers {
+            container.disk_bytes = self.0.node.disk_pressure.layer_bytes(container.task());
+        }
         Some(containers)
     }
 

@@ -129,6 +129,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         drivers,
         health: NodeHealth::default(),
         delays: Default::default(),
+        disk_pressure: Default::default(),
         advertised: AdvertisedState::new(&description),
     });
     let supervision = Arc::new(SupervisorContext::new(&node));

@@ -105,6 +105,7 @@ fn is_kept(store: &StoreInner, keep: &KeepSet, name: &ImageReference, entry: &Re
         || keep.digests.iter().any(|digest| entry.matches_digest(digest))
         || name.digest().is_some_and(|digest| keep.digests.contains(digest))
         || (keep.keep_loaded_images && entry.is_from_archive() && !is_replaced(name, entry))
+        || !is_unused_for(entry, keep.keep_used_within)
         || store.leases.is_leased(&entry.manifest)
 }
 

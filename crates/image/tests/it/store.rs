@@ -172,7 +172,7 @@ async fn prune_expires_references_unless_kept_or_in_use() {
     let keep = KeepSet {
         references: HashSet::from([reference("c:1")]),
         digests: HashSet::from([images[1].digest()]),
-        keep_loaded_images: false,
+        ..KeepSet::default()
     };
     let keep_loaded = KeepSet { keep_loaded_images: true, ..keep.clone() };
     let freed = fixture.store.prune(keep_loaded, Duration::ZERO).await.unwrap();
@@ -254,6 +254,8 @@ async fn replaced_image_stays_available_by_digest() {
     fixture.store.prune(KeepSet::default(), Duration::MAX).await.unwrap();
     assert_eq!(content(&old_pinned).await.as_deref(), Some("old"));
     // Once no revision needs it, the old image is evicted, and the tagged image stays.
+    let keep_recent = KeepSet { keep_used_within: Duration::from_secs(3600), ..KeepSet::default() };
+    assert_eq!(fixture.store.reclaim_space(keep_recent, u64::MAX).await.unwrap().references, 0);
     let keep_loaded = KeepSet { keep_loaded_images: true, ..KeepSet::default() };
     let freed = fixture.store.reclaim_space(keep_loaded, u64::MAX).await.unwrap();
     assert_eq!((freed.references, freed.layers), (1, 1));

@@ -68,7 +68,7 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
 pub(super) fn manager_warnings(state: &State, manager: &ManagerStatus) -> Vec<ClusterWarning> {
     let name = &manager.name;
     let mut warnings =
-        vec![space::disk_warning(state, Kind::ManagerDiskAlmostFull, name, manager.disk)];
+        vec![space::disk_warning(state, Kind::ManagerDiskAlmostFull, name, manager.disk, &[])];
     // The version is unknown until the manager has reported to this leader.
     if manager.version.is_empty() {
         let kinds = [
@@ -126,6 +126,7 @@ pub(super) fn worker_warnings(
             Kind::NodeDiskAlmostFull,
             name,
             usage.and_then(|report| report.disk),
+            usage.map_or(&[], |report| &report.services),
         ),
         match usage {
             Some(usage) => usage

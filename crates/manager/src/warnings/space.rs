@@ -1,8 +1,10 @@
 //! Warnings about disks and volumes that are almost full, and about volumes that cannot grow or move.
 
-use cluster_model::State;
+use cluster_client::describe::format_bytes;
 use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
+use cluster_model::{ServiceId, State};
 use cluster_pb::control::v1 as pb;
+use cluster_pb::dispatcher::v1::UsageSum;
 use cluster_wire::warnings::part_warning;
 
 use super::carry_over_warning;
@@ -24,6 +26,7 @@ pub(super) fn disk_warning(
     kind: Kind,
     name: &str,
     disk: Option<pb::DiskSpace>,
+    services: &[UsageSum],
 ) -> Option<ClusterWarning> {
     let open_warning = carry_over_warning(state, kind, name);
     let Some(pb::DiskSpace { free_bytes, size_bytes }) = disk else { return open_warning };
@@ -32,8 +35,17 @@ pub(super) fn disk_warning(
         size_bytes,
         open_warning.is_some(),
     )?;
-    let text =
-        format!("the data disk of {} {usage}; free some space or enlarge it", kind.object(name));
+    let sizes = services.iter().filter_map(|sum| Some((sum.in_use?.disk_bytes, sum.id)));
+    let largest =
+        sizes.max().filter(|(bytes, _)| *bytes >= size_bytes / 100).and_then(|(bytes, id)| {
+            let service = &state.service(ServiceId(id))?.spec.name;
+            Some(format!(
+                "; service {service} has written {} there outside of volumes",
+                format_bytes(bytes)
+            ))
+        });
+    let (object, largest) = (kind.object(name), largest.unwrap_or_default());
+    let text = format!("the data disk of {object} {usage}{largest}; free some space or enlarge it");
     Some(ClusterWarning::new(kind, name, text))
 }
 

@@ -40,7 +40,7 @@ use crate::managers::{instance, join};
 use crate::node::NodeDrivers;
 use crate::node::data_dir::DataDir;
 use crate::node::description;
-use crate::node::{disk, panic_notice, runtimes};
+use crate::node::{disk, disk_pressure, panic_notice, runtimes};
 use crate::worker::{self, WorkerConfig, WorkerHandle};
 use crate::{ingress, traffic, volumes};
 
@@ -81,6 +81,7 @@ async fn serve(args: RunArgs) -> anyhow::Result<()> {
     let _lock = DataDirLock::acquire(data.root())?;
     tracing::info!(version = %build_info(), data_dir = %data.root().display(), "worker starting");
     instance::check_not_duplicate(&data)?;
+    disk_pressure::release_reserve_if_full(&data);
     let scope = Scope::root("worker");
     systemd::notify_status("starting");
     let (mut starting, mut is_stopping) =
@@ -284,6 +285,7 @@ async fn start_worker(
     let host = node.clone();
     let watch_disk = async move { disk::watch(host.data.root(), &host.health).await };
     scope.spawn("disk", OnError::Log, watch_disk);
+    scope.spawn("disk pressure", OnError::Log, disk_pressure::watch(node.clone()));
     scope.spawn("network", OnError::Shutdown, network.maintain(node.clone(), session.clone()));
     if args.advertise.is_none() {
         let watcher = address::watch_changes(node.clone(), session.clone(), advertise);
@@ -391,7 +393,16 @@ async fn load_or_join(args: &RunArgs, data: &DataDir) -> anyhow::Result<(Identit
         );
     }
     member.start_count += 1;
-    member.store(data)?;
+    // Only a running worker frees a full disk, and the managers correct a counter that was not stored.
+    match member.store(data) {
+        Err(error) if disk::is_full(data.root()) => {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "failed to store the start count"
+            )
+        }
+        stored => stored?,
+    }
     Ok((identity, member))
 }
 

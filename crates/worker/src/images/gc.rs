@@ -19,6 +19,8 @@ use crate::node::{Node, StoreAccess};
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Percentage of the disk that is freed beyond the limit, so that the limit is not reached again immediately.
 const HEADROOM_PERCENT: u8 = 5;
+/// A loaded image is kept for this long after its last use, even on a full disk, because a deploy may be about to use it.
+const LOADED_IMAGE_RETENTION: Duration = Duration::from_secs(3600);
 /// Timeout for a manager to report which images the services need.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,13 +37,20 @@ pub async fn run_image_gc(node: Arc<Node>, revision_images: Arc<RevisionImages>)
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut built_images_due_at = Instant::now() + BUILT_IMAGE_RETENTION;
+    let mut needed_at = HashMap::new();
     loop {
         let are_built_images_due = tick.tick().await >= built_images_due_at;
         if are_built_images_due {
             built_images_due_at = Instant::now() + BUILT_IMAGE_RETENTION;
         }
-        if let Err(error) =
-            collect_garbage(&node.data, &revision_images, store_access, are_built_images_due).await
+        if let Err(error) = collect_garbage(
+            &node.data,
+            &revision_images,
+            store_access,
+            are_built_images_due,
+            &mut needed_at,
+        )
+        .await
         {
             tracing::warn!(error = error_chain(&error), "image garbage collection failed");
         }
@@ -60,11 +69,13 @@ fn is_above_disk_limit(space: StoreCapacity, limit_percent: u8) -> bool {
         && space.free_bytes < space.total_bytes / 100 * u64::from(100 - limit_percent)
 }
 
+/// `needed_at` has the last time at which a collection found each image or layer needed.
 async fn collect_garbage(
     data: &DataDir,
     revision_images: &RevisionImages,
     StoreAccess { store, disk_limit_percent, .. }: StoreAccess<'_>,
     are_built_images_due: bool,
+    needed_at: &mut HashMap<Digest, Instant>,
 ) -> Result<(), cluster_image::ImageError> {
     let space = store.capacity().await?;
     let is_nearly_full = is_above_disk_limit(space, disk_limit_percent);
@@ -81,12 +92,21 @@ async fn collect_garbage(
     }
     let revision_list = updates.borrow().clone();
     let needed = super::images_to_keep(data, &revision_list).await;
+    needed_at.retain(|_, at| at.elapsed() < LOADED_IMAGE_RETENTION);
+    needed_at.extend(needed.digests.iter().map(|digest| (digest.clone(), Instant::now())));
     let mut freed = vec![store.prune_built(needed.clone(), BUILT_IMAGE_RETENTION).await?];
     if is_nearly_full {
-        // Keep all images that were loaded from archives: no registry may have them, so they could not be pulled again.
-        let needed = KeepSet { keep_loaded_images: true, ..needed };
         let free_percent = u64::from(100 - disk_limit_percent + HEADROOM_PERCENT).min(100);
-        freed.push(store.reclaim_space(needed, space.total_bytes / 100 * free_percent).await?);
+        let target_bytes = space.total_bytes / 100 * free_percent;
+        // Images that were loaded from archives go last, because no registry may have them.
+        let with_loaded = KeepSet { keep_loaded_images: true, ..needed.clone() };
+        freed.push(store.reclaim_space(with_loaded, target_bytes).await?);
+        if is_above_disk_limit(store.capacity().await?, disk_limit_percent) {
+            let digests = needed_at.keys().cloned().collect();
+            let with_recent =
+                KeepSet { digests, keep_used_within: LOADED_IMAGE_RETENTION, ..needed };
+            freed.push(store.reclaim_space(with_recent, target_bytes).await?);
+        }
     }
     for freed in freed.iter().filter(|freed| freed.bytes > 0) {
         tracing::info!(images = freed.references, bytes = freed.bytes, "removed unused images");

@@ -25,6 +25,7 @@ use crate::docker_socket::SessionManager;
 use crate::images::{
     RegistryLogins, has_room_for_spare, images_in_use, images_to_keep, short_pull_error,
 };
+use crate::node::disk_pressure::release_reserve_if_full;
 use crate::node::{Node, StoreAccess};
 
 /// Maximum number of requests handled concurrently; further requests wait.
@@ -43,11 +44,12 @@ const TRANSFER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUEUED_CHUNKS: usize = 8;
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
 const MAX_CONFIG_BYTES: usize = 32 << 10;
+const FULL_DISK_HINT: &str = "; `clusterctl image prune --all` removes unused images";
 
 /// The error of a request. Its message includes all causes, because it is sent to the manager as one string.
 #[derive(Debug, thiserror::Error)]
 enum RequestError {
-    #[error("{}", error_chain(.0))]
+    #[error("{}{}", error_chain(.0), if .0.is_disk_full() { FULL_DISK_HINT } else { "" })]
     Image(#[from] cluster_image::ImageError),
     #[error("{}", short_pull_error(.0))]
     Resolve(#[source] cluster_image::ImageError),
@@ -131,6 +133,10 @@ impl ImageRequests {
             let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_)));
             let permits = if is_prefetch { &pool.prefetch_permits } else { &pool.permits };
             let Ok(_permit) = permits.acquire().await else { return };
+            if matches!(request.ask, Some(Ask::Remove(_) | Ask::Prune(_) | Ask::PruneUntagged(_))) {
+                let data = node.data.clone();
+                let _ = cluster_daemon::run_blocking(move || release_reserve_if_full(&data)).await;
+            }
             let reply = handle(&node, &volumes, &manager, request).await;
             let error_reply = |error: RequestError| pb::ImageReply {
                 error: error.to_string(),

@@ -5,7 +5,7 @@
 //! endpoints and requests. Any manager can serve the session. If the manager is lost or sends stale state, the worker
 //! connects to the next manager, with back-off and jitter.
 //!
-//! *Guarantees*: assignments are persisted before they are acted on. This module never stops a container because the
+//! *Guarantees*: a task is persisted before it is started. This module never stops a container because the
 //! managers are unreachable; the supervisors do that for tasks that request it (see [`crate::contact`]).
 //!
 //! *On failure*: a failed manager closes the connection or stops responding to pings. Either ends the session within

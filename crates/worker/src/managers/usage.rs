@@ -105,6 +105,7 @@ fn task_in_use(task: &TaskUsage) -> InUse {
     let memory = (task.memory_bytes, task.memory_limit_bytes);
     InUse {
         oom_kills_last_hour: task.oom_kills_last_hour,
+        disk_bytes: task.disk_bytes,
         ..in_use_to_pb((task.cpu_cores, task.cpu_limit_cores), memory, &task.io)
     }
 }
@@ -124,6 +125,7 @@ fn in_use_to_pb(cpu: (f64, Option<f64>), memory: (u64, Option<u64>), io: &IoByte
         cpu_permille: permille(cpu.0, cpu.1),
         memory_permille: permille(memory.0 as f64, memory.1.map(|limit| limit as f64)),
         oom_kills_last_hour: 0,
+        disk_bytes: 0,
     }
 }
 
@@ -143,6 +145,7 @@ mod tests {
             memory_bytes: 100 << 20,
             memory_limit_bytes: None,
             oom_kills_last_hour: 0,
+            disk_bytes: 0,
             io: IoBytes { receive: 50_000, transmit: 900_000, read: 0, write: 20_000 },
         }
     }

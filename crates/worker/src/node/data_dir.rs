@@ -8,6 +8,7 @@
 //! | `member.json` | node name, boot counter, known managers |
 //! | `duplicate` | exists if another server runs as this node, and has that server's address |
 //! | `copied-<number>/` | the earlier contents of such a directory, after its server has joined as a new node |
+//! | `reserve` | empty space, which is deleted when the disk is full |
 //! | `wireguard.json` | private key for encrypted networks |
 //! | `assignments` | the tasks assigned to this node |
 //! | `panics.log` | one line for each panic of the worker, its companion processes and its shims |
@@ -115,6 +116,15 @@ impl DataDir {
 
     pub fn containers_dir(&self) -> PathBuf {
         self.root.join("containers")
+    }
+
+    /// Directory with the files that a task's container has written outside of volumes.
+    pub fn writable_layer_dir(&self, task: TaskId) -> PathBuf {
+        self.containers_dir().join(task.to_string()).join("up")
+    }
+
+    pub fn reserve_file(&self) -> PathBuf {
+        self.root.join("reserve")
     }
 
     pub fn tasks_dir(&self) -> PathBuf {

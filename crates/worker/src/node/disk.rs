@@ -16,15 +16,15 @@ const LOW_SPACE_BYTES: u64 = 100 << 20;
 const FULL_DISK_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct DiskSpace {
-    free: u64,
-    total: u64,
+pub(super) struct DiskSpace {
+    pub free: u64,
+    pub total: u64,
     /// Whether new files can be created. Always true on file systems without a fixed number of inodes.
-    has_free_inodes: bool,
+    pub has_free_inodes: bool,
 }
 
 impl DiskSpace {
-    fn read(dir: &Path) -> Option<Self> {
+    pub fn read(dir: &Path) -> Option<Self> {
         let stat = statvfs(dir).ok()?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.fragment_size());
         Some(Self {
@@ -34,8 +34,13 @@ impl DiskSpace {
         })
     }
 
-    fn is_full(self) -> bool {
+    pub fn is_full(self) -> bool {
         self.free < FULL_DISK_BYTES || !self.has_free_inodes
+    }
+
+    /// Returns whether space will soon be low, or has not recovered from that.
+    pub fn is_short(self) -> bool {
+        self.is_low(true)
     }
 
     /// Returns whether space is low. For hysteresis, a disk that was low needs twice the threshold to recover.

@@ -51,6 +51,8 @@ cluster_daemon::metrics! {
     READ_BYTES: Counter "container_fs_reads_bytes_total" ["device"];
     /// Bytes written to a block device.
     WRITTEN_BYTES: Counter "container_fs_writes_bytes_total" ["device"];
+    /// Disk space of the files that the container has written outside of volumes.
+    FS_USAGE: Gauge "container_fs_usage_bytes" [];
     /// Threads in the container.
     THREADS: Gauge "container_threads" [];
     /// Always NaN. Docker Swarm dashboards count these series.
@@ -95,6 +97,8 @@ const TRANSMIT: [&Metric; 4] =
 pub struct ContainerSample {
     pub task_info: TaskInfo,
     pub counters: ContainerCounters,
+    /// The size of the writable layer at its last measurement.
+    pub disk_bytes: u64,
 }
 
 impl ContainerSample {
@@ -105,7 +109,7 @@ impl ContainerSample {
         if options.uses_host_network() || options.network_owner().is_some() {
             counters.network = None;
         }
-        Self { task_info, counters }
+        Self { task_info, counters, disk_bytes: 0 }
     }
 
     pub fn task(&self) -> TaskId {
@@ -144,6 +148,7 @@ impl ContainerSample {
             (SWAP, memory.swap),
             (OOM, memory.oom_kills),
             (THREADS, *threads),
+            (FS_USAGE, self.disk_bytes),
             (LAST_SEEN, now_ms / 1000),
             (START_TIME, started_unix_ms / 1000),
         ] {

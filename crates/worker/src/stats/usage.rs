@@ -29,6 +29,8 @@ pub struct TaskUsage {
     pub memory_bytes: u64,
     pub memory_limit_bytes: Option<u64>,
     pub oom_kills_last_hour: u64,
+    /// The size of the container's writable layer.
+    pub disk_bytes: u64,
     pub io: IoBytes,
 }
 
@@ -125,6 +127,7 @@ impl StatsSample {
             cpu_limit_cores: limits.cpu_nanos.map(|nanos| to_f64(nanos) / 1e9),
             memory_bytes: container.counters.memory.working_set,
             memory_limit_bytes: limits.memory_bytes,
+            disk_bytes: container.disk_bytes,
             oom_kills_last_hour: kills.count_in_last_hour(container.task()),
             io: self.container_io(&container.counters).minus(io_before).per_second(seconds),
         })

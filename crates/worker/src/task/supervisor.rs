@@ -377,6 +377,10 @@ impl TaskSupervisor {
                 self.terminate_locally(format!("the container of {owner} has ended, whose network it used"), None).await;
                 true
             }
+            reason = node.disk_pressure.evicted(self.task), if is_active => {
+                self.terminate_locally(reason, None).await;
+                true
+            }
             // Fencing stops the task if the node has lost contact with the cluster. The main loop enforces it before
             // its next step.
             () = fencing_due, if is_active => true,

@@ -236,9 +236,9 @@ async fn stop_after_task_waits_for_first_heartbeat_ack() {
 }
 
 /// Simulates a full disk. Within the same session, the worker reports the error and reports new tasks as lost. The
-/// running container is left untouched, and the worker resumes once the assignments file is writable again.
+/// running container can still be stopped, and the worker resumes once the assignments file is writable again.
 #[tokio::test(flavor = "multi_thread")]
-async fn unwritable_assignments_block_task_starts_and_stops() {
+async fn unwritable_assignments_block_new_tasks_but_not_stops() {
     let (mut manager, mut host) = setup().await;
     let scope = host.start_worker(&[manager.address()]).await;
     let (mut session, _) = manager.accept_session().await;
@@ -262,20 +262,21 @@ async fn unwritable_assignments_block_task_starts_and_stops() {
     let message =
         session.expect_message(heartbeat_error("its assignments cannot be written down: ")).await;
     assert!(message.contains("assignments"), "{message}");
-    // Assignments that arrive in the meantime are applied later too.
-    session.send_assignments(12, false, vec![task(1, "shutdown")], vec![id(2)]).await;
-    session.expect_message(heartbeat_error("its assignments")).await;
     host.await_containers(&[&id(1)]).await;
+    session.send_assignments(12, false, vec![task(1, "shutdown")], vec![id(2)]).await;
+    session.await_state(&id(1), "shutdown").await;
 
     std::fs::remove_dir_all(&assignments_file).unwrap();
-    session.await_state(&id(1), "shutdown").await;
     session
         .expect_message(|message| {
             matches!(message, FromWorker::Heartbeat(heartbeat) if heartbeat.trouble.is_empty())
                 .then_some(())
         })
         .await;
-    assert!(assignments_file.is_file(), "the assignments were applied before they were persisted");
+    assert!(
+        assignments_file.is_file(),
+        "the node is healthy although its assignments are not saved"
+    );
     host.stop_worker(scope).await;
 }
 

@@ -1,6 +1,7 @@
 //! Sorts one usage response from the managers and formats it as a table.
 
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use clap::ValueEnum;
 use cluster_client::view::{
@@ -15,6 +16,8 @@ use crate::text::format_bytes;
 
 /// Placeholder for a value that was not measured.
 const NOT_MEASURED: &str = "-";
+const MIN_NAMED_DISK_BYTES: u64 = 100 << 20;
+const MAX_NAMED_WRITERS: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum SortColumn {
@@ -38,11 +41,13 @@ pub enum UsageRow {
         #[serde(flatten)]
         view: ServiceUsageView,
         oom_kills: u64,
+        disk_bytes: u64,
     },
     Task {
         #[serde(flatten)]
         view: TaskUsageView,
         oom_kills: u64,
+        disk_bytes: u64,
     },
     Node(NodeUsageView),
 }
@@ -56,11 +61,11 @@ const HEADERS: [&[&str]; 3] = [
 
 impl UsageRows {
     pub fn from_response(request: &GetUsageRequest, response: GetUsageResponse) -> Self {
-        let GetUsageResponse { services, tasks, nodes, notices } = response;
+        let GetUsageResponse { services, tasks, nodes, mut notices } = response;
         let [service_header, task_header, node_header] = HEADERS;
         let count_oom_kills =
             |in_use: Option<InUse>| in_use.map_or(0, |usage| usage.oom_kills_last_hour);
-        let (header, list) = if request.nodes {
+        let (header, list): (_, Vec<UsageRow>) = if request.nodes {
             (node_header, nodes.into_iter().map(|usage| UsageRow::Node(usage.into())).collect())
         } else if request.service.is_empty() {
             (
@@ -69,6 +74,7 @@ impl UsageRows {
                     .into_iter()
                     .map(|usage| UsageRow::Service {
                         oom_kills: count_oom_kills(usage.in_use),
+                        disk_bytes: usage.in_use.unwrap_or_default().disk_bytes,
                         view: usage.into(),
                     })
                     .collect(),
@@ -80,11 +86,13 @@ impl UsageRows {
                     .into_iter()
                     .map(|usage| UsageRow::Task {
                         oom_kills: count_oom_kills(usage.in_use),
+                        disk_bytes: usage.in_use.unwrap_or_default().disk_bytes,
                         view: usage.into(),
                     })
                     .collect(),
             )
         };
+        notices.extend(describe_largest_writers(&list));
         Self { header, list, notices }
     }
 
@@ -150,11 +158,11 @@ impl UsageRow {
 
     fn cells(&self) -> Vec<String> {
         let (second_cell, last_cell) = match self {
-            UsageRow::Service { view, oom_kills } => (
+            UsageRow::Service { view, oom_kills, .. } => (
                 format!("{}/{}", view.running, view.desired),
                 format_failures(&view.last_hour, *oom_kills),
             ),
-            UsageRow::Task { view, oom_kills } => {
+            UsageRow::Task { view, oom_kills, .. } => {
                 (view.node.clone(), format_failures(&view.last_hour, *oom_kills))
             }
             UsageRow::Node(node) => (
@@ -192,6 +200,20 @@ impl UsageRow {
             last_cell,
         ]
     }
+}
+
+/// Names the rows whose files outside of volumes take the most disk space.
+fn describe_largest_writers(rows: &[UsageRow]) -> Option<String> {
+    let sizes = rows.iter().filter_map(|row| match row {
+        UsageRow::Service { disk_bytes, .. } | UsageRow::Task { disk_bytes, .. } => (*disk_bytes
+            >= MIN_NAMED_DISK_BYTES)
+            .then(|| (Reverse(*disk_bytes), row.name_and_usage().0)),
+        UsageRow::Node(_) => None,
+    });
+    let largest = sizes.collect::<BTreeSet<_>>().into_iter().take(MAX_NAMED_WRITERS);
+    let names: Vec<String> =
+        largest.map(|(Reverse(bytes), name)| format!("{name} {}", format_bytes(bytes))).collect();
+    (!names.is_empty()).then(|| format!("files written outside of volumes: {}", names.join(", ")))
 }
 
 /// Formats two rates in the unit that suits the larger one.

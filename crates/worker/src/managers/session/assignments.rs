@@ -12,6 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::WorkerAgent;
 use crate::assignments::{AssignmentTable, store};
+use crate::node::disk_pressure;
 use crate::report::ReportUrgency;
 
 /// Delay before a failed write is retried.
@@ -103,8 +104,9 @@ impl WorkerAgent {
 
     /// Returns whether the node's health has changed.
     ///
-    /// After a failed write nothing is applied, so that the worker does nothing that it would forget in a restart. Until a
-    /// write succeeds, the node refuses new tasks, which start on other nodes instead.
+    /// Until a write succeeds, the node refuses new tasks, which it would forget in a restart. They start on other nodes
+    /// instead. Changes of known tasks are applied, because stopping one may be the only way to free the disk. A restarted
+    /// worker does not undo them, since it starts nothing before a manager has sent its assignments.
     pub(super) fn handle_write_event(&mut self, event: WriteEvent) -> bool {
         let result = match event {
             WriteEvent::Ended(result) => result,
@@ -124,10 +126,12 @@ impl WorkerAgent {
         if let Err(error) = result {
             let reason = format!("its assignments cannot be written down: {error}");
             if self.node.health.set_save_error(&reason) {
-                tracing::warn!(reason, "not starting or stopping tasks until a retry succeeds");
+                tracing::warn!(reason, "not accepting new tasks until a retry succeeds");
             }
             let newest = self.writer.next.take().unwrap_or(table);
-            self.writer.next = Some(self.drop_new_tasks(newest, &reason));
+            let known_tasks = self.drop_new_tasks(newest, &reason);
+            self.writer.next = Some(known_tasks.clone());
+            self.apply_assignments(known_tasks, self.writer.is_from_open_session);
             return self.writer.retry_at.replace(Instant::now() + RETRY_DELAY).is_none();
         }
         self.writer.retry_at = None;
@@ -147,9 +151,13 @@ impl WorkerAgent {
         if table.tasks == self.assignments.tasks && self.writer.retry_at.is_none() {
             return self.apply_assignments(table, self.writer.is_from_open_session);
         }
-        let (path, to_save) = (self.node.data.assignments_file(), table.clone());
+        let (data, to_save) = (self.node.data.clone(), table.clone());
+        let save = move || {
+            disk_pressure::release_reserve_if_full(&data);
+            store::save(&data.assignments_file(), &to_save)
+        };
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let saved = cluster_daemon::run_blocking(move || store::save(&path, &to_save)).await;
+            let saved = cluster_daemon::run_blocking(save).await;
             saved.map_err(|error| error.to_string())?.map_err(|error| error_chain(&error))
         }));
         self.writer.running = Some(RunningWrite {
