@@ -7,6 +7,7 @@ mod certificates;
 mod consensus;
 mod console;
 mod data_dirs;
+mod disks;
 mod events;
 mod exec;
 mod failures;

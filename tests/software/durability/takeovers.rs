@@ -1,6 +1,8 @@
 //! Tests of second copies while hosts, network links, workers and managers fail.
 
 use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -340,4 +342,34 @@ fn cluster_wide_power_loss_keeps_data_in_place() {
         assert_eq!(env.part(name)["set_aside"].as_array().map(Vec::len), Some(0), "{name}");
     }
     assert_eq!(databases.map(|(_, name, _)| env.wait_protected(name)), locations);
+}
+
+#[test]
+fn home_that_was_restored_from_a_backup_yields_to_its_newer_copy() {
+    let env = DataTestEnv::up("data-older", 2, &["sqlite"]);
+    let lite = env.on_first_worker(|| {
+        env.create_database(DatabaseKind::Sqlite, "lite", 7000, ",size=200M,copies=2,max-loss=15s")
+    });
+    let mut writer = env.start_writer(&lite);
+    env.wait_protected("lite");
+    let (lab, backup) = (env.lab(), env.lab().dir().join("provider-backup"));
+    let copy_while_off = |from: &Path, to: &Path| {
+        lab.kill("worker-1").expect("the home is switched off");
+        let _ = std::fs::remove_dir_all(to);
+        let copied = Command::new("cp").args(["-a", "--sparse=never"]).args([from, to]).status();
+        assert!(copied.expect("cp starts").success());
+        lab.start("worker-1").expect("the home boots");
+    };
+    let parts = lab.data_path("worker-1").join("parts");
+    copy_while_off(&parts, &backup);
+    env.wait_for_writes(&writer);
+    let newer_row = env.wait_for_writes(&writer);
+    writer.stop();
+    env.wait_replicated("lite");
+    assert_eq!(env.wait_protected("lite").0, "worker-1");
+
+    copy_while_off(&backup, &parts);
+    let part = env.wait_part("lite", "is taken over", |part| part["node"] == "worker-2");
+    assert_eq!(part["set_aside"][0]["node"], "worker-1", "{part}");
+    assert!(env.wait("lite is read", || lite.rows()).contains(&newer_row.number));
 }

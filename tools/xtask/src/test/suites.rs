@@ -89,6 +89,7 @@ const CLUSTER: TestSuite = TestSuite {
         "cluster-tests::it manager_discovery::",
         "cluster-tests::it failures::",
         "cluster-tests::it data_dirs::",
+        "cluster-tests::it disks::",
         "cluster-tests::it init_and_join::",
         "cluster-tests::it ssh::",
         "cluster-tests::it host_configs::",
