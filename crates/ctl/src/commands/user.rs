@@ -40,8 +40,8 @@ pub enum UserCommand {
     Update(update::UserUpdateArgs),
     /// Remove users: their certificates and sessions stop working at once, on every manager
     ///
-    /// `admin.json` stands for the context file that the first manager wrote, which may have many copies. Managers
-    /// replace it in their data directories, and all copies stop working.
+    /// `admin.json` stands for the context file in the managers' data directories, which may have many copies. The
+    /// managers replace it, and all copies stop working.
     Rm(rm::UserRmArgs),
 }
 

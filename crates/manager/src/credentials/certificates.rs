@@ -14,8 +14,8 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use cluster_daemon::error_chain;
 use cluster_identity::{
-    ClusterCa, Context as ContextFile, Identity, KeyAndCsr, LeafCertificate, SecretPem, Subject,
-    TlsIdentity, UnlockKey, now_unix, renew_at,
+    ClusterCa, Identity, KeyAndCsr, LeafCertificate, SecretPem, Subject, TlsIdentity, UnlockKey,
+    now_unix, renew_at,
 };
 use cluster_model::{CaPhase, Command, SecurityCommand, State};
 use cluster_raft::StateView;
@@ -23,7 +23,7 @@ use cluster_wire::{ApiError, Code};
 use tokio::time::Instant;
 
 use crate::context::ManagerContext;
-use crate::credentials::ADMIN_CONTEXT_FILE;
+use crate::credentials::admin_context;
 use crate::credentials::keys::KeyStore;
 
 /// Interval at which the wall clock is checked. The check detects that the host was suspended, or that the manager
@@ -71,14 +71,19 @@ pub fn sign_with_validity(
     Ok(chain_pem)
 }
 
-fn issue(state: &State, subject: &Subject) -> anyhow::Result<Identity> {
+pub(super) fn issue(state: &State, subject: &Subject) -> anyhow::Result<Identity> {
     let key = KeyAndCsr::generate()?;
     let chain_pem = sign(state, key.csr_pem.as_bytes(), subject)?;
     Ok(Identity::new(chain_pem, key.key_pem, state.trusted_cas())?)
 }
 
 /// Whether an identity matches the state's CAs and validity setting. A due renewal is not considered.
-fn is_up_to_date(identity: &Identity, leaf: &LeafCertificate, state: &State, now: u64) -> bool {
+pub(super) fn is_up_to_date(
+    identity: &Identity,
+    leaf: &LeafCertificate,
+    state: &State,
+    now: u64,
+) -> bool {
     let Some(cluster) = state.cluster() else { return true };
     identity.ca_pem == state.trusted_cas()
         && identity.is_issued_by(&cluster.ca_certificate)
@@ -149,7 +154,7 @@ pub async fn run(
     feed.mark_changed();
     let (mut last_trust_version, mut last_managers) = (None, Vec::new());
     let mut sweep_at = Instant::now() + KEY_SWEEP_INTERVAL;
-    let mut admin_check_at = Instant::now();
+    let (mut admin_check_at, mut was_locked) = (Instant::now(), false);
     let jitter = rand::random::<f64>();
     loop {
         let leaf = context.identity.leaf();
@@ -178,14 +183,19 @@ pub async fn run(
         }
         // The context file has its own expiry, and lists all managers.
         let managers = manager_addresses(&state);
+        // The state of a joining manager may be older than its lock.
+        let is_locked = keys.unlock_key().is_some()
+            || state.security().is_some_and(|security| security.unlock_key.is_some());
         if last_trust_version != Some(trust_version)
             || last_managers != managers
+            || was_locked != is_locked
             || Instant::now() >= admin_check_at
         {
             admin_check_at = Instant::now() + ADMIN_CHECK_INTERVAL.min(delay);
-            refresh_admin_context(&data_dir.as_ref().join(ADMIN_CONTEXT_FILE), &state);
+            admin_context::reconcile(data_dir.as_ref(), &state, is_locked);
         }
-        (last_trust_version, last_managers) = (Some(trust_version), managers);
+        (last_trust_version, last_managers, was_locked) =
+            (Some(trust_version), managers, is_locked);
         reconcile_lock(&context, &keys, &view).await?;
         confirm_ca_rotation(&context, &state).await?;
         if Instant::now() >= sweep_at {
@@ -222,52 +232,9 @@ fn reconcile_certificate(
     Ok(())
 }
 
-fn manager_addresses(state: &State) -> Vec<String> {
+pub(super) fn manager_addresses(state: &State) -> Vec<String> {
     let managers = state.cluster().into_iter().flat_map(|cluster| cluster.managers.values());
     managers.map(|manager| manager.address.clone()).collect()
-}
-
-/// Renews the context file that the bootstrap wrote, for as long as it exists. It lets the administrator regain access
-/// when every other context has expired. The file lists every manager.
-fn refresh_admin_context(path: &Path, state: &State) {
-    let refreshed = (|| -> anyhow::Result<()> {
-        if !path.exists() {
-            return Ok(());
-        }
-        let mut context = ContextFile::load(path)?;
-        let identity = context.identity()?;
-        let leaf = identity.leaf()?;
-        if leaf.user.is_some() {
-            // A user replaced the file with a personal context.
-            return Ok(());
-        }
-        let now = now_unix();
-        let is_due = now >= renew_at(leaf.not_before, leaf.not_after, 0.0);
-        let managers = manager_addresses(state);
-        // The shared administrator gets a new id when a user revokes it, and the file's certificate must then be
-        // reissued for that id.
-        let shared = state.shared_admin().map(|shared| shared.id.to_string());
-        let is_replaced = shared.as_ref().is_some_and(|id| *id != identity.node_id);
-        let is_current = is_up_to_date(&identity, &leaf, state, now) && !is_due && !is_replaced;
-        if is_current && context.managers == managers {
-            return Ok(());
-        }
-        if !is_current {
-            let mut subject = identity.subject();
-            subject.node_id = shared.unwrap_or(subject.node_id);
-            let fresh = issue(state, &subject)?;
-            context.ca_pem.clone_from(&fresh.ca_pem);
-            context.chain_pem.clone_from(&fresh.chain_pem);
-            context.key_pem = fresh.key_pem;
-        }
-        context.managers = managers;
-        context.save(path)?;
-        tracing::info!(path = %path.display(), "context file renewed");
-        Ok(())
-    })();
-    if let Err(error) = refreshed {
-        tracing::warn!(path = %path.display(), error = format!("{error:#}"), "cannot renew the context file");
-    }
 }
 
 /// Locks or unlocks the data directory, changes its unlock key, and rotates the data key, as the state requires.

@@ -215,3 +215,20 @@ async fn offline_manager_adopts_rotated_unlock_key() {
     cluster.admin_identity = TlsIdentity::new(admin).unwrap();
     eventually("a response", async || cluster.info(2).await).await;
 }
+
+#[tokio::test]
+async fn joined_manager_has_a_working_admin_context_unless_it_is_locked() {
+    let cluster = TestCluster::with_managers(2).await;
+    let joined = &cluster.managers[1];
+    let path = joined.data_dir.join("admin.json");
+    let load = async || cluster_identity::Context::load(&path).ok();
+    let context = eventually("the context file", load).await;
+    let identity = cluster_identity::TlsIdentity::new(context.identity().unwrap()).unwrap();
+    let channel = crate::harness::channel(&joined.address, &identity);
+    let request = control::UpdateSecurityRequest { autolock: Some(true), ..Default::default() };
+    control::control_client::ControlClient::new(channel).update_security(request).await.unwrap();
+    eventually("the file is deleted", async || (!path.exists()).then_some(())).await;
+    assert!(cluster.managers[0].data_dir.join("admin.json").exists());
+    set_autolock(&cluster, false).await;
+    eventually("a new context file", load).await;
+}

@@ -13,7 +13,7 @@ use crate::invocation::Invocation;
 
 #[derive(Debug, clap::Args)]
 pub struct ContextImportArgs {
-    /// The context file, such as the admin.json in the first manager's data directory
+    /// The context file, such as the admin.json in a manager's data directory
     file: PathBuf,
 
     /// Name for the context (default: the one in the file)

@@ -210,7 +210,8 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
     let dir = cli.data_dir.display();
     let lock = match source.unlock_key {
         Some(_) => {
-            "\nThe folder is locked as before: the manager wants the unlock key when it starts."
+            "\nThe folder is locked as before: the manager wants the unlock key when it starts. Take admin.json away once \
+             it is imported, because it gives access to that key."
         }
         None => "",
     };
@@ -224,7 +225,7 @@ pub fn next_steps(cli: &RecoverArgs, source: &RecoverySource) -> String {
          Start the manager:       cluster-manager --data-dir {dir} --listen {address} --name {name}\n\
          Then join others anew:   clusterctl cluster token --role manager\n\
          {workers}\n\
-         {dir}/admin.json is a key to everything: take it away once it is imported.{lock}",
+         {dir}/admin.json is the administrator's context, and gives full access.{lock}",
         source.state_hash,
         source.index,
         address = source.manager.address,

@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::source::RecoverySource;
 use crate::credentials::ADMIN_CONTEXT_FILE;
+use crate::credentials::admin_context::GENERATED_MARKER;
 use crate::credentials::keys::KeyStore;
 use crate::lifecycle::raft_dir;
 
@@ -116,7 +117,7 @@ pub fn finish_swap(data_dir: &Path) -> anyhow::Result<bool> {
     }
     let timestamp = unix_time_ms();
     // These files belong to the manager that used this directory before.
-    for name in ["removed.json", "founding.json"] {
+    for name in ["removed.json", "founding.json", GENERATED_MARKER] {
         rename_old_file(data_dir, name, timestamp)?;
     }
     for name in ["raft", "keys.json", "identity.json", ADMIN_CONTEXT_FILE, PENDING_FILE] {

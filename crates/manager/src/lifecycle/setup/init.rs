@@ -13,6 +13,7 @@ use cluster_setup::{EnrollOutcome, address};
 
 use super::{HostSetupArgs, env_setting, print_line};
 use crate::credentials::ADMIN_CONTEXT_FILE;
+use crate::credentials::admin_context::GENERATED_MARKER;
 
 const COMMAND: &str = "cluster-manager init";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,7 +50,8 @@ pub fn run(init: &InitArgs) -> anyhow::Result<()> {
     let owner = host.data_dir_owner()?;
     let admin_path = host.data_dir.join(ADMIN_CONTEXT_FILE);
     if let Some(owner) = &owner {
-        let Ok(context) = ContextFile::load(&admin_path) else {
+        let has_joined = host.data_dir.join(GENERATED_MARKER).exists();
+        let Some(context) = ContextFile::load(&admin_path).ok().filter(|_| !has_joined) else {
             bail!(
                 "this machine is a manager of cluster {} already, which it joined: a new cluster needs \
                  another machine, or an empty data folder (now {})",
