@@ -82,6 +82,7 @@ async fn compute(
 fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
     let WarningInputs { managers, settings, volumes, measurements, now } = inputs;
     let mut active = nodes::membership_warnings(&managers.managers);
+    active.extend(nodes::two_managers_warning(&managers.managers));
     active.extend(managers.leader_warnings.iter().cloned().filter_map(warnings::from_pb));
     active.extend(
         managers.managers.iter().flat_map(|manager| nodes::manager_warnings(state, manager)),

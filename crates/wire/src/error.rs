@@ -74,7 +74,7 @@ codes! {
     /// All ports from 30000 to 32767 are in use.
     NoFreePort = "E0107", ResourceExhausted, true, "publish a fixed port, or remove services that publish one";
     /// The node's worker is still running.
-    NodeReady = "E0108", FailedPrecondition, false, "`clusterctl node drain NODE`, stop its worker, then remove it; or use --force";
+    NodeReady = "E0108", FailedPrecondition, false, "`clusterctl node drain NODE`, stop its worker but not its manager, then remove it; or use --force";
     /// The cluster is already created, or not yet. It is created once, and accepts no other request before that.
     Bootstrapped = "E0109", FailedPrecondition, false, "";
     /// Several ids have this prefix.

@@ -65,6 +65,14 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
     warnings
 }
 
+pub(super) fn two_managers_warning(managers: &[ManagerStatus]) -> Option<ClusterWarning> {
+    (managers.iter().filter(|manager| manager.voter).count() == 2).then(|| {
+        let text = "the cluster has two voting managers, so it can change nothing while either is down; add a third \
+                    with `clusterctl node add`, or remove one with `clusterctl manager rm --force` while it runs";
+        ClusterWarning::new(Kind::TwoManagers, "", text)
+    })
+}
+
 pub(super) fn manager_warnings(state: &State, manager: &ManagerStatus) -> Vec<ClusterWarning> {
     let name = &manager.name;
     let mut warnings =

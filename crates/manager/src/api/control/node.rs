@@ -293,8 +293,11 @@ async fn remove_manager(
     force: bool,
 ) -> Result<(), Status> {
     if !force && member_status::is_reachable(context, id, &manager.address).await {
-        let message =
-            format!("manager `{}` is running; stop it first, or force its removal", manager.name);
+        let message = format!(
+            "manager `{0}` is running; remove it with `clusterctl manager rm --force {0}` before you stop it, because \
+             the others may have no majority without it",
+            manager.name
+        );
         return Err(ApiError::new(Code::NodeReady, message).into());
     }
     let (manager, change) = (id.to_string(), "remove".to_owned());

@@ -45,6 +45,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         Kind::ManagerDiskAlmostFull
         | Kind::ManagerCertificateNotRenewed
         | Kind::ManagerPanicked
+        | Kind::TwoManagers
         | Kind::LeaderUnstable
         | Kind::DiskSlow
         | Kind::ServerPauses

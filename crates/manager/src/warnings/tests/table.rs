@@ -156,6 +156,10 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 f.apply(Command::ChangeInstance(Box::new(change)));
             }
         },
+        W::TwoManagers => |f, on| {
+            let voter = pb::ManagerStatus { voter: true, ..f.manager().clone() };
+            f.inputs.managers.managers = vec![voter; if on { 2 } else { 3 }];
+        },
         W::ServerPauses => |f, on| {
             f.usage().delays =
                 Some(HostDelays { pauses: if on { 2 } else { 1 }, ..Default::default() })
