@@ -120,13 +120,10 @@ fn compute_fingerprint(state: &State) -> StateFingerprint {
     for (_, volume) in state.volumes() {
         let newest = volume.parts.values().filter_map(|part| part.backups.last.as_ref());
         newest.for_each(|backup| backup.id.hash(&mut backups));
-        let protection = &volume.spec.protection;
-        (volume.id, volume.spec.size_bytes, &protection.restore_command).hash(&mut specs);
     }
-    for service in state.services() {
-        (service.id, service.revision, service.removed).hash(&mut specs);
-    }
-    state.files().for_each(|(_, _, file)| (file.id, file.newest_version()).hash(&mut specs));
+    // The audit trail has every change by a user. The leader makes revisions too, for followed tags and rollbacks.
+    state.audit_trail().end_cursor().0.hash(&mut specs);
+    state.services().for_each(|service| (service.id, service.revision).hash(&mut specs));
     StateFingerprint {
         target_access: access.finish(),
         backups: backups.finish(),
@@ -195,7 +192,11 @@ async fn store(context: &ManagerContext, view: StateView) -> anyhow::Result<()> 
     });
     let archive = archive.await??;
     let stored = Box::pin(storage::store(&repository, &host, &archive, &snapshots)).await;
-    stored.map_err(|error| with_advice(&repository, error))?;
+    let id = stored.map_err(|error| with_advice(&repository, error))?;
+    // No other backup is usable without this one, and it is small, so each is read back.
+    let mut read_back = Vec::with_capacity(archive.len());
+    Box::pin(repository.dump(&id, STATE_FILE, &mut read_back)).await.context("reading it back")?;
+    anyhow::ensure!(read_back == archive, "the target returned other data than it was given");
     if separate_passwords {
         let removed = Box::pin(repository.remove_password(key.expose())).await;
         let warning = removed.err().map(|error| {
@@ -272,7 +273,31 @@ fn with_advice(repository: &ResticRepository, error: ResticError) -> anyhow::Err
 
 #[cfg(test)]
 mod tests {
+    use cluster_model::{ClusterVersion, Envelope, NodeId};
+
     use super::*;
+
+    #[test]
+    fn any_change_by_a_user_triggers_a_backup() {
+        let mut state = State::default();
+        let mut apply = |index, user: &str, body| {
+            let entry = Envelope {
+                version: ClusterVersion::CURRENT,
+                user: user.to_owned(),
+                at_ms: None,
+                body,
+            };
+            cluster_model::apply_entry(&mut state, index, &entry).reply.unwrap();
+            compute_fingerprint(&state)
+        };
+        let before = apply(1, "", Command::RecordEvents { events: Vec::new(), at_ms: 1 });
+        let register = Command::RegisterNode { id: NodeId(1), name: "w1".into(), at_ms: 2 };
+        assert_eq!(apply(2, "", register), before);
+        assert_ne!(
+            apply(3, "anna", Command::RemoveNode { id: NodeId(1), force: true, at_ms: 3 }),
+            before
+        );
+    }
 
     #[test]
     fn first_backup_is_overdue_after_fifteen_minutes() {

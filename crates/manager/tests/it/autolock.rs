@@ -221,9 +221,9 @@ async fn joined_manager_has_a_working_admin_context_unless_it_is_locked() {
     let cluster = TestCluster::with_managers(2).await;
     let joined = &cluster.managers[1];
     let path = joined.data_dir.join("admin.json");
-    let load = async || cluster_identity::Context::load(&path).ok();
+    let load = async || Context::load(&path).ok();
     let context = eventually("the context file", load).await;
-    let identity = cluster_identity::TlsIdentity::new(context.identity().unwrap()).unwrap();
+    let identity = TlsIdentity::new(context.identity().unwrap()).unwrap();
     let channel = crate::harness::channel(&joined.address, &identity);
     let request = control::UpdateSecurityRequest { autolock: Some(true), ..Default::default() };
     control::control_client::ControlClient::new(channel).update_security(request).await.unwrap();

@@ -1,4 +1,4 @@
-//! Schedules state backups: every hour, and soon after the changes that matter most for a recovery.
+//! Schedules state backups: every hour, and soon after a change by a user or a backup of a volume.
 
 const HOUR_MS: u64 = 60 * 60 * 1000;
 /// Minimum average interval between two backups.
@@ -15,7 +15,7 @@ pub struct StateFingerprint {
     pub target_access: u64,
     /// The newest backups of volume data.
     pub backups: u64,
-    /// Services, volumes, secrets and configs.
+    /// The changes by users, and the revisions of services.
     pub specs: u64,
 }
 

@@ -13,22 +13,23 @@ const RETENTION: SnapshotRetention =
 const PRUNE_THRESHOLD: usize = 60;
 
 /// Stores the state and applies the retention. If the target is full, it applies the retention first and tries again.
+/// Returns the id of the new backup.
 pub async fn store(
     repository: &ResticRepository,
     host: &str,
     state: &[u8],
     snapshots: &[ResticSnapshot],
-) -> Result<(), ResticError> {
+) -> Result<String, ResticError> {
     let metadata = NewSnapshotMetadata { host, method: STATE_METHOD, is_set_aside: false };
-    match Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await {
-        Ok(_) => {}
+    let id = match Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await {
+        Ok(id) => id,
         Err(ResticError::Full { .. }) => {
             repository.forget(host, RETENTION).await?;
             repository.prune_without_repacking().await?;
-            return Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await.map(drop);
+            return Box::pin(repository.store_bytes(metadata, STATE_FILE, state)).await;
         }
         Err(error) => return Err(error),
-    }
+    };
     if snapshots.iter().filter(|snapshot| snapshot.host == host).count() >= PRUNE_THRESHOLD {
         let retention = async {
             repository.forget(host, RETENTION).await?;
@@ -38,7 +39,7 @@ pub async fn store(
             tracing::warn!(error = error_chain(&error), "failed to prune old state backups");
         }
     }
-    Ok(())
+    Ok(id)
 }
 
 #[cfg(test)]

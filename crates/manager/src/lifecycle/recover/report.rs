@@ -84,6 +84,9 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             row("", "workers that joined since then must join again with empty folders");
         }
     }
+    if let Some(users) = describe_users(state) {
+        row("users", &users);
+    }
     if matches!(source.kind, SourceKind::DataDir { .. })
         && cli.data_dir.join("removed.json").exists()
     {
@@ -112,6 +115,11 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         ),
     );
     text
+}
+
+fn describe_users(state: &State) -> Option<String> {
+    let users = state.users().map(|(name, _)| name).collect::<Vec<_>>().join(", ");
+    (!users.is_empty()).then(|| format!("{users}; repeat any later removal or change of rights"))
 }
 
 /// Describes where the recovered cluster reads and writes backups.
