@@ -64,11 +64,14 @@ fn pending_reason(obstacle: PlacementObstacle) -> PendingReason {
 /// removed.
 fn recovery_hint(state: &State, part: &Part) -> Option<&'static str> {
     Some(match &part.second {
-        _ if !state.is_home_down(part) => return None,
         _ if part.restore.is_some() && !part.is_restored_in_place() => "it is being restored",
+        _ if !state.is_home_down(part) => return None,
         Some(second) if second.takeover.is_some() => "its second copy is about to take over",
         Some(second) if second.is_consistent() => {
             "`clusterctl volume takeover` goes on with its copy"
+        }
+        _ if part.backups.last.is_some() && !part.lost => {
+            "if that node does not return, `clusterctl volume restore` brings a backup back"
         }
         _ if part.backups.last.is_some() => "`clusterctl volume restore` brings a backup back",
         _ if part.lost && !part.set_aside.is_empty() => {

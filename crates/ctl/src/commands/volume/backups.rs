@@ -9,6 +9,7 @@ use cluster_input::duration;
 use cluster_input::quote::one_line;
 use cluster_model::alerts::WarningKind;
 use cluster_model::ingress::WAKE_TIMEOUT;
+use cluster_model::volume::backups::BackupMethod;
 use cluster_pb::control::v1::{
     BackUpVolumeRequest, Backup, ListBackupsRequest, ListBackupsResponse, ListManagersRequest,
     Volume, VolumePart,
@@ -149,8 +150,13 @@ pub async fn run(
     }
     let view = BackupRunView { part: name, done, backup: outcome.flatten().filter(|_| done) };
     if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
-        let status =
-            if operation == BackupOperation::Verify { "can be restored" } else { "was created" };
+        let status = match (operation, backup.method.parse()) {
+            (BackupOperation::Verify, Ok(BackupMethod::Dump)) => {
+                "is intact; the restore command, which its restore needs, was not tried"
+            }
+            (BackupOperation::Verify, _) => "can be restored",
+            _ => "was created",
+        };
         let (id, details) = (backup.short_id(), backup.summary());
         invocation.printer.message(&format!("{}: backup {id} ({details}) {status}", view.part));
     }
