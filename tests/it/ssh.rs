@@ -189,6 +189,18 @@ fn one_server_grows_to_three_and_failed_commands_resume() {
     );
     let calls = fs::read_to_string(laptop.path("ssh-calls")).expect("calls");
     assert!(!calls.contains("CLUSTER-1-"), "no token on a command line: {calls}");
+
+    laptop.assert_result(
+        &format!("{add} --node-address m2=192.0.2.2"),
+        2,
+        &["name one of root@m2"],
+    );
+    // The server is a member with another address, so its daemon refuses the one that it is given.
+    let result = laptop.ctl(&format!("{add} --node-address root@m2=192.0.2.2"));
+    let calls = fs::read_to_string(laptop.path("ssh-calls")).expect("calls");
+    let with_address: Vec<_> = calls.lines().filter(|call| call.contains("=192.0.2.2")).collect();
+    assert!(result.code != 0 && with_address.len() == 1, "{result:?}\n{calls}");
+    assert!(with_address[0].starts_with("root@m2: "), "{calls}");
 }
 
 /// Starts an SSH server, and makes the laptop's `ssh` the real one. The host `up` leads to the server, and `down` to a

@@ -13,6 +13,7 @@ pub mod remote;
 
 use std::cell::RefCell;
 use std::ffi::OsString;
+use std::net::IpAddr;
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::{GetClusterRequest, GetTokenRequest};
@@ -39,9 +40,22 @@ pub struct ProvisionArgs {
     #[arg(long, value_name = "NAME", value_delimiter = ',')]
     ignore_preflight: Vec<String>,
 
+    /// Address at which the other machines reach this one, as behind NAT; may be repeated [default: the source address
+    /// of its route to the managers]
+    #[arg(long, value_name = "USER@HOST=IP", value_parser = parse_node_address)]
+    node_address: Vec<(String, IpAddr)>,
+
     /// The ssh program
     #[arg(long, value_name = "PROGRAM", default_value = "ssh", hide = true)]
     ssh_program: OsString,
+}
+
+fn parse_node_address(text: &str) -> Result<(String, IpAddr), String> {
+    let parsed =
+        text.rsplit_once('=').and_then(|(host, ip)| Some((host.to_owned(), ip.parse().ok()?)));
+    parsed.ok_or_else(|| {
+        "expected a machine and an IP address, such as root@server-2=203.0.113.2".to_owned()
+    })
 }
 
 /// The role of a daemon. One machine may have both.
@@ -115,6 +129,12 @@ impl<'a> Provisioner<'a> {
 
     /// Logs in to each host and gathers its facts. The machines are returned in order, without roles. Changes nothing.
     pub async fn inspect(&self, hosts: &[String]) -> Result<Vec<Machine>, Error> {
+        if let Some((host, _)) =
+            self.args.node_address.iter().find(|(host, _)| !hosts.contains(host))
+        {
+            let message = format!("--node-address names {host}, which is not one of the machines");
+            return Err(Error::usage(message).hint(format!("name one of {}", hosts.join(", "))));
+        }
         let session = |host: &String| SshSession::new(&self.args.ssh_program, host);
         let inspect = async |ssh: SshSession| (MachineFacts::gather(&ssh).await, ssh);
         let inspections = stream::iter(hosts).map(session).map(inspect);
@@ -171,6 +191,12 @@ impl<'a> Provisioner<'a> {
         argv
     }
 
+    /// Returns the address that the user has chosen for a machine.
+    pub fn node_address(&self, machine: &Machine) -> Option<String> {
+        let chosen = self.args.node_address.iter().rfind(|(host, _)| *host == machine.ssh.host);
+        chosen.map(|(_, ip)| ip.to_string())
+    }
+
     /// Joins the machines that have `role` to the cluster in that role.
     pub async fn join(
         &self,
@@ -189,6 +215,8 @@ impl<'a> Provisioner<'a> {
         argv.extend(manager_addresses(client).await?);
         let join = async |machine: &Machine| {
             self.report(&format!("{}: joining as a {}", machine.ssh.host, role.name()));
+            let advertise = self.node_address(machine).map(|ip| format!("--advertise={ip}"));
+            let argv: Vec<String> = argv.iter().cloned().chain(advertise).collect();
             self.run_with_progress(machine, &argv, &token).await
         };
         if role == DaemonRole::Manager {

@@ -162,7 +162,8 @@ async fn bootstrap(
 ) -> Result<Context, Error> {
     provisioner.report(&format!("{}: creating the cluster", first.ssh.host));
     let mut argv = vec!["cluster-manager", "init", "--quiet", "--cluster-name", &args.cluster_name];
-    argv.extend(args.advertise.iter().flat_map(|address| ["--advertise", address]));
+    let advertise = args.advertise.clone().or_else(|| provisioner.node_address(first));
+    argv.extend(advertise.iter().flat_map(|address| ["--advertise", address]));
     provisioner.run_with_progress(first, &provisioner.with_preflight_options(&argv), "").await?;
     let argv = ["cat", ADMIN_CONTEXT_PATH].map(str::to_owned);
     let output = first.ssh.run(&argv, RemoteInput::Text(""), &|_| {}).await?;
