@@ -190,6 +190,27 @@ fn lost_worker_notifies_once_despite_leader_failover() {
 }
 
 #[test]
+fn delayed_alert_is_sent_while_leaders_keep_changing() {
+    let cluster = Cluster::up("alert-leaders", 3, 1);
+    let receivers = AlertReceivers::start(&cluster);
+    run(&cluster, &format!("alert create ops --webhook {}", receivers.url("http", "ops")));
+    // The alert is due after 60 s, and no leader lasts that long.
+    run(&cluster, "service create --detach --name stuck --constraint node.labels.a==b web:1");
+    let mut changes = 0;
+    eventually("a notification", DELIVERY_TIMEOUT * 4, || {
+        let leader = cluster.leader();
+        run(&cluster, &format!("manager demote {leader}"));
+        eventually("the promotion", SHORT_TIMEOUT, || {
+            cluster.ctl(&["manager", "promote", &leader]).code == 0
+        });
+        changes += 1;
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        receivers.received("ops").iter().any(|request| request["body"]["kind"] == "service_waits")
+    });
+    assert!(changes > 1, "the alert came before the leader changed again");
+}
+
+#[test]
 fn failing_targets_are_reported_and_block_no_others() {
     let cluster = Cluster::up("alert-mail", 1, 1);
     let receivers = AlertReceivers::start(&cluster);
