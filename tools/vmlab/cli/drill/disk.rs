@@ -75,6 +75,38 @@ fn check_full_worker(drill: &DrillContext<'_>, victim: &str) -> Result<()> {
     ensure_same_tasks(&before, &drill.running_task_ids(web::SERVICE)?, "the full disk")
 }
 
+/// Lets a task fill the only disk of a server that is manager and worker. The cluster must recover without a login there.
+pub(super) fn task_fills_disk(drill: &DrillContext<'_>, server: &str) -> Result<()> {
+    let script = "(sleep 20; n=0; for size in 1G 32M 1M 4K; do \
+        while fallocate -l $size /fill-$n; do n=$((n + 1)); done; done)";
+    let options = "--restart-condition none --stop-signal SIGKILL";
+    let started = Instant::now();
+    drill.create_with_script("filler", options, script)?;
+    drill.retry("the eviction", || {
+        let message = first_task_message(drill, "filler")?;
+        ensure!(message.contains("filling the disk"), "the task says: {message}");
+        Ok(())
+    })?;
+    drill.retry("a write", || drill.ctl("service rm filler"))?;
+    drill.create_with_script("filler-2", options, script)?;
+    print_progress(started, "the task was evicted, and a new one runs");
+
+    // The stopped worker lets the disk stay full until the reboot.
+    drill.shell(server, "systemctl kill --kill-whom main --signal STOP cluster-worker")?;
+    drill.retry("a full disk", || {
+        let free_blocks = drill.shell(server, "sync; stat -f -c %a /var/lib")?;
+        ensure!(free_blocks.trim() == "0", "{} blocks are free", free_blocks.trim());
+        Ok(())
+    })?;
+    drill.lab.power_off(server)?;
+    drill.lab.power_on(server)?;
+    drill.lab.wait_for_ssh(server)?;
+    drill.retry("a write", || drill.ctl("service rm filler-2"))?;
+    drill.create_with_script(SERVICE, options, "true")?;
+    print_progress(started, "after a reboot with a full disk, a new task runs");
+    Ok(())
+}
+
 /// Returns the first error or message of the service's tasks.
 fn first_task_message(drill: &DrillContext<'_>, service: &str) -> Result<String> {
     let tasks = provision::ctl_json(drill.lab, &["service", "ps", service])?;

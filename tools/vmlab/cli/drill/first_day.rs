@@ -15,7 +15,7 @@ use xtask::{cargo, images};
 use super::super::client::{EntryPoint, HttpClient, ROUTE_HOST};
 use super::super::provision::{self, PackageSet};
 use super::volumes::wait_for_current_copy;
-use super::{DrillContext, health, memory, print_progress, print_term};
+use super::{DrillContext, disk, health, memory, print_progress, print_term};
 
 const VOLUME: &str = "guestbook_data";
 const CLIENT_FIREWALL: &str = "table inet client { chain out { type filter hook output priority 0; tcp dport != { 22, 443 } drop; }; }";
@@ -53,7 +53,8 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     };
     day.run_with_servers(&["cluster", "init", "--ssh"], initial)?;
     if matches!(scenario, FirstDayScenario::Overload) {
-        return memory::overload(&day.drill, &servers[0].name());
+        memory::overload(&day.drill, &servers[0].name())?;
+        return disk::task_fills_disk(&day.drill, &servers[0].name());
     }
     day.deploy()?;
     day.sign_and_read(&servers[0])?;
