@@ -205,8 +205,8 @@ impl BackupJob {
             outcome,
             Err(BackupError::Interrupted { .. } | BackupError::DumpPartlyRead(_))
         );
-        let (ticket, error) = (self.operation_id, error_message(outcome));
-        Some(pb::FinishedWork { ticket, error, backup, is_partly_loaded })
+        let error = error_message(outcome);
+        Some(pb::FinishedWork { ticket: self.operation_id, error, backup, is_partly_loaded })
     }
 
     /// Awaits `step`, or drops it when the job is cancelled. The step must be cancel-safe.
