@@ -9,6 +9,7 @@ mod backups;
 mod conversions;
 mod disaster_recovery;
 mod fixture;
+mod full_volumes;
 mod planned_operations;
 mod runtimes;
 mod takeovers;

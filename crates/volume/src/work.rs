@@ -32,6 +32,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_TRANSFERS: usize = 4;
 /// Interval for reallocating images, because tools such as `fstrim` may discard their unused blocks.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between checks whether the disk needs the space of the volumes' reserves.
+const DISK_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Executes transfers, resizes, discards, snapshot pruning and local restores. Never returns.
 pub async fn run(volumes: Arc<LocalVolumes>, sender: Arc<dyn PartSender>) {
@@ -39,6 +41,7 @@ pub async fn run(volumes: Arc<LocalVolumes>, sender: Arc<dyn PartSender>) {
     tokio::join!(
         run_transfers(&volumes, &sender),
         run_maintenance(&volumes),
+        watch_disk_space(&volumes),
         snapshots::run(&volumes),
         revert::run(&volumes)
     );
@@ -143,9 +146,30 @@ async fn maintain_size(volumes: &LocalVolumes, part: pb::SizedPart) {
     let Some(Ok(copy)) = part.copy.map(copy_from_pb) else { return };
     let mount_ref = volumes.mount_refs.acquire(volumes.node.dirs.copy_dir(&copy), 0);
     let file_systems = volumes.node.file_systems.clone();
-    let resize = move || image_files::ensure_size(&*file_systems, &mount_ref, part.size_bytes);
+    let resize = move || {
+        image_files::ensure_size(&*file_systems, &mount_ref, part.size_bytes)?;
+        if let Err(error) = file_systems.trim(mount_ref.copy_dir()) {
+            tracing::debug!(%error, "failed to shrink the image of a volume");
+        }
+        Ok(())
+    };
     if let Err(error) = blocking(resize).await {
         tracing::warn!(%error, volume = copy.volume, "failed to allocate the size of a volume");
+    }
+}
+
+/// Releases the reserves of volumes while the disk is nearly full. Never returns.
+async fn watch_disk_space(volumes: &LocalVolumes) {
+    let mut desired = volumes.desired.subscribe();
+    loop {
+        drop(desired.wait_for(|work| !work.sizes.is_empty() || !work.hold.is_empty()).await);
+        tokio::time::sleep(DISK_POLL_INTERVAL).await;
+        let file_systems = volumes.node.file_systems.clone();
+        if let Err(error) = blocking(move || file_systems.release_reserves()).await {
+            tracing::info!(%error, "failed to release the reserve of a volume");
+            // A failed attempt may have moved much data.
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+        }
     }
 }
 

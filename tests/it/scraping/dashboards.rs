@@ -70,10 +70,14 @@ fn create_monitored_objects(cluster: &Cluster, dir: &Path) -> S3Server {
     let mut store = S3Server::start(&install::bin_dir().with_file_name("tools/moto/bin/python"));
     let (target, keys) = (store.attach(cluster.lab()), dir.join("keys"));
     fs::write(&keys, S3Server::CREDENTIALS).expect("a file");
+    let rows = dir.join("rows");
+    fs::write(&rows, vec![7; 1 << 20]).expect("a file");
     for line in [
         &format!("secret create keys {}", keys.display()),
         &format!("cluster update --backup-to {target} --backup-credentials keys"),
         "service create --name db --route app.test --mount source=db,target=/d,size=128M,copies=2 web:1",
+        // An empty volume uses no space, and btrfs keeps small files in its metadata.
+        &format!("cp {} db:/d/rows", rows.display()),
         "volume backup db",
         "service create --detach --name once --mode replicated-job --env EXIT_AFTER_MS=1 --env EXIT_CODE=0 web:1",
         "log-target create closed loki+http://127.0.0.1:9",

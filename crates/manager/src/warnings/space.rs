@@ -49,6 +49,21 @@ pub(super) fn disk_warning(
     Some(ClusterWarning::new(kind, name, text))
 }
 
+/// Describes set-aside data that takes space from the task, because the image could not grow by it.
+fn describe_set_aside_without_room(volume: &str, part: &pb::VolumePart) -> Option<String> {
+    let aside = part.set_aside.iter().find(|aside| aside.node == part.node)?;
+    let kept_bytes = part.image_used_bytes.saturating_sub(part.used_bytes?);
+    let is_short = part.missing_reserve_bytes > 0
+        && part.image_bytes.saturating_sub(kept_bytes) <= part.size_bytes;
+    is_short.then(|| {
+        format!(
+            "shares its size with set-aside data, because its node has no room to grow it; `clusterctl volume rm \
+             {volume}/{}~{}` deletes that data",
+            part.name, aside.number
+        )
+    })
+}
+
 pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<ClusterWarning> {
     let (name, mut warnings) = (&volume.name, Vec::new());
     let has_open_alert = carry_over_warning(state, Kind::VolumeAlmostFull, name).is_some();
@@ -64,6 +79,8 @@ pub(super) fn volume_warnings(state: &State, volume: &pb::Volume) -> Vec<Cluster
         // `lacks_room` is the reason why a resize is pending, and `trouble` is the error of the last move or import.
         if !part.lacks_room.is_empty() {
             warn(Kind::VolumeNotResized, format!("has not grown yet: {}", part.lacks_room));
+        } else if let Some(text) = describe_set_aside_without_room(name, part) {
+            warn(Kind::VolumeNotResized, text);
         }
         if !part.trouble.is_empty() && !part.converting {
             let operation = if part.incoming { "import" } else { "move" };

@@ -6,7 +6,7 @@
 //! state to report.
 //!
 //! *Guarantee*: snapshots are deleted when the task needs their space. The exception is the snapshot from before the
-//! last update, while it occupies less than a tenth of the image.
+//! last update, while deleting it would not free enough.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -248,7 +248,7 @@ fn prune(
         }
         if index >= surplus
             && Some(number) == rollback_snapshot
-            && !deletion_frees_reserve(subvolumes, number)?
+            && !deletion_frees_enough(subvolumes, number)?
         {
             recheck_at = Some(Instant::now() + started.elapsed() * RECHECK_FACTOR);
             break;
@@ -298,11 +298,11 @@ fn deletion_order(subvolumes: &CopySubvolumes, mut numbers: Vec<u64>) -> io::Res
     Ok(numbers)
 }
 
-/// Returns whether deleting the snapshot would free at least the reserve, the amount of free space below which an image
+/// Returns whether deleting the snapshot would free at least the amount of free space below which an image
 /// counts as nearly full. Returns true if the measurement fails, because the task's writes have priority.
-fn deletion_frees_reserve(subvolumes: &CopySubvolumes, number: u64) -> io::Result<bool> {
+fn deletion_frees_enough(subvolumes: &CopySubvolumes, number: u64) -> io::Result<bool> {
     match subvolumes.exclusive_bytes(SubvolumeKind::PreUpdate, number) {
-        Ok(bytes) => Ok(bytes >= subvolumes.space()?.reserve_bytes()),
+        Ok(bytes) => Ok(bytes >= subvolumes.space()?.min_free_bytes()),
         Err(error) => {
             tracing::warn!(%error, number, "failed to measure a snapshot");
             Ok(true)

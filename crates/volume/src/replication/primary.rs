@@ -66,6 +66,8 @@ pub(crate) struct Primaries {
     /// stopped. `None` until the final rounds are over.
     final_round_operation_ids: Mutex<Option<BTreeSet<u64>>>,
     bases: BaseRegistry,
+    /// The copies with deleted rounds whose space the kernel may not have freed yet.
+    pruned: Mutex<BTreeSet<PathBuf>>,
     round_permits: Semaphore,
     full_send_permits: Semaphore,
 }
@@ -119,6 +121,7 @@ impl Primaries {
             links: Mutex::default(),
             final_round_operation_ids: Mutex::default(),
             bases: BaseRegistry::default(),
+            pruned: Mutex::default(),
             round_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS),
             full_send_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS - 1),
         }

@@ -53,10 +53,6 @@ pub trait SnapshotTransport: Send + Sync {
     async fn receive(&self, dir: &Path, from: &mut DynReader<'_>) -> io::Result<()>;
     /// Returns whether the file system has become read-only after I/O errors.
     async fn has_disk_failed(&self, copy_dir: &Path) -> bool;
-    /// Shrinks the copy's disk image to this size if it is larger. Cancel-safe.
-    async fn shrink(&self, _copy_dir: &Path, _size_bytes: u64) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// The snapshots of a copy, keyed by number. Each value is an identity that is the same on all nodes.

@@ -26,6 +26,7 @@ const SUPERBLOCK_OFFSET: u64 = 64 << 10;
 /// The offset of the magic number in the superblock, and its value.
 const MAGIC: (u64, [u8; 8]) = (0x40, *b"_BHRfS_M");
 const UUID_OFFSET: u64 = 0x20;
+const GENERATION_OFFSET: u64 = 0x48;
 const TOTAL_BYTES_OFFSET: u64 = 0x70;
 /// Inode number of the root directory of every subvolume. No other file has it.
 const SUBVOLUME_INODE: u64 = 256;
@@ -107,6 +108,13 @@ pub(crate) fn file_system_size(image: &File) -> io::Result<Option<u64>> {
     }
 }
 
+/// Returns the number of the last transaction that was committed to an image.
+pub(crate) fn generation(image: &File) -> io::Result<u64> {
+    let mut bytes = [0; 8];
+    image.read_exact_at(&mut bytes, SUPERBLOCK_OFFSET + GENERATION_OFFSET)?;
+    Ok(u64::from_le_bytes(bytes))
+}
+
 /// Returns the bytes written since the last btrfs transaction commit (up to 30 seconds ago), which `statvfs` still
 /// counts as free. Returns `None` if the image is not a mounted btrfs.
 pub(crate) fn uncommitted_bytes(image: &Path) -> Option<u64> {
@@ -127,6 +135,18 @@ pub(crate) fn is_damaged(device: &Path) -> bool {
 /// Grows the file system to the size of its device. btrfs can be resized only while it is mounted.
 pub(crate) fn grow(mount_point: &Path) -> io::Result<()> {
     run_tool("btrfs", &["filesystem", "resize", "max"], &[mount_point]).map(drop)
+}
+
+/// Returns the space of empty block groups to the device now. The kernel's cleaner thread does that only later.
+pub(crate) fn remove_empty_block_groups(mount_point: &Path) -> io::Result<()> {
+    run_tool("btrfs", &["balance", "start", "-dusage=0"], &[mount_point]).map(drop)
+}
+
+/// Shrinks the file system. This moves the data that lies beyond the new size, at a low I/O priority.
+pub(crate) fn shrink(mount_point: &Path, size_bytes: u64) -> io::Result<()> {
+    let size = size_bytes.to_string();
+    let args = ["-t", "-c", "2", "-n", "7", "btrfs", "filesystem", "resize", &size];
+    run_tool("ionice", &args, &[mount_point]).map(drop)
 }
 
 pub(crate) fn create(subvolume: &Path) -> io::Result<()> {

@@ -14,13 +14,10 @@ use async_trait::async_trait;
 use super::mount_refs::MountRef;
 use crate::error::TransferError;
 
-/// Percentage of free space below which snapshots are deleted to free space for the task.
-const RESERVE_PERCENT: u64 = 10;
-
 /// The storage format of a copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StorageFormat {
-    /// Size of the image file, or 0 for a plain directory.
+    /// Size of the volume, or 0 for a plain directory.
     pub size_bytes: u64,
     /// Whether a new image is formatted as btrfs. An existing image keeps its file system.
     pub btrfs: bool,
@@ -37,16 +34,20 @@ pub enum FileSystemKind {
 pub struct FileSystemSpace {
     pub size_bytes: u64,
     pub free_bytes: u64,
+    /// The part of `size_bytes` that is meant for snapshots and replication, and not for the task.
+    pub reserve_bytes: u64,
 }
 
 impl FileSystemSpace {
+    /// Returns whether snapshots should be deleted to free space for the task.
     pub fn is_nearly_full(self) -> bool {
-        self.free_bytes < self.reserve_bytes()
+        self.free_bytes < self.min_free_bytes()
     }
 
-    /// The free space below which the file system counts as nearly full.
-    pub fn reserve_bytes(self) -> u64 {
-        self.size_bytes / 100 * RESERVE_PERCENT
+    /// The free space below which the file system counts as nearly full: half of the reserve, but at least a tenth of the
+    /// rest.
+    pub fn min_free_bytes(self) -> u64 {
+        (self.reserve_bytes / 2).max((self.size_bytes - self.reserve_bytes) / 10)
     }
 }
 
@@ -73,7 +74,25 @@ pub trait FileSystems: Send + Sync {
         true
     }
 
-    /// Creates an empty subvolume. This method and all following ones apply to btrfs only.
+    /// Grows an image beyond its volume's size, until [`Self::trim`]. This method and all following ones apply to btrfs
+    /// only. Simulated file systems never fill up, so they neither grow nor shrink.
+    fn grow(&self, _mount_ref: &MountRef, _image_bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+    /// Shrinks an image that is larger than its volume and its reserve need.
+    fn trim(&self, _copy_dir: &Path) -> io::Result<()> {
+        Ok(())
+    }
+    /// Shrinks the reserves of images if the disk is nearly full.
+    fn release_reserves(&self) -> io::Result<()> {
+        Ok(())
+    }
+    /// Flushes all writes, and returns a number that stays the same until anything in the copy changes. `None` means that
+    /// there is no such number.
+    fn generation(&self, _copy_dir: &Path) -> io::Result<Option<u64>> {
+        Ok(None)
+    }
+    /// Creates an empty subvolume.
     fn create_subvolume(&self, subvolume: &Path) -> io::Result<()>;
     /// Creates a snapshot atomically and durably. Fails if `to` exists.
     fn snapshot(&self, from: &Path, to: &Path, writable: bool) -> io::Result<()>;

@@ -5,7 +5,7 @@
 //! initialize a directory that is not empty.
 //!
 //! The file system is ext4, or btrfs if the volume needs snapshots or a second copy. The type is detected from the
-//! image.
+//! image. A btrfs image is larger than its volume, by a [`reserve`].
 //!
 //! *Guarantee.* A file system grows either online through the kernel, or offline while it is mounted nowhere; see
 //! [`device`]. If neither is possible, the resize is postponed.
@@ -13,6 +13,7 @@
 mod device;
 mod file;
 mod mount;
+mod reserve;
 
 use std::fs::{self, File};
 use std::io;
@@ -42,8 +43,12 @@ const STAT_BLOCK_BYTES: u64 = 512;
 /// The size and the used space of an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImageUsage {
+    /// The size of the volume, without the reserve.
     pub size_bytes: u64,
     pub used_bytes: u64,
+    /// The size of the whole file system, if it is one that can have a reserve.
+    pub image_bytes: Option<u64>,
+    pub missing_reserve_bytes: u64,
     /// The reason why the file system is smaller than requested, if it is.
     pub resize_blocker: Option<&'static str>,
 }
@@ -114,7 +119,14 @@ pub fn measure_usage(copy_dir: &Path, size_bytes: u64) -> io::Result<Option<Imag
     };
     // The used space includes the file system's own overhead, so it shows how full the volume is for applications.
     let used_bytes = fs_bytes.saturating_sub(available_bytes(&statvfs(copy_dir)?));
-    Ok(Some(ImageUsage { size_bytes: fs_bytes, used_bytes, resize_blocker }))
+    let sizes = reserve::ImageSizes::read(copy_dir)?;
+    Ok(Some(ImageUsage {
+        size_bytes: if sizes.is_some() { fs_bytes.min(size_bytes) } else { fs_bytes },
+        used_bytes,
+        image_bytes: sizes.as_ref().map(|_| fs_bytes),
+        missing_reserve_bytes: sizes.map_or(0, |sizes| sizes.missing_bytes()),
+        resize_blocker,
+    }))
 }
 
 /// Returns the disk space that images may use on this host, including the existing images. Blocks briefly.

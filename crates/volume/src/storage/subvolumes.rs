@@ -29,6 +29,9 @@ use super::file_systems::{FileSystemSpace, FileSystems};
 
 /// Name of the subvolume that is about to replace `data`. After the exchange, it holds the old data.
 const STAGING_NAME: &str = ".data.next";
+pub(super) const SET_ASIDE_DIR: &str = "aside";
+/// Holds the snapshots that are being received.
+pub(crate) const INCOMING_DIR: &str = "incoming";
 
 /// The purpose of a numbered subvolume. Each kind has its own directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -309,7 +312,7 @@ impl CopySubvolumes {
     fn directory(&self, kind: SubvolumeKind) -> PathBuf {
         self.copy_dir.join(match kind {
             SubvolumeKind::PreUpdate => "snapshots",
-            SubvolumeKind::SetAside => "aside",
+            SubvolumeKind::SetAside => SET_ASIDE_DIR,
             SubvolumeKind::Round => "shipped",
             SubvolumeKind::Backup => "backup",
         })

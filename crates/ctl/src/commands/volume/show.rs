@@ -9,7 +9,7 @@ use cluster_input::duration;
 use cluster_wire::states::{CopyStatus, HasState};
 
 use super::protection::ProtectionView;
-use super::view::{OutcomeView, PartView, VolumeView};
+use super::view::{ImageView, OutcomeView, PartView, VolumeView};
 use super::{fetch_volumes, volume_not_found};
 use crate::compat::Release;
 use crate::invocation::{Invocation, for_each};
@@ -256,6 +256,15 @@ fn describe(volume: &VolumeView, now_ms: u64) -> String {
     text
 }
 
+fn describe_image(image: &ImageView) -> String {
+    let (used, size) = (format_bytes(image.used_bytes), format_bytes(image.size_bytes));
+    let missing = match image.missing_reserve_bytes {
+        0 => String::new(),
+        bytes => format!("; its node has no room for {} of the reserve", format_bytes(bytes)),
+    };
+    format!("{used} of {size}, with snapshots and the reserve{missing}")
+}
+
 fn describe_protection(protection: &ProtectionView) -> String {
     let schedule = protection.backup_every_ms.map(|ms| {
         format!("a backup every {}, keeping {}", duration::format_exact(ms), protection.backup_keep)
@@ -290,6 +299,7 @@ fn describe_part_protection(
         None => format!("{}, went well", format_time(outcome.at_ms)),
     };
     let mut rows = Vec::new();
+    rows.extend(part.image.as_ref().map(|image| ("on disk", describe_image(image))));
     if volume.protection.copies > 1 {
         let error = part.second_copy.as_ref().and_then(|second| second.trouble.as_ref());
         let reason = error.or(part.lacks_second.as_ref()).map(|reason| format!(": {reason}"));

@@ -52,6 +52,8 @@ pub struct PartView {
     pub size_bytes: Option<u64>,
     /// The reason why `size_bytes` is below the volume's size; null if it is not.
     pub lacks_room: Option<String>,
+    /// The image file that holds the part and its reserve; null unless it is btrfs and the node reported it.
+    pub image: Option<ImageView>,
     /// `folder`, `ext4` or `btrfs`; null if the managers run an earlier release.
     pub stored_as: Option<String>,
     /// Whether the volume requires btrfs and the part has not been converted yet.
@@ -74,6 +76,15 @@ pub struct PartView {
     pub restored: Option<OutcomeView>,
     /// The data that would be lost if the part's home failed now.
     pub loss: LossView,
+}
+
+#[derive(Debug, Serialize)]
+pub struct ImageView {
+    pub size_bytes: u64,
+    /// Includes snapshots and set-aside data.
+    pub used_bytes: u64,
+    /// The part of the reserve for which the node's disk has no room.
+    pub missing_reserve_bytes: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -192,6 +203,11 @@ impl PartView {
             used_bytes: part.used_bytes,
             size_bytes: Some(part.size_bytes).filter(|size| *size > 0),
             lacks_room: none_if_empty(part.lacks_room),
+            image: (part.image_bytes > 0).then_some(ImageView {
+                size_bytes: part.image_bytes,
+                used_bytes: part.image_used_bytes,
+                missing_reserve_bytes: part.missing_reserve_bytes,
+            }),
             stored_as: none_if_empty(part.stored_as),
             converting: part.converting,
             awaits_finish: part.awaits_finish,

@@ -409,6 +409,10 @@ fn volume_to_pb(
     let part = |(part, stored): (&PartName, &Part)| pb::VolumePart {
         used_bytes: measurement(part, stored).and_then(|part| part.used_bytes),
         size_bytes: measurement(part, stored).map_or(0, |part| part.size_bytes),
+        image_bytes: measurement(part, stored).map_or(0, |part| part.image_bytes),
+        image_used_bytes: measurement(part, stored).map_or(0, |part| part.image_used_bytes),
+        missing_reserve_bytes: measurement(part, stored)
+            .map_or(0, |part| part.missing_reserve_bytes),
         lacks_room: measurement(part, stored)
             .map(|part| part.lacks_room.clone())
             .unwrap_or_default(),

@@ -110,7 +110,7 @@ fn removed_set_aside_data_is_deleted_with_nested_subvolumes() {
 #[test]
 fn last_snapshot_is_deleted_only_if_that_frees_space() {
     let fixture = VolumeFixture::new();
-    let part = fixture.btrfs_copy(1);
+    let part = fixture.btrfs_copy_without_reserve();
     let fill = |name: &str, mebibytes: u64| {
         let mut file = File::create(part.data_path().join(name)).expect("created");
         io::copy(&mut io::repeat(7).take(mebibytes << 20), &mut file).expect("written");
@@ -156,7 +156,8 @@ fn pre_update_snapshot_outlives_snapshot_of_the_revert() {
 #[tokio::test(start_paused = true)]
 async fn snapshots_pruned_for_space_are_reported_to_managers() {
     let fixture = VolumeFixture::new();
-    let (part, volumes) = (fixture.btrfs_copy(1), fixture.volumes(fixture.file_systems.clone()));
+    let (part, volumes) =
+        (fixture.btrfs_copy_without_reserve(), fixture.volumes(fixture.file_systems.clone()));
     let fill = |name: &str| {
         let mut file = File::create(part.data_path().join(name)).expect("created");
         io::copy(&mut io::repeat(7).take(54 << 20), &mut file).expect("written");

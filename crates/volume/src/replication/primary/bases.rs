@@ -2,8 +2,8 @@
 //! is one replicated snapshot. A *copy* is a volume's data on one node, and is identified by its *epoch*.
 //!
 //! For each destination node, the primary keeps the last round that both sides have, as the base of the next
-//! incremental send. A round pins the blocks that the task has overwritten since. If less than a tenth of the volume is
-//! free and the free space has halved since the base was created, all rounds are deleted and the next send is a full
+//! incremental send. A round pins the blocks that the task has overwritten since. If the volume is
+//! [nearly full](FileSystemSpace::is_nearly_full) and the free space has halved since the base was created, all rounds are deleted and the next send is a full
 //! one. A nearly full volume whose free space does not shrink keeps its base.
 //!
 //! A volume with no free space at all never keeps a base, although its free space cannot shrink any further. A base
@@ -168,7 +168,7 @@ impl IncrementalBase {
         };
         let _ = self.evicted_at.subscribe().wait_for(is_evicted).await;
         io::Error::other(
-            "less than a tenth of the volume is free, and its task needs that: give it a larger size",
+            "the volume is nearly full, and its task needs the rest: give it a larger size",
         )
     }
 
@@ -249,12 +249,14 @@ impl Primaries {
         let mut bases = self.bases.for_copy(subvolumes.copy_dir());
         if has_removed && bases.is_empty() {
             self.prune(subvolumes).await;
+            lock(&self.pruned).remove(subvolumes.copy_dir());
             return Ok(());
         }
         if bases.is_empty() {
             bases.push(self.bases.get_or_create(subvolumes.copy_dir(), UNKNOWN_EPOCH));
         }
-        if !need_eviction(&bases, space) {
+        let has_pruned = space.is_nearly_full() && lock(&self.pruned).remove(subvolumes.copy_dir());
+        if !need_eviction(&bases, space) && !has_pruned {
             return Ok(());
         }
         // The space may still be held by rounds that are deleted but not yet reclaimed.
@@ -293,6 +295,9 @@ impl Primaries {
             // created, so a new round is never mistaken for an unneeded one.
             let mut rounds = blocking(move || owned.list(SubvolumeKind::Round)).await?;
             retain_unneeded(&mut rounds, &self.bases.for_copy(subvolumes.copy_dir()));
+            if !rounds.is_empty() {
+                lock(&self.pruned).insert(subvolumes.copy_dir().to_owned());
+            }
             let owned = subvolumes.clone();
             blocking(move || {
                 if owned.data_path().try_exists()? {
@@ -322,7 +327,7 @@ mod tests {
         let (bases, copy_dir) = (BaseRegistry::default(), Path::new("copy"));
         let (second, replacement) =
             (bases.get_or_create(copy_dir, 2), bases.get_or_create(copy_dir, 3));
-        let space = FileSystemSpace { size_bytes: 100, free_bytes: 90 };
+        let space = FileSystemSpace { size_bytes: 100, free_bytes: 90, reserve_bytes: 0 };
         let unneeded = || {
             let mut rounds = vec![4, 5, 6, 7];
             retain_unneeded(&mut rounds, &bases.for_copy(copy_dir));
@@ -351,7 +356,8 @@ mod tests {
     #[test]
     fn base_survives_nearly_full_volume_but_not_full_volume() {
         let drops_base = |free_before, free_now| {
-            let space = |free_bytes| FileSystemSpace { size_bytes: 1000, free_bytes };
+            let space =
+                |free_bytes| FileSystemSpace { size_bytes: 1000, free_bytes, reserve_bytes: 0 };
             let base = BaseRegistry::default().get_or_create(Path::new("copy"), 2);
             base.start_round(None, 1, space(free_before));
             need_eviction(&[base], space(free_now))

@@ -5,13 +5,11 @@
 //! both UUIDs of each local subvolume, so an incremental stream can also go back to the node that created the parent.
 //! [`SnapshotListing`] uses the original UUID as a snapshot's identity.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::process::{Output, Stdio};
 
 use async_trait::async_trait;
-use nix::fcntl::{Flock, FlockArg};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -21,7 +19,7 @@ use tokio::process::{Child, Command};
 use super::legacy::BTRFS_ERROR_PREFIX;
 use super::messages::MAX_FRAME_BYTES;
 use super::{BtrfsError, DynReader, DynWriter, SnapshotListing, SnapshotTransport};
-use crate::storage::{btrfs, image_files};
+use crate::storage::btrfs;
 use crate::unwind::blocking;
 
 /// Maximum amount of a child process's stderr that is kept.
@@ -72,32 +70,6 @@ impl SnapshotTransport for BtrfsTransport {
         let copy_dir = copy_dir.to_owned();
         let flags = blocking(move || Ok(statvfs(&copy_dir)?.flags())).await;
         flags.is_ok_and(|flags| flags.contains(FsFlags::ST_RDONLY))
-    }
-
-    async fn shrink(&self, copy_dir: &Path, size_bytes: u64) -> io::Result<()> {
-        let (image, size_bytes) =
-            (image_files::image_path(copy_dir), size_bytes.max(btrfs::MIN_RESIZE_BYTES));
-        if tokio::fs::metadata(&image).await?.len() <= size_bytes {
-            return Ok(());
-        }
-        let mut resize = low_priority_command("filesystem");
-        wait_for_success(resize.args(["resize", &size_bytes.to_string()]).arg(copy_dir).spawn()?)
-            .await?;
-        let copy_dir = copy_dir.to_owned();
-        blocking(move || {
-            // Mounting a copy takes the same lock, and grows the file system to the size of the image file.
-            let volume_dir = File::open(copy_dir.parent().unwrap_or(&copy_dir))?;
-            let _lock =
-                Flock::lock(volume_dir, FlockArg::LockExclusive).map_err(|(_, errno)| errno)?;
-            nix::unistd::syncfs(File::open(&copy_dir)?)?;
-            let file = File::options().read(true).write(true).open(&image)?;
-            if btrfs::file_system_size(&file)?.is_some_and(|actual| actual <= size_bytes) {
-                file.set_len(size_bytes)
-            } else {
-                Err(io::Error::other("its file system has grown again"))
-            }
-        })
-        .await
     }
 }
 
@@ -205,6 +177,8 @@ fn parse_listing(output: &str) -> SnapshotListing {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
+
     use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
     use super::*;

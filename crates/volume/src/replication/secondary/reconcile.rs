@@ -166,13 +166,12 @@ impl Secondaries {
                 let store = self.lock_store(secondary).await;
                 self.open_copy(secondary, &store, item.size_bytes, Some(item)).await?;
                 let (kept, removed) = (item.asides.clone(), item.removed_asides.clone());
-                let prune = move |store: &ReplicaStore| {
-                    store.subvolumes.prune_set_aside(&kept, &removed)?;
-                    store.subvolumes.space()
-                };
-                io::Result::Ok((store.run_blocking(prune).await?, store.mount_ref))
+                let prune =
+                    move |store: &ReplicaStore| store.subvolumes.prune_set_aside(&kept, &removed);
+                store.run_blocking(prune).await?;
+                io::Result::Ok((store.file_systems, store.mount_ref))
             };
-            let (space, mount_ref) = match pass.await {
+            let (file_systems, mount_ref) = match pass.await {
                 Ok(found) => found,
                 Err(error) => {
                     lock(&secondary.state).error = self.error_with_node(&error);
@@ -181,13 +180,9 @@ impl Secondaries {
                 }
             };
             // The disk image may have grown for a full (non-incremental) send. Rounds continue while it shrinks.
-            if space.size_bytes - space.free_bytes < item.size_bytes / 4 * 3
-                && let Err(error) =
-                    self.transport.shrink(&secondary.copy_dir, item.size_bytes).await
-            {
+            if let Err(error) = blocking(move || file_systems.trim(mount_ref.copy_dir())).await {
                 tracing::debug!(%error, "failed to shrink the image of a second copy");
             }
-            drop(mount_ref);
             sleep(RECONCILE_INTERVAL).await;
         }
     }

@@ -19,10 +19,9 @@ use crate::storage::file_systems::{FileSystemKind, FileSystems, StorageFormat};
 use crate::storage::files;
 use crate::storage::image_files::{image_path, list_dir};
 use crate::storage::mount_refs::MountRef;
-use crate::storage::subvolumes::{CopySubvolumes, SubvolumeKind};
+use crate::storage::subvolumes::{CopySubvolumes, INCOMING_DIR, SubvolumeKind};
 use crate::unwind::blocking;
 
-const INCOMING_DIR: &str = "incoming";
 const STATUS_FILE: &str = "held.json";
 const STATUS_VERSION: u32 = 1;
 
@@ -179,7 +178,9 @@ impl ReplicaStore {
         let needed = needed.or(has_set_aside.then_some(size_bytes / 4)).unwrap_or(0);
         match needed.saturating_sub(self.subvolumes.space()?.free_bytes) {
             0 => Ok(()),
-            shortfall => self.mount((space.size_bytes + shortfall).next_multiple_of(32 << 20)),
+            shortfall => self
+                .file_systems
+                .grow(&self.mount_ref, (space.size_bytes + shortfall).next_multiple_of(32 << 20)),
         }
     }
 }

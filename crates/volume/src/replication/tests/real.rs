@@ -232,18 +232,20 @@ async fn full_volume_evicts_base_and_secondary_grows_for_full_send() {
     let cluster = TestCluster::new();
     let TestCluster { a, b, .. } = &cluster;
     let (table, primary) = (a.open(1, 1).join("table"), a.subvolumes(1, 1));
-    fill(&table, 70, 1);
+    fill(&table, 105, 1);
     a.write(1, 1, "first");
     cluster.replicate().await;
     a.net.stalled.send_replace(true);
+    fill(&table, 60, 2);
+    let filler = a.open(1, 1).join("filler");
     for megabytes in 1.. {
-        fill(&table, megabytes, 2);
-        if primary.space().expect("measured").is_nearly_full() {
+        fill(&filler, megabytes, 2);
+        if primary.space().expect("measured").free_bytes < 30 << 20 {
             break;
         }
     }
     wait_until(|| {
-        primary.space().ok().filter(|space| space.free_bytes > 25 << 20).ok_or("nearly full")
+        primary.space().ok().filter(|space| space.free_bytes > 60 << 20).ok_or("nearly full")
     })
     .await;
     assert_eq!(primary.list(SubvolumeKind::Round).expect("listed").len(), 0);
@@ -253,19 +255,14 @@ async fn full_volume_evicts_base_and_secondary_grows_for_full_send() {
     let a = a.restart();
     a.net.stalled.send_replace(false);
     a.write(1, 1, "second");
-    let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
-    a.set_primary_orders(&[ship]);
+    a.set_primary_orders(&[replication_orders(1, ("a", 1), ("b", 2)).0]);
     a.wait_for_state(12, State::Current).await;
     let image_bytes =
         || image_files::image_path(&b.copy_dir(1, 2)).metadata().expect("exists").len();
-    assert!(image_bytes() > FORMAT.size_bytes);
-    b.set_secondary_orders(&[pb::HoldPart { size_bytes: 300 << 20, ..hold.clone() }]);
-    let space = || b.subvolumes(1, 2).space().expect("measured");
-    wait_until(|| (space().size_bytes == 300 << 20).then_some(()).ok_or(space())).await;
+    assert!(image_bytes() > 2 * FORMAT.size_bytes);
     b.subvolumes(1, 2).reclaim_space().expect("freed");
-    b.set_secondary_orders(&[hold]);
-    wait_until(|| (image_bytes() == btrfs::MIN_RESIZE_BYTES).then_some(()).ok_or(image_bytes()))
-        .await;
+    cluster.fixture.file_systems.trim(&b.copy_dir(1, 2)).expect("trimmed");
+    assert_eq!(image_bytes(), 2 * FORMAT.size_bytes);
     assert!(have_same_content(&b.open(1, 2).join("table"), &table));
 }
 

@@ -59,7 +59,7 @@ impl FileSystems for SimulatedFileSystems {
     }
 
     fn space(&self, _copy_dir: &Path) -> io::Result<FileSystemSpace> {
-        Ok(FileSystemSpace { size_bytes: u64::MAX, free_bytes: u64::MAX })
+        Ok(FileSystemSpace { size_bytes: u64::MAX, free_bytes: u64::MAX, reserve_bytes: 0 })
     }
 
     fn sync(&self, _copy_dir: &Path) -> io::Result<()> {

@@ -60,6 +60,14 @@ impl VolumeFixture {
         testing::volumes("a", "worker-1", testing::dirs(self.dir.path()), file_systems)
     }
 
+    /// Creates a btrfs copy that has no reserve, as on a nearly full disk.
+    pub fn btrfs_copy_without_reserve(&self) -> CopySubvolumes {
+        self.file_systems.grow(&self.mount_ref(1), BTRFS.size_bytes).expect("created");
+        let copy = CopySubvolumes::new(&self.file_systems, &self.copy_dir(1));
+        copy.ensure_data().and_then(|()| ensure_data_dir(&copy.data_path())).expect("created");
+        copy
+    }
+
     /// Creates a btrfs copy with an empty data directory.
     pub fn btrfs_copy(&self, epoch: u64) -> CopySubvolumes {
         let mount_ref = self.mount_refs.acquire(self.copy_dir(epoch), 1);

@@ -4,12 +4,15 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::Mutex;
 
 use async_trait::async_trait;
+use cluster_daemon::lock;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::statvfs;
 
 use super::device::LoopDevice;
+use super::reserve::{self, ImageSizes};
 use super::{available_bytes, file, image_path, lock_parent};
 use crate::dirs::VolumeDirs;
 use crate::error::TransferError;
@@ -22,6 +25,8 @@ use crate::transfer::rsync;
 pub struct ImageFiles {
     dirs: VolumeDirs,
     before_btrfs_create: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
+    /// Held from the release of reserves until their space is allocated, so that no other reserve takes it.
+    allocation: Mutex<()>,
 }
 
 impl ImageFiles {
@@ -30,7 +35,76 @@ impl ImageFiles {
         dirs: VolumeDirs,
         before_btrfs_create: impl Fn() -> io::Result<()> + Send + Sync + 'static,
     ) -> Self {
-        Self { dirs, before_btrfs_create: Box::new(before_btrfs_create) }
+        let before_btrfs_create = Box::new(before_btrfs_create);
+        Self { dirs, before_btrfs_create, allocation: Mutex::default() }
+    }
+
+    /// Creates the image if it is missing, grows it to at least the size in `format`, and mounts it.
+    fn mount_image(
+        &self,
+        mount_ref: &MountRef,
+        format: StorageFormat,
+    ) -> io::Result<FileSystemKind> {
+        let (copy_dir, image) = (mount_ref.copy_dir(), image_path(mount_ref.copy_dir()));
+        fs::create_dir_all(copy_dir)?;
+        let _lock = lock_parent(copy_dir)?;
+        if !image.exists() {
+            if format.btrfs {
+                (self.before_btrfs_create)()?;
+            }
+            file::create(&image, format)?;
+        }
+        let kind = file::read_superblock(&image)?.kind;
+        let size_bytes =
+            if kind == FileSystemKind::Btrfs && image.metadata()?.len() < format.size_bytes {
+                format.size_bytes.max(btrfs::MIN_RESIZE_BYTES)
+            } else {
+                format.size_bytes
+            };
+        // A failed extension is only logged, so that tasks can still use the existing data.
+        if let Err(error) = file::extend(&image, size_bytes) {
+            tracing::warn!(%error, copy = %copy_dir.display(), "failed to allocate the full size of a volume");
+        }
+        let needs_resize = file::needs_resize(&image)?;
+        if needs_resize || !is_mounted(copy_dir)? {
+            let device = LoopDevice::attach(&image)?;
+            match kind {
+                FileSystemKind::Ext4 => self.mount_ext4(mount_ref, &device, needs_resize)?,
+                FileSystemKind::Btrfs => self.mount_btrfs(copy_dir, &device, needs_resize)?,
+            }
+        }
+        Ok(kind)
+    }
+
+    /// Runs `allocate` after reserves have made room for an image of `image_bytes`.
+    fn with_room<T>(
+        &self,
+        copy_dir: &Path,
+        image_bytes: u64,
+        allocate: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let existing_bytes = image_path(copy_dir).metadata().map_or(0, |image| image.len());
+        if image_bytes <= existing_bytes {
+            return allocate();
+        }
+        let _allocation = lock(&self.allocation);
+        if let Err(error) = reserve::release(&self.dirs, image_bytes - existing_bytes) {
+            tracing::debug!(%error, "failed to release the reserves of volumes");
+        }
+        allocate()
+    }
+
+    /// Grows a mounted btrfs image by as much of its reserve as the disk has room for.
+    fn take_reserve(&self, mount_ref: &MountRef, size_bytes: u64) -> io::Result<()> {
+        reserve::record_size(&image_path(mount_ref.copy_dir()), size_bytes)?;
+        let Some(sizes) = ImageSizes::read(mount_ref.copy_dir())? else { return Ok(()) };
+        if sizes.grown_bytes()?.is_none() {
+            return Ok(());
+        }
+        // Another allocation may take minutes, and the next mount tries again.
+        let Ok(_allocation) = self.allocation.try_lock() else { return Ok(()) };
+        let Some(size_bytes) = sizes.grown_bytes()? else { return Ok(()) };
+        self.mount_image(mount_ref, StorageFormat { size_bytes, btrfs: true }).map(drop)
     }
 
     fn mount_ext4(
@@ -108,35 +182,31 @@ impl FileSystems for ImageFiles {
     }
 
     fn mount(&self, mount_ref: &MountRef, format: StorageFormat) -> io::Result<FileSystemKind> {
-        let (copy_dir, image) = (mount_ref.copy_dir(), image_path(mount_ref.copy_dir()));
-        fs::create_dir_all(copy_dir)?;
-        let _lock = lock_parent(copy_dir)?;
-        if !image.exists() {
-            if format.btrfs {
-                (self.before_btrfs_create)()?;
-            }
-            file::create(&image, format)?;
-        }
-        let kind = file::read_superblock(&image)?.kind;
-        let size_bytes =
-            if kind == FileSystemKind::Btrfs && image.metadata()?.len() < format.size_bytes {
-                format.size_bytes.max(btrfs::MIN_RESIZE_BYTES)
-            } else {
-                format.size_bytes
-            };
-        // A failed extension is only logged, so that tasks can still use the existing data.
-        if let Err(error) = file::extend(&image, size_bytes) {
-            tracing::warn!(%error, copy = %copy_dir.display(), "failed to allocate the full size of a volume");
-        }
-        let needs_resize = file::needs_resize(&image)?;
-        if needs_resize || !is_mounted(copy_dir)? {
-            let device = LoopDevice::attach(&image)?;
-            match kind {
-                FileSystemKind::Ext4 => self.mount_ext4(mount_ref, &device, needs_resize)?,
-                FileSystemKind::Btrfs => self.mount_btrfs(copy_dir, &device, needs_resize)?,
-            }
+        let copy_dir = mount_ref.copy_dir();
+        let kind =
+            self.with_room(copy_dir, format.size_bytes, || self.mount_image(mount_ref, format))?;
+        if kind == FileSystemKind::Btrfs
+            && let Err(error) = self.take_reserve(mount_ref, format.size_bytes)
+        {
+            tracing::debug!(%error, copy = %copy_dir.display(), "failed to allocate the reserve of a volume");
         }
         Ok(kind)
+    }
+
+    fn grow(&self, mount_ref: &MountRef, image_bytes: u64) -> io::Result<()> {
+        let format = StorageFormat { size_bytes: image_bytes, btrfs: true };
+        self.with_room(mount_ref.copy_dir(), image_bytes, || self.mount_image(mount_ref, format))
+            .map(drop)
+    }
+
+    fn trim(&self, copy_dir: &Path) -> io::Result<()> {
+        let Ok(_allocation) = self.allocation.try_lock() else { return Ok(()) };
+        ImageSizes::read(copy_dir)?.map_or(Ok(()), |sizes| sizes.trim())
+    }
+
+    fn release_reserves(&self) -> io::Result<()> {
+        let _allocation = lock(&self.allocation);
+        reserve::release(&self.dirs, 0)
     }
 
     fn unmount(&self, copy_dir: &Path) -> io::Result<()> {
@@ -166,15 +236,25 @@ impl FileSystems for ImageFiles {
     fn space(&self, copy_dir: &Path) -> io::Result<FileSystemSpace> {
         let space = statvfs(copy_dir)?;
         let size_bytes = space.blocks().saturating_mul(space.fragment_size());
-        let uncommitted = btrfs::uncommitted_bytes(&image_path(copy_dir)).unwrap_or(0);
+        let image = image_path(copy_dir);
+        let uncommitted = btrfs::uncommitted_bytes(&image).unwrap_or(0);
+        let reserve_bytes = reserve::volume_size(&image).map_or(0, |volume_bytes| {
+            size_bytes.saturating_sub(volume_bytes).min(reserve::full_reserve_bytes(volume_bytes))
+        });
         Ok(FileSystemSpace {
             size_bytes,
+            reserve_bytes,
             free_bytes: available_bytes(&space).saturating_sub(uncommitted),
         })
     }
 
     fn sync(&self, copy_dir: &Path) -> io::Result<()> {
         Ok(nix::unistd::syncfs(File::open(copy_dir)?)?)
+    }
+
+    fn generation(&self, copy_dir: &Path) -> io::Result<Option<u64>> {
+        self.sync(copy_dir)?;
+        btrfs::generation(&File::open(image_path(copy_dir))?).map(Some)
     }
 
     async fn copy_files(&self, from: &Path, to: &Path) -> Result<(), TransferError> {

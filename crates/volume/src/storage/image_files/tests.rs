@@ -140,13 +140,16 @@ fn btrfs_is_detected_from_image_and_grows_online() {
     fs::write(data.join("rows"), vec![7; 3 << 20]).expect("written");
     let measure =
         |size| measure_usage(mount_ref.copy_dir(), size).expect("measured").expect("mounted");
-    assert_eq!((measure(24 * MIB).size_bytes, measure(24 * MIB).resize_blocker), (128 * MIB, None));
+    assert_eq!(
+        (measure(24 * MIB).image_bytes, measure(24 * MIB).resize_blocker),
+        (Some(128 * MIB), None)
+    );
     let mut container = spawn_container();
     ensure_size(&*fixture.file_systems, &fixture.mount_ref(0), 160 * MIB).expect("maintained");
     container.kill().and_then(|()| container.wait()).expect("the container exits");
     assert_eq!(
         (measure(160 * MIB).size_bytes, measure(160 * MIB).resize_blocker),
-        (256 * MIB, None)
+        (160 * MIB, None)
     );
     assert!(fixture.image().metadata().expect("exists").blocks() * STAT_BLOCK_BYTES >= 256 * MIB);
     fixture.file_systems.unmount(mount_ref.copy_dir()).expect("not in use");
