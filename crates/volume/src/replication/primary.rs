@@ -1,8 +1,8 @@
 //! The primary side of replication: keeps the second copies (replicas) of this node's parts (volume instances) current.
 //! A *round* replicates one snapshot.
 //!
-//! *Flow*: three times in each `max-loss` period (the accepted replication lag), a [`round`] sends the changes, for all
-//! volumes of one container [together](consistency_group). On a separate connection the primary sends a [`heartbeat`]
+//! *Flow*: on a [`schedule`], a [`round`] sends the changes, for all volumes of one container
+//! [together](consistency_group). On a separate connection the primary sends a [`heartbeat`]
 //! to the secondary, whose response renews the [lease](super::lease) that lets the part's tasks run. The copy's
 //! [`status`] is derived from rounds and heartbeats, and is reported to the managers when it changes. None of this
 //! needs a manager: the last work orders stay valid until new ones arrive.
@@ -17,6 +17,7 @@ mod final_round;
 mod heartbeat;
 mod migration;
 mod round;
+mod schedule;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,16 +33,16 @@ use cluster_runtime::lease::BootInstant;
 use futures::future::select_all;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::bases::BaseRegistry;
 use self::round::{OutgoingPart, RoundOptions, RoundResult};
+use self::schedule::RoundSchedule;
 use self::status::ReplicationStatus;
 use super::protocol::{PeerDialer, PeerWorker, SnapshotTransport};
 use super::reports::status_differs;
 use crate::orders::decode_required_copy;
-use crate::unwind::{catch_panic, restart_on_panic};
+use crate::unwind::restart_on_panic;
 use crate::volumes::LocalVolumes;
 
 /// Maximum number of concurrent rounds. Full (non-incremental) sends may take all permits but one, so that incremental
@@ -49,11 +50,8 @@ use crate::volumes::LocalVolumes;
 const MAX_CONCURRENT_ROUNDS: usize = 4;
 /// Interval between checks for due rounds and for status changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum interval between rounds, regardless of `max-loss`.
-const MAX_ROUND_INTERVAL: Duration = Duration::from_secs(600);
 /// Delay after a failure. For rounds, it doubles with each consecutive failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Replicates all parts for which this node is the primary.
 pub(crate) struct Primaries {
@@ -89,22 +87,10 @@ struct ReplicationLink {
     cancellation: CancellationToken,
 }
 
-struct RoundSchedule {
-    /// When the next round is due, or `None` while a round is running.
-    due: Option<Instant>,
-    failures: u32,
-    /// The part's consistency group: the directories of all volume copies used by the last container that used it.
-    group_dirs: BTreeSet<PathBuf>,
-}
-
 impl ReplicationLink {
     fn peer(&self) -> PeerWorker {
         let pb::ShipPart { node_id, address, mesh_port, .. } = lock(&self.order).clone();
         PeerWorker { node_id, address, mesh_port }
-    }
-
-    fn round_interval(&self) -> Duration {
-        Duration::from_millis(lock(&self.status).max_loss_ms / 3).min(MAX_ROUND_INTERVAL)
     }
 }
 
@@ -185,7 +171,6 @@ impl Primaries {
         to: PartCopy,
         running: &mut JoinSet<()>,
     ) -> Arc<ReplicationLink> {
-        let due = Some(Instant::now());
         let link = Arc::new(ReplicationLink {
             operation_id: item.ticket,
             copy_dir: self.volumes.node.dirs.copy_dir(&from),
@@ -193,7 +178,7 @@ impl Primaries {
             to,
             order: Mutex::new(item.clone()),
             status: Mutex::new(ReplicationStatus::new(item)),
-            schedule: Mutex::new(RoundSchedule { due, failures: 0, group_dirs: BTreeSet::new() }),
+            schedule: Mutex::new(RoundSchedule::new()),
             last_heartbeat: Mutex::default(),
             status_changed: Notify::new(),
             cancellation: CancellationToken::new(),
@@ -237,46 +222,6 @@ impl Primaries {
             link.status_changed.notify_one();
             self.volumes.report_pending.notify_one();
         }
-    }
-
-    fn start_round_if_due(
-        self: &Arc<Self>,
-        link: &Arc<ReplicationLink>,
-        running: &mut JoinSet<()>,
-    ) {
-        let started = Instant::now();
-        if lock(&link.schedule).due.is_none_or(|due| due > started) {
-            return;
-        }
-        let (group, is_whole_group) = self.consistency_group(link);
-        if group.iter().any(|member| lock(&member.schedule).due.is_none()) {
-            return;
-        }
-        group.iter().for_each(|member| lock(&member.schedule).due = None);
-        let primaries = self.clone();
-        running.spawn(async move {
-            let outcome = catch_panic(primaries.replicate(&group, is_whole_group, false)).await;
-            let outcome = outcome.unwrap_or_else(|error| {
-                group.iter().for_each(|member| {
-                    lock(&member.status).record_round_failure(error.to_string(), None)
-                });
-                Err(io::Error::other(error))
-            });
-            let round_interval =
-                group.iter().map(|member| member.round_interval()).min().unwrap_or_default();
-            for member in &group {
-                let mut schedule = lock(&member.schedule);
-                schedule.failures = if outcome.is_ok() { 0 } else { schedule.failures + 1 };
-                schedule.due = Some(match schedule.failures {
-                    0 if is_whole_group => started + round_interval,
-                    0 => started,
-                    failures => {
-                        Instant::now()
-                            + MAX_RETRY_DELAY.min(RETRY_DELAY * (1 << (failures - 1).min(5)))
-                    }
-                });
-            }
-        });
     }
 
     /// Runs one round for a group, and updates the status of its members. If `is_whole_group` is false, the round is

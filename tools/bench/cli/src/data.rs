@@ -39,6 +39,9 @@ pub(super) struct DataBenchArgs {
     /// Duration of each measurement of writes.
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(10..=3600))]
     seconds: u64,
+    /// Measure only the cost of a second copy, and the rows that are lost in this many power cuts.
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    power_cuts: Option<u32>,
 }
 
 pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
@@ -49,7 +52,7 @@ pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
     })?;
     let archives = phases.run("image", || images::build(&["postgres"]))?;
     let options = LabOptions { managers: 1, ..LabOptions::new(LAB_NAME, bin_dir) };
-    // The volume needs extra space for the write-ahead log and for the blocks that snapshots retain.
+    // The volume needs extra space for the write-ahead log.
     let volume_mb = args.size_mb * 3 / 2 + 700;
     // The disk holds the volume's part, its second copy, the restored volume and the backup.
     require_free_space(&options, 3 * volume_mb + args.size_mb)?;
@@ -59,7 +62,11 @@ pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
         network::with_cluster(&options, |cluster| {
             archives.iter().try_for_each(|archive| cluster.lab.load_image(archive))?;
             let db = BenchDatabase::create(cluster, args.size_mb, volume_mb)?;
-            steps::measure_all(&db, Duration::from_secs(args.seconds), &mut table)
+            let window = Duration::from_secs(args.seconds);
+            match args.power_cuts {
+                Some(count) => steps::measure_power_cuts(&db, window, count, &mut table),
+                None => steps::measure_all(&db, window, &mut table),
+            }
         })
     });
     // The results from before a failure are still printed.

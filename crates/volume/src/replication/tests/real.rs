@@ -121,6 +121,21 @@ async fn increments_replicate_forward_and_back_after_takeover() {
 }
 
 #[tokio::test]
+async fn changes_are_sent_long_before_a_round_is_due() {
+    let cluster = TestCluster::new();
+    let TestCluster { a, b, .. } = &cluster;
+    a.write(1, 1, "first");
+    let (ship, hold) = replication_orders(1, ("a", 1), ("b", 2));
+    a.set_primary_orders(&[pb::ShipPart { max_loss_ms: 3_600_000, ..ship }]);
+    b.set_secondary_orders(&[hold]);
+    a.wait_for_state(12, State::Current).await;
+    for text in ["second", "third"] {
+        a.write(1, 1, text);
+        b.wait_for_replica(1, 2, text).await;
+    }
+}
+
+#[tokio::test]
 async fn every_write_counts_as_change_but_reads_do_not() {
     let cluster = TestCluster::new();
     let (data, primary) = (cluster.a.open(1, 1), cluster.a.subvolumes(1, 1));

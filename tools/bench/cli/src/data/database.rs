@@ -78,6 +78,14 @@ impl<'a> BenchDatabase<'a> {
         Ok([primary, secondary, unrelated])
     }
 
+    /// Lets the second copy take over as soon as the managers have noticed that the home is down.
+    pub fn take_over(&self) -> Result<()> {
+        wait_for("the takeover", || {
+            let taken = self.timed_ctl("volume takeover db/1 --home-is-off --yes");
+            taken.map(drop).map_err(|error| format!("{error:#}"))
+        })
+    }
+
     /// Starts a client that inserts rows, and waits until the first rows are acknowledged.
     pub fn start_writer(&self, delay: Duration) -> Result<RowWriter> {
         let writer = RowWriter::start(&self.database, delay);

@@ -14,8 +14,8 @@ use super::database::{BenchDatabase, ensure_no_rows_lost, missing_rows, wait_for
 
 /// Delay between inserts while another operation is measured.
 const INSERT_DELAY: Duration = Duration::from_millis(2);
-/// Interval at which changes are replicated to the second copy.
-const REPLICATION_INTERVAL: Duration = Duration::from_secs(10);
+/// Minimum time for which rows are written before a power cut.
+const WRITE_BEFORE_CUT: Duration = Duration::from_secs(6);
 
 const IDLE_WINDOW: Duration = Duration::from_secs(30);
 const IDLE_WINDOW_COUNT: usize = 15;
@@ -62,9 +62,41 @@ pub(super) fn measure_all(
 
     measure_backups(db, table)?;
     table.add("rollback with data, until it answers", measure_rollback(db)?, "20 s");
-    table.add("machine lost, until it answers", measure_failover(db)?, "60 s; 30 s of rows");
+    table.add("machine lost, until it answers", measure_failover(db)?, "60 s; 3 s of rows");
     db.timed_ctl("volume update db --copies 1 --yes")?;
     table.add("writes on btrfs, once more without a copy", measure_writes(db, window)?, "");
+    Ok(())
+}
+
+/// Measures what a second copy costs, and how many seconds of rows each of `count` power cuts of the home loses.
+pub(super) fn measure_power_cuts(
+    db: &BenchDatabase<'_>,
+    window: Duration,
+    count: u32,
+    table: &mut ResultTable,
+) -> Result<()> {
+    db.timed_ctl("volume update db --snapshots 3 --yes")?;
+    for copies in [1, 2, 1, 2] {
+        db.timed_ctl(&format!("volume update db --copies {copies} --yes"))?;
+        table.add(&format!("writes with copies={copies}"), measure_writes(db, window)?, "");
+    }
+    let mut losses = Vec::new();
+    for cut in 0..count {
+        let [primary, ..] = db.nodes_by_role()?;
+        db.query("TRUNCATE ledger")?;
+        let writer = db.start_writer(Duration::ZERO)?;
+        // The cuts are spread over the phases of a round.
+        sleep(WRITE_BEFORE_CUT + Duration::from_secs(3) * cut / count);
+        let killed_at = Instant::now();
+        db.cluster.lab.kill(&primary)?;
+        db.take_over()?;
+        wait_for_new_rows(&writer)?;
+        let first_lost = missing_rows(&writer)?.first().map(|row| row.acknowledged);
+        losses.push(killed_at.saturating_duration_since(first_lost.unwrap_or(killed_at)));
+        db.cluster.lab.start(&primary)?;
+    }
+    losses.sort();
+    table.add("age of the oldest lost row in each power cut", format!("{losses:.1?}"), "3 s");
     Ok(())
 }
 
@@ -171,7 +203,7 @@ fn measure_rollback(db: &BenchDatabase<'_>) -> Result<String> {
 fn measure_failover(db: &BenchDatabase<'_>) -> Result<String> {
     let [primary, ..] = db.nodes_by_role()?;
     let writer = db.start_writer(INSERT_DELAY)?;
-    sleep(REPLICATION_INTERVAL * 7 / 2);
+    sleep(WRITE_BEFORE_CUT);
     let killed_at = Instant::now();
     db.cluster.lab.kill(&primary)?;
     wait_for_new_rows(&writer)?;
