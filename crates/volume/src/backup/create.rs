@@ -1,7 +1,7 @@
 //! Creates a backup, and applies the retention policy to older backups.
 
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use cluster_daemon::{error_chain, unix_time_ms};
 use cluster_model::volume::backups::BackupMethod;
@@ -22,6 +22,9 @@ use super::{BackupJob, command, damage, repository_from_pb};
 use crate::storage::subvolumes::SubvolumeKind;
 use crate::transfer::mtime;
 use crate::unwind::blocking;
+
+/// Replaces restic's usual limit for a lack of progress while stopped tasks wait for the backup.
+const STOPPED_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A backup that was just stored in its repository.
 pub(super) struct StoredBackup {
@@ -59,7 +62,11 @@ impl BackupJob {
         let node = &self.volumes.node;
         let (repository, host) = repository_from_pb(node, item.repository.as_ref())?;
         // `item.stopped` means that tasks were stopped for this backup, and are waiting for it.
-        let repository = if item.stopped { repository } else { repository.with_low_priority() };
+        let repository = if item.stopped {
+            repository.with_stall_timeout(STOPPED_STALL_TIMEOUT)
+        } else {
+            repository.with_low_priority()
+        };
         if let Some(dir) = repository.target().local_path() {
             let required_dir = directory_with_backups(dir, item).map(Path::to_owned);
             let (dir, node_name) = (dir.to_owned(), node.name.clone());
