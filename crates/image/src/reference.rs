@@ -58,6 +58,11 @@ impl ImageReference {
         Self { digest: Some(digest), ..self.clone() }
     }
 
+    /// Returns the name and tag alone, or `None` if there is no tag.
+    pub(crate) fn without_digest(&self) -> Option<Self> {
+        self.tag.is_some().then(|| Self { digest: None, ..self.clone() })
+    }
+
     /// Returns the fully qualified form, which is unique for each reference and serves as its key in the store.
     #[must_use]
     pub fn canonical(&self) -> String {

@@ -29,6 +29,7 @@ use crate::reference::ImageReference;
 use crate::registry::options::{RegistryCredentials, RegistryOptions};
 use crate::{import, pull};
 
+mod export;
 mod gc;
 pub(crate) mod images;
 pub(crate) mod layers;
@@ -36,6 +37,7 @@ pub(crate) mod layout;
 pub(crate) mod lease;
 pub(crate) mod refs;
 
+pub use export::ExportDir;
 use layers::StagedLayerIndex;
 use layout::StoreLayout;
 use lease::LeaseTable;

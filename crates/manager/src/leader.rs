@@ -12,6 +12,7 @@ mod endpoint_acks;
 mod events;
 mod follow;
 mod https;
+mod image_backups;
 mod image_copies;
 mod liveness;
 mod networks;
@@ -123,6 +124,7 @@ fn start_role(
         spawn_loop(&role, "managers", context, replace::run);
         spawn_loop(&role, "version", context, version::run);
         spawn_loop(&role, "followed tags", context, follow::run);
+        spawn_loop(&role, "image backups", context, image_backups::run);
         spawn_loop(&role, "image copies", context, image_copies::run);
         spawn_loop(&role, "networks", context, networks::run);
         spawn_loop(&role, "repository keys", context, repository_keys::run);

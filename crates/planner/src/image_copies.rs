@@ -108,6 +108,11 @@ impl CurrentImage<'_> {
         confirmed.filter(is_ready).chain(self.running_on.iter().copied()).collect()
     }
 
+    /// Returns whether a task waits for the image, and none has it.
+    pub fn is_awaited(&self) -> bool {
+        self.is_being_fetched && self.running_on.is_empty()
+    }
+
     pub fn needs_copy(&self, holders: &BTreeSet<NodeId>) -> bool {
         holders.len() < DESIRED_COPIES && !self.is_being_fetched
     }

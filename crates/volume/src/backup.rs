@@ -13,6 +13,7 @@ mod command;
 mod create;
 mod damage;
 pub mod error;
+pub mod images;
 pub mod isolation;
 mod journal;
 mod ownership;

@@ -1,6 +1,7 @@
 //! This node's images: resolves the reference that a container needs, pulls the image, explains pull failures, and
 //! determines which images garbage collection must keep.
 
+pub mod backup;
 mod gc;
 mod peers;
 pub mod socket;

@@ -11,7 +11,7 @@ use cluster_tests::{Cluster, CommandOutput, install};
 use super::backup_sets::{assert_pair_is_consistent, back_up_pair};
 use super::backups::{BackupUnderLoad, DUMP_ARGS};
 use super::fixture::{DataTestEnv, split_args, start_s3};
-use crate::machine::{DISK_BYTES, image_archive};
+use crate::machine::DISK_BYTES;
 
 const NAME: &str = "data-bucket";
 const IMAGES: [&str; 4] = ["postgres", "mariadb", "redis", "sqlite"];
@@ -56,6 +56,11 @@ fn run_original_cluster(s3: &mut S3Server) -> (RecoveryKit, [BackupUnderLoad; 4]
         let data = env.cluster.json(&["cluster", "info"])["data"].take();
         let is_stored = data["state_backup_at_ms"].as_u64().is_some_and(|at| last_ms < at);
         if is_stored { Ok(()) } else { Err(data.to_string()) }
+    });
+    env.wait("the images are in the bucket", || {
+        let logs = WORKERS.map(|node| fs::read_to_string(env.lab().log_path(node)).expect("a log"));
+        let count = logs.concat().matches("backed up an image").count();
+        (count == IMAGES.len()).then_some(()).ok_or(format!("{count} images"))
     });
     let key = env.ctl_ok("cluster backup-key");
     let nodes = env.lab().status().expect("the lab's status is read").into_iter();
@@ -131,10 +136,6 @@ fn cluster_is_recovered_from_bucket_on_empty_hosts() {
         let output = env.cluster.ctl(&split_args("cluster token --role worker --quiet"));
         if output.code == 0 { Ok(output.stdout) } else { Err(format!("{output:?}")) }
     });
-    // The lab has no registry, so load the images again.
-    for image in IMAGES {
-        lab.load_image(&image_archive(image)).expect("the image loads");
-    }
     for node in WORKERS {
         let node_args = kit.daemon_args[node].join(" ");
         start_daemon(&env, node, &format!("{node_args} --join {manager}:7100 --token {token}"));

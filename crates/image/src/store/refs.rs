@@ -194,6 +194,24 @@ impl RefStore {
         Ok(true)
     }
 
+    /// Makes `name` refer to the image `source` as if it had been loaded under that name, unless `name` exists.
+    pub(crate) fn name_as_loaded(
+        &self,
+        layout: &StoreLayout,
+        source: &ImageReference,
+        name: &ImageReference,
+    ) -> Result<()> {
+        let target = {
+            let refs = &lock(&self.state).refs;
+            refs.get(source).filter(|_| !refs.contains_key(name)).map(|entry| RefTarget {
+                manifest: entry.manifest.clone(),
+                index_digest: entry.index_digest.clone(),
+                from_archive: true,
+            })
+        };
+        self.insert(layout, target.map(|target| (name, target)))
+    }
+
     /// Returns a counter that changes whenever a reference is added or retargeted.
     pub(crate) fn generation(&self) -> u64 {
         lock(&self.state).generation

@@ -26,7 +26,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_SEARCHES_PER_SCAN: usize = 64;
 /// Maximum number of prefetches in the cluster at the same time.
 const MAX_PREFETCHES: usize = 64;
-const PREFETCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// The delay after the first failure, or if no worker is suitable. It doubles with each further failure.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_DOUBLINGS: u32 = 6;
@@ -145,24 +145,33 @@ async fn prefetch(
     image: String,
     node: NodeId,
 ) -> (String, NodeId, Result<(), String>) {
+    let result = ask_worker(context, node, &image, Ask::Prefetch(image.clone())).await;
+    if let Err(error) = &result {
+        tracing::warn!(image, error, "failed to prefetch a spare copy of an image");
+    }
+    (image, node, result)
+}
+
+/// Asks a worker for a transfer of an image, and waits for its end. An error has the form `NODE: ERROR`.
+pub(super) async fn ask_worker(
+    context: &ManagerContext,
+    node: NodeId,
+    image: &str,
+    ask: Ask,
+) -> Result<(), String> {
     let logins =
-        Logins { logins: login_for(&context.raft.view().state, &image).into_iter().collect() };
-    let request = ImageRequest {
-        ask: Some(Ask::Prefetch(image.clone())),
-        logins: Some(logins),
-        ..Default::default()
-    };
+        Logins { logins: login_for(&context.raft.view().state, image).into_iter().collect() };
+    let request = ImageRequest { ask: Some(ask), logins: Some(logins), ..Default::default() };
     let mut responses =
-        context.dispatch.images.query_workers(&[node], &request, PREFETCH_TIMEOUT).await;
+        context.dispatch.images.query_workers(&[node], &request, TRANSFER_TIMEOUT).await;
     let reply = responses.pop().and_then(|response| response.reply);
     let error = reply.map_or_else(|| "the worker did not respond".to_owned(), |reply| reply.error);
     if error.is_empty() {
-        return (image, node, Ok(()));
+        return Ok(());
     }
-    tracing::warn!(image, node_id = %node, error, "failed to prefetch a spare copy of an image");
     let state = context.raft.view().state;
     let name = state.node(node).map_or_else(|| node.to_string(), |node| node.name.clone());
-    (image, node, Err(format!("{name}: {}", cluster_input::quote::one_line(&error))))
+    Err(format!("{name}: {}", cluster_input::quote::one_line(&error)))
 }
 
 fn record_result(progress: &mut ImageProgress, node: NodeId, result: Result<(), String>) {

@@ -53,6 +53,7 @@ warning_kinds! {
     NodeOutdated: "node_outdated", "node ";
     ReplicasShareNode: "replicas_share_node", "service ";
     ImageCopyMissing: "image_copy_missing", "the images of services";
+    ImageBackupFailed: "image_backup_failed", "the images of services";
     FollowFailed: "follow_failed", "service ";
     IngressFailed: "ingress_failed", "worker ";
     IngressConstraintsUnmet: "ingress_constraints_unmet", "no ready worker meets the constraints for serving routes";

@@ -216,6 +216,11 @@ pub fn state_repository(target: &str) -> String {
     repository(target, "state")
 }
 
+/// Returns the address of the repository with the images that no registry has.
+pub fn image_repository(target: &str) -> String {
+    repository(target, "images")
+}
+
 fn repository(target: &str, path: &str) -> String {
     format!("{}/{path}", target.trim_end_matches('/'))
 }

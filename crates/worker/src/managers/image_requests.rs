@@ -1,4 +1,4 @@
-//! Handles managers' requests about this node's images: resolve, list, load, prefetch and remove. The same request type
+//! Handles managers' requests about this node's images: resolve, list, load, prefetch, back up and remove. The same request type
 //! is also used to measure volumes and to list backups. Each reply is sent over the session that delivered the request.
 //!
 //! Loads and prefetches outlast that session, because they may take minutes and often cause the delay that ends it. They use
@@ -22,6 +22,7 @@ use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::docker_socket::SessionManager;
+use crate::images::backup::{ImageBackupError, sync_backup};
 use crate::images::{
     RegistryLogins, has_room_for_spare, images_in_use, images_to_keep, short_pull_error,
 };
@@ -55,6 +56,8 @@ enum RequestError {
     Resolve(#[source] cluster_image::ImageError),
     #[error(transparent)]
     Backup(#[from] backup::error::BackupError),
+    #[error(transparent)]
+    ImageBackup(#[from] ImageBackupError),
     #[error("{}", error_chain(.0))]
     MeasureVolumes(#[from] tokio::task::JoinError),
     #[error("{}", .0.message())]
@@ -126,11 +129,12 @@ impl ImageRequests {
         let (request_id, pool) = (request.request_id.clone(), self.pool.clone());
         let transfer = match &request.ask {
             Some(Ask::Load(name) | Ask::Prefetch(name)) => Some(name.clone()),
+            Some(Ask::SyncBackup(sync)) => Some(format!("backup of {}", sync.image)),
             _ => None,
         };
         let (sender, mut result) = watch::channel(None);
         let work = async move {
-            let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_)));
+            let is_prefetch = matches!(request.ask, Some(Ask::Prefetch(_) | Ask::SyncBackup(_)));
             let permits = if is_prefetch { &pool.prefetch_permits } else { &pool.permits };
             let Ok(_permit) = permits.acquire().await else { return };
             if matches!(request.ask, Some(Ask::Remove(_) | Ask::Prune(_) | Ask::PruneUntagged(_))) {
@@ -175,8 +179,7 @@ async fn handle(
     if let Some(Ask::Measure(query)) = request.ask {
         let volumes = volumes.clone();
         let measured = cluster_daemon::run_blocking(move || measure(&volumes, query.parts)).await;
-        let parts = measured?;
-        return Ok(pb::ImageReply { parts, ..pb::ImageReply::default() });
+        return Ok(pb::ImageReply { parts: measured?, ..pb::ImageReply::default() });
     }
     if let Some(Ask::ListBackups(repository)) = &request.ask {
         let (backups, foreign_backup_ids) =
@@ -226,8 +229,7 @@ async fn handle(
         }
         Some(Ask::Prune(prune)) => {
             let keep = images_to_keep(&node.data, &prune.keep.unwrap_or_default()).await;
-            let freed = store.prune(keep, Duration::ZERO).await?;
-            reply.freed_bytes = freed.bytes;
+            reply.freed_bytes = store.prune(keep, Duration::ZERO).await?.bytes;
         }
         Some(Ask::PruneUntagged(prune)) => {
             let keep = images_to_keep(&node.data, &prune.keep.unwrap_or_default()).await;
@@ -259,6 +261,9 @@ async fn handle(
             }
             let login = logins.for_image(&reference);
             store.ensure_image(&reference, PullPolicy::Missing, registries, login, None).await?;
+        }
+        Some(Ask::SyncBackup(sync)) => {
+            Box::pin(sync_backup(access, volumes, &logins, &sync)).await?
         }
         Some(ask @ (Ask::ListTags(_) | Ask::PollDigest(_) | Ask::ListPlatforms(_))) => {
             return Box::pin(query_registry(access, &logins, ask)).await;

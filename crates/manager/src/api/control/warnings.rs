@@ -75,6 +75,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::ManagerSnapshotFailed
         | Kind::ManagerNotReplaced
         | Kind::ImageCopyMissing
+        | Kind::ImageBackupFailed
         | Kind::IngressFailed
         | Kind::IngressConstraintsUnmet
         | Kind::CertificateExpiring

@@ -189,6 +189,7 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 (2..=5).for_each(|node| set_paused(f, NodeId(node), false));
             }
         },
+        W::ImageBackupFailed => |f, on| set_leader_warning(f, on, W::ImageBackupFailed),
         W::ImageCopyMissing => |f, on| set_leader_warning(f, on, W::ImageCopyMissing),
         W::NodeDiskAlmostFull => |f, on| f.usage().disk = disk_with_usage(if on { 90 } else { 84 }),
         W::NodeCertificateNotRenewed => {
