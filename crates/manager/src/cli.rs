@@ -130,7 +130,7 @@ pub struct ManagerArgs {
 /// Prints a report of the data to be kept, lost and dropped; changes nothing without --yes. All other managers must be
 /// off: they cannot return with their old data directories, but may join again with empty ones. Workers reconnect
 /// automatically and their containers keep running.
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 #[command(group(ArgGroup::new("source").args(["from_data", "from_snapshot", "from_backup"]).required(true)))]
 pub struct RecoverArgs {
     /// Data directory of the surviving manager, or a new directory with --from-snapshot and --from-backup
@@ -168,6 +168,14 @@ pub struct RecoverArgs {
     /// All workers are permanently lost: remove them, and restore volumes from their newest backups on new workers
     #[arg(long)]
     pub machines_are_lost: bool,
+
+    /// Place tasks and volumes only when this many new workers are ready, or five minutes after the first one
+    #[arg(long, value_name = "COUNT", requires = "machines_are_lost")]
+    pub wait_for_workers: Option<usize>,
+
+    /// Replaces the files of `key` and `credentials`.
+    #[arg(skip)]
+    pub secrets: Option<crate::lifecycle::recover::BackupSecrets>,
 
     /// Address and port (7100 if none is given) at which others will reach this manager [default: as before]
     #[arg(long, value_name = "IP[:PORT]", value_parser = address::parse_manager_address)]

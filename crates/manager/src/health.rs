@@ -30,6 +30,7 @@ pub struct HealthTracker {
     warnings: Mutex<BTreeMap<WarningKind, String>>,
     overload: Mutex<OverloadDetector>,
     pub applied_log: crate::leader::applied_log::AppliedLog,
+    pub worker_wait: crate::leader::worker_wait::WorkerWait,
 }
 
 impl HealthTracker {

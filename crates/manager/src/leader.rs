@@ -23,6 +23,7 @@ mod scaling;
 pub mod state_backup;
 mod version;
 mod volume_maintenance;
+pub mod worker_wait;
 
 use std::time::{Duration, Instant};
 

@@ -119,7 +119,7 @@ fn cluster_is_recovered_from_bucket_on_empty_hosts() {
     let (data, manager) = (lab.data_path("manager-1"), env.cluster.address("manager-1"));
     let line = format!(
         "cluster-manager recover --from-backup {} --key {} --credentials {} --machines-are-lost \
-         --data-dir {} --advertise {manager}:7100 --name manager-1 --yes",
+         --data-dir {} --advertise {manager}:7100 --name manager-1 --wait-for-workers 2 --yes",
         kit.target,
         key.display(),
         credentials.display(),
@@ -139,6 +139,14 @@ fn cluster_is_recovered_from_bucket_on_empty_hosts() {
     for node in WORKERS {
         let node_args = kit.daemon_args[node].join(" ");
         start_daemon(&env, node, &format!("{node_args} --join {manager}:7100 --token {token}"));
+        env.wait(&format!("{node} is ready"), || {
+            let nodes = env.cluster.json(&["node", "ls"]);
+            let mut nodes = nodes.as_array().into_iter().flatten();
+            let is_ready = nodes.any(|found| found["name"] == node && found["state"] == "ready");
+            is_ready.then_some(()).ok_or_else(String::new)
+        });
+        // Without `--wait-for-workers`, this is enough for the first worker to get all volumes.
+        std::thread::sleep(std::time::Duration::from_secs(3));
     }
 
     for ((kind, name, port, ..), backup) in DATABASES.into_iter().zip(&backups) {
@@ -149,6 +157,8 @@ fn cluster_is_recovered_from_bucket_on_empty_hosts() {
         backup.assert_restored_in(&env, &database);
         env.assert_no_rows_lost(&env.start_writer(&database));
     }
+    let homes = DATABASES.map(|(_, name, ..)| env.part(name)["node"].take());
+    assert!(WORKERS.iter().all(|node| homes.iter().any(|home| home == node)), "{homes:?}");
     assert_pair_is_consistent(&env);
     env.amcheck("db");
     env.wait_protected("maria");

@@ -61,7 +61,8 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             .map(|warning| warning.text);
     loop {
         let state = context.raft.view().state;
-        let repository = repository(&state);
+        let repository =
+            repository(&state).filter(|_| !context.health.worker_wait.is_waiting(&state));
         if last_repository != repository {
             last_repository.clone_from(&repository);
             attempts.clear();

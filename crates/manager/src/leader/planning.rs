@@ -33,6 +33,8 @@ const MAX_COOLDOWN: Duration = Duration::from_millis(250);
 const MIN_COOLDOWN: Duration = Duration::from_millis(2);
 /// Minimum delay between timer-driven passes that make no progress.
 const IDLE_DELAY: Duration = Duration::from_millis(50);
+/// Interval of checks while a recovered cluster waits for its workers.
+const WORKER_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let mut applied_states = context.raft.subscribe_applied();
@@ -58,6 +60,10 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             shift_deadlines(&context, previous_clock, clock).await;
         }
         let state = context.raft.view().state;
+        if context.health.worker_wait.is_waiting(&state) {
+            full_pass_at = Instant::now() + WORKER_WAIT_INTERVAL;
+            continue;
+        }
         // A due timer counts regardless of the cause of the wake-up. After a clock step, all timers are due.
         let now = Instant::now();
         let is_timer_due = now >= deadline || clock != previous_clock;

@@ -47,6 +47,9 @@ async fn record_cancelled_takeovers(context: &ManagerContext, previous: &State, 
 }
 
 async fn reconcile_data_protection(context: &ManagerContext, state: &State, clock: &LeaderClock) {
+    if context.health.worker_wait.is_waiting(state) {
+        return;
+    }
     let now = clock.time(context, context.clock.reading());
     for change in cluster_planner::data::plan(state, now, &mut random_id) {
         tracing::debug!(?change, "proposing a volume data change");

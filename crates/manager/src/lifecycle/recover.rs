@@ -30,6 +30,7 @@ use cluster_raft::{LeadershipState, ProposeError};
 use crate::cli::RecoverArgs;
 use crate::context::ManagerContext;
 
+pub use backup::{BackupSecrets, backed_up_cluster_id};
 pub use staging::{finish_swap, load_pending};
 
 /// Timeout for the recovered manager to become the leader of its single-member group.
@@ -74,10 +75,13 @@ fn recover(cli: &RecoverArgs, print: &mut dyn FnMut(&str)) -> anyhow::Result<()>
         print("Nothing was changed; add --yes to do it.");
         return Ok(());
     }
-    staging::stage(dir, &source, &state)?;
+    staging::stage(cli, &source, &state)?;
     finish_swap(dir)?;
     drop(lock);
-    print(&report::next_steps(cli, &source));
+    // `cluster-manager init` takes the next steps itself.
+    if cli.secrets.is_none() {
+        print(&report::next_steps(cli, &source));
+    }
     Ok(())
 }
 
@@ -88,6 +92,7 @@ pub async fn commit_recovery(
     data_dir: &Path,
     recovery: staging::PendingRecovery,
 ) -> anyhow::Result<()> {
+    context.health.worker_wait.begin(recovery.awaited_workers);
     let mut leadership = context.raft.leadership();
     let is_leader = |status: &LeadershipState| status.this_node_leads_and_caught_up;
     let leading = leadership.wait_for(is_leader);

@@ -1,5 +1,7 @@
 //! `cluster init --ssh USER@HOST… [--workers USER@HOST… | --managers-only]`
 
+mod recovery;
+
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use cluster_client::{Client, Error};
 use cluster_identity::Context;
 use cluster_pb::control::v1::GetClusterRequest;
 
+use self::recovery::{Recovery, RecoveryArgs};
 use crate::compat::{CompatLevel, Release};
 use crate::invocation::Invocation;
 use crate::provision::remote::RemoteInput;
@@ -42,7 +45,7 @@ pub struct ClusterInitArgs {
     managers_only: bool,
 
     /// Name of the new cluster, and of its context here
-    #[arg(long, value_name = "NAME", default_value = "cluster")]
+    #[arg(long, value_name = "NAME", default_value = "cluster", conflicts_with = "from_backup")]
     cluster_name: String,
 
     /// Address at which others reach the first manager, if that machine has several
@@ -51,11 +54,15 @@ pub struct ClusterInitArgs {
 
     #[command(flatten)]
     provision: ProvisionArgs,
+
+    #[command(flatten)]
+    recovery: RecoveryArgs,
 }
 
 pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let (store, timeout) = (Store::of_user()?, invocation.global.timeout);
     let compat = invocation.global.compat;
+    let mut recovery = args.recovery.read()?;
     let provisioner = Provisioner::new(&args.provision, &mut invocation.printer);
     let mut hosts: Vec<String> = Vec::new();
     for host in args.ssh.iter().chain(&args.workers) {
@@ -68,17 +75,22 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
     let [first, others @ ..] = machines.as_slice() else {
         return Err(Error::usage("--ssh names no machine"));
     };
-    let is_name_taken = store.names()?.contains(&args.cluster_name);
+    let count = |role| machines.iter().filter(|machine| machine.has_role(role)).count();
+    if let Some(recovery) = &mut recovery {
+        recovery.options.push(format!("--wait-for-workers={}", count(DaemonRole::Worker)));
+    }
+    let is_name_taken = recovery.is_none() && store.names()?.contains(&args.cluster_name);
     if !first.facts.is_member(DaemonRole::Manager) {
         check_new_cluster(args, &machines, is_name_taken).map_err(nothing_changed)?;
     }
     provisioner.install(&machines).await?;
-    let mut context = bootstrap(args, first, &provisioner, &store).await?;
+    let mut context = bootstrap(args, recovery.as_ref(), first, &provisioner, &store).await?;
     let is_direct = is_directly_reachable(&context).await?;
     let ssh = SshAccess::new(args.ssh.clone(), is_direct);
     // A repeated command keeps the hosts that `node add` or `context update` has stored since.
     let context_file = store.path(&context.name);
-    if SshAccess::load(&context_file, &context.cluster_id)?.hosts.is_empty() {
+    let has_new_servers = recovery.is_some() && !first.facts.is_member(DaemonRole::Manager);
+    if has_new_servers || SshAccess::load(&context_file, &context.cluster_id)?.hosts.is_empty() {
         ssh.save(&context_file, &context.cluster_id)?;
     }
     let mut client = Client::new(&context, timeout)?.with_ssh(ssh);
@@ -89,7 +101,6 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
     store.save(&context, false)?;
     provisioner.join(&machines, DaemonRole::Worker, &mut client).await?;
 
-    let count = |role| machines.iter().filter(|machine| machine.has_role(role)).count();
     even_managers_warning(context.managers.len()).iter().for_each(|line| provisioner.report(line));
     provisioner.report(&format!(
         "done: {}, {}; `{}` is the current context{}",
@@ -98,6 +109,11 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
         context.name,
         if is_direct { "" } else { ", and connects through SSH" }
     ));
+    if recovery.is_some() {
+        provisioner.report(
+            "volumes and images are now being restored; `clusterctl volume ls` and `clusterctl service ls` show how far",
+        );
+    }
     invocation.printer.print_line(&context.cluster_id)
 }
 
@@ -156,15 +172,19 @@ fn check_new_cluster(
 /// Creates the cluster on the first manager, and imports its admin context as the current context.
 async fn bootstrap(
     args: &ClusterInitArgs,
+    recovery: Option<&Recovery>,
     first: &Machine,
     provisioner: &Provisioner<'_>,
     store: &Store,
 ) -> Result<Context, Error> {
-    provisioner.report(&format!("{}: creating the cluster", first.ssh.host));
+    let action = if recovery.is_some() { "recovering" } else { "creating" };
+    provisioner.report(&format!("{}: {action} the cluster", first.ssh.host));
     let mut argv = vec!["cluster-manager", "init", "--quiet", "--cluster-name", &args.cluster_name];
     let advertise = args.advertise.clone().or_else(|| provisioner.node_address(first));
     argv.extend(advertise.iter().flat_map(|address| ["--advertise", address]));
-    provisioner.run_with_progress(first, &provisioner.with_preflight_options(&argv), "").await?;
+    argv.extend(recovery.iter().flat_map(|recovery| &recovery.options).map(String::as_str));
+    let input = recovery.map_or("", |recovery| &recovery.input);
+    provisioner.run_with_progress(first, &provisioner.with_preflight_options(&argv), input).await?;
     let argv = ["cat", ADMIN_CONTEXT_PATH].map(str::to_owned);
     let output = first.ssh.run(&argv, RemoteInput::Text(""), &|_| {}).await?;
     // A login script may print a greeting before the file.
@@ -172,7 +192,10 @@ async fn bootstrap(
     let file = tempfile::NamedTempFile::new()
         .and_then(|mut file| file.write_all(json.as_bytes()).map(|()| file))
         .map_err(|error| Error::refused("storing the context").cause(error.to_string()))?;
-    let context = contexts::load(file.path())?;
+    let mut context = contexts::load(file.path())?;
+    if recovery.is_some() {
+        context.name = recovery::context_name(store, &context);
+    }
     store.save(&context, false).map_err(|error| {
         error.hint(format!(
             "`clusterctl context rm {}` removes the other one; then run the same command again",

@@ -24,24 +24,50 @@ pub struct BackupInputs {
     pub other_writers: Vec<ResticSnapshot>,
 }
 
+/// The backup key and the target's credentials.
+#[derive(Clone)]
+pub struct BackupSecrets {
+    pub key: String,
+    pub credentials: Vec<u8>,
+}
+
+impl std::fmt::Debug for BackupSecrets {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackupSecrets").finish_non_exhaustive()
+    }
+}
+
+impl BackupSecrets {
+    fn read(cli: &RecoverArgs) -> anyhow::Result<Self> {
+        let read = |option: &str, file: &Path| {
+            fs::read(file).with_context(|| format!("cannot read {} ({option})", file.display()))
+        };
+        let key = read("--key", cli.key.as_deref().context("--key is needed with --from-backup")?)?;
+        let credentials = cli.credentials.as_deref().map(|file| read("--credentials", file));
+        let credentials = credentials.transpose()?.unwrap_or_default();
+        Ok(Self { key: String::from_utf8_lossy(&key).into_owned(), credentials })
+    }
+}
+
+/// Returns the id of the cluster that a recovery from `target` would bring back.
+pub fn backed_up_cluster_id(cli: &RecoverArgs, target: &str) -> anyhow::Result<String> {
+    let (_, state) = cluster_archive::read(&fetch_state_backup(cli, target)?.0[..])?;
+    Ok(state.cluster().context("the backup holds no cluster")?.id.to_string())
+}
+
 /// Fetches the state snapshot and the other inputs from a backup target. The snapshot stays in memory, because it
 /// contains the cluster's keys unencrypted.
 pub fn fetch_state_backup(
     cli: &RecoverArgs,
     target: &str,
 ) -> anyhow::Result<(Vec<u8>, BackupInputs)> {
-    let read = |option: &str, file: &Path| {
-        fs::read(file).with_context(|| format!("cannot read {} ({option})", file.display()))
-    };
-    let key = read("--key", cli.key.as_deref().context("--key is needed with --from-backup")?)?;
-    let key = String::from_utf8_lossy(&key);
+    let BackupSecrets { key, credentials } =
+        cli.secrets.clone().map_or_else(|| BackupSecrets::read(cli), Ok)?;
     if key.trim().is_empty() {
         bail!(
             "--key: the file is empty; it must hold the output of `clusterctl cluster backup-key`"
         );
     }
-    let credentials = cli.credentials.as_deref().map(|file| read("--credentials", file));
-    let credentials = credentials.transpose()?.unwrap_or_default();
     let address = state_repository(target);
     let target = RepositoryTarget::new(&address, &credentials)
         .context("cannot use --from-backup and --credentials")?;

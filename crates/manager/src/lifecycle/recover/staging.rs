@@ -15,6 +15,7 @@ use cluster_raft::offline;
 use serde::{Deserialize, Serialize};
 
 use super::source::RecoverySource;
+use crate::cli::RecoverArgs;
 use crate::credentials::ADMIN_CONTEXT_FILE;
 use crate::credentials::admin_context::GENERATED_MARKER;
 use crate::credentials::keys::KeyStore;
@@ -32,6 +33,9 @@ pub struct PendingRecovery {
     #[serde(alias = "version")]
     pub cluster_version: u64,
     pub manager: ManagerMember,
+    /// The value of `--wait-for-workers`.
+    #[serde(default)]
+    pub awaited_workers: usize,
 }
 
 pub fn pending_path(data_dir: &Path) -> PathBuf {
@@ -52,7 +56,8 @@ pub fn load_pending(data_dir: &Path) -> anyhow::Result<Option<PendingRecovery>> 
 }
 
 /// Stages the new manager's log, certificate and context file, and verifies the written state by reading it back.
-pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow::Result<()> {
+pub fn stage(cli: &RecoverArgs, source: &RecoverySource, state: &State) -> anyhow::Result<()> {
+    let data_dir = &cli.data_dir;
     let staging = data_dir.join(STAGING_DIR);
     // `finish_swap` has already removed the leftovers of an earlier recovery.
     fs::create_dir(&staging).with_context(|| format!("cannot create {}", staging.display()))?;
@@ -94,7 +99,11 @@ pub fn stage(data_dir: &Path, source: &RecoverySource, state: &State) -> anyhow:
     cluster_identity::Context::new(&cluster.name, vec![manager.address.clone()], &admin)
         .and_then(|file| file.save(&context_path))
         .with_context(|| format!("cannot write {}", context_path.display()))?;
-    let pending = PendingRecovery { cluster_version: cluster.version, manager: manager.clone() };
+    let pending = PendingRecovery {
+        cluster_version: cluster.version,
+        manager: manager.clone(),
+        awaited_workers: cli.wait_for_workers.unwrap_or(0),
+    };
     fs_util::write_atomic(&staging.join(PENDING_FILE), &serde_json::to_vec(&pending)?, 0o600)?;
     fs_util::sync_dir(&staging)?;
     let staged = data_dir.join(STAGED_DIR);

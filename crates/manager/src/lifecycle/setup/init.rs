@@ -1,21 +1,28 @@
 //! `cluster-manager init`: creates a new cluster with this host as its first manager.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
 use cluster_daemon::settings;
-use cluster_identity::{ChannelOptions, Context as ContextFile, TlsClient, TlsIdentity, connect};
+use cluster_identity::{
+    ChannelOptions, Context as ContextFile, DataDirOwner, TlsClient, TlsIdentity, connect,
+};
 use cluster_pb::control::v1::GetTokenRequest;
 use cluster_pb::control::v1::control_client::ControlClient;
 use cluster_setup::command::{print_stderr, require_root};
 use cluster_setup::{EnrollOutcome, address};
 
 use super::{HostSetupArgs, env_setting, print_line};
+use crate::cli::RecoverArgs;
 use crate::credentials::ADMIN_CONTEXT_FILE;
 use crate::credentials::admin_context::GENERATED_MARKER;
+use crate::lifecycle::recover::{self, BackupSecrets};
 
 const COMMAND: &str = "cluster-manager init";
+/// Names the state backup that this command has recovered, so that it can be repeated.
+const RECOVERY_RECORD_FILE: &str = "recovered-from";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Start a new cluster on this machine: check it, write the settings of cluster-manager.service,
@@ -42,6 +49,70 @@ pub struct InitArgs {
     /// Print the cluster's id only: no tokens
     #[arg(long, short)]
     pub quiet: bool,
+
+    #[command(flatten)]
+    pub recovery: RecoveryOptions,
+}
+
+/// The options with which `clusterctl cluster init --from-backup` recovers a cluster.
+#[derive(Clone, Debug, Args)]
+pub struct RecoveryOptions {
+    /// Recover the cluster from this target. Standard input has the key on its first line, and then the credentials
+    #[arg(long, value_name = "TARGET", hide = true)]
+    from_backup: Option<String>,
+
+    /// As for `recover`
+    #[arg(long, value_name = "ID", requires = "from_backup", hide = true)]
+    state_id: Option<String>,
+
+    /// As for `recover`
+    #[arg(long, value_name = "COUNT", requires = "from_backup", hide = true)]
+    wait_for_workers: Option<usize>,
+}
+
+/// Recovers the state into the data directory. If that has an `owner`, an earlier attempt must have recovered it.
+fn recover_state(
+    init: &InitArgs,
+    target: &str,
+    advertise: SocketAddr,
+    owner: Option<&DataDirOwner>,
+) -> anyhow::Result<()> {
+    let input = std::io::read_to_string(std::io::stdin()).context("reading the key")?;
+    let (key, credentials) = input.split_once('\n').unwrap_or((&input, ""));
+    let args = RecoverArgs {
+        data_dir: init.host.data_dir.clone(),
+        from_backup: Some(target.to_owned()),
+        secrets: Some(BackupSecrets { key: key.to_owned(), credentials: credentials.into() }),
+        state_id: init.recovery.state_id.clone(),
+        machines_are_lost: true,
+        wait_for_workers: init.recovery.wait_for_workers,
+        advertise: Some(advertise),
+        name: init.host.name.clone(),
+        yes: true,
+        ..RecoverArgs::default()
+    };
+    let record_path = args.data_dir.join(RECOVERY_RECORD_FILE);
+    let record = args.state_id.as_deref().unwrap_or("newest");
+    let Some(owner) = owner else {
+        recover::run(&args, &mut |text| text.lines().for_each(print_stderr))?;
+        return std::fs::write(&record_path, record)
+            .with_context(|| format!("cannot write {}", record_path.display()));
+    };
+    if recover::backed_up_cluster_id(&args, target)? != owner.cluster_id {
+        bail!(
+            "this machine is a manager of another cluster ({}); `apt purge cluster-manager cluster-worker` deletes \
+             that cluster's data here",
+            owner.cluster_id
+        );
+    }
+    if std::fs::read_to_string(&record_path).ok().as_deref() != Some(record) {
+        bail!(
+            "this machine is a manager of that cluster already, and a recovery needs empty servers; `clusterctl \
+             volume restore` restores the volumes of a running cluster"
+        );
+    }
+    print_stderr("an earlier run has recovered the state on this machine, so it is kept");
+    Ok(())
 }
 
 pub fn run(init: &InitArgs) -> anyhow::Result<()> {
@@ -79,6 +150,9 @@ pub fn run(init: &InitArgs) -> anyhow::Result<()> {
         env_setting("LEASE", millis(init.lease)),
     ];
     host.run_preflight(&persistent, &one_time, host.preflight_options(&persistent, advertise))?;
+    if let Some(target) = &init.recovery.from_backup {
+        recover_state(init, target, advertise, owner.as_ref())?;
+    }
     let outcome = host.install_and_start(COMMAND, persistent, one_time)?;
     let context = ContextFile::load(&admin_path).with_context(|| {
         format!("the manager runs, but {} cannot be read", admin_path.display())
