@@ -23,8 +23,8 @@ pub enum ResticError {
     #[error("there are no backups at {address}")]
     Missing { address: String },
     #[error(
-        "the key does not open the backups at {address}: they are another cluster's, and each cluster needs a target \
-         of its own"
+        "the key does not open the backups at {address}: they are another cluster's, or older than a rotation of the key, \
+         and each key needs a target of its own"
     )]
     WrongPassword { address: String },
     #[error("{address} cannot be reached: {message}")]

@@ -45,7 +45,7 @@ pub enum ClusterCommand {
     ///
     /// It is the password of all restic repositories at the target of `cluster update --backup-to`. Without it, no
     /// backup can be read once the managers are lost.
-    BackupKey,
+    BackupKey(backup_key::BackupKeyArgs),
 }
 
 pub async fn run(verb: &ClusterCommand, invocation: &mut Invocation) -> Result<(), Error> {
@@ -58,6 +58,6 @@ pub async fn run(verb: &ClusterCommand, invocation: &mut Invocation) -> Result<(
         ClusterCommand::Ca(verb) => ca::run(verb, invocation).await,
         ClusterCommand::Autolock(args) => autolock::run(args, invocation).await,
         ClusterCommand::UnlockKey(args) => unlock_key::run(args, invocation).await,
-        ClusterCommand::BackupKey => backup_key::run(invocation).await,
+        ClusterCommand::BackupKey(args) => backup_key::run(args, invocation).await,
     }
 }

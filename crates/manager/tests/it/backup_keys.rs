@@ -81,6 +81,44 @@ async fn download_state(cluster: &TestCluster) -> (ArchiveHeader, State) {
 }
 
 #[tokio::test]
+async fn rotated_key_needs_a_new_target_and_alone_opens_it() {
+    let cluster = TestCluster::with_lease(1, LEASE * 20).await;
+    let (old_dir, new_dir) = (backup_directory().unwrap(), backup_directory().unwrap());
+    let update = async |dir: &Path, rotate_key| {
+        let request = set_target_request(dir.to_str().unwrap(), None);
+        let request = control::UpdateDataSettingsRequest { rotate_key, ..request };
+        cluster.control(0).update_data_settings(request).await
+    };
+    let key = async || {
+        let response = cluster.control(0).get_backup_key(control::GetBackupKeyRequest {}).await;
+        response.unwrap().into_inner().key
+    };
+    update(old_dir.path(), false).await.unwrap();
+    let old_key = key().await;
+    let is_state_backed_up =
+        async || (get_data_settings(&cluster).await.state_backup_at_ms > 0).then_some(());
+    eventually("a backup of the state", is_state_backed_up).await;
+    let link = new_dir.path().join("link");
+    std::os::unix::fs::symlink(old_dir.path(), &link).unwrap();
+    for (dir, reason) in [
+        (old_dir.path(), "new, empty target"),
+        (&link, "has backups already"),
+        (&old_dir.path().join("state/config/inner"), "cannot write"),
+    ] {
+        let refusal = update(dir, true).await.unwrap_err();
+        assert!(refusal.message().contains(reason), "{refusal}");
+    }
+    assert_eq!(key().await, old_key);
+
+    update(new_dir.path(), true).await.unwrap();
+    eventually("a backup of the state", is_state_backed_up).await;
+    for (key, opens) in [(key().await, true), (old_key, false)] {
+        let state = repository(new_dir.path(), "state", &format!("state:{key}"));
+        assert_eq!(can_open(&state).await, opens);
+    }
+}
+
+#[tokio::test]
 async fn backup_key_opens_volumes_and_workers_cannot_open_state() {
     let cluster = TestCluster::with_lease(1, LEASE * 20).await;
     let worker = cluster.join_worker("worker-1").await;

@@ -18,7 +18,7 @@ pub fn set_target_request(
     control::UpdateDataSettingsRequest {
         backup_to: Some(backup_to.into()),
         backup_credentials,
-        volume_copies: None,
+        ..Default::default()
     }
 }
 

@@ -19,7 +19,7 @@ use crate::event::EventDetail;
 use crate::id::NodeId;
 use crate::secrets::FileKind;
 use crate::validate;
-use crate::volume::change::{DataChange, PartAtEpoch, PartChange};
+use crate::volume::change::{DataChange, KeyRotation, PartAtEpoch, PartChange};
 use crate::volume::restore::PartSnapshot;
 use crate::volume::transfer::ImportLocation;
 use crate::volume::{Part, Volume, VolumeSpec};
@@ -49,6 +49,7 @@ impl ApplyContext<'_> {
             DataChange::Settings { backup_to, backup_credentials, second_copy, key } => {
                 self.set_data_settings(backup_to, backup_credentials, *second_copy, key)?;
             }
+            DataChange::RotateKey(rotation) => self.rotate_backup_key(rotation)?,
             DataChange::RememberBackupTarget => self.remember_backup_target(),
             DataChange::StateBackedUp { target, error } => {
                 self.state.edit_data_settings(|settings| {
@@ -226,6 +227,32 @@ impl ApplyContext<'_> {
         settings.second_copy = second_copy.unwrap_or(settings.second_copy);
         validate::data_settings(&settings).map_err(ApplyError::Invalid)?;
         self.state.edit_data_settings(|stored| *stored = settings);
+        Ok(())
+    }
+
+    fn rotate_backup_key(&mut self, rotation: &KeyRotation) -> Result<(), ApplyError> {
+        let KeyRotation { backup_to, backup_credentials, key } = rotation;
+        let current = self.state.data_settings().backup_to.trim_end_matches('/');
+        if backup_to.is_empty() || backup_to.trim_end_matches('/') == current {
+            return Err(ApplyError::NotNow(format!(
+                "a new key needs a new, empty target, because the backups at {current} keep their key; if you have just \
+                 rotated it, `clusterctl cluster backup-key` prints the new key"
+            )));
+        }
+        let needs_backup =
+            |part: &Part| part.lost || part.restore.is_some() || self.state.is_home_down(part);
+        if let Some((name, _)) =
+            self.state.volumes().find(|(_, volume)| volume.parts.values().any(needs_backup))
+        {
+            return Err(ApplyError::NotNow(format!(
+                "volume `{name}` is lost, is being restored or is on a node that is down, and may need the present key; bring it back first"
+            )));
+        }
+        self.remember_backup_target();
+        self.set_data_settings(&Some(backup_to.clone()), backup_credentials, None, key)?;
+        self.state.edit_data_settings(|settings| {
+            (settings.backup_key, settings.separate_passwords) = (Some(key.clone()), true);
+        });
         Ok(())
     }
 

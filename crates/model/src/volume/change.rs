@@ -16,6 +16,15 @@ use crate::format::since;
 use crate::id::{NodeId, ServiceId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct KeyRotation {
+    pub backup_to: String,
+    /// `None` keeps the credentials.
+    pub backup_credentials: Option<String>,
+    pub key: Secret,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum DataChange {
     /// Updates the data settings. Fields that are `None` keep their value. `key` becomes the backup key if this sets
@@ -26,6 +35,9 @@ pub enum DataChange {
         second_copy: Option<bool>,
         key: Secret,
     },
+    /// Replaces the backup key, together with the target. restic cannot change the key that encrypts a repository.
+    #[serde(with = "crate::format::since::v0_5::variant")]
+    RotateKey(Box<KeyRotation>),
     /// Records the current backup target in each part that has a backup. It precedes a change of the target, which
     /// clears all backup records.
     RememberBackupTarget,

@@ -64,7 +64,7 @@ pub struct DataSettings {
     /// The name of a secret with `KEY=VALUE` lines. It may be empty.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_credentials: String,
-    /// The key from which all repository passwords are derived. It is set with the first target, and never changes.
+    /// The key from which all repository passwords are derived. It is set with the first target, and changes only with a new one.
     #[serde(skip_serializing_if = "is_default")]
     pub backup_key: Option<Secret>,
     /// Whether workers and the state's repository use passwords that are derived from `backup_key`. Until this is set,

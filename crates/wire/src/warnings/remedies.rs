@@ -26,7 +26,7 @@ pub(super) fn lost_part_remedies(volume: &Volume, part_name: &str, part: &Volume
     if let Some(target) = non_empty(&part.former_backup_target) {
         remedies.push(format!(
             "it has backups at a former target, so run `clusterctl cluster update --backup-to {target}` and \
-             `clusterctl volume restore {part_name}`"
+             `clusterctl volume restore {part_name}`, unless the backup key has been rotated since"
         ));
     }
     let otherwise = if remedies.is_empty() { "" } else { "otherwise " };

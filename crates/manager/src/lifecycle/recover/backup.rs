@@ -94,7 +94,7 @@ async fn read_state(
     let snapshots = match listed {
         Err(ResticError::WrongPassword { .. }) => {
             bail!(
-                "--key does not open {address}: it must be the output of `clusterctl cluster backup-key`"
+                "--key does not open {address}: it must be the output of `clusterctl cluster backup-key` from the time of these backups"
             )
         }
         Err(ResticError::Missing { .. }) => Vec::new(),

@@ -8,7 +8,9 @@ use cluster_model::ClusterVersion;
 use cluster_model::cluster::Secret;
 use cluster_model::command::Command;
 use cluster_model::volume::backups::{BackupMethod, BackupOperation, BackupRecord, BackupRun};
-use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange, RestorePoint};
+use cluster_model::volume::change::{
+    DataChange, KeyRotation, PartAtEpoch, PartChange, RestorePoint,
+};
 use cluster_model::volume::copies::{CopyState, TakeoverCause};
 use cluster_model::volume::protection::ProtectionSpec;
 use cluster_model::volume::restore::PartSnapshot;
@@ -216,6 +218,14 @@ fn takeover_sequence() -> Vec<(&'static str, Command)> {
     ]
 }
 
+fn rotate_key() -> Command {
+    change_data(DataChange::RotateKey(Box::new(KeyRotation {
+        backup_to: "/backups-2".into(),
+        backup_credentials: Some(String::new()),
+        key: Secret::new("second key".into()),
+    })))
+}
+
 pub fn commands() -> Vec<(&'static str, Command)> {
     let (state, parts) = (CopyState::Late { as_of_ms: Some(AT_MS) }, vec![(part_at(1), 8)]);
     let (from, node) = (RestorePoint::Aside(3), Some(HOME));
@@ -251,6 +261,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
             ),
         ),
         ("data-call-off", change_part(1, PartChange::CancelTakeover { order: TAKEOVER_INDEX })),
+        ("data-rotate-key", rotate_key()),
         ("data-remember-target", change_data(DataChange::RememberBackupTarget)),
         ("data-drop-aside", change_part(1, PartChange::DropAside { number: 3 })),
         ("data-remove-aside", change_part(1, PartChange::RemoveAside { number: 3 })),

@@ -32,6 +32,7 @@ impl DataSettingsArgs {
             backup_to: self.backup_to.as_ref().map(empty_if_off),
             backup_credentials: self.backup_credentials.clone(),
             volume_copies: self.volume_copies,
+            rotate_key: false,
         };
         (request != UpdateDataSettingsRequest::default()).then_some(request)
     }

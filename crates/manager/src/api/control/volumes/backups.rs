@@ -7,8 +7,12 @@ use std::time::Duration;
 use cluster_daemon::error_chain;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::BackupOperation;
-use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange, RestorePoint};
-use cluster_model::volume::protection::{DataSettings, ProtectionSpec, StorageKind};
+use cluster_model::volume::change::{
+    DataChange, KeyRotation, PartAtEpoch, PartChange, RestorePoint,
+};
+use cluster_model::volume::protection::{
+    DataSettings, ProtectionSpec, StorageKind, state_repository,
+};
 use cluster_model::volume::{PartName, PartScope, VolumeSpec};
 use cluster_model::{State, Task};
 use cluster_pb::control::v1 as pb;
@@ -16,7 +20,7 @@ use cluster_pb::control::v1::restore_volume_request::Source;
 use cluster_pb::dispatcher::v1::{ImageRequest, image_request::Ask};
 use cluster_planner::data::group::PartGroups;
 use cluster_planner::data::{backup_sets, backups, node_for_restore};
-use cluster_restic::{InvalidTarget, RepositoryTarget};
+use cluster_restic::{InvalidTarget, RepositoryTarget, ResticError, ResticRepository};
 use cluster_wire::backups::is_dump;
 use cluster_wire::{ApiError, Code};
 
@@ -61,7 +65,14 @@ pub async fn update_data_settings(
     context: &ManagerContext,
     request: pb::UpdateDataSettingsRequest,
 ) -> Result<pb::UpdateDataSettingsResponse, ApiError> {
-    let pb::UpdateDataSettingsRequest { backup_to, backup_credentials, volume_copies } = request;
+    let pb::UpdateDataSettingsRequest { backup_to, backup_credentials, volume_copies, rotate_key } =
+        request;
+    if rotate_key && volume_copies.is_some() {
+        return Err(ApiError::invalid_field(
+            "volume_copies",
+            "change it in a request without `rotate_key`",
+        ));
+    }
     if volume_copies.is_some_and(|copies| !(1..=2).contains(&copies)) {
         return Err(ApiError::invalid_field("volume_copies", "write 1 or 2"));
     }
@@ -82,6 +93,9 @@ pub async fn update_data_settings(
             );
             return Err(ApiError::invalid_field("backup_to", problem));
         }
+        if rotate_key && is_new_target {
+            Box::pin(require_empty_target(context, &state, &settings)).await?;
+        }
         // Switch to derived repository passwords (see `backup_passwords`) before the first backup target is set, so
         // that no worker ever receives the backup key. The switch fails while a manager is too old or unreachable; the
         // leader then switches later.
@@ -94,6 +108,13 @@ pub async fn update_data_settings(
     }
     let second_copy = volume_copies.map(|copies| copies == 2);
     let key = Secret::new(ids::request_id() + &ids::request_id());
+    if rotate_key {
+        let backup_to = backup_to.unwrap_or_default();
+        let rotation = Box::new(KeyRotation { backup_to, backup_credentials, key });
+        propose_data_change(context, DataChange::RotateKey(rotation)).await?;
+        tracing::info!("the backup key was rotated");
+        return Ok(pb::UpdateDataSettingsResponse {});
+    }
     if let Some(new_target) = &backup_to {
         Box::pin(record_former_backup_target(context, new_target)).await?;
     }
@@ -140,6 +161,32 @@ fn check_target(state: &State, settings: &DataSettings) -> Result<(), ApiError> 
             ApiError::invalid_field(field, invalid)
         },
     )
+}
+
+/// Checks that the target answers, and has no cluster's backups. A rotation cannot be undone, so this precedes it.
+async fn require_empty_target(
+    context: &ManagerContext,
+    state: &State,
+    settings: &DataSettings,
+) -> Result<(), ApiError> {
+    let refusal = |problem: String| {
+        ApiError::invalid_field("backup_to", format!("{problem}; the key is unchanged"))
+    };
+    let credentials = backup_credentials(state, settings).unwrap_or_default();
+    let target = RepositoryTarget::new(&state_repository(&settings.backup_to), credentials);
+    let target = target.map_err(|invalid| refusal(invalid.to_string()))?;
+    if let Some(dir) = target.local_path().map(std::path::Path::to_owned) {
+        let created = context.background_executor.run(move || std::fs::create_dir_all(dir)).await;
+        let created = created.map_err(std::io::Error::other).and_then(|created| created);
+        created.map_err(|error| refusal(format!("the manager cannot write to it: {error}")))?;
+    }
+    match ResticRepository::new(target, &ids::request_id()).snapshots().await {
+        Err(ResticError::Missing { .. }) => Ok(()),
+        Ok(_) | Err(ResticError::WrongPassword { .. }) => Err(refusal(
+            "it has backups already, and a new key needs a new, empty target".to_owned(),
+        )),
+        Err(error) => Err(refusal(error_chain(&error))),
+    }
 }
 
 pub async fn get_backup_key(
