@@ -46,6 +46,41 @@ fn services_are_reachable_by_name_across_nodes() {
     network_check_explains_failures(&cluster);
 }
 
+#[test]
+fn broken_paths_between_workers_are_reported_and_avoided() {
+    let (cluster, apps) = start_cluster("broken-paths");
+    let nft = |rules: &str| {
+        let output = cluster.lab().exec_output("worker-2", &["nft", rules]).expect("nft runs");
+        assert!(output.status.success(), "{output:?}");
+    };
+    let wait_for_warning = |text: &str, is_expected: bool| {
+        until(&format!("the warning `{text}` is {is_expected}"), 3 * SHORT_TIMEOUT, || {
+            let warnings = cluster.json(&["cluster", "info"])["warnings"].to_string();
+            if warnings.contains(text) == is_expected { Ok(()) } else { Err(warnings) }
+        });
+    };
+    // The rules see the packets before the direct path, which bypasses the packet filter.
+    let drop_incoming = |condition: &str| {
+        nft(&format!(
+            "add table netdev test; add chain netdev test incoming {{ type filter hook ingress device eth0 \
+             priority -1000; }}; flush chain netdev test incoming; add rule netdev test incoming {condition} drop"
+        ));
+    };
+    drop_incoming(&format!("ip saddr != {}", cluster.address("manager-1")));
+    wait_for_warning("worker-1 cannot reach worker-2", true);
+    let app = apps.iter().find(|task| task.node == "worker-1").expect("a task");
+    for _ in 0..10 {
+        http_get(&cluster, app, "db").expect("the local replica answers");
+    }
+
+    drop_incoming("meta l4proto != tcp meta length > 1400");
+    wait_for_warning("worker-1 loses full-sized packets to worker-2", true);
+
+    nft("delete table netdev test");
+    wait_for_warning("worker-2", false);
+    name_resolves_on_every_node(&cluster, &apps);
+}
+
 /// Runs a command in a task. Returns its stdout, or a description of the failure.
 fn exec_in(cluster: &Cluster, task: &Task, args: &[&str]) -> Result<String, String> {
     let output = cluster.ctl(&[&["exec", task.id.as_str()], args].concat());

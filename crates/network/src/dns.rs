@@ -52,6 +52,7 @@ mod files;
 pub mod fuzzing;
 mod lookup;
 mod mtu_probe;
+mod path_probe;
 mod resolver;
 mod response;
 #[cfg(any(test, feature = "fuzzing"))]
@@ -66,4 +67,5 @@ pub use directory::{
     task_hostname,
 };
 pub use files::{ResolvConf, hosts_file, resolv_conf};
+pub use path_probe::{PathProbe, PathState};
 pub use resolver::DnsResolver;

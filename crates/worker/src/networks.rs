@@ -50,6 +50,9 @@ pub struct NetworkNode {
     pub public_key: String,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_kernel_wireguard: bool,
+    /// 0 if the managers have not sent it.
+    #[serde(default)]
+    pub mesh_port: u16,
 }
 
 /// A service that is discoverable by DNS name.
@@ -138,14 +141,22 @@ impl NetworkTable {
             self.networks = update.networks.into_iter().map(decode).collect();
         }
         for node in update.nodes {
-            let pb::NetworkNode { node_id, address, mtu, blocks, public_key, has_kernel_wireguard } =
-                node;
+            let pb::NetworkNode {
+                node_id,
+                address,
+                mtu,
+                blocks,
+                public_key,
+                has_kernel_wireguard,
+                mesh_port,
+            } = node;
             let decoded = NetworkNode {
                 address: parse_address(&address)?,
                 mtu,
                 blocks,
                 public_key,
                 has_kernel_wireguard,
+                mesh_port: mesh_port.try_into().unwrap_or(0),
             };
             self.nodes.insert(node_id, decoded);
         }

@@ -202,6 +202,7 @@ fn node_entry(state: &State, id: NodeId) -> Option<pb::NetworkNode> {
         blocks,
         public_key: encryption.map(|encryption| encryption.public_key.clone()).unwrap_or_default(),
         has_kernel_wireguard: encryption.is_some_and(|encryption| encryption.by_kernel),
+        mesh_port: node.description.mesh_port.into(),
     })
 }
 

@@ -93,6 +93,7 @@ impl UsageTable {
             let usage = Usage {
                 age_ms,
                 delays: usage.delays.clone(),
+                broken_paths: usage.broken_paths.clone(),
                 services: if request.services { usage.services.clone() } else { Vec::new() },
                 tasks: usage
                     .tasks

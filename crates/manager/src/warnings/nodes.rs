@@ -4,7 +4,8 @@ use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::{Node, NodeAvailability, NodeState, State};
 use cluster_pb::control::v1::ManagerStatus;
-use cluster_pb::dispatcher::v1::Usage;
+use cluster_pb::dispatcher::v1::broken_path::Kind as PathKind;
+use cluster_pb::dispatcher::v1::{BrokenPath, Usage};
 
 use super::{carry_over_warning, space};
 use cluster_daemon::delays::HIGH_STEAL_PERCENT;
@@ -112,6 +113,7 @@ pub(super) fn worker_warnings(
             Kind::NodeDiskAlmostFull,
             Kind::NodeCertificateNotRenewed,
             Kind::NodePanicked,
+            Kind::NodePathBroken,
             Kind::IngressFailed,
         ];
         let kinds = kinds.into_iter().filter(|_| !is_drained);
@@ -142,9 +144,46 @@ pub(super) fn worker_warnings(
                 .map(|not_after| not_renewed_warning(certificate_kind, name, not_after)),
             None => carry_over_warning(state, certificate_kind, name),
         },
+        match usage {
+            Some(usage) => broken_path_warning(state, name, &usage.broken_paths),
+            None => carry_over_warning(state, Kind::NodePathBroken, name),
+        },
         panic_location.map(|location| panic_warning(Kind::NodePanicked, name, location)),
     ];
     warnings.into_iter().flatten().collect()
+}
+
+/// A path to a node that is down is not reported, because that node has a warning of its own.
+fn broken_path_warning(state: &State, name: &str, paths: &[BrokenPath]) -> Option<ClusterWarning> {
+    let mut paths = paths.iter().filter_map(|path| {
+        let peer = state.node(path.node_id.parse().ok()?)?;
+        (peer.state == NodeState::Ready).then_some((peer, path))
+    });
+    let (peer, path) = paths.next()?;
+    let mut others: Vec<&str> =
+        paths.map(|(other, _)| other.name.as_str()).filter(|other| *other != peer.name).collect();
+    others.dedup();
+    let (peer_name, address) = (&peer.name, &peer.description.address);
+    let port = match path.kind() {
+        PathKind::MeshPort => format!("TCP port {}", peer.description.mesh_port),
+        PathKind::Encrypted => "UDP port 7103".to_owned(),
+        PathKind::Tunnel | PathKind::Unspecified => "UDP port 7102".to_owned(),
+    };
+    let mut text = if path.only_large_packets {
+        format!(
+            "{name} loses full-sized packets to {peer_name}, so large responses between their tasks hang; lower the \
+             `--mtu` of both workers"
+        )
+    } else {
+        format!(
+            "{name} cannot reach {peer_name} at {address} on {port}; open that port in the firewalls between them, and \
+             give a worker behind NAT its public address with `--advertise`"
+        )
+    };
+    if !others.is_empty() {
+        text += &format!("; its paths to {} fail too", others.join(", "));
+    }
+    Some(ClusterWarning::new(Kind::NodePathBroken, name, text))
 }
 
 pub(super) fn duplicate_warning(state: &State, node: &Node, now_ms: u64) -> Option<ClusterWarning> {

@@ -49,6 +49,7 @@ warning_kinds! {
     NodeDiskAlmostFull: "node_disk_almost_full", "node ";
     NodeCertificateNotRenewed: "node_certificate_not_renewed", "node ";
     NodePanicked: "node_panicked", "node ";
+    NodePathBroken: "node_path_broken", "node ";
     NodeDuplicated: "node_duplicated", "node ";
     NodeOutdated: "node_outdated", "node ";
     ReplicasShareNode: "replicas_share_node", "service ";

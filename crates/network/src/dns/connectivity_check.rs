@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of addresses that are checked for one name.
 const MAX_ADDRESSES: usize = 32;
 /// Port used when none is given. Any port works, because the remote kernel responds even if nothing listens on it.
-const DEFAULT_PROBE_PORT: u16 = 1;
+pub(super) const DEFAULT_PROBE_PORT: u16 = 1;
 const MAX_RESPONSE_BYTES: usize = 4096;
 
 /// The outcome of a task's attempt to connect to an address.
@@ -114,7 +114,7 @@ async fn connect_all(
     join_all(attempts).await.into_iter().collect()
 }
 
-async fn connect(netns: &Path, to: SocketAddr) -> io::Result<ConnectOutcome> {
+pub(super) async fn connect(netns: &Path, to: SocketAddr) -> io::Result<ConnectOutcome> {
     let socket =
         netns::run_in_pinned(netns, TcpSocket::new_v4).await?.ok_or_else(netns_gone_error)?;
     Ok(match timeout(CONNECT_TIMEOUT, socket.connect(to)).await {

@@ -49,13 +49,20 @@ async fn accept(core: &Arc<MeshCore>, listener: &TcpListener) {
 async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
     let limits = &core.config.limits;
     configure_peer_socket(&stream, limits.peer_timeout)?;
-    let handshake = timeout(limits.handshake_timeout, core.tls.accept(stream));
+    let handshake = timeout(limits.handshake_timeout, async {
+        // Other workers probe this port by connecting and closing.
+        if stream.peek(&mut [0]).await? == 0 {
+            return Ok(None);
+        }
+        core.tls.accept(stream).await.map(Some)
+    });
     let accepted = tokio::select! {
         () = core.stop_accepting.cancelled() => return Ok(()),
         accepted = handshake => accepted,
     };
     let mut peer_stream = match accepted.map_err(io::Error::from).and_then(|result| result) {
-        Ok(peer_stream) => peer_stream,
+        Ok(Some(peer_stream)) => peer_stream,
+        Ok(None) => return Ok(()),
         Err(error) => {
             core.counters.rejected.add(1);
             return Err(error);

@@ -240,8 +240,8 @@ impl NetworkSetup {
             }
         };
         let maintain_router = async {
-            if let Some(RouterHandles { router, .. }) = &self.routing {
-                router.maintain().await;
+            if let Some(RouterHandles { router, driver }) = &self.routing {
+                tokio::join!(router.maintain(), driver.probe_paths());
             }
         };
         tokio::join!(

@@ -156,6 +156,10 @@ pub trait NetworkDriver: Send + Sync {
     async fn route_snapshot(&self) -> RouteSnapshot {
         RouteSnapshot::default()
     }
+    /// Returns the paths to other nodes whose probes keep failing.
+    fn broken_paths(&self) -> Vec<cluster_pb::dispatcher::v1::BrokenPath> {
+        Vec::new()
+    }
     /// Returns the MTU towards other nodes. If it is 0, managers assign no cluster addresses to this node's containers.
     fn mtu(&self) -> u32 {
         0

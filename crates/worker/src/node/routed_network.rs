@@ -8,6 +8,7 @@
 //! tasks of a previous worker process are not touched until [`NetworkDriver::recover`] has listed the live tasks.
 
 mod desired_state;
+mod path_probes;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,6 +22,7 @@ use cluster_model::node::NodeEncryption;
 use cluster_network::dns::{self, ConnectivityReport};
 use cluster_network::router::{self, PrivateKey, RouteSnapshot, UnconnectedTasks};
 use cluster_network::{ContainerDialer, ListeningPorts, Router, Subnet, UnreachablePort};
+use cluster_pb::dispatcher::v1::BrokenPath;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
 
@@ -30,7 +32,8 @@ use super::{
     NetworkError,
 };
 use crate::networks::NetworkTable;
-use desired_state::{dns_records, router_state};
+use desired_state::{avoid_broken_paths, dns_records, router_state};
+use path_probes::BrokenPaths;
 
 /// How long to wait for the address block (a range allocated to this node) that contains a task's address. Managers
 /// send blocks and tasks in different messages.
@@ -66,6 +69,7 @@ struct RoutedNetworkInner {
     tasks: Mutex<Option<BTreeMap<String, LocalTask>>>,
     /// Counts removed tasks, to wake callers that wait for an address.
     removals: watch::Sender<u64>,
+    broken_paths: std::sync::Mutex<BrokenPaths>,
 }
 
 /// A task on this node that has a cluster address.
@@ -102,6 +106,7 @@ impl RoutedNetwork {
             table: watch::Sender::default(),
             tasks: Mutex::default(),
             removals: watch::Sender::default(),
+            broken_paths: std::sync::Mutex::default(),
         }))
     }
 }
@@ -122,7 +127,8 @@ impl RoutedNetworkInner {
             return Ok(UnconnectedTasks::new());
         }
         let desired = router_state(&self.local_node(), &table, tasks);
-        let desired = desired.map_err(|error| NetworkError(error.to_string()))?;
+        let mut desired = desired.map_err(|error| NetworkError(error.to_string()))?;
+        avoid_broken_paths(&mut desired, &table, &lock(&self.broken_paths));
         self.dns.set_records(dns_records(&table, tasks, &desired)).await;
         let result = self.router.apply(desired).await;
         for (id, task) in tasks {
@@ -355,6 +361,10 @@ impl NetworkDriver for RoutedNetwork {
         result
             .inspect_err(|error| tracing::debug!(%error, "cannot read routes"))
             .unwrap_or_default()
+    }
+
+    fn broken_paths(&self) -> Vec<BrokenPath> {
+        lock(&self.0.broken_paths).to_pb()
     }
 
     fn mtu(&self) -> u32 {

@@ -54,6 +54,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeCertificateNotRenewed
         | Kind::NodePanicked
         | Kind::NodeDuplicated
+        | Kind::NodePathBroken
         | Kind::NodeOutdated
         | Kind::ReplicasShareNode
         | Kind::FollowFailed

@@ -148,6 +148,11 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
             f.usage().delays =
                 Some(HostDelays { slow_fsync_ms: if on { 2100 } else { 0 }, ..Default::default() })
         },
+        W::NodePathBroken => |f, on| {
+            let node_id = NodeId(2).to_string();
+            let path = cluster_pb::dispatcher::v1::BrokenPath { node_id, ..Default::default() };
+            f.usage().broken_paths = Vec::from_iter(on.then_some(path));
+        },
         W::NodeDuplicated => |f, on| {
             let address = if on { "10.0.0.9" } else { "10.0.0.2" }.to_owned();
             let (id, at_ms) = (1 + u64::from(on), f.now_ms());

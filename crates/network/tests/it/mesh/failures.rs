@@ -236,14 +236,14 @@ async fn garbage_on_the_mesh_port_is_rejected() {
     let container = cluster.start_container(1, "a").await;
     cluster.publish(&[&container]).await;
     let mesh = cluster.workers[1].mesh.clone();
-    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 4096], &[0xff; 100], b""] {
+    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0; 4096], b"", &[0xff; 100]] {
         let mut stream = TcpStream::connect(mesh.mesh_addr()).await.unwrap();
         let _ = stream.write_all(garbage).await;
         let _ = stream.shutdown().await;
         let mut rest = Vec::new();
         let _ = with_timeout(stream.read_to_end(&mut rest)).await;
     }
-    wait_until("all rejected", || mesh.counters().rejected.get() == 4).await;
+    wait_until("all but the empty probe rejected", || mesh.counters().rejected.get() == 3).await;
     assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
 

@@ -112,7 +112,8 @@ impl WorkerAgent {
                 usage = handlers.usage.next() => {
                     let failing_routes = ingress.failing_routes.borrow().clone();
                     let delays = Some(node.delays.report(node.data.root()));
-                    outgoing.send(ToManager::Usage(pb::Usage { failing_routes, delays, ..usage }))?;
+                    let broken_paths = node.drivers.network.broken_paths();
+                    outgoing.send(ToManager::Usage(pb::Usage { failing_routes, delays, broken_paths, ..usage }))?;
                 }
                 () = supervision.volumes.report_pending.notified() => {
                     if let Some(report) = supervision.volumes.report() {

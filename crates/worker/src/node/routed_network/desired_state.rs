@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use cluster_network::router::{self, DesiredRouterState};
 use cluster_network::{Subnet, dns};
 
+use super::path_probes::BrokenPaths;
 use super::{LocalNodeConfig, LocalTask};
 use crate::networks::{ClusterNetwork, NetworkTable, RemovedServices};
 
@@ -90,6 +91,24 @@ pub(super) fn router_state(
         services: services.collect(),
         networks: networks.clone(),
     })
+}
+
+/// Removes the tasks behind broken paths from each virtual IP that has other tasks.
+pub(super) fn avoid_broken_paths(
+    desired: &mut DesiredRouterState,
+    table: &NetworkTable,
+    broken: &BrokenPaths,
+) {
+    for membership in table.services.values().flat_map(|service| &service.networks) {
+        let blocks = broken.blocks(table, &membership.network);
+        let is_reachable = |task: &Ipv4Addr| !blocks.iter().any(|block| block.contains(*task));
+        let backends = membership.address.filter(|_| !blocks.is_empty());
+        if let Some(backends) = backends.and_then(|address| desired.services.get_mut(&address))
+            && backends.iter().any(is_reachable)
+        {
+            backends.retain(is_reachable);
+        }
+    }
 }
 
 fn network_of(

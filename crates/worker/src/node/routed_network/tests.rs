@@ -38,6 +38,7 @@ fn network_table() -> NetworkTable {
         blocks: vec![block.into()],
         public_key: if last_octet == 2 { "ab".repeat(32) } else { String::new() },
         has_kernel_wireguard: last_octet == 2,
+        mesh_port: 7101,
     };
     let nodes =
         [("n1", network_node(1, "10.192.0.0/28")), ("n2", network_node(2, "10.192.0.16/28"))];
