@@ -21,6 +21,28 @@ fn start_cluster(name: &str, wiring: NetworkLayout, clocks: &[(&str, i64)]) -> C
     cluster
 }
 
+#[test]
+fn tasks_of_ipv6_only_nodes_reach_outside_hosts() {
+    let layout = NetworkLayout { family: IpFamily::Ipv6, ..NetworkLayout::default() };
+    let cluster = start_cluster("ipv6-out", layout, &[]);
+    cluster.ctl_ok(&["network", "create", "--ipv6", "dual"]);
+    cluster.ctl_ok(&["network", "create", "--ipv6", "--internal", "closed"]);
+    let create = |name: &str, node: &str, network: &str, rest: &[&str]| {
+        let line = format!(
+            "service create --name {name} --constraint node.hostname=={node} --network {network}"
+        );
+        cluster.ctl_ok(&[&line.split(' ').collect::<Vec<_>>(), rest].concat());
+    };
+    create("outside", "worker-2", "default", &["--publish", "8080:80", "web:1"]);
+    let url = format!("http://[{}]:8080/", cluster.address("worker-2"));
+    for (network, has_access) in [("default", true), ("dual", true), ("closed", false)] {
+        let name = format!("in-{network}");
+        create(&name, "worker-1", network, &IDLE_CLIENT);
+        let output = cluster.ctl(&["exec", &name, "/usr/bin/curl", "-sS", "-m", "10", &url]);
+        assert_eq!(output.code == 0, has_access, "{network}: {output:?}");
+    }
+}
+
 /// Exercises the basic features: published ports, DNS names, logs, exec, a node drain and a node failure.
 fn check_basic_features(cluster: &Cluster, entry_addresses: &[IpAddr]) {
     let web = id_set(cluster.serve_web(2).iter().map(|task| &task.id));

@@ -53,7 +53,7 @@
 //! The *fast path* (`fast_path.rs`) and the *direct path* (`direct.rs`) are optional, faster ways to reach other nodes.
 //!
 //! Dual-stack networks mirror this setup in IPv6: every address, set element and route has a counterpart under the
-//! cluster's prefix ([`Ipv6Prefix`](crate::Ipv6Prefix)). Only the uplink is limited to IPv4.
+//! cluster's prefix ([`Ipv6Prefix`](crate::Ipv6Prefix)). The uplink carries IPv6 if the host has it (`ipv6_uplink.rs`).
 
 mod batch;
 mod bypass_scope;
@@ -67,6 +67,7 @@ mod fast_path;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod host_table;
+mod ipv6_uplink;
 mod load_balancer;
 mod preflight;
 mod reconcile;
@@ -430,6 +431,11 @@ impl Router {
         };
         Ok(device_mtu.min(self.0.config.mtu.unwrap_or(u32::MAX)))
     }
+}
+
+/// Returns whether a host that other nodes reach at `underlay_ip` can reach external networks only by IPv6.
+pub fn is_ipv6_only(underlay_ip: IpAddr) -> bool {
+    underlay_ip.is_ipv6() && !ipv6_uplink::has_route_to(ipv6_uplink::OUTSIDE_IPV4)
 }
 
 /// Returns the link that has this address.

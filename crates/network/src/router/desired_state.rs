@@ -83,13 +83,18 @@ pub enum RouterStateError {
 }
 
 impl DesiredRouterState {
-    /// Returns the IPv6 prefix and the dual-stack subset of this state. The subset's networks are all marked as
-    /// internal, because tasks have no external access over IPv6.
-    pub fn ipv6_subset(&self) -> Option<(Ipv6Prefix, DesiredRouterState)> {
+    /// Returns the IPv6 prefix and the dual-stack subset of this state. Without an IPv6 uplink, the subset's
+    /// networks are all marked as internal.
+    pub fn ipv6_subset(&self, has_uplink: bool) -> Option<(Ipv6Prefix, DesiredRouterState)> {
         let prefix = self.networks.values().find_map(|network| network.ipv6)?;
         let networks = self.networks.iter().filter(|(_, network)| network.ipv6 == Some(prefix));
         let networks: BTreeMap<String, RouterNetwork> = networks
-            .map(|(id, network)| (id.clone(), RouterNetwork { internal: true, ..network.clone() }))
+            .map(|(id, network)| {
+                (
+                    id.clone(),
+                    RouterNetwork { internal: network.internal || !has_uplink, ..network.clone() },
+                )
+            })
             .collect();
         let subnets: Vec<Subnet> =
             networks.values().flat_map(|network| &network.subnets).copied().collect();
@@ -259,10 +264,10 @@ mod tests {
     #[test]
     fn ipv6_subset_has_only_dual_stack_internal_networks() {
         let mut desired = sample::desired_state();
-        assert_eq!(desired.ipv6_subset(), None);
+        assert_eq!(desired.ipv6_subset(false), None);
         let prefix = "fd01::/96".parse().unwrap();
         desired.networks.get_mut("1").unwrap().ipv6 = Some(prefix);
-        let (found_prefix, subset) = desired.ipv6_subset().unwrap();
+        let (found_prefix, subset) = desired.ipv6_subset(false).unwrap();
         assert_eq!((found_prefix, subset.validate()), (prefix, Ok(())));
         assert_eq!(subset.tasks.keys().collect::<Vec<_>>(), ["a", "b"]);
         assert_eq!(subset.tasks["b"].addresses, [("1".to_owned(), [10, 1, 0, 3].into())]);

@@ -235,7 +235,7 @@ mod tests {
         let before = RulesetElements::from_desired(&desired);
         desired.networks.get_mut("1").unwrap().ipv6 = Some("fd01::/96".parse().unwrap());
         let next =
-            RulesetElements::from_desired(&desired).with_ipv6(desired.ipv6_subset().as_ref());
+            RulesetElements::from_desired(&desired).with_ipv6(desired.ipv6_subset(false).as_ref());
         let batch = before.diff(&next).to_string();
         assert!(batch.lines().all(|line| line.starts_with("add element ip6 cluster ")), "{batch}");
         assert!(batch.contains("same { fd01::a01:0/120 . fd01::a01:0/120 }"), "{batch}");

@@ -19,6 +19,7 @@ use super::elements::RulesetElements;
 use super::error::{RouterError, setup_error};
 use super::fast_path::FastPathState;
 use super::host_table::HostTableState;
+use super::ipv6_uplink::{OUTSIDE_IPV6, has_route_to};
 use super::router_netns::{RouterNetns, UplinkAddresses};
 use super::routes::{self, RouterDevices};
 use super::tunnel_guard;
@@ -46,6 +47,7 @@ pub struct ReconcilerState {
     guard_rules: HostTableState,
     /// The host's firewall rules for the direct path, which reaches peers on the same LAN without a tunnel.
     pub direct_rules: HostTableState,
+    ipv6_uplink_rules: HostTableState,
     /// The ruleset generation after the last load, and the set elements that were loaded.
     loaded_ruleset: Option<(u32, RulesetElements)>,
     fast_path: FastPathState,
@@ -72,6 +74,7 @@ struct BaseSetup {
     veths: Option<BTreeMap<String, Link>>,
     /// The installed IPv6 routes. `None` if no network has IPv6, or the host does not support it.
     ipv6_routes: Option<BTreeMap<Ipv4Cidr, NextHop>>,
+    has_ipv6_uplink: bool,
 }
 
 impl ReconcilerState {
@@ -151,7 +154,8 @@ impl RouterInner {
             Some(base) => base,
             None => self.reconcile_base(state, desired, mtu).await?,
         };
-        let ipv6 = base.ipv6_routes.as_ref().and_then(|_| desired.ipv6_subset());
+        let ipv6 =
+            base.ipv6_routes.as_ref().and_then(|_| desired.ipv6_subset(base.has_ipv6_uplink));
         let next = RulesetElements::from_desired(desired).with_ipv6(ipv6.as_ref());
         self.prune_fast_path(state, &self.fast_path_plan(desired, &base)).await?;
         let before = state.loaded_ruleset.take();
@@ -220,7 +224,8 @@ impl RouterInner {
         let mut ipv6_routes = base.ipv6_routes;
         if let (Some(current), Some((prefix, subset))) = (&mut ipv6_routes, &ipv6) {
             let devices = RouterDevices { direct: None, ..devices };
-            let routes = routes::router_routes(subset, &devices, None);
+            let host_ip = base.has_ipv6_uplink.then(|| self.uplink_addresses().host);
+            let routes = routes::router_routes(subset, &devices, host_ip);
             sync_routes(&router.netlink.with_ipv6_prefix(*prefix), current, &routes).await?;
             *current = routes;
         }
@@ -287,6 +292,15 @@ impl RouterInner {
             notices.push(NetworkNotice::NoIpv6 { reason: error.format_with_cause() });
             None
         });
+        let mut has_ipv6_uplink = false;
+        if let Some(prefix) = ipv6_routes.as_ref().and_then(|_| outgoing_ipv6_prefix(desired)) {
+            match self.ensure_ipv6_uplink(&mut state.ipv6_uplink_rules, prefix, uplink).await {
+                Ok(()) => has_ipv6_uplink = true,
+                Err(error) => {
+                    notices.push(NetworkNotice::NoIpv6 { reason: error.format_with_cause() })
+                }
+            }
+        }
         self.set_notices(notices);
         let direct = self.sync_direct_path(&mut state.direct_rules, desired).await;
         let routes = router
@@ -303,6 +317,7 @@ impl RouterInner {
             routes,
             veths: None,
             ipv6_routes,
+            has_ipv6_uplink,
         })
     }
 
@@ -374,6 +389,14 @@ impl RouterInner {
 }
 
 const DEFAULT_MTU: u32 = 1500;
+
+/// Returns the cluster's IPv6 prefix if a network may send IPv6 to external networks, and the host can pass it on.
+fn outgoing_ipv6_prefix(desired: &DesiredRouterState) -> Option<Ipv6Prefix> {
+    let mut external = desired.networks.values().filter(|network| !network.internal);
+    let prefix = external.find_map(|network| network.ipv6)?;
+    let has_ipv6_underlay = desired.local_node().is_some_and(|node| node.underlay_ip.is_ipv6());
+    (has_ipv6_underlay || has_route_to(OUTSIDE_IPV6)).then_some(prefix)
+}
 
 /// Enables IPv6 in the router, and returns its IPv6 routes.
 async fn enable_ipv6(

@@ -48,9 +48,13 @@ impl TaskNetConfig {
     /// Adds the IPv6 configuration of task `id`, given the dual-stack subset of the desired state.
     pub fn with_ipv6(self, subset: Option<&(Ipv6Prefix, DesiredRouterState)>, id: &str) -> Self {
         let ipv6 = subset.and_then(|(prefix, subset)| {
-            let mut config = TaskNetConfig::new(subset, subset.tasks.get(id)?);
-            // IPv6 gets no default route, so that applications do not try it first for external hosts.
-            config.routes.remove(&(Ipv4Addr::UNSPECIFIED, 0));
+            let task = subset.tasks.get(id)?;
+            let mut config = TaskNetConfig::new(subset, task);
+            // A default route that leads nowhere would make applications try IPv6 in vain.
+            let is_internal = |id: &String| subset.networks.get(id).is_none_or(|net| net.internal);
+            if task.addresses.iter().all(|(network_id, _)| is_internal(network_id)) {
+                config.routes.remove(&(Ipv4Addr::UNSPECIFIED, 0));
+            }
             Some((*prefix, Box::new(config)))
         });
         TaskNetConfig { ipv6, ..self }

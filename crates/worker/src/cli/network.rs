@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use cluster_daemon::error_chain;
+use cluster_identity::Identity;
 use cluster_model::node::NodeEncryption;
 use cluster_network::mesh::IngressSocket;
 use cluster_network::router::WireguardBackend;
@@ -43,7 +44,7 @@ pub(super) async fn prepare(
     args: &RunArgs,
     advertise: IpAddr,
     data: &DataDir,
-    node_id: &str,
+    Identity { node_id, cluster_id, .. }: &Identity,
     ingress_user: ingress::IngressUser,
 ) -> anyhow::Result<NetworkSetup> {
     let is_default_bridge = args.bridge == BridgeConfig::new(PathBuf::new()).bridge_name;
@@ -96,6 +97,11 @@ pub(super) async fn prepare(
             underlay_address: advertise,
             mtu,
             encryption,
+            ipv6_only_prefix: cluster_id
+                .parse()
+                .ok()
+                .filter(|_| router::is_ipv6_only(advertise))
+                .and_then(|id| cluster_model::network::ipv6_prefix(id).parse().ok()),
         };
         let (bridged, dns) = (BridgeNetwork(bridge.clone()), Arc::new(traffic.clone()));
         let routed = RoutedNetwork::new(

@@ -229,7 +229,7 @@ async fn start_worker(
     };
     // The traffic process creates a socket in this directory.
     fs::create_dir_all(data.ingress_dir()).context("creating the ingress directory")?;
-    let network = network::prepare(args, advertise, &data, &node_id, ingress.user).await?;
+    let network = network::prepare(args, advertise, &data, &tls.identity(), ingress.user).await?;
     let privileged = args.allow_privileged.then(description::privileged_label);
     let labels: BTreeMap<_, _> = privileged.into_iter().chain(args.labels()).collect();
     let mut description = description::describe_node(

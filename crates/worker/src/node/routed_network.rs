@@ -21,7 +21,9 @@ use cluster_daemon::{error_chain, lock};
 use cluster_model::node::NodeEncryption;
 use cluster_network::dns::{self, ConnectivityReport};
 use cluster_network::router::{self, PrivateKey, RouteSnapshot, UnconnectedTasks};
-use cluster_network::{ContainerDialer, ListeningPorts, Router, Subnet, UnreachablePort};
+use cluster_network::{
+    ContainerDialer, Ipv6Prefix, ListeningPorts, Router, Subnet, UnreachablePort,
+};
 use cluster_pb::dispatcher::v1::BrokenPath;
 use tokio::net::TcpStream;
 use tokio::sync::{Mutex, watch};
@@ -51,6 +53,8 @@ pub struct LocalNodeConfig {
     pub mtu: u32,
     /// If `None`, no task of an encrypted network is placed on this node.
     pub encryption: Option<NodeEncryption>,
+    /// The cluster's prefix, on a host without IPv4. All tasks then get an IPv6 address, to reach external hosts.
+    pub ipv6_only_prefix: Option<Ipv6Prefix>,
 }
 
 #[derive(Clone)]

@@ -50,6 +50,7 @@ pub(super) fn router_state(
         let ClusterNetwork { internal, encrypted, .. } = *cluster_network;
         // If the prefix is empty or invalid, the network is IPv4-only.
         let ipv6 = cluster_network.ipv6_prefix.parse().ok();
+        let ipv6 = ipv6.or(local_node.ipv6_only_prefix.filter(|_| !internal));
         let network = router::RouterNetwork { name, subnets, internal, encrypted, ipv6 };
         networks.insert(id.clone(), network);
     }
@@ -192,12 +193,19 @@ pub(super) fn dns_records(
             names: entry.names.clone(),
         })
     };
+    // Other nodes may lack the IPv6 addresses that an IPv6-only host gives to all its tasks.
+    let is_dual_stack = |subnet: &Subnet| {
+        let network = network_of(&desired.networks, subnet.network());
+        network
+            .and_then(|id| table.networks.get(&id))
+            .is_some_and(|net| !net.ipv6_prefix.is_empty())
+    };
     dns::DnsDirectory {
         services: table.services.values().map(to_dns_service).collect(),
         clients: tasks.iter().flat_map(client_entries).collect(),
         // Tasks never see ingress addresses, and a subnet of one address cannot be deserialized.
         cluster_subnets: desired.networks.values().flat_map(|net| &net.subnets).copied().collect(),
-        ipv6: desired.ipv6_subnets().collect(),
+        ipv6: desired.ipv6_subnets().filter(|(subnet, _)| is_dual_stack(subnet)).collect(),
         removed: table.removed.iter().filter_map(to_removed_names).collect(),
     }
 }

@@ -58,6 +58,7 @@ fn local_node() -> LocalNodeConfig {
         underlay_address: Ipv4Addr::new(192, 0, 2, 1).into(),
         mtu: 1400,
         encryption,
+        ipv6_only_prefix: None,
     }
 }
 
