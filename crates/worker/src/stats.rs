@@ -175,6 +175,7 @@ impl StatsCollector {
     async fn render_worker_metrics(&self) -> String {
         let _guard = self.0.scrape_lock.lock().await;
         let (containers, inner) = (self.read_containers().await, self.0.clone());
+        let router_connections = inner.node.drivers.network.tracked_connections().await;
         let write = move || {
             let (mut exposition, root) = (Exposition::default(), Path::new("/"));
             containers::write(
@@ -187,7 +188,7 @@ impl StatsCollector {
             exposition.add(FSYNC, &[], cluster_daemon::fs_util::SYNC_TIMES.recent().as_secs_f64());
             exposition.add(PAUSE, &[], inner.node.delays.recent_pause().as_secs_f64());
             if inner.export_host_metrics {
-                host::write(&mut exposition, root);
+                host::write(&mut exposition, root, to_f64(router_connections));
                 inner.mounts.write(&mut exposition, &inner.node.data);
             }
             exposition.to_string()

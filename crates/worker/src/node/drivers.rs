@@ -156,6 +156,10 @@ pub trait NetworkDriver: Send + Sync {
     async fn route_snapshot(&self) -> RouteSnapshot {
         RouteSnapshot::default()
     }
+    /// Returns the number of connections that the router tracks. It has a table of its own, with the host's limit.
+    async fn tracked_connections(&self) -> u64 {
+        0
+    }
     /// Returns the paths to other nodes whose probes keep failing.
     fn broken_paths(&self) -> Vec<cluster_pb::dispatcher::v1::BrokenPath> {
         Vec::new()

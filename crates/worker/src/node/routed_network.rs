@@ -367,6 +367,12 @@ impl NetworkDriver for RoutedNetwork {
             .unwrap_or_default()
     }
 
+    async fn tracked_connections(&self) -> u64 {
+        let read = || std::fs::read_to_string("/proc/sys/net/netfilter/nf_conntrack_count");
+        let count = self.0.router.sockets().run_in_netns(read).await;
+        count.ok().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+    }
+
     fn broken_paths(&self) -> Vec<BrokenPath> {
         lock(&self.0.broken_paths).to_pb()
     }

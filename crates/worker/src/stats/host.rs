@@ -44,12 +44,11 @@ const DISK_COLUMNS: [(&Metric, f64); 17] = [
 ];
 
 /// Files that contain only numbers, with the metric for each column.
-const NUMERIC_FILES: [(&str, &[Option<&Metric>]); 6] = [
+const NUMERIC_FILES: [(&str, &[Option<&Metric>]); 5] = [
     ("proc/loadavg", &[Some(m::LOAD1), Some(m::LOAD5), Some(m::LOAD15)]),
     ("proc/sys/fs/file-nr", &[Some(m::FILES), None, Some(m::FILES_MAX)]),
     ("proc/sys/kernel/random/entropy_avail", &[Some(m::ENTROPY)]),
     ("proc/sys/kernel/random/poolsize", &[Some(m::ENTROPY_POOL)]),
-    ("proc/sys/net/netfilter/nf_conntrack_count", &[Some(m::CONNTRACK)]),
     ("proc/sys/net/netfilter/nf_conntrack_max", &[Some(m::CONNTRACK_MAX)]),
 ];
 
@@ -70,7 +69,7 @@ struct BlockDevice<'a> {
     columns: Vec<f64>,
 }
 
-pub fn write(text: &mut Exposition, root: &Path) {
+pub fn write(text: &mut Exposition, root: &Path, router_connections: f64) {
     let read_file = |name: &str| read_or_empty(&root.join(name));
     write_stat(text, &read_file("proc/stat"));
     for (name, value, is_bytes) in parse_meminfo(&read_file("proc/meminfo")) {
@@ -96,6 +95,11 @@ pub fn write(text: &mut Exposition, root: &Path) {
         for (metric, value) in metrics.iter().zip(parse_numbers(&read_file(name))) {
             metric.iter().for_each(|metric| text.add(metric, &[], value));
         }
+    }
+    if let Some(count) =
+        parse_numbers(&read_file("proc/sys/net/netfilter/nf_conntrack_count")).next()
+    {
+        text.add(m::CONNTRACK, &[], count.max(router_connections));
     }
     for (resource, row_name, metric) in PRESSURE {
         let contents = read_file(&format!("proc/pressure/{resource}"));

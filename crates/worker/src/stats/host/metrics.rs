@@ -68,7 +68,7 @@ cluster_daemon::metrics! {
     ENTROPY: Gauge "node_entropy_available_bits" [];
     /// Size of the kernel's entropy pool.
     ENTROPY_POOL: Gauge "node_entropy_pool_size_bits" [];
-    /// Entries in the connection tracking table.
+    /// Entries in the connection tracking table of the host or of its router, whichever has more.
     CONNTRACK: Gauge "node_nf_conntrack_entries" [];
     /// Maximum size of the connection tracking table.
     CONNTRACK_MAX: Gauge "node_nf_conntrack_entries_limit" [];
