@@ -43,6 +43,23 @@ fn tasks_of_ipv6_only_nodes_reach_outside_hosts() {
     }
 }
 
+#[test]
+fn worker_restarts_after_podman_has_taken_its_subnet() {
+    let cluster = start_cluster("podman", NetworkLayout::default(), &[]);
+    let shell = |line: &str| {
+        let output = cluster.lab().exec_output("worker-1", &["sh", "-ec", line]).expect("runs");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    };
+    shell("ip link add podman0 up type bridge; ip address add 10.88.0.1/16 dev podman0");
+    cluster.lab().kill_agent("worker-1").expect("killed");
+    cluster.lab().start_agent("worker-1").expect("started");
+    until("Podman has its subnet alone", SHORT_TIMEOUT, || {
+        let routes = shell("ip route show 10.88.0.0/16");
+        if routes.contains("podman0") && routes.lines().count() == 1 { Ok(()) } else { Err(routes) }
+    });
+    crate::upgrades::wait_for_healthy_nodes(&cluster, 3);
+}
+
 /// Exercises the basic features: published ports, DNS names, logs, exec, a node drain and a node failure.
 fn check_basic_features(cluster: &Cluster, entry_addresses: &[IpAddr]) {
     let web = id_set(cluster.serve_web(2).iter().map(|task| &task.id));

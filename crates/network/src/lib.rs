@@ -23,8 +23,8 @@ pub mod router;
 
 pub use bridge::SubnetError;
 pub use bridge::{
-    Bridge, BridgeAttachment, BridgeConfig, ListeningPorts, NetworkNotice, Subnet, UnreachablePort,
-    host_checks,
+    Bridge, BridgeAttachment, BridgeConfig, BridgeError, ListeningPorts, NetworkNotice, Subnet,
+    UnreachablePort, host_checks,
 };
 pub use containers::{ContainerDialer, connect_to_loopback};
 pub use ipv6::{Ipv6Prefix, ParseIpv6PrefixError};

@@ -33,6 +33,12 @@ pub(super) async fn ensure_device(
         result.map_err(step("setting its MTU"))?;
         bridge.mtu = mtu;
     }
+    // The route of an earlier subnet would take the packets for the device that has that subnet now.
+    let addresses = netlink.addresses(bridge.index).await.map_err(step("reading its addresses"))?;
+    for (address, prefix_len) in addresses.into_iter().filter(|(address, _)| *address != gateway) {
+        let removed = netlink.remove_address(bridge.index, address, prefix_len).await;
+        removed.map_err(step("removing an earlier address"))?;
+    }
     netlink
         .add_address(bridge.index, gateway, config.subnet.prefix_len())
         .await

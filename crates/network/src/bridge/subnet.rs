@@ -27,6 +27,8 @@ pub enum SubnetError {
 
 impl Subnet {
     pub const DEFAULT: Subnet = Subnet { base: u32::from_be_bytes([10, 88, 0, 0]), prefix_len: 16 };
+    /// Replaces the default subnet where that is taken. Podman uses the default one, and those above it.
+    pub const FALLBACK: Subnet = Subnet::new(Ipv4Addr::new(10, 87, 0, 0), 16);
 
     /// The link-local subnet between the router (the network namespace that forwards the tasks' packets) and its host.
     pub(crate) const ROUTER_UPLINK: Subnet =

@@ -11,7 +11,9 @@ use cluster_identity::Identity;
 use cluster_model::node::NodeEncryption;
 use cluster_network::mesh::IngressSocket;
 use cluster_network::router::WireguardBackend;
-use cluster_network::{Bridge, BridgeConfig, NetworkNotice, Router, RouterConfig, router};
+use cluster_network::{
+    Bridge, BridgeConfig, BridgeError, NetworkNotice, Router, RouterConfig, Subnet, router,
+};
 use tokio::sync::watch;
 
 use super::{RunArgs, clock};
@@ -139,9 +141,20 @@ fn has_routed_tasks(run_dir: &Path) -> bool {
     std::fs::read_dir(task_netns_dir(run_dir)).is_ok_and(|mut entries| entries.next().is_some())
 }
 
+fn has_address(device: &str, address: std::net::Ipv4Addr) -> bool {
+    let addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let addresses = addresses.filter(|found| found.interface_name == device);
+    addresses
+        .filter_map(|found| Some(found.address?.as_sockaddr_in()?.ip()))
+        .any(|ip| ip == address)
+}
+
 async fn ensure_bridge(args: &RunArgs, is_default: bool) -> anyhow::Result<Bridge> {
     let mut config = BridgeConfig::new(args.run_dir.join("netns"));
-    config.subnet = args.subnet;
+    // Running tasks keep their addresses, even if the default subnet has become free.
+    let keeps_fallback =
+        args.subnet == Subnet::DEFAULT && has_address(&args.bridge, Subnet::FALLBACK.gateway());
+    config.subnet = if keeps_fallback { Subnet::FALLBACK } else { args.subnet };
     config.bridge_name.clone_from(&args.bridge);
     if !is_default {
         // Two workers on one host each need their own bridge and nftables table.
@@ -149,7 +162,14 @@ async fn ensure_bridge(args: &RunArgs, is_default: bool) -> anyhow::Result<Bridg
         config.nft_table =
             format!("cluster_{}", args.bridge.chars().map(sanitize).collect::<String>());
     }
-    Ok(Bridge::ensure(config).await?)
+    match Bridge::ensure(config.clone()).await {
+        Err(BridgeError::SubnetTaken { device, .. }) if config.subnet == Subnet::DEFAULT => {
+            let subnet = Subnet::FALLBACK;
+            tracing::info!(device, %subnet, "another device has the default subnet; using another subnet");
+            Ok(Bridge::ensure(BridgeConfig { subnet, ..config }).await?)
+        }
+        result => Ok(result?),
+    }
 }
 
 /// Sets up the router, and returns it with the encryption settings to report to managers.

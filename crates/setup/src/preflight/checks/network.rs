@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use cluster_network::Subnet;
 use cluster_network::host_checks::{
     FirewallBlocker, FirewallTraffic, PacketProtocol, subnet_conflicts,
 };
@@ -214,6 +215,10 @@ pub(super) fn subnet(facts: &HostFacts) -> Option<CheckVerdict> {
             );
         }
     };
+    let is_taken =
+        |subnet| subnet_conflicts(subnet, &worker.bridge, routes).conflicting_device.is_some();
+    let falls_back = subnet == Subnet::DEFAULT && is_taken(subnet) && !is_taken(Subnet::FALLBACK);
+    let subnet = if falls_back { Subnet::FALLBACK } else { subnet };
     let overlap = subnet_conflicts(subnet, &worker.bridge, routes);
     let fix = "choose a free range with --subnet, such as --subnet 10.99.0.0/16; the same range may be \
                used on every worker";
@@ -419,17 +424,18 @@ mod tests {
 
     #[test]
     fn conflicting_subnet_is_reported() {
-        let check = |prefix_len| {
-            let route = LocalRoute {
-                destination: [10, if prefix_len < 16 { 0 } else { 88 }, 0, 0].into(),
+        let check = |second_bytes: &[u8], prefix_len| {
+            let route = |byte: &u8| LocalRoute {
+                destination: [10, *byte, 0, 0].into(),
                 prefix_len,
                 device: "eth0".into(),
             };
-            check_worker_with("subnet", |w| w.routes = Ok(vec![route]))
+            check_worker_with("subnet", |w| w.routes = Ok(second_bytes.iter().map(route).collect()))
         };
-        assert_eq!(check(24).level, Severity::Fail);
-        assert!(check(24).fix.contains("--subnet"));
-        assert_eq!(check(8).level, Severity::Warn);
+        assert_eq!(check(&[88], 24).level, Severity::Ok, "the worker takes the fallback subnet");
+        assert_eq!(check(&[87, 88], 24).level, Severity::Fail);
+        assert!(check(&[87, 88], 24).fix.contains("--subnet"));
+        assert_eq!(check(&[0], 8).level, Severity::Warn);
     }
 
     #[test]
