@@ -10,7 +10,8 @@
 //! than the responder assumes. The files are in memory, so no call in this module waits for a disk.
 //!
 //! *On failure*: a restarted worker resumes from the files. A reboot clears them, so no container with a btrfs copy
-//! starts before the managers have specified whether the copy has a lease.
+//! starts before the managers have specified whether the copy has a lease. The disk may also have been rolled back, so the
+//! container waits until the primary has compared its data with the second copy's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -26,6 +27,7 @@ use cluster_runtime::lease::BootInstant;
 use cluster_runtime::{Lease, lease as file};
 use tokio::sync::Notify;
 
+use super::reports::has_been_synced;
 use crate::orders::{AssignedVolume, copy_from_pb};
 
 /// Maximum age of a heartbeat that may arm a lease. A lease counts from its heartbeat, so an older heartbeat would
@@ -46,6 +48,8 @@ pub struct VolumeLeases {
 struct LeaseState {
     /// The lease files that the managers request, or `None` until this process has received work orders.
     desired: Option<BTreeSet<PathBuf>>,
+    /// The lease files of the copies that may be older than their second copies, by the operation id of the replication.
+    unverified: BTreeMap<u64, PathBuf>,
     /// The lease files that exist.
     armed: BTreeMap<PathBuf, ArmedLease>,
     /// When the newest acknowledged heartbeat was sent.
@@ -84,9 +88,26 @@ impl VolumeLeases {
         let desired: BTreeSet<PathBuf> = copies.map(|copy| self.lease_file(&copy)).collect();
         let mut state = lock(&self.state);
         state.armed.retain(|path, _| desired.contains(path) || !remove_lease_file(path));
-        state.desired = Some(desired);
+        if state.desired.replace(desired).is_none() {
+            let synced = work.ship.iter().filter(|part| has_been_synced(part));
+            let files = synced.filter_map(|part| {
+                Some((part.ticket, self.lease_file(&copy_from_pb(part.from.clone()?).ok()?)))
+            });
+            state.unverified = files.collect();
+        }
+        state.unverified.retain(|id, _| work.ship.iter().any(|part| part.ticket == *id));
         state.renew_all();
         self.changed.notify_waiters();
+    }
+
+    /// Sets whether containers must wait, because the copy is or may be older than its second copy.
+    pub(super) fn set_unverified(&self, operation_id: u64, copy: &PartCopy, is_unverified: bool) {
+        let mut state = lock(&self.state);
+        if is_unverified {
+            state.unverified.insert(operation_id, self.lease_file(copy));
+        } else if state.unverified.remove(&operation_id).is_some() {
+            self.changed.notify_waiters();
+        }
     }
 
     /// Renews all leases, because a manager has acknowledged the heartbeat that was sent at `sent`.
@@ -148,6 +169,7 @@ impl VolumeLeases {
         let state = lock(&self.state);
         let Some(desired) = &state.desired else { return false };
         lease.files.iter().all(|path| match state.armed.get(path) {
+            _ if state.unverified.values().any(|unverified| unverified == path) => false,
             Some(armed) => armed.is_confirmed && armed.renewed_at.elapsed_ms() < LEASE_STOP_MS,
             None => !desired.contains(path),
         })

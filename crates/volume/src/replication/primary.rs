@@ -208,6 +208,8 @@ impl Primaries {
         if self.missed_final_round(link) {
             lock(&link.status).mark_final_round_missed();
         }
+        let is_unverified = lock(&link.status).is_unverified();
+        self.volumes.leases.set_unverified(link.operation_id, &link.from, is_unverified);
         // A link that needs no lease has nothing to enforce, so it counts as enforced.
         let is_lease_enforced =
             !lock(&link.order).leased || self.volumes.leases.is_armed(&link.from);

@@ -42,6 +42,11 @@ impl ReplicationReports {
     }
 }
 
+/// Returns whether the managers have recorded that the second copy held a complete state of the part.
+pub(crate) fn has_been_synced(order: &pb::ShipPart) -> bool {
+    order.known.as_ref().is_some_and(|known| known.state() != pb::shipped_part::State::Filling)
+}
+
 pub(crate) fn status_differs(status: &pb::ShippedPart, known: &pb::ShippedPart) -> bool {
     (status.state, &status.trouble, status.home_failed)
         != (known.state, &known.trouble, known.home_failed)

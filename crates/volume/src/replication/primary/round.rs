@@ -163,6 +163,9 @@ impl Primaries {
         for (part, remote_listing) in parts.iter().zip(&remote_listings) {
             check_not_outdated(part, remote_listing)?;
         }
+        for link in outgoing_parts.iter().filter_map(|part| part.link.as_ref()) {
+            lock(&link.status).comparison_deadline = None;
+        }
         let parents = parts.iter().zip(&remote_listings).map(|(part, remote_listing)| {
             newest_common_snapshot(&part.listing, remote_listing)
                 .filter(|_| !part.base.needs_full_send())

@@ -3,6 +3,8 @@
 //!
 //! A *round* is one replicated snapshot.
 
+use std::time::Duration;
+
 use cluster_model::volume::protection::DEFAULT_MAX_LOSS_MS;
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::shipped_part::State;
@@ -11,10 +13,13 @@ use tokio::time::Instant;
 use super::round::{ConfirmedRound, DataLoss};
 use crate::replication::protocol::PastInstant;
 use crate::replication::protocol::messages::HeartbeatResponse;
+use crate::replication::reports::has_been_synced;
 
 /// Number of consecutive failures before an error is reported to users. Single failures are normal: either node may
 /// receive its work orders first, or restart.
 const REPORT_AFTER_FAILURES: u32 = 3;
+/// Maximum time for which tasks wait for a comparison with a secondary that does not answer.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct ReplicationStatus {
     pub max_loss_ms: u64,
@@ -33,6 +38,8 @@ pub struct ReplicationStatus {
     data_loss: Option<DataLoss>,
     /// The copy has been current under this operation id, but not in this process. A move or a restore gives a new id.
     pub may_be_outdated: bool,
+    /// Until when tasks wait for the result of that comparison, unless it has been made.
+    pub comparison_deadline: Option<Instant>,
     /// The final round before a planned stop of the worker failed, so the copy counts as late, even if its data is
     /// recent.
     missed_final_round: bool,
@@ -58,8 +65,7 @@ impl FailureStreak {
 
 impl ReplicationStatus {
     pub fn new(item: &pb::ShipPart) -> Self {
-        // `known` is the copy's status as the managers have recorded it.
-        let is_synced = item.known.as_ref().is_some_and(|known| known.state() != State::Filling);
+        let is_synced = has_been_synced(item);
         Self {
             max_loss_ms: DEFAULT_MAX_LOSS_MS,
             confirmed: None,
@@ -70,6 +76,7 @@ impl ReplicationStatus {
             heartbeat_failures: FailureStreak::default(),
             data_loss: None,
             may_be_outdated: is_synced,
+            comparison_deadline: is_synced.then(|| Instant::now() + COMPARISON_TIMEOUT),
             missed_final_round: false,
             read_only_since: None,
         }
@@ -100,6 +107,11 @@ impl ReplicationStatus {
             self.round_failures.count = REPORT_AFTER_FAILURES;
         }
         self.is_age_unknown &= self.round_failures.reportable_error().is_none();
+    }
+
+    /// Returns whether a task that started now would, or might, find data that is older than the second copy's.
+    pub fn is_unverified(&self) -> bool {
+        self.is_outdated() || self.comparison_deadline.is_some_and(|at| Instant::now() < at)
     }
 
     fn is_outdated(&self) -> bool {
