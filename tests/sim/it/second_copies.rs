@@ -43,6 +43,8 @@ ordeals! {
     tasks_go_on_through_pauses: ServersPause, "conversions";
     a_slow_home_without_managers_is_taken_over: SlowHomeLosesManagers, "takeovers";
     a_takeover_outlasts_its_leaders: LeadersChange, "takeovers";
+    a_rolled_back_home_yields_to_its_copy: DiskIsRolledBack, "takeovers";
+    a_clone_is_refused_and_disturbs_nothing: DiskIsCloned, "conversions";
 }
 
 macro_rules! bugs {

@@ -24,7 +24,7 @@ pub fn files_dir(copy: &Path) -> PathBuf {
 }
 
 /// Lists a directory in a deterministic order. A missing directory counts as empty.
-fn sorted_entries(dir: &Path) -> Vec<PathBuf> {
+pub(crate) fn sorted_entries(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
     paths.sort();

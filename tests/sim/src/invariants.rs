@@ -73,6 +73,11 @@ impl InvariantChecker {
         self.durability.check(step)
     }
 
+    /// Forgets which assignments a worker had, because its disk was rolled back.
+    pub fn forget_assignments(&mut self, worker: usize) {
+        self.assignment_order.last_stamps.remove(&worker);
+    }
+
     /// Runs the checks that require that all requests have finished and that all managers have applied `index`.
     pub fn check_final(&self, index: u64) -> Result<(), InvariantViolation> {
         self.reads.check_final()?;

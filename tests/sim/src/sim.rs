@@ -6,6 +6,7 @@
 //! (`second_copies`).
 
 mod convergence;
+mod copied_disks;
 mod drill;
 mod fault_injection;
 mod ordeal;
@@ -108,7 +109,7 @@ impl Simulation {
         };
         let managers = topology.managers();
         let trace = EventTrace::new(keep_trace);
-        let network = SimNetwork::new(managers + workers + 1, rng.split(), trace.clone());
+        let network = SimNetwork::new(managers + workers + 2, rng.split(), trace.clone());
         let host_dir = |number: usize| -> anyhow::Result<_> {
             let path = dir.join(number.to_string());
             std::fs::create_dir_all(&path)?;

@@ -103,6 +103,11 @@ impl WorkerHost {
         self.token = token;
     }
 
+    /// Gives a clone the settings of its original.
+    pub fn join_like(&mut self, original: &Self) {
+        self.join_with(original.managers.clone(), original.token.clone());
+    }
+
     pub fn name(&self) -> String {
         format!("worker-{}", self.number)
     }

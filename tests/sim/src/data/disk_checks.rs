@@ -72,7 +72,8 @@ impl WriteHistory {
                         format!("the home lacks epoch {}", part.epoch),
                     );
                 }
-                let mut heads = history.abandoned_heads.iter().chain([&history.head]);
+                let heads = history.abandoned_heads.iter().chain([&history.head]);
+                let mut heads = heads.filter(|head| !history.destroyed_heads.contains(head));
                 if let Some(head) = heads.find(|head| !stored.contains(&(key.clone(), **head))) {
                     return violation(
                         RETENTION_INVARIANT,

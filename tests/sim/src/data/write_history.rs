@@ -47,6 +47,8 @@ pub(super) struct PartHistory {
     pub head: usize,
     /// Number of the last write on each abandoned branch.
     pub abandoned_heads: Vec<usize>,
+    /// The last writes before a disk was rolled back, which may exist nowhere.
+    pub destroyed_heads: BTreeSet<usize>,
     /// Numbers of the writes that containers found when they started.
     writes_found_at_start: BTreeSet<usize>,
     /// ID of the last container that opened the part, and the epoch of the copy that it opened.
@@ -67,6 +69,13 @@ struct WriteRecord {
 impl WriteHistory {
     pub fn record_contact(&mut self, node: NodeId, until: u64) {
         self.reported_until.insert(node, until);
+    }
+
+    /// Records that a disk has lost its newest data. The other checks still limit the loss to `max-loss`.
+    pub fn record_disk_rollback(&mut self) {
+        for history in self.parts.values_mut() {
+            history.destroyed_heads.insert(history.head);
+        }
     }
 
     /// Checks a new cluster state against the previous one, and records takeovers and restores.

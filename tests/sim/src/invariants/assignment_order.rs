@@ -8,7 +8,7 @@ use super::{InvariantViolation, StepObservation, violation};
 
 #[derive(Default)]
 pub(super) struct AssignmentOrder {
-    last_stamps: BTreeMap<usize, AssignmentStamp>,
+    pub last_stamps: BTreeMap<usize, AssignmentStamp>,
 }
 
 impl AssignmentOrder {

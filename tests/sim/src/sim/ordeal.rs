@@ -62,6 +62,10 @@ ordeals! {
     SlowHomeLosesManagers = "slow-home-loses-managers",
     /// The home loses power, and the leader is killed more often than a takeover waits.
     LeadersChange = "leaders-change",
+    /// The home's disk is restored from a provider's backup, which is older than two starts of its worker.
+    DiskIsRolledBack = "disk-is-rolled-back",
+    /// Another server boots from a snapshot of the home's disk.
+    DiskIsCloned = "disk-is-cloned",
 }
 
 /// The part that an ordeal affects, with the host indexes of its home and its second copy.
@@ -94,8 +98,13 @@ impl Simulation {
             return self.run_for(duration_ms * MILLI);
         }
         self.verify_ordeal(ordeal, &target, duration_ms)?;
-        if matches!(ordeal, Ordeal::ManagersAreAway | Ordeal::CopyLosesPower | Ordeal::ServersPause)
-        {
+        if matches!(
+            ordeal,
+            Ordeal::ManagersAreAway
+                | Ordeal::CopyLosesPower
+                | Ordeal::ServersPause
+                | Ordeal::DiskIsCloned
+        ) {
             let now = self.running_containers();
             let is_on_home = |(host, _): &&(usize, String)| host == home;
             let stopped =
@@ -136,6 +145,8 @@ impl Simulation {
                 return Ok(5_000);
             }
             Ordeal::ServersPause => return self.pause_servers(home, 5_000).map(|()| 5_000),
+            Ordeal::DiskIsRolledBack => return self.roll_back_disk(home).map(|()| 0),
+            Ordeal::DiskIsCloned => return self.clone_disk(home).map(|()| 0),
             Ordeal::HomeLosesPower | Ordeal::LeadersChange => self.inject_fault(lose_power(home)),
             Ordeal::SlowHomeLosesManagers => {
                 self.pause_servers(home, 1_900)?;
@@ -208,7 +219,10 @@ impl Simulation {
         duration_ms: u64,
     ) -> anyhow::Result<()> {
         match ordeal {
-            Ordeal::ManagersAreAway | Ordeal::CopyLosesPower | Ordeal::ServersPause => {
+            Ordeal::ManagersAreAway
+            | Ordeal::CopyLosesPower
+            | Ordeal::ServersPause
+            | Ordeal::DiskIsCloned => {
                 return self.run_for(duration_ms * MILLI);
             }
             Ordeal::Rollback => {

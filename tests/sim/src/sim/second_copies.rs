@@ -62,11 +62,19 @@ impl Simulation {
         }
         for number in 0..=extra_ordeals {
             let ordeal = if number == 0 { first } else { *self.rng.pick(&Ordeal::ALL) };
+            let copies_disk = matches!(ordeal, Ordeal::DiskIsRolledBack | Ordeal::DiskIsCloned);
+            if copies_disk {
+                self.wait_for_parts("all volumes have copies", |volume, _| {
+                    volume.spec.protection.second_copy
+                })?;
+                self.wait_for_convergence(None)?;
+                self.wait_until_protected()?;
+            }
             let generator =
                 FaultGenerator::new(self.rng.split(), self.managers.len(), self.workers.len());
             self.second_copies.background_faults =
-                has_background_faults.then_some((generator, self.now));
-            let run_to_end = is_basic || self.rng.chance(60);
+                (has_background_faults && !copies_disk).then_some((generator, self.now));
+            let run_to_end = is_basic || copies_disk || self.rng.chance(60);
             self.run_ordeal(ordeal, run_to_end)
                 .with_context(|| format!("ordeal {}", ordeal.name()))?;
             self.second_copies.background_faults = None;
