@@ -81,7 +81,17 @@ pub struct SftpServer {
 
 impl SftpServer {
     pub fn start(lab: &Lab) -> Self {
-        let home = lab.dir().join("sftp");
+        Self::start_with(&lab.dir().join("sftp"), |args| {
+            let (server, address) = start_server(lab, args, SFTP_PORT);
+            (server, address.ip())
+        })
+    }
+
+    /// Keeps the server's files in `home`. `spawn` runs its command in a private mount namespace, and returns its address.
+    pub fn start_with(
+        home: &std::path::Path,
+        spawn: impl FnOnce(&[&str]) -> (ProcessGroupGuard, IpAddr),
+    ) -> Self {
         let dir = home.join("backups");
         fs::create_dir_all(&dir).expect("the backup directory is created");
         for key in ["host", "user"] {
@@ -96,16 +106,15 @@ impl SftpServer {
              Subsystem sftp internal-sftp\nForceCommand internal-sftp\n"
         );
         fs::write(home.join("settings"), config).expect("the configuration is written");
-        // The script's mounts stay private, because each command in a lab has its own mount namespace.
         let script = cluster_test_programs::sshd_script();
         let (log, config) = (format!("{home_path}/log"), format!("{home_path}/settings"));
         let args = ["sh", "-c", &script, "sshd", "-D", "-E", &log, "-f", &config];
-        let (server, address) = start_server(lab, &args, SFTP_PORT);
+        let (server, address) = spawn(&args);
         let key = Command::new("base64").arg("-w0").arg(home.join("user")).output();
         let key = String::from_utf8(key.expect("base64 starts").stdout).expect("text");
         let host = fs::read_to_string(home.join("host.pub")).expect("a key");
         let credentials = format!("SSH_PRIVATE_KEY={key}\nSSH_HOST_KEY={host}");
-        let target = format!("sftp:root@{}:{}", address.ip(), dir.display());
+        let target = format!("sftp:root@{address}:{}", dir.display());
         Self { target, dir, credentials, _server: server }
     }
 }

@@ -53,7 +53,7 @@ enum VmLabCommand {
     /// Take three plain machines to the guest book over HTTPS with `cluster init` and `stack deploy`, and cut their power.
     FirstDay {
         /// The scenarios to run, each on new machines.
-        #[arg(value_enum, default_values = ["three", "grow", "overload"])]
+        #[arg(value_enum, default_values = ["three", "grow", "overload", "recovery"])]
         scenarios: Vec<FirstDayScenario>,
         /// Directory with the packages [default: build them].
         #[arg(long)]

@@ -139,9 +139,7 @@ impl VmLab {
         }
         for machine in &lab.machines {
             lab.wait_for_ssh(&machine.name())?;
-            // `doctor` expects a name server. None listens there, so lookups fail at once.
-            let resolver = format!("echo nameserver {} >/etc/resolv.conf", machine::gateway());
-            lab.script(&machine.name(), &resolver)?;
+            lab.set_resolver(&machine.name())?;
             log(&format!(
                 "{} at {} accepts SSH logins after {:.0} s",
                 machine.name(),
@@ -225,6 +223,32 @@ impl VmLab {
         // it looks like a user closing a terminal.
         ssh::disconnect(&self.dir, name);
         qemu::power_off(&self.dir, name)
+    }
+
+    /// Replaces the machine with a new one that has the same name and address, and waits until it accepts logins.
+    pub fn replace(&self, name: &str) -> Result<()> {
+        self.power_off(name)?;
+        let disk = self.dir.disk(name);
+        std::fs::remove_file(&disk)
+            .map_err(|source| VmLabError::file("removing", &disk, source))?;
+        qemu::create_disk(&self.dir, &self.base, name)?;
+        // The new machine has another host key. `ssh` learns the keys of the other machines again.
+        let keys = self.dir.known_hosts();
+        std::fs::write(&keys, "").map_err(|source| VmLabError::file("emptying", &keys, source))?;
+        self.power_on(name)?;
+        self.wait_for_ssh(name)?;
+        self.set_resolver(name)
+    }
+
+    /// `doctor` expects a name server. None listens there, so lookups fail at once.
+    fn set_resolver(&self, name: &str) -> Result<()> {
+        self.script(name, &format!("echo nameserver {} >/etc/resolv.conf", machine::gateway()))
+            .map(drop)
+    }
+
+    /// Returns the address at which the machines reach programs that [`Self::command`] runs.
+    pub fn host_address(&self) -> std::net::Ipv4Addr {
+        machine::gateway()
     }
 
     /// Powers the machine on with its existing disk, without waiting for the boot.

@@ -3,6 +3,8 @@
 //! The client reaches only the servers' ports 22 and 443. The lab has no registry, so the base images are local stand-ins
 //! and PostgreSQL is loaded with `image load`.
 
+mod recovery;
+
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
@@ -18,7 +20,7 @@ use super::volumes::wait_for_current_copy;
 use super::{DrillContext, disk, health, memory, print_progress, print_term};
 
 const VOLUME: &str = "guestbook_data";
-const CLIENT_FIREWALL: &str = "table inet client { chain out { type filter hook output priority 0; tcp dport != { 22, 443 } drop; }; }";
+const CLIENT_FIREWALL: &str = "table inet client { chain out { type filter hook output priority 0; ct state new tcp dport != { 22, 443 } drop; }; }";
 
 #[derive(Clone, Copy, Debug, clap::ValueEnum)]
 pub enum FirstDayScenario {
@@ -28,6 +30,8 @@ pub enum FirstDayScenario {
     Grow,
     /// Create a cluster of one server, and let tasks use all of its memory and its disk.
     Overload,
+    /// Create a cluster of three servers, deploy, destroy all servers, and recover from the backups.
+    Recovery,
 }
 
 struct FirstDay<'a> {
@@ -49,6 +53,7 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     let (initial, added, victims) = match scenario {
         FirstDayScenario::Three => (servers, &[][..], servers),
         FirstDayScenario::Grow => (&servers[..1], &servers[1..], &servers[..1]),
+        FirstDayScenario::Recovery => (servers, &[][..], &[][..]),
         FirstDayScenario::Overload => (&servers[..1], &[][..], &[][..]),
     };
     day.run_with_servers(&["cluster", "init", "--ssh"], initial)?;
@@ -59,6 +64,9 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     day.deploy()?;
     day.sign_and_read(&servers[0])?;
     print_progress(day.started, "the guest book answers over HTTPS");
+    if matches!(scenario, FirstDayScenario::Recovery) {
+        return day.recover_from_backup();
+    }
     if !added.is_empty() {
         day.run_with_servers(&["node", "add"], added)?;
     }
