@@ -15,6 +15,8 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 const CHECK_INTERVAL_MS: u64 = 7 * DAY_MS;
 /// Delay before a failed backup is retried, unless the next regular backup is due earlier.
 const RETRY_DELAY_MS: u64 = 5 * 60 * 1000;
+/// For this long after a volume's creation, its first backup waits until a task is ready.
+const INITIALIZATION_MS: u64 = 15 * 60 * 1000;
 
 pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAtEpoch) {
     let state = plan.state.clone();
@@ -61,7 +63,16 @@ fn due_operation(plan: &DataPlan<'_>, volume: &Volume, part: &Part) -> Option<Ba
         plan.now.corrected_ms(last.at_ms) / interval_ms < plan.now.ms / interval_ms
             || may_retry && last.error.is_some() && plan.has_elapsed(last.at_ms, RETRY_DELAY_MS)
     };
-    if interval_ms > 0 && is_readable(&plan.state, part) && backups.last_attempt.iter().all(is_due)
+    // A database that still creates its files is not worth the backup, which would be the only one for a whole interval.
+    let tasks = || part.tasks.iter().filter_map(|id| plan.state.task(*id));
+    let is_initializing = backups.last_attempt.is_none()
+        && tasks().any(Task::should_run)
+        && !tasks().any(Task::is_serving)
+        && !plan.has_elapsed(volume.created_at_ms, INITIALIZATION_MS);
+    if interval_ms > 0
+        && !is_initializing
+        && is_readable(&plan.state, part)
+        && backups.last_attempt.iter().all(is_due)
     {
         return Some(BackupOperation::Backup);
     }
