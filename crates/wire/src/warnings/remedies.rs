@@ -61,7 +61,7 @@ pub fn missing_copy_remedy(volume_name: &str, part: &VolumePart) -> String {
 /// Returns the remedy for a second copy on `node` that receives no data.
 pub fn stalled_copy_remedy(node: &str) -> String {
     format!(
-        "see `clusterctl node inspect {node}`, or move the copy with `clusterctl node drain {node}`"
+        "see `clusterctl node inspect {node}`; if another worker has room, move the copy with `clusterctl node drain {node}`"
     )
 }
 

@@ -38,7 +38,6 @@ impl Primaries {
             let delay = match response.unwrap_or_else(timed_out) {
                 Ok(response) => {
                     self.renew_lease(link, sent_at);
-                    // If the secondary has lost its last round (replicated snapshot), the next round is due at once.
                     if lock(&link.status).record_heartbeat(request.round, response)
                         && let Some(due) = &mut lock(&link.schedule).due
                     {

@@ -131,13 +131,18 @@ impl ReplicationStatus {
         self.confirmed.as_ref().map(|confirmed| confirmed.round)
     }
 
-    /// Records the response to a heartbeat that carried `sent_round`. Returns whether the secondary has lost that
-    /// round.
+    /// Records the response to a heartbeat that carried `sent_round`. Returns whether a round is due at once,
+    /// because the secondary has lost that round, or is back after a failure.
     pub fn record_heartbeat(
         &mut self,
         sent_round: Option<u64>,
         response: HeartbeatResponse,
     ) -> bool {
+        let is_back =
+            response.error.is_empty() && self.heartbeat_failures.reportable_error().is_some();
+        if is_back && self.data_loss.is_none() {
+            self.round_failures = FailureStreak::default();
+        }
         if response.error.is_empty() {
             self.heartbeat_failures = FailureStreak::default()
         } else {
@@ -145,7 +150,7 @@ impl ReplicationStatus {
         }
         // The response is stale if another round was confirmed meanwhile.
         let Some(remote_round) = response.round.filter(|_| sent_round == self.round()) else {
-            return false;
+            return is_back;
         };
         if self.is_age_unknown {
             (self.as_of, self.is_age_unknown) = (response.age_ms.map(PastInstant::ago), false);
@@ -154,7 +159,7 @@ impl ReplicationStatus {
         if is_round_lost || remote_round == 0 {
             (self.confirmed, self.as_of, self.has_initial_sync) = (None, None, false);
         }
-        is_round_lost
+        is_round_lost || is_back
     }
 
     pub fn record_heartbeat_failure(&mut self, error: String) {
