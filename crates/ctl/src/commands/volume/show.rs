@@ -166,6 +166,7 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
         let cells = header.into_iter().zip(row).take(column_count);
         cells.filter(|(title, _)| shows_usage || *title != "USED").map(|(_, cell)| cell).collect()
     };
+    let mut missing_copies = Vec::new();
     let mut table = Table::from_header(visible_cells(header.map(str::to_owned)));
     for volume in volumes {
         let services = volume.services.join(" ");
@@ -180,6 +181,9 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
         for part in volume.parts {
             let state = if volume.plain { "plain".to_owned() } else { part.describe_state() };
             let name = format!("{}/{}", volume.name, part.name);
+            let reason = part.lacks_second.as_ref();
+            missing_copies
+                .extend(reason.map(|reason| format!("{name} has no second copy: {reason}")));
             let used = part.describe_usage();
             let (second, backup) =
                 (part.describe_second_copy(&volume.protection), part.describe_last_backup(now_ms));
@@ -189,7 +193,9 @@ pub async fn list(args: &VolumeLsArgs, invocation: &mut Invocation) -> Result<()
             table.push(visible_cells(row));
         }
     }
-    printer.table(&table)
+    printer.table(&table)?;
+    missing_copies.iter().for_each(|line| printer.message(line));
+    Ok(())
 }
 
 pub async fn inspect(args: &VolumeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
