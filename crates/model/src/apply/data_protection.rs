@@ -324,7 +324,7 @@ impl ApplyContext<'_> {
     }
 
     /// Records an event for a volume, and adds the same text to the history of the service that owns the volume.
-    fn record_volume_note(&mut self, volume: &str, text: &str, at_ms: u64) {
+    pub(super) fn record_volume_note(&mut self, volume: &str, text: &str, at_ms: u64) {
         let event = self.volume_event(volume, EventDetail::Noted { text: text.into() });
         self.record_event(event);
         let owner =

@@ -188,6 +188,14 @@ impl ApplyContext<'_> {
             || stored_part.restore.is_some();
         if !is_recoverable {
             let (volume, stored_part) = (volume.clone(), stored_part.clone());
+            let had_data = stored_part.written && !matches!(part, PartName::Node(_));
+            // Older managers would record no event.
+            if had_data && self.state.version() >= crate::ClusterVersion::V0_5 {
+                let text = format!(
+                    "{name}/{part} had no backup or second copy, and its node was removed; its next task starts with an empty volume"
+                );
+                self.record_volume_note(name, &text, at_ms);
+            }
             self.discard_part(name, &volume, part, &stored_part, at_ms);
             self.state.edit_volume(name, |volume| volume.parts.remove(&part));
             return;
