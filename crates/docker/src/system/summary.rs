@@ -149,7 +149,7 @@ pub fn swarm_json(cluster: &GetClusterResponse) -> Value {
             "Dispatcher": { "HeartbeatPeriod": ms_to_nanos(cluster.heartbeat_period_ms) },
             "CAConfig": {},
             "TaskDefaults": {},
-            "EncryptionConfig": {},
+            "EncryptionConfig": { "AutoLockManagers": cluster.autolock },
         },
         "TLSInfo": {},
     })

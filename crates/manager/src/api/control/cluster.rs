@@ -61,6 +61,7 @@ pub async fn get_cluster(
         replace_dead_managers_after_ms: cluster.maintenance.replace_dead_after_ms,
         snapshot_every_ms: cluster.maintenance.snapshot_every_ms,
         snapshot_keep: cluster.maintenance.snapshot_keep,
+        autolock: state.security().is_some_and(|security| security.unlock_key.is_some()),
         warnings: [
             manager_list.warnings,
             routes::ingress_node_warnings(state),
