@@ -1,10 +1,12 @@
 //! `node rm [--force] NODE…`
 
+use std::collections::BTreeSet;
+
 use cluster_client::{Client, Error};
 use cluster_input::quote::one_line;
-use cluster_pb::control::v1::{GetNodeRequest, RemoveNodeRequest};
+use cluster_pb::control::v1::{GetNodeRequest, ListImagesRequest, RemoveNodeRequest};
 use cluster_pb::types::v1::Node;
-use cluster_wire::states::{HasState, NodeRole};
+use cluster_wire::states::{HasState, NodeRole, NodeState};
 
 use crate::invocation::{Invocation, for_each};
 
@@ -46,6 +48,7 @@ async fn remove_node(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
+    let sole_images = images_only_on(node, client).await;
     let removed = client.remove_node(RemoveNodeRequest { node: node.id.clone(), force }).await?;
     if !removed.certificates.is_empty() {
         invocation.printer.message(&format!(
@@ -64,5 +67,27 @@ async fn remove_node(
                 one_line(&removed.set_aside.join(", "))
             ));
     }
+    if !sole_images.is_empty() {
+        invocation.printer.message(&format!(
+            "notice: no other worker has the images {}; load or deploy again those that no registry or backup has",
+            one_line(&sole_images.join(", "))
+        ));
+    }
     invocation.printer.print_result(&removed.id, &format!("{} {} is removed", node.role, node.name))
+}
+
+/// Returns the names of the images that only this worker has. A worker that is down cannot tell.
+async fn images_only_on(node: &Node, client: &mut Client) -> Vec<String> {
+    if !node.is(NodeRole::Worker) || !node.is(NodeState::Ready) {
+        return Vec::new();
+    }
+    let listed = client.list_images(ListImagesRequest::default()).await.unwrap_or_default();
+    let (own, others): (Vec<_>, Vec<_>) =
+        listed.nodes.into_iter().partition(|images| images.node_id == node.id);
+    let elsewhere: BTreeSet<&String> =
+        others.iter().flat_map(|other| &other.images).map(|image| &image.digest).collect();
+    let sole =
+        own.iter().flat_map(|own| &own.images).filter(|image| !elsewhere.contains(&image.digest));
+    let names = sole.filter_map(|image| image.name.split('@').next().map(str::to_owned));
+    names.collect::<BTreeSet<_>>().into_iter().collect()
 }
