@@ -75,9 +75,32 @@ pub async fn run(args: &NodeAddArgs, invocation: &mut Invocation) -> Result<(), 
         let roles: Vec<&str> = roles.iter().map(|role| role.name()).collect();
         provisioner.report(&format!("{} is a {}", ssh.host, roles.join(" and a ")));
     }
+    version_warnings(&nodes, &client.all_nodes(false).await?)
+        .for_each(|line| provisioner.report(&line));
     let warning = even_managers_warning(manager_count).filter(|_| !new_managers.is_empty());
     warning.iter().for_each(|line| provisioner.report(line));
     Ok(())
+}
+
+/// Warns of each new worker whose release no earlier worker has.
+fn version_warnings<'a>(
+    before: &'a [Node],
+    after: &'a [Node],
+) -> impl Iterator<Item = String> + 'a {
+    let release = |node: &'a Node| {
+        Some(node.description.as_ref()?.agent_version.as_str())
+            .filter(|version| !version.is_empty())
+    };
+    after.iter().filter_map(move |node| {
+        let (version, usual) = (release(node)?, before.iter().filter_map(release).max()?);
+        let is_new = before.iter().all(|old| old.id != node.id && release(old) != Some(version));
+        is_new.then(|| {
+            format!(
+                "warning: {} runs {version}, and the other workers run {usual}; see docs/guides/upgrade.md",
+                node.name
+            )
+        })
+    })
 }
 
 /// Assigns the roles, and rejects a new machine whose name one of the cluster's `nodes` has.
