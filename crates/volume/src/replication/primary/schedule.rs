@@ -84,7 +84,10 @@ impl Primaries {
             return;
         }
         let (group, is_whole_group) = self.consistency_group(link);
-        if group.iter().any(|member| lock(&member.schedule).due.is_none()) {
+        // The round of a group freezes its container, which must not happen every second.
+        if due > started && group.len() > 1
+            || group.iter().any(|member| lock(&member.schedule).due.is_none())
+        {
             return;
         }
         let dues: Vec<_> = group.iter().map(|member| lock(&member.schedule).due.take()).collect();
