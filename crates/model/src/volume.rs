@@ -266,7 +266,7 @@ impl Part {
             second,
             replacement: None,
             backups: BackupHistory { run: None, ..self.backups.clone() },
-            restore: self.restore.clone().filter(|restore| restore.has_no_other_data),
+            restore: self.restore.clone().and_then(PartRestore::after_recovery),
             // The part's first task may have run since the snapshot.
             written: self.epoch > 0,
             transfer: None,

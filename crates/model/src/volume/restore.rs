@@ -151,6 +151,16 @@ impl PartRestore {
         self.origin.is_dump()
     }
 
+    /// Returns the restore for a state that was recovered from a snapshot, if it must continue.
+    pub(super) fn after_recovery(self) -> Option<Self> {
+        if self.has_no_other_data || !self.dump.may_have_begun {
+            return self.has_no_other_data.then_some(self);
+        }
+        // The part has some of the dump, or all of it and newer writes. Only the user can tell.
+        let dump = DumpProgress { failed_loads: MAX_DUMP_LOADS, ..self.dump };
+        Some(Self { node: None, has_no_other_data: true, dump, ..self })
+    }
+
     pub fn waits_for_user(&self) -> bool {
         self.dump.failed_loads >= MAX_DUMP_LOADS
     }

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::disks::SimulatedDisks;
-use cluster_model::ClusterVersion;
 use cluster_model::node::NodeDescription;
 use cluster_model::spec::{DisconnectPolicy, Resources, ServiceMode, ServiceSpec};
 pub use cluster_model::testing::service as spec;
@@ -17,6 +16,7 @@ use cluster_model::{
     ApplyError, ApplyReply, Command, NodeAvailability, NodeId, NodeSpec, PlanStep, Rollout,
     RolloutAction, ServiceId, State, Task, TaskId,
 };
+use cluster_model::{ClusterVersion, apply_entry, format};
 use cluster_planner::{
     ClockAdjustment, IdGenerator, PlanNote, PlanScope, PlanTime, ReconcilePlan, ScanLimits,
     plan_with_limits, shift_drain_deadlines,
@@ -79,6 +79,14 @@ impl TestWorld {
             world.join(NodeId(number), 1024 * MIB);
         }
         world
+    }
+
+    /// Raises the cluster version to the current one.
+    pub fn raise_version(&mut self) {
+        let bytes = format::encode_command(&Command::RaiseVersion.into()).expect("encoded");
+        self.log_index += 1;
+        let entry = format::decode_command(&bytes).expect("decoded");
+        apply_entry(&mut self.state, self.log_index, &entry).reply.expect("raised");
     }
 
     pub fn apply(&mut self, command: Command) -> Result<ApplyReply, ApplyError> {

@@ -63,9 +63,13 @@ impl ApplyContext<'_> {
             };
         // `is_needed` means that the part has no data without the restore. This stays true even if a task wrote to the
         // empty part while it waited for its dump.
-        let was_needed = part.restore.iter().any(|restore| restore.has_no_other_data);
+        let was_needed = part
+            .restore
+            .iter()
+            .any(|restore| restore.has_no_other_data || restore.dump.may_have_begun);
         // A part with some of a dump stays closed if this restore fails too.
-        let is_partly_loaded = part.restore.iter().any(|restore| restore.dump.failed_loads > 0);
+        let is_partly_loaded =
+            part.restore.iter().any(|restore| restore.dump != DumpProgress::default());
         let dump = DumpProgress { may_have_begun: false, failed_loads: is_partly_loaded.into() };
         for task in part.tasks.clone().into_iter().filter(|_| is_home_down) {
             self.mark_task_lost(task, at_ms, "its data was restored elsewhere");

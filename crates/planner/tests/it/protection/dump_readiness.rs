@@ -79,3 +79,19 @@ fn healthy_dependency_waits_for_its_dump() {
     world.run_data_planner(1);
     assert!(world.state.service(id).is_some());
 }
+
+#[test]
+fn half_loaded_dump_waits_for_the_user_after_a_recovery() {
+    let mut world = world_with_dumps();
+    world.raise_version();
+    start_restore(&mut world, dump_restore_point(), false).expect("started");
+    world.run_data_planner(2);
+    world.state.recover_volumes(1000);
+    world.run_data_planner(20);
+    assert!(world.part("data").restore.as_ref().is_some_and(|restore| restore.waits_for_user()));
+    assert!(!receives_connections(&world));
+    start_restore(&mut world, dump_restore_point(), false).expect("started again");
+    world.run_data_planner(2);
+    world.report_finished("data", None);
+    assert!(receives_connections(&world));
+}
