@@ -255,13 +255,13 @@ impl Part {
 
     /// Returns the part for a state that was recovered from a snapshot. The original cluster may have changed the part
     /// since then.
-    pub(crate) fn after_recovery(&self) -> Self {
+    pub(crate) fn after_recovery(&self, version: crate::ClusterVersion) -> Self {
         let cancelled = self.transfer.as_ref().map(|transfer| TransferFailure {
             to: transfer.to,
             at_ms: transfer.begun_at_ms,
             message: "the managers were recovered meanwhile".to_owned(),
         });
-        let second = self.second.clone().map(SecondCopy::after_recovery);
+        let second = self.second.clone().map(|second| second.after_recovery(version));
         Self {
             second,
             replacement: None,

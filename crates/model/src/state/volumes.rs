@@ -123,6 +123,7 @@ impl State {
     /// reuse an existing directory.
     pub fn recover_volumes(&mut self, epoch: u64) {
         self.tables.discards = OrdMap::new();
+        let version = self.version();
         let names: Vec<String> = self.volumes().map(|(name, _)| name.to_owned()).collect();
         for name in names {
             self.edit_volume(&name, |volume| {
@@ -130,7 +131,7 @@ impl State {
                 volume.parts = volume
                     .parts
                     .iter()
-                    .map(|(name, part)| (*name, part.after_recovery()))
+                    .map(|(name, part)| (*name, part.after_recovery(version)))
                     .collect();
             });
         }

@@ -14,6 +14,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Part;
+use crate::ClusterVersion;
 use crate::id::NodeId;
 use crate::is_default;
 use crate::mutants::{Mutant, is};
@@ -47,6 +48,9 @@ pub struct SecondCopy {
     /// Whether the copy has been reported as current under this operation id.
     #[serde(default, skip_serializing_if = "is_default")]
     pub confirmed: bool,
+    /// Whether it was `confirmed` in the snapshot from which the state was recovered.
+    #[serde(default, skip_serializing_if = "is_default", with = "crate::format::since::v0_5")]
+    pub was_confirmed: bool,
     /// The epochs of earlier copies on the same node whose data this copy reuses, until it is current.
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "continues")]
@@ -123,6 +127,7 @@ impl SecondCopy {
             since_ms: at_ms,
             leased,
             confirmed: false,
+            was_confirmed: false,
             reused_epochs: Vec::new(),
             set_aside_number: 0,
             error: None,
@@ -134,16 +139,19 @@ impl SecondCopy {
     /// Resets the copy under a new operation id. It keeps its data, but is not current until the home reports that again.
     pub(crate) fn reset(&mut self, operation_id: u64, at_ms: u64) {
         (self.operation_id, self.since_ms, self.confirmed) = (operation_id, at_ms, false);
+        self.was_confirmed = false;
         self.state = self.state_after_report(CopyState::Filling);
     }
 
     /// Returns the copy for a state that was recovered from a snapshot. The original cluster may have changed it since
     /// then.
-    pub(super) fn after_recovery(self) -> Self {
+    pub(super) fn after_recovery(self, version: ClusterVersion) -> Self {
         Self {
             state: self.state_after_report(CopyState::Filling),
             takeover: None,
             confirmed: false,
+            was_confirmed: (self.confirmed || self.was_confirmed)
+                && version >= ClusterVersion::V0_5,
             ..self
         }
     }

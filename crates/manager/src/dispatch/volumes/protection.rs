@@ -90,7 +90,10 @@ fn primary_work(
         ticket: secondary.operation_id,
         state: match secondary.state {
             CopyState::Current => pb::shipped_part::State::Current,
-            CopyState::Late { .. } if secondary.confirmed => pb::shipped_part::State::Late,
+            // A home overwrites a copy that is filling, without checking which of the two is newer.
+            CopyState::Late { .. } if secondary.confirmed || secondary.was_confirmed => {
+                pb::shipped_part::State::Late
+            }
             CopyState::Late { .. } | CopyState::Filling => pb::shipped_part::State::Filling,
         }
         .into(),

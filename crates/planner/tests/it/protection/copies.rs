@@ -62,6 +62,17 @@ pub(super) fn order_takeover(
 }
 
 #[test]
+fn recovered_state_remembers_that_a_copy_may_be_newer_than_its_home() {
+    let mut world = world_with_copies(2, &["data"]);
+    world.raise_version();
+    for epoch in [1000, 2000] {
+        world.state.recover_volumes(epoch);
+        let copy = world.second_copy("data");
+        assert!(copy.was_confirmed && !copy.is_lease_confirmed());
+    }
+}
+
+#[test]
 fn copies_of_one_task_share_a_node_in_another_zone() {
     let mut world = TestWorld::with_nodes(4);
     (1..=3).for_each(|node| world.set_label(NodeId(node), "zone", "a"));

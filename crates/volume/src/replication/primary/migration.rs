@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_pb::dispatcher::v1 as pb;
 use tokio::io::BufReader;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,6 +25,7 @@ use crate::unwind::blocking;
 
 /// The task may be stopped once a round takes less than this, or after [`MAX_PRECOPY_ROUNDS`] rounds.
 const SHORT_ROUND_DURATION: Duration = Duration::from_secs(2);
+const COMPARISON_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_PRECOPY_ROUNDS: usize = 5;
 const MAX_ROUND_ATTEMPTS: usize = 3;
 /// Maximum time that a stopped task waits for the last round to a second copy that is not the destination of the move.
@@ -40,6 +42,16 @@ impl Primaries {
             link: None,
             may_be_outdated: false,
         };
+        if let Some(link) = self.find_link(&part) {
+            while lock(&link.status).is_unverified() {
+                if lock(&link.status).is_outdated() {
+                    return Err(io::Error::other(
+                        "its second copy is newer, and must take over first",
+                    ));
+                }
+                tokio::time::sleep(COMPARISON_POLL_INTERVAL).await;
+            }
+        }
         let pb::SendPart { node_id, address, mesh_port, .. } = item.clone();
         let peer = PeerWorker { node_id, address, mesh_port };
         // `item.last` orders the final transfer after the task has stopped. `item.written` is false if no task has used

@@ -114,7 +114,7 @@ impl ReplicationStatus {
         self.is_outdated() || self.comparison_deadline.is_some_and(|at| Instant::now() < at)
     }
 
-    fn is_outdated(&self) -> bool {
+    pub fn is_outdated(&self) -> bool {
         self.data_loss == Some(DataLoss::Outdated)
     }
 
