@@ -35,8 +35,9 @@ use crate::unwind::blocking;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Replaces [`SPACE_POLL_INTERVAL`] while this node has no copy to check.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a base was evicted to free space, no round runs for this long, so that the task can use the space.
-const EVICTION_COOLDOWN: Duration = Duration::from_secs(30);
+/// After a base was evicted to free space, no round runs for this long, so that the task can use the space. It is well
+/// below the default `max-loss`, so that a small volume's copy does not become late.
+const EVICTION_COOLDOWN: Duration = Duration::from_secs(10);
 /// Lifetime of an unused base. It covers the time between the transfers of a volume move, or until a former primary is
 /// synced again.
 const UNUSED_BASE_TTL: Duration = Duration::from_secs(3600);
