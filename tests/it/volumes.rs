@@ -133,7 +133,7 @@ fn volume_size_limit_is_enforced() {
     assert!(fill("50").stderr.contains("No space left"), "the volume is full");
     cluster.ctl_fails(
         1,
-        &["E0101", "never shrink"],
+        &["E0101", "cannot shrink"],
         &["volume", "update", "--size", "20M", "data"],
     );
     cluster.ctl_ok(&["volume", "update", "--size", "80M", "data"]);

@@ -27,7 +27,8 @@ impl ApplyContext<'_> {
         let adds_size = current.spec.size_bytes == 0 && spec.size_bytes > 0 && !needs_btrfs;
         if spec.size_bytes < current.spec.size_bytes || adds_size && !current.parts.is_empty() {
             let problem =
-                "volumes with a size grow, and never shrink; those without have none".to_owned();
+                "a volume cannot shrink, and one that has data without a size cannot get one"
+                    .to_owned();
             return Err(ApplyError::Invalid(ValidationError { field: "size".to_owned(), problem }));
         }
         if current.spec.per != spec.per && !current.parts.is_empty() {
