@@ -158,7 +158,12 @@ async fn older_manager_cannot_join_newer_group() {
     let (first, second) = (group.managers[0].node(), &group.managers[1]);
     let error = first.add_manager(second.id, &second.address.to_string(), false).await.unwrap_err();
     assert!(error.to_string().contains("older program"), "{error}");
-    assert_eq!(first.members().len(), 1, "the rejected manager is still a member");
+    // openraft publishes a new membership only after it has answered the change.
+    let deadline = Instant::now() + hang_timeout();
+    while first.members().len() != 1 {
+        assert!(Instant::now() < deadline, "the rejected manager is still a member");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
 }
 
 /// Followers need the versions so that a failover does not delay newer commands.
