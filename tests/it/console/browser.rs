@@ -60,19 +60,7 @@ impl Browser {
 
     fn launch(link: String, resolver_rule: &str) -> Self {
         let profile = tempfile::tempdir().unwrap();
-        let driver_log = profile.path().join("driver.log");
-        let mut driver = Command::new(require("chromedriver"));
-        driver
-            .arg("--port=0")
-            .env("TMPDIR", profile.path())
-            .stdout(std::fs::File::create(&driver_log).unwrap());
-        let driver = ProcessGroupGuard::spawn(&mut driver).unwrap();
-        let (port, _) = until("chromedriver listens", HANG_TIMEOUT, || {
-            let log = std::fs::read_to_string(&driver_log).unwrap();
-            log.split_once("successfully on port ")
-                .and_then(|(_, rest)| rest.split_once('.')?.0.parse::<u16>().ok())
-                .ok_or(log)
-        });
+        let (driver, port) = start_driver(profile.path());
         // The resolver rule keeps the browser's own background requests from leaving this machine.
         let args = [
             "--headless",
@@ -277,4 +265,25 @@ fn request(method: &str, url: &str, body: &Value) -> Result<Value, String> {
         Value::String(_) => Err(response["value"]["message"].to_string()),
         _ => Ok(response["value"].clone()),
     }
+}
+
+/// Starts chromedriver, and returns its port. It exits if the port that it chose for IPv6 is taken for IPv4, and then starts again.
+fn start_driver(dir: &std::path::Path) -> (ProcessGroupGuard, u16) {
+    let log_path = dir.join("driver.log");
+    let spawn = || {
+        let mut driver = Command::new(require("chromedriver"));
+        driver.arg("--port=0").env("TMPDIR", dir).stdout(std::fs::File::create(&log_path).unwrap());
+        ProcessGroupGuard::spawn(&mut driver).unwrap()
+    };
+    let mut driver = spawn();
+    let (port, _) = until("chromedriver listens", HANG_TIMEOUT, || {
+        let log = std::fs::read_to_string(&log_path).unwrap();
+        if log.contains("port not available") {
+            driver = spawn();
+        }
+        log.split_once("successfully on port ")
+            .and_then(|(_, rest)| rest.split_once('.')?.0.parse::<u16>().ok())
+            .ok_or(log)
+    });
+    (driver, port)
 }
