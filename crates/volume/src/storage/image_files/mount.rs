@@ -25,7 +25,7 @@ use crate::transfer::rsync;
 pub struct ImageFiles {
     dirs: VolumeDirs,
     before_btrfs_create: Box<dyn Fn() -> io::Result<()> + Send + Sync>,
-    /// Held from the release of reserves until their space is allocated, so that no other reserve takes it.
+    /// Serializes the shrinking and growing of images, so that no other reserve takes the space that was just released.
     allocation: Mutex<()>,
 }
 
