@@ -40,7 +40,7 @@ pub struct VolumeCreateArgs {
     #[arg(long, short, value_name = "KEY=VALUE", value_parser = volume_option)]
     opt: Vec<(String, String)>,
 
-    /// Size of each part, reserved at once and never exceeded (default: limited only by the node's disk; 10G with
+    /// Size of each part, reserved at once and, on ext4, its limit (default: limited only by the node's disk; 10G with
     /// snapshots or a second copy)
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     size: Option<u64>,
