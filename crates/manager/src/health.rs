@@ -2,6 +2,7 @@
 //! memory only. Each manager tracks its own health, and followers send it to the leader with their reports of live
 //! nodes.
 
+mod leader_warnings;
 mod overload;
 
 use std::collections::BTreeMap;
@@ -9,11 +10,12 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
-use cluster_model::NodeId;
 use cluster_model::alerts::{ClusterWarning, WarningKind};
+use cluster_model::{NodeId, State};
 use cluster_pb::control::v1::{DiskSpace, HostDelays};
 use cluster_pb::peer::v1::ManagerWellbeing;
 
+use self::leader_warnings::LeaderWarnings;
 use self::overload::{OverloadDetector, OverloadPeriod};
 
 /// Time for which a manager keeps reporting an overload after it ended.
@@ -26,8 +28,7 @@ pub struct HealthTracker {
     peer_reports: Mutex<BTreeMap<NodeId, (Instant, ManagerWellbeing)>>,
     /// Time at which this manager became the leader, or `None` if it is not the leader.
     leader_since: Mutex<Option<Instant>>,
-    /// Warnings that the leader's control loops have set.
-    warnings: Mutex<BTreeMap<WarningKind, String>>,
+    warnings: Mutex<LeaderWarnings>,
     overload: Mutex<OverloadDetector>,
     pub applied_log: crate::leader::applied_log::AppliedLog,
     pub worker_wait: crate::leader::worker_wait::WorkerWait,
@@ -109,9 +110,10 @@ impl HealthTracker {
         lock(&self.peer_reports).retain(|id, _| is_member(*id));
     }
 
-    pub fn set_leader_since(&self, since: Option<Instant>) {
+    pub fn set_leader_since(&self, since: Option<Instant>, state: &State) {
         *lock(&self.leader_since) = since;
-        lock(&self.warnings).clear();
+        *lock(&self.warnings) =
+            since.map(|now| LeaderWarnings::inherit(state, now)).unwrap_or_default();
     }
 
     pub fn leader_since(&self) -> Option<Instant> {
@@ -120,19 +122,11 @@ impl HealthTracker {
 
     /// Sets or clears a warning about the whole cluster. Returns whether that changed it.
     pub fn set_warning(&self, kind: WarningKind, text: Option<String>) -> bool {
-        let mut warnings = lock(&self.warnings);
-        let previous = match &text {
-            Some(text) => warnings.insert(kind, text.clone()),
-            None => warnings.remove(&kind),
-        };
-        previous != text
+        lock(&self.warnings).set(kind, text)
     }
 
     pub fn warnings(&self) -> Vec<ClusterWarning> {
-        lock(&self.warnings)
-            .iter()
-            .map(|(kind, text)| ClusterWarning::new(*kind, "", text))
-            .collect()
+        lock(&self.warnings).list(Instant::now())
     }
 }
 

@@ -75,7 +75,7 @@ pub async fn run(context: ManagerContext, scope: Scope, mut was_recovered: bool)
                 was_recovered = false;
             }
             let leader_since = current.this_node_leads_and_caught_up.then(Instant::now);
-            context.health.set_leader_since(leader_since);
+            context.health.set_leader_since(leader_since, &context.raft.view().state);
             if let Some(role) = start_role(&context, &scope, &current, leases_start) {
                 active_role = Some((current, role));
                 leader_lost_at = None;

@@ -21,7 +21,6 @@ use super::state_backup::backup_credentials;
 use crate::backup_passwords::{backup_key, for_volumes};
 use crate::context::ManagerContext;
 use crate::dispatch::images::images_to_keep;
-use crate::warnings::carry_over_warning;
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay after the first failure. It doubles with each further one.
@@ -55,10 +54,6 @@ type Attempts = BTreeMap<String, LastAttempt>;
 
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let (mut attempts, mut last_repository) = (Attempts::new(), None);
-    // The warning of the previous leader stays until this leader has had no failure with any image.
-    let mut inherited =
-        carry_over_warning(&context.raft.view().state, WarningKind::ImageBackupFailed, "")
-            .map(|warning| warning.text);
     loop {
         let state = context.raft.view().state;
         let repository =
@@ -68,10 +63,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             attempts.clear();
         }
         let next = repository.as_ref().and_then(|_| next_request(&state, &mut attempts));
-        inherited.take_if(|_| next.is_none() && attempts.values().all(|last| last.failures == 0));
-        context
-            .health
-            .set_warning(WarningKind::ImageBackupFailed, warning(&attempts).or(inherited.clone()));
+        context.health.set_warning(WarningKind::ImageBackupFailed, warning(&attempts));
         let Some((image, node)) = next else {
             drop(state);
             tokio::time::sleep_until(context.clock.next_tick(SCAN_INTERVAL)).await;
