@@ -24,6 +24,7 @@ pub mod router;
 mod scraping;
 pub mod secrets;
 pub mod session;
+mod state_rollback;
 pub mod table;
 pub mod usage;
 pub mod volumes;
@@ -46,6 +47,7 @@ use self::log_targets::LogTargets;
 use self::logs::LogRequests;
 use self::reports::ReportBatch;
 use self::scraping::ScrapeConfigCache;
+use self::state_rollback::StateRollback;
 use self::table::SessionTable;
 use self::usage::UsageTable;
 use self::volumes::VolumeIndex;
@@ -75,6 +77,7 @@ pub struct DispatchState {
     pub scraping: ScrapeConfigCache,
     pub endpoints: EndpointFeed,
     pub task_counts: TaskCountCache,
+    pub state_rollback: StateRollback,
     volumes: VolumeIndex,
     pub failure_counters: FailureCounters,
     reports: mpsc::Sender<ReportBatch>,
@@ -111,6 +114,7 @@ impl DispatchState {
             scraping: ScrapeConfigCache::default(),
             endpoints: EndpointFeed::default(),
             task_counts: TaskCountCache::default(),
+            state_rollback: StateRollback::default(),
             volumes: VolumeIndex::default(),
             reports,
             initial_sync_permits: Semaphore::new(CONCURRENT_INITIAL_SYNCS_MAX),

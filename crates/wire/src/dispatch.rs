@@ -12,6 +12,10 @@ use crate::spec::{field_error, task_spec_to_pb};
 use crate::states::StateName;
 use crate::{DecodeError, conditions};
 
+/// Minimum increase of the Raft term when the cluster is recovered, for example from a snapshot. Ordinary elections
+/// between two messages increase the term by less.
+pub const RECOVERY_TERM_GAP: u64 = 1000;
+
 /// Maximum length of a report's message or error. Longer texts are truncated.
 const MAX_TEXT_CHARS: usize = 512;
 

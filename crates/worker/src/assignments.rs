@@ -23,6 +23,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_volume::orders::AssignedVolume;
 use cluster_wire::DecodeError;
 use cluster_wire::assignment_state::{self, AssignmentState};
+use cluster_wire::dispatch::RECOVERY_TERM_GAP;
 use cluster_wire::dispatch::{gate_from_pb, parse_desired_state};
 use cluster_wire::spec::task_spec_from_pb;
 use serde::{Deserialize, Serialize};
@@ -32,9 +33,6 @@ use crate::node::NetworkAssignment;
 
 /// Maximum number of tasks that can be assigned to one node.
 const TASKS_MAX: usize = 100_000;
-/// Minimum increase of the Raft term when the cluster is recovered, for example from a snapshot. Ordinary elections
-/// between two messages increase the term by less.
-const RECOVERY_TERM_GAP: u64 = 1000;
 
 /// The Raft term and state version at which a manager computed an assignments message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

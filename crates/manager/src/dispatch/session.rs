@@ -151,6 +151,8 @@ struct WorkerHello {
     description: NodeDescription,
     /// Digest of the assignments that the worker already has.
     assignments_digest: Vec<u8>,
+    /// Their term and version.
+    held_stamp: (u64, u64),
     /// Whether the worker answers requests about images.
     serves_images: bool,
     instance: u64,
@@ -198,6 +200,7 @@ async fn receive_hello(
             Ok(WorkerHello {
                 description,
                 assignments_digest: hello.held,
+                held_stamp: (hello.held_term, hello.held_version),
                 serves_images: hello.knows_image_requests,
                 instance: hello.instance,
             })
@@ -215,7 +218,8 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest, serves_images, instance } = hello;
+    let WorkerHello { description, assignments_digest, held_stamp, serves_images, instance } =
+        hello;
     let worker = WorkerInstance { node, boot: description.boot, id: instance };
     let features = WorkerFeatures {
         version: description.worker.version,
@@ -229,7 +233,11 @@ async fn serve(
     if worker.current_node(&dispatch.raft.view().state).is_ok() {
         dispatch.live_nodes.record_ack(node, 0);
     }
-    let shared = SharedSessionState::new(Box::pin(catch_up(&dispatch.raft, worker)).await?);
+    let is_current = Box::pin(catch_up(&dispatch.raft, worker)).await?;
+    if is_current {
+        dispatch.state_rollback.check(&dispatch.raft.view(), node, held_stamp);
+    }
+    let shared = SharedSessionState::new(is_current);
     dispatch.live_nodes.record_ack(node, 0);
     dispatch.live_nodes.set_restarting(node, false);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = worker.boot, "session opened");

@@ -114,7 +114,8 @@ pub fn list_as_leader(context: &ManagerContext) -> Option<pb::ListManagersRespon
     let non_members =
         cluster.managers.iter().filter(|(id, _)| !peers.iter().any(|peer| peer.id == **id));
     managers.extend(non_members.map(|(id, manager)| leaving_status(*id, manager)));
-    let leader_warnings = health.warnings();
+    let mut leader_warnings = health.warnings();
+    leader_warnings.extend(context.dispatch.state_rollback.warning());
     let warnings = membership_warnings(&managers)
         .iter()
         .chain(&leader_warnings)

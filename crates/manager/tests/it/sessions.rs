@@ -35,6 +35,21 @@ async fn lease_can_be_changed_at_runtime() {
 }
 
 #[tokio::test]
+async fn worker_with_assignments_newer_than_the_state_raises_a_warning() {
+    let cluster = TestCluster::new().await;
+    let mut worker = cluster.join_worker("worker-1").await;
+    for (version, expected) in [(1, 0), (1_000_000, 1)] {
+        worker.held_stamp = (1, version);
+        let _session = worker.connect(&cluster.managers[0]).await;
+        let request = control::ListWarningsRequest::default();
+        let warnings =
+            cluster.control(0).list_warnings(request).await.unwrap().into_inner().warnings;
+        let count = warnings.iter().filter(|warning| warning.kind == "state_rolled_back").count();
+        assert_eq!(count, expected, "{warnings:?}");
+    }
+}
+
+#[tokio::test]
 async fn task_is_assigned_reported_and_published() {
     let cluster = TestCluster::new().await;
     let worker = cluster.join_worker("worker-1").await;

@@ -41,6 +41,7 @@ warning_kinds! {
     ManagerCertificateNotRenewed: "manager_certificate_not_renewed", "manager ";
     ManagerPanicked: "manager_panicked", "manager ";
     ManagerNotReplaced: "manager_not_replaced", "spare managers";
+    StateRolledBack: "state_rolled_back", "the cluster's state";
     TwoManagers: "two_managers", "the managers";
     LeaderUnstable: "leader_unstable", "the leader";
     DiskSlow: "disk_slow", "server ";

@@ -224,6 +224,8 @@ impl WorkerAgent {
             description,
             // The digest lets the manager skip assignments that this node already has.
             held: self.newest_assignments().digest(),
+            held_term: self.newest_assignments().stamp.term,
+            held_version: self.newest_assignments().stamp.version,
             knows_image_requests,
             // The worker's feature version.
             understands: ClusterVersion::CURRENT.into(),

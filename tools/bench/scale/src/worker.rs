@@ -172,12 +172,7 @@ impl SimulatedWorker {
             knows_image_requests: false,
             understands: ClusterVersion::CURRENT.into(),
             knows_exec: false,
-            mtu: 0,
-            encryption: None,
-            volume_room_bytes: 0,
-            lacks_btrfs: false,
-            metrics_port: None,
-            instance: 0,
+            ..Default::default()
         };
         out.try_send(pb::WorkerMessage { item: Some(ToManager::Hello(hello)) })
             .map_err(|_| false)?;

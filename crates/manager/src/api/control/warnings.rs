@@ -75,6 +75,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::ManagerOverloaded
         | Kind::ManagerSnapshotFailed
         | Kind::ManagerNotReplaced
+        | Kind::StateRolledBack
         | Kind::ImageCopyMissing
         | Kind::ImageBackupFailed
         | Kind::IngressFailed

@@ -180,6 +180,7 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
         }
         W::ManagerPanicked => |f, on| f.manager().panic = text_if(on, "main.rs:1"),
         W::ManagerNotReplaced => |f, on| set_leader_warning(f, on, W::ManagerNotReplaced),
+        W::StateRolledBack => |f, on| set_leader_warning(f, on, W::StateRolledBack),
         W::NodeUnhealthy => |f, on| {
             f.report_node(5, |description| {
                 description.healthy = !on;

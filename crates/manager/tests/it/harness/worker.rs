@@ -26,6 +26,8 @@ pub struct FakeWorker {
     pub boot_number: u64,
     /// Digest of the assignments that the worker already has.
     pub assignments_digest: Vec<u8>,
+    /// Their term and version.
+    pub held_stamp: (u64, u64),
     /// Whether the worker announces support for image requests.
     pub supports_images: bool,
     pub feature_version: ClusterVersion,
@@ -40,6 +42,7 @@ impl FakeWorker {
             identity,
             boot_number: 1,
             assignments_digest: Vec::new(),
+            held_stamp: (0, 0),
             supports_images: false,
             feature_version: ClusterVersion::CURRENT,
             lacks_btrfs: false,
@@ -63,12 +66,10 @@ impl FakeWorker {
             knows_image_requests: self.supports_images,
             understands: self.feature_version.into(),
             knows_exec: true,
-            mtu: 0,
-            encryption: None,
-            volume_room_bytes: 0,
             lacks_btrfs: self.lacks_btrfs,
-            metrics_port: None,
-            instance: 0,
+            held_term: self.held_stamp.0,
+            held_version: self.held_stamp.1,
+            ..Default::default()
         }
     }
 
