@@ -86,7 +86,7 @@ async fn cluster_is_recovered_from_backup_without_workers() {
     fs::rename(&backup_dir, &moved_dir).unwrap();
     let (succeeded, output) = recover(&cluster, &moved_dir, &key);
     assert!(
-        succeeded && output.contains("1 services") && output.contains("All workers are removed"),
+        succeeded && output.contains("1 service,") && output.contains("All workers are removed"),
         "{output}"
     );
     cluster.managers[0].restart(&[]);

@@ -46,14 +46,13 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     row("kept", &format!("the state as of log index {index}, term {term}"));
     row("", &format!("state hash {}", source.state_hash));
     let services = state.services().filter(|service| !service.removed).count();
-    row(
-        "",
-        &format!(
-            "{services} services, {} tasks, {} workers ({ready} ready)",
-            state.task_count(),
-            state.node_count()
-        ),
-    );
+    let count = |number, noun| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
+    let counts = [
+        count(services, "service"),
+        count(state.task_count(), "task"),
+        count(state.node_count(), "worker"),
+    ];
+    row("", &format!("{} ({ready} ready)", counts.join(", ")));
     match &source.kind {
         SourceKind::DataDir { commit_index: committed, snapshot_index: snapshot, .. } => {
             if *snapshot > 0 {
@@ -81,7 +80,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
                 &format!("every change after index {index}, when the snapshot was written:"),
             );
             row("", "services and tasks since then are unknown, and their containers are stopped;");
-            row("", "workers that joined since then must join again with empty folders");
+            row("", "workers that joined since then must join again with empty directories");
         }
     }
     if let Some(users) = describe_users(state) {
@@ -175,7 +174,7 @@ pub fn volume_summary(state: &State) -> String {
             );
         }
     }
-    text + "Parts of nodes, plain folders and binds have no backups, and begin empty.\n"
+    text + "Parts of nodes, plain directories and binds have no backups, and begin empty.\n"
 }
 
 fn describe_part_recovery(part: &Part) -> String {
