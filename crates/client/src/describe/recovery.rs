@@ -71,6 +71,11 @@ pub fn describe_current_data(
         return vec!["It has no data now, so nothing is set aside.".to_owned()];
     };
     let VolumePart { node: home, node_down, .. } = part;
+    if part.is_partly_loaded {
+        return vec![
+            "It holds the incomplete result of a failed restore, which is replaced.".to_owned(),
+        ];
+    }
     let restores_in_task = backup.is_some_and(|backup| is_dump(&backup.method)) && !node_down;
     if restores_in_task && !is_btrfs(part) {
         return vec![match ProtectionView::from_spec(volume.and_then(|volume| volume.spec.as_ref())).backup_command {

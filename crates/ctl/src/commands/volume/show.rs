@@ -49,6 +49,7 @@ impl PartView {
     fn describe_state(&self) -> String {
         // `trouble` is the error of a failed move, import or conversion.
         match (&self.moves_to, &self.trouble) {
+            _ if self.restore_waits_for_user => "restore failed".to_owned(),
             _ if self.restoring => "being restored".to_owned(),
             _ if self.second_copy.as_ref().is_some_and(|copy| copy.takes_over) => {
                 "being taken over".to_owned()

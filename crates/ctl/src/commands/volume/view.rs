@@ -72,6 +72,9 @@ pub struct PartView {
     pub set_aside: Vec<SetAsideView>,
     pub backup: BackupStatusView,
     pub restoring: bool,
+    /// Whether that restore has failed so often that it is not retried.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub restore_waits_for_user: bool,
     /// The outcome of the last restore or rollback.
     pub restored: Option<OutcomeView>,
     /// The data that would be lost if the part's home failed now.
@@ -229,6 +232,7 @@ impl PartView {
                 checked: backups.checked.map(Into::into),
             },
             restoring: part.restoring,
+            restore_waits_for_user: part.restore_waits_for_user,
             restored: part.restored.map(Into::into),
             loss,
         }
