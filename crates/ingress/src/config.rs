@@ -29,6 +29,9 @@ pub struct ProxyConfig {
     /// The source address that proxies on other nodes see for this node's tasks. `None` if no other node runs a proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_address: Option<IpAddr>,
+    /// Whether this node is drained, so that its health URL sends load balancers to other nodes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

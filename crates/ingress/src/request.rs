@@ -29,6 +29,8 @@ use crate::task::ReplayableUpload;
 use crate::{Route, TlsMode};
 
 const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
+/// The URL that load balancers and DNS services check. Its status depends on no service and no manager.
+const HEALTH_PATH: &str = "/.well-known/cluster-health";
 
 /// A request that has passed all checks and may be forwarded to a task.
 struct AdmittedRequest {
@@ -91,6 +93,10 @@ async fn admit(
     let client_info = ClientInfo::from_request(client, &table, &head.headers);
     record.client_ip = client_info.address;
     validate_request(head, body)?;
+    if head.uri.path() == HEALTH_PATH {
+        record.is_health_check = true;
+        return Err(health_reply(table.config.is_drained));
+    }
     let authority = authority(head)?;
     record.authority = Some(authority.clone());
     let host = authority.to_str().ok().and_then(host::parse);
@@ -176,6 +182,15 @@ async fn admit(
     }
     let port = host.port;
     Ok(AdmittedRequest { entry: entry.clone(), client_info, authority, port, auth_grant })
+}
+
+fn health_reply(is_drained: bool) -> LocalReply {
+    let (status, text) = if is_drained {
+        (StatusCode::SERVICE_UNAVAILABLE, "drained\n")
+    } else {
+        (StatusCode::OK, "ok\n")
+    };
+    LocalReply::with_body(status, "text/plain", text.to_owned())
 }
 
 /// Rejects requests that hyper accepts but that the proxy and a task could interpret differently.

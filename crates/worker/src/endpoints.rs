@@ -128,8 +128,11 @@ impl EndpointsReceiver {
             None => {}
         }
         let node_address = message.ingress_address.parse().ok();
-        if self.routes.rules.node_address != node_address {
-            Arc::make_mut(&mut Arc::make_mut(&mut self.routes).rules).node_address = node_address;
+        if (self.routes.rules.node_address, self.routes.rules.is_drained)
+            != (node_address, message.is_drained)
+        {
+            let rules = Arc::make_mut(&mut Arc::make_mut(&mut self.routes).rules);
+            (rules.node_address, rules.is_drained) = (node_address, message.is_drained);
         }
         if message.more {
             return Ok(None);

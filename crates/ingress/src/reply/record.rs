@@ -33,6 +33,8 @@ pub struct RequestRecord {
     /// Whether the host is in maintenance mode. The resulting 503 responses are not counted, because alert rules would
     /// treat them as failures.
     pub is_paused: bool,
+    /// Requests for the health URL are neither counted nor logged.
+    pub is_health_check: bool,
 }
 
 impl RequestRecord {
@@ -52,6 +54,7 @@ impl RequestRecord {
             response_bytes: 0,
             reason: None,
             is_paused: false,
+            is_health_check: false,
             client,
         }
     }
@@ -65,6 +68,9 @@ impl Drop for RequestRecord {
     fn drop(&mut self) {
         let now = Instant::now();
         self.client.activity.end_request(now);
+        if self.is_health_check {
+            return;
+        }
         let (shared, entry) = (&self.client.shared, self.matched_route.as_deref());
         if !self.is_paused {
             entry

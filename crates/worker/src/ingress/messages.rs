@@ -109,6 +109,7 @@ impl ServedConfig {
             config.trusted_proxies.clone_from(&rules.trusted_proxies);
             config.proxy_protocol = rules.proxy_protocol;
             config.node_address = rules.node_address;
+            config.is_drained = rules.is_drained;
         }
         if let Some(hosts) = &change.all_hosts {
             config.services.retain(|id, _| change.services.contains_key(id));
@@ -128,6 +129,7 @@ impl ServedConfig {
             trusted_proxies,
             proxy_protocol,
             node_address,
+            is_drained,
         } = config;
         let all_hosts = Some(certificates.keys().cloned().collect());
         let mut changes = batch_certificates(
@@ -143,6 +145,7 @@ impl ServedConfig {
                 trusted_proxies,
                 proxy_protocol,
                 node_address,
+                is_drained,
             })),
             all_hosts,
             ..ConfigChange::default()

@@ -45,6 +45,8 @@ pub struct ProxyRules {
     pub proxy_protocol: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node_address: Option<IpAddr>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_drained: bool,
 }
 
 impl IngressRoutes {
@@ -73,7 +75,7 @@ impl IngressRoutes {
                 paused: rules.paused.into_iter().collect(),
                 trusted_proxies: trusted.unwrap_or_default(),
                 proxy_protocol: rules.proxy_protocol,
-                node_address: self.rules.node_address,
+                ..*self.rules
             });
         }
     }

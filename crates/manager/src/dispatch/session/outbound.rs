@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 
-use cluster_model::{ServiceId, State, StatusReport, TaskId};
+use cluster_model::{NodeAvailability, ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_wire::assignment_state::AssignmentState;
@@ -64,6 +64,8 @@ pub(super) struct OutboundHandler<'a> {
     /// The node's own address if it is one of several ingress nodes, otherwise empty. See
     /// [`pb::Endpoints::ingress_address`].
     ingress_address: String,
+    /// See [`pb::Endpoints::is_drained`].
+    is_drained: bool,
     /// Rejections of tasks that this worker is too old for. The manager records them on the worker's behalf.
     rejections: Vec<StatusReport>,
 }
@@ -100,6 +102,7 @@ impl<'a> OutboundHandler<'a> {
             shared,
             serves_routes: false,
             ingress_address: String::new(),
+            is_drained: false,
             rejections: Vec::new(),
         }
     }
@@ -221,9 +224,11 @@ impl<'a> OutboundHandler<'a> {
             self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
         let address =
             node.filter(|_| has_other_ingress_nodes).map_or("", |node| &node.description.address);
+        let is_drained = node.is_some_and(|node| node.spec.availability == NodeAvailability::Drain);
         let has_changed = self.serves_routes != node.is_some()
-            || self.ingress_address != address && state.has_routes();
-        self.serves_routes = node.is_some();
+            || (self.ingress_address != address || self.is_drained != is_drained)
+                && state.has_routes();
+        (self.serves_routes, self.is_drained) = (node.is_some(), is_drained);
         address.clone_into(&mut self.ingress_address);
         has_changed
     }
@@ -237,7 +242,7 @@ impl<'a> OutboundHandler<'a> {
             if !self.features.has_router {
                 message.networks = None;
             }
-            message.serves_routes = self.serves_routes;
+            (message.serves_routes, message.is_drained) = (self.serves_routes, self.is_drained);
             message.ingress_address.clone_from(&self.ingress_address);
             if !self.serves_routes {
                 message.ingress = None;
