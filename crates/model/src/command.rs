@@ -22,7 +22,7 @@ use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::monitoring::MonitoringChange;
 use crate::network::{AddressRange, NetworkSpec};
-use crate::node::{NodeDescription, NodeSpec};
+use crate::node::{HostReport, NodeDescription, NodeSpec};
 use crate::node_instance::InstanceChange;
 use crate::pause_allowance::{FixedAllowance, NodePause};
 use crate::proposal::ProposalChange;
@@ -274,6 +274,8 @@ pub enum Command {
     SetPauseAllowance(FixedAllowance),
     #[serde(with = "since::v0_5::variant")]
     ChangeInstance(Box<InstanceChange>),
+    #[serde(with = "since::v0_5::variant")]
+    RecordHost((NodeId, HostReport)),
 }
 
 /// An action that a user applies to a running rollout.

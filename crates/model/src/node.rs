@@ -1,6 +1,7 @@
 //! Node objects: the hosts that run workers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -49,6 +50,9 @@ pub struct Node {
     /// Written by the managers of the sessions that use this node's identity.
     #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
     pub instance: NodeInstance,
+    /// Reported by the worker during its session.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub host: HostReport,
     /// Whether a manager runs on the same host. This is derived from their addresses, and is not stored.
     #[serde(skip)]
     pub is_manager_host: bool,
@@ -79,6 +83,17 @@ impl Node {
         self.description.worker.mtu.is_some()
     }
 
+    /// Returns the addresses at which visitors reach the node.
+    pub fn public_addresses(&self) -> Vec<IpAddr> {
+        let known = [&self.spec.public_addresses, &self.host.public_addresses]
+            .into_iter()
+            .find(|list| !list.is_empty());
+        // Workers before 0.5.0 report only their advertised address.
+        known.cloned().unwrap_or_else(|| {
+            Vec::from_iter(self.description.address.parse().ok().filter(is_public_address))
+        })
+    }
+
     /// Whether new tasks may be placed here.
     pub fn accepts_tasks(&self) -> bool {
         self.state == NodeState::Ready && self.spec.availability == NodeAvailability::Active
@@ -92,6 +107,34 @@ pub struct NodeSpec {
     pub labels: BTreeMap<String, String>,
     /// The drain settings. They are ignored unless the availability is `Drain`.
     pub drain: DrainPolicy,
+    /// Replaces the public addresses that the worker reports, as behind NAT.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub public_addresses: Vec<IpAddr>,
+}
+
+/// The properties of a host that change while its worker runs, and that placement does not depend on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct HostReport {
+    /// At most one address of each family.
+    pub public_addresses: Vec<IpAddr>,
+    /// Whether a system update takes effect only after a reboot.
+    pub needs_reboot: bool,
+}
+
+/// Whether an address can be reached from the internet, which excludes the private and shared ranges.
+pub fn is_public_address(address: &IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => {
+            let is_reserved = matches!(
+                v4.octets(),
+                [0 | 224.., ..] | [100, 64..=127, ..] | [192, 0, 0, _] | [198, 18 | 19, ..]
+            );
+            !(v4.is_private() || v4.is_loopback() || v4.is_link_local() || is_reserved)
+        }
+        // All global unicast addresses are in 2000::/3.
+        IpAddr::V6(v6) => v6.segments()[0] >> 13 == 1,
+    }
 }
 
 /// The settings that limit how long a drain waits.

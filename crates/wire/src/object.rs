@@ -271,6 +271,8 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
         drain_waits: Vec::new(),
         // It depends on the time, and only `GetNode` reports it.
         pause_allowance_ms: 0,
+        public_addresses: node.public_addresses().iter().map(ToString::to_string).collect(),
+        needs_reboot: node.host.needs_reboot,
     }
 }
 

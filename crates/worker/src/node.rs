@@ -11,6 +11,7 @@ pub mod disk;
 pub mod disk_pressure;
 mod drivers;
 pub mod health;
+pub mod host_report;
 pub mod panic_notice;
 pub mod routed_network;
 pub mod runtimes;
@@ -69,6 +70,8 @@ pub struct AdvertisedState {
     pub rekeyed: Notify,
     /// The runtimes, or `None` until they have been tested. Unlike the other fields, they have their own message.
     pub runtimes: watch::Sender<Option<NodeRuntimes>>,
+    /// This has its own message too.
+    pub host: watch::Sender<Option<cluster_pb::dispatcher::v1::HostReport>>,
 }
 
 impl AdvertisedState {
@@ -78,6 +81,7 @@ impl AdvertisedState {
             notices: watch::Sender::new(description.notices.clone()),
             labels: watch::Sender::new(description.labels.clone()),
             rekeyed: Notify::new(),
+            host: watch::Sender::default(),
             runtimes: watch::Sender::default(),
         }
     }

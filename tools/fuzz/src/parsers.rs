@@ -81,6 +81,7 @@ static NODE: LazyLock<Node> = LazyLock::new(|| Node {
     down_index: 0,
     spec_version: 0,
     pause_allowance: Default::default(),
+    host: Default::default(),
     instance: Default::default(),
     is_manager_host: false,
 });

@@ -59,6 +59,7 @@ fn check_worker_messages(messages: &[&[u8]]) {
                 | Item::LogReport(_)
                 | Item::Usage(_)
                 | Item::Runtimes(_)
+                | Item::Host(_)
                 | Item::KeptImagesWanted(_),
             )
             | None => {}

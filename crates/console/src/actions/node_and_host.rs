@@ -21,8 +21,8 @@ pub async fn plan_for_node(action: &Action, client: &mut Client) -> Result<Actio
             .name()
             .to_owned(),
         labels: node.labels,
-        drain_deadline_ms: None,
         drain_force: drains.then_some(false),
+        ..Default::default()
     });
     let name = &node.name;
     Ok(if drains {

@@ -152,6 +152,8 @@ pub async fn render_node(context: &PageContext, name: &str) -> Page {
                 }
                 dt { "Reserved" } dd { (format::cores(reserved.cpu_nanos / 1000)) " cores, " (format::bytes(reserved.memory_bytes)) }
                 dt { "Version" } dd { (description.agent_version) }
+                @if !node.public_addresses.is_empty() { dt { "Public address" } dd { (node.public_addresses.join(", ")) } }
+                @if node.needs_reboot { dt { "A system update needs a reboot" } dd { code { "clusterctl node reboot " (name) } } }
                 @if let Some(runtimes) = description.runtimes.clone().map(cluster_wire::runtimes::from_pb) {
                     dt { "Runtimes" } dd { (runtimes.describe_runtimes().join("; ")) }
                     @if let Some(status) = runtimes.describe_user_namespaces() { dt { "User namespaces" } dd { (status) } }

@@ -5,7 +5,7 @@ use crate::command::{ApplyError, ApplyReply};
 use crate::event::{EventDetail, EventKind};
 use crate::id::{NodeId, TaskId};
 use crate::mutants::{Mutant, is};
-use crate::node::{Node, NodeDescription, NodeSpec, NodeState};
+use crate::node::{HostReport, Node, NodeDescription, NodeSpec, NodeState};
 use crate::pause_allowance::NodePause;
 use crate::validate;
 use crate::version::ClusterVersion;
@@ -38,6 +38,7 @@ impl ApplyContext<'_> {
             down_index: 0,
             spec_version: 0,
             pause_allowance: Default::default(),
+            host: Default::default(),
             instance: Default::default(),
             is_manager_host: false,
         });
@@ -79,6 +80,16 @@ impl ApplyContext<'_> {
     pub(super) fn record_pause(&mut self, pause: NodePause) -> Result<ApplyReply, ApplyError> {
         let node =
             Node { pause_allowance: pause.allowance, ..self.existing_node(pause.node)?.clone() };
+        self.write_node(node);
+        Ok(ApplyReply::Done)
+    }
+
+    pub(super) fn record_host(
+        &mut self,
+        id: NodeId,
+        host: &HostReport,
+    ) -> Result<ApplyReply, ApplyError> {
+        let node = Node { host: host.clone(), ..self.existing_node(id)?.clone() };
         self.write_node(node);
         Ok(ApplyReply::Done)
     }

@@ -22,6 +22,7 @@ fn node(labels: &[(&str, &str)]) -> Node {
         down_index: 0,
         spec_version: 0,
         pause_allowance: Default::default(),
+        host: Default::default(),
         instance: Default::default(),
         is_manager_host: false,
     }

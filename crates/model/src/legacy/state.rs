@@ -350,6 +350,7 @@ impl State {
             state.put_node(Node {
                 spec_version: 0,
                 pause_allowance: Default::default(),
+                host: Default::default(),
                 instance: Default::default(),
                 ..node.clone()
             });

@@ -219,6 +219,7 @@ impl<'a> Checker<'a> {
             | Command::RecordEvents { .. }
             | Command::RecordFollowCheck(_)
             | Command::RecordPause(_)
+            | Command::RecordHost(_)
             | Command::ChangeInstance(_)
             | Command::SetPauseAllowance(_)
             | Command::SetLease { .. } => {
@@ -474,13 +475,16 @@ impl<'a> Checker<'a> {
     }
 
     fn update_node(&mut self, old: Option<&NodeSpec>, new: &NodeSpec) {
-        let NodeSpec { availability: _, drain: _, labels } = new;
+        let NodeSpec { availability: _, drain: _, labels, public_addresses } = new;
         if self.rights.is_limited_to_stacks() {
             self.deny_outside("a node runs the tasks of all stacks".into());
         }
         self.require_role(UserRole::Operator, || "draining a node".into());
         if old.is_some_and(|old| old.labels != *labels) {
             self.require_role(UserRole::Admin, || "changing the labels of a node".into());
+        }
+        if old.is_some_and(|old| old.public_addresses != *public_addresses) {
+            self.require_role(UserRole::Admin, || "changing the public address of a node".into());
         }
     }
 

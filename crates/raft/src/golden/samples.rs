@@ -113,6 +113,16 @@ pub(super) fn commands() -> Vec<(String, Command)> {
                 allowance: PauseAllowance { ms: 8_000, confirmed_at_ms: AT_MS },
             }),
         ),
+        (
+            "record-host",
+            Command::RecordHost((
+                NODE,
+                cluster_model::node::HostReport {
+                    public_addresses: vec![[203, 0, 113, 1].into()],
+                    needs_reboot: true,
+                },
+            )),
+        ),
         ("change-instance", claim_instance()),
         (
             "set-pause-allowance",
@@ -126,7 +136,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     {
         let labels = string_map(&[("rack", "a")]);
         let drain = DrainPolicy { deadline_at_ms: Some(AT_MS), force: true };
-        let spec = NodeSpec { availability, labels, drain };
+        let spec = NodeSpec { availability, labels, drain, ..NodeSpec::default() };
         let command = Command::UpdateNode { id: NODE, version: 9, spec, at_ms: AT_MS };
         all.push((format!("update-node-{availability:?}").to_lowercase(), command));
     }

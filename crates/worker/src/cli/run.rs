@@ -40,6 +40,7 @@ use crate::managers::{instance, join};
 use crate::node::NodeDrivers;
 use crate::node::data_dir::DataDir;
 use crate::node::description;
+use crate::node::host_report;
 use crate::node::{disk, disk_pressure, panic_notice, runtimes};
 use crate::worker::{self, WorkerConfig, WorkerHandle};
 use crate::{ingress, traffic, volumes};
@@ -291,6 +292,8 @@ async fn start_worker(
         let watcher = address::watch_changes(node.clone(), session.clone(), advertise);
         scope.spawn("address", OnError::Log, watcher);
     }
+    let host_report = host_report::watch(node.clone(), args.listen_address(advertise));
+    scope.spawn("host report", OnError::Log, host_report);
     scope.spawn("panics", OnError::Log, panic_notice::watch(node.advertised.notices.clone()));
     serve_metrics(args, advertise, tls, &worker, scope);
     let devices =

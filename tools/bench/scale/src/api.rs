@@ -159,8 +159,7 @@ impl ApiClient {
             version: node.version,
             availability: "drain".to_owned(),
             labels: node.labels.clone(),
-            drain_deadline_ms: None,
-            drain_force: None,
+            ..Default::default()
         };
         self.call_with_retry(async |mut control| control.update_node(request()).await).await?;
         Ok(())

@@ -66,6 +66,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         labels: node.labels.clone(),
         drain_deadline_ms: args.deadline.filter(|_| !args.force),
         drain_force: Some(args.force),
+        ..Default::default()
     };
     if args.dry_run.dry_run {
         let change = Change::Node(request);

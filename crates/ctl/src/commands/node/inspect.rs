@@ -34,6 +34,8 @@ struct NodeDetails {
     /// `None` for a manager, and for a worker that has not reported its runtimes.
     runtimes: Option<NodeRuntimes>,
     pause_allowance_ms: u64,
+    public_addresses: Vec<String>,
+    needs_reboot: bool,
 }
 
 pub async fn run(args: &NodeInspectArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -54,6 +56,7 @@ async fn inspect_node(
     let runtimes = node.description.as_ref().and_then(|description| description.runtimes.clone());
     let runtimes = runtimes.map(cluster_wire::runtimes::from_pb);
     let pause_allowance_ms = node.pause_allowance_ms;
+    let (public_addresses, needs_reboot) = (node.public_addresses.clone(), node.needs_reboot);
     let view = NodeView::from(node);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
@@ -61,14 +64,15 @@ async fn inspect_node(
     if let Some(template) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::node_object(&view), template);
     }
-    let details = NodeDetails { view, runtimes, pause_allowance_ms };
+    let details = NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot };
     if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&details);
     }
     invocation.printer.write_stdout(describe(details).as_bytes())
 }
 
-fn describe(NodeDetails { view, runtimes, pause_allowance_ms }: NodeDetails) -> String {
+fn describe(details: NodeDetails) -> String {
+let NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot } = details;
     let runtimes = runtimes.as_ref();
     let pause_allowance =
         (pause_allowance_ms > 0).then(|| duration::format_exact(pause_allowance_ms));
@@ -90,6 +94,8 @@ fn describe(NodeDetails { view, runtimes, pause_allowance_ms }: NodeDetails) -> 
         ("drain deadline", view.drain_deadline_ms.map(format_rfc3339).unwrap_or_default()),
         ("drain waits for", view.drain_waits.join("; ")),
         ("address", view.address),
+        ("public address", public_addresses.join(", ")),
+        ("reboot", if needs_reboot { "needed for a system update".into() } else { String::new() }),
         ("mesh port", worker_only(view.mesh_port.to_string())),
         ("tasks", worker_only(view.tasks.to_string())),
         ("capacity", resources(view.capacity.cpu_nanos, view.capacity.memory_bytes)),

@@ -1,5 +1,7 @@
 //! `node ls`
 
+use std::collections::BTreeSet;
+
 use cluster_client::Error;
 use cluster_client::view::NodeView;
 use cluster_wire::states::{HasState, NodeRole};
@@ -32,6 +34,7 @@ const FILTER_KEYS: &[FilterKey<NodeView>] = &[
 
 pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let nodes = invocation.client()?.all_nodes(args.output_args.stale).await?;
+    let outdated: BTreeSet<String> = nodes.iter().filter(|node| node.needs_reboot).map(|node| node.id.clone()).collect();
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
     apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
@@ -59,7 +62,8 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
     let rows = if args.docker.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
         // `trouble` is the reason why a ready node accepts no new tasks.
-        let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default()];
+        let reboot = if outdated.contains(&row.id) && args.docker.format.is_none() { "needs a reboot" } else { "" };
+        let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default(), reboot];
         let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
         let state = if notes.is_empty() {
             row.state.clone()

@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use cluster_client::Error;
 use cluster_pb::control::v1::UpdateNodeRequest;
+use cluster_pb::control::v1::update_ingress_settings_request::List;
 use cluster_values::label::{Label, label};
 
 use super::{get_node, require_worker, send_update};
@@ -26,6 +27,18 @@ pub struct NodeUpdateArgs {
     /// Remove a label
     #[arg(long, group = "change", value_name = "KEY")]
     label_rm: Vec<String>,
+
+    /// Address at which visitors reach the server, as behind NAT; may be given once for each family. auto: the worker
+    /// detects them
+    #[arg(long, group = "change", value_name = "IP|auto", value_delimiter = ',', value_parser = parse_public_address)]
+    public_address: Vec<String>,
+}
+
+fn parse_public_address(text: &str) -> Result<String, String> {
+    let is_valid = text == "auto" || text.parse::<std::net::IpAddr>().is_ok();
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| "expected an IP address, such as 203.0.113.2, or auto".to_owned())
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -57,6 +70,11 @@ pub async fn run(args: &NodeUpdateArgs, invocation: &mut Invocation) -> Result<(
         version: node.version,
         availability,
         labels,
+        public_addresses: match args.public_address.as_slice() {
+            [] => None,
+            [only] if only == "auto" => Some(List::default()),
+            items => Some(List { items: items.to_vec() }),
+        },
         ..Default::default()
     };
     send_update(&mut client, &node, request).await?;

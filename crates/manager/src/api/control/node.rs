@@ -1,6 +1,7 @@
 //! Handlers for nodes. Managers are listed as nodes alongside the workers.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use cluster_model::legacy::messages::NoticeKind;
@@ -197,9 +198,32 @@ pub fn update_command(
             force: request.drain_force.unwrap_or(false),
         },
     };
-    let spec = NodeSpec { availability, labels: request.labels, drain };
+    let public_addresses = match request.public_addresses {
+        Some(list) => parse_public_addresses(&list.items)?,
+        None => state.node(id).map(|node| node.spec.public_addresses.clone()).unwrap_or_default(),
+    };
+    let spec = NodeSpec { availability, labels: request.labels, drain, public_addresses };
     let command = Command::UpdateNode { id, version: request.version, spec, at_ms };
     Ok((id, command))
+}
+
+fn parse_public_addresses(texts: &[String]) -> Result<Vec<IpAddr>, ApiError> {
+    let is_unicast = |ip: &IpAddr| !ip.is_unspecified() && !ip.is_multicast();
+    let addresses: Option<Vec<IpAddr>> =
+        texts.iter().map(|text| text.parse().ok().filter(is_unicast)).collect();
+    addresses
+        .filter(|list| {
+            matches!(
+                list[..],
+                [] | [_] | [IpAddr::V4(_), IpAddr::V6(_)] | [IpAddr::V6(_), IpAddr::V4(_)]
+            )
+        })
+        .ok_or_else(|| {
+            ApiError::invalid_field(
+                "public_addresses",
+                "give at most one IPv4 and one IPv6 address of the server",
+            )
+        })
 }
 
 pub async fn remove_node(

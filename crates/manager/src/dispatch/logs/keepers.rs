@@ -111,6 +111,7 @@ mod tests {
             down_index: 0,
             spec_version: 0,
             pause_allowance: Default::default(),
+            host: Default::default(),
             instance: Default::default(),
             is_manager_host: false,
         }

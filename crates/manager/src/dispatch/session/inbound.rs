@@ -7,8 +7,9 @@ use std::time::Duration;
 use cluster_model::Node;
 use cluster_model::ingress::IngressChange;
 use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::node::{HostReport, is_public_address};
 use cluster_model::runtime::NodeRuntimes;
-use cluster_model::{Command, NodeDescription, NodeState, State};
+use cluster_model::{ClusterVersion, Command, NodeDescription, NodeState, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
@@ -51,6 +52,7 @@ pub(super) struct InboundHandler<'a> {
     description: NodeDescription,
     /// The worker's last report of its runtimes. It is `None` before the first report.
     runtimes: Option<NodeRuntimes>,
+    host: Option<HostReport>,
     /// The error that keeps the worker from serving routes, from its last report. It is `None` before the first report.
     ingress_error: Option<String>,
     /// The new tasks whose responses on the worker's node are mostly server errors, from its last report.
@@ -89,6 +91,7 @@ impl<'a> InboundHandler<'a> {
             session,
             description,
             runtimes: None,
+            host: None,
             ingress_error: None,
             failing_tasks: Vec::new(),
             proposed_at: None,
@@ -178,7 +181,7 @@ impl<'a> InboundHandler<'a> {
     }
 
     /// Proposes a command if the replicated state is out of date: first to mark the node as ready with its description,
-    /// then to refute the claim of another server, to record its ingress error and its pauses, and then to reject a failing
+    /// then to refute the claim of another server, to record its ingress error, host and pauses, and then to reject a failing
     /// task. One proposal runs at a time without blocking the session, and its outcome shows in the state. This is called for
     /// each message, so a node that was declared down is ready again as soon as it sends a message.
     fn sync_node_status(&mut self, state: &State) -> Result<(), ApiError> {
@@ -206,6 +209,12 @@ impl<'a> InboundHandler<'a> {
         {
             let error = Some(error.clone()).filter(|error| !error.is_empty());
             Command::ChangeIngress(IngressChange::WorkerError { node: id, error })
+        } else if let Some(host) = self
+            .host
+            .as_ref()
+            .filter(|host| **host != node.host && state.version() >= ClusterVersion::V0_5)
+        {
+            Command::RecordHost((id, host.clone()))
         } else if let Some(command) =
             self.gaps.take_command(state, node, || dispatch.clock.now_ms())
         {
@@ -304,6 +313,14 @@ impl<'a> InboundHandler<'a> {
             Some(FromWorker::Runtimes(runtimes)) => {
                 self.runtimes = Some(cluster_wire::runtimes::from_pb(runtimes));
                 self.proposed_at = None;
+            }
+            Some(FromWorker::Host(pb::HostReport { public_addresses, needs_reboot })) => {
+                let addresses =
+                    public_addresses.iter().take(2).filter_map(|text| text.parse().ok());
+                self.host = Some(HostReport {
+                    public_addresses: addresses.filter(is_public_address).collect(),
+                    needs_reboot,
+                });
             }
             Some(FromWorker::Load(load)) => {
                 self.dispatch

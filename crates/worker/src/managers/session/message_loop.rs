@@ -83,6 +83,8 @@ impl WorkerAgent {
         let mut log_reports = supervision.log_forwarder.report.subscribe();
         let mut runtimes = node.advertised.runtimes.subscribe();
         runtimes.mark_changed();
+        let mut host = node.advertised.host.subscribe();
+        host.mark_changed();
         let mut restart = self.restart.subscribe();
         let mut idle_tick = tokio::time::interval(watchdog_timer::RESET_INTERVAL);
         idle_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -130,6 +132,9 @@ impl WorkerAgent {
                 Ok(()) = load.changed(), if serves_routes => {
                     let requests = load.borrow_and_update().clone().into_iter().collect();
                     outgoing.send(ToManager::Load(pb::Load { requests }))?;
+                }
+                Ok(()) = host.changed() => {
+                    host.borrow_and_update().iter().try_for_each(|report| outgoing.send(ToManager::Host(report.clone())))?;
                 }
                 Ok(()) = runtimes.changed() => {
                     let report = runtimes.borrow_and_update().as_ref().map(cluster_wire::runtimes::to_pb);
