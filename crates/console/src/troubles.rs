@@ -194,7 +194,7 @@ fn from_warning(kind_name: &str, object: &str, text: &str) -> Trouble {
         | "state" => (Section::Volumes, name.split('/').next().unwrap_or_default()),
         "node" => (Section::Nodes, name),
         "manager" => (Section::Nodes, ""),
-        "route" | "ingress" | "certificate" | "acme" => (Section::Routes, ""),
+        "route" | "ingress" | "certificate" | "acme" | "dns" => (Section::Routes, ""),
         "replicas" | "image" => (Section::Services, name),
         _ => (Section::Overview, ""),
     };

@@ -8,6 +8,7 @@ mod acme;
 pub mod alerts;
 pub mod applied_log;
 mod ca_rotation;
+pub mod dns;
 mod endpoint_acks;
 mod events;
 mod follow;
@@ -121,6 +122,7 @@ fn start_role(
         spawn_loop(&role, "planning", context, planning::run);
         spawn_loop(&role, "CA rotation", context, ca_rotation::run);
         spawn_loop(&role, "certificates of routes", context, acme::run);
+        spawn_loop(&role, "DNS records", context, dns::run);
         spawn_loop(&role, "liveness", context, move |context| liveness::run(context, leases_start));
         spawn_loop(&role, "managers", context, replace::run);
         spawn_loop(&role, "version", context, version::run);

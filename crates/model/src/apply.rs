@@ -6,6 +6,7 @@
 mod alerts;
 mod certificates;
 mod data_protection;
+mod dns;
 mod events;
 mod ingress;
 mod job;

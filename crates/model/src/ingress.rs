@@ -3,6 +3,7 @@
 //! All types here are stored by field name. None of them is part of a service spec, so changing them replaces no task.
 
 pub mod certificates;
+pub mod dns;
 mod route;
 mod settings;
 
@@ -127,4 +128,6 @@ pub enum IngressChange {
         requests: u32,
         at_ms: u64,
     },
+    #[serde(with = "since::v0_5::variant")]
+    Dns(Box<dns::DnsChange>),
 }

@@ -71,7 +71,10 @@ pub fn missing_txt_record<'a>(state: &'a State, host: &str) -> Option<&'a str> {
     let record = issuance.dns.as_ref()?.missing_record.as_deref()?;
     let account = state.certificates().account(acme.directory_url())?;
     let is_current = issuance.order.as_ref()?.account_url == account.url;
-    (is_current && state.uses_dns_challenge(host) && !acme.dns.has_hook()).then_some(record)
+    (is_current
+        && state.uses_dns_challenge(host)
+        && !state.ingress_settings().can_write_challenge(host))
+    .then_some(record)
 }
 
 /// Returns the compromised certificates that no route serves any more.
@@ -94,7 +97,7 @@ pub fn plan(state: &State, tracker: &AcmeJobTracker, now_ms: u64) -> AcmePlan {
         state,
         tracker,
         now_ms,
-        settings_digest: backoff::hash_acme_settings(&state.ingress_settings().acme),
+        settings_digest: backoff::hash_acme_settings(state.ingress_settings()),
         plan: AcmePlan::default(),
         orders: Vec::new(),
         dns_checks: Vec::new(),

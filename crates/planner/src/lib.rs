@@ -16,6 +16,7 @@ pub mod ca_rotation;
 pub mod checks;
 pub mod cron;
 pub mod data;
+pub mod dns;
 mod draft;
 mod drain;
 pub mod events;

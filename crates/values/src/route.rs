@@ -4,17 +4,18 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use cluster_model::validate;
-use cluster_pb::types::v1::route::{Protocol, Tls};
+use cluster_pb::types::v1::route::{Dns, Protocol, Tls};
 use cluster_pb::types::v1::{ForwardAuth, Route};
 use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb};
 
 use super::{amount, duration, excerpt, parse_digits};
 
-const ROUTE_KEYS: [&str; 16] = [
+const ROUTE_KEYS: [&str; 17] = [
     "port",
     "strip",
     "redirect",
     "tls",
+    "dns",
     "protocol",
     "timeout",
     "max-body",
@@ -125,6 +126,8 @@ pub fn format_route(route: &Route) -> String {
         flag("tls=internal", route.tls() == Tls::Internal),
         flag("tls=dns", route.dns_challenge),
         flag("tls=off", route.tls() == Tls::Off),
+        flag("dns=proxied", route.dns() == Dns::Proxied),
+        flag("dns=off", route.dns() == Dns::Off),
         flag("protocol=h2c", route.protocol() == Protocol::H2c),
         format_number("timeout", route.timeout_ms, |ms| {
             format_with_unit(ms, &[(3_600_000, "h"), (60_000, "m"), (1000, "s"), (1, "ms")])
@@ -278,6 +281,12 @@ fn set_option(route: &mut Route, key: &str, value: Option<&str>) -> Result<(), S
             "internal" => Tls::Internal,
             "off" => Tls::Off,
             _ => return Err(invalid("auto, dns, internal or off")),
+        }),
+        "dns" => route.set_dns(match required("proxied")?.to_ascii_lowercase().as_str() {
+            "auto" => Dns::Auto,
+            "proxied" => Dns::Proxied,
+            "off" => Dns::Off,
+            _ => return Err(invalid("auto, proxied or off")),
         }),
         "protocol" => route.set_protocol(match required("h2c")?.to_ascii_lowercase().as_str() {
             "http" => Protocol::Http,

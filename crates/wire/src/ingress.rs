@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use cluster_model::ingress::dns::RouteDns;
 use cluster_model::ingress::{
     AutoscalePolicy, ForwardAuth, Route, RouteProtocol, RouteTls, RoutingSpec,
 };
@@ -50,7 +51,13 @@ pub fn route_to_pb(route: &Route) -> pb::Route {
         RouteProtocol::Http => pb::route::Protocol::Http,
         RouteProtocol::H2c => pb::route::Protocol::H2c,
     };
+    let dns = match route.dns {
+        RouteDns::Auto => pb::route::Dns::Auto,
+        RouteDns::Proxied => pb::route::Dns::Proxied,
+        RouteDns::Off => pb::route::Dns::Off,
+    };
     pb::Route {
+        dns: dns.into(),
         host: route.host.clone(),
         path: route.path.clone(),
         port: route.port.into(),
@@ -89,7 +96,14 @@ pub fn route_from_pb(route: pb::Route) -> Result<Route, DecodeError> {
         Ok(pb::route::Protocol::H2c) => RouteProtocol::H2c,
         Err(_) => return Err(field_error("protocol", "is unknown; use HTTP or H2C")),
     };
+    let dns = match pb::route::Dns::try_from(route.dns) {
+        Ok(pb::route::Dns::Auto) => RouteDns::Auto,
+        Ok(pb::route::Dns::Proxied) => RouteDns::Proxied,
+        Ok(pb::route::Dns::Off) => RouteDns::Off,
+        _ => return Err(field_error("dns", "is unknown; use AUTO, PROXIED or OFF")),
+    };
     Ok(Route {
+        dns,
         host: route.host,
         path: if route.path.is_empty() { "/".to_owned() } else { route.path },
         port: u16::try_from(route.port).map_err(|_| field_error("port", "is more than 65535"))?,

@@ -86,6 +86,8 @@ calls! {
     Write retry_route_certificate: RetryRouteCertificateRequest -> pb::RetryRouteCertificateResponse;
     Read get_route_ca: GetRouteCaRequest -> pb::GetRouteCaResponse;
     Write rotate_route_ca: RotateRouteCaRequest -> pb::RotateRouteCaResponse;
+    Read plan_dns_records: PlanDnsRecordsRequest -> pb::PlanDnsRecordsResponse;
+    Write claim_host: ClaimHostRequest -> pb::ClaimHostResponse;
     Write rotate_acme_keys: RotateAcmeKeysRequest -> pb::RotateAcmeKeysResponse;
     Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;

@@ -1,8 +1,9 @@
-//! `route ls|logs|pause|resume|retry|cert|ca|rotate-…`: a route maps an HTTP host and path to a service. Services own
+//! `route ls|logs|pause|resume|retry|claim|cert|ca|rotate-…`: a route maps an HTTP host and path to a service. Services own
 //! their routes, so `service create` and `service update` add and remove them.
 
 pub mod announce;
 mod cert;
+pub mod dns;
 mod ls;
 mod rotate;
 
@@ -26,6 +27,8 @@ pub enum RouteCommand {
     Resume(RouteHostArgs),
     /// Order a host's certificate now, regardless of DNS checks and earlier failures
     Retry(RouteRetryArgs),
+    /// Replace DNS records of a host that lead elsewhere with those of the cluster
+    Claim(dns::RouteClaimArgs),
     /// Upload a certificate that was issued elsewhere, or remove it
     Cert(cert::RouteCertArgs),
     /// Print the CA that signs for private names such as app.internal, for clients to trust
@@ -83,6 +86,7 @@ pub async fn run(command: &RouteCommand, invocation: &mut Invocation) -> Result<
         RouteCommand::Ls(args) => ls::run(args, invocation).await,
         RouteCommand::RotateCa(args) => rotate::rotate_ca(args, invocation).await,
         RouteCommand::RotateAcmeKey(args) => rotate::rotate_acme_key(args, invocation).await,
+        RouteCommand::Claim(args) => dns::claim(args, invocation).await,
         RouteCommand::Cert(args) => cert::run(args, invocation).await,
         RouteCommand::Logs(RouteLogsArgs { route, log_args: lines }) => {
             logs::print_route_logs(&route.host, lines, invocation).await
@@ -130,6 +134,10 @@ pub fn newer_route_fields(
     [
         ("forward_auth".to_owned(), auth.into()),
         ("dns_challenge".to_owned(), route.dns_challenge.into()),
+        (
+            "dns".to_owned(),
+            route.dns().as_str_name().trim_start_matches("DNS_").to_lowercase().into(),
+        ),
     ]
     .into_iter()
     .collect()

@@ -482,6 +482,8 @@ impl_control! {
     retry_route_certificate(RetryRouteCertificateRequest) -> RetryRouteCertificateResponse: |_, _| Default::default();
     get_route_ca(GetRouteCaRequest) -> GetRouteCaResponse: |_, _| pb::GetRouteCaResponse { certificate: "PEM\n".into() };
     rotate_route_ca(RotateRouteCaRequest) -> RotateRouteCaResponse: |_, _| pb::RotateRouteCaResponse { certificate: "NEW\n".into() };
+    plan_dns_records(PlanDnsRecordsRequest) -> PlanDnsRecordsResponse: |_, _| Default::default();
+    claim_host(ClaimHostRequest) -> ClaimHostResponse: |_, _| Default::default();
     rotate_acme_keys(RotateAcmeKeysRequest) -> RotateAcmeKeysResponse: |_, _| Default::default();
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();

@@ -115,6 +115,8 @@ pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.control.v1.Control/RetryRouteCertificate", ADMIN),
     ("/cluster.control.v1.Control/RevokeUser", ADMIN),
     ("/cluster.control.v1.Control/RollBackData", ADMIN),
+    ("/cluster.control.v1.Control/PlanDnsRecords", ADMIN),
+    ("/cluster.control.v1.Control/ClaimHost", ADMIN),
     ("/cluster.control.v1.Control/RotateAcmeKeys", ADMIN),
     ("/cluster.control.v1.Control/RotateCa", ADMIN),
     ("/cluster.control.v1.Control/RotateRouteCa", ADMIN),

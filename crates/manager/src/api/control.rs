@@ -5,6 +5,7 @@ mod alerts;
 mod changes;
 mod cluster;
 pub(super) mod console;
+pub(crate) mod dns;
 pub(super) mod docker;
 mod exec;
 mod explain;
@@ -134,6 +135,8 @@ routes! {
         RetryRouteCertificate => route_certificates::retry_route_certificate;
         GetRouteCa => route_certificates::get_route_ca;
         RotateRouteCa => route_certificates::rotate_route_ca;
+        PlanDnsRecords => dns::plan_dns_records;
+        ClaimHost => dns::claim_host;
         RotateAcmeKeys => route_certificates::rotate_acme_keys;
         GetIngressSettings => ingress_settings::get_ingress_settings;
         UpdateIngressSettings => ingress_settings::update_ingress_settings;

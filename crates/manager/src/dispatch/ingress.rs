@@ -76,7 +76,7 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
 
 fn encode_route(route: &Route) -> cluster_pb::types::v1::Route {
     let tls = if route.is_https() { RouteTls::Auto } else { RouteTls::Off };
-    route_to_pb(&Route { tls, dns_challenge: false, ..route.clone() })
+    route_to_pb(&Route { tls, dns_challenge: false, dns: Default::default(), ..route.clone() })
 }
 
 /// Encodes a service's routes for all workers. An older one would ignore forward authentication, so such a route becomes a

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use cluster_daemon::error_chain;
+use cluster_daemon::{error_chain, run_blocking};
 use cluster_identity::routes::trusted_roots;
 use http::HeaderValue;
 use reqwest::redirect::Policy;
@@ -22,6 +22,16 @@ pub fn client_builder(roots: RootCertStore) -> anyhow::Result<reqwest::ClientBui
         .with_no_client_auth();
     let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
     Ok(builder.user_agent(USER_AGENT).redirect(Policy::none()).connect_timeout(CONNECT_TIMEOUT))
+}
+
+/// Builds a client that trusts the system's CAs and those in `ca_pem`.
+pub async fn client(ca_pem: &str, timeout: Duration) -> Result<reqwest::Client, String> {
+    let ca_pem = ca_pem.to_owned();
+    let build = move || anyhow::Ok(client_builder(load_roots(&ca_pem)?)?.timeout(timeout).build()?);
+    run_blocking(build)
+        .await
+        .map_err(|error| error.to_string())?
+        .map_err(|error| format!("{error:#}"))
 }
 
 /// Loads the system's CAs and the CAs in `ca_pem`. This function blocks.

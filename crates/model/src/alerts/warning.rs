@@ -63,6 +63,8 @@ warning_kinds! {
     RouteFails: "route_fails", "route ";
     RouteRedirectLoop: "route_redirect_loop", "route ";
     RouteAuthMissing: "route_auth_missing", "route ";
+    DnsUpdateFailed: "dns_update_failed", "the DNS records";
+    DnsConflict: "dns_conflict", "the DNS records of ";
     CertificateUnavailable: "certificate_unavailable", "the certificate of ";
     CertificateExpiring: "certificate_expiring", "the certificate of ";
     CertificateExpired: "certificate_expired", "the certificate of ";

@@ -262,9 +262,12 @@ impl ApplyContext<'_> {
                 }
                 let secret = change.acme_dns_secret.as_deref().filter(|name| !name.is_empty());
                 self.check_header_secret(secret)?;
+                self.check_dns_secret(&settings.dns)?;
                 self.state.set_ingress_settings(settings);
+                self.request_dns_sync();
                 self.state.tables.endpoints_version = self.index;
             }
+            IngressChange::Dns(change) => self.change_dns(change),
             IngressChange::Pause { host, message } => {
                 self.set_host_pause(host, message.as_deref())?
             }

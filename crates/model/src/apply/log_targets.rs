@@ -101,6 +101,7 @@ impl State {
         let settings = [
             (&self.data_settings().backup_credentials, "the cluster's backups"),
             (&self.monitoring().alerts.mail.login, "the cluster's mail server"),
+            (&self.ingress_settings().dns.secret, "the DNS provider"),
         ];
         let using =
             settings.into_iter().filter(|(secret, _)| kind == FileKind::Secret && *secret == name);

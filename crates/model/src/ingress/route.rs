@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::dns::RouteDns;
 use crate::format::since;
 use crate::is_default;
 
@@ -45,6 +46,8 @@ pub struct Route {
     /// Whether the ACME server validates the host through DNS instead of HTTP.
     #[serde(skip_serializing_if = "is_default")]
     pub dns_challenge: bool,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub dns: RouteDns,
 }
 
 /// The service that authorizes each request of a route.

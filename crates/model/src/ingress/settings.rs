@@ -6,8 +6,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Route;
+use super::dns::{DnsSettings, DnsSettingsChange};
 use crate::cluster::Secret;
 use crate::constraint::Constraint;
+use crate::format::since;
 use crate::is_default;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
@@ -27,6 +29,8 @@ pub struct IngressSettings {
     /// The route of the shared console, which is off without one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub console: Option<Route>,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub dns: DnsSettings,
 }
 
 /// Settings of the ACME client. An empty field means its default.
@@ -109,9 +113,16 @@ pub struct IngressSettingsChange {
     pub acme_dns_secret: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub acme_dns_resolver: Option<String>,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub dns: DnsSettingsChange,
 }
 
 impl IngressSettings {
+    /// Whether the cluster can create the TXT record of a DNS-01 challenge for this host.
+    pub fn can_write_challenge(&self, host: &str) -> bool {
+        self.acme.dns.has_hook() || self.dns.cloudflare_zone_of(host).is_some()
+    }
+
     pub fn with_change(&self, change: &IngressSettingsChange) -> Self {
         let (old, new) = (self.clone(), change.clone());
         Self {
@@ -119,6 +130,7 @@ impl IngressSettings {
             proxy_protocol: new.proxy_protocol.unwrap_or(old.proxy_protocol),
             nodes: new.nodes.unwrap_or(old.nodes),
             console: new.console.or(old.console).filter(|route| !route.host.is_empty()),
+            dns: old.dns.with_change(new.dns),
             acme: AcmeSettings {
                 directory: new.acme_directory.unwrap_or(old.acme.directory),
                 email: new.acme_email.unwrap_or(old.acme.email),

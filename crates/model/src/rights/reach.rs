@@ -216,9 +216,11 @@ impl<'a> ReachCollector<'a> {
                 response_headers: _,
                 forward_auth,
                 dns_challenge,
+                dns,
             } = route;
-            // The type of challenge applies to all routes of the host.
-            self.add(Allowance::route(host, if *dns_challenge { "" } else { path }));
+            // The type of challenge and the DNS records apply to all routes of the host.
+            let affects_host = *dns_challenge || !crate::is_default(dns);
+            self.add(Allowance::route(host, if affects_host { "" } else { path }));
             // Authentication requests skip the access rules of their service's own routes, and the visitor sees their
             // error responses.
             if let Some(name) = forward_auth.as_ref().map(|auth| &auth.service) {

@@ -9,9 +9,10 @@ use serde::{Deserialize, Serialize};
 
 use super::State;
 use crate::ClusterVersion;
-use crate::format::rows;
+use crate::format::{rows, since};
 use crate::id::{NodeId, ServiceId};
 use crate::ingress::certificates::{CertificateStore, TlsCertificate};
+use crate::ingress::dns::{DnsProvider, DnsStatus, RouteDns};
 use crate::ingress::{CONSOLE_ID, IngressSettings, Route, RouteTls, RoutingSpec, RoutingState};
 use crate::node::Node;
 use crate::service::Service;
@@ -47,6 +48,8 @@ pub(crate) struct IngressTables {
     pub errors: OrdMap<NodeId, String>,
     pub settings: Arc<IngressSettings>,
     pub certificates: CertificateStore,
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub dns: DnsStatus,
 }
 
 impl State {
@@ -145,16 +148,41 @@ impl State {
             && self.certificates().uploaded_certificate(host).is_none()
     }
 
-    /// Whether the ACME server validates this host through DNS instead of HTTP.
+    /// Whether the ACME server validates this host through DNS instead of HTTP. That includes the hosts whose records the
+    /// cluster writes, because an HTTP challenge would have to wait for these, and may end at Cloudflare's proxy.
     pub fn uses_dns_challenge(&self, host: &str) -> bool {
-        host.starts_with('*') && self.ingress_settings().acme.dns.has_hook()
+        let settings = self.ingress_settings();
+        host.starts_with('*') && settings.can_write_challenge(host)
             || self.routes_of_host(host).any(|(route, _)| route.dns_challenge)
+            || settings.dns.cloudflare_zone_of(host).is_some()
+                && self.dns_mode(host) != Some(RouteDns::Off)
+    }
+
+    /// Returns the treatment of a host's DNS records, or `None` if it has no route.
+    pub fn dns_mode(&self, host: &str) -> Option<RouteDns> {
+        self.routes_of_host(host).map(|(route, _)| route.dns).max()
+    }
+
+    pub fn dns_status(&self) -> &DnsStatus {
+        &self.tables.ingress.dns
+    }
+
+    /// Turns the DNS provider off in a state that was recovered from a snapshot. The recovered cluster keeps its id, so a
+    /// drill would otherwise take the names of the original cluster.
+    pub fn turn_dns_provider_off(&mut self) {
+        if self.ingress_settings().dns.provider != DnsProvider::None {
+            self.edit_ingress(|tables| {
+                Arc::make_mut(&mut tables.settings).dns.provider = DnsProvider::None;
+                tables.dns = DnsStatus::default();
+            });
+        }
     }
 
     /// Returns the hosts whose certificates may differ from the earlier state `old`. Returns `None` if an uploaded
     /// certificate or the DNS hook has changed: that may concern a wildcard certificate, so any host may be affected.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
-        let has_same_hook = old.ingress_settings().acme.dns == self.ingress_settings().acme.dns;
+        let (before, after) = (old.ingress_settings(), self.ingress_settings());
+        let has_same_hook = before.acme.dns == after.acme.dns && before.dns == after.dns;
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
             DiffItem::Add(host, _) | DiffItem::Remove(host, _) => host.as_str(),

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use super::{
     DAY_MS, LIST_MAX, REPLICAS_MAX, TEXT_MAX, ValidationError, check_duration, excerpt, invalid,
 };
+use crate::ingress::dns::{DnsProvider, DnsSettings};
 use crate::ingress::{
     AcmeDnsSettings, AutoscalePolicy, ForwardAuth, IngressSettings, Route, RouteTls, RoutingSpec,
 };
@@ -84,11 +85,15 @@ pub fn console_route(console: &Route) -> Result<(), ValidationError> {
         != (Route {
             tls: console.tls,
             dns_challenge: console.dns_challenge,
+            dns: console.dns,
             allow: console.allow.clone(),
             ..Route::new(&console.host)
         })
     {
-        return invalid("console", "takes no path or port, and only the keys tls= and allow=");
+        return invalid(
+            "console",
+            "takes no path or port, and only the keys tls=, dns= and allow=",
+        );
     }
     Ok(())
 }
@@ -336,8 +341,12 @@ pub fn pause_message(message: &str) -> Result<(), ValidationError> {
     }
 }
 
+/// Each zone costs requests, of which Cloudflare allows 1,200 in five minutes.
+const MAX_DNS_ZONES: usize = 50;
+
 pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationError> {
-    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme, console: _ } = settings;
+    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme, console: _, dns: _ } =
+        settings;
     for (field, length) in [("trusted_proxies", trusted_proxies.len()), ("nodes", nodes.len())] {
         if length > LIST_MAX {
             return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));
@@ -370,7 +379,40 @@ pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationErro
     if acme.ca_pem.len() > CA_BYTES_MAX {
         return invalid("acme_ca", "is larger than 64 KiB; give only the ACME server's root");
     }
+    check_dns_provider(settings)?;
     check_dns_settings(&acme.dns)
+}
+
+fn check_dns_provider(settings: &IngressSettings) -> Result<(), ValidationError> {
+    let DnsSettings { provider, secret, zones, api_url } = &settings.dns;
+    if zones.len() > MAX_DNS_ZONES {
+        return invalid(
+            "dns_zone",
+            format!("has {} entries; at most {MAX_DNS_ZONES}", zones.len()),
+        );
+    }
+    for zone in zones {
+        host("dns_zone", zone)?;
+        if zone.starts_with('*') || !zone.contains('.') || zone.parse::<IpAddr>().is_ok() {
+            return invalid("dns_zone", format!("`{zone}` is not a domain such as example.com"));
+        }
+    }
+    let has_scheme = api_url.starts_with("https://") || api_url.starts_with("http://");
+    if !api_url.is_empty() && (!has_scheme || api_url.len() > TEXT_MAX) {
+        return invalid("dns_api_url", "must be an http:// or https:// URL");
+    }
+    match provider {
+        DnsProvider::Cloudflare if secret.is_empty() => {
+            invalid("dns_secret", "is needed for Cloudflare; name a secret that holds an API token")
+        }
+        DnsProvider::Cloudflare if zones.is_empty() => {
+            invalid("dns_zone", "is needed for Cloudflare; name a domain such as example.com")
+        }
+        DnsProvider::Hook if !settings.acme.dns.has_hook() => {
+            invalid("acme_dns_url", "is needed for the DNS provider `hook`")
+        }
+        _ => Ok(()),
+    }
 }
 
 /// The errors never quote the URL, because it may contain a password.

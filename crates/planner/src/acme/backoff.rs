@@ -1,8 +1,9 @@
 //! Back-off after a failed DNS check or order. All managers compute the same delays.
 
 use cluster_model::State;
-use cluster_model::ingress::AcmeSettings;
 use cluster_model::ingress::certificates::{FailedOrder, IssuanceState};
+use cluster_model::ingress::dns::DnsProvider;
+use cluster_model::ingress::{AcmeSettings, IngressSettings};
 
 use crate::ids::mix64;
 
@@ -27,7 +28,7 @@ pub fn failed_order(
     retry_after_ms: Option<u64>,
     now_ms: u64,
 ) -> FailedOrder {
-    let settings = hash_acme_settings(&state.ingress_settings().acme);
+    let settings = hash_acme_settings(state.ingress_settings());
     let issuance = state.certificates().issuance(host);
     let previous = issuance
         .and_then(|record| record.failure.as_ref())
@@ -73,7 +74,8 @@ pub(super) fn next_dns_check_ms(since_ms: u64, after_ms: u64) -> u64 {
     after_ms + DNS_CHECK_INTERVAL_MS - after_ms.saturating_sub(since_ms) % DNS_CHECK_INTERVAL_MS
 }
 
-pub(super) fn hash_acme_settings(acme: &AcmeSettings) -> u64 {
+pub(super) fn hash_acme_settings(settings: &IngressSettings) -> u64 {
+    let acme = &settings.acme;
     let AcmeSettings { directory: _, email, profile, ca_pem, binding, dns } = acme;
     let binding = binding
         .iter()
@@ -81,10 +83,13 @@ pub(super) fn hash_acme_settings(acme: &AcmeSettings) -> u64 {
     // Unset DNS settings are left out, so that the digests that 0.3.0 stored stay valid.
     let dns = [&dns.hook_url, &dns.header_secret, &dns.resolver].map(String::as_str);
     let dns = dns.into_iter().filter(|setting| !setting.is_empty());
+    let cloudflare = settings.dns.zones.iter().chain([&settings.dns.secret]);
+    let cloudflare = cloudflare.filter(|_| settings.dns.provider == DnsProvider::Cloudflare);
     [acme.directory_url(), email, profile, ca_pem]
         .into_iter()
         .chain(binding)
         .chain(dns)
+        .chain(cloudflare.map(String::as_str))
         .fold(0, hash)
 }
 

@@ -87,7 +87,7 @@ fn order_problem(state: &State, host: &str, now_ms: u64) -> Option<String> {
         let wait = duration::format_rounded(wait_ms.next_multiple_of(1000));
         return Some(format!("{}; next look-up in {wait}", dns.problem));
     }
-    let settings_digest = backoff::hash_acme_settings(&state.ingress_settings().acme);
+    let settings_digest = backoff::hash_acme_settings(state.ingress_settings());
     let problem =
         &issuance.failure.as_ref().filter(|failure| failure.settings == settings_digest)?.problem;
     Some(match backoff::retry_at_ms(issuance, settings_digest, now_ms).saturating_sub(now_ms) {

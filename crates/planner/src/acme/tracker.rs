@@ -80,7 +80,7 @@ impl AcmeJobTracker {
     /// Records the outcome of a host's job. `state` is the cluster state at the start of the job.
     pub fn finish_job(&mut self, state: &State, host: &str, outcome: AcmeJobOutcome, now_ms: u64) {
         let Some((job, started_ms)) = self.running.remove(host) else { return };
-        let settings_digest = hash_acme_settings(&state.ingress_settings().acme);
+        let settings_digest = hash_acme_settings(state.ingress_settings());
         self.held_permits.retain(|(_, until_ms)| *until_ms > now_ms);
         self.held_permits.push((job, started_ms.min(now_ms) + MIN_PERMIT_HOLD_MS));
         let history = self.hosts.entry(host.to_owned()).or_default();

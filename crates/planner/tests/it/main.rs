@@ -9,6 +9,7 @@ mod clocks;
 mod cron;
 mod disconnect;
 mod disks;
+mod dns;
 mod drain;
 mod events;
 mod explain;

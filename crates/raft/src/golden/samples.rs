@@ -123,6 +123,9 @@ pub(super) fn commands() -> Vec<(String, Command)> {
                 },
             )),
         ),
+        ("dns-settings", routes::dns_settings()),
+        ("dns-nodes", routes::dns_nodes()),
+        ("dns-synced", routes::dns_synced()),
         ("change-instance", claim_instance()),
         (
             "set-pause-allowance",

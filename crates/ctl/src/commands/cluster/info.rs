@@ -40,6 +40,8 @@ struct ClusterInfo {
     /// The caller. The name is empty if the managers are older than 0.4.0.
     user: Value,
     acme_dns: AcmeDnsView,
+    /// `None` if the managers are older than 0.5.0.
+    dns: Option<Value>,
     /// `None` if the pause allowances adapt.
     fixed_pause_allowance_ms: Option<u64>,
 }
@@ -64,11 +66,11 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     }
     // Skip the requests that older managers do not support. This command must also work with older managers, because
     // users run it to find out the managers' version.
-    let (mut console, mut acme_dns) = (None, AcmeDnsView::default());
+    let (mut console, mut dns, mut acme_dns) = (None, None, AcmeDnsView::default());
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.output_args.stale };
         let mut settings = client.get_ingress_settings(request).await?;
-        console = settings.console.take();
+        (console, dns) = (settings.console.take(), settings.dns.take());
         acme_dns = AcmeDnsView {
             url: settings.acme_dns_url.clone(),
             secret: settings.acme_dns_secret.clone(),
@@ -107,6 +109,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             warning_details,
             user,
             acme_dns,
+dns: dns.map(|dns| json!({"provider": dns.provider, "secret": dns.secret, "zones": dns.zones, "addresses": dns.addresses})),
             fixed_pause_allowance_ms,
         });
     }
@@ -122,6 +125,10 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             if user_name.is_empty() { String::new() } else { format!("{user_name}: {rights}") },
         ),
         ("console", console.map(|route| format!("https://{}", route.host)).unwrap_or_default()),
+        (
+            "DNS records",
+            dns.filter(|dns| dns.provider != "none").map(describe_dns).unwrap_or_default(),
+        ),
         ("storm", view.storm.clone()),
         ("placement", view.strategy.clone()),
         ("services", view.services.to_string()),
@@ -146,6 +153,16 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         invocation.printer.message(&format!("warning: {}", one_line(warning)));
     }
     Ok(())
+}
+
+fn describe_dns(dns: pb::DnsStatus) -> String {
+    let zones = if dns.zones.is_empty() { "all hosts".to_owned() } else { dns.zones.join(", ") };
+    let addresses = if dns.addresses.is_empty() {
+        "not written yet".to_owned()
+    } else {
+        dns.addresses.join(", ")
+    };
+    format!("{zones} through {}: {addresses}", dns.provider)
 }
 
 fn manager_table(managers: Vec<ManagerView>) -> Table {

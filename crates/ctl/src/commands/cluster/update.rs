@@ -10,13 +10,15 @@ use clap::ArgGroup;
 use cluster_client::Error;
 use cluster_model::pause_allowance::FixedAllowance;
 use cluster_pb::control::v1::{
-    GetClusterRequest, PauseAllowanceSetting, UpdateClusterRequest, UpdateSecurityRequest,
+    GetClusterRequest, PauseAllowanceSetting, PlanDnsRecordsRequest, UpdateClusterRequest,
+    UpdateSecurityRequest,
 };
 use cluster_values::duration::{duration, millis_or_off, milliseconds};
 
 use self::data::DataSettingsArgs;
 use self::ingress::IngressSettingsArgs;
 use self::mail::MailSettingsArgs;
+use crate::commands::route::dns;
 use crate::commands::service::PlacementStrategy;
 use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
@@ -104,6 +106,16 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
     }
     let mut client = invocation.client()?;
     let cluster = client.get_cluster(GetClusterRequest::default()).await?;
+    let changes_dns = ingress_request.as_ref().is_some_and(|request| request.dns.is_some());
+    if changes_dns {
+        let request =
+            PlanDnsRecordsRequest { settings: ingress_request.clone(), ..Default::default() };
+        let plan = client
+            .plan_dns_records(request)
+            .await
+            .map_err(|error| ingress::with_flag_name(&client, error))?;
+        dns::plan_lines(plan).iter().for_each(|line| invocation.printer.message(line));
+    }
     // Each group of settings is a separate request, so a later request can be rejected after an earlier one was
     // applied.
     let mut applied_groups = Vec::new();
@@ -148,6 +160,9 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
                 .message(&format!("The {groups} settings were changed before this error:"));
         }
         return Err(error);
+    }
+    if changes_dns {
+        dns::wait_for_update(&mut client, &mut invocation.printer).await?;
     }
     invocation.printer.print_line(&cluster.id)
 }

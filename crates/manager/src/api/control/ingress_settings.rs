@@ -10,7 +10,7 @@ use cluster_wire::ApiError;
 use cluster_wire::ingress::{ip_ranges_from_pb, route_from_pb, route_to_pb};
 use cluster_wire::rights::MASK;
 
-use super::routes;
+use super::{dns, routes};
 use crate::context::ManagerContext;
 use crate::leader::decode_binding_key;
 
@@ -39,6 +39,7 @@ pub async fn get_ingress_settings(
         },
         acme_dns_secret: acme.dns.header_secret.clone(),
         acme_dns_resolver: acme.dns.resolver.clone(),
+        dns: Some(dns::status(&view.state, context.clock.now_ms())),
         has_acme_ca: !acme.ca_pem.is_empty(),
         acme_eab_key_id: acme
             .binding
@@ -86,7 +87,7 @@ fn check_acme_ca_and_binding(request: &pb::UpdateIngressSettingsRequest) -> Resu
     Ok(())
 }
 
-fn settings_change_from_pb(
+pub(super) fn settings_change_from_pb(
     request: pb::UpdateIngressSettingsRequest,
 ) -> Result<IngressSettingsChange, ApiError> {
     check_acme_ca_and_binding(&request)?;
@@ -113,6 +114,7 @@ fn settings_change_from_pb(
         acme_dns_secret: request.acme_dns_secret,
         acme_dns_resolver: request.acme_dns_resolver,
         console: request.console.map(route_from_pb).transpose()?,
+        dns: dns::settings_change_from_pb(request.dns.unwrap_or_default())?,
         acme_binding: request.acme_eab.map(binding_from_pb),
     })
 }

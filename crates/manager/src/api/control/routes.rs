@@ -80,6 +80,7 @@ pub async fn list_routes(
     let mut warnings = Vec::new();
     if request.after.is_empty() {
         warnings = ingress_node_warnings(state);
+        warnings.extend(super::dns::failure_text(state));
         let lists_all = request.service.is_empty() && !context.rights.is_limited_to_stacks();
         warnings.extend(lists_all.then(|| unused_uploads_warning(state)).flatten());
     }
@@ -115,6 +116,7 @@ fn route_status(
             _ => format!("no ready task: `clusterctl explain {name}`"),
         }),
         misconfiguration(state, route, service).map(|(_, problem)| problem),
+        super::dns::conflict_text(state, &route.host),
         failing.diagnose(route, name),
         Some(tls.problem).filter(|problem| !problem.is_empty()),
     ];

@@ -58,6 +58,8 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeOutdated
         | Kind::ReplicasShareNode
         | Kind::FollowFailed
+        | Kind::DnsUpdateFailed
+        | Kind::DnsConflict
         | Kind::RouteAuthMissing
         | Kind::RouteFails
         | Kind::RoutePortClosed

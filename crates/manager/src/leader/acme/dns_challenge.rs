@@ -1,19 +1,15 @@
 //! Provides the TXT record with which the CA validates a host through DNS.
 //!
-//! With a DNS hook, that is a new record for each order (DNS-01, RFC 8555, section 8.4). The hook has the protocol of
-//! lego's provider `httpreq`. Without a hook, a user creates one permanent record that names the ACME account
+//! With Cloudflare or a DNS hook, that is a new record for each order (DNS-01, RFC 8555, section 8.4). The hook has the protocol of
+//! lego's provider `httpreq`. Without either, a user creates one permanent record that names the ACME account
 //! (`dns-persist-01`, draft-ietf-acme-dns-persist).
 
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use cluster_daemon::run_blocking;
 use cluster_model::ClusterVersion;
 use cluster_model::ingress::certificates::{AcmeOrder, DnsProblem, IssuanceStep};
-use cluster_model::log_target::parse_headers;
-use cluster_model::secrets::FileKind;
-use http::header::CONTENT_TYPE;
 use instant_acme::Account;
 use ring::digest::{SHA256, digest};
 use serde_json::{Value, json};
@@ -22,11 +18,11 @@ use tokio::time::{Instant, sleep};
 use super::error::AcmeError;
 use super::host::{HostJob, JobInterrupted};
 use super::txt_lookup;
-use crate::leader::https::{client_builder, load_roots, root_cause};
+use crate::leader::dns::cloudflare::Cloudflare;
+use crate::leader::dns::hook;
 
 pub const PERSISTENT_TYPE: &str = "dns-persist-01";
 
-const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a new record gets to reach all name servers. After that, the order is left for its next attempt.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -87,7 +83,7 @@ fn record_name(label: &str, host: &HostJob) -> String {
     format!("{label}.{}.", host.name.trim_start_matches("*."))
 }
 
-/// Lets the DNS hook create the record of a DNS-01 challenge, and waits until all name servers have it.
+/// Creates the record of a DNS-01 challenge, and waits until all name servers have it.
 pub async fn create_record(host: &mut HostJob, value: String) -> Result<(), AcmeError> {
     let order = host.issuance.order.clone().ok_or(JobInterrupted)?;
     let (name, resolver) =
@@ -121,7 +117,7 @@ pub async fn create_record(host: &mut HostJob, value: String) -> Result<(), Acme
             Err(_) if host.issuance.is_forced => return Ok(()),
             Err(reason) => {
                 return Err(AcmeError::TxtRecord(format!(
-                    "the DNS hook accepted the TXT record {name}, but {reason}; if the leader has a DNS view of its own, \
+                    "the DNS provider accepted the TXT record {name}, but {reason}; if the leader has a DNS view of its own, \
                      give `cluster update` a public --acme-dns-resolver"
                 )));
             }
@@ -130,53 +126,44 @@ pub async fn create_record(host: &mut HostJob, value: String) -> Result<(), Acme
     }
 }
 
-/// Stores the order, so that any leader can remove its record, and then lets the hook create the record.
+/// Stores the order, so that any leader can remove its record, and then creates the record.
 async fn present(host: &mut HostJob, order: &AcmeOrder) -> Result<(), AcmeError> {
     if host.issuance.order.as_ref() != Some(order) {
         host.commit_step(IssuanceStep::Ordered(order.clone())).await?;
     }
-    call_hook(host, "present", order).await.map_err(AcmeError::TxtRecord)
+    set_record(host, order, true).await.map_err(AcmeError::TxtRecord)
 }
 
-/// Lets the DNS hook remove the record of the stored order, if it has one. A leftover record does no harm, so a failure is
+/// Removes the record of the stored order, if it has one. A leftover record does no harm, so a failure is
 /// only logged.
 pub async fn remove_record(host: &HostJob) {
     let order = host.issuance.order.as_ref().filter(|order| order.txt_value.is_some());
-    if let Some(order) = order.filter(|_| host.settings().dns.has_hook())
-        && let Err(reason) = call_hook(host, "cleanup", order).await
+    if let Some(order) =
+        order.filter(|_| host.state.ingress_settings().can_write_challenge(&host.name))
+        && let Err(reason) = set_record(host, order, false).await
     {
         tracing::warn!(host = host.name, reason, "failed to remove the TXT record of a challenge");
     }
 }
 
-/// Errors contain neither the hook's URL nor its response, because every viewer of the route can read them.
-async fn call_hook(host: &HostJob, action: &str, order: &AcmeOrder) -> Result<(), String> {
-    let (settings, ca_pem) = (&host.settings().dns, host.settings().ca_pem.clone());
-    let client = run_blocking(move || {
-        anyhow::Ok(client_builder(load_roots(&ca_pem)?)?.timeout(HOOK_TIMEOUT).build()?)
-    });
-    let client =
-        client.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:#}"))?;
+/// Creates or deletes the order's record, through Cloudflare if the name is in one of its zones.
+async fn set_record(host: &HostJob, order: &AcmeOrder, is_wanted: bool) -> Result<(), String> {
     let name = order.txt_alias.clone().unwrap_or_else(|| record_name("_acme-challenge", host));
-    let body = json!({ "fqdn": name, "value": order.txt_value });
-    let url = format!("{}/{action}", settings.hook_url.trim_end_matches('/'));
-    let mut request =
-        client.post(url).header(CONTENT_TYPE, "application/json").body(body.to_string());
-    let secret = host.state.file(FileKind::Secret, &settings.header_secret);
-    if let Some(content) = secret.and_then(|file| file.contents.values().next_back()) {
-        for (name, value) in parse_headers(content.expose())? {
-            request = request.header(name, value);
-        }
-    }
-    match request.send().await {
-        Ok(response) if response.status().is_success() => Ok(()),
-        Ok(response) => {
-            Err(format!("the DNS hook answers {} to /{action}; see its log", response.status()))
-        }
-        Err(error) => Err(format!(
-            "the leader cannot reach the DNS hook: {}",
-            root_cause(&error.without_url())
-        )),
+    let (state, value) = (&host.state, order.txt_value.as_deref().unwrap_or_default());
+    if let Some(zone) = state.ingress_settings().dns.cloudflare_zone_of(&name) {
+        let result = async {
+            Cloudflare::new(state).await?.set_txt_record(zone, &name, value, is_wanted).await
+        };
+        result.await.map_err(|error| error.to_string())
+    } else if host.settings().dns.has_hook() {
+        hook::post(
+            state,
+            if is_wanted { "present" } else { "cleanup" },
+            &json!({ "fqdn": name, "value": value }),
+        )
+        .await
+    } else {
+        Err(format!("the challenge is delegated to {name}, which is in no zone of --dns-zone"))
     }
 }
 

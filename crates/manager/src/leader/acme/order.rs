@@ -280,7 +280,7 @@ async fn respond_to_challenge(
     }
     let (kind, problem) = match (
         host.state.uses_dns_challenge(&host.name),
-        host.settings().dns.has_hook(),
+        host.state.ingress_settings().can_write_challenge(&host.name),
     ) {
         (false, _) => {
             (ChallengeType::Http01, "no check by HTTP-01 for this name; upload a certificate")

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use cluster_daemon::unix_time_ms;
 use cluster_input::duration;
+use cluster_model::ingress::dns::DnsProvider;
 use cluster_model::volume::backups::BackupMethod;
 use cluster_model::volume::restore::RestoreOrigin;
 use cluster_model::volume::{Part, PartName};
@@ -81,6 +82,7 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             );
             row("", "services and tasks since then are unknown, and their containers are stopped;");
             row("", "workers that joined since then must join again with empty directories");
+            dns_notice(&source.state).into_iter().for_each(|text| row("DNS", text));
         }
     }
     if let Some(users) = describe_users(state) {
@@ -114,6 +116,11 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
         ),
     );
     text
+}
+
+fn dns_notice(state: &State) -> Option<&'static str> {
+    let text = "the provider is turned off, so that a drill cannot take the names; `cluster update --dns-provider` turns it on";
+    (state.ingress_settings().dns.provider != DnsProvider::None).then_some(text)
 }
 
 fn describe_users(state: &State) -> Option<String> {

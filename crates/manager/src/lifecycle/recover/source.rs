@@ -65,6 +65,9 @@ impl RecoverySource {
         if let Some(target) = self.new_backup_target(cli)? {
             state.set_backup_target(target);
         }
+        if matches!(self.kind, SourceKind::Snapshot { .. }) {
+            state.turn_dns_provider_off();
+        }
         state.fork_backups(unix_time_ms());
         self.store_credentials(&mut state)?;
         if cli.machines_are_lost {

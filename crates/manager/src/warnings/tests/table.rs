@@ -12,6 +12,7 @@ use cluster_model::ingress::certificates::{
     AcmeAccount, AcmeOrder, CertificateChange, CertificateSource, InternalCa, IssuanceStep,
     IssuanceUpdate, RevocationOutcome,
 };
+use cluster_model::ingress::dns::{DnsChange, DnsProvider, DnsSettingsChange, DnsSync};
 use cluster_model::ingress::{IngressChange, IngressSettingsChange, Route};
 use cluster_model::legacy::messages::NoticeKind;
 use cluster_model::node_instance::{InstanceChange, InstanceStep};
@@ -206,6 +207,16 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 description.notices.push(text_if(on, &NoticeKind::Panic.notice("")))
             })
         },
+        W::DnsUpdateFailed => |f, on| {
+            set_dns_sync(f, DnsSync { error: on.then(|| "refused".into()), ..DnsSync::default() })
+        },
+        W::DnsConflict => |f, on| {
+            let conflicts = on
+                .then(|| ("shop.example.com".into(), "A 198.51.100.1".into()))
+                .into_iter()
+                .collect();
+            set_dns_sync(f, DnsSync { conflicts, ..DnsSync::default() });
+        },
         W::NodeOutdated => set_outdated,
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
@@ -363,6 +374,13 @@ fn set_outdated(f: &mut AlertFixture, on: bool) {
         description.worker.version = if on { ClusterVersion::V0_3 } else { ClusterVersion::CURRENT }
     });
     f.unreachable_nodes = on.then_some(id).into_iter().collect();
+}
+
+fn set_dns_sync(f: &mut AlertFixture, sync: DnsSync) {
+    let dns = DnsSettingsChange { provider: Some(DnsProvider::Hook), ..Default::default() };
+    let acme_dns_url = Some("https://hook.example.com".into());
+    f.change_ingress(IngressSettingsChange { dns, acme_dns_url, ..Default::default() });
+    f.apply(crate::leader::dns::dns_command(DnsChange::Synced { sync, corrected: Vec::new() }));
 }
 
 fn set_leader_warning(f: &mut AlertFixture, on: bool, kind: W) {

@@ -117,6 +117,11 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
         Command::ChangeIngress(IngressChange::Settings(change)) if change.console.is_some() => {
             setting_changed("the shared console")
         }
+        Command::ChangeIngress(IngressChange::Settings(change))
+            if !crate::is_default(&change.dns) =>
+        {
+            setting_changed("the DNS provider")
+        }
         Command::ChangeIngress(IngressChange::Settings(_)) => {
             setting_changed("the set-up of routes")
         }

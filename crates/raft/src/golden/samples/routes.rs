@@ -5,6 +5,7 @@ use std::sync::Arc;
 use cluster_model::cluster::Secret;
 use cluster_model::command::ServiceWrite;
 use cluster_model::command::{Command, ServiceChange};
+use cluster_model::ingress::dns;
 use cluster_model::ingress::{
     AcmeBinding, AutoscalePolicy, IngressChange, IngressSettingsChange, PORTS, Route,
     RouteProtocol, RouteTls, RoutingSpec,
@@ -36,6 +37,7 @@ fn full_route() -> Route {
         response_headers: string_map(&[("server", "")]),
         forward_auth: None,
         dns_challenge: false,
+        dns: Default::default(),
     }
 }
 
@@ -141,4 +143,39 @@ pub fn state() -> State {
     }
     assert_eq!((state.route_count(), state.service(SITE_SERVICE).unwrap().replicas()), (3, 3));
     state
+}
+
+pub(super) fn dns_settings() -> Command {
+    let dns = dns::DnsSettingsChange {
+        provider: Some(dns::DnsProvider::Cloudflare),
+        secret: Some("token".into()),
+        zones: Some(vec!["example.com".into()]),
+        api_url: None,
+    };
+    Command::ChangeIngress(IngressChange::Settings(Box::new(IngressSettingsChange {
+        dns,
+        ..Default::default()
+    })))
+}
+
+pub(super) fn dns_nodes() -> Command {
+    let node = dns::PublicNode {
+        addresses: vec![[203, 0, 113, 1].into()],
+        failures: 1,
+        failed_at_ms: super::AT_MS,
+    };
+    Command::ChangeIngress(IngressChange::Dns(Box::new(dns::DnsChange::Nodes(
+        [(super::NODE, node)].into(),
+    ))))
+}
+
+pub(super) fn dns_synced() -> Command {
+    let sync = dns::DnsSync {
+        request_index: 7,
+        addresses: [[203, 0, 113, 1].into()].into(),
+        conflicts: [("old.example.com".into(), "A 198.51.100.1".into())].into(),
+        error: Some("refused".into()),
+    };
+    let change = dns::DnsChange::Synced { sync, corrected: vec!["example.com".into()] };
+    Command::ChangeIngress(IngressChange::Dns(Box::new(change)))
 }

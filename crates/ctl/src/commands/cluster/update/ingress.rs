@@ -3,11 +3,12 @@
 use std::path::{Path, PathBuf};
 
 use cluster_client::{Client, Error};
+use cluster_pb::control::v1::dns_settings_change::Zones;
 use cluster_pb::control::v1::update_ingress_settings_request::List;
-use cluster_pb::control::v1::{AcmeBinding, UpdateIngressSettingsRequest};
+use cluster_pb::control::v1::{AcmeBinding, DnsSettingsChange, UpdateIngressSettingsRequest};
 use cluster_pb::types::v1::Route;
 use cluster_values::constraint::constraint;
-use cluster_values::route::{ip_range, route};
+use cluster_values::route::{host, ip_range, route};
 use cluster_wire::error::text_after_field;
 
 use crate::flags::{bool_parser, read_pem, read_text_file};
@@ -36,7 +37,7 @@ pub struct IngressSettingsArgs {
     #[arg(long, value_name = "CONSTRAINT|none", value_parser = |text: &str| parse_or_none(text, constraint))]
     ingress_nodes: Vec<String>,
 
-    /// Serve the shared console under this host name; it takes the keys tls= and allow= of routes
+    /// Serve the shared console under this host name; it takes the keys tls=, dns= and allow= of routes
     #[arg(long, value_name = "HOST|none", value_parser = |text: &str| if text == NONE { Ok(Route::default()) } else { route(text) })]
     console: Option<Route>,
 
@@ -71,6 +72,23 @@ pub struct IngressSettingsArgs {
     /// Resolver through which the leader checks TXT records (default: its own)
     #[arg(long, value_name = "IP[:PORT]|none")]
     acme_dns_resolver: Option<String>,
+
+    /// Keep the DNS records of routed hosts on the servers that work; hook: the leader posts them to URL/servers of
+    /// --acme-dns-url
+    #[arg(long, value_name = "PROVIDER", value_parser = ["cloudflare", "hook", "none"])]
+    dns_provider: Option<String>,
+
+    /// Secret with Cloudflare's API token
+    #[arg(long, value_name = "SECRET|none")]
+    dns_secret: Option<String>,
+
+    /// Domain whose routed hosts get records; may be repeated, and replaces the list
+    #[arg(long, value_name = "DOMAIN|none", value_delimiter = ',', value_parser = |text: &str| parse_or_none(text, host))]
+    dns_zone: Vec<String>,
+
+    /// Address of a mock of Cloudflare's API
+    #[arg(long, value_name = "URL|none", hide = true)]
+    dns_api_url: Option<String>,
 }
 
 impl IngressSettingsArgs {
@@ -91,7 +109,15 @@ impl IngressSettingsArgs {
             _ => read_text_file("--acme-eab", file)
                 .map(|key| AcmeBinding { key_id: key_id.clone(), hmac_key: key.trim().into() }),
         });
+        let dns = DnsSettingsChange {
+            provider: self.dns_provider.clone(),
+            secret: empty_if(&self.dns_secret, NONE),
+            zones: to_list_update("--dns-zone", &self.dns_zone)?
+                .map(|list| Zones { names: list.items }),
+            api_url: empty_if(&self.dns_api_url, NONE),
+        };
         let request = UpdateIngressSettingsRequest {
+            dns: (dns != DnsSettingsChange::default()).then_some(dns),
             trusted_proxies: to_list_update("--trusted-proxy", &self.trusted_proxy)?,
             proxy_protocol: self.proxy_protocol,
             nodes: to_list_update("--ingress-nodes", &self.ingress_nodes)?,
