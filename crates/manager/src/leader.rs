@@ -18,6 +18,7 @@ mod image_copies;
 mod liveness;
 mod networks;
 mod planning;
+pub mod rebalancing;
 mod report_live_nodes;
 mod repository_keys;
 mod scaling;
@@ -130,6 +131,7 @@ fn start_role(
         spawn_loop(&role, "image backups", context, image_backups::run);
         spawn_loop(&role, "image copies", context, image_copies::run);
         spawn_loop(&role, "networks", context, networks::run);
+        spawn_loop(&role, "rebalancing", context, rebalancing::run);
         spawn_loop(&role, "repository keys", context, repository_keys::run);
         spawn_loop(&role, "transfers", context, volume_maintenance::run);
         spawn_loop(&role, "withdrawn", context, endpoint_acks::run);

@@ -138,6 +138,9 @@ impl ApplyContext<'_> {
             Command::UpdateUpkeep { version, upkeep } => self.update_maintenance(*version, *upkeep),
             Command::ChangeInstance(change) => self.change_instance(change),
             Command::RecordHost((id, host)) => self.record_host(*id, host),
+            Command::SetRebalancing(is_on) => {
+                self.edit_cluster(|cluster| cluster.rebalances = *is_on)
+            }
             Command::RecordPause(pause) => self.record_pause(*pause),
             Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),

@@ -39,6 +39,13 @@ pub struct Cluster {
         with = "crate::format::since::v0_5"
     )]
     pub pause_allowance_ms: Option<u64>,
+    /// Whether replicas that share a node move to an emptier one by themselves. Set by users, and in new clusters.
+    #[serde(
+        default,
+        skip_serializing_if = "crate::is_default",
+        with = "crate::format::since::v0_5"
+    )]
+    pub rebalances: bool,
 }
 
 /// Settings for the automatic maintenance of the managers' Raft group.

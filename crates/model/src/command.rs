@@ -276,6 +276,8 @@ pub enum Command {
     ChangeInstance(Box<InstanceChange>),
     #[serde(with = "since::v0_5::variant")]
     RecordHost((NodeId, HostReport)),
+    #[serde(with = "since::v0_5::variant")]
+    SetRebalancing(bool),
 }
 
 /// An action that a user applies to a running rollout.

@@ -188,6 +188,9 @@ pub enum RescheduleCause {
     Preempted,
     /// The data of the task's volume is moving to another node.
     Volume,
+    /// Another node is better for the task, which may also stay.
+    #[serde(serialize_with = "crate::format::since::v0_5::unit_variant")]
+    Balance,
 }
 
 /// The last reported status of a task.
@@ -295,6 +298,7 @@ impl fmt::Display for TaskReason {
             TaskReason::Reschedule(RescheduleCause::Volume) => {
                 "rescheduled: its volume is moved, converted, restored or backed up"
             }
+            TaskReason::Reschedule(RescheduleCause::Balance) => "rescheduled: rebalancing",
             TaskReason::Update => "update",
             TaskReason::ServiceRemoved => "service removed",
             TaskReason::Reschedule(RescheduleCause::Preempted) => {

@@ -72,5 +72,6 @@ pub fn cluster(id: u64) -> Cluster {
         strategy: Default::default(),
         maintenance: Default::default(),
         pause_allowance_ms: None,
+        rebalances: false,
     }
 }

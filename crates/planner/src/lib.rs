@@ -34,6 +34,7 @@ mod now;
 mod pass;
 pub mod queue;
 mod reaper;
+pub mod rebalance;
 mod replicated;
 mod restart;
 mod rollout;

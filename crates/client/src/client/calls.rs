@@ -88,6 +88,7 @@ calls! {
     Write rotate_route_ca: RotateRouteCaRequest -> pb::RotateRouteCaResponse;
     Read plan_dns_records: PlanDnsRecordsRequest -> pb::PlanDnsRecordsResponse;
     Write claim_host: ClaimHostRequest -> pb::ClaimHostResponse;
+    Write rebalance: RebalanceRequest -> pb::RebalanceResponse;
     Write rotate_acme_keys: RotateAcmeKeysRequest -> pb::RotateAcmeKeysResponse;
     Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;

@@ -1,10 +1,11 @@
-//! `cluster init|info|snapshot|token|update|ca|autolock|unlock-key|backup-key`
+//! `cluster init|info|snapshot|token|update|rebalance|ca|autolock|unlock-key|backup-key`
 
 mod autolock;
 mod backup_key;
 mod ca;
 mod info;
 mod init;
+pub mod rebalance;
 mod snapshot;
 mod token;
 mod unlock_key;
@@ -28,6 +29,8 @@ pub enum ClusterCommand {
     Token(token::ClusterTokenArgs),
     /// Change settings of the whole cluster
     Update(Box<update::ClusterUpdateArgs>),
+    /// Spread running tasks over the servers again
+    Rebalance(rebalance::ClusterRebalanceArgs),
     /// Save, inspect and restore snapshots of the cluster's state
     #[command(subcommand)]
     Snapshot(snapshot::SnapshotCommand),
@@ -54,6 +57,7 @@ pub async fn run(verb: &ClusterCommand, invocation: &mut Invocation) -> Result<(
         ClusterCommand::Info(args) => info::run(args, invocation).await,
         ClusterCommand::Token(args) => token::run(args, invocation).await,
         ClusterCommand::Update(args) => update::run(args, invocation).await,
+        ClusterCommand::Rebalance(args) => rebalance::run(args, invocation).await,
         ClusterCommand::Snapshot(verb) => snapshot::run(verb, invocation).await,
         ClusterCommand::Ca(verb) => ca::run(verb, invocation).await,
         ClusterCommand::Autolock(args) => autolock::run(args, invocation).await,

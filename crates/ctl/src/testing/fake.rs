@@ -484,6 +484,7 @@ impl_control! {
     rotate_route_ca(RotateRouteCaRequest) -> RotateRouteCaResponse: |_, _| pb::RotateRouteCaResponse { certificate: "NEW\n".into() };
     plan_dns_records(PlanDnsRecordsRequest) -> PlanDnsRecordsResponse: |_, _| Default::default();
     claim_host(ClaimHostRequest) -> ClaimHostResponse: |_, _| Default::default();
+    rebalance(RebalanceRequest) -> RebalanceResponse: |_, _| Default::default();
     rotate_acme_keys(RotateAcmeKeysRequest) -> RotateAcmeKeysResponse: |_, _| Default::default();
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();

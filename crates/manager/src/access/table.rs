@@ -70,6 +70,7 @@ pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.control.v1.Control/BackUpVolume", OPERATOR),
     ("/cluster.control.v1.Control/MoveVolume", OPERATOR),
     ("/cluster.control.v1.Control/PauseHost", OPERATOR),
+    ("/cluster.control.v1.Control/Rebalance", OPERATOR),
     ("/cluster.control.v1.Control/RollBackService", OPERATOR),
     ("/cluster.control.v1.Control/SteerRollout", OPERATOR),
     ("/cluster.control.v1.Control/UpdateNode", OPERATOR),

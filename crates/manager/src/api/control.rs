@@ -22,6 +22,7 @@ mod node;
 mod pagination;
 pub(crate) mod proposals;
 mod queue;
+mod rebalance;
 mod route_certificates;
 pub(crate) mod routes;
 mod scraping;
@@ -137,6 +138,7 @@ routes! {
         RotateRouteCa => route_certificates::rotate_route_ca;
         PlanDnsRecords => dns::plan_dns_records;
         ClaimHost => dns::claim_host;
+        Rebalance => rebalance::rebalance;
         RotateAcmeKeys => route_certificates::rotate_acme_keys;
         GetIngressSettings => ingress_settings::get_ingress_settings;
         UpdateIngressSettings => ingress_settings::update_ingress_settings;

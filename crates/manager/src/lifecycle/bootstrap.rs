@@ -66,6 +66,7 @@ pub fn load_or_create(cli: &ManagerArgs, name: &str) -> anyhow::Result<Bootstrap
         strategy: Default::default(),
         maintenance: Default::default(),
         pause_allowance_ms: None,
+        rebalances: true,
     };
     let record = BootstrapRecord { version: FORMAT_VERSION, cluster, node_id };
     let bytes = serde_json::to_vec(&record)?;

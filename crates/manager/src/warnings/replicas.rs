@@ -1,5 +1,5 @@
-//! The warning about a service whose replicas all run on one node. Tasks do not move back when a node returns, so a
-//! service can look redundant without being so.
+//! The warning about a service whose replicas all run on one node. Unless rebalancing moves them, such a service looks
+//! redundant without being so.
 
 use cluster_model::alerts::{ClusterWarning, WarningKind};
 use cluster_model::fit::{self, NodeProjection, PlacementRequest};
@@ -19,8 +19,8 @@ pub(super) fn warnings(state: &State) -> Vec<ClusterWarning> {
         let other = others.find(|other| fit::find_obstacle(state, other, request, NodeProjection::CURRENT).is_none())?;
         let name = &service.spec.name;
         let text = format!(
-            "all replicas of service {name} run on {}, although {} could take one; `clusterctl service restart {name}` \
-             spreads them",
+            "all replicas of service {name} run on {}, although {} could take one; `clusterctl cluster rebalance` \
+             or `clusterctl service restart {name}` spreads them",
             node.name, other.name
         );
         Some(ClusterWarning::new(WarningKind::ReplicasShareNode, name, text))

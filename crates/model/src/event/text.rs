@@ -221,6 +221,7 @@ fn move_reason(why: RescheduleCause) -> &'static str {
         RescheduleCause::NodeRemoved => "node removed",
         RescheduleCause::ConstraintsNotMet => "constraints no longer met",
         RescheduleCause::Preempted => "preempted",
+        RescheduleCause::Balance => "rebalancing",
         RescheduleCause::Volume => "for its volume",
     }
 }

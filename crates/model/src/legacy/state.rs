@@ -328,6 +328,12 @@ impl State {
         let mut state = self.clone();
         state.tables.version = ClusterVersion::default();
         (state.tables.audit, state.tables.proposals) = Default::default();
+        // New clusters have this setting without a user asking for it.
+        state
+            .tables
+            .cluster
+            .iter_mut()
+            .for_each(|cluster| Arc::make_mut(cluster).rebalances = false);
         for service in self.tables.services.values() {
             let Some(status) = &service.follow else { continue };
             let mut labelled = Service { follow: None, ..Service::clone(service) };

@@ -6,19 +6,19 @@
 //!
 //! If the old task must leave its node, the replacement is withdrawn or takes over, and `drain` starts a replacement
 //! with the old revision. This stage intervenes in such a pair of equal revisions only to withdraw a replacement that
-//! is no longer needed, or to complete a move that another service requested.
+//! is no longer needed, or to complete a move that another service or rebalancing requested.
 
 use cluster_model::task::RescheduleCause;
 use cluster_model::{DesiredState, Task, TaskReason};
 
 use super::progress::is_worth_keeping;
 use super::{
-    active_rollout, capacity, is_update_due, may_advance, needs_replacement, starts_before_stop,
-    updates_draining_task,
+    active_rollout, capacity, is_update_due, may_advance, may_run_with, needs_replacement,
+    starts_before_stop, updates_draining_task,
 };
 use crate::now::upcoming_deadline;
 use crate::slots::{ServicePlanInput, Slot, StageSteps, is_unplaced};
-use crate::{drain, restart};
+use crate::{drain, restart, schedule};
 
 /// The time within which a node that has returned reports its tasks.
 const RETURN_REPORT_MS: u64 = 2_000;
@@ -83,6 +83,9 @@ fn move_action(view: &ServicePlanInput<'_>, slot: &Slot<'_>, old: &Task, new: &T
         return PairAction::Withdraw;
     }
     if !must_leave(view, old) {
+        if new.reason == TaskReason::Reschedule(RescheduleCause::Balance) {
+            return rebalance_action(view, slot, old, new);
+        }
         let is_colocating = new.reason == TaskReason::Reschedule(RescheduleCause::Volume);
         if is_colocating && !is_update_due(view, slot, old) {
             return if new.is_serving() { PairAction::HandOver } else { PairAction::Wait };
@@ -109,6 +112,27 @@ fn move_action(view: &ServicePlanInput<'_>, slot: &Slot<'_>, old: &Task, new: &T
     }
     let deadline = drain::startup_deadline_ms(slot, new, view.now_ms).filter(|_| !is_unplaced(new));
     deadline.map_or(PairAction::Withdraw, PairAction::WaitUntil)
+}
+
+/// The old task need not move, so any obstacle ends the attempt.
+fn rebalance_action(
+    view: &ServicePlanInput<'_>,
+    slot: &Slot<'_>,
+    old: &Task,
+    new: &Task,
+) -> PairAction {
+    let has_no_better_node =
+        new.node == old.node || is_unplaced(new) && schedule::is_unschedulable(view.state, new);
+    if has_no_better_node || view.down_node(new).is_some() || is_update_due(view, slot, old) {
+        PairAction::Withdraw
+    } else if view.is_serving(new)
+        || view.is_prepared(new) && !may_run_with(view, new.revision, old)
+    {
+        PairAction::HandOver
+    } else {
+        drain::startup_deadline_ms(slot, new, view.now_ms)
+            .map_or(PairAction::Withdraw, PairAction::WaitUntil)
+    }
 }
 
 fn must_leave(view: &ServicePlanInput<'_>, task: &Task) -> bool {

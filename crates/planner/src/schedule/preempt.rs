@@ -44,7 +44,8 @@ pub(super) fn may_preempt(task: &Task) -> bool {
     let inherits_capacity = task.desired == DesiredState::Ready
         && task.extras.overlaps_with.is_some()
         && !goes_elsewhere;
-    task.restarts < MAX_PREEMPTOR_RESTARTS && !inherits_capacity
+    let is_optional = task.reason == TaskReason::Reschedule(RescheduleCause::Balance);
+    task.restarts < MAX_PREEMPTOR_RESTARTS && !inherits_capacity && !is_optional
 }
 
 /// The nodes on which a group could preempt, cheapest first. A node's cost is recomputed when it is popped, because

@@ -32,6 +32,7 @@ mod preemption;
 mod properties;
 mod protection;
 mod queue;
+mod rebalance;
 mod replicated;
 mod restart;
 mod roles;

@@ -126,6 +126,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("dns-settings", routes::dns_settings()),
         ("dns-nodes", routes::dns_nodes()),
         ("dns-synced", routes::dns_synced()),
+        ("set-rebalancing", Command::SetRebalancing(true)),
         ("change-instance", claim_instance()),
         (
             "set-pause-allowance",
@@ -293,6 +294,7 @@ fn cluster() -> Cluster {
         strategy: Default::default(),
         maintenance: maintenance_settings(),
         pause_allowance_ms: None,
+        rebalances: false,
     }
 }
 

@@ -44,6 +44,7 @@ struct ClusterInfo {
     dns: Option<Value>,
     /// `None` if the pause allowances adapt.
     fixed_pause_allowance_ms: Option<u64>,
+    rebalances: bool,
 }
 
 /// The settings of DNS challenges. An empty value is not set.
@@ -59,7 +60,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         GetClusterRequest { stale: args.output_args.stale, state_hash: !args.output_args.quiet };
     let mut client = invocation.client()?;
     let cluster = client.get_cluster(request).await?;
-    let fixed_pause_allowance_ms = cluster.fixed_pause_allowance_ms;
+    let (fixed_pause_allowance_ms, rebalances) =
+        (cluster.fixed_pause_allowance_ms, cluster.rebalances);
     let mut view = ClusterView::from(cluster);
     if args.output_args.quiet {
         return invocation.printer.print_line(&view.id);
@@ -111,6 +113,7 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
             acme_dns,
 dns: dns.map(|dns| json!({"provider": dns.provider, "secret": dns.secret, "zones": dns.zones, "addresses": dns.addresses})),
             fixed_pause_allowance_ms,
+rebalances,
         });
     }
     // A later release may have rights that this one cannot parse.
@@ -131,6 +134,7 @@ dns: dns.map(|dns| json!({"provider": dns.provider, "secret": dns.secret, "zones
         ),
         ("storm", view.storm.clone()),
         ("placement", view.strategy.clone()),
+        ("rebalancing", if rebalances { "on".to_owned() } else { String::new() }),
         ("services", view.services.to_string()),
         ("tasks", view.tasks.to_string()),
         ("workers", format!("{} of {} ready", view.workers_ready, view.workers)),

@@ -26,7 +26,7 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([
     "strategy", "replace_dead_managers_after", "snapshot_every", "snapshot_keep", "cert_validity",
-    "rotate_data_keys", "lease", "pause_allowance",
+    "rotate_data_keys", "lease", "pause_allowance", "rebalance",
 ])))]
 pub struct ClusterUpdateArgs {
     /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the fullest nodes that have
@@ -41,6 +41,10 @@ pub struct ClusterUpdateArgs {
     /// Extra time before a silent server counts as failed, at most 60s; auto: it adapts to each server's pauses
     #[arg(long, value_name = "auto|DURATION", value_parser = parse_pause_allowance)]
     pause_allowance: Option<PauseAllowanceSetting>,
+
+    /// Whether replicas that share a server move to an emptier one by themselves
+    #[arg(long, value_name = "on|off", value_parser = crate::flags::bool_parser(), ignore_case = true, hide_possible_values = true)]
+    rebalance: Option<bool>,
 
     /// Promote a spare when a voting manager has been unreachable for this long; off: never
     #[arg(long, value_name = "DURATION|off", value_parser = millis_or_off)]
@@ -89,6 +93,7 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
         snapshot_every_ms: args.snapshot_every,
         snapshot_keep: args.snapshot_keep,
         pause_allowance: args.pause_allowance,
+        rebalances: args.rebalance,
         lease_ms: args.lease.map(|lease| u64::try_from(lease.as_millis()).unwrap_or(u64::MAX)),
     };
     let updates_security = args.cert_validity.is_some() || args.rotate_data_keys;

@@ -79,6 +79,12 @@ pub async fn run(args: &NodeAddArgs, invocation: &mut Invocation) -> Result<(), 
         .for_each(|line| provisioner.report(&line));
     let warning = even_managers_warning(manager_count).filter(|_| !new_managers.is_empty());
     warning.iter().for_each(|line| provisioner.report(line));
+    if nodes.iter().any(|node| node.tasks > 0)
+        && machines.iter().any(|machine| machine.has_role(DaemonRole::Worker))
+    {
+        provisioner
+            .report("`clusterctl cluster rebalance` spreads the running tasks over all servers");
+    }
     Ok(())
 }
 

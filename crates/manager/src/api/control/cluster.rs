@@ -46,6 +46,7 @@ pub async fn get_cluster(
         heartbeat_period_ms: cluster.heartbeat_period_ms,
         lease_ms: cluster.lease_ms,
         fixed_pause_allowance_ms: cluster.pause_allowance_ms,
+        rebalances: cluster.rebalances,
         services: to_u32(state.services().filter(|service| !service.removed).count()),
         tasks: to_u32(state.task_count()),
         workers_ready: to_u32(state.nodes().filter(|n| n.state == NodeState::Ready).count()),
@@ -119,6 +120,9 @@ pub async fn update_cluster(
     if upkeep != current {
         context.propose(Command::UpdateUpkeep { version, upkeep }).await?;
         tracing::info!(?upkeep, "cluster updated");
+    }
+    if let Some(is_on) = request.rebalances.filter(|is_on| *is_on != cluster.rebalances) {
+        context.propose(Command::SetRebalancing(is_on)).await?;
     }
     Ok(pb::UpdateClusterResponse {})
 }

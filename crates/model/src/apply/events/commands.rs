@@ -127,6 +127,7 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
         }
         Command::UpdateCluster { .. } => setting_changed("the placement strategy"),
         Command::SetPauseAllowance(_) => setting_changed("the pause allowance"),
+        Command::SetRebalancing(_) => setting_changed("rebalancing"),
         Command::SetLease { .. } => setting_changed("the workers' lease"),
         Command::UpdateUpkeep { .. } => setting_changed("the managers' upkeep"),
         Command::ChangeData { change: DataChange::Settings { .. }, .. } => {
