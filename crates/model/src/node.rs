@@ -94,6 +94,11 @@ impl Node {
         })
     }
 
+    /// Whether a drain moves the node's volumes and second copies.
+    pub fn drains_volumes(&self) -> bool {
+        self.spec.availability == NodeAvailability::Drain && !self.spec.drain.keeps_volumes
+    }
+
     /// Whether new tasks may be placed here.
     pub fn accepts_tasks(&self) -> bool {
         self.state == NodeState::Ready && self.spec.availability == NodeAvailability::Active
@@ -145,6 +150,9 @@ pub struct DrainPolicy {
     pub deadline_at_ms: Option<u64>,
     /// Evicts all tasks immediately.
     pub force: bool,
+    /// The node will return soon. Its volumes and second copies stay, and so do the tasks that cannot move without them.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub keeps_volumes: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

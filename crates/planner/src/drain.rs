@@ -288,7 +288,11 @@ pub(crate) fn move_reason(
     task: &Task,
 ) -> Option<RescheduleCause> {
     let node = state.node(task.node?)?;
-    if node.spec.availability == NodeAvailability::Drain {
+    let stays_with_data = || {
+        node.spec.drain.keeps_volumes
+            && volumes::movable_parts(state, service, task).next().is_some()
+    };
+    if node.spec.availability == NodeAvailability::Drain && !stays_with_data() {
         return Some(RescheduleCause::NodeDrained);
     }
     if !service.task_may_stay_on(task.revision, node) {

@@ -237,6 +237,7 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
     let live: Vec<&Task> = view.tasks_of_node(node).filter(|task| task.holds_resources()).collect();
     let services: BTreeSet<ServiceId> = live.iter().map(|task| task.service).collect();
     let mut lines = Vec::new();
+    let policy = view.node(node).map(|node| node.spec.drain).unwrap_or_default();
     let storm_guard = StormGuard::new(view, now_ms);
     for service in services.into_iter().filter_map(|service| view.service(service)) {
         let slots = ServiceSlots::for_service(view, service.id);
@@ -251,9 +252,24 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
             let verdict = draining.iter().find(|draining| draining.task.id == task.id);
             let reason = match verdict.map(|draining| draining.verdict) {
                 _ if fit::is_stopping(task) => format!("is being stopped ({})", task.reason),
+                Some(DrainVerdict::AwaitReplacement { successor, .. })
+                    if policy.keeps_volumes
+                        && successor.node.is_none()
+                        && schedule::is_unschedulable(view, successor) =>
+                {
+                    continue;
+                }
                 Some(verdict) => describe_drain_verdict(view, verdict, now_ms),
                 None if task.extras.pinned_node.is_some() => {
                     "belongs to the node and is to be stopped".into()
+                }
+                None if policy.keeps_volumes
+                    && task
+                        .extras
+                        .overlaps_with
+                        .is_none_or(|old| view.task(old).is_none_or(|old| !old.fills_slot())) =>
+                {
+                    continue;
                 }
                 None => "is to be stopped".into(),
             };
@@ -272,8 +288,10 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
         let to = view.node(transfer.to).map_or("another node", |to| &to.name);
         format!("the last of {name}/{part} is on its way to {to}")
     }));
-    let policy = view.node(node).map(|node| node.spec.drain).unwrap_or_default();
-    if !policy.force && policy.deadline_at_ms.is_none_or(|at_ms| now_ms < at_ms) {
+    if !policy.force
+        && !policy.keeps_volumes
+        && policy.deadline_at_ms.is_none_or(|at_ms| now_ms < at_ms)
+    {
         lines.extend(crate::data::drain_blockers(view, node));
     }
     lines

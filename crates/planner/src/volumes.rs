@@ -15,9 +15,7 @@ use std::collections::BTreeSet;
 use cluster_model::fit::{self, IncomingTask, PlacementRequest};
 use cluster_model::volume::transfer::{PartTransfer, TransferFailure};
 use cluster_model::volume::{Part, PartName};
-use cluster_model::{
-    DesiredState, NodeAvailability, NodeId, NodeState, PlanStep, Service, State, Task,
-};
+use cluster_model::{DesiredState, NodeId, NodeState, PlanStep, Service, State, Task};
 
 use crate::now::upcoming_deadline;
 use crate::schedule;
@@ -140,7 +138,7 @@ fn parts_to_move<'a>(
     for (volume, name, part) in movable_parts(state, service, task) {
         let must_move = |part: &Part| {
             state.node(part.home).is_some_and(|home| {
-                let drained = home.spec.availability == NodeAvailability::Drain;
+                let drained = home.drains_volumes();
                 // A node whose role changes keeps its running tasks.
                 let is_kept = task.holds_resources()
                     && task.revision == service.revision

@@ -4,7 +4,7 @@ use cluster_model::mutants::{Mutant, is};
 use cluster_model::volume::change::{DataChange, PartAtEpoch, PartChange};
 use cluster_model::volume::copies::{CopyState, REPLACE_AFTER_MS, SecondCopy};
 use cluster_model::volume::{Part, Volume};
-use cluster_model::{Node, NodeAvailability, NodeId, State};
+use cluster_model::{Node, NodeId, State};
 
 use super::group::{PartGroup, PartGroups};
 use super::{DataPlan, find_part, supports_btrfs};
@@ -112,7 +112,7 @@ fn needs_replacement(plan: &DataPlan<'_>, group: &PartGroup, second: &SecondCopy
     is_down_too_long(plan, node)
         || never_syncs
         || !second.is_consistent() && node.description.worker.lacks_btrfs
-        || node.spec.availability == NodeAvailability::Drain
+        || node.drains_volumes()
         || !group.allows_node(&plan.state, node)
 }
 

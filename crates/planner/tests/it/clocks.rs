@@ -89,7 +89,11 @@ fn drain_deadline_ignores_clock_jumps() {
         world.create(1, spec("web", 1));
         world.settle();
         let node = world.state.node(NodeId(1)).expect("joined");
-        let drain = DrainPolicy { deadline_at_ms: Some(world.now_ms + HOUR_MS), force: false };
+        let drain = DrainPolicy {
+            deadline_at_ms: Some(world.now_ms + HOUR_MS),
+            force: false,
+            keeps_volumes: false,
+        };
         let spec = NodeSpec { availability: NodeAvailability::Drain, drain, ..NodeSpec::default() };
         let (id, version, at_ms) = (node.id, node.version, world.now_ms);
         world.apply(Command::UpdateNode { id, version, spec, at_ms }).expect("drained");

@@ -77,7 +77,11 @@ fn unplaceable_tasks_stay_and_drain_explains_why() {
     assert_eq!(explanation, [1, 2, 3].map(|slot| format!("web.{slot} {stays}")));
     // With a deadline, the explanation no longer suggests `--force`.
     let deadline_at_ms = Some(world.now_ms + 5_000);
-    drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force: false });
+    drain(
+        &mut world,
+        NodeId(1),
+        DrainPolicy { deadline_at_ms, force: false, keeps_volumes: false },
+    );
     world.settle();
     let explanation = explain::drain(&world.state, NodeId(1), world.now_ms).join("\n");
     assert!(
@@ -340,7 +344,7 @@ fn deadline_or_force_evicts_all_tasks() {
         let web = world.create(1, spec("web", 6));
         world.settle();
         let deadline_at_ms = (!force).then_some(world.now_ms + 60_000);
-        drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force });
+        drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force, keeps_volumes: false });
         world.run_planner();
         if !force {
             assert_eq!(tasks_on_node(&world, web, 1), 3);
@@ -365,7 +369,11 @@ fn job_tasks_run_until_the_drain_deadline() {
     world.settle();
     assert_eq!(world.tasks_per_node(job), [1, 1]);
     let deadline_at_ms = Some(world.now_ms + 60_000);
-    drain(&mut world, NodeId(1), DrainPolicy { deadline_at_ms, force: false });
+    drain(
+        &mut world,
+        NodeId(1),
+        DrainPolicy { deadline_at_ms, force: false, keeps_volumes: false },
+    );
     world.settle();
     assert_eq!(world.tasks_per_node(job), [1, 1], "left to finish");
     world.advance_time(60_000);

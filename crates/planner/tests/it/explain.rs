@@ -167,7 +167,7 @@ fn drain_explains_its_remaining_tasks() {
     let deadline_at_ms = Some(world.now_ms + 60_000);
     let spec = NodeSpec {
         availability: NodeAvailability::Drain,
-        drain: DrainPolicy { deadline_at_ms, force: false },
+        drain: DrainPolicy { deadline_at_ms, force: false, keeps_volumes: false },
         ..NodeSpec::default()
     };
     let version = world.state.node(node).expect("exists").version;

@@ -139,7 +139,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
     for availability in [NodeAvailability::Active, NodeAvailability::Pause, NodeAvailability::Drain]
     {
         let labels = string_map(&[("rack", "a")]);
-        let drain = DrainPolicy { deadline_at_ms: Some(AT_MS), force: true };
+        let drain = DrainPolicy { deadline_at_ms: Some(AT_MS), force: true, keeps_volumes: false };
         let spec = NodeSpec { availability, labels, drain, ..NodeSpec::default() };
         let command = Command::UpdateNode { id: NODE, version: 9, spec, at_ms: AT_MS };
         all.push((format!("update-node-{availability:?}").to_lowercase(), command));

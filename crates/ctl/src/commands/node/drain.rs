@@ -44,6 +44,10 @@ pub struct NodeDrainArgs {
     #[arg(long)]
     force: bool,
 
+    /// Leave volumes, second copies and the tasks that cannot move on the node, as before a reboot
+    #[arg(long, conflicts_with_all = ["force", "deadline"])]
+    keep_volumes: bool,
+
     /// Return at once instead of waiting until the node is empty
     #[arg(long, short)]
     detach: bool,
@@ -66,6 +70,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         labels: node.labels.clone(),
         drain_deadline_ms: args.deadline.filter(|_| !args.force),
         drain_force: Some(args.force),
+        drain_keeps_volumes: args.keep_volumes,
         ..Default::default()
     };
     if args.dry_run.dry_run {
@@ -106,7 +111,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
     let name = node.name;
     let printer = &mut invocation.printer;
     tokio::select! {
-        done = wait_until_empty(printer, &mut client, &node.id, &name) => done?,
+        done = wait_until_empty(printer, &mut client, &node.id, &name, args.keep_volumes) => done?,
         _ = tokio::signal::ctrl_c() => {
             let line = format!(
                 "detached; the drain continues: see `clusterctl node inspect {name}`"
@@ -114,6 +119,10 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             printer.message(&line);
             return Ok(());
         }
+    }
+    if args.keep_volumes {
+        printer.message(&format!("node {name} has only tasks that stay; `clusterctl node undrain {name}` lets it accept tasks again"));
+        return Ok(());
     }
     let volumes = match client.list_volumes(ListVolumesRequest::default()).await {
         Ok(response) => response.volumes,
@@ -229,6 +238,7 @@ async fn wait_until_empty(
     client: &mut Client,
     id: &str,
     name: &str,
+    keeps_volumes: bool,
 ) -> Result<(), Error> {
     let mut reported: Vec<String> = Vec::new();
     let mut unreachable_since: Option<Instant> = None;
@@ -253,7 +263,7 @@ async fn wait_until_empty(
                         .for_each(|line| printer.message(line));
                 }
                 // `drain_waits` lists the tasks that still block the drain, each with the reason.
-                if node.tasks == 0 && node.drain_waits.is_empty() {
+                if (node.tasks == 0 || keeps_volumes) && node.drain_waits.is_empty() {
                     return Ok(());
                 }
                 reported = lines.iter().map(|line| strip_countdowns(line)).collect();

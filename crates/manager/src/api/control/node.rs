@@ -187,7 +187,9 @@ pub fn update_command(
         return Err(ApiError::invalid_field("drain_deadline", problem));
     }
     let draining = state.node(id).filter(|node| node.spec.availability == NodeAvailability::Drain);
-    let has_no_drain_options = request.drain_deadline_ms.is_none() && request.drain_force.is_none();
+    let has_no_drain_options = request.drain_deadline_ms.is_none()
+        && request.drain_force.is_none()
+        && !request.drain_keeps_volumes;
     let drain = match draining {
         // A request that only relabels a draining node keeps the drain policy.
         Some(draining) if has_no_drain_options && availability == NodeAvailability::Drain => {
@@ -196,6 +198,7 @@ pub fn update_command(
         _ => DrainPolicy {
             deadline_at_ms: request.drain_deadline_ms.map(|after_ms| at_ms + after_ms),
             force: request.drain_force.unwrap_or(false),
+            keeps_volumes: request.drain_keeps_volumes,
         },
     };
     let public_addresses = match request.public_addresses {
