@@ -193,7 +193,7 @@ fn from_warning(kind_name: &str, object: &str, text: &str) -> Trouble {
         "volume" | "second" | "replacement" | "takeover" | "backup" | "restore" | "rollback"
         | "state" => (Section::Volumes, name.split('/').next().unwrap_or_default()),
         "node" => (Section::Nodes, name),
-        "manager" => (Section::Nodes, ""),
+        "manager" | "maintenance" | "releases" => (Section::Nodes, ""),
         "route" | "ingress" | "certificate" | "acme" | "dns" => (Section::Routes, ""),
         "replicas" | "image" => (Section::Services, name),
         _ => (Section::Overview, ""),

@@ -127,6 +127,7 @@ fn start_role(
         spawn_loop(&role, "liveness", context, move |context| liveness::run(context, leases_start));
         spawn_loop(&role, "managers", context, replace::run);
         spawn_loop(&role, "version", context, version::run);
+        spawn_loop(&role, "releases", context, version::watch_releases);
         spawn_loop(&role, "followed tags", context, follow::run);
         spawn_loop(&role, "image backups", context, image_backups::run);
         spawn_loop(&role, "image copies", context, image_copies::run);

@@ -44,7 +44,7 @@ use cluster_wire::{ApiError, Code, warnings};
 
 use self::observations::WarningInputs;
 pub use self::observations::WorkerMeasurements;
-use crate::api::control::{dns, proposals, routes};
+use crate::api::control::{dns, maintenance, proposals, routes};
 use crate::context::ManagerContext;
 use crate::managers::member_status::{list_from_leader, list_managers};
 
@@ -98,6 +98,7 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
     active.extend(follow::warnings(state, now.wall_ms));
     active.extend(routes::warnings(state));
     active.extend(dns::warnings(state));
+    active.extend(maintenance::warning(state, now.ms));
     active.extend(routes::FailingRoutes::from_reports(measurements.usage.values()).warnings(state));
     active.extend(proposals::warnings(state, now.ms));
     active.extend(acme::typed_warnings(state, now.wall_ms));

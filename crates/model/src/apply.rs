@@ -11,6 +11,7 @@ mod events;
 mod ingress;
 mod job;
 mod log_targets;
+mod maintenance;
 mod managers;
 mod monitoring;
 mod network;
@@ -141,6 +142,7 @@ impl ApplyContext<'_> {
             Command::SetRebalancing(is_on) => {
                 self.edit_cluster(|cluster| cluster.rebalances = *is_on)
             }
+            Command::ChangeMaintenance(change) => self.change_maintenance(change),
             Command::RecordPause(pause) => self.record_pause(*pause),
             Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),

@@ -20,6 +20,7 @@ use crate::format::since;
 use crate::id::{NetworkId, NodeId, ServiceId, TaskId};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
+use crate::maintenance::MaintenanceChange;
 use crate::monitoring::MonitoringChange;
 use crate::network::{AddressRange, NetworkSpec};
 use crate::node::{HostReport, NodeDescription, NodeSpec};
@@ -278,6 +279,8 @@ pub enum Command {
     RecordHost((NodeId, HostReport)),
     #[serde(with = "since::v0_5::variant")]
     SetRebalancing(bool),
+    #[serde(with = "since::v0_5::variant")]
+    ChangeMaintenance(Box<MaintenanceChange>),
 }
 
 /// An action that a user applies to a running rollout.

@@ -23,6 +23,7 @@ pub mod id;
 pub mod ingress;
 pub mod legacy;
 pub mod log_target;
+pub mod maintenance;
 pub mod monitoring;
 pub mod mutants;
 pub mod network;

@@ -133,6 +133,12 @@ pub(crate) struct Tables {
     pub audit: AuditTrail,
     #[serde(skip_serializing_if = "crate::is_default")]
     pub proposals: ProposalTable,
+    #[serde(
+        default,
+        skip_serializing_if = "crate::is_default",
+        with = "crate::format::since::v0_5"
+    )]
+    pub maintenance: Option<Arc<crate::maintenance::MaintenanceRecord>>,
 }
 
 /// The resources that the non-terminal tasks of a node hold.

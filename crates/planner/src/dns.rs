@@ -5,7 +5,8 @@
 
 pub mod records;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use cluster_model::ingress::dns::{DnsProvider, PublicNode, RouteDns};
 use cluster_model::{Node, NodeAvailability, NodeId, NodeState, State};
@@ -63,6 +64,12 @@ pub fn plan_nodes(state: &State, now_ms: u64) -> BTreeMap<NodeId, PublicNode> {
     nodes
 }
 
+/// Returns the addresses of the public nodes after all waits, if no node changes.
+pub fn expected_addresses(state: &State, now_ms: u64) -> BTreeSet<IpAddr> {
+    let nodes = plan_nodes(state, now_ms.saturating_add(RETURN_DELAY_MS << MAX_DOUBLINGS));
+    nodes.into_values().flat_map(|node| node.addresses).collect()
+}
+
 fn is_eligible(state: &State, node: &Node) -> bool {
     node.spec.availability != NodeAvailability::Drain
         && state.serves_routes(node)
@@ -73,7 +80,7 @@ fn is_eligible(state: &State, node: &Node) -> bool {
 pub fn routed_hosts(state: &State) -> BTreeMap<String, RouteDns> {
     let settings = &state.ingress_settings().dns;
     let takes_all = settings.provider == DnsProvider::Hook && settings.zones.is_empty();
-    let is_name = |host: &str| host.contains('.') && host.parse::<std::net::IpAddr>().is_err();
+    let is_name = |host: &str| host.contains('.') && host.parse::<IpAddr>().is_err();
     let mut hosts = BTreeMap::new();
     for (route, _) in state.routes() {
         if takes_all && is_name(&route.host) || settings.zone_of(&route.host).is_some() {

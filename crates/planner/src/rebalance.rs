@@ -153,6 +153,7 @@ impl AutoRebalancer {
         };
         if !state.cluster()?.rebalances
             || now_ms.saturating_sub(self.started_at_ms) < NODE_SETTLE_MS
+            || state.maintenance().is_some()
             || state.nodes().any(is_draining)
             || storm::detect(state, now_ms).is_some()
         {

@@ -89,6 +89,7 @@ calls! {
     Read plan_dns_records: PlanDnsRecordsRequest -> pb::PlanDnsRecordsResponse;
     Write claim_host: ClaimHostRequest -> pb::ClaimHostResponse;
     Write rebalance: RebalanceRequest -> pb::RebalanceResponse;
+    Write change_maintenance: ChangeMaintenanceRequest -> pb::ChangeMaintenanceResponse;
     Write rotate_acme_keys: RotateAcmeKeysRequest -> pb::RotateAcmeKeysResponse;
     Read get_ingress_settings: GetIngressSettingsRequest -> pb::GetIngressSettingsResponse;
     Write update_ingress_settings: UpdateIngressSettingsRequest -> pb::UpdateIngressSettingsResponse;

@@ -55,6 +55,11 @@ pub fn render_list(context: &PageContext) -> Page {
     let content = html! {
         (html::title(&heading, &overview::machines_summary(context)))
         (overview::render_troubles(context, |trouble| trouble.section == Section::Nodes))
+        @if let Some(work) = context.objects.cluster.maintenance.as_ref().filter(|work| work.is_valid) {
+            (html::card("Maintenance", html! {}, html! {
+                div.body { p { (work.user) " is running " code { "clusterctl " (work.command) } ", which works on " (work.server) "." } }
+            }))
+        }
         (html::card("Workers", html::search_form(&context.url, "Filter workers"), html! {
             (html::table(&["Worker", "State", "Size", "Used and reserved"], worker_rows))
             (footer)

@@ -485,6 +485,7 @@ impl_control! {
     plan_dns_records(PlanDnsRecordsRequest) -> PlanDnsRecordsResponse: |_, _| Default::default();
     claim_host(ClaimHostRequest) -> ClaimHostResponse: |_, _| Default::default();
     rebalance(RebalanceRequest) -> RebalanceResponse: |_, _| Default::default();
+    change_maintenance(ChangeMaintenanceRequest) -> ChangeMaintenanceResponse: |_, _| Default::default();
     rotate_acme_keys(RotateAcmeKeysRequest) -> RotateAcmeKeysResponse: |_, _| Default::default();
     get_ingress_settings(GetIngressSettingsRequest) -> GetIngressSettingsResponse: |_, _| Default::default();
     update_ingress_settings(UpdateIngressSettingsRequest) -> UpdateIngressSettingsResponse: |_, _| Default::default();

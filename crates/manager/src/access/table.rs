@@ -118,6 +118,7 @@ pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.control.v1.Control/RollBackData", ADMIN),
     ("/cluster.control.v1.Control/PlanDnsRecords", ADMIN),
     ("/cluster.control.v1.Control/ClaimHost", ADMIN),
+    ("/cluster.control.v1.Control/ChangeMaintenance", ADMIN),
     ("/cluster.control.v1.Control/RotateAcmeKeys", ADMIN),
     ("/cluster.control.v1.Control/RotateCa", ADMIN),
     ("/cluster.control.v1.Control/RotateRouteCa", ADMIN),

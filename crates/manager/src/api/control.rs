@@ -16,6 +16,7 @@ mod ingress_settings;
 pub(crate) mod log_targets;
 mod logins;
 pub(crate) mod logs;
+pub(crate) mod maintenance;
 mod managers;
 mod networks;
 mod node;
@@ -139,6 +140,7 @@ routes! {
         PlanDnsRecords => dns::plan_dns_records;
         ClaimHost => dns::claim_host;
         Rebalance => rebalance::rebalance;
+        ChangeMaintenance => maintenance::change_maintenance;
         RotateAcmeKeys => route_certificates::rotate_acme_keys;
         GetIngressSettings => ingress_settings::get_ingress_settings;
         UpdateIngressSettings => ingress_settings::update_ingress_settings;

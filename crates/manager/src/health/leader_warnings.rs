@@ -10,7 +10,8 @@ use cluster_model::alerts::{ClusterWarning, WarningKind as Kind};
 /// Time in which a loop repeats its attempts often enough to raise its warning again.
 const INHERITANCE_PERIOD: Duration = Duration::from_secs(5 * 60);
 
-const KINDS: [Kind; 9] = [
+const KINDS: [Kind; 10] = [
+    Kind::ReleasesDiffer,
     Kind::ManagerNotReplaced,
     Kind::ImageCopyMissing,
     Kind::ImageBackupFailed,

@@ -53,6 +53,8 @@ warning_kinds! {
     NodePathBroken: "node_path_broken", "node ";
     NodeDuplicated: "node_duplicated", "node ";
     NodeOutdated: "node_outdated", "node ";
+    MaintenanceInterrupted: "maintenance_interrupted", "the maintenance of servers";
+    ReleasesDiffer: "releases_differ", "the releases of the servers";
     ReplicasShareNode: "replicas_share_node", "service ";
     ImageCopyMissing: "image_copy_missing", "the images of services";
     ImageBackupFailed: "image_backup_failed", "the images of services";

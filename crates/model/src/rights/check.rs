@@ -220,6 +220,7 @@ impl<'a> Checker<'a> {
             | Command::RecordFollowCheck(_)
             | Command::RecordPause(_)
             | Command::RecordHost(_)
+            | Command::ChangeMaintenance(_)
             | Command::SetRebalancing(_)
             | Command::ChangeInstance(_)
             | Command::SetPauseAllowance(_)

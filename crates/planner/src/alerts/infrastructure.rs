@@ -31,7 +31,13 @@ pub(super) fn collect_findings(eval: AlertEvaluation<'_>) -> Vec<AlertFinding> {
     for node in state.nodes().filter(|node| storm::counts_for_storms(node)) {
         let name = &node.name;
         let details_command = || format!("clusterctl node inspect {name}");
-        if node.state == NodeState::Down {
+        let is_in_maintenance = || {
+            state.server_in_maintenance(eval.now.ms).is_some_and(|server| {
+                server.worker == Some(node.id)
+                    && eval.find_open_alert(AlertKind::NodeDown, name).is_none()
+            })
+        };
+        if node.state == NodeState::Down && !is_in_maintenance() {
             let text = format!("{name} is down: {}", node.message);
             let is_in_zone = |storm: &storm::StormReport| {
                 storm.zones.iter().any(|zone| zone == storm::node_zone(node))

@@ -42,6 +42,11 @@ impl WarningTracker {
         for (&(object, kind), group) in &grouped {
             let alert_object = self.alert_object_name(kind, object);
             if eval.find_open_alert(AlertKind::Warning, &alert_object).is_none() {
+                let is_open = kind == WarningKind::ManagerSilent
+                    && eval.find_open_alert(AlertKind::ManagerSilent, object).is_some();
+                if !is_open && group.iter().all(|warning| follows_from_maintenance(eval, warning)) {
+                    continue;
+                }
                 let count = counts.entry(kind).or_default();
                 *count += 1;
                 if *count > MAX_ALERTS_PER_KIND {
@@ -89,6 +94,16 @@ impl WarningTracker {
             self.legacy_alert_kinds.entry(object.to_owned()).or_insert(kind);
         }
     }
+}
+
+fn follows_from_maintenance(eval: AlertEvaluation<'_>, warning: &ClusterWarning) -> bool {
+    let Some(server) = eval.state.server_in_maintenance(eval.now.ms) else { return false };
+    let manager = server.manager.and_then(|id| eval.state.cluster()?.managers.get(&id));
+    let down_worker =
+        server.worker.filter(|id| eval.state.is_node_down(*id)).and_then(|id| eval.state.node(id));
+    warning.kind == WarningKind::ManagerSilent
+        && manager.is_some_and(|manager| manager.name == warning.object)
+        || down_worker.is_some_and(|worker| warning.nodes.contains(&worker.name))
 }
 
 /// Returns the kinds that are no longer reported once `kind` is, although they are not resolved.

@@ -43,6 +43,38 @@ const NODE: NodeId = NodeId(11);
 const TASK: TaskId = TaskId(1000);
 const AT_MS: u64 = 1_700_000_000_000;
 
+fn record_pause() -> Command {
+    Command::RecordPause(NodePause {
+        node: NODE,
+        allowance: PauseAllowance { ms: 8_000, confirmed_at_ms: AT_MS },
+    })
+}
+
+fn record_host() -> Command {
+    let public_addresses = vec![[203, 0, 113, 1].into()];
+    Command::RecordHost((
+        NODE,
+        cluster_model::node::HostReport { public_addresses, needs_reboot: true },
+    ))
+}
+
+fn hold_maintenance() -> Command {
+    use cluster_model::maintenance::{MaintenanceChange, MaintenanceStep, MaintenanceTarget};
+    let (command, server) = ("cluster upgrade".to_owned(), "w1".to_owned());
+    let target = MaintenanceTarget {
+        command,
+        server,
+        worker: Some(NODE),
+        manager: Some(NodeId(2)),
+        extends_lease: true,
+    };
+    Command::ChangeMaintenance(Box::new(MaintenanceChange {
+        holder: 7,
+        step: MaintenanceStep::Hold(target),
+        at_ms: AT_MS,
+    }))
+}
+
 fn claim_instance() -> Command {
     let step = InstanceStep::Claim { id: 7, address: "10.0.0.9".into() };
     Command::ChangeInstance(Box::new(InstanceChange {
@@ -106,27 +138,13 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("update-upkeep", Command::UpdateUpkeep { version: 1, upkeep: maintenance_settings() }),
         ("set-lease", Command::SetLease { version: 1, lease_ms: 12_000 }),
         ("record-follow-check", services::record_follow_check()),
-        (
-            "record-pause",
-            Command::RecordPause(NodePause {
-                node: NODE,
-                allowance: PauseAllowance { ms: 8_000, confirmed_at_ms: AT_MS },
-            }),
-        ),
-        (
-            "record-host",
-            Command::RecordHost((
-                NODE,
-                cluster_model::node::HostReport {
-                    public_addresses: vec![[203, 0, 113, 1].into()],
-                    needs_reboot: true,
-                },
-            )),
-        ),
+        ("record-pause", record_pause()),
+        ("record-host", record_host()),
         ("dns-settings", routes::dns_settings()),
         ("dns-nodes", routes::dns_nodes()),
         ("dns-synced", routes::dns_synced()),
         ("set-rebalancing", Command::SetRebalancing(true)),
+        ("hold-maintenance", hold_maintenance()),
         ("change-instance", claim_instance()),
         (
             "set-pause-allowance",

@@ -10,8 +10,8 @@ use clap::ArgGroup;
 use cluster_client::Error;
 use cluster_model::pause_allowance::FixedAllowance;
 use cluster_pb::control::v1::{
-    GetClusterRequest, PauseAllowanceSetting, PlanDnsRecordsRequest, UpdateClusterRequest,
-    UpdateSecurityRequest,
+    ChangeMaintenanceRequest, GetClusterRequest, PauseAllowanceSetting, PlanDnsRecordsRequest,
+    UpdateClusterRequest, UpdateSecurityRequest,
 };
 use cluster_values::duration::{duration, millis_or_off, milliseconds};
 
@@ -26,7 +26,7 @@ use crate::invocation::Invocation;
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([
     "strategy", "replace_dead_managers_after", "snapshot_every", "snapshot_keep", "cert_validity",
-    "rotate_data_keys", "lease", "pause_allowance", "rebalance",
+    "rotate_data_keys", "lease", "pause_allowance", "rebalance", "end_maintenance",
 ])))]
 pub struct ClusterUpdateArgs {
     /// Default placement strategy of services: spread: the emptiest nodes first; bin-pack: the fullest nodes that have
@@ -45,6 +45,10 @@ pub struct ClusterUpdateArgs {
     /// Whether replicas that share a server move to an emptier one by themselves
     #[arg(long, value_name = "on|off", value_parser = crate::flags::bool_parser(), ignore_case = true, hide_possible_values = true)]
     rebalance: Option<bool>,
+
+    /// Give up an interrupted `node replace`, `node reboot` or `cluster upgrade`; a drained server stays drained
+    #[arg(long)]
+    end_maintenance: bool,
 
     /// Promote a spare when a voting manager has been unreachable for this long; off: never
     #[arg(long, value_name = "DURATION|off", value_parser = millis_or_off)]
@@ -102,6 +106,7 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
     let mail_request = args.mail.to_request()?;
     if general_request == UpdateClusterRequest::default()
         && !updates_security
+        && !args.end_maintenance
         && ingress_request.is_none()
         && data_request.is_none()
         && mail_request.is_none()
@@ -120,6 +125,11 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
             .await
             .map_err(|error| ingress::with_flag_name(&client, error))?;
         dns::plan_lines(plan).iter().for_each(|line| invocation.printer.message(line));
+    }
+    if args.end_maintenance {
+        client
+            .change_maintenance(ChangeMaintenanceRequest { end: true, ..Default::default() })
+            .await?;
     }
     // Each group of settings is a separate request, so a later request can be rejected after an earlier one was
     // applied.

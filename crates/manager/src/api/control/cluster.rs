@@ -47,6 +47,7 @@ pub async fn get_cluster(
         lease_ms: cluster.lease_ms,
         fixed_pause_allowance_ms: cluster.pause_allowance_ms,
         rebalances: cluster.rebalances,
+        maintenance: super::maintenance::to_pb(state, context.clock.now_ms()),
         services: to_u32(state.services().filter(|service| !service.removed).count()),
         tasks: to_u32(state.task_count()),
         workers_ready: to_u32(state.nodes().filter(|n| n.state == NodeState::Ready).count()),

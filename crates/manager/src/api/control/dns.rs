@@ -54,6 +54,10 @@ pub(super) fn status(state: &State, now_ms: u64) -> pb::DnsStatus {
         addresses: status.last_sync.addresses.iter().map(ToString::to_string).collect(),
         cached_for_ms: (status.changed_at_ms + u64::from(RECORD_TTL_S) * 1000)
             .saturating_sub(now_ms),
+        expected_addresses: cluster_planner::dns::expected_addresses(state, now_ms)
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         is_pending: status.request_index != status.last_sync.request_index,
         error: status.last_sync.error.clone().unwrap_or_default(),
     }

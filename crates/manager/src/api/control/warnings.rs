@@ -58,6 +58,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::NodeOutdated
         | Kind::ReplicasShareNode
         | Kind::FollowFailed
+        | Kind::MaintenanceInterrupted
         | Kind::DnsUpdateFailed
         | Kind::DnsConflict
         | Kind::RouteAuthMissing
@@ -78,6 +79,7 @@ fn is_reported_only_here(kind: Kind) -> bool {
         | Kind::ManagerSnapshotFailed
         | Kind::ManagerNotReplaced
         | Kind::StateRolledBack
+        | Kind::ReleasesDiffer
         | Kind::ImageCopyMissing
         | Kind::ImageBackupFailed
         | Kind::IngressFailed

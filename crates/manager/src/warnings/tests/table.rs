@@ -15,6 +15,7 @@ use cluster_model::ingress::certificates::{
 use cluster_model::ingress::dns::{DnsChange, DnsProvider, DnsSettingsChange, DnsSync};
 use cluster_model::ingress::{IngressChange, IngressSettingsChange, Route};
 use cluster_model::legacy::messages::NoticeKind;
+use cluster_model::maintenance::{MaintenanceChange, MaintenanceStep, MaintenanceTarget};
 use cluster_model::node_instance::{InstanceChange, InstanceStep};
 use cluster_model::proposal::{Proposal, ProposalChange};
 use cluster_model::spec::{OverlapPolicy, ServiceMode};
@@ -217,6 +218,8 @@ pub fn warning_toggle(kind: W) -> ProblemToggle {
                 .collect();
             set_dns_sync(f, DnsSync { conflicts, ..DnsSync::default() });
         },
+        W::ReleasesDiffer => |f, on| set_leader_warning(f, on, W::ReleasesDiffer),
+        W::MaintenanceInterrupted => set_interrupted_maintenance,
         W::NodeOutdated => set_outdated,
         W::IngressFailed => |f, on| {
             let (node, trouble) = (NodeId(5), on.then(|| "port 80 is in use".into()));
@@ -381,6 +384,14 @@ fn set_dns_sync(f: &mut AlertFixture, sync: DnsSync) {
     let acme_dns_url = Some("https://hook.example.com".into());
     f.change_ingress(IngressSettingsChange { dns, acme_dns_url, ..Default::default() });
     f.apply(crate::leader::dns::dns_command(DnsChange::Synced { sync, corrected: Vec::new() }));
+}
+
+fn set_interrupted_maintenance(f: &mut AlertFixture, on: bool) {
+    let (command, server) = ("node reboot --all".to_owned(), "w1".to_owned());
+    let target =
+        MaintenanceTarget { command, server, worker: None, manager: None, extends_lease: false };
+    let step = if on { MaintenanceStep::Hold(target) } else { MaintenanceStep::End };
+    f.apply(Command::ChangeMaintenance(Box::new(MaintenanceChange { holder: 1, step, at_ms: 0 })));
 }
 
 fn set_leader_warning(f: &mut AlertFixture, on: bool, kind: W) {

@@ -48,6 +48,9 @@ impl ApplyContext<'_> {
             | Command::WithdrawChanges { .. }
             | Command::UpdateNode { .. }
             | Command::ChangeUsers(UserChange::Renew { .. }) => None,
+            Command::ChangeMaintenance(change) => (change.step
+                == crate::maintenance::MaintenanceStep::End)
+                .then(|| note(EventKind::Cluster, "the maintenance of servers", "it was ended")),
             Command::ChangeIngress(IngressChange::Hook { service, .. }) => {
                 service_note(*service, "its hook was changed")
             }

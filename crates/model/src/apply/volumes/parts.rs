@@ -185,7 +185,11 @@ impl ApplyContext<'_> {
             || stored_part.written && volume.spec.protection.backup_every_ms > 0
             || stored_part.second.as_ref().is_some_and(|second| second.is_consistent())
             || stored_part.set_aside.iter().any(|aside| is_other_node(aside.node))
-            || stored_part.restore.is_some();
+            || stored_part.restore.is_some()
+            // `node replace` never starts a service on an empty volume.
+            || stored_part.written
+                && !matches!(part, PartName::Node(_))
+                && self.state.maintenance().is_some_and(|record| record.target.worker == Some(stored_part.home));
         if !is_recoverable {
             let (volume, stored_part) = (volume.clone(), stored_part.clone());
             let had_data = stored_part.written && !matches!(part, PartName::Node(_));
