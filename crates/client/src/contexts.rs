@@ -130,6 +130,8 @@ impl Store {
         let path = self.path(name);
         fs::remove_file(&path).map_err(|error| io_error("removing", &path, &error))?;
         SshAccess::default().save(&path, "")?;
+        // This file has the SSH destinations of the servers, and may not exist.
+        let _ = fs::remove_file(path.with_extension("servers"));
         let current = self.dir.join("current");
         let was_current = fs::read_to_string(&current).is_ok_and(|text| text.trim() == name);
         if was_current {

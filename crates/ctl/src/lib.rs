@@ -26,6 +26,7 @@ pub mod fuzzing;
 mod hosts;
 mod invocation;
 mod local_time;
+mod maintenance;
 mod output;
 mod progress;
 mod provision;

@@ -4,11 +4,11 @@
 //! Then the missing packages are installed, and each machine runs its packages' own `init` or `join`, which has further
 //! preflight checks.
 //!
-//! *Guarantees.* Every step is idempotent, so a repeated or interrupted command resumes. An installed package is never
-//! replaced. Tokens are passed on standard input, because every user of a machine can read command lines.
+//! *Guarantees.* Every step is idempotent, so a repeated or interrupted command resumes. Only `cluster upgrade` replaces an
+//! installed package. Tokens are passed on standard input, because every user of a machine can read command lines.
 
 pub mod facts;
-mod packages;
+pub mod packages;
 pub mod remote;
 
 use std::cell::RefCell;
@@ -25,7 +25,7 @@ use self::remote::{RemoteInput, SshSession};
 use crate::output::Printer;
 
 /// Maximum number of machines that are set up at the same time.
-const MAX_PARALLEL_MACHINES: usize = 8;
+pub const MAX_PARALLEL_MACHINES: usize = 8;
 pub const RESUME_HINT: &str = "fix this, then run the same command again: it resumes from here";
 
 /// The options that `cluster init` and `node add` share.
@@ -111,11 +111,13 @@ pub struct Provisioner<'a> {
     args: &'a ProvisionArgs,
     /// Steps on several machines run concurrently, and each prints its progress.
     printer: RefCell<&'a mut Printer>,
+    /// Whether new managers get no vote.
+    pub joins_spares: bool,
 }
 
 impl<'a> Provisioner<'a> {
     pub fn new(args: &'a ProvisionArgs, printer: &'a mut Printer) -> Self {
-        Self { args, printer: RefCell::new(printer) }
+        Self { args, printer: RefCell::new(printer), joins_spares: false }
     }
 
     pub fn report(&self, line: &str) {
@@ -171,11 +173,18 @@ impl<'a> Provisioner<'a> {
         let catalog = source.open().await.map_err(nothing_changed)?;
         let mut uploads: Vec<(&Machine, Vec<PackageFile>)> = Vec::new();
         for machine in incomplete {
-            uploads.push((machine, catalog.files_for(machine).await.map_err(nothing_changed)?));
+            uploads.push((
+                machine,
+                catalog
+                    .files_for(machine, &machine.missing_packages())
+                    .await
+                    .map_err(nothing_changed)?,
+            ));
         }
         let install = async |(machine, files): &(&Machine, Vec<PackageFile>)| {
             let names = machine.missing_packages().join(", ");
             self.report(&format!("{}: installing {names}", machine.ssh.host));
+            packages::upload(&machine.ssh, files).await?;
             packages::install(&machine.ssh, files).await
         };
         let results = stream::iter(&uploads).map(install).buffered(MAX_PARALLEL_MACHINES);
@@ -212,6 +221,9 @@ impl<'a> Provisioner<'a> {
         let request = GetTokenRequest { role: role.name().to_owned(), rotate: false };
         let token = client.get_token(request).await?.token;
         let mut argv = self.with_preflight_options(&[role.program(), "join", "--token", "-"]);
+        argv.extend(
+            (self.joins_spares && role == DaemonRole::Manager).then(|| "--spare".to_owned()),
+        );
         argv.extend(manager_addresses(client).await?);
         let join = async |machine: &Machine| {
             self.report(&format!("{}: joining as a {}", machine.ssh.host, role.name()));

@@ -1,10 +1,11 @@
-//! `node add|ls|inspect|ps|top|update|drain|undrain|rm`
+//! `node add|ls|inspect|ps|top|update|drain|undrain|reboot|rm`
 
 mod add;
 mod drain;
 mod inspect;
 pub mod ls;
 mod ps;
+mod reboot;
 mod rm;
 mod undrain;
 mod update;
@@ -42,6 +43,8 @@ pub enum NodeCommand {
     /// Let drained workers accept tasks again
     #[command(visible_alias = "activate")]
     Undrain(undrain::NodeUndrainArgs),
+    /// Reboot servers over SSH, one at a time and without failed requests
+    Reboot(reboot::NodeRebootArgs),
     /// Remove workers that are down and managers that no longer exist
     Rm(rm::NodeRmArgs),
 }
@@ -56,6 +59,7 @@ pub async fn run(command: &NodeCommand, invocation: &mut Invocation) -> Result<(
         NodeCommand::Update(args) => update::run(args, invocation).await,
         NodeCommand::Drain(args) => drain::run(args, invocation).await,
         NodeCommand::Undrain(args) => undrain::run(args, invocation).await,
+        NodeCommand::Reboot(args) => reboot::run(args, invocation).await,
         NodeCommand::Rm(args) => rm::run(args, invocation).await,
     }
 }
@@ -69,7 +73,7 @@ fn require_worker(node: &pb::Node, action: &str) -> Result<(), Error> {
     Ok(())
 }
 
-async fn get_node(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
+pub async fn get_node(client: &mut Client, node: &str) -> Result<pb::Node, Error> {
     let request = GetNodeRequest { node: node.to_owned(), stale: false };
     let response = client.get_node(request).await?;
     response.node.ok_or_else(|| Error::refused(format!("the manager sent no node `{node}`")))

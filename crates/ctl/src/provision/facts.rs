@@ -2,6 +2,7 @@
 //! follow after the installation.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use cluster_client::Error;
 use cluster_input::quote::excerpt;
@@ -20,13 +21,23 @@ echo "system=$(uname -s) $(uname -m)"
 if command -v apt-get >/dev/null; then echo "architecture=$(dpkg --print-architecture)"; fi
 if [ -d /run/systemd/system ]; then echo systemd=yes; fi
 if [ -d /var/cache/clusterctl-packages ]; then echo installing=yes; fi
+echo "boot=$(cat /proc/sys/kernel/random/boot_id)"
+echo "uptime=$(cut -d . -f 1 /proc/uptime)"
+kernel=$(uname -r)
+newest=$(ls /boot/vmlinuz-*[0-9a-z]-"${kernel##*[0-9]-}" 2>/dev/null | grep -E "[0-9o]-${kernel##*[0-9]-}\$" | sort -V | tail -n 1)
+if [ -e /run/reboot-required ] || { [ -e "/boot/vmlinuz-$kernel" ] && [ "${newest:-/boot/vmlinuz-$kernel}" != "/boot/vmlinuz-$kernel" ]; }; then
+    echo needs-reboot=yes
+fi
 for program in cluster-manager cluster-worker clusterctl; do
     case $(dpkg-query --show --showformat '${db:Status-Status}' $program 2>/dev/null) in
     '' | installed | not-installed | config-files)
         if command -v $program >/dev/null; then echo "program.$program=yes"; fi ;;
     esac
+    echo "package.$program=$(dpkg-query --show --showformat '${db:Status-Status} ${Version}' $program 2>/dev/null)"
+    if systemctl is-active --quiet $program 2>/dev/null; then echo "active.$program=yes"; fi
     if $sudo test -e /var/lib/$program/duplicate 2>/dev/null; then continue; fi
     if $sudo test -e /var/lib/$program/identity.json 2>/dev/null; then echo "identity.$program=yes"; fi
+    echo "id.$program=$($sudo sed -n 's/.*"node_id": *"\([a-z0-9]*\)".*/\1/p' /var/lib/$program/identity.json 2>/dev/null)"
 done
 "#;
 
@@ -66,6 +77,34 @@ impl MachineFacts {
     /// Returns whether an installation over SSH has begun and not finished, so that its upload directory still exists.
     pub fn has_unfinished_installation(&self) -> bool {
         self.0.contains_key("installing")
+    }
+
+    /// Returns the id of the node in the daemon's default data directory, or an empty string.
+    pub fn node_id(&self, role: DaemonRole) -> &str {
+        self.get(&format!("id.{}", role.program()))
+    }
+
+    pub fn is_running(&self, role: DaemonRole) -> bool {
+        !self.get(&format!("active.{}", role.program())).is_empty()
+    }
+
+    /// Returns the version of a package, and whether its installation is complete.
+    pub fn package(&self, name: &str) -> Option<(&str, bool)> {
+        let (status, version) = self.get(&format!("package.{name}")).split_once(' ')?;
+        (!["not-installed", "config-files"].contains(&status))
+            .then_some((version, status == "installed"))
+    }
+
+    pub fn boot_id(&self) -> &str {
+        self.get("boot")
+    }
+
+    pub fn uptime(&self) -> Option<Duration> {
+        self.get("uptime").parse().ok().map(Duration::from_secs)
+    }
+
+    pub fn needs_reboot(&self) -> bool {
+        self.0.contains_key("needs-reboot")
     }
 
     /// Returns whether the daemon's default data directory has the certificate of a cluster, and is not a refused copy.

@@ -79,6 +79,14 @@ pub struct PackageCatalog {
     release: Option<(String, TempDir)>,
 }
 
+impl PackageFile {
+    /// Returns the package's name and version.
+    pub fn package(&self) -> (&str, &str) {
+        let mut words = self.name.split('_');
+        (words.next().unwrap_or_default(), words.next().unwrap_or_default())
+    }
+}
+
 impl PackageSource {
     /// Returns the source that `--packages` names, or else this program's own release.
     pub fn select(argument: Option<&str>) -> Option<Self> {
@@ -129,10 +137,14 @@ impl PackageSource {
 }
 
 impl PackageCatalog {
-    /// Returns the packages that a machine lacks, and downloads them if necessary.
-    pub async fn files_for(&self, machine: &Machine) -> Result<Vec<PackageFile>, Error> {
+    /// Returns the files of these packages for a machine, and downloads them if necessary.
+    pub async fn files_for(
+        &self,
+        machine: &Machine,
+        packages: &[&str],
+    ) -> Result<Vec<PackageFile>, Error> {
         let mut files = Vec::new();
-        for package in machine.missing_packages() {
+        for package in packages {
             let name = self.select(package, machine.facts.architecture()).map_err(|error| {
                 Error { message: format!("{}: {}", machine.ssh.host, error.message), ..error }
             })?;
@@ -235,13 +247,17 @@ fn read_error(path: &Path, error: &std::io::Error) -> Error {
     Error::refused(format!("cannot read {}", path.display())).cause(error.to_string())
 }
 
-/// Uploads the packages to a machine and installs them.
-pub async fn install(ssh: &SshSession, files: &[PackageFile]) -> Result<(), Error> {
+pub async fn upload(ssh: &SshSession, files: &[PackageFile]) -> Result<(), Error> {
     for PackageFile { name, path, checksum } in files {
         let input = RemoteInput::File(File::open(path).map_err(|error| read_error(path, &error))?);
         let action = format!("uploading {name}");
         ssh.run_script(&action, UPLOAD_SCRIPT, &[UPLOAD_DIR, name, checksum], input).await?;
     }
+    Ok(())
+}
+
+/// Installs packages that [`upload`] has put on the machine.
+pub async fn install(ssh: &SshSession, files: &[PackageFile]) -> Result<(), Error> {
     // apt treats an argument as a file, not as a package name, only if it has a directory prefix such as `./`.
     let paths: Vec<String> = files.iter().map(|file| format!("./{}", file.name)).collect();
     let args: Vec<&str> =

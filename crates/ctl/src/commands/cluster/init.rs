@@ -14,6 +14,7 @@ use cluster_pb::control::v1::GetClusterRequest;
 use self::recovery::{Recovery, RecoveryArgs};
 use crate::compat::{CompatLevel, Release};
 use crate::invocation::Invocation;
+use crate::maintenance::destinations;
 use crate::provision::remote::RemoteInput;
 use crate::provision::{
     DaemonRole, Machine, ProvisionArgs, Provisioner, even_managers_warning, manager_addresses,
@@ -93,6 +94,7 @@ pub async fn run(args: &ClusterInitArgs, invocation: &mut Invocation) -> Result<
     if has_new_servers || SshAccess::load(&context_file, &context.cluster_id)?.hosts.is_empty() {
         ssh.save(&context_file, &context.cluster_id)?;
     }
+    destinations::remember(&context_file, &context.cluster_id, &machines);
     let mut client = Client::new(&context, timeout)?.with_ssh(ssh);
     provisioner.join(others, DaemonRole::Manager, &mut client).await?;
     // The first manager's context lists only that manager. Save all addresses, so that the context still works if that

@@ -1,12 +1,14 @@
 //! `node add USER@HOST…`
 
-use cluster_client::Error;
-use cluster_client::contexts;
+use std::path::Path;
+
 use cluster_client::ssh::{SshAccess, parse_host};
+use cluster_client::{Client, Error, contexts};
 use cluster_pb::types::v1::Node;
 use cluster_wire::states::{HasState, NodeRole};
 
 use crate::invocation::Invocation;
+use crate::maintenance::destinations;
 use crate::provision::{
     DaemonRole, Machine, ProvisionArgs, Provisioner, even_managers_warning, manager_addresses,
     name_conflict, nothing_changed,
@@ -59,16 +61,7 @@ pub async fn run(args: &NodeAddArgs, invocation: &mut Invocation) -> Result<(), 
     provisioner.install(&machines).await?;
     provisioner.join(&machines, DaemonRole::Manager, &mut client).await?;
 
-    let new_managers = machines.iter().filter(|machine| machine.has_role(DaemonRole::Manager));
-    let new_managers: Vec<String> = new_managers.map(|machine| machine.ssh.host.clone()).collect();
-    // This request also stores the new managers' addresses in the context.
-    let manager_count = manager_addresses(&mut client).await?.len();
-    let ssh = contexts::ssh_access(&context_file, client.context())?;
-    if !ssh.hosts.is_empty() {
-        let hosts = ssh.hosts.into_iter().chain(new_managers.iter().cloned());
-        SshAccess::new(hosts, ssh.tries_direct_first)
-            .save(&context_file, &client.context().cluster_id)?;
-    }
+    let manager_count = add_to_context(&machines, &context_file, &mut client).await?;
     provisioner.join(&machines, DaemonRole::Worker, &mut client).await?;
 
     for Machine { ssh, roles, .. } in &machines {
@@ -77,7 +70,8 @@ pub async fn run(args: &NodeAddArgs, invocation: &mut Invocation) -> Result<(), 
     }
     version_warnings(&nodes, &client.all_nodes(false).await?)
         .for_each(|line| provisioner.report(&line));
-    let warning = even_managers_warning(manager_count).filter(|_| !new_managers.is_empty());
+    let warning = even_managers_warning(manager_count)
+        .filter(|_| machines.iter().any(|machine| machine.has_role(DaemonRole::Manager)));
     warning.iter().for_each(|line| provisioner.report(line));
     if nodes.iter().any(|node| node.tasks > 0)
         && machines.iter().any(|machine| machine.has_role(DaemonRole::Worker))
@@ -86,6 +80,25 @@ pub async fn run(args: &NodeAddArgs, invocation: &mut Invocation) -> Result<(), 
             .report("`clusterctl cluster rebalance` spreads the running tasks over all servers");
     }
     Ok(())
+}
+
+/// Stores how this computer reaches the machines and their managers. Returns the number of managers.
+pub(super) async fn add_to_context(
+    machines: &[Machine],
+    context_file: &Path,
+    client: &mut Client,
+) -> Result<usize, Error> {
+    // This request also stores the new managers' addresses in the context.
+    let manager_count = manager_addresses(client).await?.len();
+    let (ssh, cluster_id) =
+        (contexts::ssh_access(context_file, client.context())?, &client.context().cluster_id);
+    if !ssh.hosts.is_empty() {
+        let managers = machines.iter().filter(|machine| machine.has_role(DaemonRole::Manager));
+        let hosts = ssh.hosts.into_iter().chain(managers.map(|machine| machine.ssh.host.clone()));
+        SshAccess::new(hosts, ssh.tries_direct_first).save(context_file, cluster_id)?;
+    }
+    destinations::remember(context_file, cluster_id, machines);
+    Ok(manager_count)
 }
 
 /// Warns of each new worker whose release no earlier worker has.

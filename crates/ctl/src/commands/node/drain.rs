@@ -124,6 +124,12 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         printer.message(&format!("node {name} has only tasks that stay; `clusterctl node undrain {name}` lets it accept tasks again"));
         return Ok(());
     }
+    report_leftovers(printer, &mut client, &name, is_down).await;
+    Ok(())
+}
+
+/// Names the data that stays on the drained node.
+async fn report_leftovers(printer: &mut Printer, client: &mut Client, name: &str, is_down: bool) {
     let volumes = match client.list_volumes(ListVolumesRequest::default()).await {
         Ok(response) => response.volumes,
         Err(error) => {
@@ -131,10 +137,10 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             Vec::new()
         }
     };
-    for (part, reason) in used_parts_left(&volumes, &name) {
+    for (part, reason) in used_parts_left(&volumes, name) {
         printer.message(&format!("{part} stays on {name}: {reason}"));
     }
-    let copies = parts_with_replica_on(&volumes, &name);
+    let copies = parts_with_replica_on(&volumes, name);
     if !copies.is_empty() {
         printer.message(&format!(
             "the only second copy of {} is still on {name}, and falls behind while that node is off; \
@@ -142,7 +148,7 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
             copies.join(", ")
         ));
     }
-    let unused = unused_parts_left(&volumes, &name);
+    let unused = unused_parts_left(&volumes, name);
     if !unused.is_empty() {
         let parts = unused.join(", ");
         printer.message(&format!(
@@ -158,11 +164,13 @@ pub async fn run(args: &NodeDrainArgs, invocation: &mut Invocation) -> Result<()
         "node {name} is empty; `clusterctl node undrain {name}` lets it accept \
                           tasks again"
     ));
-    Ok(())
 }
 
 /// Returns the forecast for the drain. A failure yields an empty forecast, so that it does not prevent the drain.
-async fn fetch_forecast(client: &mut Client, request: UpdateNodeRequest) -> ForecastResponse {
+pub(super) async fn fetch_forecast(
+    client: &mut Client,
+    request: UpdateNodeRequest,
+) -> ForecastResponse {
     let request = ForecastRequest { change: Some(Change::Node(request)), then: Vec::new() };
     client.forecast(request).await.unwrap_or_default()
 }

@@ -64,7 +64,8 @@ async fn inspect_node(
     if let Some(template) = args.docker.custom_format() {
         return invocation.printer.formatted_object(&docker::node_object(&view), template);
     }
-    let details = NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot };
+    let details =
+        NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot };
     if args.output_args.output == OutputFormat::Json {
         return invocation.printer.json(&details);
     }
@@ -72,7 +73,8 @@ async fn inspect_node(
 }
 
 fn describe(details: NodeDetails) -> String {
-let NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot } = details;
+    let NodeDetails { view, runtimes, pause_allowance_ms, public_addresses, needs_reboot } =
+        details;
     let runtimes = runtimes.as_ref();
     let pause_allowance =
         (pause_allowance_ms > 0).then(|| duration::format_exact(pause_allowance_ms));

@@ -34,7 +34,8 @@ const FILTER_KEYS: &[FilterKey<NodeView>] = &[
 
 pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let nodes = invocation.client()?.all_nodes(args.output_args.stale).await?;
-    let outdated: BTreeSet<String> = nodes.iter().filter(|node| node.needs_reboot).map(|node| node.id.clone()).collect();
+    let outdated: BTreeSet<String> =
+        nodes.iter().filter(|node| node.needs_reboot).map(|node| node.id.clone()).collect();
     let mut rows: Vec<NodeView> = nodes.into_iter().map(NodeView::from).collect();
     apply_filters(&mut rows, &args.docker.filter, FILTER_KEYS)?;
     let printer = &mut invocation.printer;
@@ -62,8 +63,13 @@ pub async fn run(args: &NodeLsArgs, invocation: &mut Invocation) -> Result<(), E
     let rows = if args.docker.format.is_some() { rows } else { merge_host_rows(rows) };
     for row in rows {
         // `trouble` is the reason why a ready node accepts no new tasks.
-        let reboot = if outdated.contains(&row.id) && args.docker.format.is_none() { "needs a reboot" } else { "" };
-        let notes = [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default(), reboot];
+        let reboot = if outdated.contains(&row.id) && args.docker.format.is_none() {
+            "needs a reboot"
+        } else {
+            ""
+        };
+        let notes =
+            [row.trouble().unwrap_or(&row.message), row.panic().unwrap_or_default(), reboot];
         let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
         let state = if notes.is_empty() {
             row.state.clone()

@@ -1,0 +1,202 @@
+//! The frame of the commands that take servers out of service over SSH: `node replace`, `node rm --ssh`, `node reboot` and
+//! `cluster upgrade`. They run here because managers have neither SSH keys nor root.
+//!
+//! *Flow.* A command finds its [`servers`], prints its plan and asks. It then works on one server at a time, and holds the
+//! cluster's maintenance record for it. Before a server goes away, the command [`waits`] until the cluster tolerates that.
+//!
+//! *On failure* the command touches no further server, and the record expires. Progress is derived from the cluster and the
+//! machines, so that a repeated command resumes, also on another computer.
+
+pub mod destinations;
+pub mod servers;
+mod volumes;
+pub mod waits;
+
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::{Duration, Instant};
+
+use cluster_client::ssh::parse_host;
+use cluster_client::{Client, Error, Exit};
+use cluster_model::maintenance::VALIDITY_MS;
+use cluster_pb::control::v1::change_maintenance_request::Target;
+use cluster_pb::control::v1::{
+    ChangeMaintenanceRequest, GetClusterRequest, GetClusterResponse, Maintenance,
+};
+use tokio::task::JoinSet;
+
+use self::servers::Server;
+use crate::confirmation::ConfirmArgs;
+use crate::invocation::Invocation;
+use crate::provision::RESUME_HINT;
+
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(VALIDITY_MS / 5);
+/// Time within which the record of a command that was killed expires.
+const EXPIRY_TIMEOUT: Duration = Duration::from_millis(VALIDITY_MS + 2_000);
+
+#[derive(Debug, clap::Args)]
+pub struct MaintenanceArgs {
+    /// Servers that this computer does not know yet, as ssh names them; they are remembered
+    #[arg(long, num_args = 1.., value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
+    pub ssh: Vec<String>,
+
+    #[command(flatten)]
+    pub plan: PlanArgs,
+}
+
+#[derive(Clone, Copy, Debug, clap::Args)]
+pub struct PlanArgs {
+    /// Show the plan, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+
+    #[command(flatten)]
+    pub confirm: ConfirmArgs,
+}
+
+/// One run of such a command.
+pub struct MaintenanceRun<'a> {
+    pub invocation: &'a mut Invocation,
+    pub client: Client,
+    /// The cluster at the start of the run. It has the record of an interrupted command.
+    pub cluster: GetClusterResponse,
+    opened_at: Instant,
+    command: String,
+    holder: u64,
+    /// The task that renews the record, once this run holds it.
+    renewal: JoinSet<()>,
+}
+
+impl<'a> MaintenanceRun<'a> {
+    /// `command` identifies the work, and must be the same in a repeated run.
+    pub async fn open(invocation: &'a mut Invocation, command: String) -> Result<Self, Error> {
+        let mut client = invocation.client()?;
+        let (deadline, mut has_waited) = (Instant::now() + EXPIRY_TIMEOUT, false);
+        loop {
+            let cluster = client.get_cluster(GetClusterRequest::default()).await?;
+            let Some(other) = cluster.maintenance.as_ref().filter(|record| record.is_valid) else {
+                let (holder, renewal) = (RandomState::new().hash_one(0) | 1, JoinSet::new());
+                return Ok(Self {
+                    invocation,
+                    client,
+                    cluster,
+                    opened_at: Instant::now(),
+                    command,
+                    holder,
+                    renewal,
+                });
+            };
+            let text = format!(
+                "`clusterctl {}` of {} works on {}",
+                other.command, other.user, other.server
+            );
+            if Instant::now() >= deadline {
+                return Err(Error::refused(format!("{text}; nothing was changed"))
+                    .hint("wait until it has finished"));
+            }
+            if !std::mem::replace(&mut has_waited, true) {
+                invocation.printer.message(&format!("{text}; checking whether it still runs"));
+            }
+            tokio::time::sleep(waits::POLL_INTERVAL).await;
+        }
+    }
+
+    pub fn report(&mut self, line: &str) {
+        self.invocation.printer.message(line);
+    }
+
+    /// Returns the record of the interrupted run that this one resumes.
+    pub fn resumed(&self) -> Option<&Maintenance> {
+        self.cluster
+            .maintenance
+            .as_ref()
+            .filter(|record| record.command == self.command && record.elapsed_ms.is_some())
+    }
+
+    /// Returns the time since the first run of a resumed command began.
+    pub fn time_since_first_run(&self) -> Option<Duration> {
+        Some(Duration::from_millis(self.resumed()?.elapsed_ms?) + self.opened_at.elapsed())
+    }
+
+    /// Prints the plan and asks. Returns `false` for a dry run.
+    pub fn confirm(&mut self, args: PlanArgs, mut plan: Vec<String>) -> Result<bool, Error> {
+        if let Some(Maintenance { command, server, .. }) = &self.cluster.maintenance {
+            plan.insert(0, match self.resumed() {
+                Some(_) => format!("This continues the command that stopped at {server}."),
+                None => format!("`clusterctl {command}` stopped at {server}, and is given up. If it drained that server, the drain stays."),
+            });
+        }
+        if args.dry_run {
+            return plan
+                .iter()
+                .try_for_each(|line| self.invocation.printer.print_line(line))
+                .map(|()| false);
+        }
+        args.confirm.confirm(&mut self.invocation.printer, &plan).map(|()| true)
+    }
+
+    /// Records that this run works on `server`, which fails if another one has taken over.
+    pub async fn hold(
+        &mut self,
+        server: &Server,
+        extends_lease: bool,
+    ) -> Result<Maintenance, Error> {
+        let target = Target {
+            command: self.command.clone(),
+            server: server.name.clone(),
+            worker_id: server.worker_id().to_owned(),
+            manager_id: server.manager_id().to_owned(),
+            extends_lease,
+        };
+        let renewal = ChangeMaintenanceRequest { holder: self.holder, ..Default::default() };
+        let request = ChangeMaintenanceRequest { target: Some(target), ..renewal.clone() };
+        let response =
+            self.retry(async |client| client.change_maintenance(request.clone()).await).await?;
+        let mut client = self.client.clone();
+        self.renewal = JoinSet::new();
+        self.renewal.spawn(async move {
+            loop {
+                tokio::time::sleep(RENEWAL_INTERVAL).await;
+                if client.change_maintenance(renewal.clone()).await.is_err() {
+                    client.leave_manager();
+                }
+            }
+        });
+        Ok(response.maintenance.unwrap_or_default())
+    }
+
+    /// Ends the record, including that of an interrupted command.
+    pub async fn finish(&mut self) -> Result<(), Error> {
+        if !std::mem::take(&mut self.renewal).is_empty() || self.resumed().is_some() {
+            let request =
+                ChangeMaintenanceRequest { holder: self.holder, end: true, ..Default::default() };
+            self.retry(async |client| client.change_maintenance(request.clone()).await).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a step on each server in turn. An error says in which state each server is; `result` names the finished one.
+    pub async fn for_each_server(
+        &mut self,
+        servers: &[&Server],
+        result: &str,
+        mut step: impl AsyncFnMut(&mut Self, &Server) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        for (index, server) in servers.iter().enumerate() {
+            if let Err(mut error) = step(self, server).await {
+                let (done, rest) = (&servers[..index], &servers[index + 1..]);
+                for (label, servers) in
+                    [(result, done), ("unfinished", &[*server]), ("not begun", rest)]
+                {
+                    let names: Vec<&str> =
+                        servers.iter().map(|server| server.name.as_str()).collect();
+                    error.causes.extend(
+                        (!names.is_empty()).then(|| format!("{label}: {}", names.join(", "))),
+                    );
+                }
+                error.hint.get_or_insert_with(|| RESUME_HINT.to_owned());
+                return Err(Error { exit: Exit::Refused, ..error });
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,231 @@
+//! The waits of a command that takes a server out of service. Each one names what it waits for, and outlasts the loss of a
+//! manager or of an SSH tunnel, which the command itself causes.
+
+use std::time::{Duration, Instant};
+
+use cluster_client::{Client, Error, Exit};
+use cluster_input::duration::format_rounded;
+use cluster_input::quote::one_line;
+use cluster_pb::control::v1::{
+    ListManagersRequest, ListVolumesRequest, UpdateNodeRequest, Volume, VolumePart,
+};
+use cluster_wire::Code;
+use cluster_wire::states::{
+    CopyStatus, HasState, NodeAvailability, NodeRole, NodeState, StateName as _,
+};
+
+use super::MaintenanceRun;
+use super::servers::Server;
+use crate::commands::node::get_node;
+use crate::commands::route::dns;
+
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Time that a server gets to start, and the cluster to recover from its absence.
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// A shorter wait is not reported.
+const QUIET_TIME: Duration = Duration::from_secs(2);
+/// Time that load balancers get to notice the health URL of a drained server.
+const HEALTH_CHECK_TIME: Duration = Duration::from_secs(15);
+/// The number of log entries that a manager may lack and still count as current.
+const MAX_LAG: u64 = 100;
+
+/// The result of a check: `None` if the wait is over, and otherwise its cause.
+pub type Obstacle = Result<Option<String>, Error>;
+
+fn is_temporary(error: &Error) -> bool {
+    use Code::{Busy, NoLeader, QuorumAtRisk, Stopping, UnknownOutcome, VersionMoved};
+    matches!(error.exit, Exit::Unreachable | Exit::TimedOut)
+        || matches!(
+            error.code,
+            Some(Busy | NoLeader | QuorumAtRisk | Stopping | UnknownOutcome | VersionMoved)
+        )
+}
+
+impl MaintenanceRun<'_> {
+    /// Polls until `check` finds no obstacle. Without a timeout, only lasting errors end the wait.
+    pub async fn wait_until(
+        &mut self,
+        timeout: Option<Duration>,
+        mut check: impl AsyncFnMut(&mut Client) -> Obstacle,
+    ) -> Result<(), Error> {
+        let (started, mut answered_at, mut reported) =
+            (Instant::now(), Instant::now(), String::new());
+        loop {
+            let cause = match check(&mut self.client).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(cause)) => {
+                    answered_at = Instant::now();
+                    one_line(&cause)
+                }
+                Err(error) if is_temporary(&error) && answered_at.elapsed() < RECOVERY_TIMEOUT => {
+                    self.client.leave_manager();
+                    error.message
+                }
+                Err(error) => return Err(error),
+            };
+            if let Some(timeout) = timeout.filter(|timeout| started.elapsed() >= *timeout) {
+                return Err(Error::timed_out(format!(
+                    "after {}, {cause}",
+                    format_rounded(timeout.as_millis() as u64)
+                )));
+            }
+            // A cause that differs only in its numbers is not repeated.
+            let words =
+                cause.split(' ').filter(|word| word.parse::<f64>().is_err()).collect::<String>();
+            if started.elapsed() >= QUIET_TIME && words != reported {
+                self.report(&format!("  waiting: {cause}"));
+                reported = words;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Repeats an idempotent request after temporary errors.
+    pub async fn retry<T>(
+        &mut self,
+        mut request: impl AsyncFnMut(&mut Client) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let mut response = None;
+        self.wait_until(None, async |client| {
+            response = Some(request(client).await?);
+            Ok(None)
+        })
+        .await?;
+        response.ok_or_else(|| Error::refused("the managers sent no response"))
+    }
+
+    /// Waits until the cluster tolerates the absence of `server`.
+    pub async fn wait_until_dispensable(&mut self, server: &Server) -> Result<(), Error> {
+        self.wait_until(Some(RECOVERY_TIMEOUT), async |client| {
+            let missing = missing_node(client, |id| !server.has_node(id)).await?;
+            if missing.is_some() { Ok(missing) } else { late_copy(client, server).await }
+        })
+        .await
+    }
+
+    pub async fn set_availability(
+        &mut self,
+        id: &str,
+        availability: NodeAvailability,
+        keeps_volumes: bool,
+    ) -> Result<(), Error> {
+        self.retry(async |client| {
+            let node = get_node(client, id).await?;
+            let request = UpdateNodeRequest {
+                id: node.id,
+                version: node.version,
+                availability: availability.name().to_owned(),
+                labels: node.labels,
+                drain_force: Some(false),
+                drain_keeps_volumes: keeps_volumes,
+                ..Default::default()
+            };
+            client.update_node(request).await.map(drop)
+        })
+        .await
+    }
+
+    /// Waits until a drain has nothing left to move.
+    pub async fn wait_for_drain(&mut self, id: &str) -> Result<(), Error> {
+        self.wait_until(None, async |client| {
+            let node = get_node(client, id).await?;
+            if !node.is(NodeAvailability::Drain) {
+                return Err(Error::refused(format!(
+                    "somebody has ended the drain of {}",
+                    node.name
+                )));
+            }
+            // A server that has just restarted may be down for a moment, so this is only a cause.
+            Ok(if node.is(NodeState::Ready) {
+                node.drain_waits.into_iter().next()
+            } else {
+                Some(format!("{} is down", node.name))
+            })
+        })
+        .await
+    }
+
+    /// Waits until the DNS records lead to the servers that they should. With `drained_at`, the time at which a server was
+    /// drained, it also waits until resolvers and load balancers have noticed that.
+    pub async fn wait_for_visitors(&mut self, drained_at: Option<Instant>) -> Result<(), Error> {
+        if self.retry(async |client| client.all_routes("", false).await).await?.routes.is_empty() {
+            return Ok(());
+        }
+        // A server that has failed often returns to the records only after 16 minutes.
+        self.wait_until(Some(2 * RECOVERY_TIMEOUT), async |client| {
+            let remaining = drained_at
+                .map(|at| HEALTH_CHECK_TIME.saturating_sub(at.elapsed()))
+                .unwrap_or_default();
+            Ok(match dns::fetch_status(client).await? {
+                Some(status) if status.addresses != status.expected_addresses => {
+                    Some(match status.error.as_str() {
+                        "" => format!(
+                            "the DNS records do not lead to {} yet",
+                            status.expected_addresses.join(", ")
+                        ),
+                        error => format!("the DNS records cannot be updated: {error}"),
+                    })
+                }
+                Some(status) if drained_at.is_some() && status.cached_for_ms > 0 => Some(format!(
+                    "resolvers may return the earlier addresses for {} s more",
+                    status.cached_for_ms.div_ceil(1000)
+                )),
+                _ => (!remaining.is_zero()).then(|| {
+                    format!("load balancers get {} s more to notice the drain", remaining.as_secs())
+                }),
+            })
+        })
+        .await
+    }
+}
+
+/// Names one of the selected nodes that is down or behind.
+pub async fn missing_node(client: &mut Client, is_selected: impl Fn(&str) -> bool) -> Obstacle {
+    let list = client.list_managers(ListManagersRequest::default()).await?;
+    if !list.from_leader {
+        return Ok(Some("the managers have no leader".to_owned()));
+    }
+    for manager in list.managers.iter().filter(|manager| is_selected(&manager.id)) {
+        if !manager.heard {
+            return Ok(Some(format!("the manager of {} does not answer", manager.name)));
+        } else if manager.lag > Some(MAX_LAG) {
+            return Ok(Some(format!("the manager of {} has not caught up", manager.name)));
+        }
+    }
+    let mut workers = client
+        .all_nodes(false)
+        .await?
+        .into_iter()
+        .filter(|node| node.is(NodeRole::Worker) && is_selected(&node.id));
+    // A ready worker has a message only while its heartbeats are missing.
+    Ok(workers
+        .find(|node| !node.is(NodeState::Ready) || !node.message.is_empty())
+        .map(|node| format!("the worker of {} is not ready", node.name)))
+}
+
+/// Names a second copy that is not current, of a volume that has data on the server.
+pub async fn late_copy(client: &mut Client, server: &Server) -> Obstacle {
+    let volumes = list_volumes(client).await?;
+    Ok(parts(&volumes).find_map(|(name, _, part)| {
+        let second = part
+            .second
+            .as_ref()
+            .filter(|second| [&part.node, &second.node].contains(&&server.name))?;
+        (!second.is(CopyStatus::Current))
+            .then(|| format!("the second copy of {name} on {} is {}", second.node, second.state))
+    }))
+}
+
+pub async fn list_volumes(client: &mut Client) -> Result<Vec<Volume>, Error> {
+    Ok(client.list_volumes(ListVolumesRequest::default()).await?.volumes)
+}
+
+/// Returns all parts, each with its full name.
+pub fn parts(volumes: &[Volume]) -> impl Iterator<Item = (String, &Volume, &VolumePart)> {
+    volumes.iter().flat_map(|volume| {
+        volume
+            .parts
+            .iter()
+            .map(move |part| (format!("{}/{}", volume.name, part.name), volume, part))
+    })
+}
