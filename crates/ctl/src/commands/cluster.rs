@@ -1,4 +1,4 @@
-//! `cluster init|info|snapshot|token|update|rebalance|ca|autolock|unlock-key|backup-key`
+//! `cluster init|info|snapshot|token|update|upgrade|rebalance|ca|autolock|unlock-key|backup-key`
 
 mod autolock;
 mod backup_key;
@@ -10,6 +10,7 @@ mod snapshot;
 mod token;
 mod unlock_key;
 mod update;
+mod upgrade;
 
 use clap::Subcommand;
 use cluster_client::Error;
@@ -29,6 +30,8 @@ pub enum ClusterCommand {
     Token(token::ClusterTokenArgs),
     /// Change settings of the whole cluster
     Update(Box<update::ClusterUpdateArgs>),
+    /// Install a new release on all servers over SSH, while the containers keep running
+    Upgrade(upgrade::ClusterUpgradeArgs),
     /// Spread running tasks over the servers again
     Rebalance(rebalance::ClusterRebalanceArgs),
     /// Save, inspect and restore snapshots of the cluster's state
@@ -57,6 +60,7 @@ pub async fn run(verb: &ClusterCommand, invocation: &mut Invocation) -> Result<(
         ClusterCommand::Info(args) => info::run(args, invocation).await,
         ClusterCommand::Token(args) => token::run(args, invocation).await,
         ClusterCommand::Update(args) => update::run(args, invocation).await,
+        ClusterCommand::Upgrade(args) => upgrade::run(args, invocation).await,
         ClusterCommand::Rebalance(args) => rebalance::run(args, invocation).await,
         ClusterCommand::Snapshot(verb) => snapshot::run(verb, invocation).await,
         ClusterCommand::Ca(verb) => ca::run(verb, invocation).await,

@@ -89,10 +89,6 @@ pub const COMMANDS: &[(&str, CommandMapping)] = &[
     ("build", Hint(BUILD_HINT)),
     ("builder", Hint(BUILD_HINT)),
     ("buildx", Hint(BUILD_HINT)),
-    (
-        "cluster upgrade",
-        Hint("servers are upgraded one at a time with their packages; see docs/guides/upgrade.md"),
-    ),
     ("commit", Hint(BUILD_HINT)),
     ("compose", Hint(COMPOSE_HINT)),
     ("config list", Alias("config ls")),

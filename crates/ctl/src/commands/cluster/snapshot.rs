@@ -3,7 +3,7 @@
 mod inspect;
 #[cfg(target_os = "linux")]
 mod restore;
-mod save;
+pub mod save;
 #[cfg(test)]
 mod tests;
 

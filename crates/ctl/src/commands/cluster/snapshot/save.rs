@@ -40,6 +40,15 @@ pub struct SnapshotSaveArgs {
     output: OutputFormat,
 }
 
+/// Saves the leader's state, and replaces the file if it exists.
+pub async fn save_to(file: PathBuf, invocation: &mut Invocation) -> Result<(), Error> {
+    run(
+        &SnapshotSaveArgs { file, force: true, stale: false, output: OutputFormat::Table },
+        invocation,
+    )
+    .await
+}
+
 pub async fn run(args: &SnapshotSaveArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let path = &args.file;
     if path.exists() && !args.force {
