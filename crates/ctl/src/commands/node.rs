@@ -1,4 +1,4 @@
-//! `node add|ls|inspect|ps|top|update|drain|undrain|reboot|rm`
+//! `node add|ls|inspect|ps|top|update|drain|undrain|reboot|replace|rm`
 
 mod add;
 mod drain;
@@ -6,6 +6,8 @@ mod inspect;
 pub mod ls;
 mod ps;
 mod reboot;
+mod replace;
+mod retire;
 mod rm;
 mod undrain;
 mod update;
@@ -45,7 +47,9 @@ pub enum NodeCommand {
     Undrain(undrain::NodeUndrainArgs),
     /// Reboot servers over SSH, one at a time and without failed requests
     Reboot(reboot::NodeRebootArgs),
-    /// Remove workers that are down and managers that no longer exist
+    /// Replace a dead server, or move to another one, over SSH
+    Replace(replace::NodeReplaceArgs),
+    /// Remove workers that are down and managers that no longer exist, or a running server with --ssh
     Rm(rm::NodeRmArgs),
 }
 
@@ -60,6 +64,7 @@ pub async fn run(command: &NodeCommand, invocation: &mut Invocation) -> Result<(
         NodeCommand::Drain(args) => drain::run(args, invocation).await,
         NodeCommand::Undrain(args) => undrain::run(args, invocation).await,
         NodeCommand::Reboot(args) => reboot::run(args, invocation).await,
+        NodeCommand::Replace(args) => replace::run(args, invocation).await,
         NodeCommand::Rm(args) => rm::run(args, invocation).await,
     }
 }

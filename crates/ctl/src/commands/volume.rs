@@ -9,7 +9,7 @@ mod resize;
 pub mod restore;
 mod set_aside;
 mod show;
-mod takeover;
+pub mod takeover;
 pub mod update;
 pub mod view;
 pub mod watch;

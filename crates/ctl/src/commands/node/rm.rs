@@ -1,4 +1,4 @@
-//! `node rm [--force] NODE…`
+//! `node rm [--force] NODE…` and `node rm --ssh USER@HOST`
 
 use std::collections::BTreeSet;
 
@@ -8,21 +8,33 @@ use cluster_pb::control::v1::{GetNodeRequest, ListImagesRequest, RemoveNodeReque
 use cluster_pb::types::v1::Node;
 use cluster_wire::states::{HasState, NodeRole, NodeState};
 
+use super::retire::{RetireArgs, Retirement, finish_if_retired};
 use crate::invocation::{Invocation, for_each};
+use crate::maintenance::MaintenanceRun;
 
 #[derive(Debug, clap::Args)]
 pub struct NodeRmArgs {
     /// Names, ids or id prefixes; a machine's name selects both its worker and its manager
-    #[arg(required = true, value_name = "NODE")]
+    #[arg(required_unless_present = "ssh", conflicts_with_all = ["ssh", "dry_run", "yes", "no_wait_dns"], value_name = "NODE")]
     nodes: Vec<String>,
 
     /// Also remove a ready worker or a reachable manager; a removed worker cannot use its old
     /// certificate again
     #[arg(long, short)]
     force: bool,
+
+    /// Remove this running server: move its tasks and volumes to the others, wait for DNS, and stop its daemons
+    #[arg(long, value_name = "USER@HOST", value_parser = cluster_client::ssh::parse_host)]
+    ssh: Option<String>,
+
+    #[command(flatten)]
+    retire: RetireArgs,
 }
 
 pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), Error> {
+    if let Some(host) = &args.ssh {
+        return remove_server(args, host, invocation).await;
+    }
     let mut client = invocation.client()?;
     for_each(invocation, &args.nodes, async |invocation, name| {
         let request = GetNodeRequest { node: name.clone(), stale: false };
@@ -42,7 +54,30 @@ pub async fn run(args: &NodeRmArgs, invocation: &mut Invocation) -> Result<(), E
     .await
 }
 
-async fn remove_node(
+async fn remove_server(
+    args: &NodeRmArgs,
+    host: &str,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let mut run = MaintenanceRun::open(invocation, format!("node rm --ssh {host}")).await?;
+    if finish_if_retired(&mut run, &args.retire).await? {
+        return Ok(());
+    }
+    let servers = run.find_servers(&[], &[host.to_owned()]).await?.require_all()?;
+    let retirement =
+        Retirement { old: &servers[0], successor: None, force: args.force, args: &args.retire };
+    let plan = retirement.plan(&mut run).await?;
+    if run.confirm(args.retire.plan, plan)? {
+        run.for_each_server(&[retirement.old], "removed", async |run, _| {
+            retirement.execute(run).await
+        })
+        .await?;
+        run.finish().await?;
+    }
+    Ok(())
+}
+
+pub(super) async fn remove_node(
     node: &Node,
     force: bool,
     client: &mut Client,
@@ -77,7 +112,7 @@ async fn remove_node(
 }
 
 /// Returns the names of the images that only this worker has. A worker that is down cannot tell.
-async fn images_only_on(node: &Node, client: &mut Client) -> Vec<String> {
+pub(super) async fn images_only_on(node: &Node, client: &mut Client) -> Vec<String> {
     if !node.is(NodeRole::Worker) || !node.is(NodeState::Ready) {
         return Vec::new();
     }

@@ -1,0 +1,228 @@
+//! Checks that a server can leave the cluster, and describes what that does to its tasks and data.
+
+use cluster_client::Error;
+use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
+use cluster_pb::control::v1::{GetIngressSettingsRequest, Volume, VolumePart};
+use cluster_pb::types::v1::mount::Kind;
+use cluster_pb::types::v1::{Node, Service};
+use cluster_wire::states::{CopyStatus, DesiredState, HasState, NodeRole};
+
+use super::Retirement;
+use crate::maintenance::MaintenanceRun;
+use crate::maintenance::waits::{list_volumes, parts};
+use crate::provision::nothing_changed;
+use crate::text::format_time_ago;
+
+/// The best source for a part whose home is dead.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DataFate {
+    CurrentCopy,
+    LateCopy,
+    Backup,
+    Lost,
+}
+
+impl DataFate {
+    pub fn of_part(part: &VolumePart) -> Self {
+        match part.second.as_ref().and_then(HasState::typed) {
+            Some(CopyStatus::Current) => Self::CurrentCopy,
+            Some(CopyStatus::Late) => Self::LateCopy,
+            _ if part.backups.as_ref().is_some_and(|backups| backups.last.is_some()) => {
+                Self::Backup
+            }
+            _ => Self::Lost,
+        }
+    }
+}
+
+/// Returns the parts on a server that are not tied to it.
+pub fn movable_parts<'a>(
+    volumes: &'a [Volume],
+    server: &'a str,
+) -> impl Iterator<Item = (String, &'a Volume, &'a VolumePart)> {
+    parts(volumes).filter(move |(_, volume, part)| {
+        part.node == server && !part.of_node && !volume.plain && !part.lost
+    })
+}
+
+impl Retirement<'_> {
+    pub async fn plan(&self, run: &mut MaintenanceRun<'_>) -> Result<Vec<String>, Error> {
+        let (name, mut plan) = (&self.old.name, Vec::new());
+        if self.successor.is_none() {
+            let nodes = run.client.all_nodes(false).await?;
+            let is_last = |role: NodeRole| {
+                nodes.iter().filter(|node| node.is(role)).all(|node| self.old.has_node(&node.id))
+            };
+            if is_last(NodeRole::Manager)
+                || self.old.worker.as_ref().is_some_and(|worker| worker.tasks > 0)
+                    && is_last(NodeRole::Worker)
+            {
+                let error =
+                    Error::refused(format!("{name} is the cluster's only manager or worker"));
+                return Err(nothing_changed(error).hint(format!(
+                    "`clusterctl node replace {name} USER@HOST` moves to another server"
+                )));
+            }
+        }
+        if let Some(worker) = &self.old.worker {
+            let (services, volumes) =
+                (run.client.all_services(false).await?, list_volumes(&mut run.client).await?);
+            check_constraints(run, worker, &services).await.map_err(nothing_changed)?;
+            if self.is_alive() {
+                plan.extend(describe_moves(worker, &volumes).map_err(nothing_changed)?);
+            } else {
+                plan.extend(self.describe_losses(run, &volumes)?);
+            }
+            let tasks = run.client.all_tasks("", &worker.id, false).await?;
+            let is_here = |service: &&Service| {
+                tasks
+                    .iter()
+                    .any(|task| task.service_id == service.id && task.is(DesiredState::Running))
+            };
+            plan.extend(describe_leftovers(name, services.iter().filter(is_here), &volumes));
+        }
+        plan.push(format!("{name} then leaves the cluster. Its disk is left as it is."));
+        Ok(plan)
+    }
+
+    fn describe_losses(
+        &self,
+        run: &mut MaintenanceRun<'_>,
+        volumes: &[Volume],
+    ) -> Result<Vec<String>, Error> {
+        let (server, now_ms) = (&self.old.name, run.invocation.clock.now_ms());
+        let mut lines = vec![format!(
+            "{server} is down, so nothing is fetched from it. Remove its address from any DNS records that you manage yourself."
+        )];
+        lines.extend(movable_parts(volumes, server).map(
+            |(name, _, part)| match DataFate::of_part(part) {
+                DataFate::CurrentCopy => format!("{name} is taken over by its second copy."),
+                DataFate::LateCopy => format!(
+                    "{name} is taken over by its late second copy, without the last writes."
+                ),
+                DataFate::Backup => {
+                    let at_ms = part
+                        .backups
+                        .iter()
+                        .flat_map(|backups| &backups.last)
+                        .map(|backup| backup.at_ms)
+                        .max()
+                        .unwrap_or(0);
+                    format!(
+                        "{name} is restored from its backup of {}; later writes are lost.",
+                        format_time_ago(at_ms, now_ms)
+                    )
+                }
+                DataFate::Lost => format!(
+                    "{name} is lost. Its tasks wait, and do not start with an empty volume."
+                ),
+            },
+        ));
+        if !self.force
+            && movable_parts(volumes, server)
+                .any(|(.., part)| DataFate::of_part(part) != DataFate::CurrentCopy)
+        {
+            let error = nothing_changed(Error::refused(format!(
+                "{server} is down, and has the newest data of volumes"
+            )));
+            return Err(Error { causes: lines.split_off(1), ..error }
+                .hint("start the server to lose nothing; if it is off for good, add --force"));
+        }
+        Ok(lines)
+    }
+}
+
+fn describe_moves(worker: &Node, volumes: &[Volume]) -> Result<Vec<String>, Error> {
+    let server = &worker.name;
+    if let Some((_, volume, _)) = parts(volumes).find(|(_, volume, part)| {
+        volume.plain && part.node == *server && !volume.services.is_empty()
+    }) {
+        return Err(Error::refused(format!("{} uses the volume {} of an early release on {server}, which cannot move", volume.services.join(", "), volume.name))
+            .hint("copy its data into a new volume with `clusterctl volume create --from`, and let the service use that"));
+    }
+    let moves = movable_parts(volumes, server).map(|(name, volume, part)| match part.tasks {
+        0 => format!("{name} moves."),
+        _ => {
+            format!("{name} moves, and {} restarts once it is copied.", volume.services.join(", "))
+        }
+    });
+    Ok([format!("{server} is drained, and visitors are sent to the other servers.")]
+        .into_iter()
+        .chain(moves)
+        .collect())
+}
+
+/// Lists the data that stays on the old disk.
+fn describe_leftovers<'a>(
+    server: &str,
+    services: impl Iterator<Item = &'a Service>,
+    volumes: &[Volume],
+) -> Vec<String> {
+    let mut lines = Vec::new();
+    for spec in services.filter_map(|service| service.spec.as_ref()) {
+        let mounts = spec
+            .task
+            .iter()
+            .flat_map(|task| &task.container)
+            .flat_map(|container| &container.mounts);
+        lines.extend(
+            mounts.filter(|mount| mount.kind() == Kind::Bind).map(|mount| {
+                format!("{}, which {} mounts, does not move.", mount.source, spec.name)
+            }),
+        );
+    }
+    for (name, volume, part) in parts(volumes) {
+        lines.extend(
+            (part.node == server && (part.of_node || volume.plain))
+                .then(|| format!("{name} belongs to the server, and does not move.")),
+        );
+        let set_aside = part.set_aside.iter().filter(|data| data.node == server);
+        lines.extend(
+            set_aside
+                .map(|data| format!("The set-aside data {name}~{} does not move.", data.number)),
+        );
+    }
+    lines
+}
+
+async fn check_constraints(
+    run: &mut MaintenanceRun<'_>,
+    worker: &Node,
+    services: &[Service],
+) -> Result<(), Error> {
+    let ingress =
+        run.client.get_ingress_settings(GetIngressSettingsRequest::default()).await?.nodes;
+    let of_services =
+        services.iter().filter_map(|service| service.spec.as_ref()).flat_map(|spec| {
+            spec.task
+                .iter()
+                .flat_map(|task| &task.constraints)
+                .map(|constraint| (format!("service {}", spec.name), constraint))
+        });
+    let mut all = of_services
+        .chain(ingress.iter().map(|constraint| ("--ingress-nodes".to_owned(), constraint)));
+    match all.find(|(_, constraint)| requires_node(constraint, worker)) {
+        Some((owner, constraint)) => Err(Error::refused(format!("{owner} has the constraint `{constraint}`"))
+            .hint(format!("give {0} a label with `clusterctl node update --label-add KEY=VALUE {0}`, and require that instead", worker.name))),
+        None => Ok(()),
+    }
+}
+
+fn requires_node(constraint: &str, node: &Node) -> bool {
+    let Ok(Constraint { key, rule }) = constraint.parse() else { return false };
+    let value = match key {
+        ConstraintKey::NodeId => &node.id,
+        ConstraintKey::NodeHostname => &node.name,
+        ConstraintKey::NodeIp => {
+            node.description.as_ref().map_or("", |description| &description.address)
+        }
+        _ => return false,
+    };
+    match rule {
+        ConstraintRule::Equal(wanted) => wanted.eq_ignore_ascii_case(value),
+        ConstraintRule::In(wanted) => {
+            wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
+        }
+        _ => false,
+    }
+}
