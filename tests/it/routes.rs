@@ -7,6 +7,7 @@ mod acme;
 mod bad_releases;
 mod curl;
 mod dns_challenges;
+mod dns_records;
 mod hooks;
 mod load;
 mod pebble;

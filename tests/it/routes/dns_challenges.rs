@@ -14,8 +14,8 @@ use super::curl::CurlClient;
 use super::pebble::PebbleServer;
 use super::{ChildGuard, client_command, create_service, routes_for_host, write_lab_file};
 
-const ADDRESS: &str = "10.77.0.2";
-const ZONE: &str = "example.com";
+pub const ADDRESS: &str = "10.77.0.2";
+pub const ZONE: &str = "example.com";
 const AUTHORIZATION: &str = "authorization: bearer token";
 /// No host has an address, so no HTTP challenge can succeed. The challenge of `inner` is delegated with an alias, and
 /// that of `apps` only seems to be.
@@ -35,7 +35,7 @@ struct HookState {
     calls: Vec<String>,
 }
 
-fn start_knot(cluster: &Cluster) -> (ChildGuard, String) {
+pub fn start_knot(cluster: &Cluster) -> (ChildGuard, String) {
     let dir = cluster.lab().dir().display().to_string();
     let zone = write_lab_file(cluster, "zone", RECORDS);
     let config = format!(
@@ -48,7 +48,7 @@ fn start_knot(cluster: &Cluster) -> (ChildGuard, String) {
     (ChildGuard(knot.expect("knotd runs")), config)
 }
 
-fn knotc(config: &str, args: &[&str]) -> Result<String, String> {
+pub fn knotc(config: &str, args: &[&str]) -> Result<String, String> {
     let output = Command::new(cluster_test_programs::require("knotc"))
         .args(["--config", config])
         .args(args)
@@ -109,7 +109,7 @@ fn start_hook(cluster: &Cluster, config: String) -> Arc<Mutex<HookState>> {
     state
 }
 
-fn wait_for_problem(cluster: &Cluster, host: &str, text: &str) {
+pub fn wait_for_problem(cluster: &Cluster, host: &str, text: &str) {
     until("`route ls` names the problem", SHORT_TIMEOUT, || {
         let problem = routes_for_host(cluster, host)[0]["problem"].to_string();
         if problem.contains(text) { Ok(()) } else { Err(problem) }

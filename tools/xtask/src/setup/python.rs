@@ -30,6 +30,11 @@ pub fn mcp() -> Result<PathBuf> {
     ensure("mcp", include_str!("python/mcp.txt"))
 }
 
+/// Installs Cloudflare's own client.
+pub fn cloudflare() -> Result<PathBuf> {
+    ensure("cloudflare", include_str!("python/cloudflare.txt"))
+}
+
 /// Installs the packages of a requirements file unless they are already installed, and returns the path of the
 /// environment's Python interpreter.
 pub(super) fn ensure(name: &str, requirements: &str) -> Result<PathBuf> {

@@ -31,6 +31,7 @@ pub const UNPACKED: &[(&str, &str)] = &[
     ("rsyslog", "8.2302.0*"),
     ("rsyslog-gnutls", "8.2302.0*"),
     ("tini", "0.19.0*"),
+    ("unbound", "1.17.1*"),
 ];
 
 /// The programs that a lab needs.
@@ -123,13 +124,18 @@ pub const NETWORK: &[RequiredTool] = &[
     },
 ];
 
-/// An authoritative DNS server for DNS challenges.
+/// An authoritative DNS server, and a caching resolver.
 pub const NAME_SERVER: &[RequiredTool] = &[
     RequiredTool { program: "knotd", package: "knot", purpose: "DNS challenges" },
     RequiredTool { program: "", package: "libknot13", purpose: "knotd" },
     RequiredTool { program: "", package: "libzscanner4", purpose: "knotd" },
     RequiredTool { program: "", package: "liburcu8", purpose: "knotd" },
     RequiredTool { program: "", package: "libedit2", purpose: "knotc" },
+    RequiredTool { program: "unbound", package: "unbound", purpose: "a visitor's resolver" },
+    RequiredTool { program: "", package: "libevent-2.1-7", purpose: "unbound" },
+    RequiredTool { program: "", package: "libnghttp2-14", purpose: "unbound" },
+    RequiredTool { program: "", package: "libprotobuf-c1", purpose: "unbound" },
+    RequiredTool { program: "", package: "libpython3.11", purpose: "unbound" },
 ];
 
 /// An application that takes a moment to start.

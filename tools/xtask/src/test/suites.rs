@@ -173,6 +173,7 @@ const NETWORK: TestSuite = TestSuite {
     ],
     prepare: |_| {
         conda::oauth2_proxy()?;
+        python::cloudflare()?;
         setup::ensure_root_and_tools(&[setup::firewalls()])
     },
     commands: &[],
