@@ -53,11 +53,14 @@ enum VmLabCommand {
     /// Take three plain machines to the guest book over HTTPS with `cluster init` and `stack deploy`, and cut their power.
     FirstDay {
         /// The scenarios to run, each on new machines.
-        #[arg(value_enum, default_values = ["three", "grow", "overload", "recovery"])]
+        #[arg(value_enum, default_values = ["three", "grow", "overload", "recovery", "replace", "maintenance"])]
         scenarios: Vec<FirstDayScenario>,
         /// Directory with the packages [default: build them].
         #[arg(long)]
         packages: Option<PathBuf>,
+        /// Directory with the packages of the previous release, from which `maintenance` upgrades [default: no upgrade].
+        #[arg(long)]
+        previous: Option<PathBuf>,
     },
     /// Show the machines.
     Status,
@@ -153,8 +156,8 @@ fn run(args: &VmLabArgs) -> Result<()> {
         VmLabCommand::Run { up, test } => run_all(&dir, up, test),
         VmLabCommand::Test(args) => drill::run(&dir, args),
         VmLabCommand::CargoTest(args) => guest_tests::run(&dir, args),
-        VmLabCommand::FirstDay { scenarios, packages } => {
-            run_first_day(&dir, scenarios, packages.as_deref())
+        VmLabCommand::FirstDay { scenarios, packages, previous } => {
+            run_first_day(&dir, scenarios, packages.as_deref(), previous.as_deref())
         }
         VmLabCommand::Status => print_status(&dir),
         VmLabCommand::Ssh { machine, command } => {
@@ -193,14 +196,16 @@ fn run_first_day(
     dir: &Path,
     scenarios: &[FirstDayScenario],
     packages: Option<&Path>,
+    previous: Option<&Path>,
 ) -> Result<()> {
+    let previous = previous.map(absolute_path).transpose()?;
     let packages = absolute_path(&prepare_new_lab(dir, packages)?)?;
     // On plain machines, the role decides only the host name.
     for scenario in scenarios {
-        let workers = if matches!(scenario, FirstDayScenario::Overload) { 1 } else { 3 };
+        let workers = scenario.machine_count();
         let machines = UpArgs { plain: true, managers: 0, workers, ..UpArgs::parse_from(["up"]) };
         let lab = up(dir, &machines, None)?;
-        first_day::run(&lab, &packages, *scenario)
+        first_day::run(&lab, &packages, previous.as_deref(), *scenario)
             .context("the scenario failed; `cargo xtask vm-lab down` removes its machines")?;
         drop(lab);
         down(dir, false)?;

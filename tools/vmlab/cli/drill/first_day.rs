@@ -3,7 +3,9 @@
 //! The client reaches only the servers' ports 22 and 443. The lab has no registry, so the base images are local stand-ins
 //! and PostgreSQL is loaded with `image load`.
 
+mod maintenance;
 mod recovery;
+mod visitors;
 
 use std::fs;
 use std::path::Path;
@@ -32,6 +34,20 @@ pub enum FirstDayScenario {
     Overload,
     /// Create a cluster of three servers, deploy, destroy all servers, and recover from the backups.
     Recovery,
+    /// Create a cluster of one server, deploy, and replace the server under writes.
+    Replace,
+    /// Create a cluster of three servers, and upgrade and reboot them under load.
+    Maintenance,
+}
+
+impl FirstDayScenario {
+    pub fn machine_count(self) -> usize {
+        match self {
+            Self::Overload => 1,
+            Self::Replace => 2,
+            Self::Three | Self::Grow | Self::Recovery | Self::Maintenance => 3,
+        }
+    }
 }
 
 struct FirstDay<'a> {
@@ -43,8 +59,13 @@ struct FirstDay<'a> {
     guests: Vec<String>,
 }
 
-/// Runs a scenario on three plain machines.
-pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Result<()> {
+/// Runs a scenario on plain machines. `previous_dir` has the packages from which the scenario `maintenance` upgrades.
+pub fn run(
+    lab: &VmLab,
+    package_dir: &Path,
+    previous_dir: Option<&Path>,
+    scenario: FirstDayScenario,
+) -> Result<()> {
     let drill = DrillContext { lab, upgrade_dir: None, timeout_factor: 3 };
     let builder = prepare_client(lab, package_dir)?;
     let mut day =
@@ -54,7 +75,8 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
         FirstDayScenario::Three => (servers, &[][..], servers),
         FirstDayScenario::Grow => (&servers[..1], &servers[1..], &servers[..1]),
         FirstDayScenario::Recovery => (servers, &[][..], &[][..]),
-        FirstDayScenario::Overload => (&servers[..1], &[][..], &[][..]),
+        FirstDayScenario::Overload | FirstDayScenario::Replace => (&servers[..1], &[][..], &[][..]),
+        FirstDayScenario::Maintenance => return day.upgrade_and_reboot(previous_dir),
     };
     day.run_with_servers(&["cluster", "init", "--ssh"], initial)?;
     if matches!(scenario, FirstDayScenario::Overload) {
@@ -66,6 +88,9 @@ pub fn run(lab: &VmLab, package_dir: &Path, scenario: FirstDayScenario) -> Resul
     print_progress(day.started, "the guest book answers over HTTPS");
     if matches!(scenario, FirstDayScenario::Recovery) {
         return day.recover_from_backup();
+    }
+    if matches!(scenario, FirstDayScenario::Replace) {
+        return day.replace_only_server();
     }
     if !added.is_empty() {
         day.run_with_servers(&["node", "add"], added)?;
