@@ -244,7 +244,7 @@ fn only_the_records_of_the_cluster_are_changed() {
     cluster.ctl_fails(1, &["refuses the token"], &enable("wrong"));
     cluster.ctl_fails(
         1,
-        &["no access to a zone example.org"],
+        &["no access to an active zone example.org"],
         &[&enable("writer")[..], &["--dns-zone=example.org"]].concat(),
     );
     assert_eq!(cluster.json(&["cluster", "info"])["dns"]["provider"], "none");
@@ -270,6 +270,18 @@ fn only_the_records_of_the_cluster_are_changed() {
     cluster.ctl_fails(1, &["dns=off"], &["route", "claim", "--yes", "mail.example.com"]);
     cluster.ctl_ok(&["route", "claim", "--yes", "old.example.com"]);
     provider.wait_for_records("old.example.com", &[1, 2]);
+
+    create_service(
+        &cluster,
+        "pair",
+        &["--route=bad.example.com,tls=off", "--route=good.example.com,tls=off"],
+    );
+    provider.wait_for_records("good.example.com", &[1, 2]);
+    until("the refused host is named", SHORT_TIMEOUT, || {
+        let warnings = cluster.ctl(&["route", "ls"]).stderr;
+        if warnings.contains("error 9000, for bad.example.com") { Ok(()) } else { Err(warnings) }
+    });
+    cluster.ctl_ok(&["service", "rm", "pair"]);
 
     let pebble = PebbleServer::with_name_server(&cluster, &format!("{ADDRESS}:53"));
     let client = CurlClient::with_ca(&cluster, &pebble.root);

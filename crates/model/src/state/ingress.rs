@@ -155,6 +155,7 @@ impl State {
         host.starts_with('*') && settings.can_write_challenge(host)
             || self.routes_of_host(host).any(|(route, _)| route.dns_challenge)
             || settings.dns.cloudflare_zone_of(host).is_some()
+                && !self.dns_status().last_sync.conflicts.contains_key(host)
                 && self.dns_mode(host) != Some(RouteDns::Off)
     }
 
@@ -182,7 +183,9 @@ impl State {
     /// certificate or the DNS hook has changed: that may concern a wildcard certificate, so any host may be affected.
     pub fn certificates_changed_since<'a>(&'a self, old: &'a State) -> Option<Vec<&'a str>> {
         let (before, after) = (old.ingress_settings(), self.ingress_settings());
-        let has_same_hook = before.acme.dns == after.acme.dns && before.dns == after.dns;
+        let has_same_hook = before.acme.dns == after.acme.dns
+            && before.dns == after.dns
+            && old.dns_status().last_sync.conflicts == self.dns_status().last_sync.conflicts;
         let (old, new) = (old.certificates(), self.certificates());
         let hosts = old.issuances.diff(&new.issuances).map(|item| match item {
             DiffItem::Add(host, _) | DiffItem::Remove(host, _) => host.as_str(),

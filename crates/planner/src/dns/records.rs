@@ -15,6 +15,8 @@ use cluster_model::ingress::dns::{RECORD_TTL_S, RouteDns};
 const UNROUTED_RETENTION_MS: u64 = 3_600_000;
 /// Marks the records whose proxy a route has turned on. On other records, users may switch the proxy at the provider.
 const PROXIED_SUFFIX: &str = " (dns=proxied)";
+/// Marks the records of a name that existed before, and that other things than its route may use. They never expire.
+const ADOPTED_SUFFIX: &str = " (adopted)";
 /// The value `automatic`, which is the only TTL of a proxied record.
 const PROXIED_TTL: u32 = 1;
 
@@ -65,7 +67,7 @@ pub struct RecordPlanner {
     hosts: BTreeMap<String, RouteDns>,
     /// The addresses of the public nodes.
     addresses: BTreeSet<IpAddr>,
-    /// The addresses of all nodes.
+    /// The public addresses of all nodes, including those that were just removed.
     own_addresses: BTreeSet<IpAddr>,
     /// The host whose foreign records are replaced.
     pub claimed_host: Option<String>,
@@ -83,9 +85,8 @@ impl RecordPlanner {
     pub fn new(state: &State, zone: &str) -> Self {
         let mut hosts = super::routed_hosts(state);
         hosts.retain(|host, _| state.ingress_settings().dns.zone_of(host) == Some(zone));
-        let own = state.nodes().flat_map(|node| {
-            node.public_addresses().into_iter().chain(node.description.address.parse())
-        });
+        let withdrawn = state.dns_status().last_sync.addresses.iter().copied();
+        let own = state.nodes().flat_map(|node| node.public_addresses()).chain(withdrawn);
         let addresses = state.dns_status().addresses();
         Self {
             comment: owner_comment(state),
@@ -107,64 +108,96 @@ impl RecordPlanner {
             self.hosts.keys().map(|host| (host.as_str(), Vec::new())).collect();
         records.iter().for_each(|record| by_host.entry(&record.host).or_default().push(record));
         let (mut plan, previous) = (ZonePlan::default(), std::mem::take(unrouted_since));
-        for (host, records) in by_host {
-            let (mut own, foreign): (Vec<_>, Vec<_>) =
-                records.into_iter().partition(|record| self.is_own(record));
-            let mut writes = Vec::new();
-            match self.hosts.get(host) {
-                None if own.is_empty() => {}
+        let aliased =
+            BTreeSet::from_iter(records.iter().filter_map(|record| match &record.target {
+                RecordTarget::Alias(name) => Some(name.as_str()),
+                RecordTarget::Address(_) | RecordTarget::Delegation(_) => None,
+            }));
+        for (&host, records) in &by_host {
+            let (own, foreign): (Vec<&DnsRecord>, Vec<_>) =
+                records.iter().partition(|record| self.is_own(record));
+            let writes = match self.hosts.get(host) {
+                Some(RouteDns::Off) => give_up(&own),
+                Some(mode) => self.plan_routed(
+                    host,
+                    *mode,
+                    own,
+                    foreign,
+                    &covering_records(host, &by_host),
+                    &mut plan,
+                ),
+                None if own.is_empty() => continue,
+                // A person has pointed the name elsewhere, and has left the comment.
+                None if !own.iter().all(|record| self.leads_to_cluster(record)) => give_up(&own),
                 None => {
                     let since_ms = previous.get(host).copied().unwrap_or(now_ms);
                     unrouted_since.insert(host.to_owned(), since_ms);
-                    if now_ms.saturating_sub(since_ms) >= UNROUTED_RETENTION_MS {
-                        plan.deletions.extend(
-                            own.iter().map(|record| RecordChange::Delete((*record).clone())),
-                        );
+                    if now_ms.saturating_sub(since_ms) < UNROUTED_RETENTION_MS
+                        || aliased.contains(host)
+                    {
+                        self.converge(host, &own, &foreign, &own[0].options, &mut plan)
+                    } else if own
+                        .iter()
+                        .any(|record| record.options.comment.contains(ADOPTED_SUFFIX))
+                    {
+                        give_up(&own)
                     } else {
-                        writes = self.converge(host, &own, &foreign, &own[0].options, &mut plan);
+                        plan.deletions.extend(own.into_iter().cloned().map(RecordChange::Delete));
+                        continue;
                     }
                 }
-                // Without its comment, the cluster never touches such a record again.
-                Some(RouteDns::Off) => writes.extend(own.iter().map(|record| {
-                    record
-                        .update(RecordOptions { comment: String::new(), ..record.options.clone() })
-                })),
-                Some(mode) if self.may_adopt(host, &foreign) => {
-                    let (addresses, aliases): (Vec<_>, Vec<_>) =
-                        foreign.into_iter().partition(|record| record.address().is_some());
-                    own.extend(addresses);
-                    let options = self.options(*mode, own.iter().chain(&aliases).copied());
-                    writes.extend(
-                        aliases.into_iter().map(|alias| RecordChange::Delete(alias.clone())),
-                    );
-                    writes.extend(self.converge(host, &own, &[], &options, &mut plan));
-                }
-                Some(mode) => {
-                    let conflict = foreign.iter().find(|record| !self.leads_to_cluster(record));
-                    plan.conflicts.extend(
-                        conflict.map(|record| (host.to_owned(), record.target.to_string())),
-                    );
-                    // The cluster's own records must avoid a dead server in any case.
-                    if !own.is_empty() {
-                        writes = self.converge(
-                            host,
-                            &own,
-                            &foreign,
-                            &self.options(*mode, own.iter().copied()),
-                            &mut plan,
-                        );
-                    }
-                }
-            }
+            };
             plan.writes.extend((!writes.is_empty()).then(|| (host.to_owned(), writes)));
         }
         plan
     }
 
+    /// Returns the writes for a routed host, and adds its deletions and its conflict to the plan.
+    fn plan_routed<'a>(
+        &self,
+        host: &str,
+        mode: RouteDns,
+        mut own: Vec<&'a DnsRecord>,
+        foreign: Vec<&'a DnsRecord>,
+        covering: &[&'a DnsRecord],
+        plan: &mut ZonePlan,
+    ) -> Vec<RecordChange> {
+        let is_claimed = self.claimed_host.as_deref() == Some(host) && !self.addresses.is_empty();
+        let is_conflict = |record: &&&DnsRecord| {
+            matches!(record.target, RecordTarget::Delegation(_))
+                || !(is_claimed || self.is_own(record) || self.leads_to_cluster(record))
+        };
+        let conflict = foreign.iter().chain(covering).find(is_conflict);
+        plan.conflicts.extend(conflict.map(|record| {
+            let name =
+                if record.host == host { String::new() } else { format!("{} ", record.host) };
+            (host.to_owned(), format!("{name}{}", record.target))
+        }));
+        let (addresses, aliases): (Vec<&DnsRecord>, Vec<_>) =
+            foreign.iter().partition(|record| record.address().is_some());
+        if conflict.is_some() || !aliases.is_empty() && !is_claimed {
+            // The cluster's own records must avoid a dead server in any case.
+            return if own.is_empty() {
+                Vec::new()
+            } else {
+                self.converge(host, &own, &foreign, &self.options(mode, &own, &[]), plan)
+            };
+        }
+        own.extend(addresses);
+        let options = self.options(mode, &[&own[..], &aliases].concat(), covering);
+        let deletions = aliases.into_iter().cloned().map(RecordChange::Delete);
+        deletions.chain(self.converge(host, &own, &[], &options, plan)).collect()
+    }
+
     fn is_own(&self, record: &DnsRecord) -> bool {
-        let comment = record.options.comment.as_str();
-        record.address().is_some()
-            && comment.strip_suffix(PROXIED_SUFFIX).unwrap_or(comment) == self.comment
+        let suffixes = record
+            .options
+            .comment
+            .strip_prefix(&self.comment)
+            .filter(|_| record.address().is_some());
+        suffixes.is_some_and(|rest| {
+            rest.trim_end_matches(PROXIED_SUFFIX).trim_end_matches(ADOPTED_SUFFIX).is_empty()
+        })
     }
 
     /// An alias of another routed host, as `www` often is, follows the records of that host.
@@ -178,29 +211,33 @@ impl RecordPlanner {
         }
     }
 
-    fn may_adopt(&self, host: &str, foreign: &[&DnsRecord]) -> bool {
-        let is_claimed = self.claimed_host.as_deref() == Some(host) && !self.addresses.is_empty();
-        foreign.iter().all(|record| match record.target {
-            RecordTarget::Address(_) => is_claimed || self.leads_to_cluster(record),
-            RecordTarget::Alias(_) => is_claimed,
-            RecordTarget::Delegation(_) => false,
-        })
-    }
-
-    fn options<'a>(
+    fn options(
         &self,
         mode: RouteDns,
-        mut existing: impl Iterator<Item = &'a DnsRecord>,
+        existing: &[&DnsRecord],
+        covering: &[&DnsRecord],
     ) -> RecordOptions {
         let by_route = mode == RouteDns::Proxied;
-        let by_user = |record: &DnsRecord| {
+        let by_user = |record: &&DnsRecord| {
             record.options.is_proxied && !record.options.comment.ends_with(PROXIED_SUFFIX)
         };
-        let is_proxied = by_route || existing.any(by_user);
+        // A name that a proxied wildcard has served so far must not reveal the servers' addresses.
+        let is_proxied = by_route
+            || existing.iter().any(by_user)
+            || covering.iter().any(|record| record.options.is_proxied);
+        let is_adopted = existing
+            .iter()
+            .any(|record| !self.is_own(record) || record.options.comment.contains(ADOPTED_SUFFIX));
+        let suffix = |is_set, suffix| if is_set { suffix } else { "" };
         RecordOptions {
             ttl: if is_proxied { PROXIED_TTL } else { RECORD_TTL_S },
             is_proxied,
-            comment: format!("{}{}", self.comment, if by_route { PROXIED_SUFFIX } else { "" }),
+            comment: [
+                self.comment.as_str(),
+                suffix(is_adopted, ADOPTED_SUFFIX),
+                suffix(by_route, PROXIED_SUFFIX),
+            ]
+            .concat(),
         }
     }
 
@@ -216,10 +253,18 @@ impl RecordPlanner {
         let is_wanted = |record: &&DnsRecord| {
             record.address().is_some_and(|address| self.addresses.contains(&address))
         };
-        let keeps_an_address = managed.iter().chain(foreign).any(is_wanted);
+        // Many visitors have no IPv6, so only an A record can replace the last A record.
+        let is_ipv4 =
+            |record: &DnsRecord| record.address().is_some_and(|address| address.is_ipv4());
+        let is_replaced = |old: &DnsRecord| {
+            managed
+                .iter()
+                .chain(foreign)
+                .any(|new| is_wanted(new) && (is_ipv4(new) || !is_ipv4(old)))
+        };
         let mut writes = Vec::new();
         for record in managed {
-            if keeps_an_address && !is_wanted(record) && self.is_own(record) {
+            if is_replaced(record) && !is_wanted(record) && self.is_own(record) {
                 plan.deletions.push(RecordChange::Delete((*record).clone()));
             } else if record.options != *options {
                 writes.push(record.update(options.clone()));
@@ -239,6 +284,38 @@ impl RecordPlanner {
         }));
         writes
     }
+}
+
+/// Returns the records of other names that decide where `host` leads: a delegation above it, or else the closest wildcard if
+/// the host has no records.
+fn covering_records<'a>(
+    host: &str,
+    by_host: &BTreeMap<&str, Vec<&'a DnsRecord>>,
+) -> Vec<&'a DnsRecord> {
+    let records_of = |name: &str| by_host.get(name).cloned().unwrap_or_default();
+    let parents = || host.match_indices('.').map(|(index, _)| &host[index + 1..]);
+    let delegation = parents()
+        .flat_map(records_of)
+        .find(|record| matches!(record.target, RecordTarget::Delegation(_)));
+    let wildcards = parents()
+        .filter(|_| records_of(host).is_empty())
+        .map(|parent| records_of(&format!("*.{parent}")));
+    delegation
+        .map(|record| vec![record])
+        .into_iter()
+        .chain(wildcards)
+        .find(|records| !records.is_empty())
+        .unwrap_or_default()
+}
+
+/// Removes the comments, after which the cluster never touches these records again.
+fn give_up(records: &[&DnsRecord]) -> Vec<RecordChange> {
+    records
+        .iter()
+        .map(|record| {
+            record.update(RecordOptions { comment: String::new(), ..record.options.clone() })
+        })
+        .collect()
 }
 
 impl DnsRecord {

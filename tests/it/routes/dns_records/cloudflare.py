@@ -40,6 +40,8 @@ def check(record, others):
         raise Refusal(400, 9021, "invalid TTL")
     if len(record["comment"] or "") > 100:
         raise Refusal(400, 9313, "the comment is too long")
+    if record["name"].startswith("bad."):
+        raise Refusal(400, 9000, "this name is not allowed")
     for other in (other for other in others if other["name"] == record["name"] and other is not record):
         types = {other["type"], record["type"]}
         if len(types) == 1 and other["content"] == record["content"]:

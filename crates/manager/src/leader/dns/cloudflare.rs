@@ -1,5 +1,6 @@
 //! The client of Cloudflare's API for DNS records, version 4.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use cluster_input::quote::{one_line, truncate_with_ellipsis};
@@ -20,6 +21,8 @@ const API_URL: &str = "https://api.cloudflare.com/client/v4";
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// The limit of the free plan.
 const MAX_BATCH_CHANGES: usize = 200;
+/// Enough to find one bad host in a full batch.
+const MAX_SPLITS: usize = 8;
 const RECORDS_PER_PAGE: usize = 5000;
 const MAX_PAGES: u32 = 100;
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
@@ -40,8 +43,10 @@ pub enum CloudflareError {
     RateLimited,
     #[error("Cloudflare answers {0}")]
     Refused(String),
+    #[error("Cloudflare rejects the request: {0}")]
+    Invalid(String),
     #[error(
-        "the token gives no access to a zone {0} at Cloudflare; check the name, and the zones of the token"
+        "the token gives no access to an active zone {0} at Cloudflare; check its name, its name servers and the zones of the token"
     )]
     UnknownZone(String),
     #[error("the records change again after each update; stop any other program that writes them")]
@@ -61,6 +66,8 @@ struct Envelope<T> {
 struct ErrorEntry {
     code: u64,
     message: String,
+    #[serde(default)]
+    error_chain: Vec<ErrorEntry>,
 }
 
 #[derive(Deserialize)]
@@ -112,16 +119,12 @@ impl Cloudflare {
         Ok(Self { client, url: url.to_owned(), token, comment: owner_comment(state) })
     }
 
-    /// An account may also have a zone of this name that is still pending or has moved, so an active one is preferred.
+    /// Only an active zone counts, because resolvers see the records of no other.
     pub async fn zone_id(&self, name: &str) -> Result<String, CloudflareError> {
-        for filter in ["&status=active", ""] {
-            let (zones, _): (Vec<Zone>, _) =
-                self.call(&format!("zones?name={name}{filter}"), None).await?;
-            if let Some(zone) = zones.into_iter().find(|zone| zone.name == name) {
-                return Ok(zone.id);
-            }
-        }
-        Err(CloudflareError::UnknownZone(name.to_owned()))
+        let (zones, _): (Vec<Zone>, _) =
+            self.call(&format!("zones?name={name}&status=active"), None).await?;
+        let zone = zones.into_iter().find(|zone| zone.name == name);
+        zone.map(|zone| zone.id).ok_or_else(|| CloudflareError::UnknownZone(name.to_owned()))
     }
 
     /// Lists the records of a zone that decide where a name leads.
@@ -171,16 +174,37 @@ impl Cloudflare {
         Err(CloudflareError::Refused(format!("with more than {MAX_PAGES} pages of records")))
     }
 
-    /// Applies the changes in as few batches as possible. A group is never split, and a batch is one transaction.
+    /// Applies the changes in as few batches as possible. A group is never split, and a batch is one transaction. A
+    /// refused batch is halved, so that one bad record does not block the other hosts. The first refusal is returned at the end.
     pub async fn apply<'a>(
         &self,
         zone_id: &str,
         groups: impl Iterator<Item = &'a [RecordChange]>,
     ) -> Result<(), CloudflareError> {
-        for batch in batches(groups) {
-            self.send_batch(zone_id, batch).await?;
+        let (mut pending, mut first_refusal, mut splits) =
+            (VecDeque::from(batches(groups)), None, 0);
+        while let Some(mut batch) = pending.pop_front() {
+            match self.send_batch(zone_id, encode_batch(&batch)).await {
+                Err(CloudflareError::Invalid(_)) if batch.len() > 1 && splits < MAX_SPLITS => {
+                    splits += 1;
+                    let second_half = batch.split_off(batch.len() / 2);
+                    pending.extend([batch, second_half]);
+                }
+                Err(CloudflareError::Invalid(reason)) => {
+                    let hosts = batch
+                        .concat()
+                        .first()
+                        .map(|change| change.record().host.clone())
+                        .unwrap_or_default();
+                    first_refusal.get_or_insert(format!(
+                        "{reason}, for {hosts}{}",
+                        if batch.len() > 1 { " or a later host" } else { "" }
+                    ));
+                }
+                result => result?,
+            }
         }
-        Ok(())
+        first_refusal.map_or(Ok(()), |reason| Err(CloudflareError::Invalid(reason)))
     }
 
     /// Creates the TXT record of an ACME challenge unless it exists, or deletes it.
@@ -236,36 +260,41 @@ impl Cloudflare {
     }
 }
 
-fn batches<'a>(groups: impl Iterator<Item = &'a [RecordChange]>) -> Vec<Value> {
-    let mut batches: Vec<Vec<&RecordChange>> = Vec::new();
+fn batches<'a>(groups: impl Iterator<Item = &'a [RecordChange]>) -> Vec<Vec<&'a [RecordChange]>> {
+    let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
     for group in groups {
-        match batches.last_mut().filter(|batch| batch.len() + group.len() <= MAX_BATCH_CHANGES) {
-            Some(batch) => batch.extend(group),
-            None => batches.push(group.iter().collect()),
-        }
-    }
-    let encode = |changes: Vec<&RecordChange>| {
-        let (mut posts, mut patches, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
-        for change in changes {
-            let DnsRecord { id, host, target, options } = change.record();
-            let (kind, content) = target.parts();
-            let mut record = json!({
-                "type": kind, "name": host, "content": content,
-                "ttl": options.ttl, "proxied": options.is_proxied, "comment": options.comment,
-            });
-            match change {
-                RecordChange::Create(_) => posts.push(record),
-                RecordChange::Update(_) => {
-                    record["id"] = json!(id);
-                    patches.push(record);
-                }
-                RecordChange::Delete(_) => deletes.push(json!({"id": id})),
+        match batches.last_mut().filter(|_| group.len() <= room) {
+            Some(batch) => batch.push(group),
+            None => {
+                batches.push(vec![group]);
+                room = MAX_BATCH_CHANGES;
             }
         }
-        let lists = [("deletes", deletes), ("patches", patches), ("posts", posts)];
-        lists.into_iter().filter(|(_, list)| !list.is_empty()).collect()
-    };
-    batches.into_iter().map(encode).collect()
+        room = room.saturating_sub(group.len());
+    }
+    batches
+}
+
+fn encode_batch(groups: &[&[RecordChange]]) -> Value {
+    let (mut posts, mut patches, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
+    for change in groups.iter().copied().flatten() {
+        let DnsRecord { id, host, target, options } = change.record();
+        let (kind, content) = target.parts();
+        let mut record = json!({
+            "type": kind, "name": host, "content": content,
+            "ttl": options.ttl, "proxied": options.is_proxied, "comment": options.comment,
+        });
+        match change {
+            RecordChange::Create(_) => posts.push(record),
+            RecordChange::Update(_) => {
+                record["id"] = json!(id);
+                patches.push(record);
+            }
+            RecordChange::Delete(_) => deletes.push(json!({"id": id})),
+        }
+    }
+    let lists = [("deletes", deletes), ("patches", patches), ("posts", posts)];
+    lists.into_iter().filter(|(_, list)| !list.is_empty()).collect()
 }
 
 /// A response that cannot be parsed completely is an error, because a partial listing would look like missing records.
@@ -282,7 +311,7 @@ fn parse_response<T: DeserializeOwned>(
     let errors = serde_json::from_slice::<Envelope<IgnoredAny>>(body)
         .map(|envelope| envelope.errors)
         .unwrap_or_default();
-    let text = errors.first().map_or_else(
+    let text = errors.first().map(|error| error.error_chain.first().unwrap_or(error)).map_or_else(
         || format!("{status}, without a valid result"),
         |error| {
             truncate_with_ellipsis(
@@ -294,6 +323,7 @@ fn parse_response<T: DeserializeOwned>(
     Err(match status {
         StatusCode::TOO_MANY_REQUESTS => CloudflareError::RateLimited,
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => CloudflareError::Forbidden(text),
+        StatusCode::BAD_REQUEST => CloudflareError::Invalid(text),
         _ => CloudflareError::Refused(text),
     })
 }

@@ -2,6 +2,7 @@ use super::*;
 
 const HOST: &str = "shop.example.com";
 const OWN: &str = "clusterctl 1";
+const ADOPTED: &str = "clusterctl 1 (adopted)";
 
 fn ip(last: u8) -> IpAddr {
     [203, 0, 113, last].into()
@@ -45,7 +46,9 @@ fn settle(planner: &RecordPlanner, mut zone: Vec<DnsRecord>) -> (Vec<DnsRecord>,
             assert!(!zone.is_empty(), "{change:?} removes the last address");
         }
         for change in plan.writes.values().flatten() {
-            zone.retain(|record| record.target != change.record().target);
+            zone.retain(|record| {
+                (&record.host, &record.target) != (&change.record().host, &change.record().target)
+            });
             zone.extend(
                 (!matches!(change, RecordChange::Delete(_))).then(|| change.record().clone()),
             );
@@ -71,7 +74,7 @@ fn records_follow_the_public_nodes_and_the_last_ones_stay() {
 #[test]
 fn foreign_records_are_adopted_only_if_all_lead_to_the_cluster() {
     let auto = planner(Some(RouteDns::Auto), &[1, 2]);
-    assert_eq!(settle(&auto, a_records(&[1, 3], "")).0, a_records(&[1, 2], OWN));
+    assert_eq!(settle(&auto, a_records(&[1, 3], "")).0, a_records(&[1, 2], ADOPTED));
     let claim =
         RecordPlanner { claimed_host: Some(HOST.into()), ..planner(Some(RouteDns::Auto), &[1, 2]) };
     for (zone, conflict, is_claimable) in [
@@ -87,7 +90,7 @@ fn foreign_records_are_adopted_only_if_all_lead_to_the_cluster() {
         assert_eq!(settle(&auto, zone.clone()), (zone.clone(), vec![conflict.to_owned()]));
         assert_eq!(
             settle(&claim, zone.clone()).0,
-            if is_claimable { a_records(&[1, 2], OWN) } else { zone }
+            if is_claimable { a_records(&[1, 2], ADOPTED) } else { zone }
         );
     }
 }
@@ -136,4 +139,42 @@ fn records_of_a_removed_route_stay_for_an_hour() {
     let deletions = [5, 4 + UNROUTED_RETENTION_MS, 5 + UNROUTED_RETENTION_MS]
         .map(|now_ms| planner.plan(&zone, &mut since, now_ms).deletions.len());
     assert_eq!(deletions, [0, 0, 1]);
+}
+
+#[test]
+fn removed_route_deletes_no_record_that_somebody_else_may_need() {
+    let alias = DnsRecord {
+        host: "www.example.com".into(),
+        ..record(RecordTarget::Alias(HOST.into()), "")
+    };
+    for zone in [
+        a_records(&[1], ADOPTED),
+        a_records(&[9], OWN),
+        [a_records(&[1], OWN), vec![alias]].concat(),
+    ] {
+        let plan = planner(None, &[1]).plan(&zone, &mut [(HOST.to_owned(), 0)].into(), u64::MAX);
+        assert!(plan.changes().all(|change| matches!(change, RecordChange::Update(record) if record.options.comment.is_empty())), "{plan:?}");
+    }
+}
+
+#[test]
+fn foreign_wildcard_or_delegation_above_a_host_is_a_conflict() {
+    for (host, target) in [
+        ("*.example.com", RecordTarget::Address(ip(9))),
+        ("example.com", RecordTarget::Delegation("ns.example.net".into())),
+    ] {
+        let conflict = format!("{host} {target}");
+        let zone = vec![DnsRecord { host: host.into(), ..record(target, "") }];
+        assert_eq!(
+            settle(&planner(Some(RouteDns::Auto), &[1]), zone.clone()),
+            (zone, vec![conflict])
+        );
+    }
+}
+
+#[test]
+fn last_ipv4_address_stays_beside_an_ipv6_one() {
+    let mut planner = planner(Some(RouteDns::Auto), &[]);
+    planner.addresses.insert("2001:db8::1".parse().unwrap());
+    assert_eq!(settle(&planner, a_records(&[1], OWN)).0.len(), 2);
 }
