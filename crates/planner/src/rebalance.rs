@@ -69,7 +69,13 @@ pub struct RebalanceRequest {
 
 impl RebalanceRequest {
     pub fn has_failed(self, state: &State, service: &Service) -> bool {
-        withdrawn_tasks(state, service).any(|task| task.version > self.since_index)
+        // A replacement that had to wait for the old task's end fails without being withdrawn.
+        let has_crashed = |task: &Task| {
+            task.extras.overlaps_with.is_some() && task.status.state == ObservedState::Failed
+        };
+        let mut tasks =
+            state.tasks_of_service(service.id).filter(|task| task.version > self.since_index);
+        tasks.any(|task| task.reason == TaskReason::Withdrawn || has_crashed(task))
     }
 
     pub fn next_move(self, state: &State, now_ms: u64) -> Option<TaskMove> {

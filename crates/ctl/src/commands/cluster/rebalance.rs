@@ -75,10 +75,8 @@ pub async fn move_tasks(
         }
         let Some(current) = response.moves.first() else {
             let Some(service) = response.failed_services.first() else { break };
-            let message = format!(
-                "{} did not start on another server, and stays where it was",
-                response.failed_services.join(", ")
-            );
+            let message =
+                format!("{} did not start on another server", response.failed_services.join(", "));
             return Err(Error::refused(message)
                 .hint(format!("`clusterctl service ps {service}` shows why")));
         };

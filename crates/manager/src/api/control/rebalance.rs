@@ -35,7 +35,9 @@ pub async fn rebalance(
         } else if let Some(new) = move_in_progress(&state, now_ms) {
             let old = new.extras.overlaps_with.and_then(|old| state.task(old)).unwrap_or(new);
             moves.push(move_to_pb(&state, old, new.node, false));
-        } else {
+        } else if !request.moves_single_replicas
+            || !state.services().any(|service| request.has_failed(&state, service))
+        {
             next = request.next_move(&state, now_ms);
             moves.extend(next.iter().map(describe));
         }
