@@ -2,11 +2,12 @@
 //! and addresses are reused.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use cluster_client::{Error, contexts};
 use cluster_pb::control::v1::ManagerStatus;
 use cluster_pb::types::v1::Node;
-use cluster_wire::states::{HasState, NodeRole};
+use cluster_wire::states::{HasState, NodeRole, NodeState};
 use futures::{StreamExt as _, stream};
 
 use super::{MaintenanceRun, destinations};
@@ -20,6 +21,7 @@ pub struct Server {
     pub manager: Option<ManagerStatus>,
     /// `None` if the machine cannot be reached.
     pub machine: Option<Machine>,
+    pub inspected_at: Instant,
 }
 
 impl Server {
@@ -42,6 +44,17 @@ impl Server {
     pub fn roles(&self) -> Vec<DaemonRole> {
         let manager = self.manager.as_ref().map(|_| DaemonRole::Manager);
         manager.into_iter().chain(self.worker.as_ref().map(|_| DaemonRole::Worker)).collect()
+    }
+
+    /// Whether a daemon was working at the start of the command. A worker that was just stopped is still ready for a while.
+    pub fn is_running(&self, role: DaemonRole) -> bool {
+        let is_reachable = match role {
+            DaemonRole::Manager => self.manager.as_ref().is_some_and(|manager| manager.heard),
+            DaemonRole::Worker => {
+                self.worker.as_ref().is_some_and(|worker| worker.is(NodeState::Ready))
+            }
+        };
+        is_reachable && self.machine.as_ref().is_some_and(|machine| machine.facts.is_running(role))
     }
 
     pub fn machine(&self) -> Result<&Machine, Error> {
@@ -176,6 +189,7 @@ impl MaintenanceRun<'_> {
             name,
             worker,
             manager,
+            inspected_at: Instant::now(),
             machine: Some(Machine { ssh, facts, roles: Vec::new() }),
         })
     }

@@ -22,6 +22,8 @@ use crate::commands::route::dns;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that a server gets to start, and the cluster to recover from its absence.
 pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// Time for which a server may be down during its drain.
+const DRAIN_OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A shorter wait is not reported.
 const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Time that load balancers get to notice the health URL of a drained server.
@@ -127,20 +129,25 @@ impl MaintenanceRun<'_> {
 
     /// Waits until a drain has nothing left to move.
     pub async fn wait_for_drain(&mut self, id: &str) -> Result<(), Error> {
+        let mut ready_at = Instant::now();
         self.wait_until(None, async |client| {
             let node = get_node(client, id).await?;
             if !node.is(NodeAvailability::Drain) {
                 return Err(Error::refused(format!(
-                    "somebody has ended the drain of {}",
+                    "another command has ended the drain of {}",
                     node.name
                 )));
             }
-            // A server that has just restarted may be down for a moment, so this is only a cause.
-            Ok(if node.is(NodeState::Ready) {
-                node.drain_waits.into_iter().next()
+            if node.is(NodeState::Ready) {
+                ready_at = Instant::now();
+                return Ok(node.drain_waits.into_iter().next());
+            }
+            let cause = format!("{} is down", node.name);
+            if ready_at.elapsed() < DRAIN_OUTAGE_TIMEOUT {
+                Ok(Some(cause))
             } else {
-                Some(format!("{} is down", node.name))
-            })
+                Err(Error::refused(cause))
+            }
         })
         .await
     }
@@ -201,6 +208,33 @@ pub async fn missing_node(client: &mut Client, is_selected: impl Fn(&str) -> boo
     Ok(workers
         .find(|node| !node.is(NodeState::Ready) || !node.message.is_empty())
         .map(|node| format!("the worker of {} is not ready", node.name)))
+}
+
+/// Names the reason why visitors could not reach the cluster without `server`.
+pub async fn no_other_entry(client: &mut Client, server: &Server) -> Obstacle {
+    if client.all_routes("", false).await?.routes.is_empty() {
+        return Ok(None);
+    }
+    let mut others = client.all_nodes(false).await?;
+    others.retain(|node| {
+        node.serves_routes
+            && node.is(NodeState::Ready)
+            && !node.is(NodeAvailability::Drain)
+            && !server.has_node(&node.id)
+    });
+    Ok(match others.first() {
+        None => Some("no other server serves routes".to_owned()),
+        Some(other)
+            if others.iter().all(|node| node.public_addresses.is_empty())
+                && dns::fetch_status(client).await?.is_some() =>
+        {
+            Some(format!(
+                "no other server has a public address; set one with `clusterctl node update --public-address IP {}`",
+                other.name
+            ))
+        }
+        Some(_) => None,
+    })
 }
 
 /// Names a second copy that is not current, of a volume that has data on the server.

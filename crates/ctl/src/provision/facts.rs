@@ -24,7 +24,8 @@ if [ -d /var/cache/clusterctl-packages ]; then echo installing=yes; fi
 echo "boot=$(cat /proc/sys/kernel/random/boot_id)"
 echo "uptime=$(cut -d . -f 1 /proc/uptime)"
 kernel=$(uname -r)
-newest=$(ls /boot/vmlinuz-*[0-9a-z]-"${kernel##*[0-9]-}" 2>/dev/null | grep -E "[0-9o]-${kernel##*[0-9]-}\$" | sort -V | tail -n 1)
+flavour=$(echo "$kernel" | sed -E 's/^([0-9][^-]*-)+//')
+newest=$(ls /boot/vmlinuz-* 2>/dev/null | grep -E "vmlinuz-([0-9][^-]*-)+$flavour\$" | sort -V | tail -n 1)
 if [ -e /run/reboot-required ] || { [ -e "/boot/vmlinuz-$kernel" ] && [ "${newest:-/boot/vmlinuz-$kernel}" != "/boot/vmlinuz-$kernel" ]; }; then
     echo needs-reboot=yes
 fi

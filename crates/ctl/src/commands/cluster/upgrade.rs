@@ -66,27 +66,35 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
     let servers = run.find_servers(&nodes, &args.maintenance.ssh).await?.require_all()?;
     let plan = plan(&servers, &catalog).await.map_err(nothing_changed)?;
     let release = &plan.release;
-    let select = |upgrades: &RoleUpgrades| {
-        servers.iter().filter(|server| upgrades.contains_key(&server.name)).collect::<Vec<_>>()
+    // A daemon that has failed comes first, because the others wait for it.
+    let select = |upgrades: &RoleUpgrades, role| {
+        let mut selected =
+            Vec::from_iter(servers.iter().filter(|server| upgrades.contains_key(&server.name)));
+        selected.sort_by_key(|server| server.is_running(role));
+        selected
     };
-    let (managers, workers) = (select(&plan.managers), select(&plan.workers));
+    let (managers, workers) =
+        (select(&plan.managers, DaemonRole::Manager), select(&plan.workers, DaemonRole::Worker));
     if !managers.is_empty() || !workers.is_empty() {
         if !run.confirm(args.maintenance.plan, describe(&run, release, &managers, &workers))? {
             return Ok(());
         }
         upload(&mut run, &servers, &plan).await?;
     }
-    // After the first manager, a new snapshot would replace the one that is certain to work with the previous release.
-    if managers.len() == run.cluster.managers.len() {
-        let file = run
-            .invocation
-            .global
-            .context_selection()
-            .path()?
-            .with_extension(format!("before-{release}.snapshot"));
+    let file = run
+        .invocation
+        .global
+        .context_selection()
+        .path()?
+        .with_extension(format!("before-{release}.snapshot"));
+    // An earlier snapshot is replaced only by another one of the previous release.
+    let has_not_begun =
+        run.cluster.managers.iter().all(|manager| manager.heard && manager.version != *release);
+    if !managers.is_empty() && (has_not_begun || !file.exists()) {
         run.report("saving a snapshot of the cluster's state");
         save_to(file, run.invocation).await?;
     }
+    let before = Health::of_all_tasks(&mut run).await?;
     run.for_each_server(&managers, "upgraded managers", async |run, server| {
         if managers.last().is_some_and(|last| last.name == server.name) {
             run.report(NO_WAY_BACK);
@@ -94,6 +102,7 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
         upgrade(run, server, DaemonRole::Manager, &plan, Duration::ZERO).await
     })
     .await?;
+    Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")?;
     let mut watch_time = CANARY_TIME;
     run.for_each_server(&workers, "upgraded workers", async |run, server| {
         upgrade(run, server, DaemonRole::Worker, &plan, std::mem::take(&mut watch_time)).await
@@ -103,7 +112,7 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
         run.finish().await?;
     }
     run.report(&format!("all servers run {release}"));
-    Ok(())
+    Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")
 }
 
 async fn plan(servers: &[Server], catalog: &PackageCatalog) -> Result<UpgradePlan, Error> {
@@ -142,7 +151,7 @@ async fn plan(servers: &[Server], catalog: &PackageCatalog) -> Result<UpgradePla
             files.retain(|file| {
                 machine.facts.package(file.package().0) != Some((file.package().1, true))
             });
-            if !files.is_empty() || running != plan.release {
+            if !files.is_empty() || running != plan.release || !server.is_running(*role) {
                 let upgrades = if *role == DaemonRole::Manager {
                     &mut plan.managers
                 } else {
@@ -328,6 +337,13 @@ struct Health {
 }
 
 impl Health {
+    async fn of_all_tasks(run: &mut MaintenanceRun<'_>) -> Result<Self, Error> {
+        Ok(Self {
+            tasks: run.retry(async |client| client.all_tasks("", "", false).await).await?,
+            ..Self::default()
+        })
+    }
+
     async fn read(client: &mut Client, server: &Server, role: DaemonRole) -> Result<Self, Error> {
         if role == DaemonRole::Manager {
             let managers = client.list_managers(ListManagersRequest::default()).await?.managers;

@@ -13,7 +13,9 @@ use super::get_node;
 use crate::commands::cluster::rebalance;
 use crate::invocation::Invocation;
 use crate::maintenance::servers::Server;
-use crate::maintenance::waits::{RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, parts};
+use crate::maintenance::waits::{
+    RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, no_other_entry, parts,
+};
 use crate::maintenance::{MaintenanceArgs, MaintenanceRun};
 use crate::provision::remote::{RemoteInput, is_ssh_failure};
 
@@ -91,7 +93,10 @@ pub async fn run(args: &NodeRebootArgs, invocation: &mut Invocation) -> Result<(
     };
     let mut pending: Vec<&Server> = servers
         .iter()
-        .filter(|server| is_unfinished(server) || is_needed(server) && !was_rebooted(&run, server))
+        .filter(|server| {
+            is_unfinished(server)
+                || is_needed(server) && (args.system_updates || !was_rebooted(&run, server))
+        })
         .collect();
     pending.sort_by_key(|server| !is_unfinished(server));
     if pending.is_empty() {
@@ -109,7 +114,9 @@ pub async fn run(args: &NodeRebootArgs, invocation: &mut Invocation) -> Result<(
 
 fn was_rebooted(run: &MaintenanceRun<'_>, server: &Server) -> bool {
     let uptime = server.machine.as_ref().and_then(|machine| machine.facts.uptime());
-    run.time_since_first_run().zip(uptime).is_some_and(|(elapsed, uptime)| uptime < elapsed)
+    run.time_since_first_run()
+        .zip(uptime)
+        .is_some_and(|(elapsed, uptime)| uptime + server.inspected_at.elapsed() < elapsed)
 }
 
 /// Returns the node to which a part can switch without being copied.
@@ -157,6 +164,11 @@ async fn describe_plan(
                 effects.push("all services are down meanwhile".to_owned())
             }
             Some(worker) => {
+                effects.extend(
+                    no_other_entry(&mut run.client, server)
+                        .await?
+                        .map(|cause| format!("all routes are down meanwhile, because {cause}")),
+                );
                 for (name, volume, part) in parts(&volumes).filter(|(.., part)| {
                     part.node == server.name && part.tasks > 0 && !part.of_node
                 }) {
@@ -217,13 +229,14 @@ async fn reboot(
     }
     let earlier = NodeAvailability::from_name(&run.hold(server, false).await?.earlier_availability)
         .unwrap_or_default();
-    if args.system_updates && !is_rebooted {
+    if args.system_updates {
         run.report(&format!("{name}: installing system updates"));
         ssh.run_script("installing the system updates", UPDATE_SCRIPT, &[], RemoteInput::Text(""))
             .await?;
     }
+    let follows_updates = if is_rebooted { args.system_updates } else { args.if_needed };
     let is_needed =
-        !is_rebooted && (!args.if_needed || server.gather_facts().await?.needs_reboot());
+        if follows_updates { server.gather_facts().await?.needs_reboot() } else { !is_rebooted };
     let mut old_boot = None;
     if is_needed {
         if earlier != NodeAvailability::Drain

@@ -109,6 +109,7 @@ async fn find_old_server(
         manager,
         worker: node.is(NodeRole::Worker).then_some(node),
         machine: None,
+        inspected_at: std::time::Instant::now(),
     })
 }
 

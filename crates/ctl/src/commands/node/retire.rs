@@ -22,13 +22,15 @@ use self::plan::{DataFate, movable_parts};
 use super::rm;
 use crate::commands::volume::{restore, takeover};
 use crate::maintenance::servers::Server;
-use crate::maintenance::waits::list_volumes;
+use crate::maintenance::waits::{list_volumes, no_other_entry};
 use crate::maintenance::{MaintenanceRun, PlanArgs, destinations};
 use crate::provision::remote::RemoteInput;
-use crate::provision::{even_managers_warning, manager_addresses};
+use crate::provision::{DaemonRole, even_managers_warning, manager_addresses};
 
 /// Time that the cluster gets to copy the images that only the old server has.
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// Time within which a new worker has reported its addresses.
+const HOST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 const MAX_PARALLEL_LOOKUPS: usize = 16;
 /// Stops all units that are installed, because a manager that is no longer a member may still run.
@@ -60,7 +62,23 @@ pub struct Retirement<'a> {
 impl Retirement<'_> {
     /// Whether the old server has a worker that can still hand over its tasks and data.
     fn is_alive(&self) -> bool {
-        self.old.worker.as_ref().is_some_and(|worker| worker.is(NodeState::Ready))
+        self.old.is_running(DaemonRole::Worker)
+    }
+
+    /// Fails if a worker that the plan took for dead is back, because its data is then the newest again.
+    async fn check_still_dead(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
+        let node =
+            run.retry(async |client| super::get_node(client, self.old.worker_id()).await).await?;
+        let has_changed = self
+            .old
+            .worker
+            .as_ref()
+            .is_some_and(|before| before.state_since_ms != node.state_since_ms);
+        if has_changed && node.is(NodeState::Ready) {
+            return Err(Error::refused(format!("{} is running again", node.name))
+                .hint("run the same command again, which then moves its data"));
+        }
+        Ok(())
     }
 
     pub async fn execute(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
@@ -101,6 +119,9 @@ impl Retirement<'_> {
         self.forget_host(run)?;
         if let Some(worker) = &old.worker {
             run.hold(old, false).await?;
+            if !self.is_alive() {
+                self.check_still_dead(run).await?;
+            }
             rm::remove_node(worker, true, &mut run.client, run.invocation).await?;
         }
         let context_file = run.invocation.global.context_selection().path()?;
@@ -117,9 +138,11 @@ impl Retirement<'_> {
     }
 
     async fn evacuate(&self, run: &mut MaintenanceRun<'_>, worker: &Node) -> Result<(), Error> {
-        if !worker.is(NodeAvailability::Drain) {
-            self.wait_for_images(run, worker).await?;
-        }
+        run.wait_until(Some(HOST_REPORT_TIMEOUT), async |client| {
+            no_other_entry(client, self.old).await
+        })
+        .await?;
+        self.wait_for_images(run, worker).await?;
         run.report(&format!("{}: draining", worker.name));
         run.set_availability(&worker.id, NodeAvailability::Drain, false).await?;
         let drained_at = Instant::now();
@@ -166,7 +189,7 @@ impl Retirement<'_> {
                 .filter(|service| service.run.is_none());
             let used: Vec<String> =
                 services.filter_map(|service| Some(service.spec?.task?.container?.image)).collect();
-            let mut sole = rm::images_only_on(worker, client).await.into_iter();
+            let mut sole = rm::images_only_on(worker, client).await?.into_iter();
             let is_used = |name: &String| {
                 used.iter()
                     .filter_map(|image| image.split('@').next())
@@ -175,6 +198,9 @@ impl Retirement<'_> {
             Ok(sole.find(is_used).map(|name| format!("only {} has the image {name}", worker.name)))
         });
         match result.await {
+            Err(error) if error.exit == Exit::TimedOut && !self.force => {
+                return Err(error.hint("no other worker can fetch it while this one is drained, or run it; --force goes on without the image"));
+            }
             Err(error) if error.exit == Exit::TimedOut => {
                 run.report(&format!("warning: {}", error.message))
             }
@@ -199,19 +225,31 @@ impl Retirement<'_> {
             .filter(|host| host.contains('.') && host.parse::<std::net::IpAddr>().is_err());
         let (mut hosts, mut is_first): (BTreeSet<String>, _) = (hosts.collect(), true);
         loop {
-            let lookup = async |host: String| {
-                let found = tokio::net::lookup_host((host.replace('*', "any-name"), 80))
-                    .await
-                    .into_iter()
-                    .flatten();
-                found
+            // A name that has led to the old server must be seen to lead elsewhere, because a lookup may fail at any time.
+            let lookup = async |host: String| match tokio::net::lookup_host((
+                host.replace('*', "any-name"),
+                80,
+            ))
+            .await
+            {
+                Ok(found) => found
                     .map(|address| address.ip().to_string())
                     .find(|ip| addresses.contains(ip))
-                    .map(|ip| (host, ip))
+                    .map(|ip| (host, Some(ip))),
+                Err(_) => Some((host, None)),
             };
             let found: Vec<_> =
                 stream::iter(hosts).map(lookup).buffered(MAX_PARALLEL_LOOKUPS).collect().await;
-            let stale: Vec<(String, String)> = found.into_iter().flatten().collect();
+            let (mut stale, mut unknown) = (Vec::new(), Vec::new());
+            for (host, ip) in found.into_iter().flatten() {
+                match ip {
+                    None if is_first => unknown.push(host),
+                    ip => stale.push((host, ip.unwrap_or_default())),
+                }
+            }
+            if !unknown.is_empty() {
+                run.report(&format!("warning: this computer cannot resolve {}; make sure that no record leads to {}", unknown.join(", "), worker.name));
+            }
             if stale.is_empty() {
                 return Ok(());
             }
@@ -238,6 +276,7 @@ impl Retirement<'_> {
         let mut handled = BTreeSet::new();
         // One takeover or restore may bring back several parts.
         loop {
+            self.check_still_dead(run).await?;
             let volumes = run.retry(list_volumes).await?;
             let Some((name, _, part)) =
                 movable_parts(&volumes, &self.old.name).find(|(name, ..)| !handled.contains(name))

@@ -19,7 +19,7 @@ pub struct NodeRmArgs {
     nodes: Vec<String>,
 
     /// Also remove a ready worker or a reachable manager; a removed worker cannot use its old
-    /// certificate again
+    /// certificate again. With --ssh: go on although the server has the only copy of an image
     #[arg(long, short)]
     force: bool,
 
@@ -83,7 +83,7 @@ pub(super) async fn remove_node(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let sole_images = images_only_on(node, client).await;
+    let sole_images = images_only_on(node, client).await.unwrap_or_default();
     let removed = client.remove_node(RemoveNodeRequest { node: node.id.clone(), force }).await?;
     if !removed.certificates.is_empty() {
         invocation.printer.message(&format!(
@@ -112,11 +112,11 @@ pub(super) async fn remove_node(
 }
 
 /// Returns the names of the images that only this worker has. A worker that is down cannot tell.
-pub(super) async fn images_only_on(node: &Node, client: &mut Client) -> Vec<String> {
+pub(super) async fn images_only_on(node: &Node, client: &mut Client) -> Result<Vec<String>, Error> {
     if !node.is(NodeRole::Worker) || !node.is(NodeState::Ready) {
-        return Vec::new();
+        return Ok(Vec::new());
     }
-    let listed = client.list_images(ListImagesRequest::default()).await.unwrap_or_default();
+    let listed = client.list_images(ListImagesRequest::default()).await?;
     let (own, others): (Vec<_>, Vec<_>) =
         listed.nodes.into_iter().partition(|images| images.node_id == node.id);
     let elsewhere: BTreeSet<&String> =
@@ -124,5 +124,5 @@ pub(super) async fn images_only_on(node: &Node, client: &mut Client) -> Vec<Stri
     let sole =
         own.iter().flat_map(|own| &own.images).filter(|image| !elsewhere.contains(&image.digest));
     let names = sole.filter_map(|image| image.name.split('@').next().map(str::to_owned));
-    names.collect::<BTreeSet<_>>().into_iter().collect()
+    Ok(names.collect::<BTreeSet<_>>().into_iter().collect())
 }

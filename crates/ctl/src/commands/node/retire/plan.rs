@@ -91,6 +91,13 @@ impl Retirement<'_> {
         volumes: &[Volume],
     ) -> Result<Vec<String>, Error> {
         let (server, now_ms) = (&self.old.name, run.invocation.clock.now_ms());
+        // Its containers may still run, and its disk may still be readable.
+        if self.old.machine.is_some() && movable_parts(volumes, server).next().is_some() {
+            let error = Error::refused(format!(
+                "{server} has data of volumes and answers ssh, but its worker is down"
+            ));
+            return Err(nothing_changed(error).hint("start cluster-worker there, so that the data can move; if it is beyond repair, switch the server off"));
+        }
         let mut lines = vec![format!(
             "{server} is down, so nothing is fetched from it. Remove its address from any DNS records that you manage yourself."
         )];
