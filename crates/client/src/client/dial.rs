@@ -59,8 +59,12 @@ fn dial_targets(managers: &[usize], ssh: &SshAccess) -> Vec<DialTarget> {
 
 impl Client {
     /// Returns the index of the first manager that responds, and a channel to it. Managers that failed earlier are
-    /// dialled again only when all managers have failed.
+    /// dialled again only when all others have failed too.
     pub(super) async fn dial(&mut self) -> Result<(usize, Channel), Error> {
+        self.dial_candidates().await.inspect_err(|_| self.failed_managers.clear())
+    }
+
+    async fn dial_candidates(&mut self) -> Result<(usize, Channel), Error> {
         if self.failed_managers.len() >= self.managers.len() {
             self.failed_managers.clear();
         }
