@@ -17,10 +17,12 @@ use std::time::{Duration, Instant};
 
 use cluster_client::ssh::parse_host;
 use cluster_client::{Client, Error, Exit};
+use cluster_model::ClusterVersion;
 use cluster_model::maintenance::VALIDITY_MS;
 use cluster_pb::control::v1::change_maintenance_request::Target;
 use cluster_pb::control::v1::{
-    ChangeMaintenanceRequest, GetClusterRequest, GetClusterResponse, Maintenance,
+    ChangeMaintenanceRequest, GetClusterRequest, GetClusterResponse, ListManagersRequest,
+    Maintenance,
 };
 use tokio::task::JoinSet;
 
@@ -35,8 +37,8 @@ const EXPIRY_TIMEOUT: Duration = Duration::from_millis(VALIDITY_MS + 2_000);
 
 #[derive(Debug, clap::Args)]
 pub struct MaintenanceArgs {
-    /// Servers that this computer does not know yet, as ssh names them; they are remembered
-    #[arg(long, num_args = 1.., value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
+    /// Servers that this computer does not know yet, as ssh names them; may be repeated, and is remembered
+    #[arg(long, value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
     pub ssh: Vec<String>,
 
     #[command(flatten)]
@@ -98,6 +100,17 @@ impl<'a> MaintenanceRun<'a> {
             }
             tokio::time::sleep(waits::POLL_INTERVAL).await;
         }
+    }
+
+    /// Refuses to begin during an upgrade, because older managers have no maintenance record.
+    pub async fn require_upgraded_managers(&mut self) -> Result<(), Error> {
+        let list = self.client.list_managers(ListManagersRequest::default()).await?;
+        if list.from_leader && list.common_command_set < u32::from(ClusterVersion::V0_5) {
+            return Err(Error::refused("not all managers support this command; nothing was changed").hint(
+                "run `clusterctl cluster upgrade`; until then, replace a dead server with `clusterctl node rm` and `clusterctl node add`",
+            ));
+        }
+        Ok(())
     }
 
     pub fn report(&mut self, line: &str) {

@@ -45,7 +45,7 @@ pub enum NodeCommand {
     /// Let drained workers accept tasks again
     #[command(visible_alias = "activate")]
     Undrain(undrain::NodeUndrainArgs),
-    /// Reboot servers over SSH, one at a time and without failed requests
+    /// Reboot servers over SSH, one at a time
     Reboot(reboot::NodeRebootArgs),
     /// Replace a dead server, or move to another one, over SSH
     Replace(replace::NodeReplaceArgs),

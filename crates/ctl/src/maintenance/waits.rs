@@ -211,7 +211,7 @@ pub async fn missing_node(client: &mut Client, is_selected: impl Fn(&str) -> boo
 }
 
 /// Names the reason why visitors could not reach the cluster without `server`.
-pub async fn no_other_entry(client: &mut Client, server: &Server) -> Obstacle {
+pub async fn no_other_ingress_node(client: &mut Client, server: &Server) -> Obstacle {
     if client.all_routes("", false).await?.routes.is_empty() {
         return Ok(None);
     }

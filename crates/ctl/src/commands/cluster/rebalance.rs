@@ -13,6 +13,8 @@ use crate::text::count_noun;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Services that prefer each other's nodes could otherwise follow each other for ever.
 const MAX_MOVES: usize = 10_000;
+/// The number of moves at which the managers end a dry run.
+const MAX_PLANNED_MOVES: usize = 100;
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -55,20 +57,32 @@ pub async fn run(args: &ClusterRebalanceArgs, invocation: &mut Invocation) -> Re
     if args.single_replicas {
         args.confirm.confirm(printer, &plan)?;
     }
-    let count = move_tasks(&mut client, printer, args.single_replicas).await?;
-    printer.message(&format!("moved {}", count_noun(count, "task")));
+    let count =
+        move_tasks(&mut client, printer, args.single_replicas.then_some(plan.len())).await?;
+    let more = if args.single_replicas && plan.len() >= MAX_PLANNED_MOVES {
+        "; run the command again to see the next moves"
+    } else {
+        ""
+    };
+    printer.message(&format!("moved {}{more}", count_noun(count, "task")));
     Ok(())
 }
 
-/// Moves tasks until none has a better node, and returns their number.
+/// Moves tasks until none has a better node, and returns their number. With `confirmed_moves`, single replicas move too, and
+/// no more than that many moves begin.
 pub async fn move_tasks(
     client: &mut Client,
     printer: &mut Printer,
-    moves_single_replicas: bool,
+    confirmed_moves: Option<usize>,
 ) -> Result<usize, Error> {
-    let mut request = RebalanceRequest { dry_run: false, moves_single_replicas, since_index: 0 };
+    let mut request = RebalanceRequest {
+        dry_run: false,
+        moves_single_replicas: confirmed_moves.is_some(),
+        since_index: 0,
+    };
     let (mut count, mut last) = (0, None);
     while count < MAX_MOVES {
+        request.moves_single_replicas &= confirmed_moves > Some(count);
         let response = client.rebalance(request).await?;
         if request.since_index == 0 {
             request.since_index = response.index;

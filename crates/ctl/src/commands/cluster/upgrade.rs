@@ -111,8 +111,12 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
     if !args.maintenance.plan.dry_run {
         run.finish().await?;
     }
+    if let Err(error) = Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")
+    {
+        run.report(&format!("warning: {}", error.message));
+    }
     run.report(&format!("all servers run {release}"));
-    Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")
+    Ok(())
 }
 
 async fn plan(servers: &[Server], catalog: &PackageCatalog) -> Result<UpgradePlan, Error> {
@@ -253,7 +257,10 @@ async fn upgrade(
 ) -> Result<(), Error> {
     let (name, ssh, is_worker) = (&server.name, &server.machine()?.ssh, role == DaemonRole::Worker);
     let files = &(if is_worker { &plan.workers } else { &plan.managers })[name];
-    run.wait_until_dispensable(server).await?;
+    // Starting a daemon that has failed takes nothing down.
+    if server.is_running(role) {
+        run.wait_until_dispensable(server).await?;
+    }
     let managers = run
         .retry(async |client| client.list_managers(ListManagersRequest::default()).await)
         .await?;
@@ -273,17 +280,13 @@ async fn upgrade(
     run.report(&format!("{name}: upgrading the {}", role.name()));
     let timeout = if run.cluster.autolock && !is_worker { RECOVERY_TIMEOUT } else { START_TIMEOUT };
     let restart = async {
-        if files.is_empty() {
-            // The package is installed, but its daemon still runs the earlier program, or has failed.
-            ssh.run(
-                &["systemctl", "restart", role.program()].map(str::to_owned),
-                RemoteInput::Text(""),
-                &|_| {},
-            )
-            .await?;
-        } else {
+        if !files.is_empty() {
             packages::install(ssh, files).await?;
         }
+        // A package restarts only a daemon that runs. With the package in place already, the earlier program may still run.
+        let argv =
+            ["systemctl", if files.is_empty() { "restart" } else { "start" }, role.program()];
+        ssh.run(&argv.map(str::to_owned), RemoteInput::Text(""), &|_| {}).await?;
         run.wait_until(Some(timeout), async |client| {
             let id = if is_worker { server.worker_id() } else { server.manager_id() };
             let missing = missing_node(client, |other| other == id).await?;
@@ -298,7 +301,7 @@ async fn upgrade(
         .await
     };
     if let Err(error) = restart.await {
-        return Err(explain_failed_start(server, role, error).await);
+        return Err(explain_failed_start(server, role, &plan.release, error).await);
     }
     let until = Instant::now() + watch_time;
     run.wait_until(None, async |client| {
@@ -311,7 +314,12 @@ async fn upgrade(
 }
 
 /// Adds the daemon's last log lines, and the way back.
-async fn explain_failed_start(server: &Server, role: DaemonRole, mut error: Error) -> Error {
+async fn explain_failed_start(
+    server: &Server,
+    role: DaemonRole,
+    release: &str,
+    mut error: Error,
+) -> Error {
     let (Some(machine), program) = (&server.machine, role.program()) else { return error };
     let argv = ["journalctl", "--no-pager", "--output=cat", "--lines=15", "--unit", program]
         .map(str::to_owned);
@@ -319,7 +327,12 @@ async fn explain_failed_start(server: &Server, role: DaemonRole, mut error: Erro
         &machine.ssh.run(&argv, RemoteInput::Text(""), &|_| {}).await.unwrap_or_default(),
     ));
     let (host, architecture) = (&machine.ssh.host, machine.facts.architecture());
-    let version = machine.facts.package(program).map_or("VERSION", |(version, _)| version);
+    let version = machine
+        .facts
+        .package(program)
+        .map(|(version, _)| version)
+        .filter(|version| release_of(version) != release)
+        .unwrap_or("VERSION");
     error.hint(format!(
         "fix this, then run the same command again; to go back instead, copy the earlier package to {host}, and run \
          `apt-get install --allow-downgrades ./{program}_{version}_{architecture}.deb` there"
@@ -368,7 +381,7 @@ impl Health {
     }
 
     fn check_against(&self, before: &Self, server: &str) -> Result<(), Error> {
-        let hint = "the upgrade has stopped so that you can look into this; the same command continues with the next server";
+        let hint = "the upgrade has stopped so that you can look into this; the same command continues with any servers that are left";
         if !self.panic.is_empty() && self.panic != before.panic {
             return Err(Error::refused(format!("a daemon of {server} has panicked"))
                 .cause(&self.panic)

@@ -11,10 +11,11 @@ use cluster_wire::states::{HasState, NodeAvailability, NodeRole, NodeState, Stat
 use super::drain::fetch_forecast;
 use super::get_node;
 use crate::commands::cluster::rebalance;
+use crate::commands::route::dns;
 use crate::invocation::Invocation;
 use crate::maintenance::servers::Server;
 use crate::maintenance::waits::{
-    RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, no_other_entry, parts,
+    RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, no_other_ingress_node, parts,
 };
 use crate::maintenance::{MaintenanceArgs, MaintenanceRun};
 use crate::provision::remote::{RemoteInput, is_ssh_failure};
@@ -79,6 +80,7 @@ impl NodeRebootArgs {
 
 pub async fn run(args: &NodeRebootArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut run = MaintenanceRun::open(invocation, args.command_line()).await?;
+    run.require_upgraded_managers().await?;
     let mut wanted = if args.all { run.client.all_nodes(false).await? } else { Vec::new() };
     for name in &args.nodes {
         wanted.push(get_node(&mut run.client, name).await?);
@@ -165,7 +167,7 @@ async fn describe_plan(
             }
             Some(worker) => {
                 effects.extend(
-                    no_other_entry(&mut run.client, server)
+                    no_other_ingress_node(&mut run.client, server)
                         .await?
                         .map(|cause| format!("all routes are down meanwhile, because {cause}")),
                 );
@@ -205,8 +207,13 @@ async fn describe_plan(
         plan.push(format!(
             "{}: {}",
             server.name,
-            if effects.is_empty() { "no interruption".to_owned() } else { effects.join("; ") }
+            if effects.is_empty() { "its services go on".to_owned() } else { effects.join("; ") }
         ));
+    }
+    if !run.client.all_routes("", false).await?.routes.is_empty()
+        && dns::fetch_status(&mut run.client).await?.is_none()
+    {
+        plan.push("The cluster does not write your DNS records, so visitors who get a rebooting server's address fail, unless a load balancer checks the health URL.".to_owned());
     }
     if servers.len() > 1 {
         plan.push(
@@ -269,7 +276,7 @@ async fn reboot(
         run.wait_for_visitors(None).await?;
         // The server is back, so a task that cannot move there is no reason to stop.
         if let Err(error) =
-            rebalance::move_tasks(&mut run.client, &mut run.invocation.printer, false).await
+            rebalance::move_tasks(&mut run.client, &mut run.invocation.printer, None).await
         {
             run.report(&format!("warning: {}", error.message));
         }

@@ -33,7 +33,8 @@ pub struct NodeReplaceArgs {
     #[arg(long, value_name = "USER@HOST", value_parser = parse_host)]
     ssh: Option<String>,
 
-    /// Go on although a dead server has the newest data of volumes; you confirm that it is off for good
+    /// Go on although a dead server has the newest data of volumes; you confirm that it is off for good. Also go on
+    /// although the old server has the only copy of an image
     #[arg(long)]
     force: bool,
 
@@ -113,7 +114,7 @@ async fn find_old_server(
     })
 }
 
-/// Accepts an empty machine, and one that an earlier run or `node add` has joined.
+/// Accepts an empty machine, and one that an earlier run has joined.
 async fn check_new_machine(
     run: &mut MaintenanceRun<'_>,
     old: &Server,
@@ -129,10 +130,13 @@ async fn check_new_machine(
             ))
             .hint("name a new, empty machine"));
         }
-        // A manager whose join was interrupted has an id that the cluster does not list yet.
-        if !nodes.iter().any(|node| node.id == id) && run.resumed().is_none() {
-            return Err(Error::refused(format!("{host} has the data of a node that is not in this cluster"))
-                .hint("check the host; `apt purge cluster-manager cluster-worker` there deletes that data"));
+        if run.resumed().is_none() {
+            return Err(match nodes.iter().find(|node| node.id == id) {
+                Some(node) => Error::refused(format!("{host} is {} of this cluster already", node.name))
+                    .hint(format!("name an empty machine; `clusterctl node rm` removes {} without a replacement", old.name)),
+                None => Error::refused(format!("{host} has the data of a node that is not in this cluster"))
+                    .hint("check the host; `apt purge cluster-manager cluster-worker` there deletes that data"),
+            });
         }
     }
     let has_name = |node: &&cluster_pb::types::v1::Node| {

@@ -4,25 +4,23 @@
 //! others may have no majority without it. Its daemons stop only then, and its worker is removed last, so that a repeated
 //! command still finds the server.
 
+mod names;
 mod plan;
+mod recovery;
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use clap::{Args, FromArgMatches};
 use cluster_client::ssh::SshAccess;
 use cluster_client::{Error, Exit, contexts};
 use cluster_pb::control::v1::{ChangeManagerRequest, ListManagersRequest};
 use cluster_pb::types::v1::Node;
 use cluster_wire::Code;
 use cluster_wire::states::{HasState, NodeAvailability, NodeRole, NodeState};
-use futures::{StreamExt as _, stream};
 
-use self::plan::{DataFate, movable_parts};
-use super::rm;
-use crate::commands::volume::{restore, takeover};
+use self::plan::movable_parts;
+use super::{get_node, rm};
 use crate::maintenance::servers::Server;
-use crate::maintenance::waits::{list_volumes, no_other_entry};
+use crate::maintenance::waits::{list_volumes, no_other_ingress_node};
 use crate::maintenance::{MaintenanceRun, PlanArgs, destinations};
 use crate::provision::remote::RemoteInput;
 use crate::provision::{DaemonRole, even_managers_warning, manager_addresses};
@@ -31,8 +29,6 @@ use crate::provision::{DaemonRole, even_managers_warning, manager_addresses};
 const IMAGE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// Time within which a new worker has reported its addresses.
 const HOST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-const MAX_PARALLEL_LOOKUPS: usize = 16;
 /// Stops all units that are installed, because a manager that is no longer a member may still run.
 const STOP_SCRIPT: &str = r#"
 for unit in cluster-worker cluster-containers cluster-manager; do
@@ -65,20 +61,22 @@ impl Retirement<'_> {
         self.old.is_running(DaemonRole::Worker)
     }
 
-    /// Fails if a worker that the plan took for dead is back, because its data is then the newest again.
-    async fn check_still_dead(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
-        let node =
-            run.retry(async |client| super::get_node(client, self.old.worker_id()).await).await?;
-        let has_changed = self
-            .old
-            .worker
-            .as_ref()
-            .is_some_and(|before| before.state_since_ms != node.state_since_ms);
-        if has_changed && node.is(NodeState::Ready) {
-            return Err(Error::refused(format!("{} is running again", node.name))
-                .hint("run the same command again, which then moves its data"));
-        }
-        Ok(())
+    /// Fails if the worker no longer is as the plan assumed, because its forced removal could then lose data.
+    async fn check_unchanged(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
+        let Some(before) = &self.old.worker else { return Ok(()) };
+        let node = run.retry(async |client| get_node(client, &before.id).await).await?;
+        let problem = if self.is_alive() {
+            let has_data =
+                movable_parts(&run.retry(list_volumes).await?, &node.name).next().is_some();
+            (has_data || !node.is(NodeAvailability::Drain)).then_some("is in use again")
+        } else {
+            (node.is(NodeState::Ready) && node.state_since_ms != before.state_since_ms)
+                .then_some("is running again")
+        };
+        problem.map_or(Ok(()), |problem| {
+            Err(Error::refused(format!("{} {problem}", node.name))
+                .hint("run the same command again, which then moves its data"))
+        })
     }
 
     pub async fn execute(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
@@ -107,6 +105,7 @@ impl Retirement<'_> {
             run.wait_until_dispensable(old).await?;
         }
         run.hold(old, false).await?;
+        self.check_unchanged(run).await?;
         self.hand_over_vote(run, spare).await?;
         if let Some(machine) = &old.machine {
             old.gather_facts().await?;
@@ -119,17 +118,21 @@ impl Retirement<'_> {
         self.forget_host(run)?;
         if let Some(worker) = &old.worker {
             run.hold(old, false).await?;
-            if !self.is_alive() {
-                self.check_still_dead(run).await?;
-            }
+            self.check_unchanged(run).await?;
             rm::remove_node(worker, true, &mut run.client, run.invocation).await?;
         }
         let context_file = run.invocation.global.context_selection().path()?;
         destinations::edit(&context_file, &run.client.context().cluster_id, |hosts| {
             drop(hosts.remove(&old.name))
         });
-        let managers = run.retry(manager_addresses).await?.len();
-        even_managers_warning(managers)
+        let managers = run.retry(manager_addresses).await?;
+        // An interrupted run may have removed the manager.
+        if let [only] = &managers[..]
+            && (old.manager.is_some() || run.resumed().is_some())
+        {
+            run.report(&format!("notice: other computers and CI must import their contexts again with `--manager {only}`, unless they have that address"));
+        }
+        even_managers_warning(managers.len())
             .iter()
             .filter(|_| old.manager.is_some())
             .for_each(|line| run.report(line));
@@ -139,7 +142,7 @@ impl Retirement<'_> {
 
     async fn evacuate(&self, run: &mut MaintenanceRun<'_>, worker: &Node) -> Result<(), Error> {
         run.wait_until(Some(HOST_REPORT_TIMEOUT), async |client| {
-            no_other_entry(client, self.old).await
+            no_other_ingress_node(client, self.old).await
         })
         .await?;
         self.wait_for_images(run, worker).await?;
@@ -209,109 +212,6 @@ impl Retirement<'_> {
         Ok(())
     }
 
-    /// Waits for the names whose records the cluster does not write, as this computer's resolver sees them.
-    async fn wait_for_other_names(
-        &self,
-        run: &mut MaintenanceRun<'_>,
-        worker: &Node,
-    ) -> Result<(), Error> {
-        let advertised = worker.description.iter().map(|description| &description.address);
-        let addresses: BTreeSet<&String> =
-            worker.public_addresses.iter().chain(advertised).collect();
-        let routes = run.retry(async |client| client.all_routes("", false).await).await?.routes;
-        let hosts = routes
-            .into_iter()
-            .filter_map(|status| Some(status.route?.host))
-            .filter(|host| host.contains('.') && host.parse::<std::net::IpAddr>().is_err());
-        let (mut hosts, mut is_first): (BTreeSet<String>, _) = (hosts.collect(), true);
-        loop {
-            // A name that has led to the old server must be seen to lead elsewhere, because a lookup may fail at any time.
-            let lookup = async |host: String| match tokio::net::lookup_host((
-                host.replace('*', "any-name"),
-                80,
-            ))
-            .await
-            {
-                Ok(found) => found
-                    .map(|address| address.ip().to_string())
-                    .find(|ip| addresses.contains(ip))
-                    .map(|ip| (host, Some(ip))),
-                Err(_) => Some((host, None)),
-            };
-            let found: Vec<_> =
-                stream::iter(hosts).map(lookup).buffered(MAX_PARALLEL_LOOKUPS).collect().await;
-            let (mut stale, mut unknown) = (Vec::new(), Vec::new());
-            for (host, ip) in found.into_iter().flatten() {
-                match ip {
-                    None if is_first => unknown.push(host),
-                    ip => stale.push((host, ip.unwrap_or_default())),
-                }
-            }
-            if !unknown.is_empty() {
-                run.report(&format!("warning: this computer cannot resolve {}; make sure that no record leads to {}", unknown.join(", "), worker.name));
-            }
-            if stale.is_empty() {
-                return Ok(());
-            }
-            if std::mem::take(&mut is_first) {
-                let nodes = run.retry(async |client| client.all_nodes(false).await).await?;
-                let successor = nodes
-                    .iter()
-                    .filter(|node| Some(node.name.as_str()) == self.successor)
-                    .flat_map(|node| &node.public_addresses);
-                let target = Some(successor.cloned().collect::<Vec<_>>().join(" and "))
-                    .filter(|text| !text.is_empty());
-                let target = target
-                    .unwrap_or_else(|| self.successor.unwrap_or("the other servers").to_owned());
-                run.report(&format!("Change these DNS records so that they lead to {target}. The command waits for that, unless you give --no-wait-dns."));
-                stale.iter().for_each(|(host, ip)| run.report(&format!("  {host} {ip}")));
-            }
-            hosts = stale.into_iter().map(|(host, _)| host).collect();
-            tokio::time::sleep(LOOKUP_INTERVAL).await;
-        }
-    }
-
-    /// Brings the volumes of a dead server back. Those that are lost stay so, and their tasks wait.
-    async fn recover_volumes(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
-        let mut handled = BTreeSet::new();
-        // One takeover or restore may bring back several parts.
-        loop {
-            self.check_still_dead(run).await?;
-            let volumes = run.retry(list_volumes).await?;
-            let Some((name, _, part)) =
-                movable_parts(&volumes, &self.old.name).find(|(name, ..)| !handled.contains(name))
-            else {
-                return Ok(());
-            };
-            let fate = DataFate::of_part(part);
-            if fate != DataFate::CurrentCopy && !self.force {
-                return Err(Error::refused(format!(
-                    "{name} has no current copy on another server"
-                ))
-                .hint("run the command again to see what that means"));
-            }
-            let is_under_way = part.restoring && !part.restore_waits_for_user
-                || part.second.as_ref().is_some_and(|second| second.takes_over);
-            match fate {
-                _ if is_under_way => {
-                    run.wait_until(None, async |client| {
-                        let volumes = list_volumes(client).await?;
-                        let mut parts = movable_parts(&volumes, &self.old.name).filter(|(other, ..)| *other == name);
-                        let is_busy = parts.any(|(.., part)| part.restoring && !part.restore_waits_for_user || part.second.as_ref().is_some_and(|second| second.takes_over));
-                        Ok(is_busy.then(|| format!("{name} is being brought back")))
-                    })
-                    .await?;
-                    continue;
-                }
-                DataFate::CurrentCopy if !self.force => takeover::run(&parse_args(&[&name, "--yes"])?, run.invocation).await?,
-                DataFate::CurrentCopy | DataFate::LateCopy => takeover::run(&parse_args(&[&name, "--yes", "--accept-loss", "--home-is-off"])?, run.invocation).await?,
-                DataFate::Backup => restore::run(&parse_args(&[&name, "--yes", "--home-is-off"])?, run.invocation).await?,
-                DataFate::Lost => run.report(&format!("{name} is lost; its tasks wait until `clusterctl volume reset {name}` lets them start empty")),
-            }
-            handled.insert(name);
-        }
-    }
-
     async fn hand_over_vote(&self, run: &mut MaintenanceRun<'_>, spare: &str) -> Result<(), Error> {
         let Some(old) = &self.old.manager else { return Ok(()) };
         let request = |manager: &str, change: &str| ChangeManagerRequest {
@@ -319,6 +219,23 @@ impl Retirement<'_> {
             change: change.to_owned(),
             force: true,
         };
+        let known = run.invocation.client()?.context().contacts();
+        if let [_, _] = run.cluster.managers[..]
+            && let Some(other) = run
+                .cluster
+                .managers
+                .iter()
+                .find(|other| other.id != old.id && !known.contains(&other.address))
+        {
+            return Err(Error::refused(format!(
+                "your context lacks the address of {}, which will be the only manager",
+                other.name
+            ))
+            .hint(format!(
+                "import the context again with `--manager {}`, then run the same command again",
+                other.address
+            )));
+        }
         if old.voter && !spare.is_empty() {
             run.retry(async |client| client.change_manager(request(spare, "promote")).await)
                 .await?;
@@ -352,8 +269,9 @@ impl Retirement<'_> {
             .into_values()
             .filter(|other| Some(other) != host.as_ref());
         if others.len() < access.hosts.len() {
-            // Any server can carry the tunnel to the managers.
+            // Any machine can carry the tunnel to the managers, even the old one if no other is known.
             let hosts = if others.is_empty() { stored.collect() } else { others };
+            let hosts = if hosts.is_empty() { access.hosts } else { hosts };
             SshAccess::new(hosts, access.tries_direct_first)
                 .save(&context_file, &context.cluster_id)?;
             run.client = run.invocation.client()?;
@@ -376,13 +294,4 @@ pub async fn finish_if_retired(
         run.finish().await?;
     }
     Ok(true)
-}
-
-/// Builds the arguments of another command, so that it checks, prints and waits as it does for a user.
-fn parse_args<T: Args + FromArgMatches>(words: &[&str]) -> Result<T, Error> {
-    let matches = T::augment_args(clap::Command::new("clusterctl").no_binary_name(true))
-        .try_get_matches_from(words);
-    matches
-        .and_then(|matches| T::from_arg_matches(&matches))
-        .map_err(|error| Error::usage(error.to_string()))
 }

@@ -194,7 +194,8 @@ impl FirstDay<'_> {
             {
                 let line = line?;
                 print_progress(started, &line);
-                has_changed_nothing |= line.contains("nothing was changed");
+                has_changed_nothing |=
+                    line.starts_with("error:") && line.contains("nothing was changed");
                 // A step is announced as `SERVER: VERBing …`.
                 let step = line
                     .split_once(": ")

@@ -2,27 +2,30 @@
 
 use cluster_client::Error;
 use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
-use cluster_pb::control::v1::{GetIngressSettingsRequest, Volume, VolumePart};
+use cluster_pb::control::v1::{GetIngressSettingsRequest, UpdateNodeRequest, Volume, VolumePart};
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::{Node, Service};
-use cluster_wire::states::{CopyStatus, DesiredState, HasState, NodeRole};
+use cluster_wire::states::{
+    CopyStatus, DesiredState, HasState, NodeAvailability, NodeRole, StateName as _,
+};
 
 use super::Retirement;
+use crate::commands::node::drain::fetch_forecast;
 use crate::maintenance::MaintenanceRun;
-use crate::maintenance::waits::{list_volumes, parts};
+use crate::maintenance::waits::{list_volumes, no_other_ingress_node, parts};
 use crate::provision::nothing_changed;
 use crate::text::format_time_ago;
 
 /// The best source for a part whose home is dead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DataFate {
+pub enum RecoverySource {
     CurrentCopy,
     LateCopy,
     Backup,
-    Lost,
+    Nothing,
 }
 
-impl DataFate {
+impl RecoverySource {
     pub fn of_part(part: &VolumePart) -> Self {
         match part.second.as_ref().and_then(HasState::typed) {
             Some(CopyStatus::Current) => Self::CurrentCopy,
@@ -30,7 +33,7 @@ impl DataFate {
             _ if part.backups.as_ref().is_some_and(|backups| backups.last.is_some()) => {
                 Self::Backup
             }
-            _ => Self::Lost,
+            _ => Self::Nothing,
         }
     }
 }
@@ -47,6 +50,7 @@ pub fn movable_parts<'a>(
 
 impl Retirement<'_> {
     pub async fn plan(&self, run: &mut MaintenanceRun<'_>) -> Result<Vec<String>, Error> {
+        run.require_upgraded_managers().await?;
         let (name, mut plan) = (&self.old.name, Vec::new());
         if self.successor.is_none() {
             let nodes = run.client.all_nodes(false).await?;
@@ -70,6 +74,11 @@ impl Retirement<'_> {
             check_constraints(run, worker, &services).await.map_err(nothing_changed)?;
             if self.is_alive() {
                 plan.extend(describe_moves(worker, &volumes).map_err(nothing_changed)?);
+                if self.successor.is_none() {
+                    plan.extend(
+                        self.check_remaining_servers(run, worker).await.map_err(nothing_changed)?,
+                    );
+                }
             } else {
                 plan.extend(self.describe_losses(run, &volumes)?);
             }
@@ -85,6 +94,40 @@ impl Retirement<'_> {
         Ok(plan)
     }
 
+    /// Checks that the other servers can take over, and lists the second copies that none of them can hold.
+    async fn check_remaining_servers(
+        &self,
+        run: &mut MaintenanceRun<'_>,
+        worker: &Node,
+    ) -> Result<Vec<String>, Error> {
+        if let Some(cause) = no_other_ingress_node(&mut run.client, self.old).await? {
+            return Err(Error::refused(cause));
+        }
+        let request = UpdateNodeRequest {
+            id: worker.id.clone(),
+            version: worker.version,
+            availability: NodeAvailability::Drain.name().to_owned(),
+            labels: worker.labels.clone(),
+            ..Default::default()
+        };
+        let forecast = fetch_forecast(&mut run.client, request).await;
+        if let Some(step) = forecast.pending.iter().find(|step| step.from_node_name == worker.name)
+        {
+            return Err(Error::refused(format!(
+                "no other server can take {}.{}",
+                step.service_name, step.slot
+            ))
+            .cause(&step.reason)
+            .hint("change or remove that service, or use `clusterctl node replace`"));
+        }
+        let lost = forecast.second_copies.iter().filter(|copy| copy.to_node_name.is_empty());
+        Ok(lost
+            .map(|copy| {
+                format!("{} loses its second copy, because no other server can hold it.", copy.part)
+            })
+            .collect())
+    }
+
     fn describe_losses(
         &self,
         run: &mut MaintenanceRun<'_>,
@@ -98,16 +141,28 @@ impl Retirement<'_> {
             ));
             return Err(nothing_changed(error).hint("start cluster-worker there, so that the data can move; if it is beyond repair, switch the server off"));
         }
+        let blocked = movable_parts(volumes, server).find_map(|(name, _, part)| {
+            Some((name, part.second.as_ref()?, part.uncopied_companions.first()?))
+        });
+        if let Some((name, second, other)) = blocked {
+            let error = Error::refused(format!(
+                "the second copy of {name} cannot take over, because its task also needs {other}"
+            ));
+            return Err(nothing_changed(error).hint(format!(
+                "first run `clusterctl volume restore {other} --home-is-off --node {}`, or give that data up with `clusterctl volume reset {other}`",
+                second.node
+            )));
+        }
         let mut lines = vec![format!(
             "{server} is down, so nothing is fetched from it. Remove its address from any DNS records that you manage yourself."
         )];
-        lines.extend(movable_parts(volumes, server).map(
-            |(name, _, part)| match DataFate::of_part(part) {
-                DataFate::CurrentCopy => format!("{name} is taken over by its second copy."),
-                DataFate::LateCopy => format!(
+        lines.extend(movable_parts(volumes, server).map(|(name, _, part)| {
+            match RecoverySource::of_part(part) {
+                RecoverySource::CurrentCopy => format!("{name} is taken over by its second copy."),
+                RecoverySource::LateCopy => format!(
                     "{name} is taken over by its late second copy, without the last writes."
                 ),
-                DataFate::Backup => {
+                RecoverySource::Backup => {
                     let at_ms = part
                         .backups
                         .iter()
@@ -120,14 +175,14 @@ impl Retirement<'_> {
                         format_time_ago(at_ms, now_ms)
                     )
                 }
-                DataFate::Lost => format!(
+                RecoverySource::Nothing => format!(
                     "{name} is lost. Its tasks wait, and do not start with an empty volume."
                 ),
-            },
-        ));
+            }
+        }));
         if !self.force
             && movable_parts(volumes, server)
-                .any(|(.., part)| DataFate::of_part(part) != DataFate::CurrentCopy)
+                .any(|(.., part)| RecoverySource::of_part(part) != RecoverySource::CurrentCopy)
         {
             let error = nothing_changed(Error::refused(format!(
                 "{server} is down, and has the newest data of volumes"
