@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use cluster_lab::ExecTarget;
 use cluster_tests::cluster::{HANG_TIMEOUT, SHORT_TIMEOUT};
 use cluster_tests::{Cluster, CommandOutput, until};
 use serde_json::{Value, json};
@@ -288,30 +289,119 @@ fn only_the_records_of_the_cluster_are_changed() {
     create_service(&cluster, "apps", &["--detach", "--route", "*.apps.example.com"]);
     client.wait_for_status(200, "https://any.apps.example.com/");
 
-    // A drain during an outage of the provider.
-    client.assert_status(200, HEALTH_URL, &[]);
-    provider.control(json!({"fails_with": 500}));
-    cluster.ctl_ok(&["node", "drain", "worker-1"]);
-    client.wait_for_status(503, HEALTH_URL);
-    client.assert_status(200, "http://example.com/", &[]);
-    let wait_for_warning = |is_expected: bool| {
-        until("the warning follows the provider", FAILOVER_TIMEOUT, || {
-            let warnings = cluster.json(&["cluster", "info"])["warning_details"].to_string();
-            if warnings.contains("dns_update_failed") == is_expected {
-                Ok(())
-            } else {
-                Err(warnings)
-            }
-        });
-    };
-    wait_for_warning(true);
-    provider.control(json!({"fails_with": null}));
-    provider.wait_for_records("*.apps.example.com", &[2]);
-    wait_for_warning(false);
+    drain_during_outage(&provider, &client);
     provider.assert_untouched_except(&[ZONE, "old.example.com"]);
     let challenges = provider
         .records()
         .into_iter()
         .filter(|record| record["name"] == "_acme-challenge.apps.example.com");
     assert_eq!(challenges.count(), 0);
+
+    // Further requests would prolong Cloudflare's refusal.
+    provider.control(json!({"fails_with": 429, "requests": 0}));
+    create_service(&cluster, "first", &["--route=first.example.com,tls=off"]);
+    wait_for_warning(&cluster, "rate limit is exceeded", true);
+    create_service(&cluster, "second", &["--route=second.example.com,tls=off"]);
+    client.wait_for_status(200, "http://second.example.com/");
+    assert_eq!(provider.control(json!({}))["requests"], 1);
+}
+
+fn wait_for_warning(cluster: &Cluster, text: &str, is_expected: bool) {
+    until("the warning follows the provider", FAILOVER_TIMEOUT, || {
+        let warnings = cluster.json(&["cluster", "info"])["warning_details"].to_string();
+        if warnings.contains(text) == is_expected { Ok(()) } else { Err(warnings) }
+    });
+}
+
+fn drain_during_outage(provider: &Provider<'_>, client: &CurlClient<'_>) {
+    let cluster = provider.cluster;
+    let alerts = || {
+        let state = provider.control(json!({}));
+        let alerts = state["alerts"].as_array().expect("alerts").iter();
+        alerts
+            .filter(|alert| {
+                alert["state"] == "began" && alert.to_string().contains("the DNS records")
+            })
+            .count()
+    };
+    cluster.ctl_ok(&["alert", "create", "ops", "--webhook", &format!("{API_URL}/alerts")]);
+    client.assert_status(200, HEALTH_URL, &[]);
+    provider.control(json!({"fails_with": 500}));
+    cluster.ctl_ok(&["node", "drain", "worker-1"]);
+    client.wait_for_status(503, HEALTH_URL);
+    client.assert_status(200, "http://example.com/", &[]);
+    wait_for_warning(cluster, "dns_update_failed", true);
+    until("the alert is sent", FAILOVER_TIMEOUT, || {
+        if alerts() > 0 { Ok(()) } else { Err("there is none".to_owned()) }
+    });
+    provider.control(json!({"fails_with": null}));
+    provider.wait_for_records("*.apps.example.com", &[2]);
+    wait_for_warning(cluster, "dns_update_failed", false);
+    assert_eq!(alerts(), 1);
+}
+
+#[test]
+fn example_hook_moves_a_floating_ip() {
+    let cluster = Cluster::up("routes-dns-hook", 1, 2);
+    let on_manager = |argv: &[&str]| {
+        let mut command =
+            cluster.lab().command(ExecTarget::Node("manager-1"), argv).expect("a command");
+        command.envs([
+            ("no_proxy", "*"),
+            ("HCLOUD_ENDPOINT", "http://127.0.0.1:8054"),
+            ("HCLOUD_TOKEN", "token"),
+            ("FLOATING_IP_ID", "7"),
+        ]);
+        command
+    };
+    let _servers = [
+        include_str!("dns_records/hetzner.py"),
+        include_str!("../../../examples/floating-ip/hook.py"),
+    ]
+    .map(|script| ChildGuard(on_manager(&[PYTHON, "-c", script]).spawn().expect("Python starts")));
+    let wait_for_server = |id: u64| {
+        until("the floating IP is on this server", FAILOVER_TIMEOUT, || {
+            let text = stdout_of(&mut on_manager(&[
+                "curl",
+                "-sS",
+                "-H",
+                "Authorization: Bearer token",
+                "http://127.0.0.1:8054/floating_ips/7",
+            ]))?;
+            if serde_json::from_str(&text).ok() == Some(json!({"floating_ip": {"server": id}})) {
+                Ok(())
+            } else {
+                Err(text)
+            }
+        });
+    };
+    wait_for_server(0);
+    until("the hook listens", HANG_TIMEOUT, || {
+        stdout_of(&mut on_manager(&["curl", "-sS", "http://127.0.0.1:8053"]))
+    });
+    create_service(&cluster, "web", &["--route=example.com,tls=off"]);
+    let describe = |id: u64| {
+        let name = format!("worker-{id}");
+        let (address, label) = (cluster.address(&name).to_string(), format!("hetzner-id={id}"));
+        cluster.ctl_ok(&[
+            "node",
+            "update",
+            "--public-address",
+            &address,
+            "--label-add",
+            &label,
+            &name,
+        ]);
+    };
+    describe(1);
+    cluster.ctl_ok(&[
+        "cluster",
+        "update",
+        "--dns-provider=hook",
+        "--acme-dns-url=http://127.0.0.1:8053",
+    ]);
+    wait_for_server(1);
+    describe(2);
+    cluster.ctl_ok(&["node", "drain", "worker-1"]);
+    wait_for_server(2);
 }

@@ -5,6 +5,7 @@ mod certificates;
 mod encryption;
 mod events;
 pub(crate) mod fixture;
+mod maintenance;
 mod managers;
 mod networks;
 mod nodes;

@@ -1,6 +1,7 @@
 """A mock of Cloudflare's API for DNS records, which serves its one zone through Knot.
 
-Arguments: address, zone, zone file, and the command that reloads Knot. `POST /mock` reads and changes the mock's state.
+Arguments: address, zone, zone file, and the command that reloads Knot. `POST /mock` reads and changes the mock's state,
+and `/alerts` is a webhook.
 """
 
 import copy
@@ -13,7 +14,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 ADDRESS, ZONE, ZONE_FILE, *RELOAD = sys.argv[1:]
 ZONE_ID = "0" * 32
-state = {"records": [], "requests": 0, "fails_with": None, "max_page": 5_000_000}
+state = {"records": [], "requests": 0, "fails_with": None, "max_page": 5_000_000, "alerts": []}
 serial = 1
 
 
@@ -113,6 +114,9 @@ class Handler(BaseHTTPRequestHandler):
                     batch(body.pop("batch"))
                 state.update(body)
                 answer = state
+            elif url.path == "/alerts":
+                state["alerts"].append(body)
+                answer = {}
             else:
                 answer = call(self.command, url.path, dict(parse_qsl(url.query)), self.headers["Authorization"], body)
                 answer.update(success=True, errors=[], messages=[])
