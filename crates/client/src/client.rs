@@ -308,12 +308,10 @@ impl Client {
     /// Converts a status to an error. A status without one of our error codes may come from the transport instead of a
     /// manager.
     fn convert_status(&self, kind: CallKind, status: &Status) -> Error {
-        let is_disconnected = code_of(status).is_none()
-            && matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown);
         if let Some(cause) = find_connect_error(status) {
             return Error { exit: Exit::Unreachable, ..Error::caused(cause) };
         }
-        if !is_disconnected {
+        if !is_disconnected(status) {
             return Error::from_status(status);
         }
         let error =
@@ -321,6 +319,11 @@ impl Client {
                 .cause(status.message().to_owned());
         if kind == CallKind::Write { error.hint(UNKNOWN_OUTCOME_HINT) } else { error }
     }
+}
+
+fn is_disconnected(status: &Status) -> bool {
+    code_of(status).is_none()
+        && matches!(status.code(), tonic::Code::Unavailable | tonic::Code::Unknown)
 }
 
 /// Returns whether the request can be retried on another manager without being executed twice.
@@ -332,7 +335,7 @@ fn is_safe_to_retry(kind: CallKind, status: &Status) -> bool {
         // During an upgrade, another manager may already support the request.
         Some(Code::NoLeader | Code::Stopping | Code::OlderManager) => true,
         Some(_) => false,
-        None => kind == CallKind::Read && status.code() == tonic::Code::Unavailable,
+        None => kind == CallKind::Read && is_disconnected(status),
     }
 }
 
