@@ -27,6 +27,7 @@ const UPLOAD_DIR: &str = "/var/cache/clusterctl-packages";
 /// Stores standard input as a file in a directory, if it has the expected checksum.
 const UPLOAD_SCRIPT: &str = r#"
 dir=$1 file=$1/$2 checksum=$3
+exec 9<"${1%/*}"; flock 9
 install -d -m 0755 "$dir"
 trap 'rm -f "$file.$$"' EXIT
 cat >"$file.$$"
@@ -37,8 +38,10 @@ mv "$file.$$" "$file"
 /// Installs package files from a directory, and the packages in their `Recommends`, which volumes and backups need.
 ///
 /// The output goes to a file, so that a broken connection does not interrupt dpkg. A new server may still be installing
-/// its automatic updates, and may have no package lists.
+/// its automatic updates, and may have no package lists. The script outlives a command that is killed, and then deletes the
+/// files, so the repeated command's upload and installation wait for its lock on the parent directory.
 const INSTALL_SCRIPT: &str = r#"
+exec 9<"${1%/*}"; flock 9
 cd "$1"; shift
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
 if {
@@ -46,7 +49,7 @@ if {
     apt-get update --quiet || { sleep 10; apt-get update --quiet; }
     apt-get install --yes --quiet --install-recommends --no-remove -o DPkg::Lock::Timeout=900 -o Dpkg::Use-Pty=0 \
         -o Dpkg::Options::=--force-confold "$@"
-} >install.log 2>&1 </dev/null; then
+} >install.log 2>&1 </dev/null 9>&-; then
     rm -f "$@" install.log
     rmdir --ignore-fail-on-non-empty "$PWD"
 else
@@ -310,5 +313,26 @@ mod tests {
         };
         assert_eq!(upload(b"pack"), (false, 0));
         assert_eq!(upload(b"package"), (true, 1));
+    }
+
+    #[test]
+    fn upload_waits_for_the_installation_of_a_killed_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let uploads = dir.path().join("uploads");
+        fs::create_dir(&uploads).unwrap();
+        let start = |script: &str, args: &[&str]| {
+            let mut sh = std::process::Command::new("sh");
+            sh.args(["-euc", script, "sh"]).arg(&uploads).args(args);
+            sh.stdin(Stdio::null()).spawn().unwrap()
+        };
+        let mocks = "dpkg() { touch ../begun; sleep 0.5; }; alias apt-get=true";
+        let mut installation = start(&format!("{mocks}\n{INSTALL_SCRIPT}"), &["./a.deb"]);
+        while !dir.path().join("begun").exists() {
+            assert_eq!(installation.try_wait().unwrap().filter(|status| !status.success()), None);
+            std::thread::yield_now();
+        }
+        let mut upload = start(UPLOAD_SCRIPT, &["a.deb", &sha256_of_reader(&b""[..]).unwrap()]);
+        assert!(upload.wait().unwrap().success() && installation.wait().unwrap().success());
+        assert!(uploads.join("a.deb").exists());
     }
 }

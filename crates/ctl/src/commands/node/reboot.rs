@@ -22,9 +22,10 @@ use crate::provision::remote::{RemoteInput, is_ssh_failure};
 
 /// Installs the updates of all packages but the cluster's own, for which `cluster upgrade` keeps the order. A pin excludes
 /// them, because a hold would outlast an interrupted script. The output goes to a file, so that a broken connection does not
-/// interrupt dpkg.
+/// interrupt dpkg. The lock is that of the installation of packages, and waits for the script of a command that was killed.
 const UPDATE_SCRIPT: &str = r#"
 export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+exec 9</var/cache; flock 9
 pins=/run/clusterctl-pins log=/var/log/clusterctl-system-updates.log
 printf 'Package: cluster-manager cluster-worker clusterctl\nPin: version *\nPin-Priority: -1\n\n' >$pins
 [ ! -e /etc/apt/preferences ] || cat /etc/apt/preferences >>$pins
@@ -33,7 +34,7 @@ printf 'Package: cluster-manager cluster-worker clusterctl\nPin: version *\nPin-
     apt-get update --quiet --error-on=any &&
     apt-get upgrade --with-new-pkgs --yes --quiet -o Dir::Etc::Preferences=$pins -o DPkg::Lock::Timeout=900 \
         -o Dpkg::Use-Pty=0 -o Dpkg::Options::=--force-confold
-} >$log 2>&1 </dev/null || { tail -n 15 $log >&2; exit 1; }
+} >$log 2>&1 </dev/null 9>&- || { tail -n 15 $log >&2; exit 1; }
 "#;
 
 #[derive(Debug, clap::Args)]
