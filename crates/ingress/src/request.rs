@@ -29,8 +29,9 @@ use crate::task::ReplayableUpload;
 use crate::{Route, TlsMode};
 
 const ACME_CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-/// The URL that load balancers and DNS services check. Its status depends on no service and no manager.
-const HEALTH_PATH: &str = "/.well-known/cluster-health";
+/// The URL that load balancers and DNS services check. Its status depends on no service and no manager. It is below
+/// [`hook::PATH_PREFIX`], so that it takes no path from a service.
+const HEALTH_PATH: &str = "/.well-known/cluster/health";
 
 /// A request that has passed all checks and may be forwarded to a task.
 struct AdmittedRequest {

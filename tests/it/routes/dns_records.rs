@@ -19,7 +19,7 @@ use super::{ChildGuard, client_command, create_service, routes_for_host, write_l
 const PYTHON: &str = "/usr/bin/python3";
 const API_URL: &str = "http://10.77.0.2:8091";
 const RESOLVER_PORT: &str = "5353";
-const HEALTH_URL: &str = "http://any.invalid/.well-known/cluster-health";
+const HEALTH_URL: &str = "http://any.invalid/.well-known/cluster/health";
 /// Several times the TTL and the waits of the leader together.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(300);
 
