@@ -9,6 +9,7 @@
 
 pub mod destinations;
 pub mod servers;
+mod stall;
 mod volumes;
 pub mod waits;
 

@@ -16,6 +16,7 @@ use cluster_wire::states::{
 
 use super::MaintenanceRun;
 use super::servers::Server;
+use super::stall::{StallTimer, is_copying_from, stalled_drain_error};
 use crate::commands::node::get_node;
 use crate::commands::route::dns;
 
@@ -127,9 +128,10 @@ impl MaintenanceRun<'_> {
         .await
     }
 
-    /// Waits until a drain has nothing left to move.
+    /// Waits until a drain has nothing left to move. It fails if the drain stalls, because the maintenance record would
+    /// otherwise suppress the server's alerts without end.
     pub async fn wait_for_drain(&mut self, id: &str) -> Result<(), Error> {
-        let mut ready_at = Instant::now();
+        let (mut ready_at, mut timer) = (Instant::now(), StallTimer::new(Instant::now()));
         self.wait_until(None, async |client| {
             let node = get_node(client, id).await?;
             if !node.is(NodeAvailability::Drain) {
@@ -140,7 +142,13 @@ impl MaintenanceRun<'_> {
             }
             if node.is(NodeState::Ready) {
                 ready_at = Instant::now();
-                return Ok(node.drain_waits.into_iter().next());
+                let Some(cause) = node.drain_waits.first() else { return Ok(None) };
+                let is_copying = is_copying_from(&list_volumes(client).await?, &node.name);
+                let remaining = node.tasks as usize + node.drain_waits.len();
+                if timer.observe(remaining, is_copying, ready_at) < RECOVERY_TIMEOUT {
+                    return Ok(Some(cause.clone()));
+                }
+                return Err(stalled_drain_error(&node));
             }
             let cause = format!("{} is down", node.name);
             if ready_at.elapsed() < DRAIN_OUTAGE_TIMEOUT {
