@@ -12,6 +12,8 @@ use crate::node::NodeAvailability;
 pub const VALIDITY_MS: u64 = 20_000;
 /// Time for which a worker may be silent while it is upgraded.
 pub const UPGRADE_ALLOWANCE_MS: u64 = 60_000;
+/// Time for which an installation may go on after its command was killed. It waits up to 15 minutes for the lock of dpkg.
+const INSTALLATION_PERIOD_MS: u64 = 20 * 60_000;
 /// Time after which a repeated command begins again instead of resuming.
 const RESUME_PERIOD_MS: u64 = 24 * 3_600_000;
 
@@ -72,6 +74,15 @@ impl MaintenanceRecord {
 impl crate::State {
     pub fn maintenance(&self) -> Option<&MaintenanceRecord> {
         self.tables.maintenance.as_deref()
+    }
+
+    /// Whether an upgrade may restart this worker now. An installation outlives an interrupted command.
+    pub fn is_worker_being_upgraded(&self, node: NodeId, now_ms: u64) -> bool {
+        self.maintenance().is_some_and(|MaintenanceRecord { target, deadline_ms, .. }| {
+            target.extends_lease
+                && target.worker == Some(node)
+                && now_ms.saturating_sub(*deadline_ms) < INSTALLATION_PERIOD_MS
+        })
     }
 
     /// Returns the server that a running command works on.

@@ -85,9 +85,7 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
             // Only a late node needs its allowance, which spares the lookups for thousands of others.
             let is_late = now - seen.min(now) > lease / 2;
             let full_ms = is_late.then(|| view.state.node(node)).flatten().map_or(0, |late| {
-                let server = view.state.server_in_maintenance(now_ms);
-                if server.is_some_and(|server| server.extends_lease && server.worker == Some(node))
-                {
+                if view.state.is_worker_being_upgraded(node, now_ms) {
                     cluster_model::maintenance::UPGRADE_ALLOWANCE_MS
                 } else if live_nodes.is_restarting(node) {
                     cluster.pause_allowance_ms.unwrap_or(MAX_WORKER_ALLOWANCE_MS)

@@ -9,13 +9,14 @@ fn change(holder: u64, step: MaintenanceStep, at_ms: u64) -> Command {
 }
 
 fn hold(command: &str) -> MaintenanceStep {
+    let extends_lease = command == "cluster upgrade";
     let (command, server) = (command.to_owned(), "node-1".to_owned());
     MaintenanceStep::Hold(MaintenanceTarget {
         command,
         server,
         worker: Some(NodeId(1)),
         manager: None,
-        extends_lease: false,
+        extends_lease,
     })
 }
 
@@ -58,4 +59,16 @@ fn resumed_command_knows_the_availability_from_before_its_drain() {
         (record.holder, record.started_at_ms, record.earlier_availability),
         (2, 7, NodeAvailability::Active)
     );
+}
+
+#[test]
+fn worker_keeps_its_longer_lease_after_the_upgrade_was_killed() {
+    let mut fixture = ApplyFixture::bootstrapped();
+    fixture.join_node(NodeId(1));
+    fixture.apply(change(1, hold("node reboot"), 0)).unwrap();
+    assert!(!fixture.state.is_worker_being_upgraded(NodeId(1), 1));
+    fixture.apply(change(1, hold("cluster upgrade"), 0)).unwrap();
+    let is_extended = |node, now_ms| fixture.state.is_worker_being_upgraded(NodeId(node), now_ms);
+    assert!(is_extended(1, 1) && is_extended(1, 10 * VALIDITY_MS));
+    assert!(!is_extended(2, 1) && !is_extended(1, 3_600_000));
 }
