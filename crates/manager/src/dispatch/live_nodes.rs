@@ -166,6 +166,13 @@ impl LiveNodes {
         lock(&self.nodes).get(&node).map(|entry| entry.seen_at)
     }
 
+    /// Whether a manager has had a session with the node since this process started. An orphan is seen without one.
+    pub fn has_had_session(&self, node: NodeId) -> bool {
+        lock(&self.nodes)
+            .get(&node)
+            .is_some_and(|entry| entry.is_local || entry.reported_by.is_some())
+    }
+
     /// Registers a manager's new report stream and returns its number. From now on, the end of an older stream does not
     /// mean that the manager is lost.
     pub fn register_stream(&self, manager: NodeId) -> u64 {

@@ -104,6 +104,13 @@ fn secret<'a>(state: &'a State, name: &str) -> Option<&'a FileContent> {
     state.file(FileKind::Secret, name)?.contents.values().next_back()
 }
 
+/// A manager that runs on a copy of a disk hears from no worker, and must not write its outdated list to production's zone.
+fn has_seen_public_node(context: &ManagerContext, state: &State) -> bool {
+    state.dns_status().nodes.iter().any(|(id, entry)| {
+        !entry.addresses.is_empty() && context.dispatch.live_nodes.has_had_session(*id)
+    })
+}
+
 async fn update_provider(context: &ManagerContext) -> anyhow::Result<()> {
     let mut backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(60));
     let (mut last_inputs, mut due_at) = (None, Instant::now());
@@ -116,6 +123,9 @@ async fn update_provider(context: &ManagerContext) -> anyhow::Result<()> {
         if is_unchanged && Instant::now() < due_at
             || inputs.nodes.is_empty() && !plan_nodes(&state, context.clock.now_ms()).is_empty()
         {
+            continue;
+        }
+        if !inputs.nodes.is_empty() && !has_seen_public_node(context, &state) {
             continue;
         }
         let mut outcome = SyncOutcome::default();

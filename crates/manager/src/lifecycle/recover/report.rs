@@ -82,9 +82,9 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
             );
             row("", "services and tasks since then are unknown, and their containers are stopped;");
             row("", "workers that joined since then must join again with empty directories");
-            dns_notice(&source.state).into_iter().for_each(|text| row("DNS", text));
         }
     }
+    dns_notice(cli, source).into_iter().for_each(|text| row("DNS", text));
     if let Some(users) = describe_users(state) {
         row("users", &users);
     }
@@ -118,9 +118,13 @@ pub fn preview(cli: &RecoverArgs, source: &RecoverySource) -> String {
     text
 }
 
-fn dns_notice(state: &State) -> Option<&'static str> {
-    let text = "the provider is turned off, so that a drill cannot take the names; `cluster update --dns-provider` turns it on";
-    (state.ingress_settings().dns.provider != DnsProvider::None).then_some(text)
+fn dns_notice(cli: &RecoverArgs, source: &RecoverySource) -> Option<&'static str> {
+    let text = if source.turns_dns_off(cli) {
+        "the provider is turned off, so that a drill cannot take the names; `cluster update --dns-provider` turns it on"
+    } else {
+        "the recovered cluster writes the records as soon as a worker connects; for a drill, add --machines-are-lost"
+    };
+    (source.state.ingress_settings().dns.provider != DnsProvider::None).then_some(text)
 }
 
 fn describe_users(state: &State) -> Option<String> {

@@ -65,7 +65,7 @@ impl RecoverySource {
         if let Some(target) = self.new_backup_target(cli)? {
             state.set_backup_target(target);
         }
-        if matches!(self.kind, SourceKind::Snapshot { .. }) {
+        if self.turns_dns_off(cli) {
             state.turn_dns_provider_off();
         }
         state.fork_backups(unix_time_ms());
@@ -79,6 +79,11 @@ impl RecoverySource {
             applied.reply.context("cannot mark the machines as lost (--machines-are-lost)")?;
         }
         Ok(state)
+    }
+
+    /// Whether the original cluster may still run elsewhere, as it does in a drill.
+    pub fn turns_dns_off(&self, cli: &RecoverArgs) -> bool {
+        cli.machines_are_lost || matches!(self.kind, SourceKind::Snapshot { .. })
     }
 
     /// Makes backups use `--credentials` if they differ from the credentials in the state. They are stored as a new
