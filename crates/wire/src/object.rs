@@ -273,7 +273,7 @@ pub fn node(state: &State, node: &Node) -> pb::Node {
         pause_allowance_ms: 0,
         public_addresses: node.public_addresses().iter().map(ToString::to_string).collect(),
         needs_reboot: node.host.needs_reboot,
-        serves_routes: state.serves_routes(node),
+        serves_routes: state.serves_routes(node) && !state.ingress_errors().contains_key(&node.id),
     }
 }
 

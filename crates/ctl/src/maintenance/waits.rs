@@ -1,6 +1,7 @@
 //! The waits of a command that takes a server out of service. Each one names what it waits for, and outlasts the loss of a
 //! manager or of an SSH tunnel, which the command itself causes.
 
+use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
@@ -9,6 +10,7 @@ use cluster_input::quote::one_line;
 use cluster_pb::control::v1::{
     ListManagersRequest, ListVolumesRequest, UpdateNodeRequest, Volume, VolumePart,
 };
+use cluster_pb::types::v1::Node;
 use cluster_wire::Code;
 use cluster_wire::states::{
     CopyStatus, HasState, NodeAvailability, NodeRole, NodeState, StateName as _,
@@ -230,14 +232,18 @@ pub async fn no_other_ingress_node(client: &mut Client, server: &Server) -> Obst
             && !node.is(NodeAvailability::Drain)
             && !server.has_node(&node.id)
     });
+    // A name's last A record is replaced only by another A record.
+    let has_ipv4 =
+        |node: &Node| node.public_addresses.iter().any(|ip| ip.parse::<Ipv4Addr>().is_ok());
+    let needs_ipv4 = server.worker.as_ref().is_some_and(has_ipv4);
+    let is_public =
+        |node: &Node| if needs_ipv4 { has_ipv4(node) } else { !node.public_addresses.is_empty() };
+    let family = if needs_ipv4 { " IPv4" } else { "" };
     Ok(match others.first() {
-        None => Some("no other server serves routes".to_owned()),
-        Some(other)
-            if others.iter().all(|node| node.public_addresses.is_empty())
-                && dns::fetch_status(client).await?.is_some() =>
-        {
+        None => Some("no other server serves routes; `clusterctl route ls` names any that cannot open its ports".to_owned()),
+        Some(other) if !others.iter().any(is_public) && dns::fetch_status(client).await?.is_some() => {
             Some(format!(
-                "no other server has a public address; set one with `clusterctl node update --public-address IP {}`",
+                "no other server has a public{family} address; set one with `clusterctl node update --public-address IP {}`",
                 other.name
             ))
         }

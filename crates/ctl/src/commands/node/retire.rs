@@ -140,11 +140,15 @@ impl Retirement<'_> {
         Ok(())
     }
 
-    async fn evacuate(&self, run: &mut MaintenanceRun<'_>, worker: &Node) -> Result<(), Error> {
+    async fn require_other_ingress_node(&self, run: &mut MaintenanceRun<'_>) -> Result<(), Error> {
         run.wait_until(Some(HOST_REPORT_TIMEOUT), async |client| {
             no_other_ingress_node(client, self.old).await
         })
-        .await?;
+        .await
+    }
+
+    async fn evacuate(&self, run: &mut MaintenanceRun<'_>, worker: &Node) -> Result<(), Error> {
+        self.require_other_ingress_node(run).await?;
         self.wait_for_images(run, worker).await?;
         run.report(&format!("{}: draining", worker.name));
         run.set_availability(&worker.id, NodeAvailability::Drain, false).await?;
@@ -171,10 +175,14 @@ impl Retirement<'_> {
                 });
             }
         }
+        if !self.args.no_wait_dns {
+            run.wait_for_visitors(Some(drained_at)).await?;
+        }
+        // The records keep their last address, so that wait also ends if the other servers have failed meanwhile.
+        self.require_other_ingress_node(run).await?;
         if self.args.no_wait_dns {
             return Ok(());
         }
-        run.wait_for_visitors(Some(drained_at)).await?;
         self.wait_for_other_names(run, worker).await
     }
 
