@@ -20,7 +20,9 @@ use cluster_wire::states::{HasState, NodeAvailability, NodeRole, NodeState};
 use self::plan::movable_parts;
 use super::{get_node, rm};
 use crate::maintenance::servers::Server;
-use crate::maintenance::waits::{list_volumes, no_other_ingress_node};
+use crate::maintenance::waits::{
+    RECOVERY_TIMEOUT, list_volumes, missing_node, no_other_ingress_node,
+};
 use crate::maintenance::{MaintenanceRun, PlanArgs, destinations};
 use crate::provision::remote::RemoteInput;
 use crate::provision::{DaemonRole, even_managers_warning, manager_addresses};
@@ -92,21 +94,32 @@ impl Retirement<'_> {
         let old = self.old;
         let takes_server_down =
             self.is_alive() || old.manager.as_ref().is_some_and(|manager| manager.heard);
-        if takes_server_down {
-            run.wait_until_dispensable(old).await?;
+        // A late second copy is no obstacle here: the drain moves it, and a failing disk may be why the server leaves.
+        let wait_for_others = async |run: &mut MaintenanceRun<'_>| {
+            if takes_server_down {
+                run.wait_until(Some(RECOVERY_TIMEOUT), async |client| {
+                    missing_node(client, |id| !old.has_node(id)).await
+                })
+                .await?;
+            }
+            run.hold(old, false).await.map(drop)
+        };
+        wait_for_others(run).await?;
+        if !takes_server_down {
+            // The managers tolerate no further failure until then, and a restore may take hours.
+            self.check_unchanged(run).await?;
+            self.hand_over_vote(run, spare).await?;
         }
-        run.hold(old, false).await?;
         match &old.worker {
             Some(worker) if self.is_alive() => self.evacuate(run, worker).await?,
             Some(_) => self.recover_volumes(run).await?,
             None => {}
         }
-        if takes_server_down {
-            run.wait_until_dispensable(old).await?;
-        }
-        run.hold(old, false).await?;
+        wait_for_others(run).await?;
         self.check_unchanged(run).await?;
-        self.hand_over_vote(run, spare).await?;
+        if takes_server_down {
+            self.hand_over_vote(run, spare).await?;
+        }
         if let Some(machine) = &old.machine {
             old.gather_facts().await?;
             run.report(&format!("{}: stopping and disabling its daemons", old.name));

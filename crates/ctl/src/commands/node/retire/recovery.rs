@@ -22,18 +22,30 @@ impl Retirement<'_> {
                 let volumes = list_volumes(client).await?;
                 let mut parts = movable_parts(&volumes, server);
                 Ok(parts
-                    .find(|(.., part)| is_under_way(part))
-                    .map(|(name, ..)| format!("{name} is being brought back")))
+                    .find(|(.., part)| part.second.as_ref().is_some_and(|second| second.takes_over))
+                    .map(|(name, ..)| format!("{name} is being taken over")))
             })
             .await?;
             self.check_unchanged(run).await?;
             let volumes = run.retry(list_volumes).await?;
             let mut parts = movable_parts(&volumes, server)
+                .filter(|(.., part)| !is_being_restored(part))
                 .map(|(name, _, part)| (name, RecoverySource::of_part(part)));
             let Some((name, source)) = parts.find(|(name, source)| {
                 *source != RecoverySource::Nothing || !handled.contains(name)
             }) else {
-                return Ok(());
+                if !movable_parts(&volumes, server).any(|(.., part)| is_being_restored(part)) {
+                    return Ok(());
+                }
+                // All restores have begun. They take as long as their data needs, and end after a few failures.
+                run.wait_until(None, async |client| {
+                    let volumes = list_volumes(client).await?;
+                    let part =
+                        movable_parts(&volumes, server).find(|(.., part)| is_being_restored(part));
+                    Ok(part.map(|(name, ..)| format!("{name} is being restored")))
+                })
+                .await?;
+                continue;
             };
             if !handled.insert(name.clone()) || source != RecoverySource::CurrentCopy && !self.force
             {
@@ -61,9 +73,8 @@ impl Retirement<'_> {
     }
 }
 
-fn is_under_way(part: &VolumePart) -> bool {
+fn is_being_restored(part: &VolumePart) -> bool {
     part.restoring && !part.restore_waits_for_user
-        || part.second.as_ref().is_some_and(|second| second.takes_over)
 }
 
 /// Builds the arguments of another command, so that it checks and prints as it does for a user.
