@@ -83,10 +83,12 @@ impl Retirement<'_> {
                 plan.extend(self.describe_losses(run, &volumes)?);
             }
             let tasks = run.client.all_tasks("", &worker.id, false).await?;
+            // A stopped or sleeping service may have run on any server.
             let is_here = |service: &&Service| {
-                tasks
-                    .iter()
-                    .any(|task| task.service_id == service.id && task.is(DesiredState::Running))
+                service.running == 0
+                    || tasks
+                        .iter()
+                        .any(|task| task.service_id == service.id && task.is(DesiredState::Running))
             };
             plan.extend(describe_leftovers(name, services.iter().filter(is_here), &volumes));
         }
