@@ -261,6 +261,12 @@ pub fn drain(view: &State, node: NodeId, now_ms: u64) -> Vec<String> {
                 }
                 Some(verdict) => describe_drain_verdict(view, verdict, now_ms),
                 None if task.extras.pinned_node.is_some() => {
+                    if view
+                        .node(node)
+                        .is_some_and(|node| crate::global::stays_until_reboot(service, node))
+                    {
+                        continue;
+                    }
                     "belongs to the node and is to be stopped".into()
                 }
                 None if policy.keeps_volumes

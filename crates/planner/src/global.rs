@@ -10,7 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use cluster_model::spec::ServiceMode;
 use cluster_model::task::RescheduleCause;
 use cluster_model::{
-    DesiredState, JobOutcome, NewTask, Node, NodeAvailability, NodeId, NodeState, Task, TaskReason,
+    DesiredState, JobOutcome, NewTask, Node, NodeAvailability, NodeId, NodeState, Service, Task,
+    TaskReason,
 };
 
 use crate::slots::{ServicePlanInput, Slot, StageSteps};
@@ -87,7 +88,9 @@ fn eligibility(view: &ServicePlanInput<'_>, node: Option<&Node>) -> NodeEligibil
     let is_rolling = view.service.rollout.as_ref().is_some_and(|rollout| !rollout.state.is_over());
     let may_keep = || !is_rolling && view.service.spec.task.placement.allows_existing_task(node);
     match (node.spec.availability, node.state) {
-        (NodeAvailability::Drain, _) => NodeEligibility::Ineligible(RescheduleCause::NodeDrained),
+        (NodeAvailability::Drain, _) if !stays_until_reboot(view.service, node) => {
+            NodeEligibility::Ineligible(RescheduleCause::NodeDrained)
+        }
         // A node in the state `Unknown` has not sent its description yet.
         (_, NodeState::Unknown) => NodeEligibility::Unreachable,
         _ if !is_match && !may_keep() => {
@@ -95,9 +98,19 @@ fn eligibility(view: &ServicePlanInput<'_>, node: Option<&Node>) -> NodeEligibil
         }
         (_, NodeState::Down) => NodeEligibility::Unreachable,
         _ if !is_match => NodeEligibility::KeepOnly,
-        (NodeAvailability::Pause, NodeState::Ready) => NodeEligibility::KeepOnly,
+        (NodeAvailability::Pause | NodeAvailability::Drain, NodeState::Ready) => {
+            NodeEligibility::KeepOnly
+        }
         (NodeAvailability::Active, NodeState::Ready) => NodeEligibility::Eligible,
     }
+}
+
+/// Whether a drain with `keeps_volumes` leaves the service's task on the node. Clients reach a task on the host's own ports
+/// until their cached DNS records have expired.
+pub(crate) fn stays_until_reboot(service: &Service, node: &Node) -> bool {
+    let task = &service.spec.task;
+    node.spec.drain.keeps_volumes
+        && (!task.host_ports.is_empty() || task.container.options.uses_host_network())
 }
 
 /// Returns whether the node meets the constraints of the service's current revision.

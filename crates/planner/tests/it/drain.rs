@@ -1,7 +1,8 @@
 //! Tests of evicting tasks from nodes that are drained or no longer meet a constraint.
 
 use cluster_model::spec::{
-    CountOrPercent, DisconnectPolicy, Mount, MountKind, ServiceMode, ServiceSpec, UpdateOrder,
+    CountOrPercent, DisconnectPolicy, Mount, MountKind, PortSpec, ServiceMode, ServiceSpec,
+    UpdateOrder,
 };
 use cluster_model::task::RescheduleCause;
 use cluster_model::{
@@ -382,4 +383,27 @@ fn job_tasks_run_until_the_drain_deadline() {
     assert!(world.serving_tasks(job).iter().all(|task| task.desired == DesiredState::Running));
     let task = world.slot_task(job, 1).id;
     world.exit_task(task, ObservedState::Complete);
+}
+
+#[test]
+fn drain_before_a_reboot_keeps_only_global_tasks_with_host_ports() {
+    let mut world = TestWorld::with_nodes(2);
+    world.raise_version();
+    let mut specs =
+        ["mail", "logs"].map(|name| ServiceSpec { mode: ServiceMode::Global, ..spec(name, 0) });
+    specs[0].task.host_ports.push(PortSpec {
+        published: 25,
+        target: 25,
+        protocol: Default::default(),
+        source: Default::default(),
+    });
+    let [mail, logs] = specs;
+    let services = [world.create(1, mail), world.create(2, logs)];
+    world.settle();
+    for (keeps_volumes, expected) in [(true, [1, 0]), (false, [0, 0])] {
+        drain(&mut world, NodeId(1), DrainPolicy { keeps_volumes, ..Default::default() });
+        world.settle();
+        assert_eq!(services.map(|service| tasks_on_node(&world, service, 1)), expected);
+        assert_eq!(explain::drain(&world.state, NodeId(1), world.now_ms), [""; 0]);
+    }
 }
