@@ -21,6 +21,7 @@ use super::servers::Server;
 use super::stall::{StallTimer, is_copying_from, stalled_drain_error};
 use crate::commands::node::get_node;
 use crate::commands::route::dns;
+use crate::provision::nothing_changed;
 
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time that a server gets to start, and the cluster to recover from its absence.
@@ -160,6 +161,17 @@ impl MaintenanceRun<'_> {
             }
         })
         .await
+    }
+
+    /// Refuses to begin a drain that would then wait in vain for the DNS records. A resumed command has drained already.
+    pub async fn require_working_dns(&mut self) -> Result<(), Error> {
+        let status = dns::fetch_status(&mut self.client).await?;
+        match status.filter(|status| !status.error.is_empty() && self.resumed().is_none()) {
+            Some(status) => Err(nothing_changed(Error::refused("the DNS records cannot be updated"))
+                .cause(one_line(&status.error))
+                .hint("fix this first, or manage the records yourself after `clusterctl cluster update --dns-provider none`")),
+            None => Ok(()),
+        }
     }
 
     /// Waits until the DNS records lead to the servers that they should. With `drained_at`, the time at which a server was

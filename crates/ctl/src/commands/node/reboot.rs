@@ -2,21 +2,19 @@
 //!
 //! A server counts as done if it has booted since the first run of the command began.
 
+mod plan;
+
 use std::time::Instant;
 
 use cluster_client::Error;
-use cluster_pb::control::v1::{UpdateNodeRequest, Volume, VolumePart};
+use cluster_pb::control::v1::{Volume, VolumePart};
 use cluster_wire::states::{HasState, NodeAvailability, NodeRole, NodeState, StateName as _};
 
-use super::drain::fetch_forecast;
 use super::get_node;
 use crate::commands::cluster::rebalance;
-use crate::commands::route::dns;
 use crate::invocation::Invocation;
 use crate::maintenance::servers::Server;
-use crate::maintenance::waits::{
-    RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, no_other_ingress_node, parts,
-};
+use crate::maintenance::waits::{RECOVERY_TIMEOUT, late_copy, list_volumes, missing_node, parts};
 use crate::maintenance::{MaintenanceArgs, MaintenanceRun};
 use crate::provision::remote::{RemoteInput, is_ssh_failure};
 
@@ -106,7 +104,7 @@ pub async fn run(args: &NodeRebootArgs, invocation: &mut Invocation) -> Result<(
         run.report("no server needs a reboot");
         return if args.maintenance.plan.dry_run { Ok(()) } else { run.finish().await };
     }
-    let plan = describe_plan(&mut run, args, &pending).await?;
+    let plan = plan::describe(&mut run, args, &pending).await?;
     if !run.confirm(args.maintenance.plan, plan)? {
         return Ok(());
     }
@@ -128,6 +126,12 @@ fn switch_target<'a>(volume: &Volume, part: &'a VolumePart) -> Option<&'a String
     (part.uncopied_companions.is_empty() && !volume.services.is_empty()).then_some(&second.node)
 }
 
+/// Whether the other managers have no majority without this server.
+fn loses_majority(run: &MaintenanceRun<'_>, server: &Server) -> bool {
+    server.manager.as_ref().is_some_and(|manager| manager.voter)
+        && run.cluster.managers.iter().filter(|manager| manager.voter).count() < 3
+}
+
 async fn has_other_worker(run: &mut MaintenanceRun<'_>, server: &Server) -> Result<bool, Error> {
     let nodes = run.retry(async |client| client.all_nodes(false).await).await?;
     Ok(nodes.iter().any(|node| {
@@ -136,93 +140,6 @@ async fn has_other_worker(run: &mut MaintenanceRun<'_>, server: &Server) -> Resu
             && node.is(NodeAvailability::Active)
             && !server.has_node(&node.id)
     }))
-}
-
-async fn describe_plan(
-    run: &mut MaintenanceRun<'_>,
-    args: &NodeRebootArgs,
-    servers: &[&Server],
-) -> Result<Vec<String>, Error> {
-    let action = match (args.system_updates, args.if_needed) {
-        (true, true) => "get their system updates, and reboot if that needs it",
-        (true, false) => "get their system updates and reboot",
-        (false, _) => "reboot",
-    };
-    let mut plan = vec![format!("These servers {action}, one at a time:")];
-    let volumes = list_volumes(&mut run.client).await?;
-    let voters = run.cluster.managers.iter().filter(|manager| manager.voter).count();
-    for server in servers {
-        let mut effects = Vec::new();
-        if server.manager.as_ref().is_some_and(|manager| manager.voter) && voters < 3 {
-            effects.push(
-                "the managers have no majority meanwhile, so nothing is deployed or replaced"
-                    .to_owned(),
-            );
-        }
-        if server.manager.is_some() && run.cluster.autolock {
-            effects.push("you must unlock its manager after the boot".to_owned());
-        }
-        match &server.worker {
-            Some(_) if !has_other_worker(run, server).await? => {
-                effects.push("all services are down meanwhile".to_owned())
-            }
-            Some(worker) => {
-                effects.extend(
-                    no_other_ingress_node(&mut run.client, server)
-                        .await?
-                        .map(|cause| format!("all routes are down meanwhile, because {cause}")),
-                );
-                for (name, volume, part) in parts(&volumes).filter(|(.., part)| {
-                    part.node == server.name && part.tasks > 0 && !part.of_node
-                }) {
-                    let services = volume.services.join(", ");
-                    effects.push(match switch_target(volume, part) {
-                        Some(node) => format!("{services} restarts with the second copy of {name} on {node}"),
-                        None => format!("{services} is down meanwhile, because {name} has no second copy to switch to"),
-                    });
-                }
-                let request = UpdateNodeRequest {
-                    id: worker.id.clone(),
-                    version: worker.version,
-                    availability: NodeAvailability::Drain.name().to_owned(),
-                    labels: worker.labels.clone(),
-                    drain_keeps_volumes: true,
-                    ..Default::default()
-                };
-                let forecast = fetch_forecast(&mut run.client, request).await;
-                let stuck =
-                    forecast.pending.iter().filter(|step| step.from_node_name == server.name);
-                effects.extend(stuck.map(|step| {
-                    format!(
-                        "{}.{} is down meanwhile, because no other server can take it",
-                        step.service_name, step.slot
-                    )
-                }));
-                let interrupted = forecast.steps.iter().filter(|step| step.interrupts);
-                effects.extend(interrupted.map(|step| {
-                    format!("{}.{} stops before it starts elsewhere", step.service_name, step.slot)
-                }));
-            }
-            None => {}
-        }
-        plan.push(format!(
-            "{}: {}",
-            server.name,
-            if effects.is_empty() { "its services go on".to_owned() } else { effects.join("; ") }
-        ));
-    }
-    if !run.client.all_routes("", false).await?.routes.is_empty()
-        && dns::fetch_status(&mut run.client).await?.is_none()
-    {
-        plan.push("The cluster does not write your DNS records, so visitors who get a rebooting server's address fail, unless a load balancer checks the health URL.".to_owned());
-    }
-    if servers.len() > 1 {
-        plan.push(
-            "A task that has moved is interrupted again if its new server reboots later."
-                .to_owned(),
-        );
-    }
-    Ok(plan)
 }
 
 async fn reboot(
@@ -294,7 +211,11 @@ async fn drain(run: &mut MaintenanceRun<'_>, server: &Server) -> Result<(), Erro
     run.set_availability(server.worker_id(), NodeAvailability::Drain, true).await?;
     let drained_at = Instant::now();
     let volumes = run.retry(list_volumes).await?;
-    for (name, volume, part) in parts(&volumes).filter(|(.., part)| part.node == server.name) {
+    // Without a majority, a task also stops while its second copy is away, so a switch would only add an interruption.
+    let switches = !loses_majority(run, server);
+    for (name, volume, part) in
+        parts(&volumes).filter(|(.., part)| switches && part.node == server.name)
+    {
         let Some(target) = switch_target(volume, part) else { continue };
         if let Some(refusal) =
             run.move_part(volume, part, &server.name, std::slice::from_ref(target)).await?

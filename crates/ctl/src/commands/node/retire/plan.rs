@@ -73,6 +73,9 @@ impl Retirement<'_> {
                 (run.client.all_services(false).await?, list_volumes(&mut run.client).await?);
             check_constraints(run, worker, &services).await.map_err(nothing_changed)?;
             if self.is_alive() {
+                if !self.args.no_wait_dns {
+                    run.require_working_dns().await?;
+                }
                 plan.extend(describe_moves(worker, &volumes).map_err(nothing_changed)?);
                 if self.successor.is_none() {
                     plan.extend(
