@@ -101,7 +101,7 @@ impl MaintenanceRun<'_> {
     }
 
     /// Waits until the cluster tolerates the absence of `server`.
-    pub async fn wait_until_dispensable(&mut self, server: &Server) -> Result<(), Error> {
+    pub async fn wait_until_safe_to_stop(&mut self, server: &Server) -> Result<(), Error> {
         self.wait_until(Some(RECOVERY_TIMEOUT), async |client| {
             let missing = missing_node(client, |id| !server.has_node(id)).await?;
             if missing.is_some() { Ok(missing) } else { late_copy(client, server).await }
@@ -176,7 +176,10 @@ impl MaintenanceRun<'_> {
 
     /// Waits until the DNS records lead to the servers that they should. With `drained_at`, the time at which a server was
     /// drained, it also waits until resolvers and load balancers have noticed that.
-    pub async fn wait_for_visitors(&mut self, drained_at: Option<Instant>) -> Result<(), Error> {
+    pub async fn wait_for_dns_propagation(
+        &mut self,
+        drained_at: Option<Instant>,
+    ) -> Result<(), Error> {
         if self.retry(async |client| client.all_routes("", false).await).await?.routes.is_empty() {
             return Ok(());
         }

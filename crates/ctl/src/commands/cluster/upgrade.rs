@@ -94,7 +94,7 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
         run.report("saving a snapshot of the cluster's state");
         save_to(file, run.invocation).await?;
     }
-    let before = Health::of_all_tasks(&mut run).await?;
+    let before = HealthSnapshot::from_all_tasks(&mut run).await?;
     run.for_each_server(&managers, "upgraded managers", async |run, server| {
         if managers.last().is_some_and(|last| last.name == server.name) {
             run.report(NO_WAY_BACK);
@@ -102,7 +102,7 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
         upgrade(run, server, DaemonRole::Manager, &plan, Duration::ZERO).await
     })
     .await?;
-    Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")?;
+    HealthSnapshot::from_all_tasks(&mut run).await?.check_against(&before, "the cluster")?;
     let mut watch_time = CANARY_TIME;
     run.for_each_server(&workers, "upgraded workers", async |run, server| {
         upgrade(run, server, DaemonRole::Worker, &plan, std::mem::take(&mut watch_time)).await
@@ -111,7 +111,8 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
     if !args.maintenance.plan.dry_run {
         run.finish().await?;
     }
-    if let Err(error) = Health::of_all_tasks(&mut run).await?.check_against(&before, "the cluster")
+    if let Err(error) =
+        HealthSnapshot::from_all_tasks(&mut run).await?.check_against(&before, "the cluster")
     {
         run.report(&format!("warning: {}", error.message));
     }
@@ -259,7 +260,7 @@ async fn upgrade(
     let files = &(if is_worker { &plan.workers } else { &plan.managers })[name];
     // Starting a daemon that has failed takes nothing down.
     if server.is_running(role) {
-        run.wait_until_dispensable(server).await?;
+        run.wait_until_safe_to_stop(server).await?;
     }
     let managers = run
         .retry(async |client| client.list_managers(ListManagersRequest::default()).await)
@@ -275,7 +276,7 @@ async fn upgrade(
         .await?;
         run.hold(server, is_worker).await?;
     }
-    let before = run.retry(async |client| Health::read(client, server, role).await).await?;
+    let before = run.retry(async |client| HealthSnapshot::read(client, server, role).await).await?;
     server.gather_facts().await?;
     run.report(&format!("{name}: upgrading the {}", role.name()));
     let timeout = if run.cluster.autolock && !is_worker { RECOVERY_TIMEOUT } else { START_TIMEOUT };
@@ -291,7 +292,7 @@ async fn upgrade(
             let id = if is_worker { server.worker_id() } else { server.manager_id() };
             let missing = missing_node(client, |other| other == id).await?;
             let is_new = missing.is_none()
-                && Health::read(client, server, role).await?.release == plan.release
+                && HealthSnapshot::read(client, server, role).await?.release == plan.release
                 && server.gather_facts().await?.is_running(role);
             Ok(missing.or_else(|| {
                 (!is_new)
@@ -305,7 +306,7 @@ async fn upgrade(
     }
     let until = Instant::now() + watch_time;
     run.wait_until(None, async |client| {
-        Health::read(client, server, role).await?.check_against(&before, name)?;
+        HealthSnapshot::read(client, server, role).await?.check_against(&before, name)?;
         Ok((Instant::now() < until).then(|| {
             format!("the first upgraded worker is watched for {} s", watch_time.as_secs())
         }))
@@ -341,7 +342,7 @@ async fn explain_failed_start(
 
 /// The facts about a daemon that its upgrade must not change for the worse.
 #[derive(Default)]
-struct Health {
+struct HealthSnapshot {
     release: String,
     panic: String,
     /// The time since which the worker is ready.
@@ -349,8 +350,8 @@ struct Health {
     tasks: Vec<Task>,
 }
 
-impl Health {
-    async fn of_all_tasks(run: &mut MaintenanceRun<'_>) -> Result<Self, Error> {
+impl HealthSnapshot {
+    async fn from_all_tasks(run: &mut MaintenanceRun<'_>) -> Result<Self, Error> {
         Ok(Self {
             tasks: run.retry(async |client| client.all_tasks("", "", false).await).await?,
             ..Self::default()
@@ -439,7 +440,7 @@ mod tests {
     fn only_a_stable_task_that_is_lost_fails_the_upgrade() {
         let health = |desired: &str, observed: &str, crash_loop| {
             let (desired_state, observed_state) = (desired.to_owned(), observed.to_owned());
-            Health {
+            HealthSnapshot {
                 tasks: vec![Task {
                     desired_state,
                     observed_state,
@@ -447,7 +448,7 @@ mod tests {
                     crash_loop,
                     ..Task::default()
                 }],
-                ..Health::default()
+                ..HealthSnapshot::default()
             }
         };
         let (stable, failing) =
@@ -456,7 +457,7 @@ mod tests {
         assert!(health("shutdown", "failed", false).check_against(&failing, "a").is_ok());
         assert!(health("shutdown", "shutdown", false).check_against(&stable, "a").is_ok());
         assert!(
-            Health { panic: "main.rs:1".into(), ..Health::default() }
+            HealthSnapshot { panic: "main.rs:1".into(), ..HealthSnapshot::default() }
                 .check_against(&stable, "a")
                 .is_err()
         );

@@ -150,7 +150,7 @@ async fn reboot(
     let (name, ssh, is_rebooted) =
         (&server.name, &server.machine()?.ssh, was_rebooted(run, server));
     if !is_rebooted {
-        run.wait_until_dispensable(server).await?;
+        run.wait_until_safe_to_stop(server).await?;
     }
     let earlier = NodeAvailability::from_name(&run.hold(server, false).await?.earlier_availability)
         .unwrap_or_default();
@@ -171,7 +171,7 @@ async fn reboot(
             drain(run, server).await?;
         }
         // Another server may have failed, or another command may have taken over, during the drain.
-        run.wait_until_dispensable(server).await?;
+        run.wait_until_safe_to_stop(server).await?;
         run.hold(server, false).await?;
         old_boot = Some(server.gather_facts().await?.boot_id().to_owned());
         run.report(&format!("{name}: rebooting"));
@@ -191,7 +191,7 @@ async fn reboot(
     if server.worker.is_some() && earlier == NodeAvailability::Active && (is_needed || is_rebooted)
     {
         wait_for_tasks(run, server).await?;
-        run.wait_for_visitors(None).await?;
+        run.wait_for_dns_propagation(None).await?;
         // The server is back, so a task that cannot move there is no reason to stop.
         if let Err(error) =
             rebalance::move_tasks(&mut run.client, &mut run.invocation.printer, None).await
@@ -228,7 +228,7 @@ async fn drain(run: &mut MaintenanceRun<'_>, server: &Server) -> Result<(), Erro
         }
     }
     run.wait_for_drain(server.worker_id()).await?;
-    run.wait_for_visitors(Some(drained_at)).await
+    run.wait_for_dns_propagation(Some(drained_at)).await
 }
 
 async fn wait_until_back(

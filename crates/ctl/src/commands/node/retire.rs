@@ -189,7 +189,7 @@ impl Retirement<'_> {
             }
         }
         if !self.args.no_wait_dns {
-            run.wait_for_visitors(Some(drained_at)).await?;
+            run.wait_for_dns_propagation(Some(drained_at)).await?;
         }
         // The records keep their last address, so that wait also ends if the other servers have failed meanwhile.
         self.require_other_ingress_node(run).await?;

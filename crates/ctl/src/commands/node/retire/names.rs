@@ -81,7 +81,7 @@ impl Retirement<'_> {
         if let Some(names) =
             names_with(&|found| found.as_ref().is_some_and(|found| found.is_disjoint(&all)))
         {
-            confirm_hidden_path(run, &names, &worker.name, &target)?;
+            confirm_indirect_routing(run, &names, &worker.name, &target)?;
         }
         lookups.retain(|_, found| found.is_some());
         let mut printed = Vec::new();
@@ -110,7 +110,7 @@ impl Retirement<'_> {
 }
 
 /// Behind NAT, a proxy or a floating IP, only the user knows which server the visitors reach.
-fn confirm_hidden_path(
+fn confirm_indirect_routing(
     run: &mut MaintenanceRun<'_>,
     names: &str,
     old: &str,
