@@ -71,7 +71,7 @@ pub fn render(context: &PageContext) -> BoxFuture<'_, Page> {
             ["tasks", id] => task::render(context, id).boxed().await,
             ["shell", target] => task::render_shell(context, target),
             ["logs"] => logs::render(context).boxed().await,
-            ["routes"] => routes::render(context),
+            ["routes"] => routes::render(context).boxed().await,
             ["volumes"] => volumes::render(context).boxed().await,
             ["volumes", name] => volume::render(context, name),
             ["volumes", name, "backups", part] => {

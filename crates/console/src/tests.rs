@@ -233,6 +233,17 @@ async fn pages_of_a_large_cluster_are_small_and_show_markup_as_text() {
 }
 
 #[tokio::test]
+async fn only_admins_see_the_commands_for_servers() {
+    use cluster_model::rights::UserRole::{Admin, Operator};
+    for role in [Admin, Operator] {
+        let html =
+            render(&snapshot(ClusterObjects { role: Some(role), ..Default::default() }), "nodes")
+                .await;
+        assert_eq!(html.contains("automatic rebalancing is off"), role == Admin, "{html}");
+    }
+}
+
+#[tokio::test]
 async fn lists_are_filtered_and_paginated() {
     let snapshot = cluster_of(250);
     let last_page = render(&snapshot, "services?page=99").await;

@@ -1,5 +1,6 @@
 //! The list of workers and managers, and the page of one worker.
 
+use cluster_model::rights::UserRole;
 use cluster_pb::control::v1::{GetNodeRequest, ListTasksRequest, ManagerStatus};
 use cluster_pb::types::v1::{Node, Task};
 use cluster_wire::states::{HasState as _, NodeAvailability, NodeState};
@@ -65,8 +66,27 @@ pub fn render_list(context: &PageContext) -> Page {
             (footer)
         }))
         (html::card("Managers", html! {}, html::table(&["Manager", "State", "Role", "Version"], manager_rows)))
+        @if context.objects.role == Some(UserRole::Admin) { (render_commands(context.objects.cluster.rebalances)) }
     };
     Page::new("Nodes", content)
+}
+
+/// The console cannot run these commands, because most of them need SSH.
+fn render_commands(rebalances: bool) -> Markup {
+    html::card(
+        "Commands for servers",
+        html! {},
+        html! {
+            div.body { dl.facts {
+                dt { "Replace one" } dd { code { "clusterctl node replace NODE USER@HOST" } }
+                dt { "Update and reboot" } dd { code { "clusterctl node reboot --all --system-updates --if-needed" } }
+                dt { "Install a new release" } dd { code { "clusterctl cluster upgrade" } }
+                dt { "Spread the tasks" } dd {
+                    code { "clusterctl cluster rebalance" } " (automatic rebalancing is " @if rebalances { "on" } @else { "off" } ")"
+                }
+            } }
+        },
+    )
 }
 
 fn size(node: &Node) -> String {

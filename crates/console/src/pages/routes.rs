@@ -1,6 +1,6 @@
 //! The list of routes, with their certificates and problems.
 
-use cluster_pb::control::v1::RouteStatus;
+use cluster_pb::control::v1::{DnsStatus, GetIngressSettingsRequest, RouteStatus};
 use maud::{Markup, html};
 
 use super::{Page, overview};
@@ -13,7 +13,12 @@ use crate::layout::Section;
 /// Rows have several links, so fewer of them fit into the size of a page.
 const ROWS_PER_PAGE: usize = 50;
 
-pub fn render(context: &PageContext) -> Page {
+pub async fn render(context: &PageContext) -> Page {
+    let request = GetIngressSettingsRequest { stale: true };
+    let settings =
+        context.request(|mut client| async move { client.get_ingress_settings(request).await });
+    let dns =
+        settings.await.ok().and_then(|settings| settings.dns).filter(|dns| dns.provider != "none");
     let all = &context.objects.routes;
     let mut routes: Vec<&RouteStatus> = all
         .iter()
@@ -39,8 +44,26 @@ pub fn render(context: &PageContext) -> Page {
                 (footer)
             }
         }
+        @if let Some(dns) = &dns { (render_dns(dns)) }
     };
     Page::new("Routes", content)
+}
+
+fn render_dns(dns: &DnsStatus) -> Markup {
+    let list = |items: &[String], empty: &str| {
+        if items.is_empty() { empty.to_owned() } else { items.join(", ") }
+    };
+    html::card(
+        "DNS records",
+        html! {},
+        html! {
+            div.body { dl.facts {
+                dt { "Provider" } dd { (dns.provider) }
+                dt { "Zones" } dd { (list(&dns.zones, "All routed hosts")) }
+                dt { "Addresses" } dd { (list(&dns.addresses, "Not written yet")) }
+            } }
+        },
+    )
 }
 
 fn host(route: &RouteStatus) -> &str {
