@@ -42,6 +42,11 @@ pub fn recording(version: &str) -> PathBuf {
 /// Returns the directory with the binaries of a version. If they are missing, prints a `SKIPPED` line and returns
 /// `None`.
 pub fn release_bin_dir(version: &str) -> Option<PathBuf> {
+    release_bin_dir_in(version, install::bin_dir().parent().expect("the target directory"))
+}
+
+/// Like [`release_bin_dir`], for a program that is not a test.
+pub fn release_bin_dir_in(version: &str, target_dir: &Path) -> Option<PathBuf> {
     let commit = commit(version);
     let source = recording(version);
     if source.join("clusterctl").exists() {
@@ -55,8 +60,7 @@ pub fn release_bin_dir(version: &str) -> Option<PathBuf> {
         );
         return None;
     }
-    let bin = install::bin_dir();
-    let dir = bin.parent().expect("the target directory").join("released").join(commit);
+    let dir = target_dir.join("released").join(commit);
     // Tests of the same release run at the same time, and only one of them may unpack it.
     let archive = fs::File::open(&archive_path).expect("the archive opens");
     let _lock = Flock::lock(archive, FlockArg::LockExclusive).expect("the archive is locked");

@@ -22,7 +22,7 @@ use nix::sys::signal::{SigSet, Signal};
 use xtask::phases::PhaseTimer;
 use xtask::{cargo, deb};
 
-use self::drill::first_day::{self, FirstDayScenario};
+use self::drill::first_day::{self, FirstDayScenario, MaintenanceOptions};
 
 /// Default memory of a VM, which suffices for the OS, a daemon, some containers and restic.
 const MEMORY_MB: u32 = 1024;
@@ -53,14 +53,16 @@ enum VmLabCommand {
     /// Take three plain machines to the guest book over HTTPS with `cluster init` and `stack deploy`, and cut their power.
     FirstDay {
         /// The scenarios to run, each on new machines.
-        #[arg(value_enum, default_values = ["three", "grow", "overload", "recovery", "replace", "maintenance"])]
+        #[arg(value_enum, default_values = ["three", "grow", "overload", "recovery", "replace", "maintenance", "retire"])]
         scenarios: Vec<FirstDayScenario>,
         /// Directory with the packages [default: build them].
         #[arg(long)]
         packages: Option<PathBuf>,
-        /// Directory with the packages of the previous release, from which `maintenance` upgrades [default: no upgrade].
+        /// Leave the machines of the last scenario running.
         #[arg(long)]
-        previous: Option<PathBuf>,
+        keep: bool,
+        #[command(flatten)]
+        maintenance: MaintenanceOptions,
     },
     /// Show the machines.
     Status,
@@ -156,8 +158,8 @@ fn run(args: &VmLabArgs) -> Result<()> {
         VmLabCommand::Run { up, test } => run_all(&dir, up, test),
         VmLabCommand::Test(args) => drill::run(&dir, args),
         VmLabCommand::CargoTest(args) => guest_tests::run(&dir, args),
-        VmLabCommand::FirstDay { scenarios, packages, previous } => {
-            run_first_day(&dir, scenarios, packages.as_deref(), previous.as_deref())
+        VmLabCommand::FirstDay { scenarios, packages, keep, maintenance } => {
+            run_first_day(&dir, scenarios, packages.as_deref(), *keep, maintenance)
         }
         VmLabCommand::Status => print_status(&dir),
         VmLabCommand::Ssh { machine, command } => {
@@ -196,19 +198,21 @@ fn run_first_day(
     dir: &Path,
     scenarios: &[FirstDayScenario],
     packages: Option<&Path>,
-    previous: Option<&Path>,
+    keep: bool,
+    maintenance: &MaintenanceOptions,
 ) -> Result<()> {
-    let previous = previous.map(absolute_path).transpose()?;
     let packages = absolute_path(&prepare_new_lab(dir, packages)?)?;
     // On plain machines, the role decides only the host name.
-    for scenario in scenarios {
+    for (index, scenario) in scenarios.iter().enumerate() {
         let workers = scenario.machine_count();
         let machines = UpArgs { plain: true, managers: 0, workers, ..UpArgs::parse_from(["up"]) };
         let lab = up(dir, &machines, None)?;
-        first_day::run(&lab, &packages, previous.as_deref(), *scenario)
+        first_day::run(&lab, &packages, maintenance, *scenario)
             .context("the scenario failed; `cargo xtask vm-lab down` removes its machines")?;
         drop(lab);
-        down(dir, false)?;
+        if !keep || index + 1 < scenarios.len() {
+            down(dir, false)?;
+        }
     }
     Ok(())
 }

@@ -12,7 +12,7 @@ pub mod deb;
 mod demo;
 mod fix;
 mod fuzz;
-mod git;
+pub mod git;
 pub mod image;
 pub mod images;
 pub mod interrupt;

@@ -4,11 +4,13 @@
 //! and PostgreSQL is loaded with `image load`.
 
 mod maintenance;
+mod previous_release;
 mod recovery;
+mod retirement;
 mod visitors;
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
@@ -38,6 +40,18 @@ pub enum FirstDayScenario {
     Replace,
     /// Create a cluster of three servers, and upgrade and reboot them under load.
     Maintenance,
+    /// Create a cluster of three servers, replace a dead one, install system updates, and remove a running one.
+    Retire,
+}
+
+#[derive(Debug, clap::Args)]
+pub struct MaintenanceOptions {
+    /// Directory with the packages from which `maintenance` upgrades [default: pack the previous release's programs].
+    #[arg(long)]
+    previous: Option<PathBuf>,
+    /// Requests a second in `maintenance` [default: 200, or 50 on emulated machines].
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=2000))]
+    rate: Option<u32>,
 }
 
 impl FirstDayScenario {
@@ -46,6 +60,7 @@ impl FirstDayScenario {
             Self::Overload => 1,
             Self::Replace => 2,
             Self::Three | Self::Grow | Self::Recovery | Self::Maintenance => 3,
+            Self::Retire => 4,
         }
     }
 }
@@ -59,11 +74,11 @@ struct FirstDay<'a> {
     guests: Vec<String>,
 }
 
-/// Runs a scenario on plain machines. `previous_dir` has the packages from which the scenario `maintenance` upgrades.
+/// Runs a scenario on plain machines.
 pub fn run(
     lab: &VmLab,
     package_dir: &Path,
-    previous_dir: Option<&Path>,
+    options: &MaintenanceOptions,
     scenario: FirstDayScenario,
 ) -> Result<()> {
     let drill = DrillContext { lab, upgrade_dir: None, timeout_factor: 3 };
@@ -76,7 +91,8 @@ pub fn run(
         FirstDayScenario::Grow => (&servers[..1], &servers[1..], &servers[..1]),
         FirstDayScenario::Recovery => (servers, &[][..], &[][..]),
         FirstDayScenario::Overload | FirstDayScenario::Replace => (&servers[..1], &[][..], &[][..]),
-        FirstDayScenario::Maintenance => return day.upgrade_and_reboot(previous_dir),
+        FirstDayScenario::Retire => (&servers[..3], &[][..], &[][..]),
+        FirstDayScenario::Maintenance => return day.upgrade_and_reboot(options),
     };
     day.run_with_servers(&["cluster", "init", "--ssh"], initial)?;
     if matches!(scenario, FirstDayScenario::Overload) {
@@ -86,11 +102,11 @@ pub fn run(
     day.deploy()?;
     day.sign_and_read(&servers[0])?;
     print_progress(day.started, "the guest book answers over HTTPS");
-    if matches!(scenario, FirstDayScenario::Recovery) {
-        return day.recover_from_backup();
-    }
-    if matches!(scenario, FirstDayScenario::Replace) {
-        return day.replace_only_server();
+    match scenario {
+        FirstDayScenario::Recovery => return day.recover_from_backup(),
+        FirstDayScenario::Replace => return day.replace_only_server(),
+        FirstDayScenario::Retire => return day.retire_servers(),
+        _ => {}
     }
     if !added.is_empty() {
         day.run_with_servers(&["node", "add"], added)?;
@@ -160,7 +176,7 @@ impl FirstDay<'_> {
     fn survive_power_cut(&mut self, victim: &VirtualMachine) -> Result<()> {
         let (lab, name) = (self.drill.lab, victim.name());
         self.wait_for_all_nodes()?;
-        self.wait_for_spare_images(victim)?;
+        self.wait_for_spare_images(victim, lab.machines())?;
         wait_for_current_copy(&self.drill, VOLUME)?;
         let has_database = self.drill.home(VOLUME)? == name;
         lab.power_off(&name)?;
@@ -192,9 +208,13 @@ impl FirstDay<'_> {
     }
 
     /// Waits until other servers than `victim` have the images. New servers fetch them only after they have joined.
-    fn wait_for_spare_images(&self, victim: &VirtualMachine) -> Result<()> {
+    fn wait_for_spare_images(
+        &self,
+        victim: &VirtualMachine,
+        servers: &[VirtualMachine],
+    ) -> Result<()> {
         self.drill.retry("spare copies of the images", || {
-            let others = self.drill.lab.machines().iter().filter(|server| *server != victim);
+            let others = servers.iter().filter(|server| *server != victim);
             let lists =
                 others.map(|server| self.drill.ctl(&format!("image ls --node {}", server.name())));
             let lists = lists.collect::<Result<String>>()?;

@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use cluster_vmlab::QemuAccelerator;
 use xtask::cargo;
 
 use super::super::cluster::ensure_same_tasks;
 use super::visitors::{self, DnsHook};
 use super::{
-    EntryPoint, FirstDay, HttpClient, VOLUME, health, print_progress, provision,
-    wait_for_current_copy,
+    EntryPoint, FirstDay, HttpClient, MaintenanceOptions, VOLUME, health, previous_release,
+    print_progress, provision, wait_for_current_copy,
 };
 use crate::probe;
 
@@ -62,11 +62,20 @@ impl FirstDay<'_> {
         self.check_no_maintenance()
     }
 
-    pub(super) fn upgrade_and_reboot(&mut self, previous_dir: Option<&Path>) -> Result<()> {
+    pub(super) fn upgrade_and_reboot(&mut self, options: &MaintenanceOptions) -> Result<()> {
         let (drill, lab) = (&self.drill, self.drill.lab);
+        let previous_dir = match &options.previous {
+            Some(dir) => Some(crate::absolute_path(dir)?),
+            None => previous_release::pack(self.package_dir, &lab.run_dir().join("previous"))?,
+        };
+        // Three emulated machines on two cores cannot serve the full rate and install packages at once.
+        let rate = options.rate.unwrap_or(match lab.accelerator() {
+            QemuAccelerator::Kvm => 200,
+            QemuAccelerator::Emulation => 50,
+        });
         let mut init = provision::ctl(lab);
         init.args(["cluster", "init", "--packages"])
-            .arg(previous_dir.unwrap_or(self.package_dir))
+            .arg(previous_dir.as_deref().unwrap_or(self.package_dir))
             .arg("--ssh");
         cargo::run(
             init.args(lab.machines().iter().map(|server| format!("root@{}", server.name()))),
@@ -77,7 +86,7 @@ impl FirstDay<'_> {
         if previous_dir.is_some() {
             let tasks = drill.running_task_ids(SITE)?;
             let command = format!("cluster upgrade --packages {}", self.package_dir.display());
-            visitors::ensure_no_failure(lab, &hook, || self.run_with_kills(&command))?;
+            visitors::ensure_no_failure(lab, &hook, rate, || self.run_with_kills(&command))?;
             ensure_same_tasks(&tasks, &drill.running_task_ids(SITE)?, "the upgrade")?;
             self.check_no_maintenance()?;
         }
@@ -92,7 +101,7 @@ impl FirstDay<'_> {
         }
         drill.ctl(&format!("cluster update --dns-provider hook --acme-dns-url {}", hook.url))?;
         wait_for_current_copy(drill, VOLUME)?;
-        visitors::ensure_no_failure(lab, &hook, || {
+        visitors::ensure_no_failure(lab, &hook, rate, || {
             self.under_writes(|| self.run_with_kills("node reboot --all"))
         })?;
         for server in lab.machines() {
@@ -114,7 +123,7 @@ impl FirstDay<'_> {
         .map(drop)
     }
 
-    fn check_no_maintenance(&self) -> Result<()> {
+    pub(super) fn check_no_maintenance(&self) -> Result<()> {
         let nodes = self.drill.ctl_list("node ls")?;
         ensure!(
             nodes.iter().all(|node| node["availability"] == "active"),
@@ -128,7 +137,7 @@ impl FirstDay<'_> {
     }
 
     /// Signs the guest book during `action`, through any server. No acknowledged entry may be missing afterwards.
-    fn under_writes(&self, action: impl FnOnce() -> Result<()>) -> Result<()> {
+    pub(super) fn under_writes(&self, action: impl FnOnce() -> Result<()>) -> Result<()> {
         let (drill, lab) = (&self.drill, self.drill.lab);
         let clients = lab
             .machines()
@@ -178,7 +187,7 @@ impl FirstDay<'_> {
     }
 
     /// Runs a command until it succeeds, and kills it whenever it announces a new kind of step.
-    fn run_with_kills(&self, line: &str) -> Result<()> {
+    pub(super) fn run_with_kills(&self, line: &str) -> Result<()> {
         let (started, mut seen_steps, mut refusals) = (Instant::now(), BTreeSet::new(), 0);
         loop {
             let mut command = provision::ctl(self.drill.lab);

@@ -1,4 +1,4 @@
-//! Visitors who send 200 requests a second to the addresses that DNS returns, and never try a second one.
+//! Visitors who send requests at a fixed rate to the addresses that DNS returns, and never try a second one.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, Write as _};
@@ -17,7 +17,6 @@ use xtask::cargo;
 pub const HOST: &str = "site.example.com";
 const TTL: Duration = Duration::from_secs(60);
 const VISITORS: u32 = 20;
-const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
 /// An emulated machine is slow while it installs packages.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -102,11 +101,11 @@ fn get(connection: &mut BufReader<TcpStream>) -> io::Result<String> {
 
 /// Returns the number of requests and the failures. Like a browser, a visitor reconnects if the server has closed an idle
 /// connection.
-fn visit(hook: &DnsHook, stop: &AtomicBool, visitor: u32) -> (u32, Vec<String>) {
+fn visit(hook: &DnsHook, stop: &AtomicBool, visitor: u32, rate: u32) -> (u32, Vec<String>) {
     let (started, mut connections, mut failures) = (Instant::now(), BTreeMap::new(), Vec::new());
     for count in 0.. {
         thread::sleep(
-            (REQUEST_INTERVAL * count + REQUEST_INTERVAL * visitor / VISITORS)
+            (Duration::from_secs(1) * (count * VISITORS + visitor) / rate)
                 .saturating_sub(started.elapsed()),
         );
         if stop.load(Ordering::Relaxed) {
@@ -137,12 +136,15 @@ fn visit(hook: &DnsHook, stop: &AtomicBool, visitor: u32) -> (u32, Vec<String>) 
 pub fn ensure_no_failure(
     lab: &VmLab,
     hook: &DnsHook,
+    rate: u32,
     action: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let (stop, started) = (&AtomicBool::new(false), Instant::now());
     let (result, visits) = thread::scope(|scope| {
         let visitors: Vec<_> = (0..VISITORS)
-            .map(|visitor| scope.spawn(move || lab.in_namespace(|| visit(hook, stop, visitor))))
+            .map(|visitor| {
+                scope.spawn(move || lab.in_namespace(|| visit(hook, stop, visitor, rate)))
+            })
             .collect();
         let result = action();
         stop.store(true, Ordering::Relaxed);
