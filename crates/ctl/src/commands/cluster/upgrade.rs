@@ -66,11 +66,13 @@ pub async fn run(args: &ClusterUpgradeArgs, invocation: &mut Invocation) -> Resu
     let servers = run.find_servers(&nodes, &args.maintenance.ssh).await?.require_all()?;
     let plan = plan(&servers, &catalog).await.map_err(nothing_changed)?;
     let release = &plan.release;
-    // A daemon that has failed comes first, because the others wait for it.
+    // A daemon that has failed comes first, because the others wait for it. The server of an interrupted run follows,
+    // because it may have the new release already without having been watched.
     let select = |upgrades: &RoleUpgrades, role| {
         let mut selected =
             Vec::from_iter(servers.iter().filter(|server| upgrades.contains_key(&server.name)));
-        selected.sort_by_key(|server| server.is_running(role));
+        let interrupted = run.resumed().map(|record| &record.server);
+        selected.sort_by_key(|server| (server.is_running(role), Some(&server.name) != interrupted));
         selected
     };
     let (managers, workers) =
