@@ -115,7 +115,7 @@ impl FirstDay<'_> {
         health::check(drill)
     }
 
-    fn load_web_image(&self) -> Result<()> {
+    pub(super) fn load_web_image(&self) -> Result<()> {
         provision::ctl_output(
             self.drill.lab,
             &["image", "load", &xtask::image::build()?.to_string_lossy()],

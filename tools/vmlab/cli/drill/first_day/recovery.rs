@@ -15,19 +15,7 @@ impl FirstDay<'_> {
     pub(super) fn recover_from_backup(&mut self) -> Result<()> {
         let (lab, files) = (self.drill.lab, tempfile::tempdir().context("creating a directory")?);
         let path = |name: &str| files.path().join(name).display().to_string();
-        let sftp = SftpServer::start_with(&files.path().join("sftp"), |args| {
-            let server = ProcessGroupGuard::spawn(
-                lab.command(Path::new("unshare")).arg("--mount").args(args),
-            );
-            (server.expect("the SFTP server starts"), lab.host_address().into())
-        });
-        fs::write(path("credentials"), &sftp.credentials)?;
-        let drill = &self.drill;
-        drill.ctl(&format!("secret create backup-keys {}", path("credentials")))?;
-        drill.ctl(&format!(
-            "cluster update --backup-to {} --backup-credentials backup-keys",
-            sftp.target
-        ))?;
+        let (drill, sftp) = (&self.drill, self.start_backup_target(files.path())?);
         fs::write(path("key"), drill.ctl("cluster backup-key")?)?;
         drill.ctl(&format!("user create anna {} --role viewer", path("anna.json")))?;
         drill.ctl(&format!("volume backup --quiet {VOLUME}"))?;
@@ -65,6 +53,24 @@ impl FirstDay<'_> {
         ensure!(nodes.len() > 1, "all tasks run on {nodes:?}");
         self.check_viewer(&path("anna.json"))?;
         health::check(drill)
+    }
+
+    /// Makes an SFTP server on this computer the cluster's backup target, and writes the file `credentials` into `dir`.
+    pub(super) fn start_backup_target(&self, dir: &Path) -> Result<SftpServer> {
+        let (drill, lab, credentials) = (&self.drill, self.drill.lab, dir.join("credentials"));
+        let sftp = SftpServer::start_with(&dir.join("sftp"), |args| {
+            let server = ProcessGroupGuard::spawn(
+                lab.command(Path::new("unshare")).arg("--mount").args(args),
+            );
+            (server.expect("the SFTP server starts"), lab.host_address().into())
+        });
+        fs::write(&credentials, &sftp.credentials)?;
+        drill.ctl(&format!("secret create backup-keys {}", credentials.display()))?;
+        drill.ctl(&format!(
+            "cluster update --backup-to {} --backup-credentials backup-keys",
+            sftp.target
+        ))?;
+        Ok(sftp)
     }
 
     /// Checks that the limited user still has access, and is still limited.

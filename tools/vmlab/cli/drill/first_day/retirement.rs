@@ -28,15 +28,25 @@ impl FirstDay<'_> {
         let (new, initial) = lab.machines().split_last().context("the lab has no machines")?;
         wait_for_current_copy(&self.drill, VOLUME)?;
         let dead = self.drill.home(VOLUME)?;
+        let files = tempfile::tempdir().context("creating a directory")?;
+        let sftp = self.start_backup_target(files.path())?;
+        self.create_uncopied_volumes(&dead)?;
         self.wait_for_spare_images(lab.machine(&dead)?, initial)?;
         lab.power_off(&dead)?;
         let survivors: Vec<_> = initial.iter().filter(|server| server.name() != dead).collect();
         self.sign_and_read(survivors[0])?;
         let packages = self.package_dir.display();
-        self.run_with_kills(&format!(
-            "node replace {dead} root@{} --packages {packages}",
-            new.name()
-        ))?;
+        let command = format!("node replace {dead} root@{} --packages {packages}", new.name());
+        let refusal = self
+            .drill
+            .ctl(&format!("{command} --yes"))
+            .err()
+            .context("data was given up without --force")?;
+        println!("    {refusal:#}");
+        self.run_with_kills(&format!("{command} --force"))?;
+        self.check_uncopied_volumes()?;
+        self.drill.ctl("cluster update --backup-to off")?;
+        drop(sftp);
         self.sign_and_read(new)?;
         self.check_members(&[survivors[0].name(), survivors[1].name(), new.name()])?;
         print_progress(self.started, &format!("the dead server {dead} is replaced"));
@@ -53,6 +63,29 @@ impl FirstDay<'_> {
         self.check_members(&[remaining[0].name(), remaining[1].name()])?;
         wait_for_current_copy(&self.drill, VOLUME)?;
         self.check_no_maintenance()
+    }
+
+    /// Creates two services on `server`, whose volumes have no second copy. Only `saved` has a backup.
+    fn create_uncopied_volumes(&self, server: &str) -> Result<()> {
+        let drill = &self.drill;
+        self.load_web_image()?;
+        drill.ctl(&format!("node update --label-add disk=ssd {server}"))?;
+        for name in ["saved", "unsaved"] {
+            let options =
+                format!("--constraint node.labels.disk==ssd --mount source={name},target=/data");
+            drill.create_with_script(name, &options, "true")?;
+            drill.exec(name, "echo kept >/data/file")?;
+        }
+        drill.ctl("volume backup --quiet saved").map(drop)
+    }
+
+    fn check_uncopied_volumes(&self) -> Result<()> {
+        let drill = &self.drill;
+        let text = drill.retry("the restored service", || drill.exec("saved", "cat /data/file"))?;
+        ensure!(text == "kept", "the restored volume has {text:?}");
+        let tasks = drill.running_task_rows("unsaved")?;
+        ensure!(tasks.is_empty(), "a task runs on an empty volume: {tasks:?}");
+        drill.ctl("service rm saved unsaved").map(drop)
     }
 
     fn install_system_updates(&self, server: &str) -> Result<()> {
