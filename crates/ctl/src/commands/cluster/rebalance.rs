@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use cluster_client::{Client, Error};
 use cluster_pb::control::v1::{RebalanceRequest, TaskMove};
+use cluster_wire::Code;
 
 use crate::confirmation::ConfirmArgs;
 use crate::invocation::Invocation;
@@ -41,14 +42,26 @@ pub async fn run(args: &ClusterRebalanceArgs, invocation: &mut Invocation) -> Re
         moves_single_replicas: args.single_replicas,
         since_index: 0,
     };
-    let plan: Vec<String> = client.rebalance(request).await?.moves.iter().map(describe).collect();
+    let mut has_waited = false;
+    // The managers give a move up after ten minutes.
+    let plan: Vec<String> = loop {
+        match client.rebalance(request).await {
+            Err(error) if error.code == Some(Code::NotNow) => {
+                if !std::mem::replace(&mut has_waited, true) {
+                    printer.message(&format!("waiting: {}", error.message));
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            response => break response?.moves.iter().map(describe).collect(),
+        }
+    };
     if plan.is_empty() {
         let hint = if args.single_replicas {
             ""
         } else {
             "; --single-replicas also considers services with one replica"
         };
-        printer.message(&format!("no task has a better server{hint}"));
+        printer.message(&format!("no task of a healthy service has a better server{hint}"));
         return Ok(());
     }
     if args.dry_run {

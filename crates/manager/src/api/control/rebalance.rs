@@ -23,6 +23,10 @@ pub async fn rebalance(
     }
     let (state, index, now_ms, is_dry_run) =
         (view.state, view.applied_index, context.clock.now_ms(), request.dry_run);
+    // A service with a moving task is left out of a plan, which would then look complete.
+    if is_dry_run && move_in_progress(&state, now_ms).is_some() {
+        return Err(ApiError::new(Code::NotNow, "an earlier move has not finished"));
+    }
     let since_index = if request.since_index == 0 { index } else { request.since_index };
     let request =
         RebalanceRequest { moves_single_replicas: request.moves_single_replicas, since_index };
