@@ -25,6 +25,7 @@ use cluster_pb::control::v1::{
     ChangeMaintenanceRequest, GetClusterRequest, GetClusterResponse, ListManagersRequest,
     Maintenance,
 };
+use cluster_wire::Code;
 use tokio::task::JoinSet;
 
 use self::servers::Server;
@@ -35,6 +36,7 @@ use crate::provision::RESUME_HINT;
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(VALIDITY_MS / 5);
 /// Time within which the record of a command that was killed expires.
 const EXPIRY_TIMEOUT: Duration = Duration::from_millis(VALIDITY_MS + 2_000);
+const WAIT_HINT: &str = "wait until it has finished";
 
 #[derive(Debug, clap::Args)]
 pub struct MaintenanceArgs {
@@ -93,8 +95,7 @@ impl<'a> MaintenanceRun<'a> {
                 other.command, other.user, other.server
             );
             if Instant::now() >= deadline {
-                return Err(Error::refused(format!("{text}; nothing was changed"))
-                    .hint("wait until it has finished"));
+                return Err(Error::refused(format!("{text}; nothing was changed")).hint(WAIT_HINT));
             }
             if !std::mem::replace(&mut has_waited, true) {
                 invocation.printer.message(&format!("{text}; checking whether it still runs"));
@@ -163,8 +164,12 @@ impl<'a> MaintenanceRun<'a> {
         };
         let renewal = ChangeMaintenanceRequest { holder: self.holder, ..Default::default() };
         let request = ChangeMaintenanceRequest { target: Some(target), ..renewal.clone() };
-        let response =
-            self.retry(async |client| client.change_maintenance(request.clone()).await).await?;
+        let response = self
+            .retry(async |client| client.change_maintenance(request.clone()).await)
+            .await
+            .map_err(|error| {
+                if error.code == Some(Code::NotNow) { error.hint(WAIT_HINT) } else { error }
+            })?;
         let mut client = self.client.clone();
         self.renewal = JoinSet::new();
         self.renewal.spawn(async move {
@@ -185,6 +190,22 @@ impl<'a> MaintenanceRun<'a> {
                 ChangeMaintenanceRequest { holder: self.holder, end: true, ..Default::default() };
             self.retry(async |client| client.change_maintenance(request.clone()).await).await?;
         }
+        Ok(())
+    }
+
+    /// Ends the record of an interrupted command, for `cluster update --end-maintenance`.
+    pub async fn give_up(invocation: &'a mut Invocation) -> Result<(), Error> {
+        let mut run = Self::open(invocation, String::new()).await?;
+        run.client
+            .change_maintenance(ChangeMaintenanceRequest { end: true, ..Default::default() })
+            .await?;
+        let line = match &run.cluster.maintenance {
+            Some(Maintenance { command, server, .. }) => format!(
+                "`clusterctl {command}` is given up; if it has drained {server}, `clusterctl node undrain {server}` ends that"
+            ),
+            None => "no command was interrupted".to_owned(),
+        };
+        run.report(&line);
         Ok(())
     }
 

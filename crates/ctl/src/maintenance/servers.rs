@@ -182,7 +182,7 @@ impl MaintenanceRun<'_> {
             .cloned();
         let name = name.ok_or_else(|| {
             Error::refused(format!("{host} has no node of this cluster in /var/lib")).hint(
-                "check the host, and log in as root or as a user for whom `sudo` needs no password",
+                "its node may have been removed already; otherwise check the host, and log in as root or as a user for whom `sudo` needs no password",
             )
         })?;
         Ok(Server {

@@ -255,8 +255,13 @@ pub async fn no_other_ingress_node(client: &mut Client, server: &Server) -> Obst
         |node: &Node| if needs_ipv4 { has_ipv4(node) } else { !node.public_addresses.is_empty() };
     let family = if needs_ipv4 { " IPv4" } else { "" };
     Ok(match others.first() {
-        None => Some("no other server serves routes; `clusterctl route ls` names any that cannot open its ports".to_owned()),
-        Some(other) if !others.iter().any(is_public) && dns::fetch_status(client).await?.is_some() => {
+        None => Some(
+            "no other server serves routes without being down, drained or unable to open its ports"
+                .to_owned(),
+        ),
+        Some(other)
+            if !others.iter().any(is_public) && dns::fetch_status(client).await?.is_some() =>
+        {
             Some(format!(
                 "no other server has a public{family} address; set one with `clusterctl node update --public-address IP {}`",
                 other.name

@@ -10,8 +10,8 @@ use clap::ArgGroup;
 use cluster_client::Error;
 use cluster_model::pause_allowance::FixedAllowance;
 use cluster_pb::control::v1::{
-    ChangeMaintenanceRequest, GetClusterRequest, PauseAllowanceSetting, PlanDnsRecordsRequest,
-    UpdateClusterRequest, UpdateSecurityRequest,
+    GetClusterRequest, PauseAllowanceSetting, PlanDnsRecordsRequest, UpdateClusterRequest,
+    UpdateSecurityRequest,
 };
 use cluster_values::duration::{duration, millis_or_off, milliseconds};
 
@@ -22,6 +22,7 @@ use crate::commands::route::dns;
 use crate::commands::service::PlacementStrategy;
 use crate::commands::service::warnings::print_warnings;
 use crate::invocation::Invocation;
+use crate::maintenance::MaintenanceRun;
 
 #[derive(Debug, clap::Args)]
 #[command(group(ArgGroup::new("setting").multiple(true).args([
@@ -127,9 +128,7 @@ pub async fn run(args: &ClusterUpdateArgs, invocation: &mut Invocation) -> Resul
         dns::plan_lines(plan).iter().for_each(|line| invocation.printer.message(line));
     }
     if args.end_maintenance {
-        client
-            .change_maintenance(ChangeMaintenanceRequest { end: true, ..Default::default() })
-            .await?;
+        MaintenanceRun::give_up(invocation).await?;
     }
     // Each group of settings is a separate request, so a later request can be rejected after an earlier one was
     // applied.

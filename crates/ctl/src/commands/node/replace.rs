@@ -135,7 +135,7 @@ async fn check_new_machine(
                 Some(node) => Error::refused(format!("{host} is {} of this cluster already", node.name))
                     .hint(format!("name an empty machine; `clusterctl node rm` removes {} without a replacement", old.name)),
                 None => Error::refused(format!("{host} has the data of a node that is not in this cluster"))
-                    .hint("check the host; `apt purge cluster-manager cluster-worker` there deletes that data"),
+                    .hint("check the host; `apt purge cluster-manager cluster-worker` there deletes that data, including its volumes"),
             });
         }
     }

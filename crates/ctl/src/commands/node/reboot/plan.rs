@@ -38,9 +38,10 @@ pub async fn describe(
             effects.push("you must unlock its manager after the boot".to_owned());
         }
         match &server.worker {
-            Some(_) if !has_other_worker(run, server).await? => {
-                effects.push("all services are down meanwhile".to_owned())
-            }
+            Some(_) if !has_other_worker(run, server).await? => effects.push(
+                "all services are down meanwhile, because no other worker is ready and active"
+                    .to_owned(),
+            ),
             Some(worker) => {
                 run.require_working_dns().await?;
                 let cause = no_other_ingress_node(&mut run.client, server).await?;
@@ -52,9 +53,8 @@ pub async fn describe(
             }
             None => {}
         }
-        let effects =
-            if effects.is_empty() { "its services go on".to_owned() } else { effects.join("; ") };
-        plan.push(format!("{}: {effects}", server.name));
+        effects.extend(effects.is_empty().then(|| "its services go on".to_owned()));
+        plan.extend(effects.iter().map(|effect| format!("{}: {effect}", server.name)));
     }
     if !run.client.all_routes("", false).await?.routes.is_empty()
         && dns::fetch_status(&mut run.client).await?.is_none()

@@ -1,8 +1,14 @@
 //! Checks that a server can leave the cluster, and describes what that does to its tasks and data.
 
+use std::collections::BTreeSet;
+
 use cluster_client::Error;
+use cluster_input::quote::one_line;
 use cluster_model::constraint::{Constraint, ConstraintKey, ConstraintRule};
-use cluster_pb::control::v1::{GetIngressSettingsRequest, UpdateNodeRequest, Volume, VolumePart};
+use cluster_pb::control::v1::{
+    GetIngressSettingsRequest, ListImagesRequest, ListImagesResponse, UpdateNodeRequest, Volume,
+    VolumePart,
+};
 use cluster_pb::types::v1::mount::Kind;
 use cluster_pb::types::v1::{Node, Service};
 use cluster_wire::states::{
@@ -71,12 +77,16 @@ impl Retirement<'_> {
         if let Some(worker) = &self.old.worker {
             let (services, volumes) =
                 (run.client.all_services(false).await?, list_volumes(&mut run.client).await?);
-            check_constraints(run, worker, &services).await.map_err(nothing_changed)?;
+            check_constraints(run, worker, &services, self.successor.is_some())
+                .await
+                .map_err(nothing_changed)?;
             if self.is_alive() {
                 if !self.args.no_wait_dns {
                     run.require_working_dns().await?;
                 }
                 plan.extend(describe_moves(worker, &volumes).map_err(nothing_changed)?);
+                let images = run.client.list_images(ListImagesRequest::default()).await?;
+                plan.extend(describe_lost_tags(worker, &images));
                 if self.successor.is_none() {
                     plan.extend(
                         self.check_remaining_servers(run, worker).await.map_err(nothing_changed)?,
@@ -213,10 +223,25 @@ fn describe_moves(worker: &Node, volumes: &[Volume]) -> Result<Vec<String>, Erro
             format!("{name} moves, and {} restarts once it is copied.", volume.services.join(", "))
         }
     });
-    Ok([format!("{server} is drained, and visitors are sent to the other servers.")]
+    Ok([format!("{server} is drained. The command then waits until DNS no longer leads to it.")]
         .into_iter()
         .chain(moves)
         .collect())
+}
+
+/// Spare copies of images are made only for current revisions, and have no tags.
+fn describe_lost_tags(worker: &Node, images: &ListImagesResponse) -> Option<String> {
+    let tags = |is_own: bool| -> BTreeSet<&str> {
+        let nodes = images.nodes.iter().filter(|node| (node.node_id == worker.id) == is_own);
+        let names = nodes.flat_map(|node| &node.images).map(|image| image.name.as_str());
+        names.filter(|name| !name.contains('@')).collect()
+    };
+    let lost: Vec<&str> = tags(true).difference(&tags(false)).copied().collect();
+    (!lost.is_empty()).then(|| format!(
+        "Only {} has the tags {}. Current revisions keep their images; before you deploy such a tag again, load it unless a registry has it.",
+        worker.name,
+        one_line(&lost.join(", "))
+    ))
 }
 
 /// Lists the data that stays on the old disk.
@@ -256,6 +281,7 @@ async fn check_constraints(
     run: &mut MaintenanceRun<'_>,
     worker: &Node,
     services: &[Service],
+    is_replaced: bool,
 ) -> Result<(), Error> {
     let ingress =
         run.client.get_ingress_settings(GetIngressSettingsRequest::default()).await?.nodes;
@@ -268,11 +294,20 @@ async fn check_constraints(
         });
     let mut all = of_services
         .chain(ingress.iter().map(|constraint| ("--ingress-nodes".to_owned(), constraint)));
-    match all.find(|(_, constraint)| requires_node(constraint, worker)) {
-        Some((owner, constraint)) => Err(Error::refused(format!("{owner} has the constraint `{constraint}`"))
-            .hint(format!("give {0} a label with `clusterctl node update --label-add KEY=VALUE {0}`, and require that instead", worker.name))),
-        None => Ok(()),
-    }
+    let Some((owner, constraint)) = all.find(|(_, constraint)| requires_node(constraint, worker))
+    else {
+        return Ok(());
+    };
+    let remedy = if is_replaced {
+        format!(
+            "give {0} a label with `clusterctl node update --label-add KEY=VALUE {0}`, and require that instead",
+            worker.name
+        )
+    } else {
+        "remove it, for a service with `clusterctl service update --constraint-rm`".to_owned()
+    };
+    Err(Error::refused(format!("{owner} has the constraint `{constraint}`"))
+        .hint(format!("{remedy}; copy the data of any bind mounts yourself")))
 }
 
 fn requires_node(constraint: &str, node: &Node) -> bool {
@@ -291,5 +326,29 @@ fn requires_node(constraint: &str, node: &Node) -> bool {
             wanted.iter().any(|wanted| wanted.eq_ignore_ascii_case(value))
         }
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cluster_pb::control::v1::{NodeImages, StoredImage};
+
+    use super::*;
+
+    #[test]
+    fn tag_is_lost_although_another_server_has_its_digest() {
+        let mut images = ListImagesResponse::default();
+        for (id, names) in [("old", ["db:1", "web:1"]), ("other", ["db:1@sha256:1", "web:1"])] {
+            let list = names.map(|name| StoredImage { name: name.into(), ..Default::default() });
+            images.nodes.push(NodeImages {
+                node_id: id.into(),
+                images: list.into(),
+                ..Default::default()
+            });
+        }
+        let describe =
+            |id: &str| describe_lost_tags(&Node { id: id.into(), ..Default::default() }, &images);
+        assert!(describe("old").unwrap().contains("the tags db:1. "));
+        assert_eq!(describe("other"), None);
     }
 }
