@@ -271,6 +271,7 @@ fn only_the_records_of_the_cluster_are_changed() {
     cluster.ctl_fails(1, &["dns=off"], &["route", "claim", "--yes", "mail.example.com"]);
     cluster.ctl_ok(&["route", "claim", "--yes", "old.example.com"]);
     provider.wait_for_records("old.example.com", &[1, 2]);
+    correct_edited_record(&provider, "old.example.com");
 
     create_service(
         &cluster,
@@ -304,6 +305,16 @@ fn only_the_records_of_the_cluster_are_changed() {
     create_service(&cluster, "second", &["--route=second.example.com,tls=off"]);
     client.wait_for_status(200, "http://second.example.com/");
     assert_eq!(provider.control(json!({}))["requests"], 1);
+}
+
+fn correct_edited_record(provider: &Provider<'_>, host: &str) {
+    let mut records = provider.records().into_iter();
+    let record = records.find(|record| record["name"] == host && record["type"] == "A");
+    let edit = json!({"id": record.expect("a record")["id"], "content": "198.51.100.9"});
+    provider.control(json!({"batch": {"patches": [edit]}}));
+    // A change of the settings lists the records at once, instead of within five minutes.
+    provider.cluster.ctl_ok(&["cluster", "update", "--dns-zone", ZONE]);
+    provider.wait_for_records(host, &[1, 2]);
 }
 
 fn wait_for_warning(cluster: &Cluster, text: &str, is_expected: bool) {
@@ -404,4 +415,32 @@ fn example_hook_moves_a_floating_ip() {
     describe(2);
     cluster.ctl_ok(&["node", "drain", "worker-1"]);
     wait_for_server(2);
+}
+
+#[test]
+fn manager_without_its_workers_writes_no_record() {
+    let cluster = Cluster::up("routes-dns-copy", 1, 1);
+    let provider = Provider::start(&cluster);
+    create_service(&cluster, "web", &["--route=new.example.com,tls=off"]);
+    provider.enable();
+    provider.wait_for_records("new.example.com", &[1]);
+    for node in ["worker-1", "manager-1"] {
+        cluster.lab().kill(node).expect("the node loses power");
+    }
+    // This is what a manager sees that starts on a copy of the disk.
+    provider.control(json!({"requests": 0}));
+    cluster.lab().start("manager-1").expect("the manager starts");
+    until("the worker is down", HANG_TIMEOUT, || {
+        let nodes = cluster.ctl(&["node", "ls"]).stdout;
+        if nodes.contains("down") { Ok(()) } else { Err(nodes) }
+    });
+    assert_eq!(provider.control(json!({}))["requests"], 0);
+    cluster.lab().start("worker-1").expect("the worker starts");
+    until("the leader lists the records", HANG_TIMEOUT, || {
+        if provider.control(json!({}))["requests"] == 0 {
+            Err("no request".to_owned())
+        } else {
+            Ok(())
+        }
+    });
 }
