@@ -107,13 +107,12 @@ fn postgres_rewrites_a_nearly_full_volume_through_two_failovers() {
     let part = env.part("db");
     env.log(&part.to_string());
     assert_eq!(part["size_bytes"], VOLUME_BYTES);
-    let percent = part["used_bytes"].as_u64().expect("measured") * 100 / VOLUME_BYTES;
-    // The figure has varied from 72 to 101 % between runs. Old blocks would at least double the size of the table.
-    assert!((60..125).contains(&percent), "{part}");
     assert!(part["set_aside"].as_array().is_some_and(|aside| !aside.is_empty()), "{part}");
     let logs = env.ctl_ok("service logs db");
     assert!(logs.contains("ready to accept") && !logs.contains("No space left"), "{logs}");
     let count = db.query("SELECT count(*) FROM bulk").expect("counted");
     assert_eq!(count, [(BATCHES * ROWS_PER_BATCH).to_string()]);
     env.amcheck("db");
+    let percent = part["used_bytes"].as_u64().expect("measured") * 100 / VOLUME_BYTES;
+    assert!((75..100).contains(&percent), "{part}");
 }
