@@ -89,6 +89,12 @@ fn postgres_rewrites_a_nearly_full_volume_through_two_failovers() {
     for statement in set_up.map(String::from).into_iter().chain(batches) {
         db.query(&statement).expect(&statement);
     }
+    // A failover loses the last writes, which must be updates and not these rows.
+    let inserted_at = std::time::Instant::now();
+    env.wait_part("db", "has copied its rows", |part| {
+        let age = part["second_copy"]["age_ms"].as_u64().map(Duration::from_millis);
+        age.is_some_and(|age| age + Duration::from_secs(2) < inserted_at.elapsed())
+    });
 
     for _ in 0..2 {
         let rewriter = Rewriter::start(&db);
