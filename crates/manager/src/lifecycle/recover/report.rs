@@ -122,7 +122,7 @@ fn dns_notice(cli: &RecoverArgs, source: &RecoverySource) -> Option<&'static str
     let text = if source.turns_dns_off(cli) {
         "the provider is turned off, so that a drill cannot take the names; `cluster update --dns-provider` turns it on"
     } else {
-        "the recovered cluster writes the records as soon as a worker connects; for a drill, add --machines-are-lost"
+        "the recovered cluster writes the records as soon as a worker connects; recover from a snapshot for a drill"
     };
     (source.state.ingress_settings().dns.provider != DnsProvider::None).then_some(text)
 }
