@@ -199,6 +199,8 @@ pub struct RouterConfig {
     pub direct_device: String,
     /// Path MTU to all other nodes, if it is smaller than the MTU of the host's interface.
     pub mtu: Option<u32>,
+    /// The same as [`BridgeConfig::blocks_iscsi`], for the tasks behind the router.
+    pub blocks_iscsi: bool,
 }
 
 impl RouterConfig {
@@ -229,6 +231,7 @@ impl Default for RouterConfig {
             direct: true,
             direct_device: "cluster-direct".to_owned(),
             mtu: None,
+            blocks_iscsi: false,
         }
     }
 }
@@ -279,6 +282,7 @@ impl Router {
             bridge_name: config.host_device.clone(),
             subnet: config.uplink_subnet,
             nft_table: config.nft_table.clone(),
+            blocks_iscsi: config.blocks_iscsi,
             ..BridgeConfig::new("")
         };
         let host_changes =

@@ -120,6 +120,20 @@ pub(crate) struct RunArgs {
         value_parser = clap::builder::BoolishValueParser::new(),
     )]
     direct: bool,
+    /// Block containers' connections to iSCSI at link-local addresses, where some clouds serve the machine's disks.
+    /// `cluster-worker join` turns this on for a new worker.
+    #[arg(
+        long,
+        env = "CLUSTER_WORKER_BLOCK_ISCSI",
+        value_name = "BOOL",
+        default_value_t = false,
+        default_missing_value = "true",
+        num_args = 0..=1,
+        require_equals = true,
+        action = clap::ArgAction::Set,
+        value_parser = clap::builder::BoolishValueParser::new(),
+    )]
+    block_iscsi: bool,
     /// Name of this node; by default the host name.
     #[arg(long, env = "CLUSTER_WORKER_NAME")]
     name: Option<String>,

@@ -20,6 +20,9 @@ pub struct BridgeConfig {
     pub nft_table: String,
     /// Name prefix of the host ends of the veth pairs, at most 4 characters.
     pub veth_prefix: String,
+    /// Drops connections to iSCSI at link-local addresses, where Oracle's cloud serves the host's disks without
+    /// authentication.
+    pub blocks_iscsi: bool,
 }
 
 impl BridgeConfig {
@@ -30,6 +33,7 @@ impl BridgeConfig {
             netns_dir: netns_dir.into(),
             nft_table: "cluster_bridge".to_owned(),
             veth_prefix: "cv".to_owned(),
+            blocks_iscsi: false,
         }
     }
 

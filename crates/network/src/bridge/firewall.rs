@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::subnet::Subnet;
+use super::BridgeConfig;
 
 /// Name of the table that stops this host from routing between its other networks. All workers on the host share the
 /// table, so it lists all their bridges.
@@ -38,10 +38,13 @@ pub fn guard_rules(bridge: &str, forwarders: &BTreeSet<String>) -> String {
 
 /// Returns the nft script for the bridge's table. It masquerades traffic that leaves the subnet and drops new
 /// connections into the subnet. The host itself can still connect, because its packets are not forwarded.
-///
-/// Oracle's cloud serves a server's disks by iSCSI at link-local addresses, without authentication, so containers may not connect
-/// there.
-pub fn bridge_rules(table: &str, bridge: &str, subnet: Subnet) -> String {
+pub fn bridge_rules(config: &BridgeConfig) -> String {
+    let BridgeConfig { nft_table: table, bridge_name: bridge, subnet, .. } = config;
+    let iscsi_rule = if config.blocks_iscsi {
+        format!("\t\tiifname \"{bridge}\" ip daddr 169.254.0.0/16 tcp dport 3260 drop\n")
+    } else {
+        String::new()
+    };
     format!(
         "table ip {table}\n\
          delete table ip {table}\n\
@@ -49,7 +52,7 @@ pub fn bridge_rules(table: &str, bridge: &str, subnet: Subnet) -> String {
          \tchain cl_forward {{\n\
          \t\ttype filter hook forward priority 0; policy accept;\n\
          \t\tiifname \"{bridge}\" oifname != \"{bridge}\" ct state invalid drop\n\
-         \t\tiifname \"{bridge}\" ip daddr 169.254.0.0/16 tcp dport 3260 drop\n\
+         {iscsi_rule}\
          \t\toifname \"{bridge}\" iifname != \"{bridge}\" ct state established,related accept\n\
          \t\toifname \"{bridge}\" iifname != \"{bridge}\" drop\n\
          \t}}\n\

@@ -58,8 +58,7 @@ pub fn dry_run(config: BridgeConfig) -> io::Result<NetworkDryRun> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         Ok(runtime.block_on(async {
             let devices = create_test_devices(&config).await.map_err(|error| error.to_string());
-            let script =
-                firewall::bridge_rules(&config.nft_table, &config.bridge_name, config.subnet);
+            let script = firewall::bridge_rules(&config);
             let script = script + &firewall::guard_rules(&config.bridge_name, &BTreeSet::new());
             // Really load the rules: a syntax check would not test the kernel's support for NAT and other features.
             let rules = nft::load(&script).await.map_err(|error| format_error(&error));

@@ -164,7 +164,7 @@ impl FirewallReconciler {
             }
             tracing::warn!(table, "our nftables table was removed or modified; reloading it");
         }
-        nft::load(&firewall::bridge_rules(table, &config.bridge_name, config.subnet)).await?;
+        nft::load(&firewall::bridge_rules(config)).await?;
         if !has_ipvs
             && let Err(error) = nft::load(&firewall::untranslated_segment_rules(table)).await
         {

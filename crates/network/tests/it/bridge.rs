@@ -161,6 +161,28 @@ fn outbound_is_masqueraded_and_inbound_is_blocked() {
 }
 
 #[test]
+fn link_local_iscsi_is_blocked_only_with_the_setting() {
+    on_test_host(|dir| async move {
+        let bridge = ensure_bridge(&dir).await;
+        let netns = add_external_host(&bridge, &dir, 2).await;
+        let ip = Ipv4Addr::new(169, 254, 0, 2);
+        sh(&format!("nsenter --net={} ip addr add {ip}/32 dev far2", netns.display()));
+        sh(&format!("ip route add {ip} via 192.0.2.2"));
+        let container = bridge.attach("a").await.unwrap();
+        let target = BridgeAttachment { netns, ip, ..container.clone() };
+        serve_client_ip(&target, 3260).await;
+        serve_client_ip(&target, 80).await;
+        let connect = |port| run_in_netns(&container.netns, move || fetch_client_ip(ip, port));
+        connect(3260).await.unwrap();
+        let config = BridgeConfig { blocks_iscsi: true, ..bridge.config().clone() };
+        drop(bridge);
+        let _bridge = Bridge::ensure(config).await.unwrap();
+        assert_eq!(connect(3260).await.unwrap_err().kind(), ErrorKind::TimedOut);
+        connect(80).await.unwrap();
+    });
+}
+
+#[test]
 fn bridge_works_without_nft_and_reports_it() {
     on_test_host(|dir| async move {
         sh("for nft in $(command -v nft) /usr/sbin/nft; do mount --bind /dev/null $nft; done");

@@ -156,6 +156,7 @@ async fn ensure_bridge(args: &RunArgs, is_default: bool) -> anyhow::Result<Bridg
         args.subnet == Subnet::DEFAULT && has_address(&args.bridge, Subnet::FALLBACK.gateway());
     config.subnet = if keeps_fallback { Subnet::FALLBACK } else { args.subnet };
     config.bridge_name.clone_from(&args.bridge);
+    config.blocks_iscsi = args.block_iscsi;
     if !is_default {
         // Two workers on one host each need their own bridge and nftables table.
         let sanitize = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
@@ -192,6 +193,7 @@ async fn ensure_router(
         encryption,
         mtu: args.mtu,
         direct: args.direct,
+        blocks_iscsi: args.block_iscsi,
         ..RouterConfig::default()
     };
     Ok((Router::ensure(config).await?, reported))

@@ -90,7 +90,8 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
     check_data_dir(&args.data_dir, &ca_digest)?;
     let join_settings =
         vec![setting("JOIN", args.managers.join(",")), (TOKEN_ENV.to_owned(), token)];
-    if enroll_state(&args.data_dir) != EnrollState::Member {
+    let state = enroll_state(&args.data_dir);
+    if state != EnrollState::Member {
         args.enroll.run_preflight(run_checks(&preflight_options(args, ca_digest)))?;
     }
     let settings = persistent_settings(args);
@@ -107,7 +108,7 @@ pub(super) fn run(args: &JoinArgs) -> anyhow::Result<()> {
             .filter(|(name, _)| !name.ends_with("_DATA_DIR"))
             .cloned()
             .collect(),
-        persistent_settings: settings,
+        persistent_settings: [settings, new_worker_settings(state)].concat(),
         one_time_settings: join_settings,
         other_one_time_names: &[],
         read_state: &|| enroll_state(&args.data_dir),
@@ -147,6 +148,14 @@ fn persistent_settings(args: &JoinArgs) -> EnvSettings {
         settings.push(setting("DATA_DIR", args.data_dir.display().to_string()));
     }
     settings
+}
+
+/// Returns the settings that only a new worker gets, because they could break the tasks of an existing one.
+fn new_worker_settings(state: EnrollState) -> EnvSettings {
+    match state {
+        EnrollState::Member => EnvSettings::new(),
+        EnrollState::Unenrolled | EnrollState::Joining => vec![setting("BLOCK_ISCSI", "true")],
+    }
 }
 
 fn preflight_options(args: &JoinArgs, ca_digest: CaDigest) -> PreflightOptions {
@@ -246,6 +255,12 @@ mod tests {
             TestCli::try_parse_from(["x", "--token", "t"]).is_err(),
             "a manager address is required"
         );
+    }
+
+    #[test]
+    fn only_a_new_worker_blocks_iscsi() {
+        assert_eq!(new_worker_settings(EnrollState::Unenrolled), [setting("BLOCK_ISCSI", "true")]);
+        assert_eq!(new_worker_settings(EnrollState::Member), []);
     }
 
     #[test]
