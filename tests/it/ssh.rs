@@ -281,6 +281,15 @@ fn context_connects_through_the_first_working_ssh_host() {
 
     let first_logins = logins();
 
+    // Servers ban a client after a few failed logins, so a rejected key is offered only once.
+    let rejections = || {
+        let log = fs::read_to_string(laptop.path("sshd.log")).expect("a log");
+        log.lines().filter(|line| line.starts_with("Invalid user")).count()
+    };
+    fs::write(laptop.path("ssh_config"), format!("User stranger\n{config}")).expect("a file");
+    laptop.assert_result("manager ls --timeout 60s", 3, &["Permission denied"]);
+    assert_eq!(rejections(), 1);
+
     let unshared = "ControlMaster no\nControlPath /nonexistent\n";
     fs::write(laptop.path("ssh_config"), config.clone() + unshared).expect("a file");
     laptop.assert_result("manager ls --timeout 60s", 0, &["m1"]);

@@ -28,6 +28,8 @@ use tokio::process::{Child, Command};
 
 use crate::error::Error;
 
+pub(crate) use sharing::has_shared_login;
+
 const FORMAT_VERSION: u32 = 1;
 /// Maximum number of SSH hosts of a context.
 pub const MAX_HOSTS: usize = 16;

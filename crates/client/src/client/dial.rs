@@ -1,12 +1,12 @@
 //! Dials the managers, directly or through SSH, and picks the first one that responds.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use cluster_identity::{ChannelOptions, ConnectError, connect, format_date};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use tonic::transport::Channel;
 
 use super::Client;
@@ -55,15 +55,33 @@ fn dial_targets(managers: &[usize], ssh: &SshAccess) -> Vec<DialTarget> {
         .iter()
         .filter(|host| managers.iter().all(|manager| own_host(manager) != Some(host)));
     let pairs = pairs.chain(managers.iter().cycle().zip(other_hosts));
-    // A shared login may be dead after a change of network, or predate a change of sshd's settings.
-    for has_own_login in [false, true] {
-        targets.extend(pairs.clone().map(|(&manager, host)| DialTarget {
-            manager,
-            ssh_host: Some(host.clone()),
-            has_own_login,
-        }));
-    }
+    targets.extend(pairs.map(|(&manager, host)| DialTarget {
+        manager,
+        ssh_host: Some(host.clone()),
+        has_own_login: false,
+    }));
     targets
+}
+
+/// The targets of one dial.
+struct DialQueue {
+    tried: Vec<DialTarget>,
+    untried: VecDeque<DialTarget>,
+}
+
+impl DialQueue {
+    /// Queues a tried target again with a login of its own, if it uses a shared one. A shared login may be dead after
+    /// a change of network, or predate a change of sshd's settings.
+    async fn add_fallback(&mut self, index: usize) {
+        let fallback = DialTarget { has_own_login: true, ..self.tried[index].clone() };
+        if let Some(host) = &fallback.ssh_host
+            && !self.tried.contains(&fallback)
+            && !self.untried.contains(&fallback)
+            && timeout(NEXT_SSH_DELAY, ssh::has_shared_login(host)).await.unwrap_or(true)
+        {
+            self.untried.push_back(fallback);
+        }
+    }
 }
 
 impl Client {
@@ -91,11 +109,11 @@ impl Client {
         let candidates: Vec<usize> = (0..self.managers.len())
             .filter(|index| !self.failed_managers.contains(index))
             .collect();
-        let targets = dial_targets(&candidates, &self.ssh);
-        let mut untried = (0..targets.len()).peekable();
+        let untried = dial_targets(&candidates, &self.ssh).into();
+        let mut targets = DialQueue { tried: Vec::new(), untried };
         let mut attempts = FuturesUnordered::new();
-        let attempt = |index: usize, delay| {
-            let DialTarget { manager, ssh_host, has_own_login } = &targets[index];
+        let attempt = |tried: &[DialTarget], index: usize, delay| {
+            let DialTarget { manager, ssh_host, has_own_login } = &tried[index];
             let (mut tls, options) = (self.tls.clone(), options.clone());
             if let Some(host) = ssh_host {
                 tls = tls.with_transport(&ssh::transport(host, *has_own_login));
@@ -111,31 +129,35 @@ impl Client {
         let mut next_dial_at = start;
         loop {
             let is_due = Instant::now() >= next_dial_at || attempts.is_empty();
-            if let Some(index) = untried.next_if(|_| is_due) {
-                attempts.push(attempt(index, Duration::ZERO));
-                let uses_ssh = untried.peek().is_some_and(|next| targets[*next].ssh_host.is_some());
+            if is_due && let Some(target) = targets.untried.pop_front() {
+                let index = targets.tried.len();
+                targets.tried.push(target);
+                targets.add_fallback(index).await;
+                attempts.push(attempt(&targets.tried, index, Duration::ZERO));
+                let uses_ssh = targets.untried.front().is_some_and(|next| next.ssh_host.is_some());
                 next_dial_at =
                     Instant::now() + if uses_ssh { NEXT_SSH_DELAY } else { NEXT_MANAGER_DELAY };
             }
-            let tried = &targets[..targets.len() - untried.len()];
             if attempts.is_empty() {
-                return Err(self.unreachable_error(tried, &failures));
+                return Err(self.unreachable_error(&targets.tried, &failures));
             }
             tokio::select! {
                 Some((index, outcome)) = attempts.next() => match outcome {
-                    Ok(channel) => return Ok((targets[index].manager, channel)),
+                    Ok(channel) => return Ok((targets.tried[index].manager, channel)),
                     Err(error) => {
                         if may_be_starting(&error) && start.elapsed() + REDIAL_DELAY < REDIAL_PERIOD.min(self.timeout) {
-                            attempts.push(attempt(index, REDIAL_DELAY));
+                            attempts.push(attempt(&targets.tried, index, REDIAL_DELAY));
                         }
                         if failures.insert(index, error).is_none() {
+                            // The attempt may have opened a shared login.
+                            targets.add_fallback(index).await;
                             next_dial_at = Instant::now();
                         }
                     }
                 },
-                () = sleep_until(next_dial_at), if untried.len() > 0 => {}
+                () = sleep_until(next_dial_at), if !targets.untried.is_empty() => {}
                 () = sleep_until(start + self.timeout) => {
-                    return Err(self.unreachable_error(tried, &failures));
+                    return Err(self.unreachable_error(&targets.tried, &failures));
                 }
             }
         }
@@ -167,8 +189,11 @@ impl Client {
             self.context.name
         ));
         for (index, target @ DialTarget { manager, ssh_host, .. }) in tried.iter().enumerate() {
-            // Through a shared login, ssh's error lacks the cause.
-            if tried[index + 1..].contains(&DialTarget { has_own_login: true, ..target.clone() }) {
+            // Through a shared login, ssh's error lacks the cause, which the fallback's error has.
+            let fallback = DialTarget { has_own_login: true, ..target.clone() };
+            if tried[index + 1..].contains(&fallback)
+                && failures.get(&index).is_none_or(|failure| SshFailure::find(failure).is_some())
+            {
                 continue;
             }
             let address = &self.managers[*manager];
@@ -258,7 +283,7 @@ mod tests {
 
     fn order(managers: &[usize], hosts: &[&str], tries_direct_first: bool) -> String {
         let ssh = SshAccess::new(hosts.iter().map(|&host| host.to_owned()), tries_direct_first);
-        let targets = dial_targets(managers, &ssh).into_iter().filter(|t| !t.has_own_login);
+        let targets = dial_targets(managers, &ssh).into_iter();
         let describe = |target: DialTarget| {
             format!("{}{}", target.ssh_host.unwrap_or_default(), target.manager)
         };

@@ -1,7 +1,7 @@
 //! Lets commands in quick succession share one SSH login, because `ufw limit ssh` refuses the sixth login within 30 s.
 
 use std::fs::DirBuilder;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::Path;
 use std::process::Stdio;
@@ -10,9 +10,28 @@ use tokio::process::Command;
 
 const IDLE_TIMEOUT_S: u32 = 30;
 
-/// Returns the options with which ssh shares its connection to `host`. Returns `None` if the user's configuration has a
-/// `ControlPath` of its own, or if there is no safe place for the socket.
+/// Returns the options with which ssh shares its connection to `host`, if it may.
 pub(super) async fn options(host: &str) -> Option<Vec<String>> {
+    let (socket, config) = socket_and_config(host).await?;
+    let mut options = vec![
+        "-oControlMaster=auto".to_owned(),
+        format!("-oControlPath={socket}"),
+        format!("-oControlPersist={IDLE_TIMEOUT_S}"),
+    ];
+    // Retries would otherwise keep a dead connection in use for ever.
+    if config.lines().any(|line| line == "serveraliveinterval 0") {
+        options.push("-oServerAliveInterval=10".to_owned());
+    }
+    Some(options)
+}
+
+pub(crate) async fn has_shared_login(host: &str) -> bool {
+    socket_and_config(host).await.is_some_and(|(socket, _)| Path::new(&socket).exists())
+}
+
+/// Returns the path of the shared login's socket, and ssh's settings for `host`. Returns `None` if the user's
+/// configuration has a `ControlPath` of its own, or if there is no safe place for the socket.
+async fn socket_and_config(host: &str) -> Option<(String, String)> {
     let mut print_config = Command::new("ssh");
     print_config.args(["-G", "--", host]).stdin(Stdio::null()).kill_on_drop(true);
     let output = print_config.output().await.ok().filter(|output| output.status.success())?;
@@ -24,18 +43,9 @@ pub(super) async fn options(host: &str) -> Option<Vec<String>> {
         return None;
     }
     // ssh's own `%C` is the same for two servers that have the same address behind different proxies.
-    let mut socket_name = DefaultHasher::new();
-    socket_name.write(config.as_bytes());
-    let mut options = vec![
-        "-oControlMaster=auto".to_owned(),
-        format!("-oControlPath={dir}/{:016x}", socket_name.finish()),
-        format!("-oControlPersist={IDLE_TIMEOUT_S}"),
-    ];
-    // Retries would otherwise keep a dead connection in use for ever.
-    if config.lines().any(|line| line == "serveraliveinterval 0") {
-        options.push("-oServerAliveInterval=10".to_owned());
-    }
-    Some(options)
+    let mut hasher = DefaultHasher::new();
+    (&config, std::env::var_os("SSH_AUTH_SOCK")).hash(&mut hasher);
+    Some((format!("{dir}/{:016x}", hasher.finish()), config.into_owned()))
 }
 
 /// Creates `dir` if it is missing, and returns whether only this user can use it.
