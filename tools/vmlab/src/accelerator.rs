@@ -36,9 +36,10 @@ impl QemuAccelerator {
             // Most ARM servers for rent have this processor.
             (GuestArchitecture::Arm64, _) => ("virt", emulation.as_str(), "neoverse-n1"),
             (GuestArchitecture::Amd64, Self::Kvm) => ("q35", "kvm", "host"),
-            // 57-bit addresses would only make the page tables deeper.
+            // 57-bit addresses would only make the page tables deeper. Under qemu 7.2, Linux 6.12 can crash with
+            // invalid flags in its allocator's `cmpxchg16b` loop, so the processor lacks that instruction.
             (GuestArchitecture::Amd64, Self::Emulation) => {
-                ("q35", emulation.as_str(), "max,la57=off")
+                ("q35", emulation.as_str(), "max,la57=off,cx16=off")
             }
         };
         ["-M", machine, "-accel", accel, "-cpu", cpu].map(str::to_owned)

@@ -313,7 +313,7 @@ impl VmLab {
         self.ensure_powered_on(name)?;
         // Machines that boot at the same time share the host's CPUs.
         let count = u32::try_from(self.machines.len()).unwrap_or(u32::MAX);
-        let timeout = BOOT_TIMEOUT * count.max(2) * self.accelerator().timeout_factor().min(2);
+        let timeout = BOOT_TIMEOUT * count.max(2) * self.accelerator().timeout_factor().min(4);
         ssh::wait_for_login(&self.dir, machine, timeout)
     }
 
