@@ -126,7 +126,7 @@ fn worker_that_announced_its_restart_stays_ready_beyond_its_lease() {
 }
 
 #[test]
-fn image_transfer_outlasts_its_session() {
+fn image_transfer_outlasts_its_session_and_its_connection() {
     let cluster = Cluster::without_images("long-load", 1, 1, |_| {});
     let slow_link = LinkShaping { rate_kbit: 600, ..LinkShaping::default() };
     cluster.lab().shape_traffic("worker-1", slow_link).expect("a slow link");
@@ -136,7 +136,8 @@ fn image_transfer_outlasts_its_session() {
         sleep(Duration::from_secs(2));
         assert!(!load.is_finished(), "the link is too fast for this test");
         cluster.lab().pause("worker-1").expect("the node pauses");
-        sleep(Duration::from_secs(8));
+        // The manager closes the node's connections after at most 8 s.
+        sleep(Duration::from_secs(12));
         cluster.lab().resume("worker-1").expect("the node resumes");
     });
     assert!(cluster.ctl_ok(&["image", "ls", "--node", "worker-1"]).contains("web"));

@@ -1,6 +1,7 @@
 //! The worker's communication with managers: joining the cluster, renewing its certificate, and the session.
 
 pub mod addresses;
+mod archive_download;
 pub(crate) mod image_requests;
 pub mod instance;
 pub mod join;

@@ -5,7 +5,6 @@
 //! a connection of their own. A request that is repeated in the next session waits for the running transfer.
 
 use std::collections::HashMap;
-use std::io::{self, Read};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use cluster_volume::{LocalVolumes, backup};
 use prost::Message as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
+use super::archive_download::{ArchiveReader, download};
 use crate::docker_socket::SessionManager;
 use crate::images::backup::{ImageBackupError, sync_backup};
 use crate::images::{
@@ -41,8 +41,6 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
 const POLL_TIMEOUT: Duration = Duration::from_secs(50);
 /// A transfer has no other manager to turn to, so it waits out a pause of either server.
 const TRANSFER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of archive chunks queued for unpacking.
-const MAX_QUEUED_CHUNKS: usize = 8;
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
 const MAX_CONFIG_BYTES: usize = 32 << 10;
 const FULL_DISK_HINT: &str = "; `clusterctl image prune --all` removes unused images";
@@ -327,24 +325,16 @@ async fn load_archive(
         connect_timeout: TRANSFER_CONNECT_TIMEOUT,
         ..ChannelOptions::for_transfer()
     };
-    let channel = connect(&manager.address, &manager.tls, &options).await?;
-    let mut chunks = DispatcherClient::new(channel).fetch_archive(request).await?.into_inner();
-    let (sender, archive) = ArchiveReader::new();
-    let download = async move {
-        loop {
-            let chunk = match chunks.message().await {
-                Ok(Some(pb::ArchivePart { last: true, .. })) => return,
-                Ok(Some(part)) => Ok(part.chunk),
-                Ok(None) => Err(io::ErrorKind::UnexpectedEof.into()),
-                Err(status) => Err(io::Error::other(status.message().to_owned())),
-            };
-            let failed = chunk.is_err();
-            if sender.send(chunk).await.is_err() || failed {
-                return;
-            }
-        }
+    let open = || async {
+        let channel = connect(&manager.address, &manager.tls, &options).await?;
+        let response = DispatcherClient::new(channel).fetch_archive(request.clone()).await?;
+        Ok::<_, RequestError>(response.into_inner())
     };
-    let (images, ()) = tokio::join!(store.import_from(archive, kind), download);
+    let (sender, archive) = ArchiveReader::new();
+    let (images, downloaded) =
+        tokio::join!(store.import_from(archive, kind), download(open, sender));
+    // The import's error would blame the archive.
+    downloaded?;
     let mut names = Vec::new();
     for image in images? {
         if let Some(name) = image.names.first().filter(|_| kind == ArchiveKind::Built) {
@@ -375,49 +365,4 @@ async fn inspect(store: &ImageStore, name: &str) -> Result<control::ImageConfig,
         return Err(RequestError::ConfigTooLarge(name.to_owned()));
     }
     Ok(config)
-}
-
-/// A blocking reader over an image archive that is still being received. Must be read on a separate thread.
-struct ArchiveReader {
-    chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
-    chunk: io::Cursor<Vec<u8>>,
-}
-
-impl ArchiveReader {
-    fn new() -> (mpsc::Sender<io::Result<Vec<u8>>>, Self) {
-        let (sender, chunks) = mpsc::channel(MAX_QUEUED_CHUNKS);
-        (sender, Self { chunks, chunk: io::Cursor::default() })
-    }
-}
-
-impl Read for ArchiveReader {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        loop {
-            let read = self.chunk.read(buffer)?;
-            if read > 0 || buffer.is_empty() {
-                return Ok(read);
-            }
-            match self.chunks.blocking_recv() {
-                Some(chunk) => self.chunk = io::Cursor::new(chunk?),
-                None => return Ok(0),
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn archive_reader_concatenates_chunks() {
-        let (sender, mut archive) = ArchiveReader::new();
-        for chunk in [vec![1, 2, 3], Vec::new(), vec![4]] {
-            sender.try_send(Ok(chunk)).unwrap();
-        }
-        drop(sender);
-        let mut read = Vec::new();
-        archive.read_to_end(&mut read).unwrap();
-        assert_eq!(read, [1, 2, 3, 4]);
-    }
 }
