@@ -13,8 +13,13 @@ pub fn trim_heap() {
     }
 }
 
-/// Makes all threads allocate from `count` heaps. By default, there are up to eight for each core, and each keeps the memory of its
-/// own peak, so a process with short-lived threads grows for hours. Call this before any thread starts.
+/// Limits the unused memory that the allocator keeps. Call this before any thread starts.
+///
+/// All threads allocate from `count` heaps. By default, there are up to eight for each core, and each keeps the memory of its
+/// own peak, so a process with short-lived threads grows for hours.
+///
+/// Large buffers get mappings of their own. By default, glibc raises that threshold to the size of the largest buffer that was
+/// freed, such as a snapshot's. Each heap then keeps up to twice this size at its top, which not even [`trim_heap`] releases.
 pub fn limit_heaps(count: u8) {
     #[cfg(not(target_env = "gnu"))]
     let _ = count;
@@ -23,6 +28,8 @@ pub fn limit_heaps(count: u8) {
     // SAFETY: `mallopt` takes no pointer.
     unsafe {
         libc::mallopt(libc::M_ARENA_MAX, count.into());
+        libc::mallopt(libc::M_MMAP_THRESHOLD, 1 << 20);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, 2 << 20);
     }
 }
 
