@@ -1,6 +1,7 @@
 //! `cluster-manager`: parses flags, initializes logging, runs the command, and maps errors to exit codes.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
 use cluster_daemon::telemetry;
 use cluster_manager::cli::{ManagerArgs, ManagerCommand};
@@ -15,6 +16,10 @@ const USER_THREADS_NICE: i32 = 5;
 
 /// Exit code of a manager that was removed from the cluster. A restart would fail the same way.
 const EXIT_CODE_REMOVED: u8 = 4;
+
+const MIN_TRIM_INTERVAL: Duration = Duration::from_secs(10);
+/// A trim blocks allocations, so the pause after it is at least this many times as long as the trim.
+const TRIM_PAUSE_FACTOR: u32 = 1000;
 
 fn main() -> ExitCode {
     match ManagerCommand::parse_from(std::env::args_os()).unwrap_or_else(|error| error.exit()) {
@@ -63,6 +68,7 @@ fn run(cli: ManagerArgs) -> ExitCode {
         Ok(runtimes) => runtimes,
         Err(error) => return report_error(&error.into()),
     };
+    main_runtime.spawn(trim_heap_periodically());
     let host = HostEnvironment {
         user_runtime: Some(user_runtime.handle().clone()),
         handshake_runtime: Some(handshake_runtime.handle().clone()),
@@ -79,6 +85,18 @@ fn run(cli: ManagerArgs) -> ExitCode {
             ExitCode::from(EXIT_CODE_REMOVED)
         }
         Err(error) => report_error(&error),
+    }
+}
+
+/// A large request or a console session uses whichever heap its thread has. Without trims, each heap keeps its own peak.
+async fn trim_heap_periodically() {
+    let timed_trim = || {
+        let started = Instant::now();
+        cluster_daemon::memory::trim_heap();
+        started.elapsed()
+    };
+    while let Ok(elapsed) = cluster_daemon::run_blocking(timed_trim).await {
+        tokio::time::sleep(MIN_TRIM_INTERVAL.max(elapsed * TRIM_PAUSE_FACTOR)).await;
     }
 }
 
