@@ -88,8 +88,7 @@ impl Dispatcher for DispatcherService {
         &self,
         request: Request<pb::FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
-        let id = request.into_inner().archive_id;
-        Ok(Response::new(self.context.dispatch.archives.open(&id).await?))
+        Ok(Response::new(self.context.dispatch.archives.open(request.get_ref()).await?))
     }
 
     async fn serve_exec(

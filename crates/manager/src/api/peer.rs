@@ -140,8 +140,7 @@ impl Peer for PeerService {
         &self,
         request: Request<FetchArchiveRequest>,
     ) -> Result<Response<Self::FetchArchiveStream>, Status> {
-        let id = request.into_inner().archive_id;
-        Ok(Response::new(self.context.dispatch.archives.open_local(&id)?))
+        Ok(Response::new(self.context.dispatch.archives.open_local(request.get_ref())?))
     }
 
     async fn exec(

@@ -21,10 +21,10 @@ use tonic::Status;
 use crate::ids::random_id;
 use crate::peers::PeerClients;
 
-/// Size of one chunk.
-const CHUNK_BYTES: usize = 256 * 1024;
+/// Size of one chunk. On a slow link, a chunk must arrive before a late ping closes the connection.
+const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of chunks that wait for a slow reader.
-const QUEUED_CHUNKS_MAX: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 16;
 /// Maximum number of archives that are stored at the same time.
 const ARCHIVES_MAX: usize = 4;
 
@@ -97,17 +97,17 @@ impl ArchiveStore {
     }
 
     /// Opens an archive that is stored on this manager.
-    pub fn open_local(&self, id: &str) -> Result<ArchiveStream, ApiError> {
+    pub fn open_local(&self, request: &pb::FetchArchiveRequest) -> Result<ArchiveStream, ApiError> {
+        let (id, mut offset) = (&request.archive_id, request.offset);
         let file = lock(&self.files).get(id).cloned();
         let file = file.ok_or_else(|| ApiError::not_found("archive", id))?;
         let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
         tokio::task::spawn_blocking(move || {
-            let mut offset = 0;
             loop {
                 let mut chunk = vec![0; CHUNK_BYTES];
                 let part = file.read_at(&mut chunk, offset).map(|read| {
                     chunk.truncate(read);
-                    pb::ArchivePart { chunk, last: read == 0 }
+                    pb::ArchivePart { chunk, last: read == 0, offset }
                 });
                 let part = part.map_err(|error| Status::internal(format!("reading it: {error}")));
                 offset += part.as_ref().map_or(0, |part| part.chunk.len() as u64);
@@ -121,8 +121,8 @@ impl ArchiveStore {
     }
 
     /// Opens an archive that is stored on this or another manager.
-    pub async fn open(&self, id: &str) -> Result<ArchiveStream, ApiError> {
-        let local = self.open_local(id);
+    pub async fn open(&self, request: &pb::FetchArchiveRequest) -> Result<ArchiveStream, ApiError> {
+        let local = self.open_local(request);
         if local.is_ok() {
             return local;
         }
@@ -130,8 +130,7 @@ impl ArchiveStore {
         for manager in self.peers.other_managers(&state) {
             let options = cluster_identity::ChannelOptions::for_transfer();
             let mut peer = self.peers.dedicated_client(&manager.address, &options)?;
-            let request = pb::FetchArchiveRequest { archive_id: id.to_owned() };
-            if let Ok(response) = peer.fetch_archive(request).await {
+            if let Ok(response) = peer.fetch_archive(request.clone()).await {
                 return Ok(response.into_inner().boxed());
             }
         }

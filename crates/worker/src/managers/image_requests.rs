@@ -8,8 +8,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use cluster_daemon::{OnError, Scope, error_chain, lock};
-use cluster_identity::{ChannelOptions, ConnectError, connect};
+use cluster_daemon::{Backoff, OnError, Scope, error_chain, lock};
+use cluster_identity::{ChannelOptions, connect};
 use cluster_image::{ArchiveKind, ImageReference, ImageStore, PullPolicy};
 use cluster_pb::control::v1 as control;
 use cluster_pb::dispatcher::v1 as pb;
@@ -39,7 +39,7 @@ const MAX_QUEUED_REPLIES: usize = 64;
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Timeout for a question about new releases. A list of tags may have many pages.
 const POLL_TIMEOUT: Duration = Duration::from_secs(50);
-/// A transfer has no other manager to turn to, so it waits out a pause of either server.
+/// A transfer keeps its first manager, so it waits out a pause of either server.
 const TRANSFER_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of an image config in a reply. Managers cache thousands of them.
 const MAX_CONFIG_BYTES: usize = 32 << 10;
@@ -60,8 +60,6 @@ enum RequestError {
     MeasureVolumes(#[from] tokio::task::JoinError),
     #[error("{}", .0.message())]
     Manager(#[from] tonic::Status),
-    #[error("{}", error_chain(.0))]
-    Connect(#[from] ConnectError),
     #[error("this worker has no image store")]
     NoStore,
     #[error("the disk is too full for a spare copy; free space, or raise --image-disk-limit")]
@@ -320,19 +318,23 @@ async fn load_archive(
     archive_id: String,
     kind: ArchiveKind,
 ) -> Result<Vec<String>, RequestError> {
-    let request = pb::FetchArchiveRequest { archive_id };
     let options = ChannelOptions {
         connect_timeout: TRANSFER_CONNECT_TIMEOUT,
         ..ChannelOptions::for_transfer()
     };
-    let open = || async {
-        let channel = connect(&manager.address, &manager.tls, &options).await?;
-        let response = DispatcherClient::new(channel).fetch_archive(request.clone()).await?;
-        Ok::<_, RequestError>(response.into_inner())
+    let open = |offset| {
+        let request = pb::FetchArchiveRequest { archive_id: archive_id.clone(), offset };
+        async {
+            let channel = connect(&manager.address, &manager.tls, &options)
+                .await
+                .map_err(|error| tonic::Status::unavailable(error_chain(&error)))?;
+            Ok(DispatcherClient::new(channel).fetch_archive(request).await?.into_inner())
+        }
     };
+    let backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
     let (sender, archive) = ArchiveReader::new();
     let (images, downloaded) =
-        tokio::join!(store.import_from(archive, kind), download(open, sender));
+        tokio::join!(store.import_from(archive, kind), download(open, backoff, sender));
     // The import's error would blame the archive.
     downloaded?;
     let mut names = Vec::new();
