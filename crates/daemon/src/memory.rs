@@ -3,7 +3,7 @@
 use std::io;
 
 /// Returns freed heap memory to the kernel. By itself, the allocator releases only the top of the heap. Concurrent
-/// allocations may block for several milliseconds, so call this when the process is idle.
+/// allocations may block for several milliseconds, so call this rarely.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     #[expect(unsafe_code, reason = "there is no safe function for it")]

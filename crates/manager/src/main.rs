@@ -18,7 +18,8 @@ const USER_THREADS_NICE: i32 = 5;
 const EXIT_CODE_REMOVED: u8 = 4;
 
 const MIN_TRIM_INTERVAL: Duration = Duration::from_secs(10);
-/// A trim blocks allocations, so the pause after it is at least this many times as long as the trim.
+const MAX_TRIM_INTERVAL: Duration = Duration::from_secs(300);
+/// A trim blocks allocations, so the pause after it is this many times as long as the trim, within the limits above.
 const TRIM_PAUSE_FACTOR: u32 = 1000;
 
 fn main() -> ExitCode {
@@ -96,7 +97,10 @@ async fn trim_heap_periodically() {
         started.elapsed()
     };
     while let Ok(elapsed) = cluster_daemon::run_blocking(timed_trim).await {
-        tokio::time::sleep(MIN_TRIM_INTERVAL.max(elapsed * TRIM_PAUSE_FACTOR)).await;
+        tokio::time::sleep(
+            (elapsed * TRIM_PAUSE_FACTOR).clamp(MIN_TRIM_INTERVAL, MAX_TRIM_INTERVAL),
+        )
+        .await;
     }
 }
 
