@@ -133,6 +133,10 @@ pub fn is_btrfs(part: &VolumePart) -> bool {
     part.stored_as == "btrfs"
 }
 
+pub fn is_backing_up(part: &VolumePart) -> bool {
+    part.backups.as_ref().is_some_and(|backups| backups.running == "backup")
+}
+
 fn describe_conversion(full_name: &str, part: &VolumePart, image_size: &str) -> String {
     let used = part.used_bytes.map(|used| format!(" ({})", format_bytes(used))).unwrap_or_default();
     let stop_note = match part.tasks {

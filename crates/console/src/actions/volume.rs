@@ -2,7 +2,9 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use cluster_client::describe::protection::{ProtectionImpact, ProtectionView, is_btrfs};
+use cluster_client::describe::protection::{
+    ProtectionImpact, ProtectionView, is_backing_up, is_btrfs,
+};
 use cluster_client::describe::recovery::{
     DISCONNECT_NOTICE, describe_current_data, describe_takeover,
 };
@@ -83,6 +85,10 @@ pub async fn plan(action: &Action, client: &mut Client) -> Result<ActionPlan, Er
                 ..Default::default()
             });
             let (tone, details) = match ProtectionView::from_spec(volume.spec.as_ref()) {
+                _ if is_backing_up(part) => (
+                    Tone::Warn,
+                    "A backup is already running, so no new one starts. It may lack the latest writes.",
+                ),
                 protection if protection.backup_command.is_some() => {
                     (Tone::Good, "The backup command runs in its task.")
                 }

@@ -19,7 +19,7 @@ use cluster_wire::Code;
 use cluster_wire::backups::SET_ASIDE_METHOD;
 use serde::Serialize;
 
-use super::protection::{ProtectionView, is_btrfs};
+use super::protection::{ProtectionView, is_backing_up, is_btrfs};
 use super::view::BackupView;
 use super::watch::{OperationProgress, StartedOperation, VolumeWaitArgs, VolumeWatcher};
 use super::{fetch_volumes, select_part, split_part_name};
@@ -104,8 +104,8 @@ pub async fn run(
     let volumes = fetch_volumes(false, false, invocation).await?;
     let found = volumes.iter().find(|candidate| candidate.name == volume);
     // An unknown name is ignored here, because the managers report it.
-    let notice =
-        found.and_then(|volume| impact_notice(operation, volume, select_part(volume, &part).ok()?));
+    let selected = found.and_then(|volume| Some((volume, select_part(volume, &part).ok()?)));
+    let notice = selected.and_then(|(volume, part)| impact_notice(operation, volume, part));
     notice.iter().for_each(|line| invocation.printer.message(line));
     let mut client = invocation.client()?;
     let mut timeout = invocation.global.timeout;
@@ -118,7 +118,53 @@ pub async fn run(
     let alone = invocation.global.compat.expects(Release::V0_3);
     let verify = operation == BackupOperation::Verify;
     let request = BackUpVolumeRequest { volume, part, verify, alone };
-    let response = client.with_timeout(timeout).back_up_volume(request).await?;
+    // The managers answer a request with the backup that is already running, if there is one.
+    let mut joins_earlier = operation == BackupOperation::Backup
+        && selected.is_some_and(|(_, part)| is_backing_up(part));
+    if joins_earlier {
+        let consequence =
+            if args.wait.detach { "so --detach starts none" } else { "so a new one follows it" };
+        invocation.printer.message(&format!(
+            "warning: a backup of {} is already running, {consequence}; it may lack the latest writes",
+            args.part
+        ));
+    }
+    let view = loop {
+        let result = Box::pin(start_and_wait(operation, &request, timeout, args, invocation)).await;
+        let has_ended =
+            result.as_ref().map_or_else(|error| error.exit == Exit::Refused, |view| view.done);
+        if !(std::mem::take(&mut joins_earlier) && has_ended) {
+            break result?;
+        }
+    };
+    if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
+        let status = match (operation, backup.method.parse()) {
+            (BackupOperation::Verify, Ok(BackupMethod::Dump)) => {
+                "is intact; the restore command, which its restore needs, was not tried"
+            }
+            (BackupOperation::Verify, _) => "can be restored",
+            _ => "was created",
+        };
+        let (id, details) = (backup.short_id(), backup.summary());
+        invocation.printer.message(&format!("{}: backup {id} ({details}) {status}", view.part));
+    }
+    Box::pin(warn_about_local_target(invocation)).await?;
+    match args.wait.output {
+        OutputFormat::Json => invocation.printer.json(&view),
+        OutputFormat::Table => invocation.printer.print_line(&view.part),
+    }
+}
+
+/// Starts the operation, and waits for it and for those of the part's partners.
+async fn start_and_wait(
+    operation: BackupOperation,
+    request: &BackUpVolumeRequest,
+    timeout: Duration,
+    args: &VolumeBackupArgs,
+    invocation: &mut Invocation,
+) -> Result<BackupRunView, Error> {
+    let response =
+        invocation.client()?.with_timeout(timeout).back_up_volume(request.clone()).await?;
     let started =
         StartedOperation { operation_id: response.ticket, at_ms: invocation.clock.now_ms() };
     let name = response.part;
@@ -140,7 +186,7 @@ pub async fn run(
         }
         match Box::pin(watcher.wait_for_part(partner, invocation, check)).await {
             Ok(outcome) => done = outcome.is_some(),
-            Err(error) if alone && error.exit == Exit::Refused => {
+            Err(error) if request.alone && error.exit == Exit::Refused => {
                 let reason =
                     [error.message].into_iter().chain(error.causes).collect::<Vec<_>>().join(": ");
                 invocation.printer.message(&format!("warning: {}", one_line(&reason)));
@@ -148,23 +194,7 @@ pub async fn run(
             Err(error) => return Err(error),
         }
     }
-    let view = BackupRunView { part: name, done, backup: outcome.flatten().filter(|_| done) };
-    if let Some(backup) = view.backup.as_ref().filter(|_| !args.wait.quiet) {
-        let status = match (operation, backup.method.parse()) {
-            (BackupOperation::Verify, Ok(BackupMethod::Dump)) => {
-                "is intact; the restore command, which its restore needs, was not tried"
-            }
-            (BackupOperation::Verify, _) => "can be restored",
-            _ => "was created",
-        };
-        let (id, details) = (backup.short_id(), backup.summary());
-        invocation.printer.message(&format!("{}: backup {id} ({details}) {status}", view.part));
-    }
-    Box::pin(warn_about_local_target(invocation)).await?;
-    match args.wait.output {
-        OutputFormat::Json => invocation.printer.json(&view),
-        OutputFormat::Table => invocation.printer.print_line(&view.part),
-    }
+    Ok(BackupRunView { part: name, done, backup: outcome.flatten().filter(|_| done) })
 }
 
 /// Prints the leader's warnings about the backup target. A backup succeeds even if the target is a network share that

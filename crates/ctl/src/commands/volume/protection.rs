@@ -1,6 +1,8 @@
 //! Flags for a volume's data protection (second copy, snapshots, backups).
 
-pub use cluster_client::describe::protection::{ProtectionImpact, ProtectionView, is_btrfs};
+pub use cluster_client::describe::protection::{
+    ProtectionImpact, ProtectionView, is_backing_up, is_btrfs,
+};
 use cluster_input::duration;
 use cluster_values::duration::millis_or_off;
 use cluster_values::protection::{

@@ -111,6 +111,27 @@ fn backup_reports_the_outcome_of_its_operation_id() {
 }
 
 #[test]
+fn running_backup_does_not_count_as_the_requested_one() {
+    let with_status = |running: &str, id, error| {
+        let (last, backed_up) = (Some(backup(id, 0)), work_outcome(OPERATION_ID, error));
+        let backups =
+            PartBackups { running: running.into(), backed_up, last, ..Default::default() };
+        VolumePart { backups: Some(backups), ..part() }
+    };
+    let running = with_status("backup", "aa01", "");
+    for earlier in [with_status("", "aa02", ""), with_status("", "aa01", "bucket is away")] {
+        let parts = [running.clone(), earlier, with_status("", "aa03", "")];
+        let (output, manager) = run(&parts, "volume backup db");
+        assert_contains(&output.err, &["a new one follows it", "backup aa03 (snapshot"]);
+        assert_eq!(output.err.matches("was created").count(), 1, "{}", output.err);
+        assert_eq!((output.code, manager.received::<BackUpVolumeRequest>().len()), (0, 2));
+    }
+    let (output, manager) = run(&[running], "volume backup db --detach");
+    assert_contains(&output.err, &["is already running, so --detach starts none"]);
+    assert_eq!(manager.received::<BackUpVolumeRequest>().len(), 1);
+}
+
+#[test]
 fn backup_of_another_cluster_is_restored_only_by_its_id() {
     for (flags, id) in [(&[][..], "aa01"), (&["--backup", "bb"][..], "bb02")] {
         let script =
