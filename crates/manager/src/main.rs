@@ -1,13 +1,14 @@
 //! `cluster-manager`: parses flags, initializes logging, runs the command, and maps errors to exit codes.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use cluster_daemon::telemetry;
 use cluster_manager::cli::{ManagerArgs, ManagerCommand};
 use cluster_manager::lifecycle::host::HostEnvironment;
 use cluster_manager::lifecycle::{self, ManagerRemovedError, recover, setup, unlock};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
 /// Nice increment for the threads that serve users, so that heartbeats and Raft take precedence. Under CPU contention
@@ -19,7 +20,7 @@ const EXIT_CODE_REMOVED: u8 = 4;
 
 const MIN_TRIM_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_TRIM_INTERVAL: Duration = Duration::from_secs(300);
-/// A trim blocks allocations, so the pause after it is this many times as long as the trim, within the limits above.
+/// A trim blocks allocations, so the pause after it is this many times as long as its CPU time, within the limits above.
 const TRIM_PAUSE_FACTOR: u32 = 1000;
 
 fn main() -> ExitCode {
@@ -91,10 +92,13 @@ fn run(cli: ManagerArgs) -> ExitCode {
 
 /// A large request or a console session uses whichever heap its thread has. Without trims, each heap keeps its own peak.
 async fn trim_heap_periodically() {
-    let timed_trim = || {
-        let started = Instant::now();
+    // On a busy server, the wall time of a trim is mostly the wait for a core.
+    let cpu_time =
+        || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map_or(Duration::ZERO, Duration::from);
+    let timed_trim = move || {
+        let started = cpu_time();
         cluster_daemon::memory::trim_heap();
-        started.elapsed()
+        cpu_time().saturating_sub(started)
     };
     while let Ok(elapsed) = cluster_daemon::run_blocking(timed_trim).await {
         tokio::time::sleep(
