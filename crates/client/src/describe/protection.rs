@@ -1,7 +1,7 @@
 //! A volume's data protection (second copy, snapshots, backups), and the impact of changing it.
 
 use cluster_input::duration;
-use cluster_model::volume::backups::BackupRetention;
+use cluster_model::volume::backups::{BackupOperation, BackupRetention};
 use cluster_model::volume::copies::LEASE_STOP_MS;
 use cluster_model::volume::protection::{
     BTRFS_SIZE_MIN, DEFAULT_MAX_LOSS_MS, SNAPSHOTS_WITH_COPIES,
@@ -134,7 +134,8 @@ pub fn is_btrfs(part: &VolumePart) -> bool {
 }
 
 pub fn is_backing_up(part: &VolumePart) -> bool {
-    part.backups.as_ref().is_some_and(|backups| backups.running == "backup")
+    let backup = BackupOperation::Backup.to_string();
+    part.backups.as_ref().is_some_and(|backups| backups.running == backup)
 }
 
 fn describe_conversion(full_name: &str, part: &VolumePart, image_size: &str) -> String {

@@ -131,9 +131,15 @@ pub async fn run(
     }
     let view = loop {
         let result = Box::pin(start_and_wait(operation, &request, timeout, args, invocation)).await;
-        let has_ended =
-            result.as_ref().map_or_else(|error| error.exit == Exit::Refused, |view| view.done);
-        if !(std::mem::take(&mut joins_earlier) && has_ended) {
+        if !std::mem::take(&mut joins_earlier) {
+            break result?;
+        }
+        // An error with a code is the failure of a request, and not the outcome of the earlier backup.
+        let has_failed = |error: &Error| error.exit == Exit::Refused && error.code.is_none();
+        if !result.as_ref().map_or_else(has_failed, |view| view.done) {
+            if !args.wait.detach {
+                invocation.printer.message("warning: no new backup was started");
+            }
             break result?;
         }
     };
