@@ -57,6 +57,7 @@ pub struct LogService {
     pub last_lines: LastLinesStore,
     /// Limits the number of log searches that use a blocking thread at the same time.
     search_permits: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
 }
 
 impl Default for LogService {
@@ -66,6 +67,7 @@ impl Default for LogService {
             last_lines_config: LastLinesConfig::default(),
             last_lines: LastLinesStore::default(),
             search_permits,
+            request_permits: Arc::new(Semaphore::new(MAX_REQUESTS)),
         }
     }
 }
@@ -87,7 +89,9 @@ pub struct LogRequests {
     logs: Arc<LogService>,
     tls: TlsClient,
     manager_address: String,
-    scope: Scope,
+    session_scope: Scope,
+    /// Owns the requests that do not follow. They outlive the session, because their readers do not resume them.
+    worker_scope: Arc<Scope>,
     running: HashMap<String, CancellationToken>,
 }
 
@@ -97,10 +101,12 @@ impl LogRequests {
         logs: &Arc<LogService>,
         tls: TlsClient,
         address: &str,
-        scope: Scope,
+        session_scope: Scope,
+        worker_scope: Arc<Scope>,
     ) -> Self {
-        let (node, logs, address) = (node.clone(), logs.clone(), address.to_owned());
-        Self { node, logs, tls, manager_address: address, scope, running: HashMap::new() }
+        let (node, logs, manager_address) = (node.clone(), logs.clone(), address.to_owned());
+        let running = HashMap::new();
+        Self { node, logs, tls, manager_address, session_scope, worker_scope, running }
     }
 
     pub fn handle(&mut self, request: pb::LogRequest) {
@@ -111,25 +117,27 @@ impl LogRequests {
             }
             return;
         }
-        if self.running.len() >= MAX_REQUESTS {
+        let Ok(permit) = self.logs.request_permits.clone().try_acquire_owned() else {
             tracing::warn!(
                 request_id = request.request_id,
                 "too many log requests; refusing a new one"
             );
             return;
-        }
+        };
         let token = CancellationToken::new();
         self.running.insert(request.request_id.clone(), token.clone());
         let (node, tls, address) =
             (self.node.clone(), self.tls.clone(), self.manager_address.clone());
         let logs = self.logs.clone();
-        self.scope.spawn("logs", OnError::Log, async move {
+        let scope = if request.follow { &self.session_scope } else { &*self.worker_scope };
+        scope.spawn("logs", OnError::Log, async move {
             let request_id = request.request_id.clone();
             let publishing = Box::pin(publish(node, &logs, &tls, &address, request));
             if let Some(Err(error)) = token.run_until_cancelled(publishing).await {
                 tracing::debug!(request_id, %error, "log stream ended");
             }
             token.cancel();
+            drop(permit);
         });
     }
 }
@@ -157,7 +165,15 @@ impl LogResponseStream {
 
     async fn send(&self, lines: Vec<pb::LogLine>, notice: String) -> bool {
         let request_id = self.request_id.clone();
-        self.messages.send(pb::PublishLogsRequest { request_id, lines, notice }).await.is_ok()
+        let message = pb::PublishLogsRequest { request_id, lines, notice, has_more: true };
+        self.messages.send(message).await.is_ok()
+    }
+
+    /// Marks the response as complete.
+    async fn finish(self) {
+        let message = pb::PublishLogsRequest { request_id: self.request_id, ..Default::default() };
+        // The reader may have disconnected.
+        let _ = self.messages.send(message).await;
     }
 }
 
@@ -169,6 +185,35 @@ enum PublishError {
     Rpc(tonic::Status),
 }
 
+async fn send_response(
+    node: &Arc<Node>,
+    logs: &LogService,
+    request: pb::LogRequest,
+    response: &LogResponseStream,
+) {
+    // An empty first message confirms the stream to the manager, even if there are no lines.
+    if !response.send(Vec::new(), String::new()).await {
+        return;
+    }
+    // `kept` lists other nodes' tasks whose last lines this node stores.
+    if request.search.is_some() || !request.kept.is_empty() {
+        return search::run(node, logs, request, response).await;
+    }
+    let tasks = request.task_ids.iter().filter_map(|id| id.parse::<TaskId>().ok());
+    let mut streams: Vec<_> = tasks.map(|task| task_lines(node, task, &request)).collect();
+    if !request.route.is_empty() {
+        streams.push(access_log::stream_lines(node, &request));
+    }
+    let idle_timeout = request.follow.then_some(IDLE_TIMEOUT);
+    let lines = merge_sorted(stream::iter(streams).boxed(), |line| line.unix_nanos, idle_timeout);
+    let mut lines = lines.ready_chunks(MAX_BATCH_LINES);
+    while let Some(ready) = lines.next().await {
+        if !response.send_lines(ready).await {
+            return;
+        }
+    }
+}
+
 async fn publish(
     node: Arc<Node>,
     logs: &LogService,
@@ -176,32 +221,12 @@ async fn publish(
     address: &str,
     request: pb::LogRequest,
 ) -> Result<(), PublishError> {
-    let channel = connect(address, tls, &ChannelOptions::default()).await?;
+    let channel = connect(address, tls, &ChannelOptions::for_transfer()).await?;
     let (messages, receiver) = mpsc::channel(MAX_QUEUED_MESSAGES);
     let response = LogResponseStream { request_id: request.request_id.clone(), messages };
     let produce = async move {
-        // An empty first message confirms the stream to the manager, even if there are no lines.
-        if !response.send(Vec::new(), String::new()).await {
-            return;
-        }
-        // `kept` lists other nodes' tasks whose last lines this node stores.
-        if request.search.is_some() || !request.kept.is_empty() {
-            return search::run(&node, logs, request, &response).await;
-        }
-        let tasks = request.task_ids.iter().filter_map(|id| id.parse::<TaskId>().ok());
-        let mut streams: Vec<_> = tasks.map(|task| task_lines(&node, task, &request)).collect();
-        if !request.route.is_empty() {
-            streams.push(access_log::stream_lines(&node, &request));
-        }
-        let idle_timeout = request.follow.then_some(IDLE_TIMEOUT);
-        let lines =
-            merge_sorted(stream::iter(streams).boxed(), |line| line.unix_nanos, idle_timeout);
-        let mut lines = lines.ready_chunks(MAX_BATCH_LINES);
-        while let Some(ready) = lines.next().await {
-            if !response.send_lines(ready).await {
-                return;
-            }
-        }
+        send_response(&node, logs, request, &response).await;
+        response.finish().await;
     };
     let mut client = DispatcherClient::new(channel);
     let call = client.publish_logs(ReceiverStream::new(receiver));

@@ -200,6 +200,7 @@ pub async fn start(config: WorkerConfig, scope: &Scope) -> Result<WorkerHandle, 
         endpoints,
         scope: scope.child("sessions"),
         exec_pool: Arc::new(ExecPool::new(scope.child("programs"))),
+        log_scope: Arc::new(scope.child("logs")),
     };
     scope.spawn(SESSION_TASK, OnError::Shutdown, async { agent.run().await.map(drop) });
     Ok(worker)

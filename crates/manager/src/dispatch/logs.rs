@@ -49,6 +49,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Replaces `OPEN_TIMEOUT` for a worker that is down, whose session may be only a dead connection that was never
 /// closed.
 const DOWN_NODE_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// An open stream is closed if it was silent for this long and its worker is down.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Delay before a followed stream is interrupted. When one worker disconnects or reconnects, others may do the same,
 /// and the reader then retries only once for all of them.
@@ -324,6 +326,35 @@ impl LogRequests {
 
     /// Forwards a worker's lines until the worker has sent all of them or the reader disconnects.
     pub async fn forward_worker_lines(
+        self: &Arc<Self>,
+        node: NodeId,
+        stream: Streaming<pb::PublishLogsRequest>,
+    ) -> Result<(), ApiError> {
+        // The server drops a handler whose stream the worker has cancelled, but the reader must still be notified.
+        let (requests, (result_tx, result)) = (self.clone(), oneshot::channel());
+        self.request_scope.spawn("log lines", OnError::Log, async move {
+            let _ = result_tx.send(requests.forward_stream(node, stream).await);
+        });
+        result.await.map_err(|_| ApiError::new(Code::Stopping, "this manager is stopping"))?
+    }
+
+    /// Returns the worker's next message. Fails if the worker is down, long before its connection times out.
+    async fn next_message(
+        &self,
+        node: NodeId,
+        stream: &mut Streaming<pb::PublishLogsRequest>,
+    ) -> Result<Option<pb::PublishLogsRequest>, Status> {
+        loop {
+            if let Ok(next) = tokio::time::timeout(SILENCE_TIMEOUT, stream.message()).await {
+                return next;
+            }
+            if self.raft.with_view(|view| is_down(&view.state, node)) {
+                return Err(Status::unavailable("the worker is down"));
+            }
+        }
+    }
+
+    async fn forward_stream(
         &self,
         node: NodeId,
         mut stream: Streaming<pb::PublishLogsRequest>,
@@ -352,8 +383,12 @@ impl LogRequests {
             }
             let next = tokio::select! {
                 () = lines.closed() => return Ok(()),
-                next = stream.message() => next,
+                next = self.next_message(node, &mut stream) => next,
             };
+            // A followed stream is cancelled whenever its session ends, and is requested again in the next session.
+            let is_cut_off = matches!(next, Ok(None)) && message.has_more && !follow;
+            let next =
+                if is_cut_off { Err(Status::cancelled("the stream is incomplete")) } else { next };
             message = match next {
                 Ok(Some(message)) => message,
                 Ok(None) => return Ok(()),

@@ -20,7 +20,7 @@ fn log_batch(request: &pb::LogRequest, entries: &[(u64, &str)]) -> pb::PublishLo
     pb::PublishLogsRequest {
         request_id: request.request_id.clone(),
         lines: entries.iter().map(line).collect(),
-        notice: String::new(),
+        ..Default::default()
     }
 }
 
@@ -134,6 +134,34 @@ async fn follow_continues_with_next_task_and_ends_on_gap() {
     tokio::time::timeout(hang_timeout(), publisher.closed())
         .await
         .expect("the stream should be closed");
+}
+
+#[tokio::test]
+async fn notice_names_a_worker_that_stops_early() {
+    let cluster = TestCluster::new().await;
+    let worker = cluster.join_worker("worker-1").await;
+    let mut session = worker.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    session.run_tasks(1).await;
+    for closes_stream in [true, false] {
+        let request = control::LogsRequest { service: "web".into(), ..Default::default() };
+        let mut reader = cluster.control(0).logs(request).await.unwrap().into_inner();
+        let batch = log_batch(&next_log_request(&mut session).await, &[(1, "first")]);
+        let publisher = session.publish_logs();
+        publisher.send(pb::PublishLogsRequest { has_more: true, ..batch }).await.unwrap();
+        if closes_stream {
+            drop(publisher);
+        } else {
+            session.stop_heartbeats();
+        }
+        // A notice may overtake lines.
+        let mut output =
+            [next_line(&mut reader).await.unwrap(), next_line(&mut reader).await.unwrap()];
+        output.sort();
+        let notice = "! worker worker-1 disconnected: further lines may be missing";
+        assert_eq!(output, [notice, "web.1 worker-1 first"]);
+        assert_eq!(next_line(&mut reader).await, None);
+    }
 }
 
 #[tokio::test]

@@ -120,6 +120,7 @@ pub struct WorkerAgent {
     pub endpoints: Arc<EndpointReconciler>,
     pub scope: Scope,
     pub exec_pool: Arc<exec::ExecPool>,
+    pub log_scope: Arc<Scope>,
     /// When the current session last received a message, or when it started.
     pub last_message_at: Instant,
 }
@@ -273,6 +274,7 @@ impl WorkerAgent {
                 tls.clone(),
                 address,
                 scope,
+                self.log_scope.clone(),
             ),
             exec: exec::ExecHandler::new(&self.node, tls, address, &self.exec_pool),
             usage: UsageReporter::new(&self.stats, &self.tls),
