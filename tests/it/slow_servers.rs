@@ -3,9 +3,9 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use cluster_lab::LinkShaping;
+use cluster_lab::{ExecTarget, LinkShaping};
 use cluster_tests::cluster::{Cluster, HANG_TIMEOUT};
-use cluster_tests::{install, until};
+use cluster_tests::{eventually, install, until};
 use serde_json::Value;
 
 fn cluster_with_disks(name: &str, managers: usize, workers: usize) -> Cluster {
@@ -136,11 +136,47 @@ fn image_transfer_outlasts_its_session_and_its_connection() {
         sleep(Duration::from_secs(2));
         assert!(!load.is_finished(), "the link is too fast for this test");
         cluster.lab().pause("worker-1").expect("the node pauses");
-        // The manager closes the node's connections after at most 8 s.
-        sleep(Duration::from_secs(12));
+        // The manager closes the node's session after 6 s.
+        sleep(Duration::from_secs(8));
         cluster.lab().resume("worker-1").expect("the node resumes");
+        assert!(!load.is_finished(), "the link is too fast for this test");
+        let close_connections = ["ss", "--kill", "--tcp", "state", "established"];
+        let closed = cluster.lab().exec_output(ExecTarget::Node("worker-1"), &close_connections);
+        let closed = String::from_utf8_lossy(&closed.expect("ss runs").stdout).into_owned();
+        assert!(closed.contains(&cluster.address("manager-1").to_string()), "{closed}");
     });
     assert!(cluster.ctl_ok(&["image", "ls", "--node", "worker-1"]).contains("web"));
+}
+
+/// A dump of a database is such a program. `cp` and `port-forward` use the same connections.
+#[test]
+fn exec_outlasts_a_slow_link_and_a_pause_of_the_managers() {
+    const BYTES: usize = 1_500_000;
+    let dir = tempfile::tempdir().expect("a directory");
+    let cluster = Cluster::without_images("long-exec", 3, 1, |_| {});
+    cluster.lab().load_image(&crate::exec::busybox_image(&dir)).expect("the image loads");
+    let command = ["--entrypoint", "/bin/sleep", "box:1", "1000000"];
+    cluster.ctl_ok(&[&["service", "create", "--name", "box"], &command[..]].concat());
+    let slow_link = LinkShaping { rate_kbit: 600, ..LinkShaping::default() };
+    cluster.lab().shape_traffic("worker-1", slow_link).expect("a slow link");
+    let managers = ["manager-1", "manager-2", "manager-3"];
+    std::thread::scope(|scope| {
+        let script = format!("touch /started; head -c {BYTES} /dev/zero");
+        let cluster = &cluster;
+        let dump = scope.spawn(move || cluster.ctl_ok(&["exec", "box", "sh", "-c", &script]));
+        eventually("the start of the program", HANG_TIMEOUT, || {
+            cluster.ctl(&["exec", "box", "cat", "/started"]).code == 0
+        });
+        assert!(!dump.is_finished(), "the link is too fast for this test");
+        for manager in managers {
+            cluster.lab().pause_agent(manager).expect("the manager freezes");
+        }
+        sleep(Duration::from_secs(10));
+        for manager in managers {
+            cluster.lab().resume_agent(manager).expect("the manager resumes");
+        }
+        assert_eq!(dump.join().expect("the program succeeds").len(), BYTES);
+    });
 }
 
 #[test]

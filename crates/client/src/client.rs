@@ -389,7 +389,8 @@ impl Client {
                 Ok(output.map(|output| Box::new((input, output)) as AnyMessage))
             })
         }
-        if start.copy.is_some() {
+        let is_diagnostic = start.list_processes || start.try_name.is_some();
+        if !is_diagnostic {
             self.prepare_transfer();
         }
         let requirement = cluster_pb::min_version(&start);

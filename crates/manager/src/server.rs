@@ -55,9 +55,6 @@ use crate::metrics::requests::RequestMetricsLayer;
 
 /// Time for in-flight requests to finish at shutdown, after which their connections are closed.
 const SHUTDOWN_GRACE_PERIOD: Duration = Duration::from_millis(700);
-/// A worker's connection is considered dead if a ping is not acknowledged within this time. The connections of users
-/// and managers also carry archives, and have [`ChannelOptions::TRANSFER_PING_TIMEOUT`].
-const WORKER_PING_TIMEOUT: Duration = Duration::from_secs(4);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 /// HTTP/2 flow control window of one stream, in bytes. A small window limits the memory of idle sessions.
 const STREAM_WINDOW: u32 = 256 * 1024;
@@ -94,28 +91,19 @@ pub fn run(
     // Cancelled when the user and worker servers have finished. Managers are served until then, because the pending
     // requests of users and workers need consensus.
     let clients_drained = CancellationToken::new();
-    let build_server = |backlog,
-                        runtime: Option<Handle>,
-                        ping_timeout,
-                        stop: &CancellationToken| {
+    let build_server = |backlog, runtime: Option<Handle>, stop: &CancellationToken| {
         let (queue, connections) = mpsc::channel(backlog);
         // The future is boxed because three of them in one future overflow the stack in unoptimised builds.
-        let future =
-            Box::pin(serve(&context, host, &access_layer, connections, ping_timeout, stop.clone()));
+        let future = Box::pin(serve(&context, host, &access_layer, connections, stop.clone()));
         let future = run_on(runtime.clone(), future);
         (AcceptQueue { queue, runtime }, future)
     };
-    let (managers, manager_server) = build_server(
-        MANAGER_BACKLOG,
-        context.raft.runtime_handle(),
-        ChannelOptions::TRANSFER_PING_TIMEOUT,
-        &clients_drained,
-    );
-    let (workers, worker_server) = build_server(WORKER_BACKLOG, None, WORKER_PING_TIMEOUT, &stop);
+    let (managers, manager_server) =
+        build_server(MANAGER_BACKLOG, context.raft.runtime_handle(), &clients_drained);
+    let (workers, worker_server) = build_server(WORKER_BACKLOG, None, &stop);
     let (users, user_server) = build_server(
         MAX_USER_CONNECTIONS + MAX_UNAUTHENTICATED_CONNECTIONS,
         host.user_runtime.clone(),
-        ChannelOptions::TRANSFER_PING_TIMEOUT,
         &stop,
     );
     let queues = AcceptQueues { managers, workers, users };
@@ -271,7 +259,6 @@ fn serve(
     host: &HostEnvironment,
     access_layer: &AccessLayer,
     connections: mpsc::Receiver<TlsConn>,
-    ping_timeout: Duration,
     stop: CancellationToken,
 ) -> impl Future<Output = anyhow::Result<()>> + Send + use<> {
     let incoming = ReceiverStream::new(connections).map(Ok::<_, std::io::Error>);
@@ -281,7 +268,8 @@ fn serve(
             .max_decoding_message_size(REQUEST_BYTES_MAX);
     let server = Server::builder()
         .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
-        .http2_keepalive_timeout(Some(ping_timeout))
+        // Clients of every role transfer bulk data. A worker's session also has an idle timeout of twice its lease.
+        .http2_keepalive_timeout(Some(ChannelOptions::TRANSFER_PING_TIMEOUT))
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .layer(RequestMetricsLayer(context.metrics.clone()))

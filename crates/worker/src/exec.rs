@@ -111,7 +111,7 @@ async fn serve(
     offer: pb::ExecOffer,
 ) -> Result<(), ExecError> {
     let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::InvalidTaskId)?;
-    let channel = connect(address, tls, &ChannelOptions::default()).await?;
+    let channel = connect(address, tls, &ChannelOptions::for_transfer()).await?;
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // The channel is still empty, so there is capacity for this message.
     let _ = sender.try_send(pb::ServeExecRequest { request_id: offer.request_id, response: None });

@@ -188,7 +188,7 @@ impl ExecRequests {
         let no_response = || Some(ApiError::new(Code::NoLeader, "it did not answer"));
         let mut peer = self
             .peers
-            .dedicated_client(address, &cluster_identity::ChannelOptions::default())
+            .dedicated_client(address, &cluster_identity::ChannelOptions::for_transfer())
             .map_err(Some)?;
         let (requests, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
         // The queue is empty, so this cannot fail.

@@ -63,3 +63,19 @@ async fn exec_is_relayed_across_managers_until_user_disconnects() {
         assert!(matches!(with_timeout(from_user.message()).await, Ok(None) | Err(_)));
     }
 }
+
+#[tokio::test]
+async fn exec_ends_when_the_task_of_a_silent_worker_is_replaced() {
+    let cluster = TestCluster::new().await;
+    let mut lost = cluster.join_worker("worker-1").await.connect(&cluster.managers[0]).await;
+    cluster.create_service("web", 1, 0).await;
+    lost.run_tasks(1).await;
+    let (started, _worker_streams) =
+        with_timeout(async { tokio::join!(start_exec(&cluster, 0), lost.accept_exec()) }).await;
+    let (_to_worker, mut from_worker) = started.unwrap();
+
+    let mut other = cluster.join_worker("worker-2").await.connect(&cluster.managers[0]).await;
+    lost.stop_heartbeats();
+    other.run_tasks(1).await;
+    assert_eq!(with_timeout(from_worker.message()).await.unwrap(), None);
+}

@@ -58,8 +58,15 @@ pub enum ProxyTarget {
 pub struct ManagerProxy {
     target: ProxyTarget,
     manager: watch::Receiver<Option<SessionManager>>,
-    /// The cached gRPC channel, with the address of its manager.
-    channel: Mutex<Option<(String, Channel)>>,
+    cache: Mutex<ChannelCache>,
+}
+
+/// The gRPC channel for new streams. Each session gets another one, because the last session may have ended with a network
+/// failure, which the channel's own pings detect only after a minute.
+struct ChannelCache {
+    manager: watch::Receiver<Option<SessionManager>>,
+    /// The channel, with the address of its manager.
+    channel: Option<(String, Channel)>,
 }
 
 struct ManagerStream {
@@ -83,7 +90,8 @@ enum OpenError {
 
 impl ManagerProxy {
     pub fn new(target: ProxyTarget, manager: watch::Receiver<Option<SessionManager>>) -> Self {
-        Self { target, manager, channel: Mutex::default() }
+        let cache = Mutex::new(ChannelCache { manager: manager.clone(), channel: None });
+        Self { target, manager, cache }
     }
 
     pub async fn serve(self: Arc<Self>, mut client: UnixStream) {
@@ -152,23 +160,23 @@ impl ManagerProxy {
     }
 
     fn channel(&self) -> Result<(String, Channel), OpenError> {
-        let manager = self.manager.borrow().clone();
-        let SessionManager { address, tls } = manager.ok_or(OpenError::NoSession)?;
-        let mut cached = lock(&self.channel);
-        if let Some(cached) =
-            cached.as_ref().filter(|(cached_address, _)| *cached_address == address)
-        {
+        let mut cache = lock(&self.cache);
+        if cache.manager.has_changed().unwrap_or(true) {
+            cache.channel = None;
+        }
+        if let Some(cached) = &cache.channel {
             return Ok(cached.clone());
         }
+        let manager = cache.manager.borrow_and_update().clone();
+        let SessionManager { address, tls } = manager.ok_or(OpenError::NoSession)?;
         let options = ChannelOptions {
             keep_alive_interval: KEEP_ALIVE_INTERVAL,
-            keep_alive_timeout: KEEP_ALIVE_INTERVAL,
             stream_window: STREAM_WINDOW,
             connection_window: CONNECTION_WINDOW,
-            ..ChannelOptions::default()
+            ..ChannelOptions::for_transfer()
         };
         let channel = connect_lazy(&address, &tls, &options)?;
-        Ok(cached.insert((address, channel)).clone())
+        Ok(cache.channel.insert((address, channel)).clone())
     }
 }
 

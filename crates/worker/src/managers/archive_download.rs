@@ -27,8 +27,8 @@ where
     Parts: Stream<Item = Result<ArchivePart, Status>> + Unpin,
 {
     let mut delivered = 0;
-    // A manager closes a worker's connection if either of them pauses for a few seconds. Even "not found" may be
-    // temporary, because the manager reports it if the peer that has the archive does not answer.
+    // Every error is retried. Even "not found" may be temporary, because the manager reports it if the peer that has the
+    // archive does not answer.
     loop {
         let before = delivered;
         let attempt =

@@ -74,7 +74,8 @@ impl MigrationFrontend for CliFrontend<'_> {
     }
 
     async fn exec(&self, client: &mut Client, start: ExecStart) -> Result<String, Error> {
-        let (requests, responses) = client.exec(start).await?;
+        // A client that has run a program is slow to detect a dead manager, so the caller's client is not used.
+        let (requests, responses) = client.clone().exec(start).await?;
         let ((stdout_writer, mut stdout_reader), (stderr_writer, mut stderr_reader)) =
             (tokio::io::duplex(OUTPUT_BUFFER_BYTES), tokio::io::duplex(OUTPUT_BUFFER_BYTES));
         let streams = ExecStreams {

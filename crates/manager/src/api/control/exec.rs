@@ -13,9 +13,10 @@ use cluster_daemon::OnError;
 use cluster_identity::{Role, TlsPeer};
 use cluster_model::event::{Event, EventDetail, EventKind};
 use cluster_model::rights::{Rights, check_exec};
-use cluster_model::{ObservedState, ServiceId, State, Task};
+use cluster_model::{NodeState, ObservedState, ServiceId, State, Task, TaskId};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::copy_files::Action;
+use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code};
 use futures::StreamExt as _;
 use futures::stream::BoxStream;
@@ -30,6 +31,7 @@ use crate::lookup;
 
 /// Timeout for a consistent read, after which the local state is used: a shell is needed most when there is no leader.
 const LEADER_READ_TIMEOUT: Duration = Duration::from_secs(1);
+const LOST_TASK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum number of characters of a command that are logged.
 const LOGGED_COMMAND_CHARS_MAX: usize = 1000;
 
@@ -112,8 +114,12 @@ pub(super) async fn start(
     audit_event.into_iter().for_each(|event| context.record_access(event));
     span.in_scope(|| tracing::info!("a user runs a program in a task"));
     let (sender, receiver) = mpsc::channel(EXEC_QUEUE_CAPACITY);
+    let (raft, task_id) = (context.raft.clone(), task.id);
     context.dispatch.request_scope.spawn("exec", OnError::Log, async move {
-        let outcome = exec::relay(requests, channel, sender).await;
+        let outcome = tokio::select! {
+            outcome = exec::relay(requests, channel, sender) => outcome,
+            () = wait_until_lost(&raft, task_id) => None,
+        };
         let exit_code = outcome.as_ref().and_then(|outcome| outcome.exit_code);
         let reason = outcome.map_or_else(
             || "the client or worker disconnected".to_owned(),
@@ -123,6 +129,22 @@ pub(super) async fn start(
         drop((permit, keeps_awake));
     });
     Ok(ReceiverStream::new(receiver))
+}
+
+/// Resolves when the task's node is down and the task has been given up, long before the worker's connection times out.
+async fn wait_until_lost(raft: &RaftNode, task: TaskId) {
+    let is_lost = |state: &State| {
+        state.task(task).is_some_and(|task| {
+            let node = task.node.and_then(|id| state.node(id));
+            !task.should_run() && node.is_none_or(|node| node.state != NodeState::Ready)
+        })
+    };
+    loop {
+        tokio::time::sleep(LOST_TASK_POLL_INTERVAL).await;
+        if raft.with_view(|view| is_lost(&view.state)) {
+            return;
+        }
+    }
 }
 
 /// If the target is a service that can sleep, wakes it and waits for its task. It stays awake while the result exists.
