@@ -227,6 +227,11 @@ impl WorkerView {
             FromManager::Reported(reported) => self.acked_report_sequence = reported.sequence,
             FromManager::Keeper(keeper) => self.keeper = keeper,
             FromManager::LogRequest(request) => self.log_requests.push(request),
+            // The leader sends these at any time, so they would take the place of the request that a test expects.
+            FromManager::ImageRequest(pb::ImageRequest {
+                ask: Some(pb::image_request::Ask::Prefetch(_)),
+                ..
+            }) => {}
             FromManager::ImageRequest(request) => self.image_requests.push(request),
             FromManager::ExecOffer(offer) => self.exec_offers.push(offer),
             FromManager::WatchUsage(watch) => self.usage_watches.push(watch),
