@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use cluster_lab::{Lab, LabOptions};
 
 use self::usage::UsageRecord;
-use self::workload::{REGISTRY, SoakCluster, WORKLOADS, Workload};
+use self::workload::{HISTORY_TURNOVER, REGISTRY, SoakCluster, WORKLOADS, Workload};
 use crate::cluster::{BuildProfile, LabCluster};
 use crate::phases::PhaseTimer;
 use crate::{cargo, interrupt, setup};
@@ -24,6 +24,8 @@ use crate::{cargo, interrupt, setup};
 const LAB_NAME: &str = "soak";
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
+/// In a shorter run, the growth during the first turnover of the histories would reach into the second half.
+const MIN_DURATION_FOR_TURNOVER: Duration = Duration::from_secs(40 * 60);
 
 #[derive(clap::Args)]
 pub struct SoakArgs {
@@ -69,21 +71,22 @@ pub fn run(args: &SoakArgs) -> Result<()> {
 fn soak(cluster: &LabCluster, duration: Duration, report_dir: &Path) -> Result<()> {
     let soak = SoakCluster::create(cluster)?;
     let (started, mut record) = (Instant::now(), UsageRecord::default());
+    let turnover = (duration >= MIN_DURATION_FOR_TURNOVER).then_some(&HISTORY_TURNOVER);
+    let workloads: Vec<&Workload> = WORKLOADS.iter().chain(turnover).collect();
     let (sampled, tallies) = thread::scope(|scope| {
-        let threads = WORKLOADS
-            .each_ref()
-            .map(|workload| scope.spawn(|| repeat(workload, &soak, started + duration)));
+        let threads: Vec<_> = workloads
+            .iter()
+            .map(|workload| scope.spawn(|| repeat(workload, &soak, started + duration)))
+            .collect();
         let sampled = sample_until_end(&soak, &mut record, duration, report_dir);
-        (
-            sampled,
-            threads.map(|thread| {
-                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-            }),
-        )
+        let tallies = threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        (sampled, tallies.collect::<Vec<_>>())
     });
     sampled?;
     let mut faults = cluster.lab.panics();
-    for (workload, WorkloadTally { runs, failures }) in WORKLOADS.iter().zip(tallies) {
+    for (workload, WorkloadTally { runs, failures }) in workloads.iter().zip(tallies) {
         println!("    {runs:>6} {}", workload.name);
         if failures > 0 {
             faults.push(format!("{failures} of {runs} {} failed", workload.name));

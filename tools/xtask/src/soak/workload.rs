@@ -48,7 +48,7 @@ const fn every(
     Workload { name, period_s, operation }
 }
 
-pub const WORKLOADS: [Workload; 9] = [
+pub static WORKLOADS: [Workload; 9] = [
     every(20, "deploys of a new image", |soak, run| soak.deploy(run)),
     every(30, "releases of a followed tag", |soak, run| soak.push_release(run)),
     every(2, "jobs", |soak, run| soak.run_job(run)),
@@ -61,6 +61,11 @@ pub const WORKLOADS: [Workload; 9] = [
     every(20, "console sessions", |soak, run| soak.visit_console(run)),
     every(5, "listings of tasks", |soak, _| soak.record_tasks()),
 ];
+
+/// Replaces all events of the histories every quarter of an hour. Until that has happened once, the leader's heap grows, and the
+/// other workloads would take hours.
+pub static HISTORY_TURNOVER: Workload =
+    every(20, "stacks with many configs", |soak, run| soak.fill_histories(FILLER_ROUNDS + run));
 
 pub struct SoakCluster<'a> {
     pub cluster: &'a LabCluster,
