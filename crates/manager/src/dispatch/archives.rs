@@ -21,7 +21,7 @@ use tonic::Status;
 use crate::ids::random_id;
 use crate::peers::PeerClients;
 
-/// Size of one chunk. On a slow link, a chunk must arrive before a late ping closes the connection.
+/// Size of one chunk. An interrupted download resumes after its last complete chunk.
 const CHUNK_BYTES: usize = 64 * 1024;
 /// Maximum number of chunks that wait for a slow reader.
 const QUEUED_CHUNKS_MAX: usize = 16;
