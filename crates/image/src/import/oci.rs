@@ -3,7 +3,9 @@
 use super::{ArchiveImage, ImportContext, docker};
 use crate::digest::Digest;
 use crate::error::{ImageError, Result};
-use crate::manifest::{Descriptor, ImageIndex, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex};
+use crate::manifest::{
+    Descriptor, ImageIndex, ImageManifest, MAX_INDEX_DEPTH, ManifestOrIndex, OCI_INDEX_TYPE,
+};
 use crate::platform::Platform;
 use crate::reference::ImageReference;
 
@@ -19,7 +21,12 @@ pub(super) fn find_images(context: &ImportContext<'_>) -> Result<Vec<ArchiveImag
     let mut platform_error = None;
     for entry in index.manifests.iter().filter(|d| !d.is_attestation()) {
         let image = match read_image(context, entry) {
-            Ok(Some(image)) => image,
+            Ok(Some(image)) => ArchiveImage {
+                index: multi_platform_index(context, entry)
+                    .or_else(|| index_for_name(context, &index, entry))
+                    .map(|bytes| (Digest::sha256(&bytes), bytes)),
+                ..image
+            },
             Ok(None) => continue,
             // A name may be listed once for each platform, and this node's platform may come later.
             Err(e @ ImageError::WrongPlatform { .. }) => {
@@ -53,23 +60,46 @@ fn read_image(context: &ImportContext<'_>, entry: &Descriptor) -> Result<Option<
     if names.is_empty() {
         names = docker::tags_for_config(context, &manifest.config.digest)?;
     }
-    let image = context.read_image(names, &manifest, bytes)?;
-    Ok(Some(ArchiveImage { index: multi_platform_index(context, entry), ..image }))
+    context.read_image(names, &manifest, bytes).map(Some)
 }
 
 /// Returns the entry's index if the archive has its image for several platforms. Nodes of all these platforms then know the
 /// image by the index's digest, to which a service is pinned.
-fn multi_platform_index(
-    context: &ImportContext<'_>,
-    entry: &Descriptor,
-) -> Option<(Digest, Vec<u8>)> {
+fn multi_platform_index(context: &ImportContext<'_>, entry: &Descriptor) -> Option<Vec<u8>> {
     let bytes = context.members.read_document(entry).ok()?;
     let ManifestOrIndex::Index(index) = ManifestOrIndex::parse(&bytes, "").ok()? else {
         return None;
     };
     let images =
         index.manifests.iter().filter(|d| !d.is_attestation() && has_image_content(context, d));
-    (images.count() > 1).then(|| (Digest::sha256(&bytes), bytes))
+    (images.count() > 1).then_some(bytes)
+}
+
+/// Builds the missing index for a name that `index.json` lists once for each platform. The result must not depend on this
+/// node's platform, so that all nodes compute the same digest.
+fn index_for_name(
+    context: &ImportContext<'_>,
+    layout: &ImageIndex,
+    entry: &Descriptor,
+) -> Option<Vec<u8>> {
+    let name = display_name(entry);
+    let manifests: Vec<Descriptor> = (layout.manifests.iter())
+        .filter(|d| display_name(d) == name && !d.is_attestation() && has_image_content(context, d))
+        .map(|d| Descriptor { annotations: None, ..d.clone() })
+        .collect();
+    // Another node must be able to select its manifest from this index alone, because the store keeps no nested index.
+    let is_selectable = |d: &Descriptor| {
+        let document = context.members.read_document(d);
+        let document = document.and_then(|bytes| ManifestOrIndex::parse(&bytes, ""));
+        d.platform.is_some() && matches!(document, Ok(ManifestOrIndex::Manifest(_)))
+    };
+    if manifests.iter().all(|d| d.platform == entry.platform)
+        || !manifests.iter().all(is_selectable)
+    {
+        return None;
+    }
+    let index = ImageIndex { schema_version: 2, media_type: OCI_INDEX_TYPE.to_owned(), manifests };
+    serde_json::to_vec(&index).ok()
 }
 
 /// Returns whether the archive may contain the configuration and layers of the entry's image. For platforms that it has

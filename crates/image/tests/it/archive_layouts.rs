@@ -10,7 +10,7 @@ use cluster_image::{Digest, ImageError, KeepSet, Platform};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    TarBuilder, TestImage, TestStore, blob_name, gzip, other_platform, reference,
+    TarBuilder, TestImage, TestStore, blob_name, gzip, oci_archive, other_platform, reference,
 };
 use crate::tool_quirks::{descriptor, index_json, ref_name_annotation};
 
@@ -337,6 +337,20 @@ async fn image_for_several_platforms_is_known_by_its_index() {
             document
         );
     }
+}
+
+#[tokio::test]
+async fn name_listed_for_several_platforms_is_known_by_one_index() {
+    let (native, foreign, _, _) = multi_platform_image("1");
+    let fixture = TestStore::new();
+    fixture.import(oci_archive(&[("app:1", &foreign), ("app:1", &native)])).await.unwrap();
+    let digest = fixture.store.loaded_image(&reference("app:1")).unwrap().digest;
+    let (exported, _) = fixture.store.export(&reference(&format!("app:1@{digest}"))).await.unwrap();
+    let index = fs::read(exported.path().join("documents").join(digest.hex())).unwrap();
+    let index: Value = serde_json::from_slice(&index).unwrap();
+    let listed: Vec<&Value> =
+        index["manifests"].as_array().unwrap().iter().map(|entry| &entry["digest"]).collect();
+    assert_eq!(json!(listed), json!([foreign.digest(), native.digest()]));
 }
 
 #[tokio::test]
