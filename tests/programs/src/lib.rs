@@ -51,12 +51,13 @@ fn missing_message(name: &str) -> String {
 }
 
 /// Returns a shell script that starts `sshd` with the script's arguments. It must run in its own mount namespace, where
-/// it provides the directory and the user that installing the package would create.
+/// it provides the directory and the user that installing the package would create. It covers all of `/etc`, because
+/// a mount on `/etc/passwd` disappears when another program replaces that file.
 pub fn sshd_script() -> String {
     format!(
-        "mount -t tmpfs -o mode=755 run /run && mkdir /run/sshd && \
-         {{ cat /etc/passwd; echo sshd:x:65534:65534::/run/sshd:/bin/false; }} >/run/passwd && \
-         mount --bind /run/passwd /etc/passwd && exec '{}' \"$@\"",
+        "mount -t tmpfs -o mode=755 run /run && mkdir /run/sshd && cp -a /etc /run/etc && \
+         echo sshd:x:65534:65534::/run/sshd:/bin/false >>/run/etc/passwd && \
+         mount --bind /run/etc /etc && exec '{}' \"$@\"",
         require("sshd")
     )
 }
