@@ -20,22 +20,31 @@ pub(super) fn find_images(context: &ImportContext<'_>) -> Result<Vec<ArchiveImag
     let mut images: Vec<ArchiveImage> = Vec::new();
     let mut platform_error = None;
     for entry in index.manifests.iter().filter(|d| !d.is_attestation()) {
+        let name_index = index_for_name(context, &index, entry);
+        let best_entry = (name_index.as_ref())
+            .and_then(|index| index.select_platform(&Platform::host(), "", |_| true).ok());
+        if best_entry.is_some_and(|best| best.digest != entry.digest) {
+            continue;
+        }
         let image = match read_image(context, entry) {
             Ok(Some(image)) => ArchiveImage {
                 index: multi_platform_index(context, entry)
-                    .or_else(|| index_for_name(context, &index, entry))
+                    .or_else(|| serde_json::to_vec(&name_index?).ok())
                     .map(|bytes| (Digest::sha256(&bytes), bytes)),
                 ..image
             },
             Ok(None) => continue,
-            // A name may be listed once for each platform, and this node's platform may come later.
+            // A later entry may have this node's platform.
             Err(e @ ImageError::WrongPlatform { .. }) => {
                 platform_error.get_or_insert(e);
                 continue;
             }
             Err(e) => return Err(e),
         };
-        match images.iter_mut().find(|known| known.digest == image.digest) {
+        match images
+            .iter_mut()
+            .find(|known| known.digest == image.digest && known.index == image.index)
+        {
             // The index has a separate entry for each name of an image.
             Some(existing) => existing.add_names(image.names),
             None => images.push(image),
@@ -81,7 +90,7 @@ fn index_for_name(
     context: &ImportContext<'_>,
     layout: &ImageIndex,
     entry: &Descriptor,
-) -> Option<Vec<u8>> {
+) -> Option<ImageIndex> {
     let name = display_name(entry);
     let manifests: Vec<Descriptor> = (layout.manifests.iter())
         .filter(|d| display_name(d) == name && !d.is_attestation() && has_image_content(context, d))
@@ -98,8 +107,7 @@ fn index_for_name(
     {
         return None;
     }
-    let index = ImageIndex { schema_version: 2, media_type: OCI_INDEX_TYPE.to_owned(), manifests };
-    serde_json::to_vec(&index).ok()
+    Some(ImageIndex { schema_version: 2, media_type: OCI_INDEX_TYPE.to_owned(), manifests })
 }
 
 /// Returns whether the archive may contain the configuration and layers of the entry's image. For platforms that it has

@@ -343,14 +343,23 @@ async fn image_for_several_platforms_is_known_by_its_index() {
 async fn name_listed_for_several_platforms_is_known_by_one_index() {
     let (native, foreign, _, _) = multi_platform_image("1");
     let fixture = TestStore::new();
-    fixture.import(oci_archive(&[("app:1", &foreign), ("app:1", &native)])).await.unwrap();
+    let architecture = if Platform::host().architecture == "amd64" { "386" } else { "arm" };
+    let narrow = app_image(
+        "32 bits",
+        gzip,
+        &Platform { architecture: architecture.to_owned(), ..Platform::host() },
+    );
+    let entries =
+        [("app:native", &native), ("app:1", &foreign), ("app:1", &native), ("app:1", &narrow)];
+    let imported = fixture.import(oci_archive(&entries)).await.unwrap();
+    assert!(imported.iter().all(|image| image.digest == native.digest()));
     let digest = fixture.store.loaded_image(&reference("app:1")).unwrap().digest;
     let (exported, _) = fixture.store.export(&reference(&format!("app:1@{digest}"))).await.unwrap();
     let index = fs::read(exported.path().join("documents").join(digest.hex())).unwrap();
     let index: Value = serde_json::from_slice(&index).unwrap();
     let listed: Vec<&Value> =
         index["manifests"].as_array().unwrap().iter().map(|entry| &entry["digest"]).collect();
-    assert_eq!(json!(listed), json!([foreign.digest(), native.digest()]));
+    assert_eq!(json!(listed), json!([foreign.digest(), native.digest(), narrow.digest()]));
 }
 
 #[tokio::test]
