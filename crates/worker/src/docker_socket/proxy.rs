@@ -129,11 +129,17 @@ impl ManagerProxy {
     /// Opens a stream, with retries. They are safe because no part of the request has been sent yet.
     async fn open_with_retry(&self) -> Result<ManagerStream, OpenError> {
         let mut last_error = OpenError::Timeout;
+        let mut manager = self.manager.clone();
         let attempts = async {
             loop {
-                match self.open().await {
-                    Ok(opened) => return opened,
-                    Err(error) => last_error = error,
+                manager.mark_unchanged();
+                tokio::select! {
+                    opened = self.open() => match opened {
+                        Ok(opened) => return opened,
+                        Err(error) => last_error = error,
+                    },
+                    // The attempt may be waiting for a manager that has lost power.
+                    Ok(()) = manager.changed() => continue,
                 }
                 sleep(RETRY_DELAY).await;
             }
@@ -247,6 +253,27 @@ mod tests {
         let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 503") && head.contains(&body.len().to_string()));
         assert!(body.starts_with(r#"{"message":"no manager answers"#), "{body}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_request_follows_the_session_to_another_manager() {
+        let (session, manager) = watch::channel(None);
+        let proxy = ManagerProxy::new(ProxyTarget::Console, manager);
+        let _request = tokio::spawn(async move { proxy.open_with_retry().await.map(drop) });
+        // The paused clock stands still while a blocking task runs, so no timeout ends the first attempt.
+        let (_test_is_running, test_ended) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || test_ended.recv_timeout(Duration::from_secs(60)));
+        let started = tokio::time::Instant::now();
+        let mut silent_connections = Vec::new();
+        for _ in 0..2 {
+            let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap().to_string();
+            let tls = TlsClient::pinned(cluster_identity::CaDigest::from_der(b"")).unwrap();
+            session.send_replace(Some(SessionManager { address, tls }));
+            silent_connections
+                .push(timeout(OPEN_TIMEOUT, listener.accept()).await.unwrap().unwrap());
+        }
+        assert_eq!(started.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test]
