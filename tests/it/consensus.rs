@@ -66,7 +66,10 @@ fn interrupted_promotion_still_tolerates_one_failure() {
             if output.code == 0 { Ok(()) } else { Err(format!("{output:?}")) }
         });
         second = dir2.spawn(&["--name", "m2"]);
-        wait_for_managers(&context, "all managers are reachable", |row| row["heard"] == true);
+        // A killed manager still counts as reachable for a moment, so wait until it has the write.
+        wait_for_managers(&context, "all managers are up to date", |row| {
+            row["heard"] == true && row["lag"] == 0
+        });
         ctl_succeeds(&context, &["manager", "demote", "m3"]);
     }
 }
