@@ -22,7 +22,7 @@ use cluster_vmlab::{GuestArchitecture, GuestSystem, QemuAccelerator, VmLab, VmLa
 use nix::sys::signal::{SigSet, Signal};
 use xtask::deb::DebArchitecture;
 use xtask::phases::PhaseTimer;
-use xtask::{cargo, deb};
+use xtask::{cargo, deb, setup};
 
 use self::drill::first_day::{self, FirstDayScenario, MaintenanceOptions};
 
@@ -192,6 +192,7 @@ fn run_first_day(
     maintenance: &MaintenanceOptions,
 ) -> Result<()> {
     let packages = absolute_path(&prepare_new_lab(dir, packages, false)?)?;
+    setup::ensure_root_and_tools(&[setup::BUILDERS, setup::SSH])?;
     // On plain machines, the role decides only the host name.
     for (index, scenario) in scenarios.iter().enumerate() {
         let workers = scenario.machine_count();
