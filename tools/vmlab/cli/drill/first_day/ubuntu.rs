@@ -18,7 +18,7 @@ const OPEN_PORTS: &str = "ufw allow 80,443,7100,7101/tcp && ufw allow 7102:7103/
     && ufw allow in on cluster-out";
 /// An update has replaced the C library, so needrestart finds that every service uses an outdated file.
 const SYSTEM_UPDATE: &str = "libc=/usr/lib/x86_64-linux-gnu/libc.so.6; cp $libc $libc.new; mv $libc.new $libc; \
-    needrestart; netplan apply; ufw reload; systemctl restart systemd-resolved";
+    needrestart; netplan apply; systemctl restart systemd-resolved";
 
 impl FirstDay<'_> {
     pub(super) fn run_with_ubuntu_defaults(&mut self) -> Result<()> {
@@ -72,7 +72,16 @@ impl FirstDay<'_> {
         }
         servers.iter().try_for_each(|server| self.sign_and_read(server))?;
         ensure_same_tasks(&tasks, &running(self)?, "the system update")?;
-        print_progress(self.started, "needrestart, netplan and ufw have replaced no task");
+        print_progress(self.started, "needrestart and netplan have replaced no task");
+
+        // ufw drops all packets during a part of its reload. Under emulation that takes about 15 s, after which a task
+        // with a second copy has to stop. Tasks may therefore be replaced here, but the site must work afterwards.
+        for server in servers {
+            self.drill.shell(&server.name(), "ufw reload").context("reloading the firewall")?;
+            self.wait_for_all_nodes()?;
+        }
+        servers.iter().try_for_each(|server| self.sign_and_read(server))?;
+        print_progress(self.started, "the guest book answers after a reload of ufw");
         health::doctor(&self.drill)?;
         health::check(&self.drill)
     }
