@@ -40,6 +40,7 @@ pub use secret::SecretPem;
 pub use tls::adaptive_timeout::AdaptiveTimeout;
 pub use tls::client::{ChannelOptions, ClientStream, TlsClient, connect, connect_lazy};
 pub use tls::connect_error::{ConnectError, find_connect_error};
+pub use tls::handshake_pacer::AdmissionHooks;
 pub use tls::log_limiter::LogRateLimiter;
 pub use tls::pinned::PinnedCa;
 pub use tls::server::{

@@ -46,6 +46,7 @@ macro_rules! forward_async_write {
 pub(crate) mod adaptive_timeout;
 pub(crate) mod client;
 pub(crate) mod connect_error;
+pub(crate) mod handshake_pacer;
 mod handshake_queue;
 pub(crate) mod log_limiter;
 pub(crate) mod pinned;

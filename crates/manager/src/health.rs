@@ -30,6 +30,8 @@ pub struct HealthTracker {
     leader_since: Mutex<Option<Instant>>,
     warnings: Mutex<LeaderWarnings>,
     overload: Mutex<OverloadDetector>,
+    /// The time since which the queue of TLS handshakes has not been empty.
+    backlog_since: Mutex<Option<Instant>>,
     pub applied_log: crate::leader::applied_log::AppliedLog,
     pub worker_wait: crate::leader::worker_wait::WorkerWait,
 }
@@ -49,10 +51,19 @@ impl HealthTracker {
         report
     }
 
-    /// Records a tick of a periodic loop whose next tick is scheduled for `next_due`. Returns whether this tick was
-    /// late.
+    /// Records a tick of a periodic loop whose next tick is scheduled for `next_due`. Returns whether this manager
+    /// is overloaded.
     pub fn record_tick(&self, next_due: Instant) -> bool {
-        lock(&self.overload).record_tick(Instant::now(), next_due)
+        let (now, mut detector) = (Instant::now(), lock(&self.overload));
+        let was_late = detector.record_tick(now, next_due);
+        let backlog_since = *lock(&self.backlog_since);
+        backlog_since.is_some_and(|since| detector.record_backlog(now, now - since)) || was_late
+    }
+
+    /// Records whether connections are waiting for their TLS handshakes.
+    pub fn record_backlog(&self, has_backlog: bool) {
+        let mut since = lock(&self.backlog_since);
+        *since = has_backlog.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// Returns the time until which missing worker heartbeats may be due to an overload of this or another manager.

@@ -15,9 +15,11 @@
 //! The alternative, a longer Raft heartbeat interval, would slow down elections.
 //!
 //! The handshake threads keep the normal priority, because workers must reconnect before their lease (the heartbeat
-//! timeout) expires. These threads serve the newest connection first: in arrival order, clients would time out while
-//! they are queued. An early client may therefore have to retry.
+//! timeout) expires. Handshakes start only as fast as these threads and the main threads keep up, and a backlog counts
+//! as overload. Connections from the managers' own hosts are served first, and then the newest: in arrival order,
+//! clients would time out while they are queued. An early client may therefore have to retry.
 
+mod admission;
 mod response_headers;
 
 use std::convert::Infallible;
@@ -41,6 +43,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::transport::Server;
 
+use self::admission::ManagerAdmission;
 use self::response_headers::ResponseHeadersLayer;
 use crate::access::AccessLayer;
 use crate::access::users::UserAuthorizer;
@@ -84,7 +87,8 @@ pub fn run(
     host: &HostEnvironment,
 ) -> impl Future<Output = anyhow::Result<()>> + use<> {
     let server = TlsServer::new(tls, AlpnProtocol::Grpc)
-        .with_handshake_runtime(host.handshake_runtime.clone());
+        .with_handshake_runtime(host.handshake_runtime.clone())
+        .with_admission_hooks(ManagerAdmission(context.clone()));
     let incoming = serve_tls_until(listener, server, stop_accepting.cancelled_owned());
     let (authorizer, authorizer_sync) = UserAuthorizer::from_raft(&context.raft);
     let access_layer = AccessLayer::new(tls, &authorizer, &context);

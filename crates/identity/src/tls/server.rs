@@ -1,4 +1,4 @@
-//! The server side: accepts connections, limits concurrent TLS handshakes, and identifies the peer.
+//! The server side: accepts connections, limits and paces TLS handshakes, and identifies the peer.
 //!
 //! A misbehaving client (garbage, plain HTTP or no data) occupies one handshake slot for a limited time, and its log
 //! lines are rate-limited. It does not block other clients.
@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -23,13 +24,13 @@ use tonic::transport::server::Connected;
 use crate::certificate::LeafCertificate;
 use crate::net::{NetListener, NetSocket};
 use crate::role::Role;
+use crate::tls::handshake_pacer::{AdmissionHooks, HandshakePacer};
 use crate::tls::handshake_queue::HandshakeQueue;
 use crate::tls::log_limiter::LogRateLimiter;
 use crate::tls::{AlpnProtocol, TlsIdentity};
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of concurrent handshakes. Further connections are queued. When thousands arrive at once, a small
-/// batch finishes in time, whereas running all handshakes together would make them all time out.
+/// Maximum number of concurrent handshakes. Further connections are queued.
 const MAX_HANDSHAKES: usize = 256;
 /// Age at which the oldest handshake is aborted if all slots are taken and connections are queued. Legitimate
 /// handshakes take milliseconds, or longer when the host is busy with many handshakes.
@@ -73,7 +74,7 @@ pub struct TlsPeer {
     pub user: Option<String>,
     /// The certificate's expiry, in Unix seconds. A connection can outlive it, so long-lived streams should check it.
     pub not_after: u64,
-    certificate: std::sync::Arc<[u8]>,
+    certificate: Arc<[u8]>,
 }
 
 impl TlsPeer {
@@ -100,17 +101,24 @@ pub struct TlsServer {
     identity: TlsIdentity,
     protocol: AlpnProtocol,
     handshake_runtime: Option<Handle>,
+    admission: Option<Arc<dyn AdmissionHooks>>,
 }
 
 impl TlsServer {
     pub fn new(identity: &TlsIdentity, protocol: AlpnProtocol) -> Self {
-        Self { identity: identity.clone(), protocol, handshake_runtime: None }
+        Self { identity: identity.clone(), protocol, handshake_runtime: None, admission: None }
     }
 
     /// Sets the runtime on which [`serve_tls`] runs handshakes. With `None`, it uses the caller's runtime. A separate
     /// runtime keeps thousands of new connections from delaying established connections.
     pub fn with_handshake_runtime(mut self, runtime: Option<Handle>) -> Self {
         self.handshake_runtime = runtime;
+        self
+    }
+
+    /// Sets the hooks that [`serve_tls`] calls.
+    pub fn with_admission_hooks(mut self, hooks: impl AdmissionHooks + 'static) -> Self {
+        self.admission = Some(Arc::new(hooks));
         self
     }
 
@@ -293,7 +301,9 @@ pub(crate) fn serve_with_handshake_limit(
         server,
         established_tx,
         max_handshakes,
+        priority_queue: HandshakeQueue::new(),
         queue: HandshakeQueue::new(),
+        pacer: HandshakePacer::new(),
         handshakes: JoinSet::new(),
         handshakes_by_age: VecDeque::new(),
         rejection_log: LogRateLimiter::default(),
@@ -337,7 +347,9 @@ struct AcceptLoop {
     server: TlsServer,
     established_tx: mpsc::Sender<TlsConn>,
     max_handshakes: usize,
+    priority_queue: HandshakeQueue<(NetSocket, SocketAddr)>,
     queue: HandshakeQueue<(NetSocket, SocketAddr)>,
+    pacer: HandshakePacer,
     handshakes: JoinSet<HandshakeResult>,
     handshakes_by_age: VecDeque<(Instant, AbortHandle)>,
     rejection_log: LogRateLimiter,
@@ -351,12 +363,16 @@ impl AcceptLoop {
         let mut listener = Some(listener);
         while listener.is_some() || !self.handshakes.is_empty() {
             self.start_queued_handshakes();
-            let evict_at = self.evict_at();
+            let (evict_at, has_backlog) = (self.evict_at(), self.report_backlog());
+            let needs_slot = has_backlog && self.handshakes.len() >= self.max_handshakes;
             tokio::select! {
+                () = self.pacer.finish_round(has_backlog) => {}
                 Some(result) = self.handshakes.join_next() => self.log_handshake_result(result),
                 () = &mut shutdown, if listener.is_some() => {
                     listener = None;
+                    self.priority_queue.clear();
                     self.queue.clear();
+                    self.report_backlog();
                 }
                 accepted = accept(listener.as_mut()) => match accepted {
                     Ok(client) => self.enqueue(client),
@@ -367,7 +383,7 @@ impl AcceptLoop {
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
-                () = tokio::time::sleep_until(evict_at.into()), if !self.queue.is_empty() => {
+                () = tokio::time::sleep_until(evict_at.into()), if needs_slot => {
                     if let Some((_, oldest)) = self.handshakes_by_age.pop_front() {
                         oldest.abort();
                     }
@@ -376,19 +392,31 @@ impl AcceptLoop {
         }
     }
 
+    /// Returns whether any connection is queued, and reports that to the hooks.
+    fn report_backlog(&self) -> bool {
+        let has_backlog = !self.priority_queue.is_empty() || !self.queue.is_empty();
+        self.server.admission.iter().for_each(|hooks| hooks.record_backlog(has_backlog));
+        has_backlog
+    }
+
     fn enqueue(&mut self, client: (NetSocket, SocketAddr)) {
-        let now = Instant::now();
-        if let Some((_, addr)) = self.queue.push(client, now)
+        let (now, ip) = (Instant::now(), client.1.ip().to_canonical());
+        let has_priority = self.server.admission.iter().any(|hooks| hooks.has_priority(ip));
+        let queue = if has_priority { &mut self.priority_queue } else { &mut self.queue };
+        if let Some((_, addr)) = queue.push(client, now)
             && let Some(suppressed) = self.overflow_log.try_acquire(now)
         {
             tracing::warn!(%addr, suppressed, "TLS handshake queue is full; dropped the oldest connection");
         }
     }
 
-    /// Starts handshakes for queued connections while slots are free.
+    /// Starts handshakes for queued connections while slots are free and the pacer allows it.
     fn start_queued_handshakes(&mut self) {
+        let now = Instant::now();
         while self.handshakes.len() < self.max_handshakes
-            && let Some((socket, addr)) = self.queue.pop(Instant::now())
+            && self.pacer.may_start()
+            && let Some((socket, addr)) =
+                self.priority_queue.pop(now).or_else(|| self.queue.pop(now))
         {
             // Skip clients that disconnected while they were queued.
             if !socket.is_closed_by_peer() {
@@ -407,6 +435,7 @@ impl AcceptLoop {
             Ok(())
         };
         let handshake = self.handshakes.spawn_on(handshake, &runtime);
+        self.pacer.record_start(&runtime);
         if self.handshakes_by_age.len() >= 2 * self.max_handshakes {
             self.handshakes_by_age.retain(|(_, handshake)| !handshake.is_finished());
         }

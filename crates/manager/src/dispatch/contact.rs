@@ -3,7 +3,7 @@
 //! them to reach another manager before their leases expire.
 //!
 //! The same loop detects overload. It does almost no work, so a late tick means that the threads that serve workers are
-//! busy.
+//! busy. Each tick also samples the backlog of new connections.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

@@ -1,4 +1,5 @@
-//! Detects that this manager is overloaded, by measuring how late the ticks of a periodic timer run.
+//! Detects that this manager is overloaded, by measuring how late the ticks of a periodic timer run, and for how long
+//! the queue of TLS handshakes has not been empty.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,7 @@ const RECOVERY_TIME: Duration = Duration::from_secs(5);
 pub struct OverloadPeriod {
     /// Time at which the overload was last observed.
     pub last_seen: Instant,
-    /// Total delay of the late ticks in this period.
+    /// Total delay of the late ticks in this period, plus its time with a backlog of connections.
     pub total_delay: Duration,
 }
 
@@ -53,6 +54,20 @@ impl OverloadDetector {
         (self.last_overload, self.next_due) = (period, Some(next_due));
         was_late
     }
+
+    /// Records that the queue of handshakes has not been empty for `duration`. Returns whether that is an overload.
+    /// Admission control keeps the ticks punctual, but the workers in the queue cannot send heartbeats.
+    pub fn record_backlog(&mut self, now: Instant, duration: Duration) -> bool {
+        if duration <= LATE_THRESHOLD {
+            return false;
+        }
+        let previous = self.last_overload.filter(|period| period.last_seen + RECOVERY_TIME > now);
+        let total_delay = previous.map_or(duration, |period| {
+            period.total_delay + duration.min(now.saturating_duration_since(period.last_seen))
+        });
+        self.last_overload = Some(OverloadPeriod { last_seen: now, total_delay });
+        true
+    }
 }
 
 #[cfg(test)]
@@ -80,6 +95,21 @@ mod tests {
             detector.latest_overload(later),
             Some(OverloadPeriod { last_seen: ticked, total_delay: LATE_THRESHOLD * 3 })
         );
+    }
+
+    #[test]
+    fn lasting_backlog_of_connections_indicates_overload() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let mut detector = OverloadDetector::default();
+        assert!(!detector.record_backlog(start, LATE_THRESHOLD));
+        assert_eq!(detector.latest_overload(start), None);
+        // Each second counts once, also across a short time without a backlog.
+        for (at, waited, total) in [(1, 1, 1), (2, 2, 2), (5, 1, 3), (60, 1, 1)] {
+            let now = start + second * at;
+            assert!(detector.record_backlog(now, second * waited));
+            let expected = OverloadPeriod { last_seen: now, total_delay: second * total };
+            assert_eq!(detector.latest_overload(now), Some(expected));
+        }
     }
 
     #[test]

@@ -51,6 +51,8 @@ async fn idle_clients_cannot_exhaust_handshake_slots() {
     let mut idle = Vec::new();
     for _ in 0..6 {
         idle.push(TcpStream::connect(&server.address).await.unwrap());
+        // Handshakes are paced, newest first. Without a pause, the real client would get a slot before the idle ones.
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let client = TlsClient::for_any_manager(&tls(member(&ca, Role::Admin, "root")));
     let options =
