@@ -5,20 +5,23 @@
 //!
 //! Missed heartbeats do not count if the managers may have caused them:
 //!
-//! - If a manager's threads run 300 ms late, workers are credited the lost time (at most two leases), plus a full
-//!   lease.
+//! - If a manager's threads run 300 ms late, or it has a backlog of handshakes for that long, workers are credited the
+//!   lost time (at most two leases), plus a full lease.
 //! - A manager whose process was paused closes no worker sessions. If it is the leader, it waits for two leases before
 //!   it counts missed heartbeats.
 //! - The workers of a lost manager share a grace period of 4 ms per worker, and of at most two leases.
 //!
-//! These grace periods end after 45 s (or one lease, if that is longer). A lost node is therefore replaced within 48 s,
-//! unless the leader was paused for more than half of the 45 s, which restarts all leases.
+//! These grace periods end after 45 s (or one lease, if that is longer), and the node then has one more lease. During an
+//! overload, this [limit](grace_limit) is extended to at most 10 minutes while other silent nodes keep returning. If the
+//! leader was paused for more than half of the 45 s, all leases restart.
 //!
 //! When the lease duration is reduced, every ready node starts a new lease. Otherwise a gap between heartbeats that the
 //! old duration allowed could mark the node as down.
 //!
-//! Rejected alternatives: a grace period for as long as other workers are reconnecting (workers of the remaining
+//! Rejected alternatives: a grace period only for as long as other workers are reconnecting (workers of the remaining
 //! managers were still declared down), and a rate limit on declaring nodes down (a failed rack would have to wait).
+
+mod grace_limit;
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -29,6 +32,7 @@ use cluster_model::pause_allowance::MAX_WORKER_ALLOWANCE_MS;
 use cluster_model::{Command, NodeId, NodeState, PlanStep, State};
 use cluster_planner::liveness::{self, NodeLease};
 
+use self::grace_limit::{BASE_GRACE_LIMIT, GraceLimit};
 use crate::context::ManagerContext;
 use crate::dispatch::contact::check_interval;
 
@@ -36,9 +40,6 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// Grace period in leases after this process was paused, and the longest grace period after managers were overloaded.
 /// All workers may have moved to other managers by then, and may reconnect at the same time.
 const GRACE_LEASES: u32 = 2;
-/// Maximum total grace period of a node, unless one lease is longer. After it the node has one more lease. Kubernetes
-/// gives every node 40 to 50 s.
-const MAX_GRACE_PERIOD: Duration = Duration::from_secs(45);
 /// Delay before a new leader looks for orphans: workers whose session was with the previous leader. By then the other
 /// managers have reported their live nodes and each worker has sent a heartbeat, so only orphans are still missing.
 const ORPHAN_CHECK_DELAY: Duration = Duration::from_millis(1500);
@@ -71,6 +72,9 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
         let after_pause =
             context.dispatch.leader_contact.resumed_at().map(|resumed| resumed + grace);
         let after_overload = context.health.overload_grace_deadline(grace);
+        let is_overloaded = after_overload.is_some_and(|end| now < end + lease);
+        let grace_limit =
+            leases.update_grace_limit(is_overloaded, now, |node| live_nodes.last_seen(node));
         let silences = Mutex::new(BTreeMap::new());
         let node_lease = |node: NodeId| {
             let seen = leases.last_seen(node, live_nodes.last_seen(node));
@@ -79,7 +83,7 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
             let start = effective_lease_start(
                 seen,
                 [after_pause, after_manager_loss, after_overload],
-                lease,
+                grace_limit.max(lease),
             );
             let [last_heartbeat_ms, start_ms] = [seen, start].map(|instant| clock.at_ms(instant));
             // Only a late node needs its allowance, which spares the lookups for thousands of others.
@@ -118,14 +122,14 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
 }
 
 /// Returns the effective start of the lease of a node that was last seen at `seen`. Until the latest of `grace_ends`,
-/// the managers may have caused its missed heartbeats.
+/// the managers may have caused its missed heartbeats. The lease starts at most `limit` after `seen`.
 fn effective_lease_start(
     seen: Instant,
     grace_ends: [Option<Instant>; 3],
-    lease: Duration,
+    limit: Duration,
 ) -> Instant {
     let latest = grace_ends.into_iter().flatten().fold(seen, Instant::max);
-    latest.min(seen + MAX_GRACE_PERIOD.max(lease))
+    latest.min(seen + limit)
 }
 
 async fn declare_down(context: &ManagerContext, changes: Vec<PlanStep>) {
@@ -155,6 +159,7 @@ struct LeaseTracker {
     is_first_update: bool,
     /// Whether the nodes that were connected to the previous leader have been determined.
     orphans_taken: bool,
+    grace_limit: GraceLimit,
 }
 
 impl LeaseTracker {
@@ -166,12 +171,13 @@ impl LeaseTracker {
             lease_ms: 0,
             is_first_update: true,
             orphans_taken: false,
+            grace_limit: GraceLimit::default(),
         }
     }
 
     fn update(&mut self, state: &State, now: Instant) {
         // Restart all leases if this process was paused for so long that most of the maximum grace period is used up.
-        if now.saturating_duration_since(self.updated_at) > MAX_GRACE_PERIOD / 2 {
+        if now.saturating_duration_since(self.updated_at) > BASE_GRACE_LIMIT / 2 {
             *self = Self::new(now);
         }
         self.updated_at = now;
@@ -206,6 +212,22 @@ impl LeaseTracker {
         self.orphans_taken = true;
         let ready = self.lease_starts.keys().copied();
         Some(ready.filter(|node| seen(*node).is_none_or(|at| at < self.since)).collect())
+    }
+
+    /// Returns the longest grace period of a node. The nodes are examined only during an overload.
+    fn update_grace_limit(
+        &mut self,
+        is_overloaded: bool,
+        now: Instant,
+        seen: impl Fn(NodeId) -> Option<Instant>,
+    ) -> Duration {
+        if !is_overloaded {
+            self.grace_limit = GraceLimit::default();
+            return BASE_GRACE_LIMIT;
+        }
+        let ready = self.lease_starts.keys();
+        let last_seen = ready.map(|node| (*node, self.last_seen(*node, seen(*node)))).collect();
+        self.grace_limit.update(last_seen, now)
     }
 
     fn last_seen(&self, node: NodeId, seen: Option<Instant>) -> Instant {
@@ -259,13 +281,13 @@ mod tests {
         let mut leases = LeaseTracker::new(since);
         let node = NodeId(1);
         leases.update(&state_with(&[1]), since);
-        leases.update(&state_with(&[1]), since + MAX_GRACE_PERIOD / 2);
+        leases.update(&state_with(&[1]), since + BASE_GRACE_LIMIT / 2);
         assert_eq!(
             leases.last_seen(node, Some(since)),
             since,
             "a shorter pause is treated as overload"
         );
-        let resumed_at = since + MAX_GRACE_PERIOD * 2;
+        let resumed_at = since + BASE_GRACE_LIMIT * 2;
         leases.update(&state_with(&[1]), resumed_at);
         assert_eq!(leases.last_seen(node, Some(since)), resumed_at);
     }
@@ -291,12 +313,12 @@ mod tests {
         let lease = Duration::from_secs(3);
         let seen = Instant::now();
         let after = |seconds| Some(seen + Duration::from_secs(seconds));
-        let grace = |grace_ends| effective_lease_start(seen, grace_ends, lease) - seen;
+        let grace = |grace_ends| effective_lease_start(seen, grace_ends, BASE_GRACE_LIMIT) - seen;
         assert_eq!(grace([None; 3]), Duration::ZERO);
         assert_eq!(grace([seen.checked_sub(lease), None, None]), Duration::ZERO, "long ago");
         assert_eq!(grace([after(1), after(6), after(2)]), Duration::from_secs(6));
         // The managers stay overloaded, and one of them is paused repeatedly.
-        assert_eq!(grace([after(600), None, after(599)]), MAX_GRACE_PERIOD);
+        assert_eq!(grace([after(600), None, after(599)]), BASE_GRACE_LIMIT);
     }
 
     #[test]

@@ -53,9 +53,8 @@ pub fn membership_warnings(managers: &[ManagerStatus]) -> Vec<ClusterWarning> {
                 }
                 _ => "give it more processors, or move other programs off its machine".to_owned(),
             };
-            let text = format!(
-                "cannot keep up: lost nodes are noticed later, by up to 45 s while that lasts; {remedy}"
-            );
+            let text =
+                format!("cannot keep up: lost nodes are noticed later while that lasts; {remedy}");
             warn(Kind::ManagerOverloaded, &text);
         }
         if !manager.snapshot_failure.is_empty() {
