@@ -46,6 +46,13 @@ fn runs_without_faults_pass() {
 }
 
 #[test]
+fn mass_reconnect_to_overloaded_managers_replaces_no_task() {
+    for seed in [1, 2] {
+        assert_passes(Options { overload: true, ..Options::seed(seed) });
+    }
+}
+
+#[test]
 fn regression_seeds_pass() {
     // A rollout's deadline included time that the new leader's clock had skipped.
     for seed in [67, 78, 202] {

@@ -58,6 +58,9 @@ struct SimCli {
     /// Test volumes with second copies while their nodes fail, are partitioned or are drained
     #[arg(long, conflicts_with_all = ["drill", "sieve"])]
     data: bool,
+    /// Let all workers reconnect at once to managers that have too little CPU time for that
+    #[arg(long, conflicts_with_all = ["drill", "sieve", "data"])]
+    overload: bool,
     /// Run once for each log index, and kill the leader after that write; inject no other faults
     #[arg(long)]
     sieve: bool,
@@ -148,9 +151,9 @@ fn main() -> ExitCode {
 
 fn options(cli: &SimCli, seed: u64) -> Options {
     let (keep_trace, calm) = (cli.trace, cli.calm || cli.sieve);
-    let SimCli { drill, mutant, kill_at, .. } = *cli;
+    let SimCli { drill, mutant, kill_at, overload, .. } = *cli;
     let data = cli.data || mutant.is_some_and(|mutant| SECOND_COPY_MUTANTS.contains(&mutant));
-    Options { drill, data, keep_trace, calm, mutant, kill_at, ..Options::seed(seed) }
+    Options { drill, data, overload, keep_trace, calm, mutant, kill_at, ..Options::seed(seed) }
 }
 
 /// Runs the seed in this process, and prints the report as JSON for the parent process.
@@ -206,7 +209,8 @@ fn print_report(cli: &SimCli, report: &RunReport) {
     if let Some(failure) = &report.failure {
         println!("seed {} FAILED: {failure}", report.seed);
         let data = if options(cli, report.seed).data { " --data" } else { "" };
-        println!("  replay: cargo xtask sim --seeds 1 --seed {}{data} --story", report.seed);
+        let kind = if cli.overload { " --overload" } else { data };
+        println!("  replay: cargo xtask sim --seeds 1 --seed {}{kind} --story", report.seed);
     }
 }
 

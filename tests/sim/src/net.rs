@@ -85,6 +85,8 @@ struct HostState {
     /// A host without power neither sends nor receives segments.
     powered: bool,
     next_port: u16,
+    /// Number of accepted connections from which the host has begun to read while their client was still waiting.
+    handshakes: u64,
 }
 
 struct NetworkInner {
@@ -127,8 +129,8 @@ fn host_index(address: SocketAddr) -> Option<usize> {
 
 impl SimNetwork {
     pub fn new(host_count: usize, rng: SimRng, trace: EventTrace) -> Self {
-        let hosts =
-            (0..host_count).map(|_| HostState { powered: true, next_port: 40_000 }).collect();
+        let new_host = |_| HostState { powered: true, next_port: 40_000, handshakes: 0 };
+        let hosts = (0..host_count).map(new_host).collect();
         Self(Arc::new(Mutex::new(NetworkInner {
             now: 0,
             rng,
@@ -166,6 +168,11 @@ impl SimNetwork {
 
     pub fn stats(&self) -> NetworkStats {
         self.lock().stats
+    }
+
+    /// Returns the number of handshakes that the host has begun as a server since the last call.
+    pub fn take_handshake_count(&self, host: usize) -> u64 {
+        std::mem::take(&mut self.lock().hosts[host].handshakes)
     }
 
     /// Turns a host's power on or off. On a power loss, its ends of connections vanish without a FIN or a reset.

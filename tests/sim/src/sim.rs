@@ -2,14 +2,15 @@
 //!
 //! A run has two phases. While faults are injected, every invariant is checked after every step (safety). Then all
 //! faults heal, and within a timeout exactly the desired tasks must run (liveness). Some runs start with a drill, which
-//! is a scripted failure scenario of several steps. Runs with second copies follow a different sequence
-//! (`second_copies`).
+//! is a scripted failure scenario of several steps. Runs with second copies or with overloaded managers follow
+//! a different sequence (`second_copies`, `overload`).
 
 mod convergence;
 mod copied_disks;
 mod drill;
 mod fault_injection;
 mod ordeal;
+mod overload;
 mod run;
 mod second_copies;
 mod setup;
@@ -99,10 +100,11 @@ struct Simulation {
 
 impl Simulation {
     fn new(options: Options, dir: &Path) -> anyhow::Result<Self> {
-        let Options { seed, workers, keep_trace, .. } = options;
+        let Options { seed, keep_trace, .. } = options;
+        let workers = if options.overload { overload::WORKERS } else { options.workers };
         let mut rng = SimRng::new(seed);
         let random_topology = ManagerTopology::random(&mut rng);
-        let topology = if options.data {
+        let topology = if options.data || options.overload {
             ManagerTopology::DEFAULT
         } else {
             options.drill.map_or(random_topology, ManagerTopology::for_drill)
@@ -204,6 +206,9 @@ impl Simulation {
         self.log_event("the cluster is up");
         if self.options.data {
             return self.run_with_second_copies();
+        }
+        if self.options.overload {
+            return self.run_with_overload();
         }
         let stop = StopFlag::default();
         let users = self.spawn_users(&stop)?;

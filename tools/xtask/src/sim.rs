@@ -32,6 +32,9 @@ pub struct SimArgs {
     /// Simulate volumes with second copies: lost homes, takeovers, moves, conversions
     #[arg(long)]
     data: bool,
+    /// Simulate a mass reconnect to managers that have too little CPU time
+    #[arg(long, conflicts_with_all = ["data", "sieve"])]
+    overload: bool,
     /// Instead of injecting other faults, repeat one run and kill the leader after each of its writes in turn
     #[arg(long)]
     sieve: bool,
@@ -74,6 +77,9 @@ pub fn run(args: &SimArgs) -> Result<()> {
             }
             if args.data {
                 command.arg("--data");
+            }
+            if args.overload {
+                command.arg("--overload");
             }
             if args.story {
                 command.arg("--story");

@@ -14,11 +14,15 @@ pub(super) struct SimStream {
     read_pipe: u64,
     write_pipe: u64,
     is_shut_down: bool,
+    /// Whether this is the server's end, and nothing has been read from it yet.
+    awaits_handshake: bool,
 }
 
 impl SimStream {
     pub(super) fn new(network: SimNetwork, read_pipe: u64, write_pipe: u64) -> Self {
-        Self { network, read_pipe, write_pipe, is_shut_down: false }
+        // The first pipe of a connection leads to the server.
+        let awaits_handshake = read_pipe < write_pipe;
+        Self { network, read_pipe, write_pipe, is_shut_down: false, awaits_handshake }
     }
 }
 
@@ -28,8 +32,9 @@ impl AsyncRead for SimStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let mut inner = self.network.lock();
-        let Some(pipe) = inner.pipes.get_mut(&self.read_pipe) else {
+        let this = self.get_mut();
+        let mut inner = this.network.lock();
+        let Some(pipe) = inner.pipes.get_mut(&this.read_pipe) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
         if pipe.reset {
@@ -50,6 +55,10 @@ impl AsyncRead for SimStream {
         pipe.unread.drain(..count);
         if let Some(writer) = pipe.write_waker.take() {
             writer.wake();
+        }
+        if std::mem::take(&mut this.awaits_handshake) && !pipe.eof {
+            let host = pipe.to;
+            inner.hosts[host].handshakes += 1;
         }
         Poll::Ready(Ok(()))
     }

@@ -287,7 +287,7 @@ impl Simulation {
     }
 
     /// Returns the host index and the ID of each running container.
-    fn running_containers(&self) -> Vec<(usize, String)> {
+    pub(super) fn running_containers(&self) -> Vec<(usize, String)> {
         let all = self.workers.iter().flat_map(|worker| {
             let running = worker
                 .containers()

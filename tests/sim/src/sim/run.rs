@@ -33,6 +33,8 @@ pub struct Options {
     pub drill: Option<Drill>,
     /// Whether the run tests volumes with second copies.
     pub data: bool,
+    /// Whether the run tests a mass reconnect to overloaded managers. Such a run ignores `workers`.
+    pub overload: bool,
     /// Whether every event is kept as a line of text.
     pub keep_trace: bool,
     /// Whether fault injection is disabled.
@@ -50,6 +52,7 @@ impl Options {
             workers: 3,
             drill: None,
             data: false,
+            overload: false,
             keep_trace: false,
             calm: false,
             mutant: None,
@@ -87,6 +90,9 @@ pub fn run_in_subprocess(executable: &Path, options: Options) -> anyhow::Result<
     }
     if options.data {
         command.arg("--data");
+    }
+    if options.overload {
+        command.arg("--overload");
     }
     if options.keep_trace {
         command.arg("--trace");
