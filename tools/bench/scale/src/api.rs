@@ -183,18 +183,18 @@ impl ApiClient {
         }
     }
 
-    /// Lists all nodes, as `node ls` does, and returns their number.
-    pub async fn list_nodes(&self) -> Result<usize> {
+    /// Lists all nodes, as `node ls` does.
+    pub async fn list_nodes(&self) -> Result<Vec<types::Node>> {
         let mut after = String::new();
-        let mut count = 0;
+        let mut nodes = Vec::new();
         loop {
             let request = || pb::ListNodesRequest { stale: false, after: after.clone(), limit: 0 };
             let page = self
                 .call_with_retry(async |mut control| control.list_nodes(request()).await)
                 .await?;
-            count += page.nodes.len();
+            nodes.extend(page.nodes);
             if page.next.is_empty() {
-                return Ok(count);
+                return Ok(nodes);
             }
             after = page.next;
         }

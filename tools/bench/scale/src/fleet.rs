@@ -43,6 +43,7 @@ pub struct FleetState {
     pub timeline: TaskTimeline,
     pub behaviour: WorkerBehaviour,
     sessions: AtomicUsize,
+    sessions_opened: AtomicUsize,
     /// Maximum scheduling delay of the worker threads, in microseconds.
     lag_us: AtomicU64,
     /// Connections of frozen workers. They stay open so that the managers do not see a disconnect.
@@ -58,6 +59,7 @@ impl FleetState {
     /// Counts a session as open until the returned guard is dropped.
     pub fn open_session(self: &Arc<Self>) -> impl Drop + use<> {
         self.sessions.fetch_add(1, Ordering::Relaxed);
+        self.sessions_opened.fetch_add(1, Ordering::Relaxed);
         SessionGuard(self.clone())
     }
 
@@ -103,6 +105,7 @@ impl WorkerFleet {
             timeline: TaskTimeline::start(),
             behaviour,
             sessions: AtomicUsize::new(0),
+            sessions_opened: AtomicUsize::new(0),
             lag_us: AtomicU64::new(0),
             frozen: Mutex::default(),
         });
@@ -169,6 +172,11 @@ impl WorkerFleet {
     /// Returns the number of open sessions.
     pub fn sessions(&self) -> usize {
         self.shared.sessions.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of sessions that have been opened so far.
+    pub fn sessions_opened(&self) -> usize {
+        self.shared.sessions_opened.load(Ordering::Relaxed)
     }
 
     /// Returns and resets the maximum scheduling delay of the worker threads. Workers on their own hosts would have no

@@ -8,6 +8,7 @@
 //! latencies that workers observed and the resources that managers used.
 
 mod api;
+mod cpu_limit;
 mod fleet;
 mod managers;
 mod process;
@@ -59,6 +60,9 @@ struct ScaleArgs {
     /// Container starts that fail, per thousand
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     fail_per_mille: u32,
+    /// CPU limit of each manager in the shape `mass-reconnect`, in cores [default: none]
+    #[arg(long)]
+    manager_cores: Option<f64>,
     /// Timeout for each step of a shape, in seconds
     #[arg(long, default_value_t = 300)]
     patience: u64,
@@ -129,6 +133,11 @@ fn run(cli: &ScaleArgs) -> Result<BenchReport> {
     ensure!(cli.scale > 0.0 && cli.scale <= 10.0, "field `--scale`: use a number from 0 to 10");
     ensure!(cli.nodes > 0, "field `--nodes`: at least 1");
     ensure!((1..=9).contains(&cli.managers), "field `--managers`: from 1 to 9");
+    ensure!(
+        cli.manager_cores
+            .is_none_or(|cores| cores >= 0.05 && cli.shape == LoadShape::MassReconnect),
+        "field `--manager-cores`: use at least 0.05, and the shape `mass-reconnect`"
+    );
     // Each worker needs one socket here and one in a manager. The rest is headroom.
     process::raise_file_limit(u64::from(cli.nodes) * 2 + 4096)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -199,6 +208,7 @@ async fn measure(cli: &ScaleArgs, workers: &Handle) -> Result<BenchReport> {
         report,
         bin_dir: cli.bin_dir.clone(),
         scale: cli.scale,
+        manager_cores: cli.manager_cores,
         timeout,
     };
     // Reset the lag, so that the joins do not count towards the shape.

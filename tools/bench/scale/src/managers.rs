@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 use crate::api::ApiClient;
+use crate::cpu_limit::CpuLimit;
 use crate::process::ProcessUsage;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -119,6 +120,12 @@ impl ManagerGroup {
     pub fn usage(&self) -> Result<Vec<ProcessUsage>> {
         let running = self.processes.iter().filter_map(|manager| manager.child.as_ref());
         running.map(|child| ProcessUsage::from_pid(child.id())).collect()
+    }
+
+    /// Limits each running manager to `cores`, until the result is dropped.
+    pub fn limit_cpu(&self, cores: f64) -> Result<Vec<CpuLimit>> {
+        let running = self.processes.iter().filter_map(|manager| manager.child.as_ref());
+        running.map(|child| CpuLimit::apply(child.id(), cores)).collect()
     }
 
     /// Returns the index of the leader.

@@ -5,6 +5,7 @@ mod churn;
 mod console;
 mod create;
 mod idle;
+mod mass_reconnect;
 mod million;
 mod outage;
 pub mod overload;
@@ -56,6 +57,8 @@ pub enum LoadShape {
     Idle,
     /// A follower is killed, and its workers reconnect to other managers.
     Reconnect,
+    /// All workers drop their sessions at once.
+    MassReconnect,
     /// All managers are paused for a few seconds while many tasks run.
     Stall,
     /// API writes, first from one client and then from many.
@@ -81,6 +84,7 @@ const SHAPE_NAMES: &[(&str, LoadShape)] = &[
     ("10", LoadShape::Preempt),
     ("idle", LoadShape::Idle),
     ("reconnect", LoadShape::Reconnect),
+    ("mass-reconnect", LoadShape::MassReconnect),
     ("stall", LoadShape::Stall),
     ("writes", LoadShape::Writes),
     ("overload", LoadShape::Overload),
@@ -121,6 +125,7 @@ pub struct BenchRun {
     pub report: BenchReport,
     pub bin_dir: std::path::PathBuf,
     pub scale: f64,
+    pub manager_cores: Option<f64>,
     pub timeout: Duration,
 }
 
@@ -147,6 +152,7 @@ impl BenchRun {
             LoadShape::Preempt => self.preempt().await,
             LoadShape::Idle => self.idle().await,
             LoadShape::Reconnect => self.reconnect().await,
+            LoadShape::MassReconnect => self.mass_reconnect().await,
             LoadShape::Stall => self.stall().await,
             LoadShape::Writes => self.writes().await,
             LoadShape::Overload => self.overload().await,

@@ -66,6 +66,8 @@ pub enum WorkerCommand {
     Exit(TaskId),
     /// Simulates a power loss: the connection stays open, but the worker sends nothing more.
     Freeze,
+    /// Closes the session, as a reset of its connection would.
+    Reconnect,
 }
 
 struct SimulatedTask {
@@ -154,10 +156,12 @@ impl SimulatedWorker {
         address: &str,
         timeouts: AdaptiveTimeout,
     ) -> Result<(Streaming<pb::ManagerMessage>, mpsc::Sender<pb::WorkerMessage>), bool> {
+        let ping_timeout = timeouts.scale(PING_TIMEOUT);
         let options = ChannelOptions {
             connect_timeout: timeouts.scale(CONNECT_TIMEOUT).min(CONNECT_TIMEOUT_MAX),
             keep_alive_interval: PING_PERIOD,
-            keep_alive_timeout: timeouts.scale(PING_TIMEOUT),
+            keep_alive_timeout: ping_timeout,
+            stable_keep_alive_timeout: (ping_timeout > PING_TIMEOUT).then_some(PING_TIMEOUT),
             ..Default::default()
         };
         let channel = connect(address, &TlsClient::for_any_manager(&self.tls), &options).await;
@@ -231,6 +235,7 @@ impl SimulatedWorker {
                 }
                 Some(command) = self.commands.recv() => match command {
                     WorkerCommand::Exit(task) => self.finish_task(task, ObservedState::Failed),
+                    WorkerCommand::Reconnect => return false,
                     WorkerCommand::Freeze => {
                         // Keep the connection open, because a power loss does not close it.
                         self.shared.keep_open((Box::new(inbound), out.clone()));

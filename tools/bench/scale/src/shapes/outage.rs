@@ -91,7 +91,7 @@ impl BenchRun {
         ensure!(self.fleet.sessions() == workers, "not all workers have a session");
         let leader = self.managers.leader_index().await?;
         let baseline = self.baseline()?;
-        let assigned = self.fleet.timeline().assigned_count();
+        let changes = self.task_changes();
         let victim = leader + 1;
         let count = self.managers.addresses().len();
         ensure!(count > 2, "field `--managers`: this shape needs three");
@@ -105,8 +105,7 @@ impl BenchRun {
         self.report.put("sessions_lost_at_first", lost as f64, "");
         self.report.put("reconnected_s", start.elapsed().as_secs_f64(), "s");
         tokio::time::sleep(QUIET_PERIOD).await;
-        let timeline = self.fleet.timeline();
-        let disrupted = timeline.assigned_count() - assigned + timeline.stopped_count();
+        let disrupted = self.task_changes() - changes;
         self.report.put("tasks", tasks as f64, "");
         self.report.put("tasks_touched", disrupted as f64, "");
         self.put_cost(&baseline, tasks)?;
@@ -118,10 +117,7 @@ impl BenchRun {
     pub(super) async fn stall(&mut self) -> Result<()> {
         let tasks = self.warm_up().await?;
         let workers = self.fleet.workers.len();
-        let (assigned, stopped) = {
-            let timeline = self.fleet.timeline();
-            (timeline.assigned_count(), timeline.stopped_count())
-        };
+        let changes = self.task_changes();
         let baseline = self.baseline()?;
         self.managers.pause().await?;
         let start = Instant::now();
@@ -148,15 +144,19 @@ impl BenchRun {
         self.report.put("sessions_back_s", reconnect_time.unwrap_or_default().as_secs_f64(), "s");
         self.report.put("all_well_s", recovery_time.as_secs_f64(), "s");
         self.report.put("sessions_least", min_sessions as f64, "");
-        let timeline = self.fleet.timeline();
-        let disrupted = timeline.assigned_count() - assigned + timeline.stopped_count() - stopped;
+        let disrupted = self.task_changes() - changes;
         self.report.put("tasks", tasks as f64, "");
         self.report.put("tasks_touched", disrupted as f64, "");
         self.put_cost(&baseline, tasks)
     }
 
+    /// Returns the number of tasks that have been assigned so far, plus the number that have stopped.
+    pub(super) fn task_changes(&self) -> usize {
+        self.fleet.timeline().assigned_count() + self.fleet.timeline().stopped_count()
+    }
+
     /// Returns whether the managers report all workers as ready. Returns false while no manager responds.
-    async fn all_ready(&self) -> bool {
+    pub(super) async fn all_ready(&self) -> bool {
         let cluster = self.managers.api.cluster().await;
         cluster.is_ok_and(|cluster| cluster.workers_ready as usize == self.fleet.workers.len())
     }
