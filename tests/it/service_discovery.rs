@@ -82,6 +82,48 @@ fn broken_paths_between_workers_are_reported_and_avoided() {
 }
 
 /// Runs a command in a task. Returns its stdout, or a description of the failure.
+/// The managers treat this lab like a cluster of hundreds of workers.
+#[test]
+fn large_cluster_serves_with_partial_endpoints() {
+    let cluster = Cluster::without_images("partial", 1, 2, |options| {
+        options.lease = Some(LEASE);
+        options.manager_args = vec!["--full-endpoints-max-nodes=0".to_owned()];
+    });
+    cluster.lab().load_image(&install::web_archive()).expect("the image loads");
+    load_curl(cluster.lab());
+    // The second worker has no task, and therefore only three of the backends until it has a client.
+    let create = ["service", "create", "--name", "db", "--replicas", "5", "--publish", "8080:80"];
+    cluster.ctl_ok(&[&create[..], &["--constraint", "node.hostname==worker-1", "web:1"]].concat());
+    let tasks = cluster.wait_running("db", 5, SHORT_TIMEOUT);
+    let second = cluster.address("worker-2");
+    assert_eq!(cluster.must_get(second, 8080, "/").0, 200);
+    let ids = tasks.into_iter().map(|task| task.id).collect();
+    cluster.wait_for_backends(second, 8080, &ids, SHORT_TIMEOUT);
+    cluster.ctl_ok(&["service", "scale", "db=2"]);
+
+    // Its first task in the network makes it receive the network's other tasks.
+    let app = ["service", "create", "--name", "app", "--mode", "global"];
+    cluster.ctl_ok(&[&app[..], &IDLE_CLIENT].concat());
+    let apps = cluster.wait_running("app", 2, SHORT_TIMEOUT);
+    for app in &apps {
+        http_get(&cluster, app, "db").expect("the first request succeeds");
+    }
+    networks_isolate_services(&cluster, &apps);
+    encrypted_network_survives_worker_restarts(&cluster);
+
+    // The workers resume their endpoints with a restarted manager, and receive its changes.
+    cluster.lab().kill_agent("manager-1").expect("the manager is killed");
+    cluster.lab().start_agent("manager-1").expect("the manager starts");
+    cluster.leader();
+    until("the workers have sessions again", SHORT_TIMEOUT, || {
+        apps.iter().try_for_each(|app| http_get(&cluster, app, "db").map(drop))
+    });
+    update_fails_no_request_by_name(&cluster, &apps);
+    let ids =
+        cluster.wait_running("db", 2, SHORT_TIMEOUT).into_iter().map(|task| task.id).collect();
+    cluster.wait_for_backends(second, 8080, &ids, SHORT_TIMEOUT);
+}
+
 fn exec_in(cluster: &Cluster, task: &Task, args: &[&str]) -> Result<String, String> {
     let output = cluster.ctl(&[&["exec", task.id.as_str()], args].concat());
     if output.code == 0 { Ok(output.stdout) } else { Err(format!("{output:?}")) }

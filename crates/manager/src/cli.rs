@@ -115,6 +115,15 @@ pub struct ManagerArgs {
     #[arg(long, value_name = "DIR", env = "CLUSTER_MANAGER_SNAPSHOT_DIR")]
     pub snapshot_dir: Option<PathBuf>,
 
+    /// Up to this many workers, each receives the addresses of all tasks. Above it, each receives only those that it needs
+    #[arg(
+        long,
+        value_name = "COUNT",
+        default_value_t = 100,
+        env = "CLUSTER_MANAGER_FULL_ENDPOINTS_MAX_NODES"
+    )]
+    pub full_endpoints_max_nodes: usize,
+
     /// File with the unlock key of a locked data directory; without it a locked manager waits for `cluster-manager
     /// unlock`
     #[arg(long, value_name = "FILE", env = "CLUSTER_UNLOCK_KEY_FILE")]

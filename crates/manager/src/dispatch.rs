@@ -19,6 +19,8 @@ pub mod loads;
 mod log_targets;
 pub mod logs;
 pub mod networks;
+#[cfg(test)]
+mod random_cluster;
 pub mod reports;
 pub mod router;
 mod scraping;
@@ -94,6 +96,7 @@ impl DispatchState {
         raft: &RaftNode,
         clock: &ClusterClock,
         peers: &PeerClients,
+        full_endpoints_max_nodes: usize,
     ) -> (Arc<Self>, mpsc::Receiver<ReportBatch>) {
         let (reports, receiver) = mpsc::channel(reports::QUEUE_CAPACITY);
         let sessions = Arc::new(SessionTable::default());
@@ -112,7 +115,7 @@ impl DispatchState {
             archives: ArchiveStore::new(raft, peers),
             leader_contact: LeaderContact::default(),
             scraping: ScrapeConfigCache::default(),
-            endpoints: EndpointFeed::default(),
+            endpoints: EndpointFeed::new(full_endpoints_max_nodes),
             task_counts: TaskCountCache::default(),
             state_rollback: StateRollback::default(),
             volumes: VolumeIndex::default(),

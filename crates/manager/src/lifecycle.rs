@@ -174,7 +174,8 @@ impl RunningManager {
             .set(&cli.data_dir)
             .context("cannot write a marker file in the data directory")?;
         let (clock, peers) = (ClusterClock::start(), PeerClients::new(&raft, &identity));
-        let (dispatch, report_queue) = DispatchState::new(&raft, &clock, &peers);
+        let (dispatch, report_queue) =
+            DispatchState::new(&raft, &clock, &peers, cli.full_endpoints_max_nodes);
         let context = ManagerContext {
             node_id: raft.id(),
             raft,

@@ -93,8 +93,3 @@ pub fn task_backend(state: &State, task: &Task) -> Option<ServiceBackend> {
         mesh_port: node.description.mesh_port,
     })
 }
-
-/// Returns the ids of all services that have a published port or a route.
-pub fn publishing_services(state: &State) -> impl Iterator<Item = ServiceId> + '_ {
-    state.services().filter(|service| is_published(service)).map(|service| service.id)
-}

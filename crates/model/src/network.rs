@@ -15,6 +15,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
 
 use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NetworkId, NodeId, ServiceId, TaskId};
@@ -136,6 +137,18 @@ impl NetworkTable {
 
     pub fn all(&self) -> impl Iterator<Item = &Network> {
         self.table.values()
+    }
+
+    /// Returns the old and the new version of each network that was added, changed or removed.
+    pub fn changed_since<'a>(
+        &'a self,
+        old: &'a Self,
+    ) -> impl Iterator<Item = (Option<&'a Network>, Option<&'a Network>)> {
+        old.table.diff(&self.table).map(|item| match item {
+            DiffItem::Add(_, network) => (None, Some(network)),
+            DiffItem::Update { old, new } => (Some(old.1), Some(new.1)),
+            DiffItem::Remove(_, network) => (Some(network), None),
+        })
     }
 
     /// Adds a network. Returns `false` if the pool has no free range for it.

@@ -40,10 +40,11 @@ mod udp_listener;
 mod udp_tunnel;
 mod volume_data;
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
 use tokio_util::sync::DropGuard;
@@ -65,6 +66,9 @@ use self::core::MeshCore;
 use self::listener::PortListener;
 use self::ports::PortDestination;
 use crate::metrics;
+
+/// Interval between checks for ports that are no longer busy.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Handle to a running mesh, shared by its clones. Dropping the last clone stops the mesh and closes its connections.
 #[derive(Clone)]
@@ -169,11 +173,28 @@ impl Mesh {
             *ingress_guard = desired
                 .map(|socket| ingress_guard.take().unwrap_or_else(|| ingress::start(core, socket)));
         }
-        core.pools.sync_nodes(core, &nodes);
+        core.sync_pools();
         core.bypass.update(&snapshot.bypass, &nodes);
         core.wait_until(|table| !table.has_stale_dials()).await;
         core.version.send_replace(snapshot.version);
         snapshot.version
+    }
+
+    /// Waits until the services whose published ports have clients differ from `known`, and returns their ids.
+    pub async fn next_busy_services(&self, known: &BTreeSet<String>) -> BTreeSet<String> {
+        let core = &self.0.core;
+        loop {
+            let became_busy = core.port_became_busy.notified();
+            let busy = core.table().update_busy_services(Instant::now());
+            if busy != *known {
+                core.sync_pools();
+                return busy;
+            }
+            tokio::select! {
+                () = became_busy => {}
+                () = tokio::time::sleep(BUSY_CHECK_INTERVAL), if !busy.is_empty() => {}
+            }
+        }
     }
 
     /// Registers the local container of `task_id` and its address.

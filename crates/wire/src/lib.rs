@@ -8,6 +8,7 @@ pub mod backups;
 pub mod conditions;
 pub mod contacts;
 pub mod dispatch;
+pub mod endpoint_buckets;
 pub mod error;
 pub mod event;
 pub mod ingress;

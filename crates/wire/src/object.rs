@@ -3,7 +3,7 @@
 
 use std::net::Ipv4Addr;
 
-use cluster_model::endpoint::{ServiceBackend, ServiceEndpoints};
+use cluster_model::endpoint::ServiceBackend;
 use cluster_model::id::NetworkId;
 use cluster_model::node::{GenericCapacity, NodeAvailability, NodeDescription};
 use cluster_model::service::ServiceEvent;
@@ -349,22 +349,11 @@ pub fn description_from_pb(pb: pb::NodeDescription) -> Result<NodeDescription, D
     })
 }
 
-pub fn endpoints_to_pb(endpoints: &ServiceEndpoints) -> dispatcher::ServiceEndpoints {
-    dispatcher::ServiceEndpoints {
-        service_id: endpoints.service.to_string(),
-        service_name: endpoints.name.clone(),
-        backends: endpoints.backends.iter().map(backend_to_pb).collect(),
-        route_ports: endpoints.route_ports.iter().copied().map(u32::from).collect(),
-        ..endpoints_with_ports(&endpoints.ports)
-    }
-}
-
-/// Returns a delta of a service's endpoints to which no backend changes have been added yet.
-pub fn empty_endpoints_delta(service: &Service) -> dispatcher::ServiceEndpoints {
+/// Encodes a service's ports, without its backends.
+pub fn service_ports_to_pb(service: &Service) -> dispatcher::ServiceEndpoints {
     dispatcher::ServiceEndpoints {
         service_id: service.id.to_string(),
         service_name: service.spec.name.clone(),
-        delta: true,
         route_ports: service.route_ports().into_iter().map(u32::from).collect(),
         ..endpoints_with_ports(&service.ports)
     }

@@ -1,5 +1,5 @@
-//! Tracks which tasks are behind which published ports. Sessions assemble the managers' messages into complete endpoint
-//! tables, and a reconciler, which outlives the sessions, applies the tables to the load balancers.
+//! Tracks which tasks are behind which published ports. A receiver assembles the managers' messages into complete
+//! endpoint tables, and a reconciler applies the tables to the load balancers.
 //!
 //! The latest table is saved to disk, so that published ports work after a restart before any manager is reachable. The
 //! file is only a cache, so it is written without fsync.
@@ -10,26 +10,26 @@
 //! the other worker's `peer.rs`. Between tasks, `network/src/dns` resolves the service name, and the kernel forwards
 //! packets by the rules of `network/src/router`.
 
-use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+mod receiver;
+
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use cluster_daemon::lock;
 use cluster_model::spec;
+use cluster_network::Endpoints;
 use cluster_network::mesh::{ClientAddressMode, PortProtocol};
-use cluster_network::{Backend, Endpoints, PublishedPort, RoutedPort};
-use cluster_pb::dispatcher::v1 as pb;
-use cluster_pb::types::v1::PortSpec;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 use crate::ingress::IngressHandle;
 use crate::ingress::routes::IngressRoutes;
-use crate::networks::{InvalidAddressError, NetworkTable, remember_removed};
+use crate::networks::{NetworkTable, remember_removed};
 use crate::node::atomic_file;
 use crate::node::{LoadBalancers, NetworkDriver};
+pub use receiver::{EndpointsError, EndpointsReceiver};
 
 /// Delay before a retry after this node's router failed to apply a change.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -49,157 +49,6 @@ pub struct EndpointTable {
 
 fn is_empty(networks: &Arc<NetworkTable>) -> bool {
     networks.is_empty()
-}
-
-/// Builds endpoint tables from the messages of one session.
-#[derive(Debug, Default)]
-pub struct EndpointsReceiver {
-    networks: Arc<NetworkTable>,
-    routes: Arc<IngressRoutes>,
-    services: BTreeMap<String, ServiceState>,
-    /// Whether this session has received at least the first chunk of a full table.
-    has_full_table: bool,
-    /// Whether more chunks of the current update are expected.
-    expects_more: bool,
-}
-
-/// The endpoints of one service, as of the latest message about it.
-#[derive(Debug, Default)]
-struct ServiceState {
-    name: String,
-    ports: Vec<PortSpec>,
-    /// UDP ports, and ports that set a client address mode (`newer_ports` in the protocol). They are separate because
-    /// older workers would open them incorrectly.
-    extended_ports: Vec<PortSpec>,
-    /// The task ports to which ingress routes forward.
-    route_ports: Vec<u32>,
-    /// Backends by task ID.
-    backends: BTreeMap<String, pb::Backend>,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum EndpointsError {
-    #[error("changes to endpoints came before a full table")]
-    DeltaBeforeFullTable,
-    #[error("malformed endpoints of service {service}: {problem}")]
-    Malformed { service: String, problem: String },
-    #[error("malformed network update")]
-    Networks(#[from] InvalidAddressError),
-}
-
-impl EndpointsReceiver {
-    /// Applies one message. Returns the complete table, or `None` if more chunks follow.
-    pub fn accept(
-        &mut self,
-        message: pb::Endpoints,
-    ) -> Result<Option<EndpointTable>, EndpointsError> {
-        if message.full && !self.expects_more {
-            self.services.clear();
-            self.networks = Arc::default();
-            self.routes = Arc::default();
-            self.has_full_table = true;
-        } else if !self.has_full_table {
-            return Err(EndpointsError::DeltaBeforeFullTable);
-        }
-        self.expects_more = message.more;
-        for service in message.services {
-            let state = self.services.entry(service.service_id).or_default();
-            if !service.delta {
-                state.backends.clear();
-            }
-            (state.name, state.ports) = (service.service_name, service.ports);
-            (state.extended_ports, state.route_ports) = (service.newer_ports, service.route_ports);
-            let by_task =
-                service.backends.into_iter().map(|backend| (backend.task_id.clone(), backend));
-            state.backends.extend(by_task);
-            for task in &service.gone {
-                state.backends.remove(task);
-            }
-        }
-        for id in &message.gone {
-            self.services.remove(id);
-        }
-        if let Some(update) = message.networks {
-            Arc::make_mut(&mut self.networks).apply(update)?;
-        }
-        match message.ingress {
-            _ if !message.serves_routes => self.routes = Arc::default(),
-            Some(update) => Arc::make_mut(&mut self.routes).apply(update),
-            None => {}
-        }
-        let node_address = message.ingress_address.parse().ok();
-        if (self.routes.rules.node_address, self.routes.rules.is_drained)
-            != (node_address, message.is_drained)
-        {
-            let rules = Arc::make_mut(&mut Arc::make_mut(&mut self.routes).rules);
-            (rules.node_address, rules.is_drained) = (node_address, message.is_drained);
-        }
-        if message.more {
-            return Ok(None);
-        }
-        let (mut ports, mut newer_ports, mut routed) = (Vec::new(), Vec::new(), Vec::new());
-        for (id, service) in &self.services {
-            for port in &service.ports {
-                ports.push(to_published_port(id, service, port)?);
-            }
-            for port in &service.extended_ports {
-                newer_ports.push(to_published_port(id, service, port)?);
-            }
-            for port in &service.route_ports {
-                let backends = service.backends_for_port(service.to_port(*port)?)?;
-                routed.push(RoutedPort { service_id: id.clone(), backends });
-            }
-        }
-        let (version, serves_routes) = (message.version, !self.routes.services.is_empty());
-        let bypass = self.networks.bypass_scope();
-        let endpoints =
-            Arc::new(Endpoints { version, ports, newer_ports, routed, serves_routes, bypass });
-        let (networks, routes) = (self.networks.clone(), Some(self.routes.clone()));
-        Ok(Some(EndpointTable { endpoints, networks, routes }))
-    }
-}
-
-impl ServiceState {
-    fn malformed(&self, problem: String) -> EndpointsError {
-        EndpointsError::Malformed { service: self.name.clone(), problem }
-    }
-
-    fn to_port(&self, value: u32) -> Result<u16, EndpointsError> {
-        u16::try_from(value).map_err(|_| self.malformed(format!("{value} is not a port")))
-    }
-
-    fn backends_for_port(&self, target_port: u16) -> Result<Vec<Backend>, EndpointsError> {
-        let decode = |backend: &pb::Backend| {
-            let ip = backend.address.parse::<IpAddr>();
-            let ip =
-                ip.map_err(|_| self.malformed(format!("{:?} is not an address", backend.address)))?;
-            Ok(Backend {
-                task_id: backend.task_id.clone(),
-                node_id: backend.node_id.clone(),
-                node_mesh_addr: SocketAddr::new(ip, self.to_port(backend.mesh_port)?),
-                target_port,
-            })
-        };
-        self.backends.values().map(decode).collect()
-    }
-}
-
-fn to_published_port(
-    id: &str,
-    service: &ServiceState,
-    port: &PortSpec,
-) -> Result<PublishedPort, EndpointsError> {
-    let decoded = cluster_wire::spec::port_from_pb("port", port);
-    let port = decoded.map_err(|error| service.malformed(error.to_string()))?;
-    let backends = service.backends_for_port(port.target)?;
-    Ok(PublishedPort {
-        published: port.published,
-        protocol: mesh_protocol(port.protocol),
-        source: client_address_mode(port.source),
-        service_id: id.to_owned(),
-        service_name: service.name.clone(),
-        backends,
-    })
 }
 
 pub fn mesh_protocol(protocol: spec::TransportProtocol) -> PortProtocol {
@@ -223,6 +72,8 @@ pub struct EndpointReconciler {
     desired: watch::Sender<EndpointTable>,
     /// The version that the load balancers and networks have applied.
     applied: watch::Sender<u64>,
+    /// The ids of the services whose published ports have clients on this node.
+    pub busy_services: watch::Sender<BTreeSet<String>>,
     pub ingress: Arc<IngressHandle>,
 }
 
@@ -231,6 +82,7 @@ impl Default for EndpointReconciler {
         Self {
             desired: watch::Sender::default(),
             applied: watch::Sender::new(0),
+            busy_services: watch::Sender::default(),
             ingress: Arc::default(),
         }
     }
@@ -245,6 +97,10 @@ impl EndpointReconciler {
             let older = if is_newer { std::mem::replace(desired, table) } else { table };
             remember_removed(&mut desired.networks, &older.networks) || is_newer
         });
+    }
+
+    pub fn desired_version(&self) -> u64 {
+        self.desired.borrow().endpoints.version
     }
 
     pub fn applied_version(&self) -> watch::Receiver<u64> {
@@ -281,7 +137,15 @@ impl EndpointReconciler {
             biased;
             self.update_networks(&*network, |version| record(0, version)),
             self.update_balancers(&*balancers, path, |version| record(1, version)),
+            self.watch_busy_services(&*balancers),
         );
+    }
+
+    async fn watch_busy_services(&self, balancers: &dyn LoadBalancers) {
+        loop {
+            let known = self.busy_services.borrow().clone();
+            self.busy_services.send_replace(balancers.next_busy_services(&known).await);
+        }
     }
 
     async fn update_networks(&self, network: &dyn NetworkDriver, on_applied: impl Fn(u64)) {

@@ -20,6 +20,9 @@ pub struct NetworkTable {
     pub networks: BTreeMap<String, ClusterNetwork>,
     pub nodes: BTreeMap<String, NetworkNode>,
     pub services: BTreeMap<String, NetworkService>,
+    /// Whether the cluster is so large that the table has only the nodes and tasks that this node needs.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_partial: bool,
     /// Names of removed services, oldest entry first. Managers do not send them; see [`remember_removed`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<RemovedServices>,
@@ -116,6 +119,8 @@ impl NetworkTable {
     pub fn apply(&mut self, update: pb::Networks) -> Result<(), InvalidAddressError> {
         if !update.pool.is_empty() {
             self.pool = update.pool;
+            self.networks
+                .retain(|id, _| update.networks_delta && !update.networks_gone.contains(id));
             let decode = |network: pb::Network| {
                 let pb::Network {
                     network_id,
@@ -138,7 +143,7 @@ impl NetworkTable {
                     },
                 )
             };
-            self.networks = update.networks.into_iter().map(decode).collect();
+            self.networks.extend(update.networks.into_iter().map(decode));
         }
         for node in update.nodes {
             let pb::NetworkNode {

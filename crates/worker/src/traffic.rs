@@ -11,7 +11,7 @@
 mod messages;
 pub mod process;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::net::Ipv4Addr;
 use std::path::Path;
 use std::sync::Arc;
@@ -49,6 +49,17 @@ impl LoadBalancers for TrafficHandle {
         match self.0.apply(TrafficRequest::SetEndpoints(endpoints)).await {
             Some(TrafficReply::Version(applied)) => applied,
             _ => version,
+        }
+    }
+
+    async fn next_busy_services(&self, known: &BTreeSet<String>) -> BTreeSet<String> {
+        let request = TrafficRequest::WaitBusyServices { known: known.clone() };
+        loop {
+            match self.0.request_with_retry(&request).await {
+                Some(TrafficReply::Services(busy)) => return busy,
+                // The process is of another release, and has yet to be replaced.
+                _ => self.0.exited().await,
+            }
         }
     }
 

@@ -131,6 +131,8 @@ impl ManagerHost {
                 args.extend(spare.then(|| "--spare".into()));
             }
         }
+        // Workers then switch between partial and full endpoints when they change managers.
+        args.extend((self.number % 2 == 1).then(|| "--full-endpoints-max-nodes=0".into()));
         ManagerArgs::parse_from(args)
     }
 

@@ -60,6 +60,7 @@ fn check_worker_messages(messages: &[&[u8]]) {
                 | Item::Usage(_)
                 | Item::Runtimes(_)
                 | Item::Host(_)
+                | Item::BusyServices(_)
                 | Item::KeptImagesWanted(_),
             )
             | None => {}

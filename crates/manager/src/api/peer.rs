@@ -252,7 +252,7 @@ async fn receive_reports(
                         let _ = sender.try_send(Err(failure.into()));
                         return;
                     }
-                    context.dispatch.live_nodes.record_report(caller, &report.nodes);
+                    context.dispatch.live_nodes.record_report(caller, &report.nodes, report.caught_up_version);
                     context.dispatch.request_loads.set_manager_counts(caller, loads::decode(report.requests));
                     monitor.record_report();
                     if let Some(manager) = report.manager {

@@ -155,3 +155,61 @@ fn affected_services(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<
     }
     affected
 }
+
+#[cfg(test)]
+mod tests {
+    use rand::Rng as _;
+
+    use super::*;
+    use crate::dispatch::random_cluster::RandomCluster;
+
+    /// A reader returns correct counts even if its view is older or newer than the cache, or if the cache advances before
+    /// the reader stores its results.
+    #[test]
+    fn cached_counts_match_the_view() {
+        let (mut reads, mut misses) = (0, 0);
+        for seed in 0..40 {
+            let mut cluster = RandomCluster::new(seed);
+            let mut cache_state = State::default();
+            // With every second seed, some changes exceed the scan limit and invalidate the whole cache.
+            let scan_limits = [usize::MAX, 3];
+            let cache = TaskCountCache::with_scan_limit(
+                scan_limits[usize::try_from(seed % 2).expect("0 or 1")],
+            );
+            let mut views: Vec<State> = Vec::new();
+            for _ in 0..200 {
+                cluster.apply_random_command();
+                views.push(cluster.state.clone());
+                let cache_advances = cluster.rng.random_bool(0.4);
+                if cluster.rng.random_bool(0.3) {
+                    // Older views are used too, because reads may be slow.
+                    let age = cluster.rng.random_range(0..views.len().min(3));
+                    let view = views[views.len() - 1 - age].clone();
+                    let mut reader = cache.reader(&view);
+                    for service in view.services() {
+                        let actual = reader.get(service);
+                        assert_eq!(actual, object::count_tasks(&view, service), "seed {seed}");
+                        reads += 1;
+                    }
+                    if cache_advances {
+                        cache.apply_changes(
+                            &cache_state,
+                            &cluster.state,
+                            &cluster.state.changes(&cache_state),
+                        );
+                        cache_state = cluster.state.clone();
+                    }
+                    misses += reader.commit();
+                } else if cache_advances {
+                    cache.apply_changes(
+                        &cache_state,
+                        &cluster.state,
+                        &cluster.state.changes(&cache_state),
+                    );
+                    cache_state = cluster.state.clone();
+                }
+            }
+        }
+        assert!(misses * 10 < reads * 9, "{misses} of {reads} services missed the cache");
+    }
+}

@@ -7,46 +7,33 @@ use cluster_model::ingress::{CONSOLE_ID, Route, RouteTls};
 use cluster_model::{Service, ServiceId, State, StateDiff};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::ingress::route_to_pb;
-use prost::Message;
 
-/// Maximum size of one message. A single oversized service or certificate can exceed it.
-const MAX_CHUNK_BYTES: usize = 256 * 1024;
-
-pub fn encode_full(state: &State) -> Vec<pb::Ingress> {
-    let ids = state.routed_services().map(|service| service.id);
-    diff(&State::default(), state, ids)
-}
-
-pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> Vec<pb::Ingress> {
-    diff(old, new, changes.services.iter().copied())
-}
-
-/// Encodes the changes from `old` to `new`. Only the services in `ids` are compared.
-fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<pb::Ingress> {
-    let mut chunks = IngressChunks::default();
+/// Encodes the changes from `old` to `new`.
+pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> pb::Ingress {
+    let mut delta = pb::Ingress::default();
     let mut hosts = Vec::new();
     let console_routes = [old, new].map(|state| state.ingress_settings().console.as_ref());
     if console_routes[0] != console_routes[1] {
         hosts.extend(console_routes.iter().flatten().map(|route| route.host.as_str()));
         match console_routes[1] {
-            Some(route) => chunks.add(console_to_pb(route), |chunk| &mut chunk.services),
-            None => chunks.add(CONSOLE_ID.to_string(), |chunk| &mut chunk.services_gone),
+            Some(route) => delta.services.push(console_to_pb(route)),
+            None => delta.services_gone.push(CONSOLE_ID.to_string()),
         }
     }
-    for id in ids {
+    for &id in &changes.services {
         let services = [old, new].into_iter().filter_map(|state| state.service(id));
         hosts.extend(services.flat_map(Service::routes).map(|route| route.host.as_str()));
         match (routed_service_to_pb(old, id), routed_service_to_pb(new, id)) {
-            (Some(_), None) => chunks.add(id.to_string(), |chunk| &mut chunk.services_gone),
+            (Some(_), None) => delta.services_gone.push(id.to_string()),
             (before, Some(after)) if before.as_ref() != Some(&after) => {
-                chunks.add(after, |chunk| &mut chunk.services);
+                delta.services.push(after);
             }
             _ => {}
         }
     }
     // In the common case only tasks changed, and certificates need not be compared.
-    if chunks.messages.is_empty() && new.has_same_ingress(old) {
-        return Vec::new();
+    if delta == pb::Ingress::default() && new.has_same_ingress(old) {
+        return delta;
     }
     let changed = new.certificates_changed_since(old);
     hosts.extend(changed.iter().flatten());
@@ -57,21 +44,17 @@ fn diff(old: &State, new: &State, ids: impl Iterator<Item = ServiceId>) -> Vec<p
         (certificates_for_hosts(old, &hosts), certificates_for_hosts(new, &hosts))
     };
     for host in before.keys().filter(|host| !after.contains_key(*host)) {
-        chunks.add((*host).to_owned(), |chunk| &mut chunk.certificates_gone);
+        delta.certificates_gone.push((*host).to_owned());
     }
     for (host, certificate) in after {
         if before.get(host).is_none_or(|previous| previous.chain_pem != certificate.chain_pem) {
             let (chain, key) = (certificate.chain_pem.clone(), certificate.key_pem.expose().into());
             let certificate = pb::HostCertificate { host: host.to_owned(), chain, key };
-            chunks.add(certificate, |chunk| &mut chunk.certificates);
+            delta.certificates.push(certificate);
         }
     }
-    let rules = rules(new);
-    if rules != self::rules(old) {
-        let chunk = chunks.chunk_with_capacity(rules.encoded_len());
-        chunk.rules = Some(rules);
-    }
-    chunks.messages
+    delta.rules = Some(rules(new)).filter(|new_rules| *new_rules != rules(old));
+    delta
 }
 
 fn encode_route(route: &Route) -> cluster_pb::types::v1::Route {
@@ -195,30 +178,6 @@ fn rules(state: &State) -> pb::IngressRules {
     }
 }
 
-/// Collects ingress entries into messages of bounded size.
-#[derive(Default)]
-struct IngressChunks {
-    messages: Vec<pb::Ingress>,
-    /// Encoded size of the last message.
-    last_message_bytes: usize,
-}
-
-impl IngressChunks {
-    fn add<T: Message>(&mut self, entry: T, field: fn(&mut pb::Ingress) -> &mut Vec<T>) {
-        field(self.chunk_with_capacity(entry.encoded_len())).push(entry);
-    }
-
-    fn chunk_with_capacity(&mut self, bytes: usize) -> &mut pb::Ingress {
-        if self.messages.is_empty() || self.last_message_bytes + bytes > MAX_CHUNK_BYTES {
-            self.messages.push(pb::Ingress::default());
-            self.last_message_bytes = 0;
-        }
-        self.last_message_bytes += bytes;
-        let last = self.messages.len() - 1;
-        &mut self.messages[last]
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use cluster_model::cluster::Secret;
@@ -269,7 +228,7 @@ mod tests {
         for (index, (command, expected)) in (1..).zip(steps) {
             let old = state.clone();
             apply(&mut state, index, &command).reply.unwrap();
-            let sent = encode_delta(&old, &state, &state.changes(&old)).pop().unwrap_or_default();
+            let sent = encode_delta(&old, &state, &state.changes(&old));
             assert_eq!(
                 (sent.certificates.len(), sent.certificates_gone.len()),
                 expected,

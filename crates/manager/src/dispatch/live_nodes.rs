@@ -26,6 +26,9 @@ const REPORT_TOLERANCE: Duration = Duration::from_millis(50);
 struct NodeLiveness {
     seen_at: Instant,
     endpoints_version: u64,
+    /// Whether the worker has acknowledged all endpoints of its session. Its version then rises with every snapshot that
+    /// does not affect it, which a follower reports once for all such nodes.
+    is_caught_up: bool,
     /// Whether a session of this manager saw the node, so that this manager reports it to the leader.
     is_local: bool,
     /// Whether the entry has changed since it was last reported.
@@ -43,6 +46,7 @@ impl NodeLiveness {
         Self {
             seen_at,
             endpoints_version,
+            is_caught_up: false,
             is_local: false,
             is_unreported: false,
             reported_by: None,
@@ -75,13 +79,24 @@ impl LiveNodes {
         self.update(node, |entry| entry.seen_at = Instant::now());
     }
 
-    /// Records that a worker's load balancers use this endpoints version.
-    pub fn record_ack(&self, node: NodeId, endpoints_version: u64) {
-        self.update(node, |entry| {
-            entry.seen_at = Instant::now();
-            entry.endpoints_version = endpoints_version;
-        });
+    /// Records a new session, in which the worker has not acknowledged any endpoints yet.
+    pub fn record_new_session(&self, node: NodeId) {
+        self.update(node, |entry| *entry = NodeLiveness::seen_at(Instant::now(), 0));
         self.ack_changes.send_modify(|count| *count += 1);
+    }
+
+    /// Records the endpoints version that a worker has reached in a session with this manager. The version never decreases.
+    pub fn record_endpoints(&self, node: NodeId, version: u64, is_caught_up: bool) {
+        let mut nodes = lock(&self.nodes);
+        let Some(entry) = nodes.get_mut(&node).filter(|entry| entry.is_local) else { return };
+        let has_risen = version > entry.endpoints_version;
+        entry.is_unreported |= entry.is_caught_up != is_caught_up || has_risen && !is_caught_up;
+        entry.endpoints_version = entry.endpoints_version.max(version);
+        entry.is_caught_up = is_caught_up;
+        drop(nodes);
+        if has_risen {
+            self.ack_changes.send_modify(|count| *count += 1);
+        }
     }
 
     pub fn set_restarting(&self, node: NodeId, is_restarting: bool) {
@@ -112,8 +127,8 @@ impl LiveNodes {
         entry.grace_until = None;
     }
 
-    /// Records the nodes that another manager reported.
-    pub fn record_report(&self, manager: NodeId, report: &[HeardNode]) {
+    /// Records the nodes that another manager reported, and the version that all its caught-up nodes have reached.
+    pub fn record_report(&self, manager: NodeId, report: &[HeardNode], caught_up_version: u64) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
         for entry in report {
@@ -122,9 +137,14 @@ impl LiveNodes {
             let liveness = NodeLiveness {
                 reported_by: Some(manager),
                 is_restarting: entry.restarting,
+                is_caught_up: entry.is_caught_up,
                 ..NodeLiveness::seen_at(seen_at, entry.endpoints_version)
             };
             match nodes.get_mut(&node) {
+                // The reports of a manager's stream arrive in order, although their delays may suggest otherwise.
+                Some(existing) if existing.reported_by == Some(manager) => {
+                    *existing = NodeLiveness { seen_at: seen_at.max(existing.seen_at), ..liveness };
+                }
                 // This manager has newer information, for example because the node has moved here.
                 Some(existing) if existing.seen_at > seen_at => {}
                 // A manager that was briefly lost repeats its old report. Its workers have yet to reconnect, so their
@@ -138,17 +158,25 @@ impl LiveNodes {
                 _ => drop(nodes.insert(node, liveness)),
             }
         }
+        for entry in nodes.values_mut() {
+            if entry.is_caught_up && entry.reported_by == Some(manager) {
+                entry.endpoints_version = entry.endpoints_version.max(caught_up_version);
+            }
+        }
         drop(nodes);
         self.ack_changes.send_modify(|count| *count += 1);
     }
 
-    /// Returns the local nodes that have not been reported to the leader yet, or all local nodes if `all` is set.
-    pub fn take_report(&self, all: bool) -> Vec<HeardNode> {
+    /// Returns the local nodes that have not been reported to the leader yet, or all local nodes if `all` is set. Also returns
+    /// the version that all caught-up nodes have reached.
+    pub fn take_report(&self, all: bool) -> (Vec<HeardNode>, u64) {
         let now = Instant::now();
         let mut nodes = lock(&self.nodes);
+        let caught_up = nodes.values().filter(|entry| entry.is_local && entry.is_caught_up);
+        let caught_up_version = caught_up.map(|entry| entry.endpoints_version).min().unwrap_or(0);
         let unreported =
             nodes.iter_mut().filter(|(_, entry)| entry.is_local && (all || entry.is_unreported));
-        unreported
+        let report = unreported
             .map(|(node, entry)| {
                 entry.is_unreported = false;
                 let age = now.saturating_duration_since(entry.seen_at).as_millis();
@@ -157,9 +185,11 @@ impl LiveNodes {
                     age_ms: u64::try_from(age).unwrap_or(u64::MAX),
                     endpoints_version: entry.endpoints_version,
                     restarting: entry.is_restarting,
+                    is_caught_up: entry.is_caught_up,
                 }
             })
-            .collect()
+            .collect();
+        (report, caught_up_version)
     }
 
     pub fn last_seen(&self, node: NodeId) -> Option<Instant> {
@@ -176,6 +206,10 @@ impl LiveNodes {
     /// Registers a manager's new report stream and returns its number. From now on, the end of an older stream does not
     /// mean that the manager is lost.
     pub fn register_stream(&self, manager: NodeId) -> u64 {
+        // The manager may have restarted, and no longer have sessions with the nodes that it reported.
+        for entry in lock(&self.nodes).values_mut() {
+            entry.is_caught_up &= entry.reported_by != Some(manager);
+        }
         let mut streams = lock(&self.streams);
         let newest = streams.entry(manager).or_default();
         *newest += 1;
@@ -260,27 +294,60 @@ mod tests {
     fn node_is_reported_once_and_newest_report_wins() {
         let (follower, leader) = (LiveNodes::default(), LiveNodes::default());
         let node = NodeId(7);
-        follower.record_ack(node, 5);
-        let report = follower.take_report(false);
+        follower.record_new_session(node);
+        follower.record_endpoints(node, 5, false);
+        let report = follower.take_report(false).0;
         assert_eq!(report.len(), 1);
-        assert!(follower.take_report(false).is_empty());
-        assert_eq!(follower.take_report(true).len(), 1);
-        leader.record_report(NodeId(2), &report);
+        assert!(follower.take_report(false).0.is_empty());
+        assert_eq!(follower.take_report(true).0.len(), 1);
+        leader.record_report(NodeId(2), &report, 0);
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert_eq!(leader.acknowledged_by_all([node, NodeId(8)].into_iter()), 0);
-        // A stale report does not move the time back.
+        // The stale report of the node's previous manager is ignored.
         let old = HeardNode {
             node_id: node.to_string(),
             age_ms: 60_000,
             endpoints_version: 1,
-            restarting: false,
+            ..Default::default()
         };
-        leader.record_report(NodeId(2), &[old]);
+        leader.record_report(NodeId(3), &[old], 0);
         assert_eq!(leader.acknowledged_by_all([node].into_iter()), 5);
         assert!(
-            leader.take_report(true).is_empty(),
+            leader.take_report(true).0.is_empty(),
             "nodes of other managers must not be reported"
         );
+    }
+
+    #[test]
+    fn unaffected_nodes_advance_without_being_reported() {
+        let (follower, leader) = (LiveNodes::default(), LiveNodes::default());
+        let (manager, affected, unaffected) = (NodeId(1), NodeId(7), NodeId(8));
+        // Returns the number of reported nodes, and the leader's version of each node.
+        let report = || {
+            let (nodes, caught_up_version) = follower.take_report(false);
+            leader.record_report(manager, &nodes, caught_up_version);
+            let version = |node| leader.acknowledged_by_all([node].into_iter());
+            (nodes.len(), version(affected), version(unaffected))
+        };
+        for node in [affected, unaffected] {
+            follower.record_new_session(node);
+            follower.record_endpoints(node, 5, true);
+        }
+        assert_eq!(report(), (2, 5, 5));
+        follower.record_endpoints(unaffected, 6, true);
+        assert_eq!(report(), (0, 5, 5), "one session has not examined the snapshot yet");
+        follower.record_endpoints(affected, 5, false);
+        assert_eq!(report(), (1, 5, 6));
+        follower.record_endpoints(affected, 6, true);
+        assert_eq!(report(), (1, 6, 6));
+
+        // A node whose session has ended stays at its version, and so do the nodes of a restarted manager.
+        follower.record_endpoints(unaffected, 0, false);
+        follower.record_endpoints(affected, 7, true);
+        assert_eq!(report(), (1, 7, 6));
+        leader.register_stream(manager);
+        leader.record_report(manager, &[], 8);
+        assert_eq!(leader.acknowledged_by_all([affected].into_iter()), 7);
     }
 
     #[test]
@@ -290,7 +357,7 @@ mod tests {
         let report = |manager, nodes: std::ops::Range<u64>, age_ms| {
             let entry =
                 |id| HeardNode { node_id: NodeId(id).to_string(), age_ms, ..Default::default() };
-            leader.record_report(NodeId(manager), &nodes.map(entry).collect::<Vec<_>>());
+            leader.record_report(NodeId(manager), &nodes.map(entry).collect::<Vec<_>>(), 0);
         };
         let [first, second, third] =
             [1, 2, 3].map(|manager| leader.register_stream(NodeId(manager)));

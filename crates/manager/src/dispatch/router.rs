@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::{DispatchState, volumes};
 
-/// Minimum interval between endpoint deltas, which is multiplied by the number of sessions. Every session receives
-/// every delta, so consecutive changes are coalesced for longer when there are more sessions. The interval is
+/// Minimum interval between endpoint snapshots, which is multiplied by the number of sessions. Every session examines
+/// every snapshot, so consecutive changes are coalesced for longer when there are more sessions. The interval is
 /// negligible with a few workers, and 60 ms when 2,000 workers are connected to this manager.
 const DELTA_DELAY_PER_SESSION: Duration = Duration::from_micros(30);
 
@@ -23,6 +23,7 @@ pub async fn run(dispatch: Arc<DispatchState>) {
     let leadership = dispatch.raft.leadership();
     // Start from an empty state: sessions that opened before the first iteration may have been sent older data.
     let mut previous = State::default();
+    let mut published = State::default();
     // The earliest time for the next endpoint delta, and whether a delta is waiting for that time.
     let (mut next_delta_at, mut delta_pending) = (Instant::now(), false);
     loop {
@@ -44,11 +45,16 @@ pub async fn run(dispatch: Arc<DispatchState>) {
             had_restores || dispatch.volumes.has_restores(),
         );
         let now = Instant::now();
-        delta_pending = now < next_delta_at && dispatch.endpoints.is_behind(&state);
+        let has_changed = !dispatch.endpoints.has_same_snapshot(&published, &state);
+        delta_pending = has_changed && now < next_delta_at;
+        if has_changed && !delta_pending {
+            dispatch.endpoints.publish(&published, &state);
+            let sessions = u32::try_from(dispatch.endpoints.subscriber_count()).unwrap_or(u32::MAX);
+            next_delta_at = now + DELTA_DELAY_PER_SESSION * sessions;
+        }
         if !delta_pending {
-            let session_count =
-                u32::try_from(dispatch.endpoints.publish(&state)).unwrap_or(u32::MAX);
-            next_delta_at = next_delta_at.max(now + DELTA_DELAY_PER_SESSION * session_count);
+            // The state is replaced even without a change, so that no old state stays in memory.
+            published = state.clone();
         }
         dispatch.failure_counters.record_changes(&previous, &state, &changes, is_leader);
         previous = state;

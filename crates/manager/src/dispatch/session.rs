@@ -2,7 +2,7 @@
 //!
 //! *Flow*: the worker sends a hello, and passes the [`admission`].
 //! The manager subscribes to changes before it reads the state. It sends a welcome,
-//! the full set of assignments (unless the worker already has exactly that set) and the full set of endpoints. After
+//! the full set of assignments (unless the worker already has exactly that set) and the endpoints that it lacks. After
 //! that it sends deltas of both, acknowledgements of reports, and log requests.
 //!
 //! The `inbound` half never waits for the writes of the `outbound` half, so that the heartbeats of a worker that reads
@@ -17,11 +17,13 @@
 //! *On failure*: the session ends, and the worker opens a new session with this or another manager.
 
 mod admission;
+mod endpoint_progress;
 mod heartbeats;
 mod inbound;
 mod outbound;
 mod pauses;
 mod report_acks;
+mod shared_state;
 mod version_check;
 
 use std::net::IpAddr;
@@ -38,14 +40,16 @@ use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_pb::dispatcher::v1::worker_message::Item as FromWorker;
 use cluster_raft::RaftNode;
 use cluster_wire::{ApiError, Code, object};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use self::admission::Admission;
-use self::heartbeats::{HeartbeatResponder, SharedSessionState};
 use self::inbound::InboundHandler;
 use self::outbound::OutboundHandler;
+use self::shared_state::SharedSessionState;
 use super::DispatchState;
 use super::loads::RequestCounts;
 use crate::ids::random_id;
@@ -153,6 +157,8 @@ struct WorkerHello {
     assignments_digest: Vec<u8>,
     /// Their term and version.
     held_stamp: (u64, u64),
+    /// The endpoints that the worker already has, or `None` for a worker before 0.5.0.
+    cached_endpoints: Option<pb::CachedEndpoints>,
     /// Whether the worker answers requests about images.
     serves_images: bool,
     instance: u64,
@@ -201,6 +207,7 @@ async fn receive_hello(
                 description,
                 assignments_digest: hello.held,
                 held_stamp: (hello.held_term, hello.held_version),
+                cached_endpoints: hello.endpoints,
                 serves_images: hello.knows_image_requests,
                 instance: hello.instance,
             })
@@ -218,8 +225,14 @@ async fn serve(
     messages: Streaming<pb::WorkerMessage>,
     out: SessionSender,
 ) -> Result<(), ApiError> {
-    let WorkerHello { description, assignments_digest, held_stamp, serves_images, instance } =
-        hello;
+    let WorkerHello {
+        description,
+        assignments_digest,
+        held_stamp,
+        cached_endpoints,
+        serves_images,
+        instance,
+    } = hello;
     let worker = WorkerInstance { node, boot: description.boot, id: instance };
     let features = WorkerFeatures {
         version: description.worker.version,
@@ -228,36 +241,38 @@ async fn serve(
     let session = random_id();
     let (mailbox, requests) = dispatch.sessions.open(node, session, worker.boot, serves_images);
     let _guard = SessionGuard { dispatch, node, session };
-    let endpoints = dispatch.endpoints.subscribe();
     // A known node counts as alive immediately, with endpoints version 0. It acknowledges its actual version later.
     if worker.current_node(&dispatch.raft.view().state).is_ok() {
-        dispatch.live_nodes.record_ack(node, 0);
+        dispatch.live_nodes.record_new_session(node);
     }
     let is_current = Box::pin(catch_up(&dispatch.raft, worker)).await?;
     if is_current {
         dispatch.state_rollback.check(&dispatch.raft.view(), node, held_stamp);
     }
-    let shared = SharedSessionState::new(is_current);
-    dispatch.live_nodes.record_ack(node, 0);
-    dispatch.live_nodes.set_restarting(node, false);
+    let shared = SharedSessionState::new(is_current, mailbox.clone());
+    if let Some(busy) = cached_endpoints.as_ref().and_then(|cached| cached.busy_services.as_ref()) {
+        shared.set_busy_services(busy);
+    }
+    dispatch.live_nodes.record_new_session(node);
     tracing::info!(node_id = %node, session_id = %TaskId(session), boot = worker.boot, "session opened");
     let (committed_tx, committed_rx) = watch::channel(0);
-    let heartbeats = HeartbeatResponder::new(dispatch, worker, &shared, mailbox.clone());
     let inbound = InboundHandler::new(
         dispatch,
         worker,
         session,
         description,
         committed_tx,
-        heartbeats,
+        &shared,
         out.clone(),
     );
-    let outbound = OutboundHandler::new(dispatch, worker, mailbox.clone(), out, features, &shared);
-    tokio::select! {
-        ended = inbound.run(messages) => ended,
-        ended = outbound.run(assignments_digest, endpoints, committed_rx, requests) => ended,
-        reason = mailbox.closed() => Err(ApiError::new(Code::Stopping, reason)),
-    }
+    let outbound = OutboundHandler::new(dispatch, worker, out, features, &shared);
+    // Unlike `select!`, the set polls only the part that was woken, so a heartbeat costs nothing in the outbound half.
+    let mut parts = FuturesUnordered::from_iter([
+        inbound.run(messages).boxed(),
+        outbound.run(assignments_digest, cached_endpoints, committed_rx, requests).boxed(),
+        mailbox.closed().map(|reason| Err(ApiError::new(Code::Stopping, reason))).boxed(),
+    ]);
+    parts.next().await.unwrap_or(Ok(()))
 }
 
 /// Waits until the local state is at least as new as any state that a manager has sent to this worker, provided that a
@@ -291,6 +306,7 @@ struct SessionGuard<'a> {
 impl Drop for SessionGuard<'_> {
     fn drop(&mut self) {
         self.dispatch.sessions.close(self.node, self.session);
+        self.dispatch.live_nodes.record_endpoints(self.node, 0, false);
         self.dispatch.request_loads.set_session_counts(self.session, RequestCounts::new());
         self.dispatch.log_targets.remove_session_report(self.node, self.session);
         self.dispatch.usage.remove_session(self.node, self.session);

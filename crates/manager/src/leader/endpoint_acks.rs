@@ -2,9 +2,9 @@
 //! load balancers gets its stop signal only when no worker sends traffic to it any more.
 //!
 //! When a task leaves the endpoints, `apply` records the log index on the task. Workers acknowledge the endpoints
-//! version that they use, and the leader publishes the lowest one. The stop signal is sent when that version reaches
-//! the task's index. A fixed delay would be slow and still a guess, and replicating the acknowledgements would add a
-//! log entry per worker and change.
+//! version that they use, and the leader publishes the lowest one. A version that changes none of a worker's entries
+//! counts as acknowledged. The stop signal is sent when the lowest version reaches the task's index. A fixed delay
+//! would be slow and still a guess, and replicating the acknowledgements would add a log entry per worker and change.
 
 use std::time::{Duration, Instant};
 

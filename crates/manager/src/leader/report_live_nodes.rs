@@ -78,7 +78,7 @@ async fn send_reports(
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut is_full_report = true;
     loop {
-        let live_nodes =
+        let (live_nodes, caught_up_version) =
             context.dispatch.live_nodes.take_report(std::mem::take(&mut is_full_report));
         // Sent even when empty: the reply proves that there is a leader.
         let mut rest = live_nodes.as_slice();
@@ -86,7 +86,16 @@ async fn send_reports(
             let (nodes, more) = rest.split_at(rest.len().min(MAX_NODES_PER_MESSAGE));
             let health = Some(context.local_health());
             let requests = loads::encode(context.dispatch.request_loads.local_totals());
-            sender.send(HeardNodes { nodes: nodes.to_vec(), requests, manager: health }).await?;
+            // The version holds only once the leader knows which nodes are no longer caught up.
+            let caught_up_version = if more.is_empty() { caught_up_version } else { 0 };
+            sender
+                .send(HeardNodes {
+                    nodes: nodes.to_vec(),
+                    requests,
+                    manager: health,
+                    caught_up_version,
+                })
+                .await?;
             if more.is_empty() {
                 break;
             }

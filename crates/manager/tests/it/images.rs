@@ -52,7 +52,7 @@ async fn update_web(
     let update = control.update_service(request);
     let replies = async {
         if let Some(reply) = reply {
-            resolve_from_registry(session, reply).await;
+            Box::pin(resolve_from_registry(session, reply)).await;
         }
     };
     tokio::join!(update, replies).0.unwrap().into_inner()

@@ -21,6 +21,18 @@ impl State {
         self.network_table().into_iter().flat_map(NetworkTable::all)
     }
 
+    /// Returns the old and the new version of each network that was added, changed or removed since an earlier snapshot.
+    pub fn networks_changed_since<'a>(
+        &'a self,
+        since: &'a State,
+    ) -> Box<dyn Iterator<Item = (Option<&'a Network>, Option<&'a Network>)> + 'a> {
+        match (since.network_table(), self.network_table()) {
+            (Some(old), Some(new)) => Box::new(new.changed_since(old)),
+            (None, _) => Box::new(self.networks().map(|network| (None, Some(network)))),
+            (_, None) => Box::new(since.networks().map(|network| (Some(network), None))),
+        }
+    }
+
     /// Returns each network of a service, with the service's virtual IP and aliases in it.
     pub fn addresses_of_service<'a>(
         &'a self,

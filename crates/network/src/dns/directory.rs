@@ -13,6 +13,7 @@ use crate::{Ipv6Prefix, Subnet};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsDirectory {
     /// All services of the cluster that are attached to a network, including networks without tasks on this node.
+    /// In a large cluster, the services of such networks have no tasks here.
     pub services: Vec<DnsService>,
     /// The DNS clients: the tasks of this node, by each of their addresses. The resolver serves no other clients.
     #[serde(rename = "askers")]

@@ -50,6 +50,7 @@ pub(super) struct MeshCore {
     table: Mutex<BackendTable>,
     /// Notified whenever a connection or a connection attempt ends.
     released: Notify,
+    pub port_became_busy: Notify,
 }
 
 impl MeshCore {
@@ -76,6 +77,7 @@ impl MeshCore {
             tracker: TaskTracker::new(),
             version: watch::Sender::new(0),
             released: Notify::new(),
+            port_became_busy: Notify::new(),
         })
     }
 
@@ -132,11 +134,24 @@ impl MeshCore {
         sockets.push(Arc::downgrade(&socket));
     }
 
-    /// Waits briefly until this worker has applied snapshot `version`, which another worker used to choose a task.
-    pub async fn wait_for_snapshot(&self, version: u64) {
+    /// Waits briefly until this worker lists the task that another worker chose from snapshot `version`, or has that
+    /// snapshot too. The version alone is not enough, because a worker may skip the snapshots that do not affect it.
+    pub async fn wait_for_task(&self, origin: ConnectionOrigin, task_id: &str, version: u64) {
         let mut current = self.version.subscribe();
-        let reached = current.wait_for(|current| *current >= version);
-        let _ = timeout(self.config.limits.catch_up_timeout, reached).await;
+        let is_known = async {
+            while *current.borrow_and_update() < version && !self.table().is_listed(origin, task_id)
+            {
+                // `self` holds the sender, so the channel stays open.
+                let _ = current.changed().await;
+            }
+        };
+        let _ = timeout(self.config.limits.catch_up_timeout, is_known).await;
+    }
+
+    /// Starts and retires the pools of idle connections. The table stays locked, so that concurrent calls take effect in order.
+    pub fn sync_pools(self: &Arc<Self>) {
+        let table = self.table();
+        self.pools.sync_nodes(self, &table.backend_per_node());
     }
 
     /// Locks the table. Hold the lock only briefly, and never across an await.

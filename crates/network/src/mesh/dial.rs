@@ -127,10 +127,18 @@ async fn try_backends(
     client: SocketAddr,
     deadline: TokioInstant,
 ) -> DialOutcome {
-    let (start_index, address_mode) = {
-        let mut table = core.table();
-        (table.advance_cursor(port, Instant::now()), table.client_address_mode(port))
+    let (is_first_client, start_index, address_mode) = {
+        let (mut table, now) = (core.table(), Instant::now());
+        (
+            table.record_client(port, now),
+            table.advance_cursor(port, now),
+            table.client_address_mode(port),
+        )
     };
+    if is_first_client {
+        core.sync_pools();
+        core.port_became_busy.notify_waiters();
+    }
     let client_info = ClientInfo::new(client, address_mode);
     let mut tried = HashSet::new();
     let mut outcome = DialOutcome::Refused;

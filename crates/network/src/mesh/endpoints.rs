@@ -29,6 +29,10 @@ pub struct Endpoints {
     /// The connections from ingress to remote tasks that need no relay.
     #[serde(default, skip_serializing_if = "is_default")]
     pub bypass: BypassScope,
+    /// Whether the cluster is so large that a port has only a few backends until it has clients. The mesh then keeps no
+    /// idle connections for ports without clients.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_partial: bool,
 }
 
 /// One port of a service's tasks, for ingress.
@@ -76,14 +80,16 @@ impl Endpoints {
 
     /// Returns whether both snapshots are equal apart from their versions.
     pub fn has_same_routing(&self, other: &Self) -> bool {
-        let Self { version: _, ports, newer_ports, routed, serves_routes, bypass } = self;
-        (ports, newer_ports, routed, serves_routes, bypass)
+        let Self { version: _, ports, newer_ports, routed, serves_routes, bypass, is_partial } =
+            self;
+        (ports, newer_ports, routed, serves_routes, bypass, is_partial)
             == (
                 &other.ports,
                 &other.newer_ports,
                 &other.routed,
                 &other.serves_routes,
                 &other.bypass,
+                &other.is_partial,
             )
     }
 

@@ -168,13 +168,13 @@ async fn access_task(
     preamble: &Preamble,
     peer_id: Option<&str>,
 ) -> Result<(TaskAccess, OpenConnection), ReplyStatus> {
-    // The other worker may have a newer snapshot that contains a new task.
-    core.wait_for_snapshot(preamble.snapshot_version).await;
     let origin = if preamble.is_from_ingress {
         ConnectionOrigin::Ingress(preamble.target_port)
     } else {
         ConnectionOrigin::Peer(preamble.target_port.into())
     };
+    // The other worker may have a newer snapshot that contains a new task.
+    core.wait_for_task(origin, &preamble.task_id, preamble.snapshot_version).await;
     let to = core.table().local_addr(&preamble.task_id, preamble.target_port);
     let to = to.ok_or(ReplyStatus::Unavailable)?;
     let attempt =

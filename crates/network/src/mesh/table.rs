@@ -6,6 +6,7 @@
 //! [`BackendTable::replace`] every attempt to reach a removed task is either counted or rejected by
 //! [`BackendTable::mark_established`].
 
+mod busy_ports;
 mod local;
 mod outlier_detection;
 
@@ -32,6 +33,8 @@ pub(super) struct BackendTable {
     ingress_backends: HashMap<String, Vec<Arc<Backend>>>,
     /// Whether ingress runs on this node.
     serves_routes: bool,
+    /// See [`Endpoints::is_partial`].
+    is_partial: bool,
     local_tasks: HashMap<String, LocalTask>,
     /// The remote nodes to which this worker has connections.
     node_connections: HashMap<String, NodeConnections>,
@@ -43,10 +46,13 @@ pub(super) struct BackendTable {
 
 #[derive(Debug)]
 struct PortBackends {
+    service_id: String,
     service_name: String,
     backends: Vec<Arc<Backend>>,
     cursor: usize,
     address_mode: ClientAddressMode,
+    /// The arrival of the last client, for as long as the port counts as busy.
+    last_client_at: Option<Instant>,
 }
 
 /// Counts of one task's pending and open connections.
@@ -108,6 +114,7 @@ impl BackendTable {
             target_ports: HashMap::new(),
             ingress_backends: HashMap::new(),
             serves_routes: false,
+            is_partial: false,
             local_tasks: HashMap::new(),
             node_connections: HashMap::new(),
             task_connections: HashMap::new(),
@@ -127,11 +134,14 @@ impl BackendTable {
             let mut backends: Vec<_> = port.backends.iter().cloned().map(Arc::new).collect();
             backends.sort_by(|a, b| a.task_id.cmp(&b.task_id));
             backends.dedup_by(|a, b| a.task_id == b.task_id);
+            let old = old_ports.remove(&port.port());
             let entry = PortBackends {
+                service_id: port.service_id.clone(),
                 service_name: port.service_name.clone(),
                 backends,
-                cursor: old_ports.remove(&port.port()).map_or(0, |entry| entry.cursor),
+                cursor: old.as_ref().map_or(0, |entry| entry.cursor),
                 address_mode: port.source,
+                last_client_at: old.and_then(|entry| entry.last_client_at),
             };
             if self.ports.insert(port.port(), entry).is_some() {
                 tracing::warn!(port = %port.port(), "a port is published twice");
@@ -139,7 +149,7 @@ impl BackendTable {
         }
         self.version = snapshot.version;
         self.target_ports = snapshot.target_ports();
-        self.serves_routes = snapshot.serves_routes;
+        (self.serves_routes, self.is_partial) = (snapshot.serves_routes, snapshot.is_partial);
         self.ingress_backends.clear();
         for backend in snapshot.routed.iter().flat_map(|port| &port.backends) {
             self.ingress_backends
@@ -178,9 +188,10 @@ impl BackendTable {
         Some((&entry.service_name, entry.backends.len()))
     }
 
-    /// Returns one backend per node, which provides the node's mesh address.
+    /// Returns one backend for each node to which the mesh keeps idle connections. It provides the node's mesh address.
     pub fn backend_per_node(&self) -> HashMap<String, Arc<Backend>> {
-        let published = self.ports.values().flat_map(|entry| &entry.backends);
+        let is_needed = |entry: &&PortBackends| !self.is_partial || entry.last_client_at.is_some();
+        let published = self.ports.values().filter(is_needed).flat_map(|entry| &entry.backends);
         let routed = self.ingress_backends.values().flatten().filter(|_| self.serves_routes);
         published.chain(routed).map(|backend| (backend.node_id.clone(), backend.clone())).collect()
     }
@@ -365,7 +376,7 @@ impl BackendTable {
     }
 
     /// Returns whether the current snapshot lists the task as a backend for `origin`.
-    fn is_listed(&self, origin: ConnectionOrigin, task_id: &str) -> bool {
+    pub fn is_listed(&self, origin: ConnectionOrigin, task_id: &str) -> bool {
         match origin {
             ConnectionOrigin::Published(port) => self
                 .ports

@@ -292,7 +292,12 @@ async fn serve_tunnel_flow(
 ) {
     let Some(client_info) = preamble.client_info else { return };
     let target = ProtocolPort { number: preamble.target_port, protocol: PortProtocol::Udp };
-    core.wait_for_snapshot(preamble.snapshot_version).await;
+    core.wait_for_task(
+        ConnectionOrigin::Peer(target),
+        &preamble.task_id,
+        preamble.snapshot_version,
+    )
+    .await;
     let Some(ip) = core.table().local_ip(&preamble.task_id) else { return };
     let Some(attempt) = core.begin_dial(ConnectionOrigin::Peer(target), &preamble.task_id, None)
     else {

@@ -15,6 +15,8 @@ pub struct DesiredRouterState {
     pub node: String,
     /// All nodes that hold address blocks or an ingress address, including this node, by ID.
     pub nodes: BTreeMap<String, RouterNode>,
+    /// Whether the cluster is so large that `nodes` may lack the nodes that share no network with this one.
+    pub has_unlisted_nodes: bool,
     /// The networks that this node has tasks in, by id. Other networks may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,
     /// The ingress addresses among the nodes' blocks, which belong to none of the networks.

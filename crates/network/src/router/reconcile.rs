@@ -81,8 +81,8 @@ impl ReconcilerState {
     pub fn set_desired(&mut self, desired: DesiredRouterState) {
         // Networks are compared too, because they determine which address blocks are encrypted.
         let same_topology = self.desired.as_ref().is_some_and(|old| {
-            (&old.node, &old.nodes, &old.networks)
-                == (&desired.node, &desired.nodes, &desired.networks)
+            (&old.node, &old.nodes, &old.networks, old.has_unlisted_nodes)
+                == (&desired.node, &desired.nodes, &desired.networks, desired.has_unlisted_nodes)
         });
         if !same_topology {
             self.request_resync();

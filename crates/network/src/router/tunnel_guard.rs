@@ -4,6 +4,9 @@
 //! accepted. Peers trust all packets from this host, so local processes and containers must not send to a peer's VXLAN
 //! port either. Only the kernel may send there, and its packets are recognized by having no socket owner. If these
 //! rules cannot be restored, the tunnel is brought down.
+//!
+//! In a large cluster, a node may trust this host although it is not among this host's peers. Local processes and containers
+//! then must not send to that port of any address.
 
 use std::net::IpAddr;
 
@@ -26,6 +29,11 @@ pub fn rules(table: &NftTableId, port: u16, desired: &DesiredRouterState) -> Str
             format!(" elements = {{ {} }};", members.join(", "))
         }
     };
+    let [to_members, to_members6] = if desired.has_unlisted_nodes {
+        ["meta nfproto ipv4", "meta nfproto ipv6"]
+    } else {
+        ["ip daddr @cl_members", "ip6 daddr @cl_members6"]
+    };
     format!(
         "table {table}
 delete table {table}
@@ -41,13 +49,13 @@ udp dport {port} drop
 }}
 chain cl_programs {{
 type filter hook output priority -300; policy accept;
-udp dport {port} ip daddr @cl_members meta skuid >= 0 drop
-udp dport {port} ip6 daddr @cl_members6 meta skuid >= 0 drop
+udp dport {port} {to_members} meta skuid >= 0 drop
+udp dport {port} {to_members6} meta skuid >= 0 drop
 }}
 chain cl_containers {{
 type filter hook forward priority -300; policy accept;
-udp dport {port} ip daddr @cl_members ip saddr != @cl_members drop
-udp dport {port} ip6 daddr @cl_members6 ip6 saddr != @cl_members6 drop
+udp dport {port} {to_members} ip saddr != @cl_members drop
+udp dport {port} {to_members6} ip6 saddr != @cl_members6 drop
 }}
 }}
 ",

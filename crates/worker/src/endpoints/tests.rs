@@ -1,5 +1,8 @@
 use std::collections::{HashMap, HashSet};
 
+use cluster_pb::dispatcher::v1 as pb;
+use cluster_pb::types::v1::PortSpec;
+
 use super::*;
 use crate::node::simulated::SimulatedBalancers;
 use crate::node::{NetworkAssignment, NetworkAttachment, NetworkError};
@@ -199,4 +202,48 @@ async fn previous_table_is_applied_again_after_a_failure() {
         assert!(futures::FutureExt::now_or_never(&mut updates).is_none());
     }
     assert_eq!(network.0.available_permits(), 0);
+}
+
+fn numbered_service(id: u64, backend_count: usize) -> pb::ServiceEndpoints {
+    service(&cluster_model::ServiceId(id).to_string(), backend_count)
+}
+
+fn receiver_with_three_buckets() -> EndpointsReceiver {
+    let mut receiver = EndpointsReceiver::default();
+    let full = pb::Endpoints {
+        full: true,
+        services: (1..=3).map(|id| numbered_service(id, 1)).collect(),
+        digest_changes: [(1, 10), (2, 20), (3, 30)].into(),
+        ..Default::default()
+    };
+    receiver.accept(full).expect("a valid table");
+    receiver
+}
+
+#[test]
+fn new_session_replaces_only_the_listed_buckets() {
+    let mut receiver = receiver_with_three_buckets();
+    assert_eq!(receiver.start_session().0, [(1, 10), (2, 20), (3, 30)].into());
+    let resumed = pb::Endpoints {
+        replaced_buckets: vec![2, 3],
+        services: vec![numbered_service(2, 2)],
+        digest_changes: [(2, 21)].into(),
+        ..Default::default()
+    };
+    let table = receiver.accept(resumed).unwrap().unwrap().endpoints;
+    assert_eq!(table.ports.iter().map(|port| port.backends.len()).collect::<Vec<_>>(), [1, 2]);
+    assert_eq!(receiver.start_session().0, [(1, 10), (2, 21)].into());
+}
+
+#[test]
+fn interrupted_or_malformed_update_leads_to_a_full_set() {
+    let interrupted = pb::Endpoints { more: true, ..Default::default() };
+    let mut malformed =
+        pb::Endpoints { services: vec![numbered_service(1, 1)], ..Default::default() };
+    malformed.services[0].backends[0].address = "nowhere".into();
+    for message in [interrupted, malformed] {
+        let mut receiver = receiver_with_three_buckets();
+        assert!(!matches!(receiver.accept(message), Ok(Some(_))));
+        assert!(receiver.start_session().0.is_empty());
+    }
 }

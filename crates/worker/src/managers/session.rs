@@ -48,7 +48,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use crate::assignments::AssignmentTable;
 use crate::docker_socket::SessionManager;
-use crate::endpoints::EndpointReconciler;
+use crate::endpoints::{EndpointReconciler, EndpointsReceiver};
 use crate::images::RevisionImages;
 use crate::managers::ManagerAddresses;
 use crate::managers::image_requests::{ImageRequests, ImageWorkPool};
@@ -118,6 +118,7 @@ pub struct WorkerAgent {
     pub image_pool: Arc<ImageWorkPool>,
     pub tasks: TaskSupervisors,
     pub endpoints: Arc<EndpointReconciler>,
+    pub endpoints_receiver: EndpointsReceiver,
     pub scope: Scope,
     pub exec_pool: Arc<exec::ExecPool>,
     pub log_scope: Arc<Scope>,
@@ -221,12 +222,18 @@ impl WorkerAgent {
         self.description.labels.clone_from(&self.node.advertised.labels.borrow());
         let description = Some(self.description.clone());
         let knows_image_requests = self.node.drivers.images.store_access().is_some();
+        let service_ids = self.endpoints.busy_services.borrow().iter().cloned().collect();
         let hello = pb::Hello {
             description,
             // The digest lets the manager skip assignments that this node already has.
             held: self.newest_assignments().digest(),
             held_term: self.newest_assignments().stamp.term,
             held_version: self.newest_assignments().stamp.version,
+            endpoints: Some(pb::CachedEndpoints {
+                version: self.endpoints.desired_version(),
+                digests: self.endpoints_receiver.start_session().0,
+                busy_services: Some(pb::BusyServices { service_ids }),
+            }),
             knows_image_requests,
             // The worker's feature version.
             understands: ClusterVersion::CURRENT.into(),

@@ -1,6 +1,6 @@
 //! Adapts the real bridge and routing mesh to the node's driver traits.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -78,6 +78,10 @@ pub struct InProcessMesh(pub Mesh);
 impl LoadBalancers for InProcessMesh {
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64 {
         self.0.apply(endpoints).await
+    }
+
+    async fn next_busy_services(&self, known: &BTreeSet<String>) -> BTreeSet<String> {
+        self.0.next_busy_services(known).await
     }
 
     async fn register_local_task(&self, task: &str, ip: Ipv4Addr, default_port: u16) {

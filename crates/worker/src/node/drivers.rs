@@ -1,7 +1,7 @@
 //! The worker's interfaces to the host: images, network, load balancers and DNS. Each is a trait, so that scale tests
 //! and the simulation can run the same worker against simulated implementations.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -185,6 +185,10 @@ pub trait NetworkDriver: Send + Sync {
 pub trait LoadBalancers: Send + Sync {
     /// Applies the endpoints, and returns the version that is in effect afterwards.
     async fn apply(&self, endpoints: Arc<Endpoints>) -> u64;
+    /// Waits until the services whose published ports have clients differ from `known`, and returns their ids.
+    async fn next_busy_services(&self, _known: &BTreeSet<String>) -> BTreeSet<String> {
+        std::future::pending().await
+    }
     /// Registers the address of a local task's container. Routes without a port are forwarded to `default_port`.
     async fn register_local_task(&self, task: &str, ip: Ipv4Addr, default_port: u16);
     async fn unregister_local_task(&self, task: &str);

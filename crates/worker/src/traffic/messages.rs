@@ -1,6 +1,6 @@
 //! The requests that a worker sends to its traffic process, and their replies.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -91,6 +91,10 @@ pub enum TrafficRequest {
     WaitRequestsDrained {
         task: String,
     },
+    /// Waits until the services whose published ports have clients differ from `known`.
+    WaitBusyServices {
+        known: BTreeSet<String>,
+    },
     /// Sets the nodes that were removed from the cluster.
     #[serde(rename = "remove")]
     SetRemovedNodes {
@@ -108,6 +112,7 @@ pub enum TrafficReply {
     Count(usize),
     PortTaken(HostPortError),
     Metrics(String),
+    Services(BTreeSet<String>),
 }
 
 /// The desired state of the traffic process, which the worker replays to a new process.
@@ -165,6 +170,7 @@ impl CompanionKind for TrafficKind {
             TrafficRequest::CountUnanswered { .. }
             | TrafficRequest::WaitDrained { .. }
             | TrafficRequest::WaitRequestsDrained { .. }
+            | TrafficRequest::WaitBusyServices { .. }
             | TrafficRequest::Metrics => {}
         }
     }

@@ -179,6 +179,9 @@ impl CompanionService<TrafficKind> for TrafficService {
             TrafficRequest::CloseHost { task } => mesh.close_host_ports(&task).await,
             TrafficRequest::WaitDrained { task } => mesh.wait_drained(&task).await,
             TrafficRequest::WaitRequestsDrained { task } => mesh.wait_requests_drained(&task).await,
+            TrafficRequest::WaitBusyServices { known } => {
+                return TrafficReply::Services(mesh.next_busy_services(&known).await);
+            }
             TrafficRequest::SetRemovedNodes { nodes } => self.set_removed_nodes(nodes),
             TrafficRequest::Metrics => return TrafficReply::Metrics(self.metrics.render()),
         }

@@ -12,8 +12,6 @@
 //! No volume work (moves, replication, backups) is sent before that either: it has no version stamp, so a worker could
 //! not detect work that is older than the work it already has.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use cluster_model::{NodeState, State};
@@ -21,53 +19,14 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 
 use super::WorkerInstance;
+use super::shared_state::SharedSessionState;
 use crate::dispatch::DispatchState;
-use crate::dispatch::table::SessionMailbox;
 use crate::store;
-
-/// State that the inbound and outbound halves of a session share.
-pub(super) struct SharedSessionState {
-    /// Whether the local state is at least as new as any state that the worker received before this session.
-    is_current: AtomicBool,
-    /// Whether the volume work that was sent last includes a leased part.
-    has_leased_part: AtomicBool,
-    /// Whether the worker has a task that it stops by itself without acknowledgements.
-    has_stop_after_task: AtomicBool,
-}
-
-impl SharedSessionState {
-    pub fn new(is_current: bool) -> Self {
-        Self {
-            is_current: AtomicBool::new(is_current),
-            has_leased_part: AtomicBool::new(false),
-            has_stop_after_task: AtomicBool::new(false),
-        }
-    }
-
-    pub fn is_current(&self) -> bool {
-        self.is_current.load(Ordering::Acquire)
-    }
-
-    pub fn set_has_leased_part(&self, has_leased_part: bool) {
-        self.has_leased_part.store(has_leased_part, Ordering::Release);
-    }
-
-    pub fn set_has_stop_after_task(&self, has_task: bool) {
-        self.has_stop_after_task.store(has_task, Ordering::Release);
-    }
-
-    fn needs_confirmation(&self) -> bool {
-        !self.is_current()
-            || self.has_leased_part.load(Ordering::Acquire)
-            || self.has_stop_after_task.load(Ordering::Acquire)
-    }
-}
 
 pub(super) struct HeartbeatResponder<'a> {
     dispatch: &'a DispatchState,
     worker: WorkerInstance,
     shared: &'a SharedSessionState,
-    mailbox: Arc<SessionMailbox>,
     /// Time of this manager's last contact with the leader.
     leader_contact: watch::Receiver<Instant>,
     /// Sequence number and arrival time of the newest heartbeat that is not being processed yet.
@@ -83,14 +42,12 @@ impl<'a> HeartbeatResponder<'a> {
         dispatch: &'a DispatchState,
         worker: WorkerInstance,
         shared: &'a SharedSessionState,
-        mailbox: Arc<SessionMailbox>,
     ) -> Self {
         let leader_contact = dispatch.leader_contact.watch();
         Self {
             dispatch,
             worker,
             shared,
-            mailbox,
             leader_contact,
             pending: None,
             confirming: None,
@@ -124,8 +81,8 @@ impl<'a> HeartbeatResponder<'a> {
         if let Some((sequence, confirming)) = &mut self.confirming {
             let confirmed = confirming.await.then_some(*sequence);
             self.confirming = None;
-            if confirmed.is_some() && !self.shared.is_current.swap(true, Ordering::AcqRel) {
-                self.mailbox.wake.notify_one();
+            if confirmed.is_some() {
+                self.shared.mark_current();
             }
             return confirmed;
         }

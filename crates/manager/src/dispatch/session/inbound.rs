@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_model::Node;
 use cluster_model::ingress::IngressChange;
 use cluster_model::legacy::messages::NoticeKind;
@@ -26,6 +27,7 @@ use tonic::Streaming;
 use super::admission::ClaimRefuter;
 use super::heartbeats::HeartbeatResponder;
 use super::pauses::GapTracker;
+use super::shared_state::SharedSessionState;
 use super::{SessionSender, WorkerInstance};
 use crate::dispatch::{DispatchState, images, loads, reports, volumes};
 use crate::store;
@@ -66,6 +68,7 @@ pub(super) struct InboundHandler<'a> {
     /// The queue of messages to the worker. If it is full, a heartbeat acknowledgement is dropped, and the next
     /// acknowledgement covers that heartbeat.
     out: SessionSender,
+    shared: &'a SharedSessionState,
     heartbeats: HeartbeatResponder<'a>,
     gaps: GapTracker,
     claims: ClaimRefuter,
@@ -82,7 +85,7 @@ impl<'a> InboundHandler<'a> {
         session: u64,
         description: NodeDescription,
         committed_sequence: watch::Sender<u64>,
-        heartbeats: HeartbeatResponder<'a>,
+        shared: &'a SharedSessionState,
         out: SessionSender,
     ) -> Self {
         Self {
@@ -98,7 +101,8 @@ impl<'a> InboundHandler<'a> {
             proposal: None,
             committed_sequence,
             out,
-            heartbeats,
+            shared,
+            heartbeats: HeartbeatResponder::new(dispatch, worker, shared),
             gaps: GapTracker::default(),
             claims: ClaimRefuter::default(),
             clock_lag_ms: None,
@@ -274,8 +278,12 @@ impl<'a> InboundHandler<'a> {
         let (live_nodes, node) = (&self.dispatch.live_nodes, self.worker.node);
         match message.item {
             Some(FromWorker::Acknowledge(acknowledge)) => {
-                live_nodes.record_ack(node, acknowledge.endpoints_version);
+                live_nodes.record_seen(node);
+                let mut progress = lock(&self.shared.endpoint_progress);
+                progress.acknowledged = acknowledge.endpoints_version;
+                progress.report_to(live_nodes, node);
             }
+            Some(FromWorker::BusyServices(busy)) => self.shared.set_busy_services(&busy),
             Some(FromWorker::Heartbeat(heartbeat)) => {
                 live_nodes.set_restarting(node, heartbeat.restarting);
                 let resumed_at = self.dispatch.leader_contact.resumed_at();

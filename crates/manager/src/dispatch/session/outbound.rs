@@ -2,25 +2,24 @@
 //! its reports, and log requests.
 
 mod assignments;
+mod endpoints;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
-use cluster_model::{NodeAvailability, ServiceId, State, StatusReport, TaskId};
+use cluster_model::{ServiceId, State, StatusReport, TaskId};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_wire::assignment_state::AssignmentState;
 use cluster_wire::{ApiError, Code};
-use tokio::sync::{broadcast, mpsc, watch};
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::heartbeats::SharedSessionState;
+use self::endpoints::SentEndpoints;
 use super::report_acks::ReportAcks;
+use super::shared_state::SharedSessionState;
 use super::{SEND_TIMEOUT, SessionSender, WorkerFeatures, WorkerInstance};
-use crate::dispatch::endpoints::EndpointDelta;
-use crate::dispatch::table::SessionMailbox;
 use crate::dispatch::{DispatchState, scraping, secrets};
 
 type RevisionKey = (ServiceId, u32);
@@ -28,7 +27,6 @@ type RevisionKey = (ServiceId, u32);
 pub(super) struct OutboundHandler<'a> {
     dispatch: &'a DispatchState,
     worker: WorkerInstance,
-    mailbox: Arc<SessionMailbox>,
     out: SessionSender,
     /// Sequence number of the last assignments message.
     sequence: u64,
@@ -59,13 +57,7 @@ pub(super) struct OutboundHandler<'a> {
     sent_specs: HashSet<RevisionKey>,
     features: WorkerFeatures,
     shared: &'a SharedSessionState,
-    /// Whether the worker receives routes and the private keys of their certificates.
-    serves_routes: bool,
-    /// The node's own address if it is one of several ingress nodes, otherwise empty. See
-    /// [`pb::Endpoints::ingress_address`].
-    ingress_address: String,
-    /// See [`pb::Endpoints::is_drained`].
-    is_drained: bool,
+    endpoints: SentEndpoints,
     /// Rejections of tasks that this worker is too old for. The manager records them on the worker's behalf.
     rejections: Vec<StatusReport>,
 }
@@ -74,7 +66,6 @@ impl<'a> OutboundHandler<'a> {
     pub fn new(
         dispatch: &'a DispatchState,
         worker: WorkerInstance,
-        mailbox: Arc<SessionMailbox>,
         out: SessionSender,
         features: WorkerFeatures,
         shared: &'a SharedSessionState,
@@ -82,7 +73,6 @@ impl<'a> OutboundHandler<'a> {
         Self {
             dispatch,
             worker,
-            mailbox,
             out,
             sequence: 0,
             report_acks: ReportAcks::new(),
@@ -100,9 +90,7 @@ impl<'a> OutboundHandler<'a> {
             sent_specs: HashSet::new(),
             features,
             shared,
-            serves_routes: false,
-            ingress_address: String::new(),
-            is_drained: false,
+            endpoints: SentEndpoints::new(&dispatch.endpoints, worker.node, features),
             rejections: Vec::new(),
         }
     }
@@ -110,20 +98,16 @@ impl<'a> OutboundHandler<'a> {
     pub async fn run(
         mut self,
         assignments_digest: Vec<u8>,
-        mut endpoints: broadcast::Receiver<EndpointDelta>,
+        cached_endpoints: Option<pb::CachedEndpoints>,
         mut committed: watch::Receiver<u64>,
         mut requests: mpsc::Receiver<ToWorker>,
     ) -> Result<(), ApiError> {
         let mut withdrawn = self.dispatch.endpoints.watch_acked_by_all();
-        Box::pin(self.send_initial_state(assignments_digest)).await?;
+        Box::pin(self.send_initial_state(assignments_digest, cached_endpoints)).await?;
         loop {
             tokio::select! {
-                () = self.mailbox.wake.notified() => Box::pin(self.send_changes()).await?,
-                delta = endpoints.recv() => match delta {
-                    Ok(delta) => self.send_endpoints((*delta).clone()).await?,
-                    Err(broadcast::error::RecvError::Lagged(_)) => self.send_all_endpoints().await?,
-                    Err(broadcast::error::RecvError::Closed) => return Ok(()),
-                },
+                () = self.shared.mailbox.wake.notified() => Box::pin(self.send_changes()).await?,
+                Ok(()) = self.endpoints.snapshots.changed() => Box::pin(self.send_endpoint_changes(false)).await?,
                 changed = withdrawn.changed() => {
                     if changed.is_err() { return Ok(()) }
                     withdrawn.mark_unchanged();
@@ -146,7 +130,11 @@ impl<'a> OutboundHandler<'a> {
     }
 
     /// Sends the initial state of a new session.
-    async fn send_initial_state(&mut self, assignments_digest: Vec<u8>) -> Result<(), ApiError> {
+    async fn send_initial_state(
+        &mut self,
+        assignments_digest: Vec<u8>,
+        cached_endpoints: Option<pb::CachedEndpoints>,
+    ) -> Result<(), ApiError> {
         let stopping = |_| ApiError::new(Code::Stopping, "this manager is stopping");
         let _permit = self.dispatch.initial_sync_permits.acquire().await.map_err(stopping)?;
         let is_current = self.shared.is_current();
@@ -159,7 +147,8 @@ impl<'a> OutboundHandler<'a> {
             self.send_volume_work(&view.state).await?;
         }
         self.update_ingress_role(&view.state);
-        self.send_all_endpoints().await?;
+        drop(view);
+        self.send_initial_endpoints(cached_endpoints).await?;
         // The worker does not know which endpoints version all workers acknowledged before this session.
         let version = self.dispatch.endpoints.version_acked_by_all();
         self.send_withdrawn(version).await
@@ -194,7 +183,7 @@ impl<'a> OutboundHandler<'a> {
             heartbeat_period_ms: cluster.heartbeat_period_ms,
             lease_ms: cluster.lease_ms,
             node_name: name,
-            session_id: TaskId(self.mailbox.session_id).to_string(),
+            session_id: TaskId(self.shared.mailbox.session_id).to_string(),
             now_ms: self.dispatch.clock.wall_clock_ms(),
             boot: self.worker.boot,
         }))
@@ -204,50 +193,18 @@ impl<'a> OutboundHandler<'a> {
     /// Sends the updates after a change of this node or of the cluster.
     async fn send_changes(&mut self) -> Result<(), ApiError> {
         // Take the dirty set before the view, so that a change in between is processed twice instead of being missed.
-        let (dirty, is_current) = (self.mailbox.take_dirty(), self.shared.is_current());
+        let (dirty, is_current) = (self.shared.mailbox.take_dirty(), self.shared.is_current());
         let view = self.dispatch.raft.view();
         self.worker.current_node(&view.state)?;
         self.send_settings(&view, is_current).await?;
         if is_current {
             self.send_volume_work(&view.state).await?;
         }
-        if self.update_ingress_role(&view.state) {
-            self.send_all_endpoints().await?;
-        }
-        self.send_changed_tasks(&view, dirty).await
-    }
-
-    /// Updates whether the worker serves routes. Returns whether it needs a full set of endpoints.
-    fn update_ingress_role(&mut self, state: &State) -> bool {
-        let node = state.node(self.worker.node).filter(|node| state.is_ingress_node(node));
-        let has_other_ingress_nodes =
-            self.dispatch.endpoints.has_several_ingress_nodes.load(SeqCst);
-        let address =
-            node.filter(|_| has_other_ingress_nodes).map_or("", |node| &node.description.address);
-        let is_drained = node.is_some_and(|node| node.spec.availability == NodeAvailability::Drain);
-        let has_changed = self.serves_routes != node.is_some()
-            || (self.ingress_address != address || self.is_drained != is_drained)
-                && state.has_routes();
-        (self.serves_routes, self.is_drained) = (node.is_some(), is_drained);
-        address.clone_into(&mut self.ingress_address);
-        has_changed
-    }
-
-    async fn send_all_endpoints(&mut self) -> Result<(), ApiError> {
-        self.send_endpoints(self.dispatch.endpoints.full_set()).await
-    }
-
-    async fn send_endpoints(&mut self, messages: Vec<pb::Endpoints>) -> Result<(), ApiError> {
-        for mut message in messages {
-            if !self.features.has_router {
-                message.networks = None;
-            }
-            (message.serves_routes, message.is_drained) = (self.serves_routes, self.is_drained);
-            message.ingress_address.clone_from(&self.ingress_address);
-            if !self.serves_routes {
-                message.ingress = None;
-            }
-            self.send(ToWorker::Endpoints(message)).await?;
+        let has_new_role = self.update_ingress_role(&view.state);
+        self.send_changed_tasks(&view, dirty).await?;
+        drop(view);
+        if has_new_role || self.may_need_other_endpoints() {
+            self.send_endpoint_changes(has_new_role).await?;
         }
         Ok(())
     }

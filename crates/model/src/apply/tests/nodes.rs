@@ -131,7 +131,7 @@ fn report_of_a_worker_does_not_outdate_a_node_update() {
     assert!(matches!(fixture.apply(update), Err(ApplyError::VersionMoved { .. })));
 }
 
-/// Every endpoint change is sent to every worker, so only backends (serving tasks) and published ports may bump the
+/// Every session examines every endpoint change, so only backends (serving tasks) and published ports may bump the
 /// endpoints version.
 #[test]
 fn objects_without_backends_keep_the_endpoints_version() {

@@ -130,3 +130,21 @@ fn peer_reaches_only_published_ports_of_local_tasks() {
     assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "b", None).is_none());
     assert!(table.begin_dial(ConnectionOrigin::Peer(8080.into()), "zzz", None).is_none());
 }
+
+#[test]
+fn port_of_a_large_cluster_has_idle_connections_only_while_it_is_busy() {
+    let (mut table, now) = (table(&["a"]), Instant::now());
+    assert_eq!(table.backend_per_node().len(), 1);
+    let partial = |version| Endpoints { is_partial: true, ..snapshot(version, &["a"]) };
+    table.replace(&partial(2));
+    assert!(table.update_busy_services(now).is_empty() && table.backend_per_node().is_empty());
+
+    assert!(table.record_client(80.into(), now));
+    assert!(!table.record_client(80.into(), now), "the port is already busy");
+    table.replace(&partial(3));
+    assert_eq!(table.update_busy_services(now + Duration::from_secs(599)), ["s".to_owned()].into());
+    assert_eq!(table.backend_per_node().len(), 1);
+
+    assert!(table.update_busy_services(now + Duration::from_secs(600)).is_empty());
+    assert!(table.backend_per_node().is_empty());
+}

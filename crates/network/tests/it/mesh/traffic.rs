@@ -305,3 +305,21 @@ async fn older_snapshot_is_ignored() {
     assert_eq!(mesh.apply(old).await, 2);
     assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "a");
 }
+
+/// In a large cluster, a worker does not receive the snapshots that change none of its entries.
+#[tokio::test]
+async fn worker_that_skipped_a_snapshot_serves_its_task_without_waiting() {
+    let limits = MeshLimits { catch_up_timeout: Duration::from_secs(600), ..MeshLimits::default() };
+    let mut cluster = MeshCluster::with_limits(2, limits).await;
+    let container = cluster.start_container(1, "a").await;
+    cluster.publish(&[&container]).await;
+    let newer = cluster.next_snapshot(vec![cluster.backend(&container)]);
+    let mesh = &cluster.workers[0].mesh;
+    mesh.apply(newer).await;
+    let no_services = Default::default();
+    let both = async {
+        tokio::join!(mesh.next_busy_services(&no_services), cluster.fetch_backend_name(0))
+    };
+    let (busy, name) = with_timeout(both).await;
+    assert_eq!((busy, name.unwrap()), (["service".to_owned()].into(), "a".to_owned()));
+}

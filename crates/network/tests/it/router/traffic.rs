@@ -449,6 +449,17 @@ fn tunnel_rejects_injected_packets() {
             let sent = run_in_netns(&from, send).await;
             assert!(receiver.recv(&mut response).is_err(), "{}: {sent:?}", from.display());
         }
+        // In a large cluster, the sender's host may not know the receiver's.
+        let mut partial = cluster.desired_state(1);
+        partial.nodes.retain(|id, _| *id == partial.node);
+        partial.has_unlisted_nodes = true;
+        with_netns(&member_host, cluster.hosts[1].router.apply(partial)).await.unwrap();
+        for from in [&member_host, &b] {
+            let packet = packet.clone();
+            let send = move || UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "192.0.2.1:7102");
+            let sent = run_in_netns(from, send).await;
+            assert!(receiver.recv(&mut response).is_err(), "{}: {sent:?}", from.display());
+        }
         // The packet arrives once the rules of both hosts are flushed.
         for host in ["m1", "m2"] {
             sh(&format!("nsenter --net={} nft flush ruleset", dir.join(host).display()));

@@ -17,7 +17,6 @@ use super::WorkerAgent;
 use super::end_reason::{SessionEnd, end_from_status};
 use crate::assignments::AssignmentReceiver;
 use crate::contact::PendingHeartbeats;
-use crate::endpoints::EndpointsReceiver;
 use crate::ingress::IngressHandle;
 use crate::managers::image_requests::ImageRequests;
 use crate::managers::usage::UsageReporter;
@@ -43,7 +42,6 @@ pub(super) struct RequestHandlers {
 struct LoopState<'a> {
     reports: ReportSender<'a>,
     assignments: AssignmentReceiver,
-    endpoints: EndpointsReceiver,
     /// The version of the first complete endpoint table since the manager asked this node to serve ingress routes.
     routes_since_version: Option<u64>,
     heartbeats: PendingHeartbeats,
@@ -64,7 +62,6 @@ impl WorkerAgent {
         let mut state = LoopState {
             reports: ReportSender::new(&supervision.outbox),
             assignments: AssignmentReceiver::default(),
-            endpoints: EndpointsReceiver::default(),
             routes_since_version: None,
             heartbeats: PendingHeartbeats::default(),
             heartbeat_interval: HEARTBEAT_INTERVAL,
@@ -74,6 +71,9 @@ impl WorkerAgent {
         };
         let mut applied_version = self.endpoints.applied_version();
         applied_version.mark_changed();
+        let mut busy_services = self.endpoints.busy_services.subscribe();
+        // The set may have changed since the hello.
+        busy_services.mark_changed();
         let ingress = self.endpoints.ingress.clone();
         let (mut ingress_error, mut load) =
             (ingress.error.subscribe(), ingress.in_flight_requests.subscribe());
@@ -132,6 +132,10 @@ impl WorkerAgent {
                 Ok(()) = load.changed(), if serves_routes => {
                     let requests = load.borrow_and_update().clone().into_iter().collect();
                     outgoing.send(ToManager::Load(pb::Load { requests }))?;
+                }
+                Ok(()) = busy_services.changed() => {
+                    let service_ids = busy_services.borrow_and_update().iter().cloned().collect();
+                    outgoing.send(ToManager::BusyServices(pb::BusyServices { service_ids }))?;
                 }
                 Ok(()) = host.changed() => {
                     host.borrow_and_update().iter().try_for_each(|report| outgoing.send(ToManager::Host(report.clone())))?;
@@ -202,8 +206,10 @@ impl WorkerAgent {
             FromManager::Reported(reported) => state.reports.acknowledge(reported.sequence),
             FromManager::Endpoints(message) => {
                 let routes_version = message.serves_routes.then_some(message.version);
-                let complete =
-                    state.endpoints.accept(message).map_err(SessionEnd::InvalidEndpoints)?;
+                let complete = self
+                    .endpoints_receiver
+                    .accept(message)
+                    .map_err(SessionEnd::InvalidEndpoints)?;
                 if let Some(endpoints) = complete {
                     state.routes_since_version =
                         routes_version.and(state.routes_since_version.or(routes_version));

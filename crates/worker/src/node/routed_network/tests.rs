@@ -47,7 +47,7 @@ fn network_table() -> NetworkTable {
         networks: BTreeMap::from([("net".into(), network)]),
         nodes: nodes.map(|(id, node)| (id.to_owned(), node)).into(),
         services: BTreeMap::from([("s".into(), db)]),
-        removed: Vec::new(),
+        ..NetworkTable::default()
     }
 }
 

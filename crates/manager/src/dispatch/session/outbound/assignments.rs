@@ -32,6 +32,7 @@ impl OutboundHandler<'_> {
         let mut tasks = Vec::new();
         let mut removed = Vec::new();
         for id in dirty {
+            self.endpoints.has_changed_tasks = true;
             match view.state.task(id).filter(|task| task.node == Some(self.worker.node)) {
                 Some(task) => tasks.extend(self.build_assignment(&view.state, task)),
                 None => {
@@ -45,6 +46,10 @@ impl OutboundHandler<'_> {
         self.record_rejections().await?;
         if tasks.is_empty() && removed.is_empty() {
             return Ok(());
+        }
+        // A new task must find the other tasks of its networks.
+        if self.may_need_other_endpoints() {
+            self.send_endpoint_changes(false).await?;
         }
         self.prepare_assignments(&view.state).await?;
         self.send_assignments(view, false, tasks, removed).await?;
