@@ -295,7 +295,9 @@ impl NetworkTable {
     }
 
     pub fn release_task_ips(&mut self, task: TaskId, node: Option<NodeId>) {
-        for id in self.ids() {
+        // Editing a network copies it, so the other networks are only read.
+        let joined = self.all().filter(|network| network.tasks.contains_key(&task));
+        for id in joined.map(|network| network.id).collect::<Vec<_>>() {
             let Some(network) = self.table.get_mut(&id) else { continue };
             if let (Some(address), Some(node)) = (network.tasks.remove(&task), node) {
                 network.release_address(BlockOwner::Node(node), address);
