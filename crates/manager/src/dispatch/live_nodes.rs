@@ -196,6 +196,16 @@ impl LiveNodes {
         lock(&self.nodes).get(&node).map(|entry| entry.seen_at)
     }
 
+    /// Returns whether a message of each of these nodes has reached a manager after `time`.
+    pub fn are_all_seen_after<'a>(
+        &self,
+        mut ids: impl Iterator<Item = &'a NodeId>,
+        time: Instant,
+    ) -> bool {
+        let nodes = lock(&self.nodes);
+        ids.all(|node| nodes.get(node).is_some_and(|entry| entry.seen_at > time))
+    }
+
     /// Whether a manager has had a session with the node since this process started. An orphan is seen without one.
     pub fn has_had_session(&self, node: NodeId) -> bool {
         lock(&self.nodes)

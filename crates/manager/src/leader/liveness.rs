@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use cluster_daemon::lock;
 use cluster_model::pause_allowance::MAX_WORKER_ALLOWANCE_MS;
 use cluster_model::{Command, NodeId, NodeState, PlanStep, State};
+use cluster_planner::ReconcilePlan;
 use cluster_planner::liveness::{self, NodeLease};
 
 use self::grace_limit::{BASE_GRACE_LIMIT, GraceLimit};
@@ -107,7 +108,13 @@ pub async fn run(context: ManagerContext, since: Instant) -> anyhow::Result<()> 
                 full_ms.saturating_sub(start_ms.saturating_sub(clock.at_ms(silent_since)));
             Some(NodeLease { last_heartbeat_ms, start_ms, allowance_ms })
         };
-        let plan = liveness::plan(&view.state, &node_lease, lease_ms, now_ms);
+        // Usually no node is late, and then no lease can expire within half of its duration.
+        let late_before = now.checked_sub(lease / 2).unwrap_or(now).max(leases.since);
+        let plan = if live_nodes.are_all_seen_after(leases.lease_starts.keys(), late_before) {
+            ReconcilePlan { wake_at_ms: Some(now_ms + lease_ms / 2), ..ReconcilePlan::default() }
+        } else {
+            liveness::plan(&view.state, &node_lease, lease_ms, now_ms)
+        };
         live_nodes.set_silences(std::mem::take(&mut lock(&silences)));
         if !plan.changes.is_empty() {
             declare_down(&context, plan.changes).await;
@@ -154,9 +161,10 @@ struct LeaseTracker {
     since: Instant,
     updated_at: Instant,
     lease_starts: BTreeMap<NodeId, Instant>,
+    /// The state of the last update, or `None` before the first one.
+    state: Option<State>,
     /// The cluster's lease duration as last seen, or 0 before the first check.
     lease_ms: u64,
-    is_first_update: bool,
     /// Whether the nodes that were connected to the previous leader have been determined.
     orphans_taken: bool,
     grace_limit: GraceLimit,
@@ -168,8 +176,8 @@ impl LeaseTracker {
             since,
             updated_at: since,
             lease_starts: BTreeMap::new(),
+            state: None,
             lease_ms: 0,
-            is_first_update: true,
             orphans_taken: false,
             grace_limit: GraceLimit::default(),
         }
@@ -181,14 +189,15 @@ impl LeaseTracker {
             *self = Self::new(now);
         }
         self.updated_at = now;
-        let start = if self.is_first_update { self.since } else { now };
-        self.is_first_update = false;
-        let previous = std::mem::take(&mut self.lease_starts);
-        self.lease_starts = state
-            .nodes()
-            .filter(|node| node.state == NodeState::Ready)
-            .map(|node| (node.id, previous.get(&node.id).copied().unwrap_or(start)))
-            .collect();
+        let start = if self.state.is_none() { self.since } else { now };
+        let previous = self.state.replace(state.clone()).unwrap_or_default();
+        for id in state.nodes_changed_since(&previous) {
+            if state.node(id).is_some_and(|node| node.state == NodeState::Ready) {
+                self.lease_starts.entry(id).or_insert(start);
+            } else {
+                self.lease_starts.remove(&id);
+            }
+        }
     }
 
     /// Restarts all leases if their length was reduced.

@@ -132,6 +132,7 @@ impl<'a> InboundHandler<'a> {
         tokio::pin!(idle_timer);
         // Commits complete in order, because acknowledging a sequence number covers all earlier reports.
         let mut commits: FuturesOrdered<CommitFuture> = FuturesOrdered::new();
+        let mut has_new_commit = false;
         loop {
             tokio::select! {
                 message = messages.message() => match message {
@@ -149,13 +150,14 @@ impl<'a> InboundHandler<'a> {
                 },
                 Some(sequence) = commits.next(), if !commits.is_empty() => {
                     self.committed_sequence.send_replace(sequence?);
+                    has_new_commit = true;
                 }
                 sequence = self.heartbeats.next_ack() => {
                     let ack = ToWorker::Heard(pb::Heard { sequence });
                     // If the queue is full, the worker's next heartbeat is acknowledged instead.
                     let _ = self.out.try_send(Ok(pb::ManagerMessage { item: Some(ack) }));
                     // Send any pending acknowledgement of reports along with this message.
-                    self.committed_sequence.send_modify(|_| {});
+                    self.committed_sequence.send_if_modified(|_| std::mem::take(&mut has_new_commit));
                 }
                 () = await_optional(&mut self.proposal) => self.heartbeats.retry_deferred(),
                 () = &mut idle_timer => {
