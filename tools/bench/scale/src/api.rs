@@ -120,6 +120,12 @@ impl ApiClient {
         }
     }
 
+    pub async fn create_network(&self, name: &str) -> Result<()> {
+        let request = || pb::CreateNetworkRequest { name: name.to_owned(), ..Default::default() };
+        self.call_with_retry(async |mut control| control.create_network(request()).await).await?;
+        Ok(())
+    }
+
     pub async fn service(&self, name: &str) -> Result<types::Service> {
         let request = || pb::GetServiceRequest { service: name.to_owned(), stale: false };
         let response =

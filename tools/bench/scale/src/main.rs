@@ -60,7 +60,7 @@ struct ScaleArgs {
     /// Container starts that fail, per thousand
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u32).range(0..=1000))]
     fail_per_mille: u32,
-    /// CPU limit of each manager in the shape `mass-reconnect`, in cores [default: none]
+    /// CPU limit of each manager while all workers reconnect, in cores [default: none]
     #[arg(long)]
     manager_cores: Option<f64>,
     /// Timeout for each step of a shape, in seconds
@@ -134,9 +134,9 @@ fn run(cli: &ScaleArgs) -> Result<BenchReport> {
     ensure!(cli.nodes > 0, "field `--nodes`: at least 1");
     ensure!((1..=9).contains(&cli.managers), "field `--managers`: from 1 to 9");
     ensure!(
-        cli.manager_cores
-            .is_none_or(|cores| cores >= 0.05 && cli.shape == LoadShape::MassReconnect),
-        "field `--manager-cores`: use at least 0.05, and the shape `mass-reconnect`"
+        cli.manager_cores.is_none_or(|cores| cores >= 0.05
+            && [LoadShape::MassReconnect, LoadShape::Networks].contains(&cli.shape)),
+        "field `--manager-cores`: use at least 0.05, and the shape `mass-reconnect` or `networks`"
     );
     // Each worker needs one socket here and one in a manager. The rest is headroom.
     process::raise_file_limit(u64::from(cli.nodes) * 2 + 4096)?;

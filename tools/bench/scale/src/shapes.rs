@@ -7,6 +7,7 @@ mod create;
 mod idle;
 mod mass_reconnect;
 mod million;
+mod networks;
 mod outage;
 pub mod overload;
 mod preempt;
@@ -53,6 +54,8 @@ pub enum LoadShape {
     MillionTasks,
     /// 10: a full cluster, then a service of higher priority.
     Preempt,
+    /// 1,000 services of 100 replicas in 200 networks, each with a published port.
+    Networks,
     /// An idle cluster with only heartbeats.
     Idle,
     /// A follower is killed, and its workers reconnect to other managers.
@@ -82,6 +85,7 @@ const SHAPE_NAMES: &[(&str, LoadShape)] = &[
     ("8", LoadShape::RollingUpdate),
     ("9", LoadShape::MillionTasks),
     ("10", LoadShape::Preempt),
+    ("networks", LoadShape::Networks),
     ("idle", LoadShape::Idle),
     ("reconnect", LoadShape::Reconnect),
     ("mass-reconnect", LoadShape::MassReconnect),
@@ -113,6 +117,7 @@ impl LoadShape {
         WorkerBehaviour {
             // Use small nodes, so that few tasks fill the cluster.
             cpu_nanos: if self == LoadShape::Preempt { preempt::NODE_CPU_NANOS } else { 0 },
+            has_router: self == LoadShape::Networks,
             ..WorkerBehaviour::default()
         }
     }
@@ -150,6 +155,7 @@ impl BenchRun {
             LoadShape::RollingUpdate => self.rolling_update().await,
             LoadShape::MillionTasks => self.million_tasks().await,
             LoadShape::Preempt => self.preempt().await,
+            LoadShape::Networks => self.networks().await,
             LoadShape::Idle => self.idle().await,
             LoadShape::Reconnect => self.reconnect().await,
             LoadShape::MassReconnect => self.mass_reconnect().await,

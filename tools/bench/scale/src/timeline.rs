@@ -34,6 +34,8 @@ pub struct TaskTimeline {
     acknowledged: AtomicU64,
     /// Number of messages that workers received, by kind.
     received: [AtomicU64; MESSAGE_METRICS.len()],
+    /// Encoded size of the endpoints that workers received.
+    endpoint_bytes: AtomicUsize,
 }
 
 /// Result names for the kinds of manager messages that are counted separately.
@@ -56,6 +58,7 @@ impl TaskTimeline {
             stopped: AtomicUsize::new(0),
             acknowledged: AtomicU64::new(0),
             received: Default::default(),
+            endpoint_bytes: AtomicUsize::new(0),
         }
     }
 
@@ -100,6 +103,14 @@ impl TaskTimeline {
 
     pub fn record_message(&self, kind: usize) {
         self.received[kind].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub fn record_endpoint_bytes(&self, bytes: usize) {
+        self.endpoint_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    pub fn endpoint_bytes(&self) -> usize {
+        self.endpoint_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the number of messages received so far, in the order of [`MESSAGE_METRICS`].

@@ -2,7 +2,7 @@
 //!
 //! It follows the protocol of `cluster-worker` (hello, heartbeats, status reports that are resent until acknowledged,
 //! endpoint acknowledgements, usage, failover to the next manager) and accepts the same messages. It persists nothing, and
-//! only counts endpoint updates.
+//! keeps only the digests of its endpoints.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -21,6 +21,8 @@ use cluster_pb::dispatcher::v1::worker_message::Item as ToManager;
 use cluster_pb::types::v1::NodeDescription;
 use cluster_wire::assignment_state::{self, AssignmentState};
 use cluster_wire::dispatch::report_to_pb;
+use cluster_wire::endpoint_buckets::BucketDigests;
+use prost::Message as _;
 use rand::Rng as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
@@ -48,6 +50,7 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const REPORTS_IN_FLIGHT_MAX: usize = 4;
 const MAX_TASKS_PER_REPORT: usize = 256;
+const MTU: u32 = 1500;
 
 /// Settings of the simulated containers and of their node.
 #[derive(Clone, Copy, Debug, Default)]
@@ -57,6 +60,8 @@ pub struct WorkerBehaviour {
     /// Number of container starts that fail, per thousand.
     pub fail_per_mille: u32,
     pub cpu_nanos: u64,
+    /// Whether the node joins networks, and encrypts them in its kernel.
+    pub has_router: bool,
 }
 
 /// A command from the benchmark to a worker.
@@ -88,6 +93,10 @@ pub struct SimulatedWorker {
     /// Tasks whose status is not yet reported, in order. Each is reported with its latest state.
     unreported: Vec<TaskId>,
     in_flight: VecDeque<(u64, Vec<TaskId>)>,
+    endpoints_version: u64,
+    endpoint_digests: BucketDigests,
+    /// Whether more chunks of the current update of the endpoints are expected.
+    expects_more_endpoints: bool,
     rng: StdRng,
     last_received: Instant,
 }
@@ -110,6 +119,9 @@ impl SimulatedWorker {
             starting: VecDeque::new(),
             unreported: Vec::new(),
             in_flight: VecDeque::new(),
+            endpoints_version: 0,
+            endpoint_digests: BucketDigests::default(),
+            expects_more_endpoints: false,
             rng: StdRng::seed_from_u64(u64::from(number)),
             last_received: Instant::now(),
         }
@@ -127,6 +139,9 @@ impl SimulatedWorker {
             let address = &managers[index % managers.len()];
             let start = Instant::now();
             self.last_received = start;
+            if std::mem::take(&mut self.expects_more_endpoints) {
+                self.endpoint_digests = BucketDigests::default();
+            }
             let (connected, timed_out) = match self.open_session(address, timeouts).await {
                 Ok((inbound, out)) => {
                     let guard = self.shared.open_session();
@@ -170,7 +185,16 @@ impl SimulatedWorker {
         let digest = assignment_state::digest(
             self.tasks.iter().map(|(task, entry)| (*task, &entry.assignment)),
         );
+        let has_router = self.shared.behaviour.has_router;
+        let public_key = format!("{:064x}", self.number);
         let hello = pb::Hello {
+            mtu: if has_router { MTU } else { 0 },
+            encryption: has_router.then_some(pb::Encryption { public_key, by_kernel: true }),
+            endpoints: Some(pb::CachedEndpoints {
+                version: self.endpoints_version,
+                digests: self.endpoint_digests.0.clone(),
+                busy_services: None,
+            }),
             description: Some(self.description.clone()),
             held: digest,
             knows_image_requests: false,
@@ -224,9 +248,10 @@ impl SimulatedWorker {
                         }
                         Some(FromManager::Assignments(message)) => self.apply_assignments(message),
                         Some(FromManager::Reported(reported)) => self.on_acknowledged(reported.sequence),
-                        Some(FromManager::Endpoints(message)) if !message.more => {
-                            let endpoints_version = message.version;
-                            if !send(ToManager::Acknowledge(pb::Acknowledge { endpoints_version })) {
+                        Some(FromManager::Endpoints(message)) => {
+                            self.apply_endpoints(&message);
+                            let acknowledge = pb::Acknowledge { endpoints_version: message.version };
+                            if !message.more && !send(ToManager::Acknowledge(acknowledge)) {
                                 return false;
                             }
                         }
@@ -276,6 +301,15 @@ impl SimulatedWorker {
             .map(|(id, count)| pb::UsageSum { id, count, in_use: sample() })
             .collect();
         pb::Usage { services, machine: sample(), ..Default::default() }
+    }
+
+    fn apply_endpoints(&mut self, message: &pb::Endpoints) {
+        if message.full && !self.expects_more_endpoints {
+            self.endpoint_digests = BucketDigests::default();
+        }
+        self.endpoint_digests.apply(message);
+        (self.endpoints_version, self.expects_more_endpoints) = (message.version, message.more);
+        self.shared.timeline.record_endpoint_bytes(message.encoded_len());
     }
 
     fn apply_assignments(&mut self, message: pb::Assignments) {

@@ -16,6 +16,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 impl BenchRun {
     pub(super) async fn mass_reconnect(&mut self) -> Result<()> {
         let tasks = self.warm_up().await?;
+        self.reconnect_all_workers(tasks).await
+    }
+
+    pub(super) async fn reconnect_all_workers(&mut self, tasks: usize) -> Result<()> {
         let workers = self.fleet.workers.len();
         let idle_start_cpu_s = self.mean_cpu_s()?;
         tokio::time::sleep(IDLE_WINDOW).await;
@@ -24,6 +28,7 @@ impl BenchRun {
         self.report.put("idle_cores_per_manager", idle_cores, "cores");
 
         let (changes, opened) = (self.task_changes(), self.fleet.sessions_opened());
+        let endpoint_bytes = self.fleet.timeline().endpoint_bytes();
         let limits = self.manager_cores.map(|cores| self.managers.limit_cpu(cores)).transpose()?;
         let (start, start_ms) = (Instant::now(), self.fleet.shared.now_ms());
         (0..workers)
@@ -56,6 +61,12 @@ impl BenchRun {
         self.report.put("recovered", f64::from(u8::from(has_recovered)), "");
         self.report.put("last_session_change_s", recovery_time.as_secs_f64(), "s");
         self.report.put("sessions_opened", (self.fleet.sessions_opened() - opened) as f64, "");
+        let endpoint_bytes = self.fleet.timeline().endpoint_bytes() - endpoint_bytes;
+        self.report.put(
+            "reconnect_endpoint_bytes_per_worker",
+            (endpoint_bytes / workers) as f64,
+            "B",
+        );
         self.report.put("tasks", tasks as f64, "");
         self.report.put("tasks_touched", (self.task_changes() - changes) as f64, "");
         drop(limits);
