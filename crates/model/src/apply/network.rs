@@ -270,7 +270,8 @@ impl ApplyContext<'_> {
             self.ensure_free_address(name, BlockOwner::Node(node));
         }
         let allocated = |state: &State| -> u64 {
-            state.networks().map(|network| network.node_address_count(node)).sum()
+            let networks = names.iter().filter_map(|name| state.network_named(name));
+            networks.map(|network| network.node_address_count(node)).sum()
         };
         let before = allocated(self.state);
         self.state.edit_networks(|networks| networks.allocate_task_ips(id, node, &names));
