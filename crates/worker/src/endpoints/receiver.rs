@@ -49,6 +49,8 @@ pub enum EndpointsError {
     DeltaBeforeFullTable,
     #[error("malformed endpoints of service {service}: {problem}")]
     Malformed { service: String, problem: String },
+    #[error("malformed message")]
+    Undecodable(#[from] prost::DecodeError),
     #[error("malformed network update")]
     Networks(#[from] InvalidAddressError),
 }

@@ -75,6 +75,22 @@ pub enum WorkerCommand {
     Reconnect,
 }
 
+/// A [`pb::Endpoints`] without its entries. Real workers decode them on their own hosts, whereas thousands of simulated ones
+/// would take the managers' CPU time for it.
+#[derive(prost::Message)]
+struct EndpointsSummary {
+    #[prost(uint64, tag = "1")]
+    version: u64,
+    #[prost(bool, tag = "2")]
+    full: bool,
+    #[prost(bool, tag = "3")]
+    more: bool,
+    #[prost(uint32, repeated, tag = "11")]
+    replaced_buckets: Vec<u32>,
+    #[prost(btree_map = "uint32, fixed64", tag = "12")]
+    digest_changes: BTreeMap<u32, u64>,
+}
+
 struct SimulatedTask {
     assignment: AssignmentState,
     state: ObservedState,
@@ -242,20 +258,19 @@ impl SimulatedWorker {
                     let Ok(Some(message)) = received else { return false };
                     self.last_received = Instant::now();
                     self.shared.timeline.record_message(message_kind(&message));
+                    let mut reply = None;
                     match message.item {
                         Some(FromManager::Welcome(welcome)) => {
                             period = Duration::from_millis(welcome.heartbeat_period_ms.max(50));
                         }
                         Some(FromManager::Assignments(message)) => self.apply_assignments(message),
                         Some(FromManager::Reported(reported)) => self.on_acknowledged(reported.sequence),
-                        Some(FromManager::Endpoints(message)) => {
-                            self.apply_endpoints(&message);
-                            let acknowledge = pb::Acknowledge { endpoints_version: message.version };
-                            if !message.more && !send(ToManager::Acknowledge(acknowledge)) {
-                                return false;
-                            }
-                        }
+                        Some(FromManager::Endpoints(message)) => reply = self.apply_endpoints(&message.encode_to_vec()),
+                        Some(FromManager::EncodedEndpoints(bytes)) => reply = self.apply_endpoints(&bytes),
                         _ => {}
+                    }
+                    if !reply.is_none_or(send) {
+                        return false;
                     }
                 }
                 Some(command) = self.commands.recv() => match command {
@@ -303,13 +318,21 @@ impl SimulatedWorker {
         pb::Usage { services, machine: sample(), ..Default::default() }
     }
 
-    fn apply_endpoints(&mut self, message: &pb::Endpoints) {
-        if message.full && !self.expects_more_endpoints {
+    /// Applies an encoded message. Returns the acknowledgement if it is the last one of its set.
+    fn apply_endpoints(&mut self, bytes: &[u8]) -> Option<ToManager> {
+        self.shared.timeline.record_endpoint_bytes(bytes.len());
+        let EndpointsSummary { version, full, more, replaced_buckets, digest_changes } =
+            EndpointsSummary::decode(bytes).ok()?;
+        if full && !self.expects_more_endpoints {
             self.endpoint_digests = BucketDigests::default();
         }
-        self.endpoint_digests.apply(message);
-        (self.endpoints_version, self.expects_more_endpoints) = (message.version, message.more);
-        self.shared.timeline.record_endpoint_bytes(message.encoded_len());
+        self.endpoint_digests.apply(&pb::Endpoints {
+            replaced_buckets,
+            digest_changes,
+            ..Default::default()
+        });
+        (self.endpoints_version, self.expects_more_endpoints) = (version, more);
+        (!more).then_some(ToManager::Acknowledge(pb::Acknowledge { endpoints_version: version }))
     }
 
     fn apply_assignments(&mut self, message: pb::Assignments) {
@@ -437,7 +460,7 @@ fn message_kind(message: &pb::ManagerMessage) -> usize {
     match message.item {
         Some(FromManager::Assignments(_)) => 0,
         Some(FromManager::Reported(_)) => 1,
-        Some(FromManager::Endpoints(_)) => 2,
+        Some(FromManager::Endpoints(_) | FromManager::EncodedEndpoints(_)) => 2,
         Some(FromManager::Withdrawn(_)) => 3,
         Some(FromManager::Heard(_)) => 4,
         _ => 5,

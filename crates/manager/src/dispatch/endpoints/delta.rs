@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 
-use cluster_model::network::AddressRange;
 use cluster_model::{NetworkId, NodeId, ServiceId, TaskId};
 use cluster_wire::endpoint_buckets::{INGRESS_BUCKET, bucket_of};
 use imbl::OrdMap;
@@ -26,7 +25,7 @@ pub(super) struct ServiceChange<'a> {
 }
 
 /// A node with its blocks.
-type NodeEntry<'a> = (&'a Entry, Vec<AddressRange>);
+type NodeEntry<'a> = (&'a Entry, Vec<&'a str>);
 
 /// The changes that bring a worker to `view`. A value of `None` removes an entry.
 pub struct EndpointDelta<'a> {

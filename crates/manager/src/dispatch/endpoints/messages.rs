@@ -1,4 +1,7 @@
 //! Encodes a delta as messages of bounded size.
+//!
+//! The snapshot's entries are already encoded, and are only copied. Protobuf allows that, because concatenated messages
+//! decode like one merged message. Each *record* is a field of `Endpoints`, and a message may end after any record.
 
 use cluster_pb::dispatcher::v1 as pb;
 use prost::Message;
@@ -6,279 +9,198 @@ use prost::Message;
 use super::delta::{EndpointDelta, ServiceChange};
 use super::snapshot::Entry;
 
-/// Maximum number of services, tasks or nodes in one list of a message, which keeps it below 200 KB.
-const ENTRIES_MAX: usize = 2000;
-/// Maximum size of the ingress entries in one message. A single oversized service or certificate can exceed it.
-const MAX_CHUNK_BYTES: usize = 256 * 1024;
+/// Size at which a message ends. Its last record exceeds it.
+const MAX_MESSAGE_BYTES: usize = 128 * 1024;
+/// Maximum number of tasks in one record. The further records of a service are deltas to its first one.
+const MAX_TASKS_PER_RECORD: usize = 1000;
+
+// Field numbers of `dispatcher.proto`, with the name of their message.
+const ENDPOINTS_SERVICES: u8 = 4;
+const ENDPOINTS_GONE: u8 = 5;
+const ENDPOINTS_NETWORKS: u8 = 6;
+const ENDPOINTS_INGRESS: u8 = 8;
+const NETWORKS_NETWORKS: u8 = 2;
+const NETWORKS_NODES: u8 = 3;
+const NETWORKS_NODES_GONE: u8 = 4;
+const NETWORKS_NETWORKS_GONE: u8 = 8;
+const NETWORK_NODE_BLOCKS: u8 = 4;
+const INGRESS_RULES: u8 = 5;
+
+/// The fields of a list of entries, and of the keys of its removed entries. `list` and `gone` are paths from `Endpoints`.
+struct ListFields {
+    list: &'static [u8],
+    gone: &'static [u8],
+}
+
+const ROUTES: ListFields =
+    ListFields { list: &[ENDPOINTS_INGRESS, 1], gone: &[ENDPOINTS_INGRESS, 2] };
+const CERTIFICATES: ListFields =
+    ListFields { list: &[ENDPOINTS_INGRESS, 3], gone: &[ENDPOINTS_INGRESS, 4] };
+
+/// The fields of a list of services, and those of one service.
+struct ServiceFields {
+    services: ListFields,
+    tasks: u8,
+    delta: u8,
+    tasks_gone: u8,
+}
+
+const PUBLISHED: ServiceFields = ServiceFields {
+    services: ListFields { list: &[ENDPOINTS_SERVICES], gone: &[ENDPOINTS_GONE] },
+    tasks: 4,
+    delta: 5,
+    tasks_gone: 6,
+};
+const ATTACHED: ServiceFields = ServiceFields {
+    services: ListFields { list: &[ENDPOINTS_NETWORKS, 5], gone: &[ENDPOINTS_NETWORKS, 6] },
+    tasks: 6,
+    delta: 7,
+    tasks_gone: 8,
+};
 
 impl EndpointDelta<'_> {
-    /// Returns at least one message.
-    pub fn to_messages(&self) -> Vec<pb::Endpoints> {
-        let (services, gone) = encode_services(&self.published, |header, change| {
-            let (backends, gone) = encode_tasks(change);
-            pb::ServiceEndpoints { backends, gone, delta: change.is_known, ..header.decode() }
-        });
-        let messages =
-            split_into_messages(self.view.snapshot.version, self.is_full, services, gone);
-        let messages = append_parts(messages, self.encode_networks(), |part| &mut part.networks);
-        let mut messages = append_parts(messages, self.encode_ingress(), |part| &mut part.ingress);
-        for message in &mut messages {
-            message.serves_routes = self.view.scope.serves_routes;
-            message.is_partial = self.view.is_partial();
+    /// Returns at least one encoded [`pb::Endpoints`]. `common` has the fields that do not depend on the view.
+    pub fn encode(&self, common: pb::Endpoints) -> Vec<Vec<u8>> {
+        let mut writer = RecordWriter::default();
+        if self.view.scope.supports_partial {
+            let changes = (0..).zip(self.digest_changes.0).filter(|(_, change)| *change != 0);
+            let (replaced_buckets, digest_changes) =
+                (self.replaced_buckets.clone(), changes.collect());
+            writer.current =
+                pb::Endpoints { replaced_buckets, digest_changes, ..Default::default() }
+                    .encode_to_vec();
         }
-        if let Some(first) = messages.first_mut().filter(|_| self.view.scope.supports_partial) {
-            first.replaced_buckets.clone_from(&self.replaced_buckets);
-            let changes = (0..).zip(self.digest_changes.0);
-            first.digest_changes = changes.filter(|(_, change)| *change != 0).collect();
+        writer.add_services(&PUBLISHED, &self.published);
+        self.add_networks(&mut writer);
+        self.add_nodes(&mut writer);
+        writer.add_services(&ATTACHED, &self.attached);
+        writer.add_entries(&ROUTES, &self.routes);
+        writer.add_entries(&CERTIFICATES, &self.certificates);
+        if let Some(rules) = self.rules {
+            writer.add(&[ENDPOINTS_INGRESS, INGRESS_RULES], &rules.bytes);
+        }
+        let mut common = pb::Endpoints {
+            version: self.view.snapshot.version,
+            full: self.is_full,
+            serves_routes: self.view.scope.serves_routes,
+            is_partial: self.view.is_partial(),
+            ..common
+        };
+        let mut messages = writer.finished;
+        messages.push(writer.current);
+        for (remaining, message) in messages.iter_mut().rev().enumerate() {
+            common.more = remaining > 0;
+            message.extend(common.encode_to_vec());
         }
         messages
     }
 
-    fn encode_networks(&self) -> Vec<pb::Networks> {
-        let (services, services_gone) = encode_services(&self.attached, |header, change| {
-            let (tasks, gone) = encode_tasks(change);
-            pb::NetworkService { tasks, gone, delta: change.is_known, ..header.decode() }
-        });
-        let mut whole = pb::Networks { services, services_gone, ..pb::Networks::default() };
-        for (id, node) in &self.nodes {
-            match node {
-                Some((header, blocks)) => {
-                    let blocks = blocks.iter().map(ToString::to_string).collect();
-                    whole.nodes.push(pb::NetworkNode { blocks, ..header.decode() });
+    /// The pool and the networks are one record, because a worker reads the networks only along with the pool.
+    fn add_networks(&self, writer: &mut RecordWriter) {
+        if !self.has_new_pool && self.networks.is_empty() {
+            return;
+        }
+        let (snapshot, networks_delta) = (self.view.snapshot, self.view.scope.supports_partial);
+        let pool = snapshot.pool.clone();
+        let mut record =
+            pb::Networks { pool, networks_delta, ..Default::default() }.encode_to_vec();
+        if networks_delta {
+            for (id, network) in &self.networks {
+                match network {
+                    Some(entry) => put_field(&mut record, &[NETWORKS_NETWORKS], &entry.bytes),
+                    None => {
+                        put_field(&mut record, &[NETWORKS_NETWORKS_GONE], id.to_string().as_bytes())
+                    }
                 }
-                None => whole.nodes_gone.push(id.to_string()),
+            }
+        } else {
+            for entry in snapshot.networks.values() {
+                put_field(&mut record, &[NETWORKS_NETWORKS], &entry.bytes);
             }
         }
-        if self.has_new_pool || !self.networks.is_empty() {
-            let snapshot = self.view.snapshot;
-            whole.pool.clone_from(&snapshot.pool);
-            whole.networks_delta = self.view.scope.supports_partial;
-            if whole.networks_delta {
-                (whole.networks, whole.networks_gone) = encode_entries(&self.networks);
-            } else {
-                whole.networks = snapshot.networks.values().map(Entry::decode).collect();
+        writer.add(&[ENDPOINTS_NETWORKS], &record);
+    }
+
+    fn add_nodes(&self, writer: &mut RecordWriter) {
+        let mut record = Vec::new();
+        for (id, node) in &self.nodes {
+            let Some((header, blocks)) = node else {
+                writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODES_GONE], id.to_string().as_bytes());
+                continue;
+            };
+            record.clear();
+            record.extend_from_slice(&header.bytes);
+            for block in blocks {
+                put_field(&mut record, &[NETWORK_NODE_BLOCKS], block.as_bytes());
             }
+            writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODES], &record);
         }
-        if whole == pb::Networks::default() { Vec::new() } else { split_networks(whole) }
-    }
-
-    fn encode_ingress(&self) -> Vec<pb::Ingress> {
-        let mut chunks = IngressChunks::default();
-        let (services, services_gone) = encode_entries(&self.routes);
-        chunks.add_all(services_gone, |chunk| &mut chunk.services_gone);
-        chunks.add_all(services, |chunk| &mut chunk.services);
-        let (certificates, certificates_gone) = encode_entries(&self.certificates);
-        chunks.add_all(certificates_gone, |chunk| &mut chunk.certificates_gone);
-        chunks.add_all(certificates, |chunk| &mut chunk.certificates);
-        if let Some(rules) = self.rules.map(Entry::decode::<pb::IngressRules>) {
-            let chunk = chunks.chunk_with_capacity(rules.encoded_len());
-            chunk.rules = Some(rules);
-        }
-        chunks.messages
     }
 }
 
-/// Returns the new and changed entries, and the keys of the removed ones.
-fn encode_entries<T: Message + Default>(
-    changes: &[(&impl ToString, Option<&Entry>)],
-) -> (Vec<T>, Vec<String>) {
-    let gone = changes.iter().filter(|(_, entry)| entry.is_none()).map(|(key, _)| key.to_string());
-    (changes.iter().filter_map(|(_, entry)| entry.map(Entry::decode)).collect(), gone.collect())
-}
-
-/// Returns the new and changed services, and the ids of the removed ones.
-fn encode_services<T>(
-    changes: &[ServiceChange<'_>],
-    encode: impl Fn(&Entry, &ServiceChange<'_>) -> T,
-) -> (Vec<T>, Vec<String>) {
-    let gone = changes.iter().filter(|change| change.header.is_none());
-    let kept = changes.iter().filter_map(|change| Some(encode(change.header?, change)));
-    (kept.collect(), gone.map(|change| change.id.to_string()).collect())
-}
-
-fn encode_tasks<T: Message + Default>(change: &ServiceChange<'_>) -> (Vec<T>, Vec<String>) {
-    let gone = change.gone.iter().map(ToString::to_string);
-    (change.tasks.iter().map(|task| task.decode()).collect(), gone.collect())
-}
-
-/// Adds `parts`, the chunks of one encoded payload, to the messages: one chunk per message, in the given field. The
-/// last message remains last.
-fn append_parts<Part>(
-    mut messages: Vec<pb::Endpoints>,
-    mut parts: Vec<Part>,
-    field: fn(&mut pb::Endpoints) -> &mut Option<Part>,
-) -> Vec<pb::Endpoints> {
-    let Some(mut last) = messages.pop() else { return messages };
-    *field(&mut last) = parts.pop();
-    let (version, full) = (last.version, last.full);
-    for part in parts {
-        let mut message = pb::Endpoints { version, full, more: true, ..pb::Endpoints::default() };
-        *field(&mut message) = Some(part);
-        messages.push(message);
-    }
-    messages.push(last);
-    messages
-}
-
-/// Splits a set into messages of bounded size. The last message has `more` unset. If a service does not fit into one
-/// message, its later parts are marked as deltas to the first part.
-fn split_into_messages(
-    version: u64,
-    full: bool,
-    services: Vec<pb::ServiceEndpoints>,
-    gone: Vec<String>,
-) -> Vec<pb::Endpoints> {
-    let new_message = || pb::Endpoints { version, full, more: true, ..pb::Endpoints::default() };
-    let mut messages = Vec::new();
-    let mut message = new_message();
-    let mut entries = 0;
-    for id in gone {
-        if entries >= ENTRIES_MAX {
-            messages.push(std::mem::replace(&mut message, new_message()));
-            entries = 0;
-        }
-        message.gone.push(id);
-        entries += 1;
-    }
-    for mut service in services {
-        let mut backends = std::mem::take(&mut service.backends).into_iter().peekable();
-        let mut gone = std::mem::take(&mut service.gone).into_iter().peekable();
-        loop {
-            if entries >= ENTRIES_MAX {
-                messages.push(std::mem::replace(&mut message, new_message()));
-                entries = 0;
-            }
-            // The service itself is an entry.
-            entries += 1;
-            let mut part = service.clone();
-            part.backends.extend(backends.by_ref().take(ENTRIES_MAX - entries));
-            entries += part.backends.len();
-            part.gone.extend(gone.by_ref().take(ENTRIES_MAX - entries));
-            entries += part.gone.len();
-            message.services.push(part);
-            if backends.peek().is_none() && gone.peek().is_none() {
-                break;
-            }
-            service.delta = true;
-        }
-    }
-    message.more = false;
-    messages.push(message);
-    messages
-}
-
-/// Splits a message into messages of bounded size. If a service does not fit into one message, its remaining tasks are
-/// sent as deltas.
-fn split_networks(whole: pb::Networks) -> Vec<pb::Networks> {
-    let pb::Networks { nodes, services, .. } = whole;
-    let first = pb::Networks { nodes: Vec::new(), services: Vec::new(), ..whole };
-    let mut chunks = vec![first];
-    let mut entries = 0;
-    let reserve_entry = |chunks: &mut Vec<pb::Networks>, entries: &mut usize| {
-        if *entries >= ENTRIES_MAX {
-            chunks.push(pb::Networks::default());
-            *entries = 0;
-        }
-        *entries += 1;
-    };
-    for node in nodes {
-        reserve_entry(&mut chunks, &mut entries);
-        if let Some(chunk) = chunks.last_mut() {
-            chunk.nodes.push(node);
-        }
-    }
-    for mut service in services {
-        let mut tasks = std::mem::take(&mut service.tasks).into_iter().peekable();
-        loop {
-            reserve_entry(&mut chunks, &mut entries);
-            let mut piece = service.clone();
-            piece.tasks.extend(tasks.by_ref().take(ENTRIES_MAX.saturating_sub(entries)));
-            entries += piece.tasks.len();
-            if let Some(chunk) = chunks.last_mut() {
-                chunk.services.push(piece);
-            }
-            if tasks.peek().is_none() {
-                break;
-            }
-            service.delta = true;
-            service.gone.clear();
-        }
-    }
-    chunks
-}
-
-/// Collects ingress entries into messages of bounded size.
 #[derive(Default)]
-struct IngressChunks {
-    messages: Vec<pb::Ingress>,
-    /// Encoded size of the last message.
-    last_message_bytes: usize,
+struct RecordWriter {
+    finished: Vec<Vec<u8>>,
+    current: Vec<u8>,
 }
 
-impl IngressChunks {
-    fn add_all<T: Message>(&mut self, entries: Vec<T>, field: fn(&mut pb::Ingress) -> &mut Vec<T>) {
-        for entry in entries {
-            field(self.chunk_with_capacity(entry.encoded_len())).push(entry);
+impl RecordWriter {
+    fn add(&mut self, path: &[u8], value: &[u8]) {
+        if self.current.len() >= MAX_MESSAGE_BYTES {
+            self.finished.push(std::mem::take(&mut self.current));
+        }
+        put_field(&mut self.current, path, value);
+    }
+
+    fn add_entries(&mut self, fields: &ListFields, changes: &[(&String, Option<&Entry>)]) {
+        for (key, entry) in changes {
+            match entry {
+                Some(entry) => self.add(fields.list, &entry.bytes),
+                None => self.add(fields.gone, key.as_bytes()),
+            }
         }
     }
 
-    fn chunk_with_capacity(&mut self, bytes: usize) -> &mut pb::Ingress {
-        if self.messages.is_empty() || self.last_message_bytes + bytes > MAX_CHUNK_BYTES {
-            self.messages.push(pb::Ingress::default());
-            self.last_message_bytes = 0;
+    fn add_services(&mut self, fields: &ServiceFields, changes: &[ServiceChange<'_>]) {
+        let mut record = Vec::new();
+        for change in changes {
+            let Some(header) = change.header else {
+                self.add(fields.services.gone, change.id.to_string().as_bytes());
+                continue;
+            };
+            let mut tasks = change.tasks.chunks(MAX_TASKS_PER_RECORD);
+            let mut gone = change.gone.chunks(MAX_TASKS_PER_RECORD);
+            for part in 0..tasks.len().max(gone.len()).max(1) {
+                record.clear();
+                record.extend_from_slice(&header.bytes);
+                if change.is_known || part > 0 {
+                    // A `bool` has the wire type 0.
+                    record.extend([fields.delta << 3, 1]);
+                }
+                for task in tasks.next().unwrap_or_default() {
+                    put_field(&mut record, &[fields.tasks], &task.bytes);
+                }
+                for task in gone.next().unwrap_or_default() {
+                    put_field(&mut record, &[fields.tasks_gone], task.to_string().as_bytes());
+                }
+                self.add(fields.services.list, &record);
+            }
         }
-        self.last_message_bytes += bytes;
-        let last = self.messages.len() - 1;
-        &mut self.messages[last]
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_service_is_split_across_bounded_messages() {
-        let service = |name: &str, backends: usize, gone: usize| pb::ServiceEndpoints {
-            service_id: name.to_owned(),
-            backends: vec![pb::Backend::default(); backends],
-            gone: vec![String::new(); gone],
-            delta: gone > 0,
-            ..Default::default()
-        };
-        let large = ENTRIES_MAX * 2 + 5;
-        let services = vec![
-            service("a", 1, 0),
-            service("b", large, 0),
-            service("c", 0, large),
-            service("d", 0, 0),
-        ];
-        let gone = vec!["e".to_owned(); ENTRIES_MAX + 1];
-        let messages = split_into_messages(7, true, services, gone.clone());
-        let (last, earlier) = messages.split_last().unwrap();
-        assert!(!last.more && earlier.iter().all(|message| message.more));
-        assert!(messages.iter().all(|message| message.full && message.version == 7));
-        assert_eq!(
-            messages.iter().flat_map(|message| message.gone.clone()).collect::<Vec<_>>(),
-            gone
+/// Appends a string or an encoded message, inside the nested messages of `path`. All field numbers must be below 16, so that
+/// their tags are single bytes.
+fn put_field(buffer: &mut Vec<u8>, path: &[u8], value: &[u8]) {
+    const LENGTH_DELIMITED: u8 = 2;
+    for (depth, field) in path.iter().enumerate() {
+        let wrap = |length, _| 1 + prost::length_delimiter_len(length) + length;
+        buffer.push(field << 3 | LENGTH_DELIMITED);
+        // A vector never lacks capacity.
+        let _ = prost::encode_length_delimiter(
+            path[depth + 1..].iter().fold(value.len(), wrap),
+            buffer,
         );
-        let entries = |message: &pb::Endpoints| -> usize {
-            let services = message.services.iter();
-            let count: usize = services.map(|part| 1 + part.backends.len() + part.gone.len()).sum();
-            count + message.gone.len()
-        };
-        assert!(messages.iter().all(|message| entries(message) <= ENTRIES_MAX));
-        assert!(earlier.iter().all(|message| entries(message) == ENTRIES_MAX));
-        let parts_of = |name: &str| -> Vec<pb::ServiceEndpoints> {
-            let all = messages.iter().flat_map(|message| message.services.clone());
-            all.filter(|part| part.service_id == name).collect()
-        };
-        let b_parts = parts_of("b");
-        assert_eq!(b_parts.iter().map(|part| part.backends.len()).sum::<usize>(), large);
-        // Only the first part replaces the service's existing backends.
-        assert!(!b_parts[0].delta && b_parts[1..].iter().all(|part| part.delta));
-        assert_eq!(parts_of("c").iter().map(|part| part.gone.len()).sum::<usize>(), large);
-        assert!(parts_of("c").iter().all(|part| part.delta));
-        assert_eq!((parts_of("a").len(), parts_of("d").len()), (1, 1));
     }
+    buffer.extend_from_slice(value);
 }

@@ -12,7 +12,6 @@
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
-use cluster_model::network::AddressRange;
 use cluster_model::{NetworkId, NodeId, ServiceId, TaskId};
 use imbl::OrdMap;
 
@@ -124,12 +123,12 @@ impl<'a> EndpointView<'a> {
     }
 
     /// Returns a node with the blocks that the worker needs, or `None` if the worker does not need the node.
-    pub(super) fn node(&self, id: NodeId) -> Option<(&'a Entry, Vec<AddressRange>)> {
+    pub(super) fn node(&self, id: NodeId) -> Option<(&'a Entry, Vec<&'a str>)> {
         let snapshot = self.network_entries();
         let all = snapshot.blocks_by_node.get(&id).into_iter().flat_map(|blocks| blocks.iter());
         let needed =
             all.filter(|(network, _)| self.has_all_blocks || self.scope.networks.contains(network));
-        let blocks: Vec<AddressRange> = needed.map(|(_, block)| *block).collect();
+        let blocks: Vec<&str> = needed.map(|(_, block)| &**block).collect();
         if blocks.is_empty() && !self.has_all_nodes {
             return None;
         }

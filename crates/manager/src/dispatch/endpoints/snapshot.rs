@@ -17,24 +17,19 @@ use prost::Message;
 
 use crate::dispatch::{ingress, networks};
 
-/// An encoded protobuf message, which needs less than half the memory of a decoded one.
+/// An encoded protobuf message, which sessions copy into their messages.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(super) struct Entry {
     pub digest: u64,
-    bytes: Arc<[u8]>,
+    pub bytes: Arc<[u8]>,
 }
 
 impl Entry {
-    fn new(message: &impl Message) -> Self {
+    pub fn new(message: &impl Message) -> Self {
         let (bytes, mut hasher) = (message.encode_to_vec(), DefaultHasher::new());
         hasher.write(&bytes);
         // An empty message equals the default entry.
         Self { digest: if bytes.is_empty() { 0 } else { hasher.finish() }, bytes: bytes.into() }
-    }
-
-    /// Returns the message from which the entry was created. `T` must be its type.
-    pub fn decode<T: Message + Default>(&self) -> T {
-        T::decode(&*self.bytes).unwrap_or_default()
     }
 }
 
@@ -65,6 +60,9 @@ pub(super) struct ServiceEntries {
     pub tasks: OrdMap<TaskKey, Entry>,
 }
 
+/// An address block, as text, with its network.
+type NodeBlock = (NetworkId, Arc<str>);
+
 pub(super) type ServiceMap = OrdMap<ServiceId, Arc<ServiceEntries>>;
 
 #[derive(Clone, Default, PartialEq)]
@@ -81,7 +79,7 @@ pub struct EndpointSnapshot {
     pub(super) has_bypass: bool,
     /// The nodes, without their blocks.
     pub(super) nodes: OrdMap<NodeId, Entry>,
-    pub(super) blocks_by_node: OrdMap<NodeId, Arc<[(NetworkId, AddressRange)]>>,
+    pub(super) blocks_by_node: OrdMap<NodeId, Arc<[NodeBlock]>>,
     pub(super) blocks_by_network: OrdMap<NetworkId, OrdMap<NodeId, Vec<AddressRange>>>,
     /// Routed services by id, and certificates by host.
     pub(super) routes: OrdMap<String, Entry>,
@@ -137,8 +135,8 @@ impl EndpointSnapshot {
             return false;
         }
         let previous = self.blocks_by_node.get(&node).into_iter().flat_map(|all| all.iter());
-        let mut all: Vec<_> = previous.copied().filter(|(other, _)| *other != network).collect();
-        all.extend(blocks.iter().map(|block| (network, *block)));
+        let mut all: Vec<_> = previous.filter(|(other, _)| *other != network).cloned().collect();
+        all.extend(blocks.iter().map(|block| (network, block.to_string().into())));
         all.sort();
         set(&mut self.blocks_by_node, node, (!all.is_empty()).then(|| all.into()));
         set(&mut owners, node, (!blocks.is_empty()).then_some(blocks));

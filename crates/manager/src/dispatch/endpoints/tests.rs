@@ -4,8 +4,11 @@ mod received;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use cluster_model::network::BlockOwner;
 use cluster_model::{NodeId, ServiceId, TaskId, endpoint};
+use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::object;
+use prost::Message as _;
 use rand::Rng as _;
 
 use self::received::ReceivedEndpoints;
@@ -23,10 +26,15 @@ fn snapshot_of(state: &State, is_large: bool) -> EndpointSnapshot {
     snapshot
 }
 
+fn decode(delta: &EndpointDelta<'_>) -> Vec<pb::Endpoints> {
+    let messages = delta.encode(pb::Endpoints::default()).into_iter();
+    messages.map(|bytes| pb::Endpoints::decode(&*bytes).expect("a valid message")).collect()
+}
+
 fn full_set(snapshot: &EndpointSnapshot, scope: &EndpointScope) -> ReceivedEndpoints {
     let delta = EndpointDelta::resume(&BTreeMap::new(), EndpointView::new(snapshot, scope));
     let mut received = ReceivedEndpoints::default();
-    received.receive(delta.to_messages());
+    received.receive(decode(&delta));
     received
 }
 
@@ -82,12 +90,38 @@ fn updated_snapshot_equals_a_new_one() {
             let received = full_set(&updated, &scope);
             assert_eq!(received, full_set(&new, &scope), "seed {seed}, step {step}");
             assert!(updated.blocks_by_network == new.blocks_by_network, "seed {seed}, step {step}");
+            assert_has_network_entries(&received, &published);
             assert!(received.has_disjoint_blocks(), "seed {seed}: {:#?}", received.nodes);
             assert_eq!(backends_of(&received), expected_backends(&published), "seed {seed}");
         }
     }
     assert!(update_count > 500, "only {update_count} changes of endpoints");
     assert!(unversioned_count > 10, "only {unversioned_count} changes of nodes without blocks");
+}
+
+/// Compares the decoded networks, nodes and tasks with the state.
+fn assert_has_network_entries(received: &ReceivedEndpoints, state: &State) {
+    for network in state.networks() {
+        assert_eq!(
+            received.networks[&network.id.to_string()],
+            networks::network_entry(state, network)
+        );
+        for id in network.nodes() {
+            let Some(node) = received.nodes.get(&id.to_string()) else {
+                assert!(state.is_node_down(id));
+                continue;
+            };
+            assert!(
+                network
+                    .blocks_of(BlockOwner::Node(id))
+                    .all(|block| node.blocks.contains(&block.to_string()))
+            );
+        }
+    }
+    for task in state.tasks() {
+        let Some((_, tasks)) = received.attached.get(&task.service.to_string()) else { continue };
+        assert_eq!(tasks.get(&task.id.to_string()), networks::task_entry(state, task).as_ref());
+    }
 }
 
 type Backends = BTreeMap<String, BTreeSet<String>>;
@@ -141,7 +175,7 @@ fn deltas_and_resumed_sessions_yield_the_full_set() {
             };
             partly_resumed_count += usize::from(!delta.replaced_buckets.is_empty());
             if delta.replaces_buckets() || !delta.is_empty() {
-                received.receive(delta.to_messages());
+                received.receive(decode(&delta));
             }
             assert_eq!(*received, full_set(&snapshot, &new_scope), "seed {seed}, step {step}");
             (*sent, *scope) = (snapshot.clone(), new_scope);
@@ -184,7 +218,7 @@ fn worker_of_a_large_cluster_receives_only_the_tasks_that_it_needs() {
         // Another manager has nothing to add.
         let other = snapshot_of(&cluster.state, true);
         let resumed = EndpointDelta::resume(&partial.digests.0, EndpointView::new(&other, &scope));
-        let message = resumed.to_messages().remove(0);
+        let message = decode(&resumed).remove(0);
         assert!(
             !message.full && message.replaced_buckets.is_empty() && message.services.is_empty()
         );
@@ -212,4 +246,48 @@ fn samples_are_spread_over_the_backends() {
     let mean = WORKERS * SAMPLE_SIZE / REPLICAS;
     assert_eq!(counts.len(), REPLICAS);
     assert!(counts.values().all(|count| (mean / 2..mean * 2).contains(count)), "{counts:?}");
+}
+
+#[test]
+fn large_service_is_split_across_bounded_messages() {
+    let snapshot_with = |ids: std::ops::Range<u64>| {
+        let backend = |id| pb::Backend { task_id: TaskId(id).to_string(), ..Default::default() };
+        let tasks = ids.map(|id| (TaskKey(TaskId(id)), Entry::new(&backend(id)))).collect();
+        let header = Entry::new(&pb::ServiceEndpoints {
+            service_id: ServiceId(1).to_string(),
+            ..Default::default()
+        });
+        let mut snapshot = EndpointSnapshot { version: 7, ..EndpointSnapshot::default() };
+        snapshot
+            .published
+            .insert(ServiceId(1), Arc::new(ServiceEntries { header, tasks, ..Default::default() }));
+        snapshot
+    };
+    let (old, new, scope) =
+        (snapshot_with(0..20_000), snapshot_with(19_000..21_000), scope_without_tasks(1));
+    let mut received = full_set(&old, &scope);
+    assert_eq!(received.published[&ServiceId(1).to_string()].1.len(), 20_000);
+    let messages = decode(&EndpointDelta::between(
+        EndpointView::new(&old, &scope),
+        EndpointView::new(&new, &scope),
+    ));
+    let (last, earlier) = messages.split_last().unwrap();
+    assert!(!last.more && !earlier.is_empty() && earlier.iter().all(|message| message.more));
+    assert!(messages.iter().all(|message| message.version == 7 && message.encoded_len() < 200_000));
+    received.receive(messages);
+    assert_eq!(received, full_set(&new, &scope));
+}
+
+#[test]
+fn only_workers_that_serve_routes_receive_certificates() {
+    let certificate = pb::HostCertificate { host: "shop.example".into(), ..Default::default() };
+    let mut snapshot = EndpointSnapshot::default();
+    snapshot.certificates.insert(certificate.host.clone(), Entry::new(&certificate));
+    let scopes = [false, true]
+        .map(|serves_routes| EndpointScope { serves_routes, ..scope_without_tasks(1) });
+    let [other, ingress] = scopes.each_ref().map(|scope| EndpointView::new(&snapshot, scope));
+    let change = |old, new| decode(&EndpointDelta::between(old, new)).remove(0).ingress;
+    assert_eq!(change(EndpointView::empty(&scopes[0]), other), None);
+    assert_eq!(change(other, ingress).unwrap().certificates, [certificate]);
+    assert_eq!(change(ingress, other).unwrap().certificates_gone, ["shop.example"]);
 }

@@ -184,6 +184,7 @@ impl WorkerView {
             FromManager::Welcome(welcome) => self.welcome = Some(welcome),
             FromManager::Managers(managers) => self.managers = managers.addresses,
             FromManager::Duplicate(other) => panic!("{} runs as this node", other.address),
+            FromManager::EncodedEndpoints(_) => panic!("this worker sends no `Hello.endpoints`"),
             FromManager::Assignments(message) => self.apply_assignments(message),
             FromManager::Endpoints(message) => {
                 if message.full {

@@ -204,17 +204,13 @@ impl WorkerAgent {
             }
             // `Reported` acknowledges a status report.
             FromManager::Reported(reported) => state.reports.acknowledge(reported.sequence),
-            FromManager::Endpoints(message) => {
-                let routes_version = message.serves_routes.then_some(message.version);
-                let complete = self
-                    .endpoints_receiver
-                    .accept(message)
-                    .map_err(SessionEnd::InvalidEndpoints)?;
-                if let Some(endpoints) = complete {
-                    state.routes_since_version =
-                        routes_version.and(state.routes_since_version.or(routes_version));
-                    self.endpoints.set_desired(endpoints);
-                }
+            FromManager::Endpoints(message) => self.receive_endpoints(message, state)?,
+            FromManager::EncodedEndpoints(bytes) => {
+                let decoded = prost::Message::decode(&*bytes);
+                self.receive_endpoints(
+                    decoded.map_err(|error| SessionEnd::InvalidEndpoints(error.into()))?,
+                    state,
+                )?;
             }
             // Every live worker has applied the endpoint table of this version.
             FromManager::Withdrawn(withdrawn) => self.supervision.session.send_modify(|session| {
@@ -250,6 +246,22 @@ impl WorkerAgent {
                     self.record_contact(sent_at);
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn receive_endpoints(
+        &mut self,
+        message: pb::Endpoints,
+        state: &mut LoopState<'_>,
+    ) -> Result<(), SessionEnd> {
+        let routes_version = message.serves_routes.then_some(message.version);
+        let complete =
+            self.endpoints_receiver.accept(message).map_err(SessionEnd::InvalidEndpoints)?;
+        if let Some(endpoints) = complete {
+            state.routes_since_version =
+                routes_version.and(state.routes_since_version.or(routes_version));
+            self.endpoints.set_desired(endpoints);
         }
         Ok(())
     }

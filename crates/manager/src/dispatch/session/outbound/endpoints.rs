@@ -9,7 +9,8 @@ use cluster_daemon::lock;
 use cluster_model::{DesiredState, NodeAvailability, NodeId, State};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
-use cluster_wire::ApiError;
+use cluster_wire::{ApiError, Code};
+use prost::Message as _;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -131,10 +132,16 @@ impl OutboundHandler<'_> {
         }
         drop(permit);
         let message_count = messages.len();
-        for mut message in messages {
-            message.is_drained = self.endpoints.is_drained;
-            message.ingress_address.clone_from(&self.endpoints.ingress_address);
-            self.send(ToWorker::Endpoints(message)).await?;
+        for message in messages {
+            let item = if self.endpoints.scope.supports_partial {
+                ToWorker::EncodedEndpoints(message)
+            } else {
+                let decoded = pb::Endpoints::decode(&*message);
+                ToWorker::Endpoints(
+                    decoded.map_err(|error| ApiError::new(Code::Internal, error.to_string()))?,
+                )
+            };
+            self.send(item).await?;
         }
         Ok(message_count)
     }
@@ -144,7 +151,7 @@ impl OutboundHandler<'_> {
         &mut self,
         cached: Option<&BTreeMap<u32, u64>>,
         is_forced: bool,
-    ) -> Vec<pb::Endpoints> {
+    ) -> Vec<Vec<u8>> {
         let snapshot = self.endpoints.snapshots.borrow_and_update().clone();
         let new_scope = self.changed_scope(&snapshot);
         let sent = &mut self.endpoints;
@@ -160,7 +167,12 @@ impl OutboundHandler<'_> {
             || !delta.is_empty()
             || old.is_partial() != new.is_partial()
             || !may_skip_version && progress.sent != Some(snapshot.version);
-        let messages = if is_needed { delta.to_messages() } else { Vec::new() };
+        let messages = if is_needed {
+            let (ingress_address, is_drained) = (sent.ingress_address.clone(), sent.is_drained);
+            delta.encode(pb::Endpoints { ingress_address, is_drained, ..Default::default() })
+        } else {
+            Vec::new()
+        };
         if (!delta.is_empty() || delta.replaces_buckets())
             && snapshot.version <= progress.sent.unwrap_or(sent.required_version)
         {
