@@ -24,10 +24,17 @@ impl BenchRun {
             self.managers.api.create_network(&format!("net-{number}")).await?;
         }
         self.wait_for_endpoints().await?;
+        let sessions_opened = self.fleet.sessions_opened();
         let (baseline, start) = (self.baseline()?, Instant::now());
-        self.create_all((0..networks * SERVICES_PER_NETWORK).map(attached_service)).await?;
-        let tasks = (networks * SERVICES_PER_NETWORK * REPLICAS) as usize;
-        self.wait_for_running(tasks).await?;
+        // Each network stands for a stack, whose deploy ends before the next one begins.
+        let mut tasks = 0;
+        for first in (0..networks).map(|network| network * SERVICES_PER_NETWORK) {
+            for number in first..first + SERVICES_PER_NETWORK {
+                self.managers.api.create(&attached_service(number)).await?;
+                tasks += REPLICAS as usize;
+            }
+            self.wait_for_running(tasks).await?;
+        }
         self.wait_for_acknowledged(tasks as u64).await?;
         let distributed_at = self.wait_for_endpoints().await?;
         self.put_placements(&baseline)?;
@@ -35,6 +42,8 @@ impl BenchRun {
         let bytes_per_worker = self.fleet.timeline().endpoint_bytes() / self.fleet.workers.len();
         self.report.put("endpoint_bytes_per_worker", bytes_per_worker as f64, "B");
         self.report.put("tasks_touched_during_start", (self.task_changes() - tasks) as f64, "");
+        let sessions_lost = self.fleet.sessions_opened() - sessions_opened;
+        self.report.put("sessions_lost_during_start", sessions_lost as f64, "");
         self.put_lag("workers_lag_during_start_s");
         self.measure_replacements().await?;
         self.reconnect_all_workers(tasks).await
