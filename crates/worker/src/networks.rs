@@ -20,9 +20,9 @@ pub struct NetworkTable {
     pub networks: BTreeMap<String, ClusterNetwork>,
     pub nodes: BTreeMap<String, NetworkNode>,
     pub services: BTreeMap<String, NetworkService>,
-    /// Whether the cluster is so large that the table has only the nodes and tasks that this node needs.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_partial: bool,
+    /// The addresses of all nodes by bucket, if the cluster is so large that `nodes` is incomplete.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub node_addresses: BTreeMap<u32, Vec<IpAddr>>,
     /// Names of removed services, oldest entry first. Managers do not send them; see [`remember_removed`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<RemovedServices>,
@@ -168,6 +168,11 @@ impl NetworkTable {
         for id in &update.nodes_gone {
             self.nodes.remove(id);
         }
+        for pb::NodeAddresses { bucket, addresses } in update.node_addresses {
+            let addresses = addresses.iter().map(|bytes| address_from_bytes(bytes));
+            self.node_addresses.insert(bucket, addresses.collect::<Result<_, _>>()?);
+        }
+        self.node_addresses.retain(|_, addresses| !addresses.is_empty());
         for service in update.services {
             let previous = self.services.remove(&service.service_id).filter(|_| service.delta);
             let mut tasks = previous.map(|previous| previous.tasks).unwrap_or_default();
@@ -222,6 +227,12 @@ pub fn addresses_from_pb(
         .collect()
 }
 
+fn address_from_bytes(bytes: &[u8]) -> Result<IpAddr, InvalidAddressError> {
+    let ipv4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    ipv4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
+        .map_err(|_| InvalidAddressError { text: format!("{bytes:?}") })
+}
+
 fn parse_address<T: std::str::FromStr>(text: &str) -> Result<T, InvalidAddressError> {
     text.parse().map_err(|_| InvalidAddressError { text: text.to_owned() })
 }
@@ -261,6 +272,21 @@ mod tests {
             ..Default::default()
         };
         pb::Networks { services: vec![service], ..Default::default() }
+    }
+
+    #[test]
+    fn node_addresses_are_replaced_by_bucket() {
+        let update = |bucket, addresses| pb::Networks {
+            node_addresses: vec![pb::NodeAddresses { bucket, addresses }],
+            ..Default::default()
+        };
+        let mut networks = NetworkTable::default();
+        networks.apply(update(1, vec![vec![192, 0, 2, 1]])).unwrap();
+        networks.apply(update(2, vec![vec![192, 0, 2, 2], vec![0; 16]])).unwrap();
+        networks.apply(update(1, Vec::new())).unwrap();
+        let expected = vec![IpAddr::from([192, 0, 2, 2]), IpAddr::from([0; 16])];
+        assert_eq!(networks.node_addresses, BTreeMap::from([(2, expected)]));
+        assert!(networks.apply(update(3, vec![vec![0; 5]])).is_err());
     }
 
     #[test]

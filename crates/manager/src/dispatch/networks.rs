@@ -1,6 +1,7 @@
 //! Encodes the cluster's networks, nodes, services and tasks for workers, and finds those that a change may affect.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use cluster_model::endpoint;
 use cluster_model::network::{Network, ipv6_prefix};
@@ -11,10 +12,12 @@ use cluster_pb::dispatcher::v1 as pb;
 use super::volumes::{is_hidden_from_clients, tasks_awaiting_restore};
 
 /// Returns whether two states with the same endpoints version have the same nodes and services. That version does not cover
-/// the nodes that are listed only for the bypass, a node's MTU, or a service's endpoint mode.
+/// the nodes that are listed only for the bypass, a node's address or MTU, or a service's endpoint mode.
 pub fn has_same_entries(old: &State, new: &State) -> bool {
     let bypass = has_bypass(new);
-    let node = |state: &State, id| node_entry(state, id, state.owns_address_block(id), bypass);
+    let node = |state: &State, id| {
+        (node_entry(state, id, state.owns_address_block(id), bypass), tunnel_address(state, id))
+    };
     has_bypass(old) == bypass
         && new.nodes_changed_since(old).all(|id| node(old, id) == node(new, id))
         && (!new.has_node_address_blocks()
@@ -66,7 +69,7 @@ pub fn affected_tasks(
 /// Returns the nodes whose state changed, and the down nodes that may have lost their last task.
 pub fn affected_nodes(old: &State, new: &State, changes: &StateDiff) -> BTreeSet<NodeId> {
     let mut nodes: BTreeSet<NodeId> = changes.nodes.iter().copied().collect();
-    if has_bypass(old) != has_bypass(new) {
+    if has_bypass(old) != has_bypass(new) || old.network_pool() != new.network_pool() {
         nodes.extend(new.nodes().map(|node| node.id));
     }
     let task_nodes = changes.tasks.iter().filter_map(|change| change.node);
@@ -111,6 +114,11 @@ pub fn node_entry(
         has_kernel_wireguard: encryption.is_some_and(|encryption| encryption.by_kernel),
         mesh_port: node.description.mesh_port.into(),
     })
+}
+
+/// Returns the address at which a node may have a tunnel, now or later. There is none until the cluster has a network.
+pub fn tunnel_address(state: &State, id: NodeId) -> Option<IpAddr> {
+    state.network_pool().and(state.node(id))?.description.address.parse().ok()
 }
 
 /// Encodes a service without its tasks.

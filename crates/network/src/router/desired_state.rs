@@ -15,8 +15,8 @@ pub struct DesiredRouterState {
     pub node: String,
     /// All nodes that hold address blocks or an ingress address, including this node, by ID.
     pub nodes: BTreeMap<String, RouterNode>,
-    /// Whether the cluster is so large that `nodes` may lack the nodes that share no network with this one.
-    pub has_unlisted_nodes: bool,
+    /// The addresses of all nodes, if the cluster is so large that `nodes` lacks the nodes that share no network with this one.
+    pub node_addresses: Vec<IpAddr>,
     /// The networks that this node has tasks in, by id. Other networks may be missing.
     pub networks: BTreeMap<String, RouterNetwork>,
     /// The ingress addresses among the nodes' blocks, which belong to none of the networks.
@@ -130,6 +130,13 @@ impl DesiredRouterState {
     /// Returns all nodes except this node.
     pub fn peers(&self) -> impl Iterator<Item = &RouterNode> {
         self.nodes.iter().filter(|(id, _)| **id != self.node).map(|(_, node)| node)
+    }
+
+    /// Returns the addresses of all other nodes, including the nodes that are not peers. An address may repeat.
+    pub fn other_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let own = self.local_node().map(|node| node.underlay_ip);
+        let all = self.node_addresses.iter().copied().filter(move |address| Some(*address) != own);
+        self.peers().map(|node| node.underlay_ip).chain(all)
     }
 
     /// Returns the routable address blocks of other nodes, each with its node and tunnel kind. Blocks of encrypted

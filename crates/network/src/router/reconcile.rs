@@ -81,8 +81,8 @@ impl ReconcilerState {
     pub fn set_desired(&mut self, desired: DesiredRouterState) {
         // Networks are compared too, because they determine which address blocks are encrypted.
         let same_topology = self.desired.as_ref().is_some_and(|old| {
-            (&old.node, &old.nodes, &old.networks, old.has_unlisted_nodes)
-                == (&desired.node, &desired.nodes, &desired.networks, desired.has_unlisted_nodes)
+            (&old.node, &old.nodes, &old.networks, &old.node_addresses)
+                == (&desired.node, &desired.nodes, &desired.networks, &desired.node_addresses)
         });
         if !same_topology {
             self.request_resync();
@@ -364,7 +364,7 @@ impl RouterInner {
         links: &[Link],
     ) -> io::Result<InboundPorts> {
         let own = desired.local_node().filter(|own| own.underlay_ip.is_ipv4());
-        let Some(own) = own.filter(|_| desired.peers().next().is_some()) else {
+        let Some(own) = own.filter(|_| desired.other_addresses().next().is_some()) else {
             return Ok(InboundPorts::default());
         };
         let device = find_link_by_address(&self.host_netlink, links, own.underlay_ip).await?;

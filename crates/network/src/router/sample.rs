@@ -46,7 +46,7 @@ pub fn desired_state() -> DesiredRouterState {
             ("2".to_owned(), network("back", "10.2.0.0/24", true)),
         ]
         .into(),
-        has_unlisted_nodes: false,
+        node_addresses: Vec::new(),
         bypass: super::BypassScope::default(),
         tasks: [
             task("a", &[("1", [10, 1, 0, 2])]),

@@ -5,9 +5,10 @@
 //! port either. Only the kernel may send there, and its packets are recognized by having no socket owner. If these
 //! rules cannot be restored, the tunnel is brought down.
 //!
-//! In a large cluster, a node may trust this host although it is not among this host's peers. Local processes and containers
-//! then must not send to that port of any address.
+//! In a large cluster, a node may trust this host although it is not among this host's peers. The rules for outgoing
+//! packets therefore cover the addresses of all nodes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use super::desired_state::DesiredRouterState;
@@ -18,29 +19,13 @@ pub fn table(name: &str) -> NftTableId {
 }
 
 pub fn rules(table: &NftTableId, port: u16, desired: &DesiredRouterState) -> String {
-    let elements_clause = |is_v6: bool| {
-        let members =
-            desired.peers().map(|node| node.underlay_ip).filter(|ip| ip.is_ipv6() == is_v6);
-        let members: std::collections::BTreeSet<IpAddr> = members.collect();
-        let members: Vec<String> = members.iter().map(IpAddr::to_string).collect();
-        if members.is_empty() {
-            String::new()
-        } else {
-            format!(" elements = {{ {} }};", members.join(", "))
-        }
-    };
-    let [to_members, to_members6] = if desired.has_unlisted_nodes {
-        ["meta nfproto ipv4", "meta nfproto ipv6"]
-    } else {
-        ["ip daddr @cl_members", "ip6 daddr @cl_members6"]
-    };
+    let peers = address_sets("cl_members", desired.peers().map(|node| node.underlay_ip));
+    let nodes = address_sets("cl_nodes", desired.other_addresses());
     format!(
         "table {table}
 delete table {table}
 table {table} {{
-set cl_members {{ type ipv4_addr;{} }}
-set cl_members6 {{ type ipv6_addr;{} }}
-chain cl_strangers {{
+{peers}{nodes}chain cl_strangers {{
 type filter hook input priority -300; policy accept;
 udp dport != {port} accept
 ip saddr @cl_members accept
@@ -49,19 +34,30 @@ udp dport {port} drop
 }}
 chain cl_programs {{
 type filter hook output priority -300; policy accept;
-udp dport {port} {to_members} meta skuid >= 0 drop
-udp dport {port} {to_members6} meta skuid >= 0 drop
+udp dport {port} ip daddr @cl_nodes meta skuid >= 0 drop
+udp dport {port} ip6 daddr @cl_nodes6 meta skuid >= 0 drop
 }}
 chain cl_containers {{
 type filter hook forward priority -300; policy accept;
-udp dport {port} {to_members} ip saddr != @cl_members drop
-udp dport {port} {to_members6} ip6 saddr != @cl_members6 drop
+udp dport {port} ip daddr @cl_nodes ip saddr != @cl_nodes drop
+udp dport {port} ip6 daddr @cl_nodes6 ip6 saddr != @cl_nodes6 drop
 }}
 }}
-",
-        elements_clause(false),
-        elements_clause(true)
+"
     )
+}
+
+/// Declares the set `name` for the IPv4 addresses, and the same name with a `6` for the IPv6 addresses.
+fn address_sets(name: &str, addresses: impl Iterator<Item = IpAddr>) -> String {
+    let addresses: BTreeSet<IpAddr> = addresses.collect();
+    let declare = |suffix, kind, is_ipv6| {
+        let elements = addresses.iter().filter(|address| address.is_ipv6() == is_ipv6);
+        let elements = elements.map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
+        let clause =
+            if elements.is_empty() { elements } else { format!(" elements = {{ {elements} }};") };
+        format!("set {name}{suffix} {{ type {kind};{clause} }}\n")
+    };
+    declare("", "ipv4_addr", false) + &declare("6", "ipv6_addr", true)
 }
 
 #[cfg(test)]

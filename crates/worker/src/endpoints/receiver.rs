@@ -82,6 +82,7 @@ impl EndpointsReceiver {
         let table = Arc::make_mut(&mut self.networks);
         table.networks.retain(|id, _| is_kept(id));
         table.nodes.retain(|id, _| is_kept(id));
+        table.node_addresses.retain(|bucket, _| !buckets.contains(bucket));
         table.services.retain(|id, _| is_kept(id));
         if buckets.contains(&INGRESS_BUCKET.into()) {
             self.routes = Arc::default();
@@ -118,10 +119,6 @@ impl EndpointsReceiver {
         }
         if let Some(update) = message.networks {
             Arc::make_mut(&mut self.networks).apply(update)?;
-        }
-        let is_partial = message.is_partial && !self.networks.pool.is_empty();
-        if self.networks.is_partial != is_partial {
-            Arc::make_mut(&mut self.networks).is_partial = is_partial;
         }
         match message.ingress {
             _ if !message.serves_routes => self.routes = Arc::default(),

@@ -39,6 +39,7 @@ pub struct EndpointDelta<'a> {
     pub(super) has_new_pool: bool,
     pub(super) networks: Vec<(&'a NetworkId, Option<&'a Entry>)>,
     pub(super) nodes: Vec<(NodeId, Option<NodeEntry<'a>>)>,
+    pub(super) node_addresses: Vec<(&'a u8, Option<&'a Entry>)>,
     pub(super) routes: Vec<(&'a String, Option<&'a Entry>)>,
     pub(super) certificates: Vec<(&'a String, Option<&'a Entry>)>,
     pub(super) rules: Option<&'a Entry>,
@@ -71,6 +72,8 @@ impl<'a> EndpointDelta<'a> {
             networks: digests
                 .diff_entries(network_entries.map(|all| &all.networks), |id| bucket_of(id.0)),
             nodes: digests.diff_nodes(old, new),
+            node_addresses: digests
+                .diff_entries(views.map(|view| view.node_addresses()), |bucket| *bucket),
             routes: digests
                 .diff_entries(ingress_entries.map(|all| &all.routes), |_| INGRESS_BUCKET),
             certificates: digests
@@ -100,6 +103,7 @@ impl<'a> EndpointDelta<'a> {
         delta.attached.retain(|change| is_sent(change.id.0));
         delta.networks.retain(|(id, _)| is_sent(id.0));
         delta.nodes.retain(|(id, _)| is_sent(id.0));
+        delta.node_addresses.retain(|(bucket, _)| is_stale[usize::from(**bucket)]);
         if !is_stale[usize::from(INGRESS_BUCKET)] {
             (delta.routes, delta.certificates, delta.rules) = Default::default();
         }
@@ -116,6 +120,7 @@ impl<'a> EndpointDelta<'a> {
             && self.attached.is_empty()
             && self.networks.is_empty()
             && self.nodes.is_empty()
+            && self.node_addresses.is_empty()
             && self.routes.is_empty()
             && self.certificates.is_empty()
             && self.rules.is_none()

@@ -3,6 +3,8 @@
 //! The snapshot's entries are already encoded, and are only copied. Protobuf allows that, because concatenated messages
 //! decode like one merged message. Each *record* is a field of `Endpoints`, and a message may end after any record.
 
+use std::borrow::Cow;
+
 use cluster_pb::dispatcher::v1 as pb;
 use prost::Message;
 
@@ -23,6 +25,7 @@ const NETWORKS_NETWORKS: u8 = 2;
 const NETWORKS_NODES: u8 = 3;
 const NETWORKS_NODES_GONE: u8 = 4;
 const NETWORKS_NETWORKS_GONE: u8 = 8;
+const NETWORKS_NODE_ADDRESSES: u8 = 9;
 const NETWORK_NODE_BLOCKS: u8 = 4;
 const INGRESS_RULES: u8 = 5;
 
@@ -134,6 +137,12 @@ impl EndpointDelta<'_> {
                 put_field(&mut record, &[NETWORK_NODE_BLOCKS], block.as_bytes());
             }
             writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODES], &record);
+        }
+        for &(&bucket, entry) in &self.node_addresses {
+            let empty =
+                || Entry::new(&pb::NodeAddresses { bucket: bucket.into(), addresses: Vec::new() });
+            let entry = entry.map_or_else(|| Cow::Owned(empty()), Cow::Borrowed);
+            writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODE_ADDRESSES], &entry.bytes);
         }
     }
 }

@@ -7,7 +7,8 @@
 //! - the tasks and address blocks of the networks in which it has tasks;
 //! - all backends of the services that it runs, routes, or has clients for;
 //! - a sample of the backends of each other service, which serves the first clients without a request to a manager;
-//! - all nodes, if it may be either end of a route's connection through a network.
+//! - all nodes, if it may be either end of a route's connection through a network;
+//! - the addresses of all nodes, for its firewall.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -96,6 +97,11 @@ impl<'a> EndpointView<'a> {
     /// Returns the snapshot from which the worker receives networks, nodes and attached services.
     pub(super) fn network_entries(&self) -> &'a EndpointSnapshot {
         if self.scope.has_router { self.snapshot } else { &EMPTY_SNAPSHOT }
+    }
+
+    /// Returns the addresses of all nodes, unless the worker's list of nodes is complete.
+    pub(super) fn node_addresses(&self) -> &'a OrdMap<u8, Entry> {
+        &if self.is_partial() { self.network_entries() } else { &EMPTY_SNAPSHOT }.node_addresses
     }
 
     /// Returns the snapshot from which the worker receives routes and the private keys of their certificates.

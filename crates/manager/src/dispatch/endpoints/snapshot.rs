@@ -6,11 +6,13 @@
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hasher as _};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use cluster_model::network::{AddressRange, BlockOwner};
 use cluster_model::{NetworkId, NodeId, ServiceId, State, StateDiff, TaskId, endpoint};
 use cluster_pb::dispatcher::v1 as pb;
+use cluster_wire::endpoint_buckets::bucket_of;
 use cluster_wire::object;
 use imbl::OrdMap;
 use prost::Message;
@@ -79,6 +81,10 @@ pub struct EndpointSnapshot {
     pub(super) has_bypass: bool,
     /// The nodes, without their blocks.
     pub(super) nodes: OrdMap<NodeId, Entry>,
+    /// The addresses of all nodes, by bucket and node.
+    pub(super) addresses_by_node: OrdMap<(u8, NodeId), IpAddr>,
+    /// The same as one entry for each bucket, because every worker of a large cluster receives them.
+    pub(super) node_addresses: OrdMap<u8, Entry>,
     pub(super) blocks_by_node: OrdMap<NodeId, Arc<[NodeBlock]>>,
     pub(super) blocks_by_network: OrdMap<NetworkId, OrdMap<NodeId, Vec<AddressRange>>>,
     /// Routed services by id, and certificates by host.
@@ -121,10 +127,33 @@ impl EndpointSnapshot {
                 }
             }
         }
+        self.update_node_addresses(new, &nodes);
         for node in nodes {
             let has_blocks = self.blocks_by_node.contains_key(&node);
             let entry = networks::node_entry(new, node, has_blocks, self.has_bypass);
             set(&mut self.nodes, node, entry.as_ref().map(Entry::new));
+        }
+    }
+
+    fn update_node_addresses(&mut self, state: &State, nodes: &BTreeSet<NodeId>) {
+        let mut changed_buckets = BTreeSet::new();
+        for &node in nodes {
+            let (key, address) = ((bucket_of(node.0), node), networks::tunnel_address(state, node));
+            if self.addresses_by_node.get(&key) != address.as_ref() {
+                set(&mut self.addresses_by_node, key, address);
+                changed_buckets.insert(key.0);
+            }
+        }
+        for bucket in changed_buckets {
+            let keys = (bucket, NodeId(0))..=(bucket, NodeId(u64::MAX));
+            let addresses = self.addresses_by_node.range(keys).map(|(_, address)| match address {
+                IpAddr::V4(address) => address.octets().to_vec(),
+                IpAddr::V6(address) => address.octets().to_vec(),
+            });
+            let message =
+                pb::NodeAddresses { bucket: bucket.into(), addresses: addresses.collect() };
+            let entry = (!message.addresses.is_empty()).then(|| Entry::new(&message));
+            set(&mut self.node_addresses, bucket, entry);
         }
     }
 

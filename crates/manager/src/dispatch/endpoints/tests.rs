@@ -3,6 +3,7 @@
 mod received;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 
 use cluster_model::network::BlockOwner;
 use cluster_model::{NodeId, ServiceId, TaskId, endpoint};
@@ -90,6 +91,7 @@ fn updated_snapshot_equals_a_new_one() {
             let received = full_set(&updated, &scope);
             assert_eq!(received, full_set(&new, &scope), "seed {seed}, step {step}");
             assert!(updated.blocks_by_network == new.blocks_by_network, "seed {seed}, step {step}");
+            assert!(updated.node_addresses == new.node_addresses, "seed {seed}, step {step}");
             assert_has_network_entries(&received, &published);
             assert!(received.has_disjoint_blocks(), "seed {seed}: {:#?}", received.nodes);
             assert_eq!(backends_of(&received), expected_backends(&published), "seed {seed}");
@@ -215,6 +217,12 @@ fn worker_of_a_large_cluster_receives_only_the_tasks_that_it_needs() {
             omitted_count += tasks.len() - expected.len();
             assert_eq!(partial.attached[id], (service.clone(), expected), "seed {seed}");
         }
+        let addresses: BTreeSet<_> = partial.node_addresses.values().flatten().cloned().collect();
+        for node in cluster.state.nodes().filter(|_| !all.networks.is_empty()) {
+            let address: Ipv4Addr = node.description.address.parse().unwrap();
+            assert!(addresses.contains(&address.octets()[..]), "seed {seed}: {address}");
+        }
+        assert!(all.node_addresses.is_empty());
         // Another manager has nothing to add.
         let other = snapshot_of(&cluster.state, true);
         let resumed = EndpointDelta::resume(&partial.digests.0, EndpointView::new(&other, &scope));

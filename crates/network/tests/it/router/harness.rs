@@ -197,7 +197,7 @@ impl RouterCluster {
             node: node_id(host_index),
             nodes: self.hosts.iter().enumerate().map(node).collect(),
             networks: self.networks.clone(),
-            has_unlisted_nodes: false,
+            node_addresses: Vec::new(),
             bypass: self.bypass.clone(),
             tasks: self.hosts[host_index].tasks.clone(),
             services: self

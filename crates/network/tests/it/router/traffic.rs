@@ -443,7 +443,8 @@ fn tunnel_rejects_injected_packets() {
         let mut response = [0; 16];
         let member_host = dir.join("m2");
         // The packet is dropped if an external host sends it, and even if a process or a task on a cluster member does.
-        for from in [add_switch_host(&dir, "stranger", 98), member_host.clone(), b.clone()] {
+        let stranger = add_switch_host(&dir, "stranger", 98);
+        for from in [stranger.clone(), member_host.clone(), b.clone()] {
             let packet = packet.clone();
             let send = move || UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "192.0.2.1:7102");
             let sent = run_in_netns(&from, send).await;
@@ -451,14 +452,22 @@ fn tunnel_rejects_injected_packets() {
         }
         // In a large cluster, the sender's host may not know the receiver's.
         let mut partial = cluster.desired_state(1);
+        partial.node_addresses = partial.nodes.values().map(|node| node.underlay_ip).collect();
         partial.nodes.retain(|id, _| *id == partial.node);
-        partial.has_unlisted_nodes = true;
         with_netns(&member_host, cluster.hosts[1].router.apply(partial)).await.unwrap();
         for from in [&member_host, &b] {
             let packet = packet.clone();
             let send = move || UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, "192.0.2.1:7102");
             let sent = run_in_netns(from, send).await;
             assert!(receiver.recv(&mut response).is_err(), "{}: {sent:?}", from.display());
+        }
+        // The same port of a host outside the cluster stays reachable.
+        let outside = run_in_netns(&stranger, || UdpSocket::bind("0.0.0.0:7102")).await.unwrap();
+        outside.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+        for from in [&member_host, &b] {
+            let send = || UdpSocket::bind("0.0.0.0:0")?.send_to(b"hello", "192.0.2.98:7102");
+            run_in_netns(from, send).await.unwrap();
+            assert!(outside.recv(&mut response).is_ok(), "{}", from.display());
         }
         // The packet arrives once the rules of both hosts are flushed.
         for host in ["m1", "m2"] {

@@ -87,7 +87,7 @@ pub(super) fn router_state(
     Ok(DesiredRouterState {
         node: local_node.node_id.clone(),
         nodes,
-        has_unlisted_nodes: table.is_partial,
+        node_addresses: table.node_addresses.values().flatten().copied().collect(),
         bypass,
         tasks: tasks.iter().map(to_router_task).collect(),
         services: services.collect(),

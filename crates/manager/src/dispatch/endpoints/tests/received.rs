@@ -18,6 +18,7 @@ pub struct ReceivedEndpoints {
     pub attached: Services<pb::NetworkService, pb::NetworkTask>,
     pub networks: BTreeMap<String, pb::Network>,
     pub nodes: BTreeMap<String, pb::NetworkNode>,
+    pub node_addresses: BTreeMap<u32, Vec<Vec<u8>>>,
     pub routes: BTreeMap<String, pb::RoutedService>,
     pub rules: pb::IngressRules,
 }
@@ -58,6 +59,7 @@ impl ReceivedEndpoints {
         self.attached.retain(|id, _| is_kept(id));
         self.networks.retain(|id, _| is_kept(id));
         self.nodes.retain(|id, _| is_kept(id));
+        self.node_addresses.retain(|bucket, _| !buckets.contains(bucket));
         if buckets.contains(&INGRESS_BUCKET.into()) {
             (self.routes, self.rules) = Default::default();
         }
@@ -72,6 +74,9 @@ impl ReceivedEndpoints {
         }
         self.nodes.extend(update.nodes.into_iter().map(|node| (node.node_id.clone(), node)));
         self.nodes.retain(|id, _| !update.nodes_gone.contains(id));
+        let buckets = update.node_addresses.into_iter();
+        self.node_addresses.extend(buckets.map(|entry| (entry.bucket, entry.addresses)));
+        self.node_addresses.retain(|_, addresses| !addresses.is_empty());
         for mut service in update.services {
             let id = service.service_id.clone();
             let previous = self.attached.remove(&id);
