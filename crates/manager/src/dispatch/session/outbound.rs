@@ -142,13 +142,11 @@ impl<'a> OutboundHandler<'a> {
         let view = self.dispatch.raft.view();
         self.send_welcome(&view.state).await?;
         self.send_settings(&view, is_current).await?;
-        self.send_full_set(&view, &assignments_digest).await?;
+        self.send_full_set(&view, &assignments_digest, cached_endpoints).await?;
         if is_current {
             self.send_volume_work(&view.state).await?;
         }
-        self.update_ingress_role(&view.state);
         drop(view);
-        self.send_initial_endpoints(cached_endpoints).await?;
         // The worker does not know which endpoints version all workers acknowledged before this session.
         let version = self.dispatch.endpoints.version_acked_by_all();
         self.send_withdrawn(version).await

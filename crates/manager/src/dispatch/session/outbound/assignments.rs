@@ -56,24 +56,29 @@ impl OutboundHandler<'_> {
         self.send_withdrawn_if_awaited().await
     }
 
-    /// Sends all of the worker's assignments, or only a confirmation if `digest` shows that it already has them.
+    /// Sends the endpoints that the worker lacks, and then all of its assignments, or only a confirmation if `digest` shows
+    /// that it already has them.
     pub(super) async fn send_full_set(
         &mut self,
         view: &StateView,
         digest: &[u8],
+        cached_endpoints: Option<pb::CachedEndpoints>,
     ) -> Result<(), ApiError> {
-        if !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest) {
-            self.prepare_assignments(&view.state).await?;
+        let is_held = !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest);
+        let tasks = view.state.tasks_of_node(self.worker.node).filter(|_| !is_held);
+        let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
+        self.record_rejections().await?;
+        // A new task must find the other tasks of its networks.
+        self.update_ingress_role(&view.state);
+        self.send_initial_endpoints(cached_endpoints).await?;
+        self.prepare_assignments(&view.state).await?;
+        if is_held {
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
             let confirmation =
                 pb::Assignments { term, version, sequence, as_held: true, ..Default::default() };
             return self.send(ToWorker::Assignments(confirmation)).await;
         }
-        let tasks = view.state.tasks_of_node(self.worker.node);
-        let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
-        self.record_rejections().await?;
-        self.prepare_assignments(&view.state).await?;
         self.send_assignments(view, true, tasks, Vec::new()).await
     }
 
