@@ -13,17 +13,21 @@
 
 mod delta;
 mod messages;
+mod pacing;
 mod scope;
 mod snapshot;
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use cluster_daemon::lock;
 use cluster_model::State;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 
 pub use self::delta::EndpointDelta;
+use self::pacing::SnapshotPacing;
 pub use self::scope::{EndpointScope, EndpointView};
 pub use self::snapshot::EndpointSnapshot;
 use super::{ingress, networks};
@@ -38,6 +42,7 @@ pub struct EndpointFeed {
     /// Number of nodes up to which every worker receives all entries.
     full_endpoints_max_nodes: usize,
     pub delta_permits: Semaphore,
+    pacing: Mutex<SnapshotPacing>,
     acked_by_all: watch::Sender<u64>,
     /// Whether more than one node serves routes. The dispatcher's router loop computes this once for all sessions.
     pub has_several_ingress_nodes: AtomicBool,
@@ -49,6 +54,7 @@ impl EndpointFeed {
             snapshots: watch::Sender::default(),
             full_endpoints_max_nodes,
             delta_permits: Semaphore::new(MAX_CONCURRENT_DELTAS),
+            pacing: Mutex::new(SnapshotPacing::starting_at(Instant::now())),
             acked_by_all: watch::Sender::new(0),
             has_several_ingress_nodes: AtomicBool::new(false),
         }
@@ -75,7 +81,17 @@ impl EndpointFeed {
         let mut snapshot = EndpointSnapshot::clone(&self.snapshots.borrow());
         snapshot.update(old, new);
         snapshot.is_large = self.is_large(new);
+        *lock(&self.pacing) = SnapshotPacing::starting_at(Instant::now());
         self.snapshots.send_replace(Arc::new(snapshot));
+    }
+
+    /// Records that a session has moved from an older snapshot to the current one.
+    pub fn record_examined(&self) {
+        lock(&self.pacing).examined_at = Instant::now();
+    }
+
+    pub fn next_snapshot_at(&self) -> Instant {
+        lock(&self.pacing).next_snapshot_at(self.subscriber_count())
     }
 
     fn is_large(&self, state: &State) -> bool {

@@ -2,18 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
-use std::time::Duration;
 
 use cluster_model::mutants::{Mutant, is};
 use cluster_model::{State, StateDiff};
 use tokio::time::Instant;
 
 use super::{DispatchState, volumes};
-
-/// Minimum interval between endpoint snapshots, which is multiplied by the number of sessions. Every session examines
-/// every snapshot, so consecutive changes are coalesced for longer when there are more sessions. The interval is
-/// negligible with a few workers, and 60 ms when 2,000 workers are connected to this manager.
-const DELTA_DELAY_PER_SESSION: Duration = Duration::from_micros(30);
 
 /// Runs for as long as the manager does. All sessions are cancelled when this function returns.
 pub async fn run(dispatch: Arc<DispatchState>) {
@@ -44,13 +38,11 @@ pub async fn run(dispatch: Arc<DispatchState>) {
             &changes,
             had_restores || dispatch.volumes.has_restores(),
         );
-        let now = Instant::now();
+        next_delta_at = dispatch.endpoints.next_snapshot_at();
         let has_changed = !dispatch.endpoints.has_same_snapshot(&published, &state);
-        delta_pending = has_changed && now < next_delta_at;
+        delta_pending = has_changed && Instant::now() < next_delta_at;
         if has_changed && !delta_pending {
             dispatch.endpoints.publish(&published, &state);
-            let sessions = u32::try_from(dispatch.endpoints.subscriber_count()).unwrap_or(u32::MAX);
-            next_delta_at = now + DELTA_DELAY_PER_SESSION * sessions;
         }
         if !delta_pending {
             // The state is replaced even without a change, so that no old state stays in memory.

@@ -182,6 +182,9 @@ impl OutboundHandler<'_> {
         progress.sent = is_needed.then_some(snapshot.version).or(progress.sent);
         progress.examined = snapshot.version;
         progress.report_to(&self.dispatch.live_nodes, self.worker.node);
+        if cached.is_none() && !Arc::ptr_eq(&sent.snapshot, &snapshot) {
+            self.dispatch.endpoints.record_examined();
+        }
         sent.snapshot = snapshot;
         if let Some(scope) = new_scope {
             sent.scope = scope;
