@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::sync::Arc;
 
 use cluster_model::{NetworkId, NodeId, ServiceId, TaskId};
 use cluster_wire::endpoint_buckets::{INGRESS_BUCKET, bucket_of};
@@ -48,7 +47,7 @@ pub struct EndpointDelta<'a> {
 impl<'a> EndpointDelta<'a> {
     pub fn between(old: EndpointView<'a>, new: EndpointView<'a>) -> Self {
         let mut digests = DigestChanges([0; BUCKET_COUNT]);
-        let has_new_scope = old.is_partial() != new.is_partial() || old.scope != new.scope;
+        let reselected = new.reselected_services(&old);
         let views = [old, new];
         let [network_entries, ingress_entries] =
             [views.map(|view| view.network_entries()), views.map(|view| view.ingress_entries())];
@@ -60,12 +59,12 @@ impl<'a> EndpointDelta<'a> {
             replaced_buckets: Vec::new(),
             published: digests.diff_services(
                 views.map(|view| &view.snapshot.published),
-                has_new_scope,
+                &reselected,
                 |id, service| views.map(|view| view.select_backends(id, service)),
             ),
             attached: digests.diff_services(
                 network_entries.map(|snapshot| &snapshot.attached),
-                has_new_scope,
+                &reselected,
                 |id, service| views.map(|view| view.select_tasks(id, service)),
             ),
             has_new_pool: network_entries[0].pool != network_entries[1].pool,
@@ -157,17 +156,15 @@ impl DigestChanges {
     fn diff_services<'a>(
         &mut self,
         [old, new]: [&'a ServiceMap; 2],
-        has_new_scope: bool,
+        reselected: &BTreeSet<ServiceId>,
         select: impl Fn(ServiceId, &ServiceEntries) -> [TaskSelection; 2],
     ) -> Vec<ServiceChange<'a>> {
         let mut candidates: Vec<_> = differences(old, new).collect();
-        if has_new_scope {
-            let is_reselected = |(id, service): &(&ServiceId, &Arc<ServiceEntries>)| {
-                let [before, after] = select(**id, service);
-                before != after && old.get(*id) == Some(*service)
-            };
-            let reselected = new.iter().filter(is_reselected);
-            candidates.extend(reselected.map(|(id, service)| (id, Some(service), Some(service))));
+        for (id, service) in reselected.iter().filter_map(|id| new.get_key_value(id)) {
+            let [before, after] = select(*id, service);
+            if before != after && old.get(id) == Some(service) {
+                candidates.push((id, Some(service), Some(service)));
+            }
         }
         let mut changes = Vec::new();
         for (&id, before, after) in candidates {

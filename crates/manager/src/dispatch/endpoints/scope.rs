@@ -128,6 +128,21 @@ impl<'a> EndpointView<'a> {
         if is_needed { TaskSelection::All } else { TaskSelection::None }
     }
 
+    /// Returns the services of which this view may select other tasks than `old`.
+    pub(super) fn reselected_services(&self, old: &Self) -> BTreeSet<ServiceId> {
+        let (snapshot, before, after) = (self.snapshot, old.scope, self.scope);
+        if (old.is_partial(), before.serves_routes) != (self.is_partial(), after.serves_routes) {
+            return snapshot.published.keys().chain(snapshot.attached.keys()).copied().collect();
+        }
+        let mut services = &before.services ^ &after.services;
+        services.extend(before.busy_services.symmetric_difference(&after.busy_services));
+        for &network in before.networks.symmetric_difference(&after.networks) {
+            let keys = (network, ServiceId(0))..=(network, ServiceId(u64::MAX));
+            services.extend(snapshot.attached_by_network.range(keys).map(|(_, id)| id));
+        }
+        services
+    }
+
     /// Returns a node with the blocks that the worker needs, or `None` if the worker does not need the node.
     pub(super) fn node(&self, id: NodeId) -> Option<(&'a Entry, Vec<&'a str>)> {
         let snapshot = self.network_entries();

@@ -14,7 +14,7 @@ use cluster_model::{NetworkId, NodeId, ServiceId, State, StateDiff, TaskId, endp
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_wire::endpoint_buckets::bucket_of;
 use cluster_wire::object;
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use prost::Message;
 
 use crate::dispatch::{ingress, networks};
@@ -76,6 +76,7 @@ pub struct EndpointSnapshot {
     pub(super) published: ServiceMap,
     /// The services that have networks, with their running tasks.
     pub(super) attached: ServiceMap,
+    pub(super) attached_by_network: OrdSet<(NetworkId, ServiceId)>,
     pub(super) pool: String,
     pub(super) networks: OrdMap<NetworkId, Entry>,
     pub(super) has_bypass: bool,
@@ -191,6 +192,11 @@ impl EndpointSnapshot {
                     ..ServiceEntries::default()
                 })
             });
+            for network in self.attached.get(&id).iter().flat_map(|previous| &previous.networks) {
+                self.attached_by_network.remove(&(*network, id));
+            }
+            let memberships = attached.iter().flat_map(|service| &service.networks);
+            self.attached_by_network.extend(memberships.map(|network| (*network, id)));
             // The tasks of a newly listed service may already run.
             if set_service(&mut self.published, id, published)
                 | set_service(&mut self.attached, id, attached)
