@@ -32,16 +32,19 @@ pub use self::scope::{EndpointScope, EndpointView};
 pub use self::snapshot::EndpointSnapshot;
 use super::{ingress, networks};
 
-/// Maximum number of sessions that compute a delta before other tasks get a turn. A snapshot wakes all sessions at once,
+/// Maximum number of sessions in each queue that compute a delta before other tasks get a turn. A snapshot wakes all sessions at once,
 /// and heartbeats would otherwise wait for thousands of them.
-const MAX_CONCURRENT_DELTAS: usize = 8;
+const MAX_CONCURRENT_DELTAS: usize = 4;
 
 /// Shares the current snapshot with all sessions.
 pub struct EndpointFeed {
     snapshots: watch::Sender<Arc<EndpointSnapshot>>,
     /// Number of nodes up to which every worker receives all entries.
     full_endpoints_max_nodes: usize,
-    pub delta_permits: Semaphore,
+    /// Sessions queue here for a new snapshot.
+    pub snapshot_permits: Semaphore,
+    /// Sessions queue here for a new task or role, which thus does not wait until all workers have the last snapshot.
+    pub scope_permits: Semaphore,
     pacing: Mutex<SnapshotPacing>,
     acked_by_all: watch::Sender<u64>,
     /// Whether more than one node serves routes. The dispatcher's router loop computes this once for all sessions.
@@ -53,7 +56,8 @@ impl EndpointFeed {
         Self {
             snapshots: watch::Sender::default(),
             full_endpoints_max_nodes,
-            delta_permits: Semaphore::new(MAX_CONCURRENT_DELTAS),
+            snapshot_permits: Semaphore::new(MAX_CONCURRENT_DELTAS),
+            scope_permits: Semaphore::new(MAX_CONCURRENT_DELTAS),
             pacing: Mutex::new(SnapshotPacing::starting_at(Instant::now())),
             acked_by_all: watch::Sender::new(0),
             has_several_ingress_nodes: AtomicBool::new(false),

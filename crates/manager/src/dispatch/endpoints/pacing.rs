@@ -11,7 +11,7 @@ use tokio::time::Instant;
 const INTERVAL_FACTOR: u32 = 4;
 /// The limits of that interval, for each session. The upper one keeps a single stalled worker from delaying a small cluster.
 const MIN_INTERVAL_PER_SESSION: Duration = Duration::from_micros(30);
-const MAX_INTERVAL_PER_SESSION: Duration = Duration::from_millis(2);
+const MAX_INTERVAL_PER_SESSION: Duration = Duration::from_millis(4);
 
 /// The progress of the sessions with the current snapshot.
 pub(super) struct SnapshotPacing {
@@ -46,7 +46,7 @@ mod tests {
             pacing.examined_at += Duration::from_millis(needed_ms);
             (pacing.next_snapshot_at(sessions) - pacing.published_at).as_millis()
         };
-        assert_eq!([0, 100, 9000].map(|needed| interval_ms(needed, 2000)), [60, 400, 4000]);
-        assert_eq!(interval_ms(9000, 3), 6);
+        assert_eq!([0, 100, 9000].map(|needed| interval_ms(needed, 2000)), [60, 400, 8000]);
+        assert_eq!(interval_ms(9000, 3), 12);
     }
 }

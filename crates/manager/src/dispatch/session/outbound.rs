@@ -107,8 +107,10 @@ impl<'a> OutboundHandler<'a> {
         loop {
             tokio::select! {
                 () = self.shared.mailbox.wake.notified() => Box::pin(self.send_changes()).await?,
-                Ok(()) = self.endpoints.snapshots.changed() => Box::pin(self.send_endpoint_changes(false)).await?,
-                changed = withdrawn.changed() => {
+                Some(permit) = self.endpoints.wait_for_turn(&self.dispatch.endpoints) => {
+                    Box::pin(self.send_new_snapshot(permit)).await?;
+                }
+                changed = withdrawn.changed(), if !self.awaited_versions.is_empty() => {
                     if changed.is_err() { return Ok(()) }
                     withdrawn.mark_unchanged();
                     self.send_withdrawn_if_awaited().await?;

@@ -11,7 +11,7 @@ use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::manager_message::Item as ToWorker;
 use cluster_wire::{ApiError, Code};
 use prost::Message as _;
-use tokio::sync::watch;
+use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, sleep};
 
 use super::OutboundHandler;
@@ -23,7 +23,7 @@ use crate::dispatch::session::{SEND_QUEUE_CAPACITY, SEND_TIMEOUT, WorkerFeatures
 const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(super) struct SentEndpoints {
-    pub snapshots: watch::Receiver<Arc<EndpointSnapshot>>,
+    snapshots: watch::Receiver<Arc<EndpointSnapshot>>,
     /// The worker has the entries of this snapshot that are in this scope.
     snapshot: Arc<EndpointSnapshot>,
     scope: EndpointScope,
@@ -63,6 +63,16 @@ impl SentEndpoints {
             is_drained: false,
         }
     }
+
+    /// Waits for a new snapshot, and for this session's turn to examine it. The session meanwhile serves its worker's tasks,
+    /// so this can be cancelled without missing a snapshot.
+    pub async fn wait_for_turn<'a>(
+        &mut self,
+        feed: &'a EndpointFeed,
+    ) -> Option<SemaphorePermit<'a>> {
+        self.snapshots.wait_for(|latest| !Arc::ptr_eq(latest, &self.snapshot)).await.ok()?;
+        feed.snapshot_permits.acquire().await.ok()
+    }
 }
 
 impl OutboundHandler<'_> {
@@ -99,7 +109,8 @@ impl OutboundHandler<'_> {
         self.endpoints.scope.supports_partial = cached.is_some();
         let cached = cached.unwrap_or_default();
         self.endpoints.required_version = cached.version;
-        let message_count = self.send_endpoints(Some(&cached.digests), true).await?;
+        let permit = self.dispatch.endpoints.scope_permits.acquire().await.ok();
+        let message_count = self.send_endpoints(permit, Some(&cached.digests), true).await?;
         // The caller's permit limits the memory of large sets only if it is kept until they have left the queue.
         let deadline = Instant::now() + SEND_TIMEOUT;
         while message_count > 1
@@ -114,18 +125,26 @@ impl OutboundHandler<'_> {
 
     /// Sends the changes of the worker's entries. With `is_forced`, a message is sent even if there are none.
     pub(super) async fn send_endpoint_changes(&mut self, is_forced: bool) -> Result<(), ApiError> {
-        self.send_endpoints(None, is_forced).await.map(drop)
+        let permit = self.dispatch.endpoints.scope_permits.acquire().await.ok();
+        self.send_endpoints(permit, None, is_forced).await.map(drop)
+    }
+
+    pub(super) async fn send_new_snapshot(
+        &mut self,
+        permit: SemaphorePermit<'_>,
+    ) -> Result<(), ApiError> {
+        self.dispatch.endpoints.record_examined();
+        self.send_endpoints(Some(permit), None, false).await.map(drop)
     }
 
     /// Sends the difference to the buckets with the digests `cached`, or to the last sent entries. Returns the number of
     /// messages.
     async fn send_endpoints(
         &mut self,
+        permit: Option<SemaphorePermit<'_>>,
         cached: Option<&BTreeMap<u32, u64>>,
         is_forced: bool,
     ) -> Result<usize, ApiError> {
-        // The semaphore is never closed.
-        let permit = self.dispatch.endpoints.delta_permits.acquire().await;
         let messages = self.next_endpoints(cached, is_forced);
         if self.endpoints.snapshot.depends_on_tasks() {
             tokio::task::yield_now().await;
@@ -182,9 +201,6 @@ impl OutboundHandler<'_> {
         progress.sent = is_needed.then_some(snapshot.version).or(progress.sent);
         progress.examined = snapshot.version;
         progress.report_to(&self.dispatch.live_nodes, self.worker.node);
-        if cached.is_none() && !Arc::ptr_eq(&sent.snapshot, &snapshot) {
-            self.dispatch.endpoints.record_examined();
-        }
         sent.snapshot = snapshot;
         if let Some(scope) = new_scope {
             sent.scope = scope;
