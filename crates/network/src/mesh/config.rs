@@ -71,10 +71,10 @@ pub struct MeshLimits {
     pub reply_timeout: Duration,
     /// Total time for all connection attempts for one client.
     pub total_dial_timeout: Duration,
-    /// Time after which a worker closes an incoming connection from another worker that has carried no request. The
-    /// connecting worker discards such a connection earlier.
+    /// Time after its handshake for which a worker accepts requests on a connection from another worker. The connecting
+    /// worker discards the connection earlier.
     pub idle_timeout: Duration,
-    /// Number of idle pooled connections to each other worker.
+    /// Minimum number of idle pooled connections to each other worker.
     pub idle_per_node: usize,
     /// Initial back-off after a failure. It doubles up to eight times this value, or up to twice this value for
     /// connections to other workers.

@@ -23,8 +23,8 @@ use super::endpoints::Backend;
 use super::pool::WorkerConnection;
 use super::ports::{PortProtocol, ProtocolPort};
 use super::preamble::{
-    FORMAT_BYPASS, FORMAT_INGRESS, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, Preamble, ReplyStatus,
-    UDP_TUNNEL_REQUEST,
+    FORMAT_BYPASS, FORMAT_FRAMED, FORMAT_INGRESS, FORMAT_UDP_TUNNEL, FORMAT_WITH_CLIENT, Preamble,
+    ReplyStatus, UDP_TUNNEL_REQUEST,
 };
 use super::table::{ConnectionOrigin, OutlierId};
 use super::tls::BoxStream;
@@ -40,7 +40,9 @@ pub(super) enum UpstreamConnection {
 
 pub(super) enum TcpUpstream {
     Container(TcpStream),
+    /// A worker of an older release, which closes the connection after this client.
     Worker(BoxStream),
+    ReusableWorker(WorkerConnection),
 }
 
 pub(super) enum UdpUpstream {
@@ -161,8 +163,12 @@ async fn try_backends(
             match (port.protocol, remote_node) {
                 (PortProtocol::Tcp, Some(_)) => {
                     let caller = RemoteCaller::Client(client_info);
-                    let reply = connect_remote(core, &backend, caller).await?;
-                    Ok(UpstreamConnection::Tcp(TcpUpstream::Worker(reply.stream)))
+                    let worker = connect_remote(core, &backend, caller).await?.worker;
+                    Ok(UpstreamConnection::Tcp(if worker.max_format >= FORMAT_FRAMED {
+                        TcpUpstream::ReusableWorker(worker)
+                    } else {
+                        TcpUpstream::Worker(worker.stream)
+                    }))
                 }
                 (PortProtocol::Udp, Some(_)) => {
                     let flow = open_tunnel_flow(core, &backend, &client_info).await?;
@@ -261,7 +267,7 @@ enum RemoteCaller {
 
 /// A connection on which another worker has accepted a request.
 struct AcceptedRequest {
-    stream: BoxStream,
+    worker: WorkerConnection,
     /// Whether the worker accepted the offer of a bypass, and therefore relays no data.
     is_bypass: bool,
 }
@@ -272,7 +278,7 @@ async fn connect_remote(
     backend: &Backend,
     caller: RemoteCaller,
 ) -> Result<AcceptedRequest, DialError> {
-    if let Some(pooled) = core.pools.take(&backend.node_id) {
+    if let Some(pooled) = core.pools.take(&backend.node_id, core.config.limits.idle_per_node) {
         core.counters.pool_hits.add(1);
         match request_connection(core, backend, pooled, caller).await {
             // The pooled connection may have expired or belonged to the worker's previous process, so this error does
@@ -294,14 +300,15 @@ async fn connect_remote(
 async fn request_connection(
     core: &MeshCore,
     backend: &Backend,
-    worker_connection: WorkerConnection,
+    mut worker: WorkerConnection,
     caller: RemoteCaller,
 ) -> Result<AcceptedRequest, DialError> {
-    let WorkerConnection { mut stream, max_format } = worker_connection;
+    let max_format = worker.max_format;
     let mut preamble = plain_preamble(core, backend);
     match caller {
         RemoteCaller::Client(client_info) => {
             preamble.client_info = (max_format >= FORMAT_WITH_CLIENT).then_some(client_info);
+            preamble.is_framed = max_format >= FORMAT_FRAMED;
         }
         // A worker without `FORMAT_INGRESS` gets a plain request, which it accepts only if the port is also published.
         RemoteCaller::Ingress { offers_bypass } => {
@@ -310,11 +317,11 @@ async fn request_connection(
         }
     }
     let bytes = preamble.encode().ok_or(DialError::NoContainerAddress)?;
-    let response = pool::send_request(core, &mut stream, &bytes).await;
+    let response = pool::send_request(core, &mut worker.stream, &bytes).await;
     match ReplyStatus::decode(response.map_err(DialError::WorkerUnresponsive)?) {
-        Some(ReplyStatus::Connected) => Ok(AcceptedRequest { stream, is_bypass: false }),
+        Some(ReplyStatus::Connected) => Ok(AcceptedRequest { worker, is_bypass: false }),
         Some(ReplyStatus::Bypass) if preamble.offers_bypass => {
-            Ok(AcceptedRequest { stream, is_bypass: true })
+            Ok(AcceptedRequest { worker, is_bypass: true })
         }
         Some(status) => Err(DialError::Refused(status)),
         None => Err(DialError::WorkerUnresponsive(io::ErrorKind::InvalidData.into())),
@@ -329,6 +336,7 @@ fn plain_preamble(core: &MeshCore, backend: &Backend) -> Preamble {
         client_info: None,
         is_from_ingress: false,
         offers_bypass: false,
+        is_framed: false,
     }
 }
 
@@ -343,7 +351,7 @@ async fn open_tunnel_flow(
         Some(tunnel) => tunnel,
         None => {
             let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-            let WorkerConnection { mut stream, max_format } =
+            let WorkerConnection { mut stream, max_format, .. } =
                 connected.map_err(DialError::WorkerUnresponsive)?;
             if max_format < FORMAT_UDP_TUNNEL {
                 return Err(DialError::UdpUnsupported);

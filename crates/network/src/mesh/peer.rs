@@ -19,7 +19,7 @@ use super::listener::accept_loop;
 use super::preamble::{
     MAX_FORMAT, PING, PREAMBLE_LEN, Preamble, ReplyStatus, UDP_TUNNEL_REQUEST, VOLUME_DATA_REQUEST,
 };
-use super::socket::configure_peer_socket;
+use super::socket::{configure_peer_socket, set_user_timeout};
 use super::table::ConnectionOrigin;
 use super::tls::BoxStream;
 use super::{dial, relay, udp, volume_data};
@@ -68,22 +68,46 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
             return Err(error);
         }
     };
+    let expires = Instant::now() + limits.idle_timeout;
+    while let Some(reusable) = serve_request(core, peer_stream, expires).await? {
+        peer_stream = reusable;
+    }
+    Ok(())
+}
+
+/// Serves one request. Returns the connection if another request may follow.
+async fn serve_request(
+    core: &Arc<MeshCore>,
+    mut peer_stream: BoxStream,
+    expires: Instant,
+) -> io::Result<Option<BoxStream>> {
     // On shutdown, drop a request that was not accepted yet; the other worker retries it elsewhere.
     let request = tokio::select! {
-        () = core.stop_accepting.cancelled() => return Ok(()),
-        preamble = read_request(core, &mut peer_stream) => preamble?,
+        biased;
+        () = core.stop_accepting.cancelled() => return Ok(None),
+        preamble = read_request(core, &mut peer_stream, expires) => preamble?,
     };
+    let Some(request) = request else { return Ok(None) };
+    // The node may have been removed since the handshake.
+    let peer_id = peer_stream.client_node_id().map(str::to_owned);
+    if peer_id.as_deref().is_some_and(|node| core.tls.is_denied(node)) {
+        core.counters.rejected.add(1);
+        return Err(io::ErrorKind::PermissionDenied.into());
+    }
+    // A previous relay has cleared the timeout.
+    let timeout = core.config.limits.peer_timeout;
+    peer_stream.accepted_socket().map_or(Ok(()), |socket| set_user_timeout(socket, timeout))?;
     let preamble = match request {
-        Some(PeerRequest::Connect(preamble)) => preamble,
-        Some(PeerRequest::UdpTunnel) => {
+        PeerRequest::Connect(preamble) => preamble,
+        PeerRequest::UdpTunnel => {
             reply(&mut peer_stream, ReplyStatus::Connected as u8).await?;
             udp::serve_tunnel(core, peer_stream).await;
-            return Ok(());
+            return Ok(None);
         }
-        Some(PeerRequest::VolumeData) => return volume_data::serve(core, peer_stream).await,
-        None => return Ok(()),
+        PeerRequest::VolumeData => {
+            return volume_data::serve(core, peer_stream).await.map(|()| None);
+        }
     };
-    let peer_id = peer_stream.client_node_id().map(str::to_owned);
     let (access, connection) = match access_task(core, &preamble, peer_id.as_deref()).await {
         Ok(granted) => granted,
         Err(status) => {
@@ -94,16 +118,20 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
                 ?status,
                 "refused another worker's request"
             );
-            return peer_stream.shutdown().await;
+            return peer_stream.shutdown().await.map(|()| None);
         }
     };
     core.counters.peer_served.add(1);
     match access {
-        TaskAccess::Bypass(grant) => grant.serve(core, peer_stream, &connection).await,
+        TaskAccess::Bypass(grant) => {
+            grant.serve(core, peer_stream, &connection).await.map(|()| None)
+        }
         TaskAccess::Relay(container) => {
             reply(&mut peer_stream, ReplyStatus::Connected as u8).await?;
-            relay::peer_to_container(core, peer_stream, container, &connection).await;
-            Ok(())
+            let is_framed = preamble.is_framed;
+            let relay =
+                relay::peer_to_container(core, &mut peer_stream, is_framed, container, &connection);
+            Ok((relay.await && is_framed).then_some(peer_stream))
         }
     }
 }
@@ -125,10 +153,10 @@ enum PeerRequest {
 async fn read_request(
     core: &MeshCore,
     peer_stream: &mut BoxStream,
+    expires: Instant,
 ) -> io::Result<Option<PeerRequest>> {
     let limits = &core.config.limits;
-    let started = Instant::now();
-    while started.elapsed() < limits.idle_timeout {
+    while Instant::now() < expires {
         let mut bytes = [0; PREAMBLE_LEN];
         let Ok(first_read) = timeout(limits.idle_timeout, peer_stream.read(&mut bytes)).await
         else {

@@ -1,4 +1,5 @@
-//! Pools of established connections to other workers, so that clients do not wait for a TLS handshake.
+//! Pools of established connections to other workers, so that clients do not wait for a TLS handshake. A connection returns to
+//! its pool when its client has closed without an error.
 //!
 //! One background maintenance task per node refills the pool and pings the node every second. Only this task marks a
 //! failed node as healthy again, so client connections never serve as probes. It also aborts the connections to a node
@@ -26,28 +27,30 @@ use super::table::OutlierId;
 use super::tls::BoxStream;
 use crate::restart::restart_on_panic;
 
+/// Maximum number of idle connections to one worker, including the returned ones. Each ping closes one surplus connection.
+const MAX_IDLE_PER_NODE: usize = 32;
+
 #[derive(Default)]
 pub(super) struct ConnectionPools(Mutex<HashMap<String, Arc<NodePool>>>);
 
 struct NodePool {
     node_id: String,
     addr: SocketAddr,
-    idle: Mutex<Vec<IdleConnection>>,
+    idle: Mutex<Vec<WorkerConnection>>,
     refill_wakeup: Notify,
     /// Cancelled when the node has no backends any more, or its address has changed.
     retired: CancellationToken,
 }
 
-struct IdleConnection {
-    connection: WorkerConnection,
-    expires: Instant,
-}
-
-/// An established connection to another worker on which no request was sent yet.
+/// An established connection to another worker.
 pub(super) struct WorkerConnection {
     pub stream: BoxStream,
     /// The highest version of the request format (see `preamble`) that the worker supports.
     pub max_format: u8,
+    node_id: String,
+    addr: SocketAddr,
+    /// The time after which no further request is sent.
+    expires: Instant,
 }
 
 impl ConnectionPools {
@@ -77,12 +80,25 @@ impl ConnectionPools {
         }
     }
 
-    /// Takes a pooled connection that appears to be alive, and triggers a refill.
-    pub fn take(&self, node_id: &str) -> Option<WorkerConnection> {
+    /// Takes a pooled connection that appears to be alive, and triggers a refill if fewer than `min_idle` remain.
+    pub fn take(&self, node_id: &str, min_idle: usize) -> Option<WorkerConnection> {
         let pool = lock(&self.0).get(node_id).cloned()?;
         let taken = pool.pop();
-        pool.refill_wakeup.notify_one();
+        if lock(&pool.idle).len() < min_idle {
+            pool.refill_wakeup.notify_one();
+        }
         taken
+    }
+
+    /// Keeps a connection for the next client, unless its pool is full or has been retired.
+    pub fn put_back(&self, connection: WorkerConnection) {
+        let pool = lock(&self.0).get(&connection.node_id).cloned();
+        if let Some(pool) = pool.filter(|pool| pool.addr == connection.addr) {
+            let mut idle = lock(&pool.idle);
+            if idle.len() < MAX_IDLE_PER_NODE {
+                idle.push(connection);
+            }
+        }
     }
 
     /// Discards the node's idle connections, so that the maintenance task checks again whether the node responds.
@@ -103,13 +119,13 @@ impl NodePool {
         let mut idle = lock(&self.idle);
         while let Some(mut entry) = idle.pop() {
             if entry.is_usable(Instant::now()) {
-                return Some(entry.connection);
+                return Some(entry);
             }
         }
         None
     }
 
-    fn pop_oldest(&self) -> Option<IdleConnection> {
+    fn pop_oldest(&self) -> Option<WorkerConnection> {
         let mut idle = lock(&self.idle);
         (!idle.is_empty()).then(|| idle.remove(0))
     }
@@ -123,11 +139,11 @@ impl NodePool {
     }
 }
 
-impl IdleConnection {
+impl WorkerConnection {
     /// Returns whether the connection is unexpired and still open. The remote side sends nothing unrequested, so an
     /// idle connection that is readable has been closed.
     fn is_usable(&mut self, now: Instant) -> bool {
-        now < self.expires && self.connection.stream.read_u8().now_or_never().is_none()
+        now < self.expires && self.stream.read_u8().now_or_never().is_none()
     }
 }
 
@@ -142,7 +158,9 @@ pub(super) async fn connect(
         timeout(connect_timeout, core.tls.connect(addr, node_id, connect_timeout)).await??;
     // Ping now to learn which request formats the worker supports, because it may run another release.
     let max_format = send_request(core, &mut stream, &PING).await?;
-    Ok(WorkerConnection { stream, max_format })
+    // Expire the connection before the remote side's idle timeout.
+    let expires = Instant::now() + core.config.limits.idle_timeout * 4 / 5;
+    Ok(WorkerConnection { stream, max_format, node_id: node_id.to_owned(), addr, expires })
 }
 
 /// Sends one request on an established connection and returns the status byte.
@@ -200,10 +218,12 @@ async fn maintain_pool(core: &MeshCore, pool: &NodePool) {
 /// Pings the node and fills the pool; an error means that the node does not respond.
 async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
     let limits = &core.config.limits;
-    if pool.prune_and_count() == limits.idle_per_node
+    let idle_count = pool.prune_and_count();
+    if idle_count >= limits.idle_per_node
         && let Some(mut entry) = pool.pop_oldest()
     {
-        match send_request(core, &mut entry.connection.stream, &PING).await {
+        match send_request(core, &mut entry.stream, &PING).await {
+            Ok(_) if idle_count > limits.idle_per_node => {}
             Ok(_) => lock(&pool.idle).push(entry),
             Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
             // The remote side closed the connection. The reconnect below shows whether the node is down.
@@ -212,9 +232,7 @@ async fn ping_and_refill(core: &MeshCore, pool: &NodePool) -> io::Result<()> {
     }
     while pool.prune_and_count() < limits.idle_per_node {
         let connection = connect(core, &pool.node_id, pool.addr).await?;
-        // Expire the connection before the remote side's idle timeout.
-        let expires = Instant::now() + limits.idle_timeout * 4 / 5;
-        lock(&pool.idle).push(IdleConnection { connection, expires });
+        lock(&pool.idle).push(connection);
     }
     Ok(())
 }

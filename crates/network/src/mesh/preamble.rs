@@ -11,6 +11,7 @@
 //! | 4 | no task: the connection carries volume data to the worker itself |
 //! | 5 | like 1, for ingress (the HTTP proxy): the port belongs to a route, and 0 is the task's default port |
 //! | 6 | like 5, and the sender offers to connect to the task itself (`bypass`) |
+//! | 7 | like 2, and the data is framed (`relay::framed`), so that a further request can follow it |
 //!
 //! The reply is one status byte. The status `Bypass` is followed by the task's IPv4 address (4 bytes) and port (2, big
 //! endian). The reply to a ping is the highest format that the other worker supports, or 0 from releases that support
@@ -23,7 +24,7 @@ use super::ports::ClientAddressMode;
 
 pub(super) const PREAMBLE_LEN: usize = 80;
 /// The highest format that this release supports.
-pub(super) const MAX_FORMAT: u8 = 6;
+pub(super) const MAX_FORMAT: u8 = 7;
 /// The first format that includes the client's address.
 pub(super) const FORMAT_WITH_CLIENT: u8 = 2;
 /// The format that opens a UDP tunnel.
@@ -34,6 +35,8 @@ pub(super) const FORMAT_VOLUME_DATA: u8 = 4;
 pub(super) const FORMAT_INGRESS: u8 = 5;
 /// The format for connections from ingress that may bypass the relay.
 pub(super) const FORMAT_BYPASS: u8 = 6;
+/// The format whose connection can be used for the next client.
+pub(super) const FORMAT_FRAMED: u8 = 7;
 
 const MAGIC: &[u8; 4] = b"CMSH";
 const ID_OFFSET: usize = 16;
@@ -73,6 +76,8 @@ pub(super) struct Preamble {
     pub is_from_ingress: bool,
     /// Whether the sender accepts the reply [`ReplyStatus::Bypass`]. Only a request from ingress can offer this.
     pub offers_bypass: bool,
+    /// Whether the data is framed. Only a request that names a client can ask for this.
+    pub is_framed: bool,
 }
 
 /// The status byte that a worker sends in reply to a preamble.
@@ -92,6 +97,7 @@ impl Preamble {
     pub fn encode(&self) -> Option<[u8; PREAMBLE_LEN]> {
         let id = self.task_id.as_bytes();
         let mut bytes = match self.client_info {
+            Some(_) if self.is_framed => empty_request(FORMAT_FRAMED),
             Some(_) => empty_request(FORMAT_WITH_CLIENT),
             None if self.offers_bypass => empty_request(FORMAT_BYPASS),
             None if self.is_from_ingress => empty_request(FORMAT_INGRESS),
@@ -121,7 +127,7 @@ impl Preamble {
     pub fn decode(bytes: &[u8; PREAMBLE_LEN]) -> Option<Self> {
         let id_end = match bytes[4] {
             1 | FORMAT_INGRESS | FORMAT_BYPASS => PREAMBLE_LEN,
-            FORMAT_WITH_CLIENT => CLIENT_OFFSET,
+            FORMAT_WITH_CLIENT | FORMAT_FRAMED => CLIENT_OFFSET,
             _ => return None,
         };
         let id_len = usize::from(bytes[5]);
@@ -143,6 +149,7 @@ impl Preamble {
             client_info,
             is_from_ingress: matches!(bytes[4], FORMAT_INGRESS | FORMAT_BYPASS),
             offers_bypass: bytes[4] == FORMAT_BYPASS,
+            is_framed: bytes[4] == FORMAT_FRAMED,
         })
     }
 }
@@ -179,6 +186,7 @@ mod tests {
             client_info: None,
             is_from_ingress: false,
             offers_bypass: false,
+            is_framed: false,
         }
     }
 
@@ -198,7 +206,9 @@ mod tests {
             for address_mode in ADDRESS_MODES {
                 let client_info = Some(ClientInfo::new(address.parse().unwrap(), address_mode));
                 let with_client = Preamble { client_info, ..preamble("0123456789abc") };
-                assert_eq!(Preamble::decode(&with_client.encode().unwrap()), Some(with_client));
+                for request in [Preamble { is_framed: true, ..with_client.clone() }, with_client] {
+                    assert_eq!(Preamble::decode(&request.encode().unwrap()), Some(request));
+                }
             }
         }
     }

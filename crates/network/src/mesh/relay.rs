@@ -1,6 +1,7 @@
 //! Relays bytes in both directions until both sides have closed.
 
 mod direction;
+mod framed;
 mod liveness;
 mod pipe;
 
@@ -19,6 +20,7 @@ use super::dial::TcpUpstream;
 use super::socket::{clear_user_timeout, reset_on_close};
 use super::tls::BoxStream;
 use direction::RelayDirection;
+use framed::FramedStream;
 use liveness::LivenessMonitor;
 pub(super) use liveness::{has_peer_closed, has_timed_out, wait_until_dead};
 use pipe::SplicePipe;
@@ -44,6 +46,11 @@ pub(super) async fn client_to_backend(
         TcpUpstream::Worker(mut worker) => {
             copy_bidirectional(core, &mut client, &mut worker, abort).await
         }
+        TcpUpstream::ReusableWorker(mut worker) => {
+            let mut framed = FramedStream::new(&mut worker.stream);
+            let result = copy_bidirectional(core, &mut client, &mut framed, abort).await;
+            result.inspect(|_| core.pools.put_back(worker))
+        }
     };
     match result {
         Ok((sent, received)) => {
@@ -57,20 +64,25 @@ pub(super) async fn client_to_backend(
     }
 }
 
-/// Relays between another worker and a local container.
+/// Relays between another worker and a local container. Returns whether both sides have closed without an error.
 pub(super) async fn peer_to_container(
     core: &Arc<MeshCore>,
-    mut worker: BoxStream,
+    worker: &mut BoxStream,
+    is_framed: bool,
     container: TcpStream,
     connection: &OpenConnection,
-) {
-    let mut container = ContainerStream::new(container, connection);
-    if let Err(error) =
-        copy_bidirectional(core, &mut worker, &mut container, &connection.abort).await
-    {
+) -> bool {
+    let (mut container, abort) = (ContainerStream::new(container, connection), &connection.abort);
+    let result = if is_framed {
+        copy_bidirectional(core, &mut FramedStream::new(worker), &mut container, abort).await
+    } else {
+        copy_bidirectional(core, worker, &mut container, abort).await
+    };
+    if let Err(error) = &result {
         tracing::trace!(%error, "connection from another worker failed");
         reset_on_close(&container.stream);
     }
+    result.is_ok()
 }
 
 /// Relays volume data between another worker and this node's worker process.
@@ -159,6 +171,12 @@ impl RelayStream for ContainerStream<'_> {
 impl RelayStream for BoxStream {
     fn monitored_socket(&self) -> Option<&TcpStream> {
         self.accepted_socket()
+    }
+}
+
+impl RelayStream for FramedStream<'_, BoxStream> {
+    fn monitored_socket(&self) -> Option<&TcpStream> {
+        self.inner.accepted_socket()
     }
 }
 

@@ -62,7 +62,11 @@ pub(super) fn configure_peer_socket(stream: &TcpStream, timeout: Duration) -> io
         .with_interval(Duration::from_secs(1))
         .with_retries(3);
     socket.set_tcp_keepalive(&keepalive)?;
-    socket.set_tcp_user_timeout(Some(timeout))
+    set_user_timeout(stream, timeout)
+}
+
+pub(super) fn set_user_timeout(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
+    SockRef::from(stream).set_tcp_user_timeout(Some(timeout))
 }
 
 /// Disables `TCP_USER_TIMEOUT`, so that a slow client may stall the other worker's reads without losing the connection.

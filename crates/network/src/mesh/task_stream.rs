@@ -45,6 +45,7 @@ impl TaskStream {
             client_info: None,
             is_from_ingress: true,
             offers_bypass: false,
+            is_framed: false,
         };
         let request = preamble.encode().ok_or(io::ErrorKind::InvalidInput)?;
         let deadline = Instant::now() + RECONNECT_TIMEOUT;

@@ -54,6 +54,11 @@ pub trait MeshTls: Send + Sync + 'static {
 
     /// Performs the server side of the handshake. Must fail unless the peer authenticates as a worker of this cluster.
     fn accept(&self, stream: TcpStream) -> HandshakeFuture<'_>;
+
+    /// Returns whether the node has been removed from the cluster.
+    fn is_denied(&self, _node_id: &str) -> bool {
+        false
+    }
 }
 
 /// Mutual TLS with the worker's node certificate.
@@ -73,6 +78,10 @@ impl IdentityTls {
 }
 
 impl MeshTls for IdentityTls {
+    fn is_denied(&self, node_id: &str) -> bool {
+        self.identity.is_denied(node_id)
+    }
+
     fn connect<'a>(
         &'a self,
         addr: SocketAddr,

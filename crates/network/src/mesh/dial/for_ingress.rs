@@ -76,13 +76,14 @@ async fn connect_remote_task(
     let started = Instant::now();
     let mut accepted = request(core, backend, bypass::should_offer(core, &backend.node_id)).await?;
     if accepted.is_bypass {
-        let connect = bypass::connect(core, &backend.node_id, accepted.stream, started.elapsed());
+        let connect =
+            bypass::connect(core, &backend.node_id, accepted.worker.stream, started.elapsed());
         if let Some((data, control)) = connect.await {
             return Ok(IngressUpstream::Bypass(data, control));
         }
         accepted = request(core, backend, false).await?;
     }
-    Ok(IngressUpstream::Relayed(accepted.stream))
+    Ok(IngressUpstream::Relayed(accepted.worker.stream))
 }
 
 async fn request(

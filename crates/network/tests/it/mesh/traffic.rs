@@ -122,6 +122,36 @@ async fn pooled_connection_is_used_when_available() {
     panic!("too few pool hits: {:?}", mesh.counters());
 }
 
+#[tokio::test]
+async fn connection_between_workers_is_reused_unless_its_client_aborts() {
+    // Without spare connections and pings, each miss of the pool is one handshake.
+    let ping_interval = Duration::from_secs(3600);
+    let limits = MeshLimits { idle_per_node: 0, ping_interval, ..MeshLimits::default() };
+    let mut cluster = MeshCluster::with_limits(2, limits).await;
+    let (a, b) = (cluster.start_container(1, "a").await, cluster.start_container(1, "b").await);
+    cluster.publish(&[&a, &b]).await;
+    let counters = cluster.workers[0].mesh.counters();
+    for (number, expected_name) in (1..=10).zip(["a", "b"].into_iter().cycle()) {
+        let (mut stream, name) = cluster.open_connection(0).await.unwrap();
+        stream.write_all(b"x").await.unwrap();
+        stream.shutdown().await.unwrap();
+        let mut rest = String::new();
+        with_timeout(stream.read_to_string(&mut rest)).await.unwrap();
+        assert_eq!((name.as_str(), rest.as_str()), (expected_name, "xbye"));
+        wait_until("the end of the relay", || counters.bytes_in.get() == number).await;
+    }
+    assert_eq!(counters.pool_misses.get(), 1);
+
+    // The echo of the aborted client must not reach the next one.
+    let (mut aborted, _) = cluster.open_connection(0).await.unwrap();
+    aborted.write_all(b"private\n").await.unwrap();
+    socket2::SockRef::from(&aborted).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(aborted);
+    sleep(Duration::from_millis(100)).await;
+    assert_eq!(cluster.fetch_backend_name(0).await.unwrap(), "b");
+    assert_eq!(counters.pool_misses.get(), 2);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_backend_gets_no_new_connections() {
     for _ in 0..10 {
