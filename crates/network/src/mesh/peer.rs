@@ -10,14 +10,15 @@ use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{timeout, timeout_at};
 
 use super::bypass::BypassGrant;
 use super::client_info::ClientInfo;
 use super::core::{MeshCore, OpenConnection};
 use super::listener::accept_loop;
 use super::preamble::{
-    MAX_FORMAT, PING, PREAMBLE_LEN, Preamble, ReplyStatus, UDP_TUNNEL_REQUEST, VOLUME_DATA_REQUEST,
+    MAX_FORMAT, PING, PREAMBLE_LEN, Preamble, READY_FOR_REQUEST, ReplyStatus, UDP_TUNNEL_REQUEST,
+    VOLUME_DATA_REQUEST,
 };
 use super::socket::{configure_peer_socket, set_user_timeout};
 use super::table::ConnectionOrigin;
@@ -71,6 +72,7 @@ async fn serve(core: &Arc<MeshCore>, stream: TcpStream) -> io::Result<()> {
     let expires = Instant::now() + limits.idle_timeout;
     while let Some(reusable) = serve_request(core, peer_stream, expires).await? {
         peer_stream = reusable;
+        reply(&mut peer_stream, READY_FOR_REQUEST).await?;
     }
     Ok(())
 }
@@ -158,8 +160,7 @@ async fn read_request(
     let limits = &core.config.limits;
     while Instant::now() < expires {
         let mut bytes = [0; PREAMBLE_LEN];
-        let Ok(first_read) = timeout(limits.idle_timeout, peer_stream.read(&mut bytes)).await
-        else {
+        let Ok(first_read) = timeout_at(expires.into(), peer_stream.read(&mut bytes)).await else {
             break;
         };
         let bytes_read = first_read?;

@@ -11,7 +11,7 @@
 //! | 4 | no task: the connection carries volume data to the worker itself |
 //! | 5 | like 1, for ingress (the HTTP proxy): the port belongs to a route, and 0 is the task's default port |
 //! | 6 | like 5, and the sender offers to connect to the task itself (`bypass`) |
-//! | 7 | like 2, and the data is framed (`relay::framed`), so that a further request can follow it |
+//! | 7 | like 2, and the data is framed (`relay::framed`), so that a further request can follow the byte 255 from the receiver |
 //!
 //! The reply is one status byte. The status `Bypass` is followed by the task's IPv4 address (4 bytes) and port (2, big
 //! endian). The reply to a ping is the highest format that the other worker supports, or 0 from releases that support
@@ -37,6 +37,8 @@ pub(super) const FORMAT_INGRESS: u8 = 5;
 pub(super) const FORMAT_BYPASS: u8 = 6;
 /// The format whose connection can be used for the next client.
 pub(super) const FORMAT_FRAMED: u8 = 7;
+/// The byte that the task's worker sends when its relay of framed data has ended.
+pub(super) const READY_FOR_REQUEST: u8 = 0xFF;
 
 const MAGIC: &[u8; 4] = b"CMSH";
 const ID_OFFSET: usize = 16;

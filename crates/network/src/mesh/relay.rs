@@ -11,12 +11,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::core::{MeshCore, OpenConnection};
 use super::dial::TcpUpstream;
+use super::preamble::READY_FOR_REQUEST;
 use super::socket::{clear_user_timeout, reset_on_close};
 use super::tls::BoxStream;
 use direction::RelayDirection;
@@ -49,7 +51,12 @@ pub(super) async fn client_to_backend(
         TcpUpstream::ReusableWorker(mut worker) => {
             let mut framed = FramedStream::new(&mut worker.stream);
             let result = copy_bidirectional(core, &mut client, &mut framed, abort).await;
-            result.inspect(|_| core.pools.put_back(worker))
+            // The other worker may still be writing the client's data to a slow container.
+            let ready = timeout(core.config.limits.reply_timeout, worker.stream.read_u8());
+            if result.is_ok() && matches!(ready.await, Ok(Ok(READY_FOR_REQUEST))) {
+                core.pools.put_back(worker);
+            }
+            result
         }
     };
     match result {

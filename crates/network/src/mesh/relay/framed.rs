@@ -24,7 +24,7 @@ struct FrameProgress {
     header: [u8; HEADER_BYTES],
     /// The number of the header's bytes that have been transferred.
     header_position: usize,
-    /// The number of the data's bytes that have not.
+    /// The number of data bytes that remain.
     remaining: usize,
 }
 
