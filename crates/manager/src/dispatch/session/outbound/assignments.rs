@@ -64,15 +64,24 @@ impl OutboundHandler<'_> {
         digest: &[u8],
         cached_endpoints: Option<pb::CachedEndpoints>,
     ) -> Result<(), ApiError> {
-        let is_held = !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest);
-        let tasks = view.state.tasks_of_node(self.worker.node).filter(|_| !is_held);
+        let digest_matches =
+            !digest.is_empty() && self.mark_sent_if_digest_matches(&view.state, digest);
+        let tasks = view.state.tasks_of_node(self.worker.node).filter(|_| !digest_matches);
         let tasks = tasks.filter_map(|task| self.build_assignment(&view.state, task)).collect();
         self.record_rejections().await?;
+        self.prepare_assignments(&view.state).await?;
+        // The endpoints may take seconds, in which heartbeats must already be confirmed for a leased part.
+        if view.state.has_had_volumes() {
+            let node_volumes = self.dispatch.volumes.for_node(&view.state, self.worker.node);
+            let work = volumes::build_work(&view.state, self.worker.node, &node_volumes);
+            if work.ship.iter().any(|part| part.leased) {
+                self.shared.set_has_leased_part(true);
+            }
+        }
         // A new task must find the other tasks of its networks.
         self.update_ingress_role(&view.state);
         self.send_initial_endpoints(cached_endpoints).await?;
-        self.prepare_assignments(&view.state).await?;
-        if is_held {
+        if digest_matches {
             self.sequence += 1;
             let (term, version, sequence) = (view.term, view.applied_index, self.sequence);
             let confirmation =
