@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The interval between two snapshots, as a multiple of the time that the sessions needed for the first one.
+/// The interval between two snapshots, as a multiple of the time that the sessions needed for the earlier snapshot.
 const INTERVAL_FACTOR: u32 = 4;
 /// The limits of that interval, for each session. The upper one keeps a single stalled worker from delaying a small cluster.
 const MIN_INTERVAL_PER_SESSION: Duration = Duration::from_micros(30);
-const MAX_INTERVAL_PER_SESSION: Duration = Duration::from_millis(4);
+const MAX_INTERVAL_PER_SESSION: Duration = Duration::from_millis(2);
+/// Workers wait only 3 s for the withdrawal of a stopping task, and that must include this interval.
+const MAX_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The progress of the sessions with the current snapshot.
 pub(super) struct SnapshotPacing {
@@ -25,13 +27,14 @@ impl SnapshotPacing {
         Self { published_at: now, examined_at: now }
     }
 
-    /// Returns the earliest time for the next snapshot. It recedes while sessions are still busy with the current one.
+    /// Returns the earliest time for the next snapshot. It moves later while sessions are still busy with the current one.
     pub fn next_snapshot_at(&self, sessions: usize) -> Instant {
         let sessions = u32::try_from(sessions).unwrap_or(u32::MAX);
         let interval = (self.examined_at - self.published_at) * INTERVAL_FACTOR;
         self.published_at
             + interval
                 .clamp(MIN_INTERVAL_PER_SESSION * sessions, MAX_INTERVAL_PER_SESSION * sessions)
+                .min(MAX_INTERVAL)
     }
 }
 
@@ -46,7 +49,7 @@ mod tests {
             pacing.examined_at += Duration::from_millis(needed_ms);
             (pacing.next_snapshot_at(sessions) - pacing.published_at).as_millis()
         };
-        assert_eq!([0, 100, 9000].map(|needed| interval_ms(needed, 2000)), [60, 400, 8000]);
-        assert_eq!(interval_ms(9000, 3), 12);
+        assert_eq!([0, 100, 9000].map(|needed| interval_ms(needed, 2000)), [60, 400, 1000]);
+        assert_eq!(interval_ms(9000, 3), 6);
     }
 }

@@ -107,7 +107,7 @@ impl<'a> OutboundHandler<'a> {
         loop {
             tokio::select! {
                 () = self.shared.mailbox.wake.notified() => Box::pin(self.send_changes()).await?,
-                Some(permit) = self.endpoints.wait_for_turn(&self.dispatch.endpoints) => {
+                Some(permit) = self.endpoints.acquire_snapshot_permit(&self.dispatch.endpoints) => {
                     Box::pin(self.send_new_snapshot(permit)).await?;
                 }
                 changed = withdrawn.changed(), if !self.awaited_versions.is_empty() => {

@@ -66,7 +66,7 @@ impl SentEndpoints {
 
     /// Waits for a new snapshot, and for this session's turn to examine it. The session meanwhile serves its worker's tasks,
     /// so this can be cancelled without missing a snapshot.
-    pub async fn wait_for_turn<'a>(
+    pub async fn acquire_snapshot_permit<'a>(
         &mut self,
         feed: &'a EndpointFeed,
     ) -> Option<SemaphorePermit<'a>> {
