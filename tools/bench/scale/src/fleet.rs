@@ -35,6 +35,7 @@ pub const ZONES: u32 = 4;
 pub const RACKS: u32 = 40;
 const CPU_NANOS: u64 = 16_000_000_000;
 const MEMORY_BYTES: u64 = 64 << 30;
+const JOIN_RETRIES: usize = 5;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// State shared by all simulated workers.
@@ -226,11 +227,13 @@ async fn join(mut client: CaClient<Channel>, token: String, number: u32) -> Resu
         role: Role::Worker.to_string(),
         now_ms: now_unix() * 1000,
     };
-    let response = match client.join(request.clone()).await {
-        // Retry once: all joins share a few connections, and managers soon close unauthenticated ones.
-        Err(status) if status.source().is_some() => client.join(request).await,
-        response => response,
-    };
+    let mut response = client.join(request.clone()).await;
+    // All joins share a few connections, and managers soon close unauthenticated ones.
+    for _ in 0..JOIN_RETRIES {
+        if response.as_ref().is_err_and(|status| status.source().is_some()) {
+            response = client.join(request.clone()).await;
+        }
+    }
     let response = response.context("joining")?.into_inner();
     Ok(Identity::new(response.chain, key.key_pem, response.ca)?)
 }
