@@ -1,71 +1,75 @@
 //! Measures the memory and CPU usage of processes in an idle cluster.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::Result;
-use cluster_lab::Lab;
+use anyhow::{Context, Result, ensure};
+use cluster_lab::{Lab, NodeRole};
 use nix::time::ClockId;
 use nix::unistd::Pid;
 
-use super::report::{BenchReport, IdleUsage, Orchestrator, median_f64};
+use super::report::{BenchReport, Orchestrator, median_f64};
 
-const SAMPLE_WINDOW: Duration = Duration::from_secs(10);
+const SAMPLE_WINDOW: Duration = Duration::from_secs(20);
 /// The kernel reports CPU time in hundredths of a second on every architecture.
 pub(super) const TICKS_PER_SECOND: f64 = 100.0;
 
-struct CpuSample {
-    pid: i32,
-    kind: String,
-    ticks: u64,
-}
-
-/// Measures every process on the lab's nodes whose name `classify` maps to a kind, and reports the medians of each
-/// kind.
-pub(super) fn measure(
+/// Reports the mean usage of the nodes of each role. `daemons` are the names of the processes that count.
+pub(super) fn measure_nodes(
     lab: &Lab,
     orchestrator: Orchestrator,
-    classify: fn(&str) -> Option<&'static str>,
+    daemons: &[&str],
     report: &mut BenchReport,
 ) -> Result<()> {
-    let mut before = Vec::new();
-    for node in lab.status()? {
-        for process in lab.processes(&node.name)? {
-            if let (Some(kind), Some(ticks)) = (classify(&process.name), cpu_ticks(process.pid)) {
-                before.push(CpuSample { pid: process.pid, kind: kind.to_owned(), ticks });
-            }
-        }
-    }
-    thread::sleep(SAMPLE_WINDOW);
-    let mut kinds: BTreeMap<String, Vec<(u64, u64, f64)>> = BTreeMap::new();
-    for sample in before {
-        let [rss, pss] = ["Rss:", "Pss:"].map(|field| memory_kib(sample.pid, field));
-        let (Some(after), Some(rss), Some(pss)) = (cpu_ticks(sample.pid), rss, pss) else {
-            continue;
+    let nodes = lab.status()?;
+    for (role, title) in [(NodeRole::Manager, "manager"), (NodeRole::Worker, "worker")] {
+        let nodes: Vec<_> = nodes.iter().filter(|node| node.role == role).collect();
+        let pids = find_processes(lab, nodes.iter().map(|node| node.name.as_str()), daemons)?;
+        let cpu_time =
+            || pids.iter().map(|pid| cpu_time_with_children(*pid)).sum::<Option<Duration>>();
+        let usage = || {
+            let before = cpu_time()?;
+            thread::sleep(SAMPLE_WINDOW);
+            let percent = 100.0 * (cpu_time()? - before).div_duration_f64(SAMPLE_WINDOW);
+            let kib = pids.iter().map(|pid| memory_kib(*pid, "Rss:")).sum::<Option<u64>>()?;
+            Some([percent, kib as f64 / 1024.0].map(|sum| sum / nodes.len() as f64))
         };
-        let seconds = after.saturating_sub(sample.ticks) as f64 / TICKS_PER_SECOND;
-        kinds.entry(sample.kind).or_default().push((
-            rss,
-            pss,
-            100.0 * seconds / SAMPLE_WINDOW.as_secs_f64(),
-        ));
-    }
-    for (process, mut usages) in kinds {
-        usages.sort_by_key(|(_, pss, _)| *pss);
-        let (rss_kib, pss_kib, _) = usages[usages.len() / 2];
-        let cpu_percent = median_f64(usages.iter().map(|(_, _, cpu)| *cpu));
-        report.idle_usage(IdleUsage {
-            orchestrator,
-            process,
-            count: usages.len(),
-            rss_kib,
-            pss_kib,
-            cpu_percent,
-        });
+        let [percent, mib] = usage().context("a daemon has exited")?;
+        let figure = format!("{percent:.2} %, {mib:.0} MiB");
+        let title = format!("an idle {title}: its share of a core, and its resident memory");
+        report.set_figure(&title, orchestrator, figure);
     }
     Ok(())
+}
+
+/// Reports the median memory of the processes named `shim`, of which each container has one.
+pub(super) fn measure_shims(
+    lab: &Lab,
+    orchestrator: Orchestrator,
+    shim: &str,
+    report: &mut BenchReport,
+) -> Result<()> {
+    let pids = find_processes(lab, lab.status()?.iter().map(|node| node.name.as_str()), &[shim])?;
+    let kib = median_f64(pids.iter().filter_map(|pid| Some(memory_kib(*pid, "Pss:")? as f64)));
+    let figure = format!("{:.1} MiB", kib / 1024.0);
+    report.set_figure("proportional memory for each container", orchestrator, figure);
+    Ok(())
+}
+
+fn find_processes<'a>(
+    lab: &Lab,
+    nodes: impl Iterator<Item = &'a str>,
+    names: &[&str],
+) -> Result<Vec<i32>> {
+    let mut pids = Vec::new();
+    for node in nodes {
+        let processes = lab.processes(node)?.into_iter();
+        let named = processes.filter(|process| names.contains(&process.name.as_str()));
+        pids.extend(named.map(|process| process.pid));
+    }
+    ensure!(!pids.is_empty(), "no process is named {names:?}");
+    Ok(pids)
 }
 
 /// Returns the user and system time that the process has used so far, in clock ticks.

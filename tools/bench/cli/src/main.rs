@@ -121,7 +121,7 @@ fn compare_with_swarm(args: &BenchArgs) -> Result<()> {
     })?;
     let archive = phases.run("image", image::build)?;
     interrupt::remove_labs_on_signal(&[own_cluster::LAB_NAME, swarm::LAB_NAME])?;
-    let mut report = BenchReport::new(args.runs);
+    let mut report = BenchReport::default();
     if !args.only_swarm {
         phases
             .run("cluster", || own_cluster::measure(&bin_dir, &archive, args.runs, &mut report))?;

@@ -43,12 +43,8 @@ fn run_scenarios(
     report: &mut BenchReport,
 ) -> Result<()> {
     cluster.lab.load_image(archive)?;
-    let classify_daemon = |name: &str| match name {
-        "cluster-manager" => Some("manager"),
-        "cluster-worker" => Some("worker"),
-        _ => None,
-    };
-    idle::measure(&cluster.lab, Orchestrator::Clusterctl, classify_daemon, report)?;
+    let daemons = ["cluster-manager", "cluster-worker", "cluster-traffic"];
+    idle::measure_nodes(&cluster.lab, Orchestrator::Clusterctl, &daemons, report)?;
     for _ in 0..runs {
         measure_create_and_restart(cluster, report)?;
     }
@@ -56,8 +52,7 @@ fn run_scenarios(
     measure_under_load(cluster, report)?;
     cluster.create_web(&[])?;
     cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
-    let classify_shim = |name: &str| (name == "cluster-shim").then_some("shim, one a container");
-    idle::measure(&cluster.lab, Orchestrator::Clusterctl, classify_shim, report)?;
+    idle::measure_shims(&cluster.lab, Orchestrator::Clusterctl, "cluster-shim", report)?;
     for _ in 0..runs {
         measure_worker_loss(cluster, report)?;
     }
@@ -138,11 +133,11 @@ fn count_running(cluster: &LabCluster, image: &str) -> Result<usize> {
 fn measure_under_load(cluster: &LabCluster, report: &mut BenchReport) -> Result<()> {
     let load = LoadGenerator::start(cluster)?;
     cluster.ctl(&["service", "update", "--image", "web:2", "--force", "web"])?;
-    note_load_summary(report, "an update of ten replicas", load.stop(None)?);
+    report_load(report, "an update of ten replicas", load.stop(None)?);
 
     let load = LoadGenerator::start(cluster)?;
     cluster.ctl(&["node", "drain", "worker-1"])?;
-    note_load_summary(report, "a drain", load.stop(None)?);
+    report_load(report, "a drain", load.stop(None)?);
     cluster.ctl(&["node", "update", "--availability", "active", "worker-1"])?;
 
     let victim = cluster.workers()?.into_iter().find(|(name, _)| name == "worker-2");
@@ -159,9 +154,9 @@ fn measure_under_load(cluster: &LabCluster, report: &mut BenchReport) -> Result<
         });
         Ok(running.count() == 10)
     })?;
-    note_load_summary(
+    report_load(
         report,
-        "the loss of a worker (requests to the others)",
+        "a worker's power loss, sent to the other workers",
         load.stop(Some(address))?,
     );
     cluster.lab.start(&name)?;
@@ -173,15 +168,14 @@ fn measure_under_load(cluster: &LabCluster, report: &mut BenchReport) -> Result<
     remove_web_and_wait(cluster)
 }
 
-fn note_load_summary(report: &mut BenchReport, disruption: &str, summary: LoadSummary) {
-    let error = summary.first_error.map(|error| format!(", first: {error}")).unwrap_or_default();
-    report.note(&format!(
-        "{} requests a second during {disruption}: {} sent, {} failed{error}; p99 {:.0} ms.",
-        load::REQUESTS_PER_SECOND,
-        summary.sent,
-        summary.failed,
-        summary.p99.as_secs_f64() * 1000.0
-    ));
+fn report_load(report: &mut BenchReport, disruption: &str, summary: LoadSummary) {
+    if let Some(error) = summary.first_error {
+        eprintln!("    the first failure: {error}");
+    }
+    let title = format!("{} requests a second during {disruption}", load::REQUESTS_PER_SECOND);
+    let LoadSummary { failed, sent, p99, .. } = summary;
+    let figure = format!("{failed} of {sent} fail; p99 {} ms", p99.as_millis());
+    report.set_figure(&title, Orchestrator::Clusterctl, figure);
 }
 
 fn measure_worker_loss(cluster: &LabCluster, report: &mut BenchReport) -> Result<()> {

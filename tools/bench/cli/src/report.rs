@@ -1,12 +1,16 @@
 //! Collects the samples of the comparison with Swarm, and prints their medians and ranges as a table.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// The measured scenarios, in the order of the table. Each has a target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+const NOT_MEASURED: &str = "not measured";
+
+/// The timed scenarios.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum BenchScenario {
     CreateToRunning,
+    FirstCreateToRunning,
     ExitToReplaced,
     ExitToReplacedWithoutDelay,
     WorkerLossToReplaced,
@@ -15,68 +19,38 @@ pub enum BenchScenario {
 }
 
 impl BenchScenario {
-    const ALL: [Self; 6] = [
-        Self::CreateToRunning,
-        Self::ExitToReplaced,
-        Self::ExitToReplacedWithoutDelay,
-        Self::WorkerLossToReplaced,
-        Self::LeaderLossToWrite,
-        Self::RollingUpdate,
-    ];
-
     fn title(self) -> &'static str {
         match self {
-            Self::CreateToRunning => "create, until two replicas answer",
-            Self::ExitToReplaced => "container killed, until its replacement answers",
+            Self::CreateToRunning => "from `service create` until two replicas answer",
+            Self::FirstCreateToRunning => "the same for the first service of a cluster",
+            Self::ExitToReplaced => "from a killed container until its replacement answers",
             Self::ExitToReplacedWithoutDelay => "the same with `--restart-delay 0s`",
-            Self::WorkerLossToReplaced => "worker loses power, until the replacement answers",
-            Self::LeaderLossToWrite => "leader loses power to first write",
-            Self::RollingUpdate => {
-                "update of ten replicas, two at a time, to all ten new ones running"
+            Self::WorkerLossToReplaced => {
+                "from a worker's power loss until the replacement answers"
             }
-        }
-    }
-
-    fn target(self) -> &'static str {
-        match self {
-            Self::CreateToRunning => "10 times as fast as Swarm",
-            Self::ExitToReplaced | Self::ExitToReplacedWithoutDelay => "8 times as fast as Swarm",
-            Self::WorkerLossToReplaced => "<= 3.5 s, never > 4 s",
-            Self::LeaderLossToWrite => "<= 1 s, never > 3 s",
-            Self::RollingUpdate => "< 1.5 s beside the monitor time",
+            Self::LeaderLossToWrite => "from the leader's power loss to the first write",
+            Self::RollingUpdate => "an update of ten replicas, two at a time",
         }
     }
 }
 
+/// The columns of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Orchestrator {
     Clusterctl,
     Swarm,
 }
 
-/// Resource usage of one kind of process in an idle cluster.
-pub struct IdleUsage {
-    pub orchestrator: Orchestrator,
-    pub process: String,
-    pub count: usize,
-    pub rss_kib: u64,
-    pub pss_kib: u64,
-    pub cpu_percent: f64,
-}
-
 /// All results of one benchmark invocation.
+#[derive(Default)]
 pub struct BenchReport {
-    runs: usize,
-    samples: Vec<(BenchScenario, Orchestrator, Duration)>,
-    idle: Vec<IdleUsage>,
+    samples: BTreeMap<BenchScenario, [Vec<Duration>; 2]>,
+    /// The rows that are measured once, with their titles.
+    figures: Vec<(String, [Option<String>; 2])>,
     notes: Vec<String>,
 }
 
 impl BenchReport {
-    pub fn new(runs: usize) -> Self {
-        Self { runs, samples: Vec::new(), idle: Vec::new(), notes: Vec::new() }
-    }
-
     pub fn add_sample(
         &mut self,
         scenario: BenchScenario,
@@ -84,77 +58,40 @@ impl BenchReport {
         elapsed: Duration,
     ) {
         eprintln!("    {}: {}", scenario.title(), format_duration(elapsed));
-        self.samples.push((scenario, orchestrator, elapsed));
+        self.samples.entry(scenario).or_default()[orchestrator as usize].push(elapsed);
     }
 
-    pub fn idle_usage(&mut self, idle_usage: IdleUsage) {
-        self.idle.push(idle_usage);
+    pub fn has_sample(&self, scenario: BenchScenario, orchestrator: Orchestrator) -> bool {
+        self.samples.get(&scenario).is_some_and(|row| !row[orchestrator as usize].is_empty())
+    }
+
+    pub fn set_figure(&mut self, title: &str, orchestrator: Orchestrator, figure: String) {
+        eprintln!("    {title}: {figure}");
+        let index =
+            self.figures.iter().position(|(other, _)| other == title).unwrap_or_else(|| {
+                self.figures.push((title.to_owned(), [None, None]));
+                self.figures.len() - 1
+            });
+        self.figures[index].1[orchestrator as usize] = Some(figure);
     }
 
     pub fn note(&mut self, text: &str) {
         self.notes.push(text.to_owned());
     }
-
-    fn cell(&self, scenario: BenchScenario, orchestrator: Orchestrator) -> String {
-        let matching = self.samples.iter().filter(|(f, c, _)| (*f, *c) == (scenario, orchestrator));
-        let mut samples: Vec<Duration> = matching.map(|(_, _, elapsed)| *elapsed).collect();
-        samples.sort();
-        match (samples.first(), samples.last(), median(&samples)) {
-            (Some(min), Some(max), Some(median)) => {
-                format!(
-                    "**{}** ({} to {}, n={})",
-                    format_duration(median),
-                    format_duration(*min),
-                    format_duration(*max),
-                    samples.len()
-                )
-            }
-            _ => "-".to_owned(),
-        }
-    }
 }
 
 impl fmt::Display for BenchReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        writeln!(
-            f,
-            "Medians of {} runs (least to most), {cores} cores, Linux {}.\n",
-            self.runs,
-            kernel.trim()
-        )?;
-        writeln!(f, "| what | here | Docker Swarm | target |\n| --- | --- | --- | --- |")?;
-        for scenario in BenchScenario::ALL {
-            let (ours, swarm) = (
-                self.cell(scenario, Orchestrator::Clusterctl),
-                self.cell(scenario, Orchestrator::Swarm),
-            );
-            writeln!(f, "| {} | {ours} | {swarm} | {} |", scenario.title(), scenario.target())?;
+        writeln!(f, "| What | clusterctl | Docker Swarm |\n| --- | --- | --- |")?;
+        for (scenario, samples) in &self.samples {
+            let cells = samples.clone().map(format_range);
+            writeln!(f, "| {} | {} |", scenario.title(), cells.join(" | "))?;
         }
-        writeln!(f, "\nIdle, median process of each kind:\n")?;
-        writeln!(
-            f,
-            "| process | of | count | RSS MiB | PSS MiB | CPU % of a core |\n| --- | --- | --- | --- | --- | --- |"
-        )?;
-        for idle in &self.idle {
-            let system =
-                if idle.orchestrator == Orchestrator::Clusterctl { "here" } else { "Docker Swarm" };
-            let mib = |kib: u64| format!("{:.1}", kib as f64 / 1024.0);
-            writeln!(
-                f,
-                "| {} | {system} | {} | {} | {} | {:.2} |",
-                idle.process,
-                idle.count,
-                mib(idle.rss_kib),
-                mib(idle.pss_kib),
-                idle.cpu_percent
-            )?;
+        for (title, figures) in &self.figures {
+            let cells = figures.each_ref().map(|figure| figure.as_deref().unwrap_or(NOT_MEASURED));
+            writeln!(f, "| {title} | {} |", cells.join(" | "))?;
         }
-        if !self.notes.is_empty() {
-            writeln!(f)?;
-        }
-        self.notes.iter().try_for_each(|note| writeln!(f, "- {note}"))
+        self.notes.iter().try_for_each(|note| writeln!(f, "\n{note}"))
     }
 }
 
@@ -171,6 +108,22 @@ pub(super) fn median_f64(values: impl Iterator<Item = f64>) -> f64 {
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.get(sorted.len() / 2);
     middle.map_or(f64::NAN, |upper| (sorted[(sorted.len() - 1) / 2] + upper) / 2.0)
+}
+
+/// Formats the median, followed by the range if there are several samples.
+pub(super) fn format_range(mut samples: Vec<Duration>) -> String {
+    samples.sort();
+    let seconds = |time: &Duration| match time.as_secs_f64() {
+        short if short < 2.0 => format!("{short:.2}"),
+        long => format!("{long:.1}"),
+    };
+    match (median(&samples), samples.as_slice()) {
+        (Some(median), [min, .., max]) => {
+            format!("{} s ({} to {})", seconds(&median), seconds(min), seconds(max))
+        }
+        (Some(only), _) => format!("{} s", seconds(&only)),
+        (None, _) => NOT_MEASURED.to_owned(),
+    }
 }
 
 pub(super) fn format_duration(elapsed: Duration) -> String {
@@ -195,15 +148,14 @@ mod tests {
     }
 
     #[test]
-    fn table_has_a_row_for_every_scenario() {
-        let mut report = BenchReport::new(10);
-        report.add_sample(
-            BenchScenario::ExitToReplaced,
-            Orchestrator::Clusterctl,
-            Duration::from_millis(50),
-        );
+    fn table_has_medians_ranges_and_gaps() {
+        let mut report = BenchReport::default();
+        for elapsed in [50, 3000, 70].map(Duration::from_millis) {
+            report.add_sample(BenchScenario::ExitToReplaced, Orchestrator::Clusterctl, elapsed);
+        }
+        report.set_figure("memory", Orchestrator::Swarm, "1 MiB".to_owned());
         let text = report.to_string();
-        assert!(text.contains("**50 ms** (50 ms to 50 ms, n=1) | - | 8 times"), "{text}");
-        assert!(BenchScenario::ALL.iter().all(|scenario| text.contains(scenario.title())));
+        assert!(text.contains("| 0.07 s (0.05 to 3.0) | not measured |"), "{text}");
+        assert!(text.ends_with("| memory | not measured | 1 MiB |\n"), "{text}");
     }
 }

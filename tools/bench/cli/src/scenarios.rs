@@ -40,7 +40,12 @@ pub(super) fn measure_create_and_restart<D: WebDeployer>(
         let started = Instant::now();
         deployer.create_web(flags)?;
         let (replicas, _) = cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
-        report.add_sample(BenchScenario::CreateToRunning, D::ORCHESTRATOR, started.elapsed());
+        let creation = if report.has_sample(BenchScenario::FirstCreateToRunning, D::ORCHESTRATOR) {
+            BenchScenario::CreateToRunning
+        } else {
+            BenchScenario::FirstCreateToRunning
+        };
+        report.add_sample(creation, D::ORCHESTRATOR, started.elapsed());
 
         let victim = replicas.into_iter().next().context("no replica answered")?;
         let process = cluster.web_process(&victim.node)?;

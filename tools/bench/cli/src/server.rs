@@ -76,12 +76,15 @@ pub fn run(args: &ServerBenchArgs) -> Result<()> {
             })?;
         }
     }
-    println!("| median of {} runs | here | peer | ratio |\n| --- | --- | --- | --- |", args.runs);
+    match args.peer_bin_dir {
+        Some(_) => println!("| What | Result | Peer | Ratio |\n| --- | --- | --- | --- |"),
+        None => println!("| What | Result |\n| --- | --- |"),
+    }
     for (index, row) in ROWS.iter().enumerate() {
         let median = |runs: &Vec<[f64; ROWS.len()]>| median_f64(runs.iter().map(|run| run[index]));
         match samples.iter().map(median).collect::<Vec<_>>()[..] {
             [here, peer] => println!("| {row} | {here:.2} | {peer:.2} | {:.2} |", here / peer),
-            [here] => println!("| {row} | {here:.2} | | |"),
+            [here] => println!("| {row} | {here:.2} |"),
             _ => {}
         }
     }

@@ -128,22 +128,16 @@ impl SwarmCluster {
     }
 
     fn run_scenarios(&self, runs: usize, report: &mut BenchReport) -> Result<()> {
-        let classify_daemon = |name: &str| match name {
-            "dockerd" => Some("dockerd"),
-            "containerd" => Some("containerd"),
-            _ => None,
-        };
-        idle::measure(&self.cluster.lab, Orchestrator::Swarm, classify_daemon, report)?;
+        let lab = &self.cluster.lab;
+        idle::measure_nodes(lab, Orchestrator::Swarm, &["dockerd", "containerd"], report)?;
         for _ in 0..runs {
             measure_create_and_restart(self, report)?;
         }
         self.measure_rolling_update(runs, report)?;
         self.create_web(&[])?;
         self.cluster.wait_for_replicas(WAIT_TIMEOUT, |seen| seen.len() == 2)?;
-        let classify_shim = |name: &str| {
-            name.starts_with("containerd-shim").then_some("containerd-shim, one a container")
-        };
-        idle::measure(&self.cluster.lab, Orchestrator::Swarm, classify_shim, report)?;
+        // The kernel shortens the name of a process to 15 bytes.
+        idle::measure_shims(lab, Orchestrator::Swarm, "containerd-shim", report)?;
         for _ in 0..runs {
             self.measure_worker_loss(report)?;
         }

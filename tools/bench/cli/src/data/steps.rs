@@ -20,20 +20,20 @@ const WRITE_BEFORE_CUT: Duration = Duration::from_secs(6);
 const IDLE_WINDOW: Duration = Duration::from_secs(30);
 const IDLE_WINDOW_COUNT: usize = 15;
 
-/// The results. Each row has the name of a measurement, its result and its target.
+/// The results. Each row has the name of a measurement and its result.
 #[derive(Default)]
-pub(super) struct ResultTable(Vec<[String; 3]>);
+pub(super) struct ResultTable(Vec<[String; 2]>);
 
 impl ResultTable {
-    fn add(&mut self, name: &str, result: String, target: &str) {
+    fn add(&mut self, name: &str, result: String) {
         eprintln!("    {name}: {result}");
-        self.0.push([name.to_owned(), result, target.to_owned()]);
+        self.0.push([name.to_owned(), result]);
     }
 }
 
 impl fmt::Display for ResultTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "| what | result | target |\n| --- | --- | --- |")?;
+        writeln!(f, "| What | Result |\n| --- | --- |")?;
         self.0.iter().try_for_each(|row| writeln!(f, "| {} |", row.join(" | ")))
     }
 }
@@ -43,28 +43,28 @@ pub(super) fn measure_all(
     window: Duration,
     table: &mut ResultTable,
 ) -> Result<()> {
-    table.add("writes on ext4", measure_writes(db, window)?, "");
-    table.add("stop in a restart", measure_downtime(db, "service restart db")?, "");
+    table.add("commits on ext4", measure_writes(db, window)?);
+    table.add("downtime in a restart", measure_downtime(db, "service restart db")?);
     let other_worker = if db.part()?["node"] == "worker-1" { "worker-2" } else { "worker-1" };
     let move_downtime = measure_downtime(db, &format!("volume move db/1 {other_worker}"))?;
-    table.add("stop in a move by rsync", move_downtime, "restart + 15 s");
+    table.add("downtime in a move by rsync", move_downtime);
     let conversion_downtime = measure_downtime(db, "volume update db --snapshots 3 --yes")?;
-    table.add("stop in the conversion to btrfs", conversion_downtime, "");
+    table.add("downtime in the conversion to btrfs", conversion_downtime);
 
-    table.add("writes on btrfs", measure_writes(db, window)?, "");
+    table.add("commits on btrfs", measure_writes(db, window)?);
     let initial_sync = db.timed_ctl("volume update db --copies 2 --yes")?;
-    table.add("a second copy is filled", format!("{initial_sync:.1?}"), "");
-    table.add("writes with a second copy", measure_writes(db, window)?, "p99 + 20 %");
+    table.add("a second copy is filled", format!("{initial_sync:.1?}"));
+    table.add("commits with a second copy", measure_writes(db, window)?);
     let [_, secondary, _] = db.nodes_by_role()?;
     let move_downtime = measure_downtime(db, &format!("volume move db/1 {secondary}"))?;
-    table.add("stop in a move to the second copy", move_downtime, "restart + 3 s");
-    table.add("idle traffic", measure_idle_traffic(db)?, "10 KB in 30 s");
+    table.add("downtime in a move to the second copy", move_downtime);
+    table.add("traffic to the second copy without clients", measure_idle_traffic(db)?);
 
     measure_backups(db, table)?;
-    table.add("rollback with data, until it answers", measure_rollback(db)?, "20 s");
-    table.add("machine lost, until it answers", measure_failover(db)?, "60 s; 3 s of rows");
+    table.add("rollback with data, until it answers", measure_rollback(db)?);
+    table.add("failover, until it answers", measure_failover(db)?);
     db.timed_ctl("volume update db --copies 1 --yes")?;
-    table.add("writes on btrfs, once more without a copy", measure_writes(db, window)?, "");
+    table.add("commits on btrfs, once more without a copy", measure_writes(db, window)?);
     Ok(())
 }
 
@@ -78,7 +78,7 @@ pub(super) fn measure_power_cuts(
     db.timed_ctl("volume update db --snapshots 3 --yes")?;
     for copies in [1, 2, 1, 2] {
         db.timed_ctl(&format!("volume update db --copies {copies} --yes"))?;
-        table.add(&format!("writes with copies={copies}"), measure_writes(db, window)?, "");
+        table.add(&format!("commits with copies={copies}"), measure_writes(db, window)?);
     }
     let mut losses = Vec::new();
     for cut in 0..count {
@@ -96,7 +96,8 @@ pub(super) fn measure_power_cuts(
         db.cluster.lab.start(&primary)?;
     }
     losses.sort();
-    table.add("age of the oldest lost row in each power cut", format!("{losses:.1?}"), "3 s");
+    let (median, max) = (losses[losses.len() / 2], losses[losses.len() - 1]);
+    table.add("writes lost in a failover", format!("median {median:.1?}, at most {max:.1?}"));
     Ok(())
 }
 
@@ -129,7 +130,10 @@ fn measure_downtime(db: &BenchDatabase<'_>, command: &str) -> Result<String> {
     let elapsed = db.timed_ctl(command)?;
     wait_for_new_rows(&writer)?;
     ensure_no_rows_lost(&writer).with_context(|| command.to_owned())?;
-    Ok(format!("{:.2?} of {elapsed:.1?}", longest_write_gap(&writer.rows(), started)))
+    Ok(format!(
+        "{:.2?}; the command takes {elapsed:.1?}",
+        longest_write_gap(&writer.rows(), started)
+    ))
 }
 
 /// Measures all traffic from the primary to the secondary while the database has no clients. PostgreSQL continues to
@@ -161,9 +165,8 @@ fn measure_idle_traffic(db: &BenchDatabase<'_>) -> Result<String> {
     }
     let median = median_f64(kilobytes.iter().copied());
     let mean = kilobytes.iter().sum::<f64>() / IDLE_WINDOW_COUNT as f64;
-    Ok(format!(
-        "KB in {IDLE_WINDOW:?}: median {median:.1}, mean {mean:.1}, in order {kilobytes:.1?}"
-    ))
+    let max = kilobytes.iter().copied().fold(0.0, f64::max);
+    Ok(format!("KB in {IDLE_WINDOW:?}: median {median:.1}, mean {mean:.0}, at most {max:.0}"))
 }
 
 /// Measures backup and restore over SFTP. The SFTP server shares this host's CPUs and disk.
@@ -179,9 +182,9 @@ fn measure_backups(db: &BenchDatabase<'_>, table: &mut ResultTable) -> Result<()
     let speed = |elapsed: Duration| {
         format!("{elapsed:.1?}, {:.0} MB/s", bytes as f64 / 1e6 / elapsed.as_secs_f64())
     };
-    table.add("first backup", speed(first), "50 MB/s a core");
-    table.add("next backup", format!("{:.1?}", db.timed_ctl("volume backup db")?), "");
-    table.add("restore", speed(db.timed_ctl("volume restore db --as restored --yes")?), "");
+    table.add("first backup", speed(first));
+    table.add("next backup", format!("{:.1?}", db.timed_ctl("volume backup db")?));
+    table.add("restore", speed(db.timed_ctl("volume restore db --as restored --yes")?));
     db.timed_ctl("volume rm restored")?;
     db.timed_ctl("cluster update --backup-to off").map(drop)
 }

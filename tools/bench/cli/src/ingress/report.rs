@@ -1,4 +1,4 @@
-//! Prints the medians of the ingress benchmark next to our targets.
+//! Prints the medians of the ingress benchmark.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,20 +19,14 @@ pub(super) enum ProxyKind {
 }
 
 impl ProxyKind {
-    const ALL: [Self; 6] = [
-        Self::Ingress,
-        Self::IngressBypass,
-        Self::IngressRelay,
-        Self::Nginx,
-        Self::Haproxy,
-        Self::Caddy,
-    ];
+    const LOCAL: [Self; 4] = [Self::Ingress, Self::Nginx, Self::Haproxy, Self::Caddy];
+    const REMOTE: [Self; 2] = [Self::IngressRelay, Self::IngressBypass];
 
     pub fn title(self) -> &'static str {
         match self {
-            Self::Ingress => "ingress",
-            Self::IngressBypass => "remote task",
-            Self::IngressRelay => "relayed task",
+            Self::Ingress => "clusterctl",
+            Self::IngressBypass => "through an unencrypted network",
+            Self::IngressRelay => "through the relay",
             Self::Nginx => "nginx",
             Self::Haproxy => "HAProxy",
             Self::Caddy => "Caddy",
@@ -72,27 +66,21 @@ impl ProxyMetric {
     ];
 
     pub fn title(self) -> &'static str {
-        self.title_and_target().0
-    }
-
-    /// Returns the row's title and our target. The target is empty if there is none, or if it is in
-    /// [`RELATIVE_TARGETS`].
-    fn title_and_target(self) -> (&'static str, &'static str) {
         match self {
-            Self::PlainHttp => ("CPU of a request, HTTP/1.1 in clear", ""),
-            Self::Http1 => ("CPU of a request, HTTP/1.1", ""),
-            Self::Http2 => ("CPU of a request, HTTP/2", ""),
-            Self::Handshake => ("CPU of a new connection", ""),
-            Self::Download => ("CPU of 1 GiB down", ""),
-            Self::Upload => ("CPU of 1 GiB up", ""),
-            Self::Throughput => ("requests, HTTP/1.1", ""),
-            Self::Latency => ("p99 at half load", "nginx + 1 ms; elsewhere + 2 ms"),
-            Self::MemoryGrowth => ("memory growth, down and up", "< 2 MiB"),
-            Self::IdleResident => ("idle, resident", "<= 8 MiB"),
-            Self::IdleAnonymous => ("idle, without mapped files", ""),
-            Self::IdleClient => ("an idle client", "<= 40 KiB"),
-            Self::NewRoute => ("new route on three workers", "0.2 s"),
-            Self::NewCertificate => ("new certificate on them", "1 s"),
+            Self::PlainHttp => "CPU of a request, HTTP/1.1 in clear",
+            Self::Http1 => "CPU of a request, HTTP/1.1",
+            Self::Http2 => "CPU of a request, HTTP/2",
+            Self::Handshake => "CPU of a new connection",
+            Self::Download => "CPU of 1 GiB down",
+            Self::Upload => "CPU of 1 GiB up",
+            Self::Throughput => "requests, HTTP/1.1",
+            Self::Latency => "p99 at half load",
+            Self::MemoryGrowth => "memory growth, down and up",
+            Self::IdleResident => "idle, resident",
+            Self::IdleAnonymous => "idle, without mapped files",
+            Self::IdleClient => "an idle client",
+            Self::NewRoute => "new route on three workers",
+            Self::NewCertificate => "new certificate on them",
         }
     }
 
@@ -112,16 +100,6 @@ impl ProxyMetric {
         }
     }
 }
-
-/// Our targets relative to nginx and Caddy.
-const RELATIVE_TARGETS: [(ProxyMetric, &str); 6] = [
-    (ProxyMetric::PlainHttp, "<= 1.7 of nginx, <= 1 of Caddy"),
-    (ProxyMetric::Http1, "the same"),
-    (ProxyMetric::Http2, "the same"),
-    (ProxyMetric::Handshake, "<= 1.3 of nginx"),
-    (ProxyMetric::Download, "<= 1.5 of nginx"),
-    (ProxyMetric::Upload, "the same"),
-];
 
 pub(super) struct IngressReport {
     size: WorkloadSize,
@@ -178,35 +156,26 @@ impl fmt::Display for IngressReport {
             transfer_bytes >> 20,
             self.background_cpu_percent
         )?;
-        writeln!(f, "| what | {} | target |", ProxyKind::ALL.map(ProxyKind::title).join(" | "))?;
-        writeln!(f, "|{}", " --- |".repeat(ProxyKind::ALL.len() + 2))?;
+        let median = |proxy, metric: ProxyMetric| {
+            let stats = min_median_max(self.samples_of(proxy, metric).iter().copied());
+            stats.map(|[_, median, _]| metric.format_value(median)).unwrap_or_default()
+        };
+        writeln!(f, "| What | {} |", ProxyKind::LOCAL.map(ProxyKind::title).join(" | "))?;
+        writeln!(f, "|{}", " --- |".repeat(ProxyKind::LOCAL.len() + 1))?;
         for (metric, _) in self.samples.keys().filter(|(_, proxy)| *proxy == ProxyKind::Ingress) {
-            let cells = ProxyKind::ALL.map(|proxy| {
-                let stats = min_median_max(self.samples_of(proxy, *metric).iter().copied());
-                stats.map(|[_, median, _]| metric.format_value(median)).unwrap_or_default()
-            });
-            let (title, target) = metric.title_and_target();
-            writeln!(f, "| {title} | {} | {target} |", cells.join(" | "))?;
-        }
-        let others = [ProxyKind::Nginx, ProxyKind::Haproxy, ProxyKind::Caddy];
-        writeln!(f, "\n| ingress to | {} | target |", others.map(ProxyKind::title).join(" | "))?;
-        writeln!(f, "|{}", " --- |".repeat(others.len() + 2))?;
-        for (metric, target) in RELATIVE_TARGETS {
-            let cells = others
-                .map(|other| self.ratio(ProxyKind::Ingress, other, metric).unwrap_or_default());
-            writeln!(f, "| {} | {} | {target} |", metric.title(), cells.join(" | "))?;
+            let cells = ProxyKind::LOCAL.map(|proxy| median(proxy, *metric));
+            writeln!(f, "| {} | {} |", metric.title(), cells.join(" | "))?;
         }
         writeln!(
             f,
-            "\n| to a local task | remote task | relayed task | target |\n|{}",
+            "\n| task on another node : local task | CPU of a request | CPU of 1 GiB down | its own p99 |\n|{}",
             " --- |".repeat(4)
         )?;
-        for (metric, target) in
-            [(ProxyMetric::Http1, "<= 1.3 without the relay"), (ProxyMetric::Download, "")]
-        {
-            let cells = [ProxyKind::IngressBypass, ProxyKind::IngressRelay]
-                .map(|proxy| self.ratio(proxy, ProxyKind::Ingress, metric).unwrap_or_default());
-            writeln!(f, "| {} | {} | {target} |", metric.title(), cells.join(" | "))?;
+        for proxy in ProxyKind::REMOTE {
+            let ratios = [ProxyMetric::Http1, ProxyMetric::Download]
+                .map(|metric| self.ratio(proxy, ProxyKind::Ingress, metric).unwrap_or_default());
+            let latency = median(proxy, ProxyMetric::Latency);
+            writeln!(f, "| {} | {} | {latency} |", proxy.title(), ratios.join(" | "))?;
         }
         self.notes.iter().try_for_each(|note| writeln!(f, "\n{note}"))
     }
@@ -224,11 +193,11 @@ mod tests {
             WorkloadSize { runs: 3, window: Duration::ZERO, transfer_bytes: 0, idle_clients: 0 };
         let mut report = IngressReport::new(size);
         for (ours, reference) in [(20e-6, 10e-6), (30e-6, 30e-6), (60e-6, 20e-6)] {
-            report.add_sample(ProxyKind::Ingress, ProxyMetric::Http2, ours);
-            report.add_sample(ProxyKind::Nginx, ProxyMetric::Http2, reference);
+            report.add_sample(ProxyKind::IngressRelay, ProxyMetric::Http1, ours);
+            report.add_sample(ProxyKind::Ingress, ProxyMetric::Http1, reference);
         }
         let text = report.to_string();
-        assert!(text.contains("HTTP/2 | 30 us |  |  | 20 us |  |  |"), "{text}");
-        assert!(text.contains("HTTP/2 | 2.00 (1.00 to 3.00) |  |  |"), "{text}");
+        assert!(text.contains("HTTP/1.1 | 20 us |  |  |  |"), "{text}");
+        assert!(text.contains("relay | 2.00 (1.00 to 3.00) |  |  |"), "{text}");
     }
 }

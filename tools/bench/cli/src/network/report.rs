@@ -77,84 +77,73 @@ impl PathMetric {
     }
 }
 
-/// Each entry has a title, a path, its baseline, the metric, and our targets for small requests and for bulk transfers.
-const COMPARISONS: [(&str, PathKind, PathKind, PathMetric, [&str; 2]); 11] = [
+/// Each entry has a title, a path, its baseline, and the metric.
+const COMPARISONS: [(&str, PathKind, PathKind, PathMetric); 11] = [
     (
         "CPU, service's address : task's own",
         PathKind::LocalService,
         PathKind::LocalTask,
         PathMetric::Cpu,
-        ["<= 1.05"; 2],
     ),
     (
         "CPU, task's own address : Docker's bridge",
         PathKind::LocalTask,
         PathKind::DockerBridge,
         PathMetric::Cpu,
-        ["<= 1.2"; 2],
     ),
     (
         "CPU, service's address : Docker's bridge",
         PathKind::LocalService,
         PathKind::DockerBridge,
         PathMetric::Cpu,
-        ["<= 1.2"; 2],
     ),
     (
         "CPU, tasks on two nodes : Docker's overlay network",
         PathKind::RemoteTask,
         PathKind::DockerOverlay,
         PathMetric::Cpu,
-        ["<= 1"; 2],
     ),
     (
         "throughput, tasks on two nodes : plain routes",
         PathKind::RemoteTask,
         PathKind::StaticRoutes,
         PathMetric::Throughput,
-        [">= 0.9", ">= 0.85"],
     ),
     (
         "throughput, tasks on two nodes : their machines",
         PathKind::RemoteTask,
         PathKind::HostToHost,
         PathMetric::Throughput,
-        [">= 0.9", ">= 0.85"],
     ),
     (
         "throughput, the same by the service's address : their machines",
         PathKind::RemoteService,
         PathKind::HostToHost,
         PathMetric::Throughput,
-        [">= 0.7"; 2],
     ),
     (
         "throughput, tasks on two nodes by the tunnel : their machines",
         PathKind::Tunnel,
         PathKind::HostToHost,
         PathMetric::Throughput,
-        [">= 0.7", ">= 0.8"],
     ),
     (
         "throughput, tasks on two nodes : Docker's overlay network",
         PathKind::RemoteTask,
         PathKind::DockerOverlay,
         PathMetric::Throughput,
-        [">= 1.3", ">= 1.1"],
     ),
     (
         "CPU, published port, task on the asked node : HAProxy",
         PathKind::PublishedPortLocal,
         PathKind::HaproxyLocal,
         PathMetric::Cpu,
-        ["<= 1.1", "<= 0.8"],
     ),
     (
         "CPU, published port, task on another node : HAProxy",
         PathKind::PublishedPortRemote,
         PathKind::HaproxyRemote,
         PathMetric::Cpu,
-        ["<= 1.7", "<= 1.5"],
     ),
 ];
 
@@ -200,21 +189,15 @@ impl NetworkReport {
         let pairs =
             self.values(path, kind, metric).into_iter().zip(self.values(baseline, kind, metric));
         median(pairs.map(|(path, baseline)| path / baseline).collect())
-            .map_or_else(|| "-".to_owned(), |ratio| format!("**{ratio:.2}**"))
+            .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}"))
     }
 }
 
 impl fmt::Display for NetworkReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        writeln!(
-            f,
-            "Medians of {} runs in turn, {cores} cores, {:.0} % busy before. Small: 8 connections, each with one \
-             request of 128 bytes at a time, answered with 1 KiB. Bulk: 2 connections. CPU is that of clients, \
-             servers and all between them.\n",
-            self.runs, self.background_cpu_percent
-        )?;
-        writeln!(f, "| way | requests/s | CPU of one | bulk | CPU of 1 GiB |")?;
+        let (runs, busy) = (self.runs, self.background_cpu_percent);
+        writeln!(f, "Medians of {runs} runs. Before them, the machine was {busy:.0} % busy.\n")?;
+        writeln!(f, "| path | small requests a second | CPU of one | bulk | CPU of 1 GiB |")?;
         writeln!(f, "| --- | --- | --- | --- | --- |")?;
         for path in PathKind::ALL {
             let value = |kind, metric| median(self.values(path, kind, metric));
@@ -232,19 +215,18 @@ impl fmt::Display for NetworkReport {
                 "| {title} | {requests:.0} | {request_cpu:.1} us | {bulk:.2} GiB/s | {gib_cpu:.2} s |"
             )?;
         }
-        writeln!(f, "\n| compared | small | bulk | target |\n| --- | --- | --- | --- |")?;
-        for (title, path, baseline, metric, [small, bulk]) in COMPARISONS {
-            let target = if small == bulk { small.to_owned() } else { format!("{small}; {bulk}") };
+        writeln!(f, "\n| compared | small | bulk |\n| --- | --- | --- |")?;
+        for (title, path, baseline, metric) in COMPARISONS {
             let ratio = |kind| self.ratio(path, baseline, kind, metric);
             writeln!(
                 f,
-                "| {title} | {} | {} | {target} |",
+                "| {title} | {} | {} |",
                 ratio(TrafficKind::Small),
                 ratio(TrafficKind::Bulk)
             )?;
         }
         let dns_rate = median(self.dns_rates.clone()).unwrap_or_default();
-        writeln!(f, "| names answered by a node's resolver | **{dns_rate:.0}/s** | | 50,000/s |")?;
+        writeln!(f, "\nA node's resolver answers {dns_rate:.0} names a second.")?;
         if !self.notes.is_empty() {
             writeln!(f)?;
         }
@@ -282,13 +264,10 @@ mod tests {
                 TrafficKind::Small,
                 PathMetric::Cpu
             ),
-            "**1.10**"
+            "1.10"
         );
         // Docker was skipped.
         let text = report.to_string();
-        assert!(
-            text.contains("| CPU, task's own address : Docker's bridge | - | - | <= 1.2 |"),
-            "{text}"
-        );
+        assert!(text.contains("| CPU, task's own address : Docker's bridge | - | - |"), "{text}");
     }
 }
