@@ -22,7 +22,7 @@ use super::scenarios::wait_until;
 const LAB_NAMES: [&str; 2] = ["bench-deploys", "bench-peer"];
 const WORKERS: usize = 3;
 /// An address of the lab's client.
-const REGISTRY: &str = "10.77.0.2:5000";
+pub(super) const REGISTRY: &str = "10.77.0.2:5000";
 const MEGABYTE: u64 = 1_000_000;
 const DOCKERFILE: &str = r#"FROM scratch
 COPY busybox /busybox
@@ -88,14 +88,17 @@ pub fn run(args: &DeployBenchArgs) -> Result<()> {
     Ok(())
 }
 
-fn lab_options(name: &str, bin_dir: &Path, workers: usize) -> LabOptions {
+pub(super) fn lab_options(name: &str, bin_dir: &Path, workers: usize) -> LabOptions {
     // Without the higher limit, workers fetch no spare copy if this machine's disk is nearly full.
     let worker_args =
         vec![format!("--insecure-registry={REGISTRY}"), "--image-disk-limit=100".to_owned()];
     LabOptions { managers: 1, workers, worker_args, ..LabOptions::new(name, bin_dir) }
 }
 
-fn with_lab<T>(options: &LabOptions, measure: impl FnOnce(&LabCluster) -> Result<T>) -> Result<T> {
+pub(super) fn with_lab<T>(
+    options: &LabOptions,
+    measure: impl FnOnce(&LabCluster) -> Result<T>,
+) -> Result<T> {
     Lab::remove_in(&options.labs_dir, &options.name).context("removing an earlier lab")?;
     let cluster = LabCluster::with_options(options)?;
     let result = measure(&cluster);

@@ -4,7 +4,7 @@
 use anyhow::{Result, bail};
 use cluster_lab::{Lab, LabMachine};
 
-const DOCKER_HOST: &str = "unix:///run/docker.sock";
+pub(super) const DOCKER_HOST: &str = "unix:///run/docker.sock";
 
 /// Returns the `dockerd` command line for a node of the lab `lab_name`.
 pub(super) fn daemon_argv(lab_name: &str, machine: &LabMachine<'_>) -> Vec<String> {

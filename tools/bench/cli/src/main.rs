@@ -18,6 +18,7 @@ mod load;
 mod measure;
 mod network;
 mod own_cluster;
+mod pull;
 mod report;
 mod scale;
 mod scenarios;
@@ -77,6 +78,8 @@ enum BenchCommand {
     Lists(lists::ListBenchArgs),
     /// Measure loading and pulling images, compared with Docker.
     Images(images::ImageBenchArgs),
+    /// Measure the pull and start of a 500 MB image, compared with Docker and containerd.
+    Pull(pull::PullBenchArgs),
     /// Measure the upload of a rebuilt image, a failover without the registry, and `image load`.
     Deploys(deploys::DeployBenchArgs),
     /// Measure task-to-task traffic, published ports and DNS, compared with Docker and HAProxy.
@@ -103,6 +106,7 @@ fn run(args: &BenchArgs) -> Result<()> {
         Some(BenchCommand::Wake(args)) => wake::run(args),
         Some(BenchCommand::Lists(args)) => lists::run(args),
         Some(BenchCommand::Images(args)) => images::run(args),
+        Some(BenchCommand::Pull(args)) => pull::run(args),
         Some(BenchCommand::Deploys(args)) => deploys::run(args),
         Some(BenchCommand::Network(args)) => network::run(args),
         Some(BenchCommand::Ingress(args)) => ingress::run(args),
