@@ -18,6 +18,7 @@ mod load;
 mod measure;
 mod network;
 mod own_cluster;
+mod page;
 mod pull;
 mod report;
 mod scale;
@@ -65,6 +66,10 @@ struct BenchArgs {
 
 #[derive(clap::Subcommand)]
 enum BenchCommand {
+    /// Run the benchmarks that the performance page marks, and write their tables.
+    Page(page::PageArgs),
+    /// Run the main shapes of `scale`, and print a table of their results.
+    ScaleSummary(scale::summary::ScaleSummaryArgs),
     /// Measure managers with thousands of simulated workers.
     Scale(scale::ScaleBenchArgs),
     /// Count the instructions of planners, lists and loops; compare them with the baseline and between two cluster
@@ -100,6 +105,8 @@ fn main() -> ExitCode {
 
 fn run(args: &BenchArgs) -> Result<()> {
     match &args.what {
+        Some(BenchCommand::Page(args)) => page::run(args),
+        Some(BenchCommand::ScaleSummary(args)) => scale::summary::run(args),
         Some(BenchCommand::Scale(args)) => scale::run(args),
         Some(BenchCommand::Check(args)) => check::run(args),
         Some(BenchCommand::Server(args)) => server::run(args),

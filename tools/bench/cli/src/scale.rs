@@ -1,6 +1,8 @@
 //! `cargo xtask bench scale`: builds the managers and the simulated workers, and runs the benchmark for one workload
 //! shape.
 
+pub mod summary;
+
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -29,7 +31,7 @@ pub(super) fn run(args: &ScaleBenchArgs) -> Result<()> {
     cargo::run(&mut command)
 }
 
-fn build() -> Result<PathBuf> {
+pub(super) fn build() -> Result<PathBuf> {
     let mut command = cargo::cargo(["build", "--release", "--quiet"]);
     command.args(["--package", "cluster-manager", "--bin", "cluster-manager"]);
     command.args(["--package", "cluster-ctl", "--bin", "clusterctl"]);
