@@ -176,6 +176,12 @@ pub(crate) enum DrainVerdict<'a> {
 /// because they leave regardless of the budget.
 pub(crate) fn assess_tasks<'a>(view: &ServicePlanInput<'a>) -> Vec<DrainingTask<'a>> {
     let state = view.state;
+    // None of the causes of `move_reason` can apply then. This saves two lookups for each task in a large scale-up.
+    if state.all_nodes_schedulable()
+        && !view.has_spec(|spec| spec.uses_volumes() || !spec.placement.constraints.is_empty())
+    {
+        return Vec::new();
+    }
     let mut draining: Vec<(Slot<'a>, &'a Task, &'a Node, RescheduleCause)> = view
         .slots
         .iter()

@@ -3,7 +3,7 @@
 //! New slots get the lowest free numbers. When a service scales down, the state of the tasks determines which slots are
 //! removed, so the remaining numbers may have gaps. The remaining slots are never modified.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use cluster_model::spec::ServiceMode;
 use cluster_model::{DesiredState, NewTask, NodeId, TaskReason};
@@ -13,34 +13,25 @@ use crate::slots::{ServicePlanInput, Slot, StageSteps};
 pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
     let ServiceMode::Replicated { replicas } = view.service.mode() else { return };
     let target = replicas as usize;
-    let occupied: Vec<Slot<'_>> = view.slots.iter().filter(|slot| view.is_occupied(slot)).collect();
-    if occupied.len() < target {
-        scale_up(view, &occupied, target, steps);
-    } else if occupied.len() > target {
-        scale_down(view, &occupied, target, steps);
+    let occupied = || view.slots.iter().filter(|slot| view.is_occupied(slot));
+    let occupied_count = occupied().count();
+    if occupied_count < target {
+        scale_up(view, target - occupied_count, steps);
+    } else if occupied_count > target {
+        scale_down(view, &occupied().collect::<Vec<_>>(), target, steps);
     }
 }
 
-fn scale_up(
-    view: &ServicePlanInput<'_>,
-    occupied: &[Slot<'_>],
-    target: usize,
-    steps: &mut StageSteps,
-) {
-    let taken: BTreeSet<u32> = occupied.iter().map(Slot::number).collect();
-    let vacant: BTreeMap<u32, Slot<'_>> = view
-        .slots
-        .iter()
-        .filter(|slot| !taken.contains(&slot.number()))
-        .map(|slot| (slot.number(), slot))
-        .collect();
-    let free = (1u32..).filter(|number| !taken.contains(number));
-    for number in free.take(target - taken.len()) {
+fn scale_up(view: &ServicePlanInput<'_>, missing: usize, steps: &mut StageSteps) {
+    let mut slots = view.slots.iter().skip_while(|slot| slot.number() == 0).peekable();
+    let free = (1u32..)
+        .map(|number| (number, slots.next_if(|slot| slot.number() == number)))
+        .filter(|(_, previous)| previous.is_none_or(|slot| !view.is_occupied(&slot)));
+    for (number, previous) in free.take(missing) {
         if !steps.take_quota() {
             return;
         }
-        let previous = vacant.get(&number);
-        let reason = match previous.and_then(Slot::newest_task) {
+        let reason = match previous.and_then(|slot| slot.newest_task()) {
             // The restart attempts were exhausted under an older revision; the current revision gets new attempts.
             Some(last) if last.reason == TaskReason::Exhausted => TaskReason::Update,
             _ => TaskReason::ScaleUp,

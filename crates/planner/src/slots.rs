@@ -14,7 +14,7 @@ use cluster_model::service::{RolloutKind, RolloutState};
 use cluster_model::volume::PartName;
 use cluster_model::{
     DesiredState, NewTask, Node, NodeId, ObservedState, PlanStep, Rollout, Service, ServiceId,
-    State, Task, TaskId, TaskReason,
+    State, Task, TaskId, TaskReason, TaskSpec,
 };
 
 use crate::applied_times::AppliedTimes;
@@ -74,6 +74,11 @@ impl<'a> ServicePlanInput<'a> {
                 }
             }
         }
+    }
+
+    /// Returns whether any revision of the service has the property.
+    pub fn has_spec(&self, property: impl Fn(&TaskSpec) -> bool) -> bool {
+        self.service.revisions.values().any(|revision| property(&revision.task))
     }
 
     pub fn is_outdated(&self, task: &Task) -> bool {

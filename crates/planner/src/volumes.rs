@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use cluster_model::fit::{self, IncomingTask, PlacementRequest};
 use cluster_model::volume::transfer::{PartTransfer, TransferFailure};
 use cluster_model::volume::{Part, PartName};
-use cluster_model::{DesiredState, NodeId, NodeState, PlanStep, Service, State, Task};
+use cluster_model::{DesiredState, NodeId, NodeState, PlanStep, Service, State, Task, TaskSpec};
 
 use crate::now::upcoming_deadline;
 use crate::schedule;
@@ -27,6 +27,9 @@ const RETRY_DELAY_MS: u64 = 60 * 1000;
 const RETRY_START_GRACE_MS: u64 = 5 * 1000;
 
 pub(crate) fn plan(view: &ServicePlanInput<'_>, steps: &mut StageSteps) {
+    if !view.has_spec(TaskSpec::uses_volumes) {
+        return;
+    }
     bind_plain_volumes(view, steps);
     // Several slots may share a part.
     let mut moved = BTreeSet::new();
