@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster_pb::raft::v1 as pb;
+use futures::channel::mpsc;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{Stream, StreamExt};
@@ -73,6 +74,7 @@ impl RaftNetworkFactory<Types> for PeerClientFactory {
             target_id: target,
             address,
             traffic_class: TrafficClass::Replication,
+            heartbeat_stream: None,
         }
     }
 
@@ -90,6 +92,8 @@ pub(crate) struct PeerClient {
     target_id: u64,
     address: String,
     traffic_class: TrafficClass,
+    /// The stream of the last heartbeat. Opening one for each heartbeat would be much of an idle manager's work.
+    heartbeat_stream: Option<(mpsc::UnboundedSender<AppendEntriesRequest<Types>>, AppendResponses)>,
 }
 
 fn unreachable(text: impl std::fmt::Display) -> RpcError {
@@ -220,7 +224,7 @@ impl NetTransferLeader<Types> for PeerClient {
 impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
-        appends: S,
+        mut appends: S,
         _: RPCOption,
     ) -> BoxFuture<'s, Result<AppendResults<'s>, RpcError>>
     where
@@ -233,28 +237,56 @@ impl NetStreamAppend<Types> for PeerClient {
             return Box::pin(async { Err(unreachable("this leader has no majority")) });
         }
         if self.traffic_class != TrafficClass::Heartbeat {
-            return Box::pin(self.send_appends(appends));
+            return Box::pin(
+                async move { Ok(self.send_appends(appends).await?.into_stream(self)) },
+            );
         }
-        // openraft sends no further heartbeat until this one has ended, so a lost one must end soon.
         Box::pin(async move {
-            let (sent_at, this) = (std::time::Instant::now(), &*self);
-            let first_result = async { Ok(this.send_appends(appends).await?.into_future().await) };
-            let (first, rest) = tokio::time::timeout(PROBE_TIMEOUT, first_result)
+            let Some(heartbeat) = appends.next().await else { return Ok(stream::empty().boxed()) };
+            let sent_at = std::time::Instant::now();
+            // openraft sends no further heartbeat until this one has ended, so a lost one must end soon.
+            let result = tokio::time::timeout(PROBE_TIMEOUT, self.send_heartbeat(heartbeat))
                 .await
                 .unwrap_or_else(|_| Err(network_error("the heartbeat timed out")))?;
-            this.detector.with(|detector, now| {
+            self.detector.with(|detector, now| {
                 // The average forgets a single slow reply within a few seconds.
-                if let Some(peer) = detector.peers.get_mut(&this.target_id) {
+                if let Some(peer) = detector.peers.get_mut(&self.target_id) {
                     peer.round_trip = (peer.round_trip * 7 + (now - sent_at)) / 8;
                 }
             });
-            Ok(stream::iter(first).chain(rest).boxed())
+            Ok(stream::iter([Ok(result)]).boxed())
         })
     }
 }
 
 impl PeerClient {
-    async fn send_appends<S>(&self, appends: S) -> Result<AppendResults<'_>, RpcError>
+    /// Sends a heartbeat on the stream of the previous one. The stream is kept only after a successful response, so a late
+    /// response is never taken for that of a later heartbeat.
+    async fn send_heartbeat(
+        &mut self,
+        heartbeat: AppendEntriesRequest<Types>,
+    ) -> Result<AppendResult, RpcError> {
+        let (requests, mut responses) = match self.heartbeat_stream.take() {
+            Some((requests, mut responses)) => {
+                responses.tracker =
+                    Some(self.pool.track_request(&self.address, self.traffic_class));
+                // If the stream has ended, its responses have the reason.
+                let _ = requests.unbounded_send(heartbeat);
+                (requests, responses)
+            }
+            None => {
+                let (requests, later) = mpsc::unbounded();
+                (requests, self.send_appends(stream::iter([heartbeat]).chain(later)).await?)
+            }
+        };
+        let result = responses.next(self).await;
+        if matches!(result, Some(Ok(Ok(_)))) {
+            self.heartbeat_stream = Some((requests, responses));
+        }
+        result.unwrap_or_else(|| Err(network_error("the stream of heartbeats has ended")))
+    }
+
+    async fn send_appends<S>(&self, appends: S) -> Result<AppendResponses, RpcError>
     where
         S: Stream<Item = AppendEntriesRequest<Types>> + Send + Unpin + 'static,
     {
@@ -266,24 +298,18 @@ impl PeerClient {
             (self.peer_versions.clone(), self.rollback_detector.clone(), self.detector.clone()),
             sent_count.clone(),
         );
-        let responses = match self.open_append_stream(requests).await {
-            Ok(responses) => responses,
+        match self.open_append_stream(requests).await {
+            Ok(responses) => Ok(AppendResponses {
+                responses,
+                sent_count,
+                received_count: 0,
+                tracker: Some(tracker),
+            }),
             Err(error) => {
                 tokio::time::sleep(REOPEN_DELAY).await;
-                return Err(error);
+                Err(error)
             }
-        };
-        let responses = AppendResponses {
-            peer: self,
-            responses,
-            sent_count,
-            received_count: 0,
-            tracker: Some(tracker),
-        };
-        let stream =
-            stream::unfold(Some(responses), |responses| async move { responses?.next().await });
-        // Fuse the stream, because `unfold` and openraft's streams panic if they are polled after their end.
-        Ok(stream.fuse().boxed())
+        }
     }
 }
 
@@ -322,44 +348,51 @@ where
 }
 
 /// The response side of one append stream.
-struct AppendResponses<'a> {
-    peer: &'a PeerClient,
+struct AppendResponses {
     responses: tonic::Streaming<pb::AppendResponse>,
     sent_count: Arc<AtomicU64>,
     received_count: u64,
     tracker: Option<super::peers::RequestTracker>,
 }
 
-/// The next response, with the stream's state if more responses can follow. `None` means that the stream has ended.
-type NextResponse<'a> = Option<(Result<AppendResult, RpcError>, Option<AppendResponses<'a>>)>;
+impl AppendResponses {
+    /// Returns the responses up to the first error or rejection.
+    fn into_stream(self, peer: &PeerClient) -> AppendResults<'_> {
+        let results = stream::unfold(Some(self), move |responses| async move {
+            let mut responses = responses?;
+            let result = responses.next(peer).await?;
+            let rest = matches!(result, Ok(Ok(_))).then_some(responses);
+            Some((result, rest))
+        });
+        // Fuse the stream, because `unfold` and openraft's streams panic if they are polled after their end.
+        results.fuse().boxed()
+    }
 
-impl<'a> AppendResponses<'a> {
-    async fn next(mut self) -> NextResponse<'a> {
+    /// Returns `None` if the stream has ended.
+    async fn next(&mut self, peer: &PeerClient) -> Option<Result<AppendResult, RpcError>> {
         loop {
             // A timeout is an error only if a request was already outstanding when the wait began.
             let has_outstanding = self.sent_count.load(Ordering::Relaxed) > self.received_count;
             match tokio::time::timeout(STALL_TIMEOUT, self.responses.message()).await {
                 Ok(Ok(Some(response))) => {
                     self.received_count += 1;
-                    self.peer.peer_versions.record(self.peer.target_id, response.commands);
-                    let PeerClient { detector, target_id, .. } = self.peer;
-                    detector.with(|detector, now| {
-                        detector.record_heartbeat(*target_id, response.sender, now)
+                    peer.peer_versions.record(peer.target_id, response.commands);
+                    peer.detector.with(|detector, now| {
+                        detector.record_heartbeat(peer.target_id, response.sender, now)
                     });
                     if let Some(tracker) = self.tracker.take() {
                         tracker.mark_answered();
                     }
-                    return match codec::decode::<StreamAppendResult>(&response.body) {
-                        Ok(Ok(matched)) => Some((Ok(Ok(matched)), Some(self))),
-                        Ok(Err(rejection)) => Some((Ok(Err(rejection.into())), None)),
-                        Err(error) => Some((Err(network_error(error)), None)),
-                    };
+                    let result = codec::decode::<StreamAppendResult>(&response.body);
+                    return Some(
+                        result.map(|result| result.map_err(Into::into)).map_err(network_error),
+                    );
                 }
                 Ok(Ok(None)) => return None,
-                Ok(Err(status)) => return Some((Err(rpc_error(&status)), None)),
+                Ok(Err(status)) => return Some(Err(rpc_error(&status))),
                 Err(_) if has_outstanding => {
-                    self.peer.pool.disconnect(&self.peer.address, self.peer.traffic_class);
-                    return Some((Err(unreachable("an append timed out")), None));
+                    peer.pool.disconnect(&peer.address, peer.traffic_class);
+                    return Some(Err(unreachable("an append timed out")));
                 }
                 Err(_) => {}
             }
