@@ -23,7 +23,9 @@ mod admission;
 mod response_headers;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use cluster_identity::net::NetListener;
@@ -70,6 +72,8 @@ const MAX_USER_CONNECTIONS: usize = 4096;
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
 /// Maximum lifetime of an unauthenticated connection. Such clients send only one request.
 const UNAUTHENTICATED_CONNECTION_TTL: Duration = Duration::from_secs(30);
+/// Time in which a removed manager can still receive responses, such as the one to its own removal.
+const REMOVED_MANAGER_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the accept queue for managers.
 const MANAGER_BACKLOG: usize = 64;
 /// Capacity of the accept queue for workers. It is large because one loop fills all queues, so a full worker queue
@@ -217,7 +221,10 @@ impl ConnectionAcceptor {
             let peer = connection.info().peer.as_ref();
             let peer = peer.filter(|peer| !self.identity.is_denied(&peer.node_id));
             match peer.map(|peer| peer.role) {
-                Some(Role::Manager) => self.queues.managers.send(connection).await,
+                Some(Role::Manager) => {
+                    let connection = expire_after_removal(connection, self.identity.clone());
+                    self.queues.managers.send(connection).await;
+                }
                 Some(Role::Worker) => self.queues.workers.send(connection).await,
                 Some(Role::Admin) => self.accept_user(connection),
                 None => {
@@ -258,6 +265,19 @@ impl ConnectionAcceptor {
     }
 }
 
+/// Closes a manager's connection soon after that manager's removal, because its open streams are not authorized again.
+fn expire_after_removal(connection: TlsConn, identity: TlsIdentity) -> TlsConn {
+    let Some(peer) = connection.info().peer.clone() else { return connection };
+    let mut removed_at = None;
+    // This needs no waker, because the connection polls it before each read.
+    connection.expire_when(poll_fn(move |_| {
+        let is_expired = identity.is_denied(&peer.node_id)
+            && removed_at.get_or_insert_with(tokio::time::Instant::now).elapsed()
+                >= REMOVED_MANAGER_GRACE;
+        if is_expired { Poll::Ready(()) } else { Poll::Pending }
+    }))
+}
+
 fn serve(
     context: &ManagerContext,
     host: &HostEnvironment,
@@ -291,7 +311,7 @@ fn serve(
 #[cfg(test)]
 mod tests {
     use cluster_identity::{ClientStream, ClusterCa, ConnectError, Subject, TlsClient, now_unix};
-    use tokio::io::AsyncReadExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpListener;
     use tokio::sync::watch;
     use tokio::time::timeout;
@@ -383,6 +403,30 @@ mod tests {
         drop(third);
         let _removed = dial(client_as(Role::Worker, "removed"), &address);
         assert_eq!(next_connection(&mut users).await.0, Some(Role::Worker));
+    }
+
+    #[tokio::test]
+    async fn connection_of_a_removed_manager_expires() {
+        let ca = ClusterCa::create("testcluster", now_unix()).unwrap();
+        let identity = issue_identity(&ca, Role::Manager, "m1");
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = TlsClient::for_any_manager(&issue_identity(&ca, Role::Manager, "m2"));
+        let client = dial(client, &listener.local_addr().unwrap().to_string());
+        let (socket, addr) = timeout(HANG_TIMEOUT, listener.accept()).await.unwrap().unwrap();
+        let server = TlsServer::new(&identity, AlpnProtocol::Grpc);
+        let connection = timeout(HANG_TIMEOUT, server.accept(socket, addr)).await.unwrap().unwrap();
+        let mut connection = expire_after_removal(connection, identity.clone());
+        // The client's dial ends with the server's first bytes.
+        connection.write_all(b"hello").await.unwrap();
+        connection.flush().await.unwrap();
+        let mut client = client.await.unwrap().unwrap();
+        client.write_all(b"abc").await.unwrap();
+        client.flush().await.unwrap();
+        connection.read_u8().await.unwrap();
+        identity.set_denied_nodes(["m2".to_owned()].into());
+        connection.read_u8().await.unwrap();
+        tokio::time::sleep(REMOVED_MANAGER_GRACE).await;
+        assert_eq!(connection.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
