@@ -1,14 +1,13 @@
 //! Computes the changes from one view of the endpoints to another, and their effect on the digests of the buckets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use cluster_model::{NetworkId, NodeId, ServiceId, TaskId};
 use cluster_wire::endpoint_buckets::{INGRESS_BUCKET, bucket_of};
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use super::scope::{EndpointView, TaskSelection};
+use super::scope::{EndpointView, SelectedNode, TaskSelection};
 use super::snapshot::{Entry, ServiceEntries, ServiceMap, TaskKey};
 
 const BUCKET_COUNT: usize = INGRESS_BUCKET as usize + 1;
@@ -23,9 +22,6 @@ pub(super) struct ServiceChange<'a> {
     pub gone: Vec<TaskId>,
 }
 
-/// A node with its blocks.
-type NodeEntry<'a> = (&'a Entry, Vec<&'a str>);
-
 /// The changes that bring a worker to `view`. A value of `None` removes an entry.
 pub struct EndpointDelta<'a> {
     pub(super) view: EndpointView<'a>,
@@ -37,7 +33,7 @@ pub struct EndpointDelta<'a> {
     pub(super) attached: Vec<ServiceChange<'a>>,
     pub(super) has_new_pool: bool,
     pub(super) networks: Vec<(&'a NetworkId, Option<&'a Entry>)>,
-    pub(super) nodes: Vec<(NodeId, Option<NodeEntry<'a>>)>,
+    pub(super) nodes: Vec<(NodeId, Option<SelectedNode<'a>>)>,
     pub(super) node_addresses: Vec<(&'a u8, Option<&'a Entry>)>,
     pub(super) routes: Vec<(&'a String, Option<&'a Entry>)>,
     pub(super) certificates: Vec<(&'a String, Option<&'a Entry>)>,
@@ -194,17 +190,15 @@ impl DigestChanges {
         &mut self,
         old: EndpointView<'a>,
         new: EndpointView<'a>,
-    ) -> Vec<(NodeId, Option<NodeEntry<'a>>)> {
-        let digest = |node: &Option<NodeEntry<'_>>| {
-            let Some((header, blocks)) = node else { return 0 };
-            BuildHasherDefault::<DefaultHasher>::default().hash_one((header.digest, blocks))
-        };
+    ) -> Vec<(NodeId, Option<SelectedNode<'a>>)> {
         let mut changes = Vec::new();
         for id in node_candidates(old, new) {
-            let (before, after) = (old.node(id), new.node(id));
+            let node = new.node(id);
+            let [before, after] =
+                [&old.node(id), &node].map(|node| node.as_ref().map_or(0, |node| node.digest));
             if before != after {
-                self.add(bucket_of(id.0), digest(&before), digest(&after));
-                changes.push((id, after));
+                self.add(bucket_of(id.0), before, after);
+                changes.push((id, node));
             }
         }
         changes

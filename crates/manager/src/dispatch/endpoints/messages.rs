@@ -127,14 +127,14 @@ impl EndpointDelta<'_> {
     fn add_nodes(&self, writer: &mut RecordWriter) {
         let mut record = Vec::new();
         for (id, node) in &self.nodes {
-            let Some((header, blocks)) = node else {
+            let Some(node) = node else {
                 writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODES_GONE], id.to_string().as_bytes());
                 continue;
             };
             record.clear();
-            record.extend_from_slice(&header.bytes);
-            for block in blocks {
-                put_field(&mut record, &[NETWORK_NODE_BLOCKS], block.as_bytes());
+            record.extend_from_slice(&node.header.bytes);
+            for block in self.view.select_blocks(node.all_blocks) {
+                put_field(&mut record, &[NETWORK_NODE_BLOCKS], block.text.as_bytes());
             }
             writer.add(&[ENDPOINTS_NETWORKS, NETWORKS_NODES], &record);
         }

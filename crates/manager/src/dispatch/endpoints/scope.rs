@@ -16,7 +16,7 @@ use std::sync::LazyLock;
 use cluster_model::{NetworkId, NodeId, ServiceId, TaskId};
 use imbl::OrdMap;
 
-use super::snapshot::{EndpointSnapshot, Entry, ServiceEntries, TaskKey};
+use super::snapshot::{EndpointSnapshot, Entry, NodeBlock, ServiceEntries, TaskKey};
 
 /// Number of backends in a sample. A port still answers if two of them fail while no manager is reachable.
 pub(super) const SAMPLE_SIZE: usize = 3;
@@ -143,16 +143,32 @@ impl<'a> EndpointView<'a> {
         services
     }
 
-    /// Returns a node with the blocks that the worker needs, or `None` if the worker does not need the node.
-    pub(super) fn node(&self, id: NodeId) -> Option<(&'a Entry, Vec<&'a str>)> {
+    /// Returns a node, or `None` if the worker does not need it.
+    pub(super) fn node(&self, id: NodeId) -> Option<SelectedNode<'a>> {
         let snapshot = self.network_entries();
-        let all = snapshot.blocks_by_node.get(&id).into_iter().flat_map(|blocks| blocks.iter());
-        let needed =
-            all.filter(|(network, _)| self.has_all_blocks || self.scope.networks.contains(network));
-        let blocks: Vec<&str> = needed.map(|(_, block)| &**block).collect();
-        if blocks.is_empty() && !self.has_all_nodes {
+        let all_blocks = snapshot.blocks_by_node.get(&id).map_or(&[][..], |blocks| blocks);
+        let mut digests = self.select_blocks(all_blocks).map(|block| block.digest).peekable();
+        if digests.peek().is_none() && !self.has_all_nodes {
             return None;
         }
-        Some((snapshot.nodes.get(&id)?, blocks))
+        let header = snapshot.nodes.get(&id)?;
+        let digest = digests.fold(header.digest, u64::wrapping_add);
+        Some(SelectedNode { header, all_blocks, digest })
     }
+
+    /// Returns the blocks that the worker needs.
+    pub(super) fn select_blocks(
+        &self,
+        blocks: &'a [NodeBlock],
+    ) -> impl Iterator<Item = &'a NodeBlock> {
+        let is_needed = |network| self.has_all_blocks || self.scope.networks.contains(network);
+        blocks.iter().filter(move |block| is_needed(&block.network))
+    }
+}
+
+pub(super) struct SelectedNode<'a> {
+    pub header: &'a Entry,
+    pub all_blocks: &'a [NodeBlock],
+    /// The digest of the header and of the selected blocks.
+    pub digest: u64,
 }

@@ -5,7 +5,7 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::hash::{DefaultHasher, Hasher as _};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hasher as _};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -62,8 +62,21 @@ pub(super) struct ServiceEntries {
     pub tasks: OrdMap<TaskKey, Entry>,
 }
 
-/// An address block, as text, with its network.
-type NodeBlock = (NetworkId, Arc<str>);
+/// An address block of a node.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct NodeBlock {
+    pub network: NetworkId,
+    pub text: Arc<str>,
+    pub digest: u64,
+}
+
+impl NodeBlock {
+    fn new(node: NodeId, network: NetworkId, range: &AddressRange) -> Self {
+        let text: Arc<str> = range.to_string().into();
+        let digest = BuildHasherDefault::<DefaultHasher>::default().hash_one((node.0, &text));
+        Self { network, text, digest }
+    }
+}
 
 pub(super) type ServiceMap = OrdMap<ServiceId, Arc<ServiceEntries>>;
 
@@ -165,8 +178,8 @@ impl EndpointSnapshot {
             return false;
         }
         let previous = self.blocks_by_node.get(&node).into_iter().flat_map(|all| all.iter());
-        let mut all: Vec<_> = previous.filter(|(other, _)| *other != network).cloned().collect();
-        all.extend(blocks.iter().map(|block| (network, block.to_string().into())));
+        let mut all: Vec<_> = previous.filter(|block| block.network != network).cloned().collect();
+        all.extend(blocks.iter().map(|range| NodeBlock::new(node, network, range)));
         all.sort();
         set(&mut self.blocks_by_node, node, (!all.is_empty()).then(|| all.into()));
         set(&mut owners, node, (!blocks.is_empty()).then_some(blocks));
