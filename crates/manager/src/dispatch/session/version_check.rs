@@ -21,7 +21,10 @@ pub(super) fn must_withhold_task(
     let has_not_started =
         observed <= ObservedState::Assigned || observed == ObservedState::Rejected;
     let is_unsupported = |spec: &TaskSpec| spec.min_worker_version() > worker_version;
-    has_not_started && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
+    // Examining a spec takes a noticeable share of the time for an assignment.
+    worker_version < ClusterVersion::CURRENT
+        && has_not_started
+        && service.task_spec(task.revision).is_some_and(|spec| is_unsupported(spec))
 }
 
 /// Returns the rejection that the worker would report if it could validate the task, or `None` if the task is already

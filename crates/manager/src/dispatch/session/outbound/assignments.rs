@@ -29,7 +29,8 @@ impl OutboundHandler<'_> {
         view: &StateView,
         dirty: impl IntoIterator<Item = TaskId>,
     ) -> Result<(), ApiError> {
-        let mut tasks = Vec::new();
+        let dirty = dirty.into_iter();
+        let mut tasks = Vec::with_capacity(dirty.size_hint().0.min(MAX_ASSIGNMENTS_PER_MESSAGE));
         let mut removed = Vec::new();
         for id in dirty {
             self.endpoints.has_changed_tasks = true;
@@ -178,7 +179,8 @@ impl OutboundHandler<'_> {
         let mut tasks = tasks.into_iter().peekable();
         let mut removed = Some(removed);
         loop {
-            let (mut chunk, mut bytes) = (Vec::new(), 0);
+            let mut chunk = Vec::with_capacity(tasks.len().min(MAX_ASSIGNMENTS_PER_MESSAGE));
+            let mut bytes = 0;
             while chunk.len() < MAX_ASSIGNMENTS_PER_MESSAGE && bytes < MAX_MESSAGE_BYTES {
                 let Some(task) = tasks.next() else { break };
                 bytes += task.encoded_len();
