@@ -2,6 +2,7 @@
 //! `nft` writes the rules; these modules update set elements and delete conntrack entries.
 
 pub mod conntrack;
+pub mod counter;
 pub mod elements;
 pub mod generation;
 

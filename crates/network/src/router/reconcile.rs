@@ -52,6 +52,8 @@ pub struct ReconcilerState {
     loaded_ruleset: Option<(u32, RulesetElements)>,
     fast_path: FastPathState,
     stale_udp_flows: StaleUdpFlows,
+    /// Whether there were UDP flows to services when the ruleset was loaded, which resets their counter.
+    has_uncounted_udp_flows: bool,
     /// The configuration that was last applied to the WireGuard device.
     wireguard: encryption::WireguardState,
     /// The configuration that was last applied to each task's namespace, by task ID.
@@ -164,12 +166,10 @@ impl RouterInner {
                 state.stale_udp_flows.add_removed(before.removed_backends(&next));
                 before.removed_blocks(&next)
             }
-            None => {
-                state.stale_udp_flows = StaleUdpFlows::Unknown;
-                Vec::new()
-            }
+            None => Vec::new(),
         };
-        state.loaded_ruleset = Some(sync_ruleset(router, before, next).await?);
+        state.loaded_ruleset =
+            Some(sync_ruleset(router, before, next, &mut state.stale_udp_flows).await?);
         if !lost_blocks.is_empty()
             && let Err(error) =
                 abort_lost_connections(router, desired, &conntrack_families(desired), lost_blocks)
@@ -464,6 +464,7 @@ async fn sync_ruleset(
     router: &RouterNetns,
     loaded: Option<(u32, RulesetElements)>,
     next: RulesetElements,
+    stale_udp_flows: &mut StaleUdpFlows,
 ) -> Result<(u32, RulesetElements), RouterError> {
     let current =
         router.generation.current().map_err(setup_error("reading the ruleset generation"))?;
@@ -488,6 +489,7 @@ async fn sync_ruleset(
             first_stage = next.without_services();
         }
     }
+    *stale_udp_flows = StaleUdpFlows::Unknown;
     let text = rules::base_ruleset(first_stage.ipv6_prefix())
         + &RulesetElements::default().diff(&first_stage).to_string();
     router.load_rules(text).await?;

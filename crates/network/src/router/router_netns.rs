@@ -19,6 +19,7 @@ use crate::bridge::{LOOPBACK_INDEX, mac_for_ip};
 use crate::kernel::changes::ChangeSubscription;
 use crate::kernel::netfilter::CachedSocket;
 use crate::kernel::netfilter::conntrack::Conntrack;
+use crate::kernel::netfilter::counter::CounterReader;
 use crate::kernel::netfilter::elements::NftTransaction;
 use crate::kernel::netfilter::generation::GenerationReader;
 use crate::kernel::netlink::{Link, Netlink, NextHop, RoutedVethPair, RoutingRule};
@@ -33,6 +34,7 @@ pub struct RouterNetns {
     pub netlink: Netlink,
     pub changes: ChangeSubscription,
     pub generation: GenerationReader,
+    pub counters: CounterReader,
     /// Number of ruleset changes that this process made. Each change advances the generation by one.
     pub own_change_count: AtomicU32,
     transaction_socket: Arc<CachedSocket>,
@@ -144,8 +146,12 @@ impl RouterNetns {
                 netns::create(path, SYSCTLS).await.map_err(setup_error("creating its namespace"))?
             }
         };
-        let (changes, generation) = netns::run_in(namespace.netns.as_fd(), || {
-            Ok((ChangeSubscription::subscribe()?, GenerationReader::open()?))
+        let (changes, generation, counters) = netns::run_in(namespace.netns.as_fd(), || {
+            Ok((
+                ChangeSubscription::subscribe()?,
+                GenerationReader::open()?,
+                CounterReader::open()?,
+            ))
         })
         .await
         .map_err(setup_error("subscribing to changes"))?;
@@ -155,6 +161,7 @@ impl RouterNetns {
             netlink,
             changes,
             generation,
+            counters,
             own_change_count: AtomicU32::new(0),
             transaction_socket: Arc::default(),
             conntrack: Arc::default(),

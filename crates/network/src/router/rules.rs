@@ -30,6 +30,8 @@ use crate::Ipv6Prefix;
 use crate::kernel::family::IpFamily;
 
 pub const NFT_TABLE: &str = "cluster";
+/// The chain that counts the UDP flows to services. NAT chains see only the first packet of a flow.
+pub const UDP_FLOWS_CHAIN: &str = "cl_udp_flows";
 
 /// The name and type of each set, written for IPv4.
 pub const SETS: [(&str, &str); 9] = [
@@ -226,8 +228,12 @@ type filter hook forward priority 0; policy accept;
 tcp flags syn tcp option maxseg size set rt mtu
 oifname {{ \"{TUNNEL_DEVICE}\", \"{DIRECT_DEVICE}\" }} ct status dnat ct mark set {SERVICE_CT_MARK} meta mark set {DNAT_MARK}
 }}
+chain {UDP_FLOWS_CHAIN} {{
+counter
+}}
 chain cl_sources {{
 type nat hook postrouting priority 100; policy accept;
+meta l4proto udp ct status dnat jump {UDP_FLOWS_CHAIN}
 oifname \"{UPLINK_DEVICE}\" masquerade fully-random
 {ip} saddr . {ip} daddr @cl_self snat to {gateway}
 {sources}}}

@@ -8,7 +8,8 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use super::{
-    CachedSocket, FAMILY_HEADER_LEN, NLM_F_REQUEST, dump, encode_message, find_attr, send,
+    CachedSocket, FAMILY_HEADER_LEN, NLA_F_NESTED, NLM_F_REQUEST, dump, encode_attr,
+    encode_message, find_attr, send,
 };
 use crate::kernel::family::IpFamily;
 
@@ -25,6 +26,10 @@ const IPV6_ADDRESS_ATTRS: (u16, u16) = (3, 4);
 const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
+const FILTER: u16 = 25;
+const FILTER_ORIGINAL_FLAGS: u16 = 1;
+/// `CTA_FILTER_F_CTA_PROTO_NUM`, from the kernel's nf_internals.h.
+const FILTER_BY_PROTOCOL: u32 = 1 << 3;
 
 const IPPROTO_UDP: u8 = 17;
 const IPPROTO_TCP: u8 = 6;
@@ -65,9 +70,8 @@ impl Conntrack {
         family: IpFamily,
         is_stale: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
     ) -> io::Result<()> {
-        self.delete_matching(family, |entry| {
-            entry.protocol == IPPROTO_UDP
-                && is_stale(*entry.original.to.ip(), *entry.reply.from.ip())
+        self.delete_matching(family, IPPROTO_UDP, |entry| {
+            is_stale(*entry.original.to.ip(), *entry.reply.from.ip())
         })
     }
 
@@ -78,9 +82,9 @@ impl Conntrack {
         is_selected: impl Fn(Ipv4Addr) -> bool,
     ) -> io::Result<Vec<(FlowTuple, FlowTuple)>> {
         let mut connections = Vec::new();
-        self.for_each_entry(family, |entry| {
+        self.for_each_entry(family, Some(IPPROTO_TCP), |entry| {
             let addresses = [*entry.original.from.ip(), *entry.reply.from.ip()];
-            if entry.protocol == IPPROTO_TCP && addresses.into_iter().any(&is_selected) {
+            if addresses.into_iter().any(&is_selected) {
                 connections.push((entry.original, entry.reply));
             }
             Ok(())
@@ -94,18 +98,16 @@ impl Conntrack {
         family: IpFamily,
         should_delete: impl Fn(Ipv4Addr, Ipv4Addr) -> bool,
     ) -> io::Result<()> {
-        self.delete_matching(family, |ConntrackEntry { protocol, original, reply, .. }| {
+        self.delete_matching(family, IPPROTO_TCP, |ConntrackEntry { original, reply, .. }| {
             let is_untranslated = original.from == reply.to && original.to == reply.from;
-            *protocol == IPPROTO_TCP
-                && is_untranslated
-                && should_delete(*original.from.ip(), *original.to.ip())
+            is_untranslated && should_delete(*original.from.ip(), *original.to.ip())
         })
     }
 
     /// Returns the client and the backend address of every connection with destination NAT.
     pub fn dnat_pairs(&self, family: IpFamily) -> io::Result<BTreeSet<(Ipv4Addr, Ipv4Addr)>> {
         let mut pairs = BTreeSet::new();
-        self.for_each_entry(family, |entry| {
+        self.for_each_entry(family, None, |entry| {
             let (client, backend) = (*entry.original.from.ip(), *entry.reply.from.ip());
             if *entry.original.to.ip() != backend {
                 pairs.insert((client, backend));
@@ -118,9 +120,10 @@ impl Conntrack {
     fn delete_matching(
         &self,
         family: IpFamily,
+        protocol: u8,
         should_delete: impl Fn(&ConntrackEntry<'_>) -> bool,
     ) -> io::Result<()> {
-        self.for_each_entry(family, |entry| {
+        self.for_each_entry(family, Some(protocol), |entry| {
             if !should_delete(&entry) {
                 return Ok(());
             }
@@ -133,15 +136,29 @@ impl Conntrack {
     fn for_each_entry(
         &self,
         family: IpFamily,
+        protocol: Option<u8>,
         mut visit: impl FnMut(ConntrackEntry<'_>) -> io::Result<()>,
     ) -> io::Result<()> {
+        let filter = protocol.map(protocol_filter).unwrap_or_default();
         self.dump_socket.with(|socket| {
-            dump(socket, IPCTNL_MSG_CT_GET, family_header(family), &[], |payload| {
+            dump(socket, IPCTNL_MSG_CT_GET, family_header(family), &filter, |payload| {
                 let attributes = payload.get(FAMILY_HEADER_LEN..).unwrap_or_default();
-                parse_entry(family, attributes).map_or(Ok(()), &mut visit)
+                // Kernels before Linux 5.8 ignore the filter.
+                parse_entry(family, attributes)
+                    .filter(|entry| protocol.is_none_or(|protocol| entry.protocol == protocol))
+                    .map_or(Ok(()), &mut visit)
             })
         })
     }
+}
+
+/// Returns the attributes that limit a dump to one protocol. A busy node has many more closed TCP connections than UDP flows.
+fn protocol_filter(protocol: u8) -> Vec<u8> {
+    let number = encode_attr(PROTOCOL_NUMBER, &[protocol]);
+    let tuple = encode_attr(TUPLE_PROTOCOL | NLA_F_NESTED, &number);
+    let flags = encode_attr(FILTER_ORIGINAL_FLAGS, &FILTER_BY_PROTOCOL.to_ne_bytes());
+    [encode_attr(TUPLE_ORIGINAL | NLA_F_NESTED, &tuple), encode_attr(FILTER | NLA_F_NESTED, &flags)]
+        .concat()
 }
 
 fn family_header(family: IpFamily) -> [u8; FAMILY_HEADER_LEN] {
@@ -194,7 +211,6 @@ fn parse_tuple(family: IpFamily, tuple: &[u8]) -> Option<FlowTuple> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{NLA_F_NESTED, encode_attr};
     use super::*;
 
     fn encode_tuple(family: IpFamily, kind: u16, flow: FlowTuple) -> Vec<u8> {

@@ -1,13 +1,18 @@
 //! Deletes the conntrack entries of UDP flows to tasks that have left their service, so that the kernel picks new tasks.
 //!
 //! Reading conntrack is slow. A reconciliation therefore only records the removed backends, and the flush runs later
-//! without the reconciler's lock, so that it does not delay the start of a replacement task.
+//! without the reconciler's lock, so that it does not delay the start of a replacement task. The kernel also processes no
+//! packets on a core while it walks the table, so the flush is skipped if this node has never had a UDP flow to a service.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use super::ReconcilerState;
 use crate::kernel::family::IpFamily;
+use crate::router::rules::{NFT_TABLE, UDP_FLOWS_CHAIN};
 use crate::router::{DOCKER_RESOLVER, DesiredRouterState, RouterInner};
 
 /// The UDP flows that the next flush deletes.
@@ -39,6 +44,7 @@ impl RouterInner {
         let nothing = StaleUdpFlows::Removed(BTreeSet::new());
         let result = match std::mem::replace(&mut state.stale_udp_flows, nothing) {
             StaleUdpFlows::Removed(removed) if removed.is_empty() => return,
+            StaleUdpFlows::Removed(_) if !self.may_have_udp_flows(&state, &families) => return,
             StaleUdpFlows::Removed(removed) => {
                 drop(state);
                 self.delete_udp_flows(families, move |service, task| {
@@ -48,8 +54,20 @@ impl RouterInner {
             }
             // The lock is held here, because flows to a backend that was added meanwhile would look stale.
             StaleUdpFlows::Unknown => {
-                let is_stale = move |service, task| is_stale_flow(&desired.services, service, task);
+                let has_flows = Arc::new(AtomicBool::new(false));
+                let has_seen_flow = has_flows.clone();
+                let is_stale = move |service, task| {
+                    // Only flows that were translated to a backend can be stale.
+                    let is_translated = service != task && service != DOCKER_RESOLVER;
+                    has_seen_flow.fetch_or(is_translated, Ordering::Relaxed);
+                    is_translated
+                        && !desired
+                            .services
+                            .get(&service)
+                            .is_some_and(|tasks| tasks.contains(&task))
+                };
                 let result = self.delete_udp_flows(families, is_stale).await;
+                state.has_uncounted_udp_flows = has_flows.load(Ordering::Relaxed);
                 drop(state);
                 result
             }
@@ -63,6 +81,11 @@ impl RouterInner {
             }
             self.state.lock().await.stale_udp_flows = StaleUdpFlows::Unknown;
         }
+    }
+
+    fn may_have_udp_flows(&self, state: &ReconcilerState, families: &[IpFamily]) -> bool {
+        let count = |family| self.router.counters.packets(family, NFT_TABLE, UDP_FLOWS_CHAIN).ok();
+        state.has_uncounted_udp_flows || families.iter().any(|family| count(*family) != Some(0))
     }
 
     async fn delete_udp_flows(
@@ -81,16 +104,4 @@ impl RouterInner {
 pub(super) fn conntrack_families(desired: &DesiredRouterState) -> Vec<IpFamily> {
     let prefix = desired.ipv6_subnets().next().map(|(_, prefix)| IpFamily::Ipv6(prefix));
     std::iter::once(IpFamily::Ipv4).chain(prefix).collect()
-}
-
-/// Returns whether a UDP flow targets a task that is no longer a backend, such as one removed while no worker was
-/// running.
-fn is_stale_flow(
-    services: &BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
-    service: Ipv4Addr,
-    task: Ipv4Addr,
-) -> bool {
-    // Only flows that were translated to a backend can be stale.
-    let is_dnat = service != task && service != DOCKER_RESOLVER;
-    is_dnat && !services.get(&service).is_some_and(|tasks| tasks.contains(&task))
 }

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use cluster_network::Router;
 
 use super::harness::{RouterCluster, with_netns};
-use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns};
+use crate::netns::{HANG_TIMEOUT, on_test_host, run_in_netns, sh};
 
 #[test]
 fn udp_flow_moves_when_its_task_is_removed() {
@@ -25,12 +25,17 @@ fn udp_flow_moves_when_its_task_is_removed() {
             socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
             let (_, from) = socket.recv_from(&mut [0; 16]).expect("the datagram arrives");
             assert_eq!(from, ([10, 1, 1, 2], 9).into());
+            if last_octet == 4 {
+                // The next change must also move a flow that is older than the reloaded ruleset.
+                sh(&format!("nsenter --net={} nft add table ip other", dir.join("r1").display()));
+                cluster.apply().await;
+            }
         }
     });
 }
 
 #[test]
-fn udp_flow_moves_to_task_replaced_during_worker_restart() {
+fn udp_flow_moves_during_and_after_worker_restart() {
     on_test_host(|dir| async move {
         let mut cluster = RouterCluster::new(&dir, 1).await;
         let client = cluster.add_task(1, "client", 2, &[1]).await;
@@ -45,11 +50,15 @@ fn udp_flow_moves_to_task_replaced_during_worker_restart() {
             })
         };
         let (client, a, b) = (bind(&client).await, bind(&a).await, bind(&b).await);
-        // The last round restarts the worker without any change.
-        for (last_octet, socket) in [(3, &a), (4, &b), (4, &b)] {
-            let netns = cluster.hosts[0].netns.clone();
-            cluster.hosts[0].router =
-                with_netns(&netns, Router::ensure(cluster.config(1))).await.unwrap();
+        // The third round restarts the worker without any change, so the last one must move a flow that is older than the ruleset.
+        for (last_octet, socket, restarts) in
+            [(3, &a, true), (4, &b, true), (4, &b, true), (3, &a, false)]
+        {
+            if restarts {
+                let netns = cluster.hosts[0].netns.clone();
+                cluster.hosts[0].router =
+                    with_netns(&netns, Router::ensure(cluster.config(1))).await.unwrap();
+            }
             cluster.services.insert(service, vec![[10, 1, 1, last_octet].into()]);
             cluster.apply().await;
             client.send_to(b"hello", (service, 9)).unwrap();
