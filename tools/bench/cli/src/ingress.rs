@@ -33,6 +33,8 @@ use xtask::setup;
 
 const LAB_NAME: &str = "bench-ingress";
 const SMALL_RESPONSE_PATH: &str = "/bytes?count=1024";
+/// Number of latency measurements in each run. A single pause of the host decides the p99 of a measurement.
+const LATENCY_ROUNDS: usize = 3;
 
 #[derive(clap::Args)]
 pub(super) struct IngressBenchArgs {
@@ -109,7 +111,8 @@ fn measure(
     }
     for run in 1..=size.runs {
         eprintln!("    run {run}");
-        for metric in ProxyMetric::UNDER_LOAD {
+        let latencies = [ProxyMetric::Latency; LATENCY_ROUNDS];
+        for metric in ProxyMetric::UNDER_LOAD.into_iter().chain(latencies) {
             let include_remote =
                 [ProxyMetric::Http1, ProxyMetric::Download, ProxyMetric::Latency].contains(&metric);
             for endpoint in endpoints.iter().chain(remote.iter().filter(|_| include_remote)) {

@@ -55,15 +55,8 @@ pub(super) enum ProxyMetric {
 
 impl ProxyMetric {
     /// The metrics that each run samples for each proxy. `Http1` also yields `Throughput`, which `Latency` needs.
-    pub const UNDER_LOAD: [Self; 7] = [
-        Self::PlainHttp,
-        Self::Http1,
-        Self::Http2,
-        Self::Handshake,
-        Self::Download,
-        Self::Upload,
-        Self::Latency,
-    ];
+    pub const UNDER_LOAD: [Self; 6] =
+        [Self::PlainHttp, Self::Http1, Self::Http2, Self::Handshake, Self::Download, Self::Upload];
 
     pub fn title(self) -> &'static str {
         match self {
@@ -105,7 +98,7 @@ pub(super) struct IngressReport {
     size: WorkloadSize,
     /// CPU utilization of the host before the first request.
     pub background_cpu_percent: f64,
-    /// The samples of each metric and proxy, one per run, in the order of the runs.
+    /// The samples of each metric and proxy, in the order of the runs.
     samples: BTreeMap<(ProxyMetric, ProxyKind), Vec<f64>>,
     notes: Vec<String>,
 }
