@@ -6,6 +6,7 @@
 //! [`Router::resync`]: super::Router::resync
 
 mod fast_path;
+mod ruleset;
 mod udp_flows;
 
 use std::collections::BTreeMap;
@@ -26,7 +27,7 @@ use super::tunnel_guard;
 use super::veth::{self, TaskNetConfig};
 use super::{
     ROUTE_TABLE, RouterInner, UnconnectedTasks, WIREGUARD_DEVICE, encryption, find_link_by_address,
-    rules, veth_name,
+    veth_name,
 };
 use crate::bridge::{InboundPorts, PortRange, underlay_mtu};
 use crate::kernel::abort::abort;
@@ -36,6 +37,7 @@ use crate::kernel::netlink::{Ipv4Cidr, Link, Netlink, NextHop};
 use crate::kernel::netns;
 use crate::kernel::wireguard::PrivateKey;
 use crate::{Ipv6Prefix, NetworkNotice, Subnet};
+use ruleset::sync_ruleset;
 use udp_flows::{StaleUdpFlows, conntrack_families};
 
 /// The desired state, and the reconciler's cached view of the kernel.
@@ -457,46 +459,4 @@ async fn sync_routes(
         netlink.replace_route(ROUTE_TABLE, *prefix, route).await.map_err(step())?;
     }
     Ok(())
-}
-
-/// Loads only the changed elements if the ruleset is unmodified, and the whole ruleset otherwise.
-async fn sync_ruleset(
-    router: &RouterNetns,
-    loaded: Option<(u32, RulesetElements)>,
-    next: RulesetElements,
-    stale_udp_flows: &mut StaleUdpFlows,
-) -> Result<(u32, RulesetElements), RouterError> {
-    let current =
-        router.generation.current().map_err(setup_error("reading the ruleset generation"))?;
-    let mut first_stage = next.clone();
-    if let Some((generation, before)) = loaded {
-        if generation == current && (next.ipv6_prefix().is_none() || before.ipv6_prefix().is_some())
-        {
-            let batch = before.diff(&next);
-            if batch.is_empty() {
-                return Ok((current, next));
-            }
-            tracing::debug!(%batch, "updating the router's set elements");
-            match router.apply_batch(batch).await {
-                Ok(generation) => return Ok((generation, next)),
-                Err(error) => tracing::warn!(%error, "set update failed; reloading the ruleset"),
-            }
-        } else if generation == current {
-            tracing::info!("adding IPv6 to the router's ruleset");
-        } else {
-            tracing::warn!("another program changed the router's ruleset; reloading it");
-            // All traffic is blocked at this point. Services are slowest to load, so they follow in a second step.
-            first_stage = next.without_services();
-        }
-    }
-    *stale_udp_flows = StaleUdpFlows::Unknown;
-    let text = rules::base_ruleset(first_stage.ipv6_prefix())
-        + &RulesetElements::default().diff(&first_stage).to_string();
-    router.load_rules(text).await?;
-    let rest = first_stage.diff(&next);
-    if !rest.is_empty() {
-        router.apply_batch(rest).await?;
-    }
-    let generation = router.load_rules(rules::reject_rules(next.ipv6_prefix())).await?;
-    Ok((generation, next))
 }
