@@ -21,6 +21,7 @@ mod networks;
 mod postgres;
 mod power;
 mod reset;
+pub mod route_costs;
 mod runtimes;
 mod steps;
 mod tour;

@@ -43,6 +43,8 @@ enum VmLabCommand {
     Up(UpArgs),
     /// Run the drill on the running lab. It removes all services and volumes.
     Test(drill::DrillArgs),
+    /// Measure routes to tasks on another worker of the running lab. It removes all services and volumes.
+    Bench,
     /// Run the tests that depend on the kernel inside one new machine.
     CargoTest(guest_tests::GuestTestArgs),
     /// Do everything from scratch: build the packages, then `up`, `test` and `down`.
@@ -146,6 +148,7 @@ fn run(args: &VmLabArgs) -> Result<()> {
         }
         VmLabCommand::Run { up, test } => run_all(&dir, up, test),
         VmLabCommand::Test(args) => drill::run(&dir, args),
+        VmLabCommand::Bench => drill::route_costs::run(&dir),
         VmLabCommand::CargoTest(args) => guest_tests::run(&dir, args),
         VmLabCommand::FirstDay { scenarios, packages, keep, system, maintenance } => {
             run_first_day(&dir, scenarios, packages.as_deref(), *keep, *system, maintenance)
