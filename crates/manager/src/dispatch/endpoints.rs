@@ -80,10 +80,11 @@ impl EndpointFeed {
             && self.is_large(old) == self.is_large(new)
     }
 
-    /// Replaces the snapshot of `old` with that of `new`.
-    pub fn publish(&self, old: &State, new: &State) {
+    /// Replaces the snapshot of `old` with that of `new`. `has_restores` may be false if no volume of `new` is being restored,
+    /// which saves a scan of all volumes.
+    pub fn publish(&self, old: &State, new: &State, has_restores: bool) {
         let mut snapshot = EndpointSnapshot::clone(&self.snapshots.borrow());
-        snapshot.update(old, new);
+        snapshot.update(old, new, has_restores);
         snapshot.is_large = self.is_large(new);
         *lock(&self.pacing) = SnapshotPacing::starting_at(Instant::now());
         self.snapshots.send_replace(Arc::new(snapshot));

@@ -47,6 +47,7 @@ pub fn affected_tasks(
     old: &State,
     new: &State,
     changes: &StateDiff,
+    has_restores: bool,
 ) -> BTreeSet<(ServiceId, TaskId)> {
     let mut tasks: BTreeSet<(ServiceId, TaskId)> =
         changes.tasks.iter().map(|change| (change.service, change.task)).collect();
@@ -59,7 +60,7 @@ pub fn affected_tasks(
     for service in services.into_iter().filter(fallback_changed) {
         tasks.extend(new.tasks_of_service(service).map(|task| (service, task.id)));
     }
-    if !changes.services.is_empty() {
+    if has_restores && !changes.services.is_empty() {
         // A task whose volume awaits a restore may be hidden from clients, and whether it is depends on other services.
         tasks.extend(tasks_awaiting_restore(new).map(|task| (task.service, task.id)));
     }

@@ -42,7 +42,7 @@ pub async fn run(dispatch: Arc<DispatchState>) {
         let has_changed = !dispatch.endpoints.has_same_snapshot(&published, &state);
         delta_pending = has_changed && Instant::now() < next_delta_at;
         if has_changed && !delta_pending {
-            dispatch.endpoints.publish(&published, &state);
+            dispatch.endpoints.publish(&published, &state, dispatch.volumes.has_restores());
         }
         if !delta_pending {
             // The state is replaced even without a change, so that no old state stays in memory.

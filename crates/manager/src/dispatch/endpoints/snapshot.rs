@@ -114,11 +114,12 @@ impl EndpointSnapshot {
     }
 
     /// Turns the snapshot of `old` into that of `new`.
-    pub(super) fn update(&mut self, old: &State, new: &State) {
+    pub(super) fn update(&mut self, old: &State, new: &State, has_restores: bool) {
         let changes = new.changes(old);
         self.version = new.endpoints_version();
         self.update_networks(old, new, &changes);
-        self.update_services(old, new, &changes);
+        let tasks = networks::affected_tasks(old, new, &changes, has_restores);
+        self.update_services(old, new, &changes, tasks);
         self.update_ingress(ingress::encode_delta(old, new, &changes));
     }
 
@@ -188,8 +189,13 @@ impl EndpointSnapshot {
     }
 
     /// Updates the services task by task, so that one changed task in a service of thousands costs one entry.
-    fn update_services(&mut self, old: &State, new: &State, changes: &StateDiff) {
-        let mut tasks = networks::affected_tasks(old, new, changes);
+    fn update_services(
+        &mut self,
+        old: &State,
+        new: &State,
+        changes: &StateDiff,
+        mut tasks: BTreeSet<(ServiceId, TaskId)>,
+    ) {
         for id in networks::affected_services(old, new, changes) {
             let service = new.service(id);
             let published = service.filter(|service| endpoint::is_published(service));

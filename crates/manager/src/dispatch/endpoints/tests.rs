@@ -23,7 +23,7 @@ const STEPS: usize = 200;
 
 fn snapshot_of(state: &State, is_large: bool) -> EndpointSnapshot {
     let mut snapshot = EndpointSnapshot { is_large, ..EndpointSnapshot::default() };
-    snapshot.update(&State::default(), state);
+    snapshot.update(&State::default(), state, true);
     snapshot
 }
 
@@ -80,7 +80,7 @@ fn updated_snapshot_equals_a_new_one() {
                 continue;
             }
             if !feed.has_same_snapshot(&published, &cluster.state) {
-                feed.publish(&published, &cluster.state);
+                feed.publish(&published, &cluster.state, true);
                 update_count += 1;
                 unversioned_count += usize::from(cluster.state.has_same_endpoints(&published));
             }
@@ -160,7 +160,7 @@ fn deltas_and_resumed_sessions_yield_the_full_set() {
         let mut workers: Vec<_> = (1..=NODES).map(new_worker).collect();
         for step in 0..STEPS {
             cluster.apply_random_command();
-            snapshot.update(&published, &cluster.state);
+            snapshot.update(&published, &cluster.state, true);
             snapshot.is_large = cluster.rng.random_bool(0.9);
             published = cluster.state.clone();
             let (sent, scope, received) = &mut workers[cluster.rng.random_range(0..NODES as usize)];
