@@ -6,20 +6,23 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
+/// On two cores, the managers and 5,000 workers leave too little CPU time for this shape.
+const NETWORKS: &str = "networks --nodes 2000";
+
 /// A shape with its further flags, a title, and a result in which each `{metric}` stands for its value.
-const ROWS: [(&str, &str, &str); 20] = [
+const ROWS: [(&str, &str, &str); 21] = [
     (
-        "networks --patience 900",
-        "1,000 services with networks, published ports and 100,000 tasks, deployed in 200 stacks",
-        "{running_s} s; {sessions_lost_during_start} sessions lost",
+        NETWORKS,
+        "with 2,000 workers: 200 stacks in turn, with 1,000 published ports, 200 networks and 100,000 tasks",
+        "{running_s} s; {sessions_lost_during_start} sessions lost, {tasks_touched_during_start} tasks restart",
     ),
     (
-        "networks --patience 900",
+        NETWORKS,
         "with these, the endpoints that all workers together receive when a task is replaced",
         "{endpoint_bytes_per_replacement} bytes",
     ),
     (
-        "networks --patience 900",
+        NETWORKS,
         "with these, all workers reconnect at once",
         "back after {last_session_change_s} s; {tasks_touched} tasks restart",
     ),
@@ -79,6 +82,7 @@ const ROWS: [(&str, &str, &str); 20] = [
         "the busiest idle manager",
         "{manager_cpu_percent_max} % of a core, {manager_rss_mib} MiB",
     ),
+    ("idle", "the idle managers and all workers", "{busy_at_rest_percent} % of the machine"),
     (
         "writes --nodes 10",
         "with ten workers: the writes of 64 clients, and the latency for one client",
@@ -135,7 +139,9 @@ fn measure(bin_dir: &Path, shape: &str) -> Result<Option<Value>> {
     let output = command.stderr(Stdio::inherit()).output().context("running cluster-scale")?;
     eprint!("{}", String::from_utf8_lossy(&output.stdout));
     ensure!(matches!(output.status.code(), Some(0 | 1)), "cluster-scale: {}", output.status);
-    Ok(output.status.success().then(|| serde_json::from_slice(&output.stdout)).transpose()?)
+    let metrics = output.status.success().then(|| serde_json::from_slice::<Value>(&output.stdout));
+    // After a mass reconnect from which the cluster did not recover, the times are only those of the timeout.
+    Ok(metrics.transpose()?.filter(|metrics| metrics["recovered"] != 0.0))
 }
 
 /// Replaces each `{metric}` with its value, which has at least two significant digits.
