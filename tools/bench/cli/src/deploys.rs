@@ -62,17 +62,19 @@ pub fn run(args: &DeployBenchArgs) -> Result<()> {
     let builder = Buildah::create_in(project)?;
     let options = lab_options(LAB_NAMES[0], &bin_dir, WORKERS);
 
-    println!("| what | result |\n| --- | --- |");
+    println!("| What | Result |\n| --- | --- |");
     let bytes = with_lab(&options, |cluster| measure_upload(cluster, &bin_dir, project, &builder))?;
     println!(
-        "| upload when a 10 MB layer of 120 MB changes | {:.2} MB |",
+        "| upload when a 10 MB layer of 120 MB changes | {:.1} MB |",
         bytes as f64 / MEGABYTE as f64
     );
     let archive = build_large_image(project, &builder)?;
     let times =
         (0..runs).map(|_| with_lab(&options, |cluster| measure_failover(cluster, &archive)));
     let time = format_duration(median_of(times.collect::<Result<_>>()?));
-    println!("| node lost while the registry is down, 200 MB image, until it answers | {time} |");
+    println!(
+        "| a node is lost while the registry is down, until a 200 MB image answers elsewhere | {time} |"
+    );
     for megabytes in [10, 120] {
         with_lab(&options, |cluster| {
             releases::measure(cluster, &bin_dir, project, &builder, (megabytes, runs))

@@ -77,11 +77,12 @@ fn measure(cluster: &LabCluster, args: &ListBenchArgs) -> Result<()> {
     };
     let time_command = |command: &str, flags: &[&str], runs: u32| {
         let argv: Vec<&str> = command.split(' ').chain(flags.iter().copied()).collect();
+        let name = argv[..2].join(" ");
         let (started, before) = (Instant::now(), cpu_seconds()?);
         (0..runs).try_for_each(|_| cluster.ctl(&argv).map(drop))?;
         let (elapsed, cpu) =
             (started.elapsed() / runs, (cpu_seconds()? - before) / f64::from(runs));
-        println!("| `{command}` | {} ms | {:.0} ms |", elapsed.as_millis(), cpu * 1000.0);
+        println!("| `{name}` | {} ms | {:.0} ms |", elapsed.as_millis(), cpu * 1000.0);
         anyhow::Ok(())
     };
     let measure_idle = |label: &str| {

@@ -93,7 +93,7 @@ fn describe_machine() -> Result<String> {
     let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let release = fs::read_to_string("/proc/sys/kernel/osrelease")?;
     Ok(format!(
-        "Their machine has {} cores ({}) and Linux {}.",
+        "The machine has {} cores ({}) and Linux {}.",
         std::thread::available_parallelism()?,
         model.map_or(std::env::consts::ARCH, |(_, model)| model),
         release.trim().split('.').take(2).collect::<Vec<_>>().join(".")

@@ -41,7 +41,7 @@ pub fn run(args: &SlowServerArgs) -> Result<()> {
         Condition::value_variants().iter().copied().filter(is_selected).collect();
     let name: &'static str = format!("slow-{}", selected[0] as u8).leak();
     interrupt::remove_labs_on_signal(vec![name].leak())?;
-    println!("| condition | result | goal |\n| --- | --- | --- |");
+    println!("| Condition | Result | Goal |\n| --- | --- | --- |");
     let mut missed = 0;
     for condition in selected {
         let lab = SlowLab::up(name, &bin_dir, &archive, condition.servers())?;

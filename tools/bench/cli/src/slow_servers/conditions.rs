@@ -59,7 +59,7 @@ impl Condition {
                 lab.slow_down_disks(250)?;
                 let (time, terms) = lose_leader(lab)?;
                 Ok((
-                    format!("a write after {time:.1?}, {terms} terms"),
+                    format!("a write after {time:.1?}; elections: {terms}"),
                     time < 3 * SECOND && terms <= 3,
                 ))
             }
@@ -83,8 +83,10 @@ impl Condition {
                 let (task, seen) =
                     (lab.running_task("db")?, lab.observe(|| (0..3).try_for_each(pause))?);
                 let restarts = usize::from(lab.running_task("db")? != task);
-                let text =
-                    format!("{} times down, {restarts} restarts of the database", seen.nodes_down);
+                let text = format!(
+                    "nodes down: {}, restarts of the database: {restarts}",
+                    seen.nodes_down
+                );
                 Ok((text, seen.nodes_down <= 1 && restarts == 0))
             }
             Self::SlowStarter => slow_starter(lab),
@@ -139,7 +141,7 @@ fn pauses(lab: &SlowLab) -> Outcome {
         lab.pause_each_server(duration)?;
         terms.push(lab.observe(|| (0..3).try_for_each(|_| lab.pause_each_server(duration)))?.terms);
     }
-    Ok((format!("{terms:?} terms"), terms == [0; 3]))
+    Ok((format!("elections: {terms:?}"), terms == [0; 3]))
 }
 
 fn slow_starter(lab: &SlowLab) -> Outcome {
@@ -162,7 +164,7 @@ fn slow_starter(lab: &SlowLab) -> Outcome {
         sleep(SECOND / 10);
     }
     Ok((
-        format!("the last request fails {last_failure:.1?} after the pause"),
+        format!("requests fail for {:.1} s after the pause", last_failure.as_secs_f64()),
         last_failure < 5 * SECOND,
     ))
 }

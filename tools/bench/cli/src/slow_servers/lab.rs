@@ -36,7 +36,7 @@ impl fmt::Display for Disturbances {
         let Self { terms, nodes_down, restarts, commands, failed_commands } = self;
         write!(
             f,
-            "{terms} terms, {nodes_down} times down, {restarts} restarts, {failed_commands} of {commands} commands fail"
+            "elections: {terms}, nodes down: {nodes_down}, restarts: {restarts}, failed commands: {failed_commands} of {commands}"
         )
     }
 }
