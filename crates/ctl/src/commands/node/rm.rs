@@ -15,7 +15,7 @@ use crate::maintenance::MaintenanceRun;
 #[derive(Debug, clap::Args)]
 pub struct NodeRmArgs {
     /// Names, ids or id prefixes; a machine's name selects both its worker and its manager
-    #[arg(required_unless_present = "ssh", conflicts_with_all = ["ssh", "dry_run", "yes", "no_wait_dns"], value_name = "NODE")]
+    #[arg(required_unless_present = "ssh", conflicts_with_all = ["ssh", "dry_run", "no_wait_dns"], value_name = "NODE")]
     nodes: Vec<String>,
 
     /// Also remove a ready worker or a reachable manager; a removed worker cannot use its old

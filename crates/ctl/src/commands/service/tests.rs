@@ -293,6 +293,18 @@ fn node_update_rejects_managers() {
 }
 
 #[test]
+fn node_rm_accepts_yes_but_no_dry_run_without_ssh() {
+    let node = pb::Node { name: "m1".into(), role: "manager".into(), ..Default::default() };
+    let script = ManagerScript { nodes: vec![node], ..Default::default() };
+    let (output, manager) = run(script, &["node", "rm", "--yes", "m1"]);
+    assert_eq!(output.code, 0, "{}", output.err);
+    assert_eq!(manager.script.lock().unwrap().request_count, 2, "read, then removed");
+    let dry_run = ["clusterctl", "node", "rm", "--dry-run", "m1"];
+    let error = <crate::cli::Cli as clap::Parser>::try_parse_from(dry_run).err().unwrap();
+    assert_eq!(error.kind(), clap::error::ErrorKind::ArgumentConflict);
+}
+
+#[test]
 fn token_is_printed_with_the_join_command() {
     let (output, _manager) =
         run(ManagerScript::default(), &["cluster", "token", "--role", "worker"]);
