@@ -6,8 +6,9 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
-/// On two cores, the managers and 5,000 workers leave too little CPU time for this shape.
+// At their full sizes, these two shapes exceed the CPU time of two cores.
 const NETWORKS: &str = "networks --nodes 2000";
+const MANY_TASKS: &str = "9 --scale 0.4";
 
 /// A shape with its further flags, a title, and a result in which each `{metric}` stands for its value.
 const ROWS: [(&str, &str, &str); 21] = [
@@ -47,12 +48,12 @@ const ROWS: [(&str, &str, &str); 21] = [
     ),
     ("8", "a rolling update of 1,000 replicas, a tenth at a time", "{running_s} s"),
     (
-        "9",
-        "1,000,000 tasks: until they run, and the memory of a manager",
+        MANY_TASKS,
+        "400,000 tasks: until they run, and the memory of a manager",
         "{running_s} s, {manager_rss_held_mib} MiB",
     ),
     (
-        "9",
+        MANY_TASKS,
         "with these, a killed follower answers again, and its workers are back",
         "{restart_s} s and {reconnected_s} s; {tasks_touched} tasks restart",
     ),
