@@ -130,7 +130,7 @@ pub(super) fn format_duration(elapsed: Duration) -> String {
     if elapsed < Duration::from_secs(1) {
         format!("{:.0} ms", elapsed.as_secs_f64() * 1000.0)
     } else {
-        format!("{:.2} s", elapsed.as_secs_f64())
+        format!("{:.1} s", elapsed.as_secs_f64())
     }
 }
 

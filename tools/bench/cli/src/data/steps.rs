@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use cluster_tests::data::{AckedRow, SftpServer, longest_write_gap};
 
-use super::super::report::median_f64;
+use super::super::report::{format_duration, median_f64};
 use super::database::{BenchDatabase, ensure_no_rows_lost, missing_rows, wait_for_new_rows};
 
 /// Delay between inserts while another operation is measured.
@@ -53,7 +53,7 @@ pub(super) fn measure_all(
 
     table.add("commits on btrfs", measure_writes(db, window)?);
     let initial_sync = db.timed_ctl("volume update db --copies 2 --yes")?;
-    table.add("a second copy is filled", format!("{initial_sync:.1?}"));
+    table.add("a second copy is filled", format_duration(initial_sync));
     table.add("commits with a second copy", measure_writes(db, window)?);
     let [_, secondary, _] = db.nodes_by_role()?;
     let move_downtime = measure_downtime(db, &format!("volume move db/1 {secondary}"))?;
@@ -96,8 +96,8 @@ pub(super) fn measure_power_cuts(
         db.cluster.lab.start(&primary)?;
     }
     losses.sort();
-    let (median, max) = (losses[losses.len() / 2], losses[losses.len() - 1]);
-    table.add("writes lost in a failover", format!("median {median:.1?}, at most {max:.1?}"));
+    let [median, max] = [losses[losses.len() / 2], losses[losses.len() - 1]].map(format_duration);
+    table.add("writes lost in a failover", format!("median {median}, at most {max}"));
     Ok(())
 }
 
@@ -117,10 +117,11 @@ fn measure_writes(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
     ensure!(!latencies.is_empty(), "no row was written");
     latencies.sort();
     db.query("TRUNCATE ledger; CHECKPOINT")?;
-    let (median, p99) = (latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]);
-    let (rate, longest) =
-        (latencies.len() as u64 / window.as_secs(), longest_write_gap(&rows, started));
-    Ok(format!("{rate} a second; p50 {median:.2?}, p99 {p99:.2?}, longest {longest:.0?}"))
+    let [median, p99] =
+        [50, 99].map(|percent| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3);
+    let rate = latencies.len() as u64 / window.as_secs();
+    let longest = format_duration(longest_write_gap(&rows, started));
+    Ok(format!("{rate} a second; p50 {median:.2} ms, p99 {p99:.2} ms, longest {longest}"))
 }
 
 /// Measures the longest gap between acknowledged inserts during a command, which must not lose any row.
@@ -130,10 +131,8 @@ fn measure_downtime(db: &BenchDatabase<'_>, command: &str) -> Result<String> {
     let elapsed = db.timed_ctl(command)?;
     wait_for_new_rows(&writer)?;
     ensure_no_rows_lost(&writer).with_context(|| command.to_owned())?;
-    Ok(format!(
-        "{:.2?}; the command takes {elapsed:.1?}",
-        longest_write_gap(&writer.rows(), started)
-    ))
+    let downtime = format_duration(longest_write_gap(&writer.rows(), started));
+    Ok(format!("{downtime}; the command takes {}", format_duration(elapsed)))
 }
 
 /// Measures all traffic from the primary to the secondary while the database has no clients. PostgreSQL continues to
@@ -166,7 +165,8 @@ fn measure_idle_traffic(db: &BenchDatabase<'_>) -> Result<String> {
     let median = median_f64(kilobytes.iter().copied());
     let mean = kilobytes.iter().sum::<f64>() / IDLE_WINDOW_COUNT as f64;
     let max = kilobytes.iter().copied().fold(0.0, f64::max);
-    Ok(format!("KB in {IDLE_WINDOW:?}: median {median:.1}, mean {mean:.0}, at most {max:.0}"))
+    let seconds = IDLE_WINDOW.as_secs();
+    Ok(format!("KB in {seconds} s: median {median:.1}, mean {mean:.0}, at most {max:.0}"))
 }
 
 /// Measures backup and restore over SFTP. The SFTP server shares this host's CPUs and disk.
@@ -180,10 +180,11 @@ fn measure_backups(db: &BenchDatabase<'_>, table: &mut ResultTable) -> Result<()
     let first = db.timed_ctl("volume backup db")?;
     let bytes = db.part()?["backup"]["last"]["bytes"].as_u64().context("the backup has no size")?;
     let speed = |elapsed: Duration| {
-        format!("{elapsed:.1?}, {:.0} MB/s", bytes as f64 / 1e6 / elapsed.as_secs_f64())
+        let rate = bytes as f64 / 1e6 / elapsed.as_secs_f64();
+        format!("{}, {rate:.0} MB/s", format_duration(elapsed))
     };
     table.add("first backup", speed(first));
-    table.add("next backup", format!("{:.1?}", db.timed_ctl("volume backup db")?));
+    table.add("next backup", format_duration(db.timed_ctl("volume backup db")?));
     table.add("restore", speed(db.timed_ctl("volume restore db --as restored --yes")?));
     db.timed_ctl("volume rm restored")?;
     db.timed_ctl("cluster update --backup-to off").map(drop)
@@ -200,7 +201,7 @@ fn measure_rollback(db: &BenchDatabase<'_>) -> Result<String> {
     wait_for_new_rows(&writer)?;
     ensure_no_rows_lost(&early_writer).context("rolling back")?;
     db.query("TABLE ballast LIMIT 1")?;
-    Ok(format!("{:.1?}", recovery_time(&writer.rows(), started)?))
+    Ok(format_duration(recovery_time(&writer.rows(), started)?))
 }
 
 fn measure_failover(db: &BenchDatabase<'_>) -> Result<String> {
@@ -214,9 +215,10 @@ fn measure_failover(db: &BenchDatabase<'_>) -> Result<String> {
     let age = lost.first().map(|row| killed_at.saturating_duration_since(row.acknowledged));
     let downtime = recovery_time(&writer.rows(), killed_at)?;
     Ok(format!(
-        "{downtime:.1?}; {} rows of the last {:.1?} lost",
+        "{}; {} rows of the last {} lost",
+        format_duration(downtime),
         lost.len(),
-        age.unwrap_or_default()
+        format_duration(age.unwrap_or_default())
     ))
 }
 

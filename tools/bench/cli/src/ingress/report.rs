@@ -144,8 +144,9 @@ impl fmt::Display for IngressReport {
         let WorkloadSize { runs, window, transfer_bytes, idle_clients } = self.size;
         writeln!(
             f,
-            "Medians of {runs} runs of {window:?}; bodies of {} MiB; {idle_clients} idle clients. The machine was \
+            "Medians of {runs} runs of {:.1} s; bodies of {} MiB; {idle_clients} idle clients. The machine was \
              {:.0} % busy before.\n",
+            window.as_secs_f64(),
             transfer_bytes >> 20,
             self.background_cpu_percent
         )?;

@@ -10,13 +10,14 @@ use cluster_tests::data::S3Server;
 use xtask::cluster::http_get;
 
 use super::lab::SlowLab;
+use crate::report::format_duration;
 
 const SECOND: Duration = Duration::from_secs(1);
 const DEPLOY_INTERVAL: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum Condition {
-    /// healthy servers; the leader dies, and then a worker
+    /// healthy servers; a worker dies, and then the leader
     Healthy,
     /// fsync 250 ms; the leader dies
     SlowElection,
@@ -59,7 +60,7 @@ impl Condition {
                 lab.slow_down_disks(250)?;
                 let (time, terms) = lose_leader(lab)?;
                 Ok((
-                    format!("a write after {time:.1?}; elections: {terms}"),
+                    format!("a write after {}; elections: {terms}", format_duration(time)),
                     time < 3 * SECOND && terms <= 3,
                 ))
             }
@@ -122,7 +123,8 @@ fn healthy(lab: &SlowLab) -> Outcome {
     time_until("failure", || Ok(lab.json(&format!("node inspect {worker}"))?["state"] == "down"))?;
     let down = started.elapsed();
     let (write, _) = lose_leader(lab)?;
-    let text = format!("a write after {write:.1?}; the worker is down after {down:.1?}");
+    let [write_text, down_text] = [write, down].map(format_duration);
+    let text = format!("a write after {write_text}; the worker is down after {down_text}");
     Ok((text, write.as_millis() <= 1_200 && down.as_millis() <= 3_300))
 }
 
@@ -184,7 +186,8 @@ fn changing_leaders(lab: &SlowLab) -> Outcome {
         }
         Ok(lab.node_of("db")? != home)
     })?;
-    Ok((format!("a failover after {:.1?}", started.elapsed()), started.elapsed() < 45 * SECOND))
+    let elapsed = started.elapsed();
+    Ok((format!("a failover after {}", format_duration(elapsed)), elapsed < 45 * SECOND))
 }
 
 fn disk_warning(lab: &SlowLab) -> Outcome {
@@ -204,7 +207,7 @@ fn disk_warning(lab: &SlowLab) -> Outcome {
     sleep(5 * SECOND);
     let without = time_until("warning without a leader", is_named)?;
     Ok((
-        format!("after {with_leader:.1?} and {without:.1?}"),
+        format!("after {} and {}", format_duration(with_leader), format_duration(without)),
         with_leader.max(without) < 60 * SECOND,
     ))
 }
