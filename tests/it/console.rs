@@ -156,7 +156,11 @@ fn actions_and_logs_survive_the_loss_of_the_leader() {
             if !value.is_empty() {
                 browser.type_into("//dialog//input[@type='number']", value);
             }
-            browser.wait_for(&[confirmation, " find"]).contains("Every task finds a node")
+            // A node that was down has lost its tasks, so its drain moves none.
+            let forecast = browser.wait_for(&[confirmation, "clusterctl "]);
+            ["Every task finds a node", "No task starts or stops"]
+                .iter()
+                .any(|outcome| forecast.contains(outcome))
         });
         let leader = cluster.leader();
         cluster.lab().kill(&leader).unwrap();
