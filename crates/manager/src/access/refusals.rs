@@ -85,15 +85,18 @@ fn granting_flags(rights: &Rights, denials: &BTreeSet<Denial>) -> Option<String>
     let role = role.map(|role| {
         format!("--role {role}{}", if needs_stack { " --stack-add STACK" } else { "" })
     });
-    // The refused user chose these values, and an admin will paste them into a shell.
-    let quoted = allowances.into_iter().filter_map(|allowance| {
-        let text = allowance.to_string();
-        let word = shlex::try_quote(&text).ok()?.into_owned();
-        let is_plain = text.chars().all(|c| c.is_ascii_alphanumeric() || "=/._-".contains(c));
-        (!text.contains(|c: char| c.is_control() || c == '`'))
-            .then(|| format!("--allow-add {}", if is_plain { text } else { word }))
-    });
+    let quoted = allowances
+        .into_iter()
+        .filter_map(|allowance| shell_flag("--allow-add", &allowance.to_string()));
     Some(join_bounded(role.into_iter().chain(quoted), " ").0).filter(|flags| !flags.is_empty())
+}
+
+/// Formats a flag for a command in a message. Another user may have chosen the value, and an admin will paste it into a
+/// shell, so the result is `None` if the value cannot be shown safely.
+pub fn shell_flag(flag: &str, value: &str) -> Option<String> {
+    let is_plain = value.chars().all(|c| c.is_ascii_alphanumeric() || "=/._-".contains(c));
+    let word = if is_plain { value.into() } else { shlex::try_quote(value).ok()? };
+    (!value.contains(|c: char| c.is_control() || c == '`')).then(|| format!("{flag} {word}"))
 }
 
 /// Joins as many items as fit, and returns the number of the others.

@@ -43,7 +43,8 @@ impl Allowance {
         Self::Capability(name.to_ascii_uppercase().trim_start_matches("CAP_").to_owned())
     }
 
-    pub(super) fn includes(&self, needed: &Self) -> bool {
+    /// Whether a user who has this allowance also has `needed`.
+    pub fn includes(&self, needed: &Self) -> bool {
         match (self, needed) {
             (Self::Route { host, path }, Self::Route { host: needed_host, path: needed_path }) => {
                 let rest = needed_path.strip_prefix(path.as_str());

@@ -3,7 +3,7 @@
 use cluster_daemon::error_chain;
 use cluster_identity::{LeafCertificate, Role, Subject};
 use cluster_model::apply::check_user;
-use cluster_model::rights::{Denial, Reach, Rights, UserRole, stack_reaches};
+use cluster_model::rights::{Allowance, Denial, Reach, Rights, UserRole, stack_reaches};
 use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
@@ -11,6 +11,7 @@ use cluster_wire::rights::{allowances_from_pb, rights_from_pb, rights_to_pb};
 use cluster_wire::{ApiError, Code};
 
 use super::console;
+use crate::access::refusals::shell_flag;
 use crate::context::ManagerContext;
 use crate::credentials::certificates::sign_with_validity;
 use crate::ids::random_id;
@@ -116,8 +117,15 @@ pub async fn update_user(
     }
     let user = state.user(&name).ok_or_else(|| ApiError::not_found("user", &name))?;
     let mut rights = edited_rights(user.rights(), &request)?;
-    let warnings =
-        complete_rights(&state, &mut rights, Some(user.rights()), request.allow_current)?;
+    let added = allowances_from_pb(&request.add_allow)?;
+    let mut warnings =
+        withdraw_allowances(&state, &name, user.rights(), &mut rights, |old| added.contains(old));
+    warnings.extend(complete_rights(
+        &state,
+        &mut rights,
+        Some(user.rights()),
+        request.allow_current,
+    )?);
     if rights != *user.rights() {
         if name == *context.user {
             return Err(ApiError::invalid_field(
@@ -137,6 +145,58 @@ pub async fn update_user(
         propose_change(context, UserChange::SignOut { name, session: None }).await?;
     }
     Ok(pb::UpdateUserResponse { rights: Some(rights_to_pb(&rights)), warnings })
+}
+
+/// Removes the allowances that only the removed stacks use, because the user could otherwise take over their hosts, ports
+/// and data. Returns warnings that name these, and the other allowances that may belong to a removed stack.
+fn withdraw_allowances(
+    state: &State,
+    user: &str,
+    before: &Rights,
+    rights: &mut Rights,
+    is_granted_again: impl Fn(&Allowance) -> bool,
+) -> Vec<String> {
+    let removed_stacks = &before.stacks - &rights.stacks;
+    if removed_stacks.is_empty() || !rights.is_limited_to_stacks() {
+        return Vec::new();
+    }
+    let [removed_needs, remaining_needs] = [&removed_stacks, &rights.stacks].map(|stacks| {
+        Vec::from_iter(stacks.iter().flat_map(|stack| stack_reaches(state, stack).into_keys()))
+    });
+    let (mut withdrawn, mut doubtful) = (Vec::new(), Vec::new());
+    rights.allowed.retain(|granted| {
+        let is_used = |needs: &[Reach]| {
+            needs
+                .iter()
+                .any(|need| matches!(need, Reach::Allowable(need) if granted.includes(need)))
+        };
+        match (is_used(&removed_needs), is_used(&remaining_needs)) {
+            _ if is_granted_again(granted) => {}
+            (true, false) => {
+                withdrawn.push(granted.to_string());
+                return false;
+            }
+            // All stacks share a network or a capability without taking it from each other.
+            (true, true) if !matches!(granted, Allowance::Route { .. }) => {}
+            (false, true) => {}
+            (true, true) | (false, false) => doubtful.push(granted.to_string()),
+        }
+        true
+    });
+    let mut warnings = Vec::new();
+    if !withdrawn.is_empty() {
+        let list = withdrawn.join(", ");
+        warnings.push(format!("these allowances are removed with the stack: {list}"));
+    }
+    if !doubtful.is_empty() {
+        let flags = doubtful.iter().filter_map(|allowance| shell_flag("--allow-rm", allowance));
+        warnings.push(format!(
+            "{user} keeps allowances that no remaining stack uses, or that also cover a route of the removed \
+             stack; `clusterctl user update {user} {}` removes them",
+            Vec::from_iter(flags).join(" ")
+        ));
+    }
+    warnings
 }
 
 fn edited_rights(before: &Rights, request: &pb::UpdateUserRequest) -> Result<Rights, ApiError> {
