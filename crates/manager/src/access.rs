@@ -7,6 +7,7 @@
 //! This layer also limits the number of concurrent user requests. Excess requests are rejected immediately and may be
 //! retried. The limit never applies to worker sessions or to requests between managers.
 
+mod guesses;
 pub mod masks;
 pub mod refusals;
 mod table;

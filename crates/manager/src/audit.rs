@@ -16,7 +16,8 @@ use crate::context::ManagerContext;
 use crate::store;
 
 const FLUSH_INTERVAL: Duration = Duration::from_secs(1);
-const REFUSAL_INTERVAL_MS: u64 = 60_000;
+const REPEAT_INTERVAL_MS: u64 = 60_000;
+const RECENT_KEYS_MAX: usize = 10_000;
 const QUEUED_EVENTS_MAX: usize = 1000;
 /// Number of attempts to write a batch, enough to outlast a leader election.
 const WRITE_ATTEMPTS: u32 = 3;
@@ -25,8 +26,15 @@ const WRITE_ATTEMPTS: u32 = 3;
 #[derive(Default)]
 pub struct AuditQueue {
     events: Mutex<Option<Vec<Event>>>,
-    /// The time of each user's last recorded refusal, within the last [`REFUSAL_INTERVAL_MS`].
-    refusals: Mutex<BTreeMap<Arc<str>, u64>>,
+    /// The rate-limited events of the last [`REPEAT_INTERVAL_MS`], each with its user and its time.
+    recent: Mutex<BTreeMap<(Arc<str>, RateLimitKey), u64>>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum RateLimitKey {
+    Refusal,
+    /// A comparison with the masked values of this object.
+    Comparison(String),
 }
 
 impl ManagerContext {
@@ -46,18 +54,34 @@ impl ManagerContext {
 
     /// Records that the user lacked rights, at most once a minute.
     pub fn record_refusal(&self, reason: &str) {
-        let now_ms = self.clock.now_ms();
-        let mut refusals = lock(&self.audit.refusals);
-        refusals.retain(|_, at_ms| now_ms < *at_ms + REFUSAL_INTERVAL_MS);
-        if !refusals.contains_key(&self.user) {
-            refusals.insert(self.user.clone(), now_ms);
+        if self.is_due(RateLimitKey::Refusal) {
             self.record_access(Event::new(
-                now_ms,
+                self.clock.now_ms(),
                 EventKind::Access,
                 &*self.user,
                 EventDetail::Refused { why: reason.into() },
             ));
         }
+    }
+
+    /// Records that a request wrote out fields whose stored values the user may not read, at most once a minute for each
+    /// object. The response reveals whether the values are equal, even if nothing is changed.
+    pub fn record_comparison(&self, object: &str, fields: &[String]) {
+        if !fields.is_empty() && self.is_due(RateLimitKey::Comparison(object.to_owned())) {
+            let fields = fields.join(", ");
+            self.record_action(object, &format!("masked values were compared: {fields}"));
+        }
+    }
+
+    fn is_due(&self, key: RateLimitKey) -> bool {
+        let (key, now_ms) = ((self.user.clone(), key), self.clock.now_ms());
+        let mut recent = lock(&self.audit.recent);
+        recent.retain(|_, at_ms| now_ms < *at_ms + REPEAT_INTERVAL_MS);
+        let is_due = !recent.contains_key(&key);
+        if is_due && recent.len() < RECENT_KEYS_MAX {
+            recent.insert(key, now_ms);
+        }
+        is_due
     }
 
     /// Records a change that is not a command, such as the loading of images.

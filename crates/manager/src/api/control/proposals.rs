@@ -91,8 +91,8 @@ pub async fn create_proposal(
     })
 }
 
-/// The outcome of a request reveals whether a secret has the proposed content, even if no proposal is stored. The audit
-/// trail therefore records each attempt.
+/// The outcome of a request reveals whether a secret has the proposed content, even if no proposal is stored. No role may
+/// read a secret, so the audit trail records this for all roles.
 fn record_compared_secrets(context: &ManagerContext, commands: &[Command]) {
     let mut names = Vec::new();
     for command in commands {

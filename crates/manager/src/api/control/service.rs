@@ -185,6 +185,7 @@ pub async fn admit_update(
     if context.rights.sees_values() {
         Ok(())
     } else {
+        context.record_guesses_of_update(&state, service, request);
         masks::restore_masked_values(request, service)
     }
 }
