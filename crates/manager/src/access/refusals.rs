@@ -31,15 +31,17 @@ impl ManagerContext {
     /// Returns the error for the denials, if there are any, and records it in the audit trail.
     pub(crate) fn refuse(&self, denials: BTreeSet<Denial>) -> Result<(), ApiError> {
         let Some(error) = refusal_error(&self.user, &self.rights, &denials) else { return Ok(()) };
-        if error.code == Code::NotPermitted {
-            self.record_refusal(&describe_all(&denials));
+        match denials.first() {
+            Some(Denial::NotFound { kind, name, exists: true }) => self.record_hidden(kind, name),
+            Some(Denial::NotFound { .. }) => {}
+            _ => self.record_refusal(&describe_all(&denials)),
         }
         Err(error)
     }
 }
 
 pub fn refusal_error(user: &str, rights: &Rights, denials: &BTreeSet<Denial>) -> Option<ApiError> {
-    if let Denial::NotFound { kind, name } = denials.first()? {
+    if let Denial::NotFound { kind, name, .. } = denials.first()? {
         return Some(ApiError::not_found(kind, name));
     }
     let mut message = format!("user {user} may not do this: {}", describe_all(denials));
@@ -53,7 +55,7 @@ pub fn refusal_error(user: &str, rights: &Rights, denials: &BTreeSet<Denial>) ->
 
 fn describe_all(denials: &BTreeSet<Denial>) -> String {
     let describe = |denial: &Denial| match denial {
-        Denial::NotFound { kind, name } => format!("there is no {kind} {name}"),
+        Denial::NotFound { kind, name, .. } => format!("there is no {kind} {name}"),
         Denial::OutsideStacks(reason) => reason.clone(),
         Denial::NeedsRole { action, role } => format!("{action} needs the role {role}"),
         Denial::NotAllowed { service, reach: Reach::Allowable(allowance) } => {

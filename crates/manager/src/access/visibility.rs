@@ -2,13 +2,43 @@
 
 use cluster_model::alerts::{Alert, AlertKind, ClusterWarning, WarningKind};
 use cluster_model::event::{Event, EventKind};
-use cluster_model::rights::Allowance;
+use cluster_model::rights::{Allowance, Rights};
 use cluster_model::{Service, ServiceId, State, Task};
 use cluster_wire::ApiError;
 
 use crate::context::ManagerContext;
+use crate::lookup;
 
 impl ManagerContext {
+    /// Looks a service up like [`lookup::service`], and audits a request for a service of another stack.
+    pub(crate) fn find_service<'a>(
+        &self,
+        state: &'a State,
+        reference: &str,
+    ) -> Result<&'a Service, ApiError> {
+        lookup::service(state, &self.rights, reference)
+            .inspect_err(|_| self.audit_hidden_service(state, reference))
+    }
+
+    /// Records a refusal if a service, a slot such as `web.2`, or a task belongs to another stack.
+    pub(crate) fn audit_hidden_service(&self, state: &State, reference: &str) {
+        if !self.rights.is_limited_to_stacks() {
+            return;
+        }
+        let named = |name| lookup::service_exact(state, &Rights::ADMIN, name);
+        let service = named(reference)
+            .or_else(|| named(reference.rsplit_once('.')?.0))
+            .or_else(|| state.service(state.task(reference.parse().ok()?)?.service));
+        if let Some(service) = service.filter(|service| !self.rights.covers_service(service)) {
+            self.record_hidden("service", &service.spec.name);
+        }
+    }
+
+    /// Records a request for an existing object of another stack. The user only learns that it was not found.
+    pub(crate) fn record_hidden(&self, kind: &str, name: &str) {
+        self.record_refusal(&format!("{kind} {name} is outside the user's stacks"));
+    }
+
     pub(crate) fn sees_service(&self, state: &State, id: ServiceId) -> bool {
         !self.rights.is_limited_to_stacks()
             || state.service(id).is_some_and(|service| self.rights.covers_service(service))
@@ -33,10 +63,12 @@ impl ManagerContext {
         let is_own =
             state.volume(name).is_some_and(|volume| self.rights.covers_labels(&volume.spec.labels));
         if is_own || !self.rights.is_limited_to_stacks() {
-            Ok(())
-        } else {
-            Err(ApiError::not_found("volume", name))
+            return Ok(());
         }
+        if state.volume(name).is_some() {
+            self.record_hidden("volume", name);
+        }
+        Err(ApiError::not_found("volume", name))
     }
 
     /// The access log of a host is visible only if all of its routes are.

@@ -35,6 +35,7 @@ pub enum Denial {
     NotFound {
         kind: &'static str,
         name: String,
+        exists: bool,
     },
     /// The change would affect something outside the user's stacks. The text explains how.
     OutsideStacks(String),
@@ -254,9 +255,10 @@ impl<'a> Checker<'a> {
         object: Option<&'a T>,
         labels: fn(&T) -> &Labels,
     ) -> Option<&'a T> {
+        let exists = object.is_some();
         let object = object.filter(|object| self.rights.covers_labels(labels(object)));
         if object.is_none() {
-            self.denials.insert(Denial::NotFound { kind, name: name.to_owned() });
+            self.denials.insert(Denial::NotFound { kind, name: name.to_owned(), exists });
         }
         object
     }

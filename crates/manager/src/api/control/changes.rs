@@ -15,7 +15,6 @@ use cluster_wire::queue::dependencies_from_pb;
 use super::service::related_objects::{self, RelatedObjects};
 use super::{images, networks, node, secrets, service, volumes};
 use crate::context::ManagerContext;
-use crate::lookup;
 
 /// Maximum number of changes in a set. The largest stacks have a few dozen services.
 const CHANGES_MAX: usize = 1000;
@@ -168,7 +167,7 @@ async fn build_change(
         }
         Change::Remove(request) => {
             let view = context.read(false).await?;
-            let id = lookup::service(&view.state, &context.rights, &request.service)?.id;
+            let id = context.find_service(&view.state, &request.service)?.id;
             let (at_ms, version) = (context.clock.now_ms(), request.version);
             return Ok(vec![Command::RemoveService { id, at_ms, version }]);
         }

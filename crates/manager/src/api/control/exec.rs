@@ -71,7 +71,8 @@ pub(super) async fn start(
         keeps_awake = wake_service(context, &view.state, &start).await?;
         view = if keeps_awake.is_some() { context.raft.view() } else { view };
     }
-    let task = find_task(&view.state, &context.rights, &start.target)?;
+    let task = find_task(&view.state, &context.rights, &start.target)
+        .inspect_err(|_| context.audit_hidden_service(&view.state, &start.target))?;
     let task_service = view
         .state
         .service(task.service)

@@ -24,6 +24,7 @@ pub async fn run(
     request: pb::ExplainRequest,
 ) -> Result<pb::ExplainResponse, ApiError> {
     let view = context.read(request.stale).await?;
+    context.audit_hidden_service(&view.state, &request.object);
     let now_ms = context.clock.now_ms();
     // Inspecting every node for each of many slots must not block other requests.
     let queue = &context.computations.explanations;

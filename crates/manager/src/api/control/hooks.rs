@@ -10,14 +10,13 @@ use cluster_wire::{ApiError, Code};
 use ring::digest::{SHA256, digest};
 
 use crate::context::ManagerContext;
-use crate::lookup;
 
 pub async fn set_hook(
     context: &ManagerContext,
     request: pb::SetHookRequest,
 ) -> Result<pb::SetHookResponse, ApiError> {
     let view = context.read(false).await?;
-    let service = lookup::service(&view.state, &context.rights, &request.service)?;
+    let service = context.find_service(&view.state, &request.service)?;
     let name = &service.spec.name;
     let old_digest = service.routed.as_ref().and_then(|routed| routed.hook_digest.clone());
     let reject = |message: String| Err(ApiError::new(Code::NotNow, message).about_service());

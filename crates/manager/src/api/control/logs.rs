@@ -71,14 +71,15 @@ pub async fn run(
             })
             .ok_or_else(|| ApiError::not_found("stack", &request.stack))?,
         "" => {
-            let (service, note) = resolve_logged_service(
-                state,
-                lookup::service(state, &context.rights, &request.service)?,
-            );
+            let (service, note) =
+                resolve_logged_service(state, context.find_service(state, &request.service)?);
             notices.extend(note);
             LogSubject::Service(service)
         }
-        task_id => LogSubject::Task(lookup::task(state, &context.rights, task_id)?.id),
+        task_id => {
+            let task = lookup::task(state, &context.rights, task_id);
+            LogSubject::Task(task.inspect_err(|_| context.audit_hidden_service(state, task_id))?.id)
+        }
     };
     // The other managers expect ids, not names. They get only the subject that was authorized.
     let (service, task, stack) = match &subject {

@@ -277,9 +277,12 @@ fn find_proposal<'a>(
     state: &'a State,
     number: u64,
 ) -> Result<&'a Proposal, ApiError> {
-    let proposal =
-        state.proposal(number).filter(|proposal| proposal.is_visible_to(&context.rights));
-    proposal.ok_or_else(|| ApiError::not_found("proposal", &number.to_string()))
+    match state.proposal(number) {
+        Some(proposal) if proposal.is_visible_to(&context.rights) => return Ok(proposal),
+        Some(_) => context.record_hidden("proposal", &number.to_string()),
+        None => {}
+    }
+    Err(ApiError::not_found("proposal", &number.to_string()))
 }
 
 /// Returns the commands that carry out a proposal now, and their forecast.

@@ -38,7 +38,7 @@ pub async fn list_routes(
     let state = &view.state;
     let (only_service, only_host) = match request.service.as_str() {
         "" => (None, None),
-        name => match lookup::service(state, &context.rights, name) {
+        name => match context.find_service(state, name) {
             Ok(service) => (Some(service.id), None),
             Err(failure) => (
                 None,

@@ -213,6 +213,7 @@ fn service_with_id<'a>(
     let parsed: ServiceId = id.parse().map_err(|error| ApiError::invalid_field("id", error))?;
     let service = state.service(parsed).filter(|service| context.rights.covers_service(service));
     service.ok_or_else(|| {
+        context.audit_hidden_service(state, id);
         ApplyError::NotFound { kind: "service".into(), id: parsed.to_string() }.into()
     })
 }
@@ -283,7 +284,7 @@ async fn find_and_remove(
         if let Some(id) = queue::withdraw_creation(context, name, request.version).await? {
             return Ok(id);
         }
-        let id = lookup::service(&context.raft.view().state, &context.rights, name)?.id;
+        let id = context.find_service(&context.raft.view().state, name)?.id;
         return propose_removal(context, id, request.version).await;
     };
     match propose_removal(context, local_id, request.version).await {
@@ -355,7 +356,7 @@ pub async fn steer_command(
         }
     };
     let view = context.read(false).await?;
-    let service = lookup::service(&view.state, &context.rights, &request.service)?;
+    let service = context.find_service(&view.state, &request.service)?;
     let (id, version) = (service.id, service.version);
     let command = Command::SteerRollout { id, steer: action, at_ms: context.clock.now_ms() };
     Ok((pb::SteerRolloutResponse { id: id.to_string(), version }, command))

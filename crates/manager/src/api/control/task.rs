@@ -39,7 +39,7 @@ pub async fn list_tasks(
         ("", None) => Box::new(state.tasks_after(after)),
         ("", Some(node)) => Box::new(state.tasks_of_node_from(node, after)),
         (name_or_id, _) => {
-            let service = lookup::service(state, &context.rights, name_or_id)?.id;
+            let service = context.find_service(state, name_or_id)?.id;
             let launched_job_tasks =
                 state.launched_jobs(service).flat_map(|job| state.tasks_of_service(job.id));
             let own_tasks = state.tasks_of_service(service);

@@ -39,7 +39,7 @@ pub async fn get_usage(
     let state = consistent_view.unwrap_or_else(|| context.raft.view()).state;
     let service = match request.service.as_str() {
         "" => None,
-        name_or_id => Some(lookup::service(&state, &context.rights, name_or_id)?.clone()),
+        name_or_id => Some(context.find_service(&state, name_or_id)?.clone()),
     };
     let running_tasks = || {
         let tasks = service.iter().flat_map(|service| tasks_with_launches(&state, service));
@@ -82,7 +82,7 @@ pub async fn get_history(
     let state = context.raft.view().state;
     let id = match (request.service.as_str(), request.node.as_str()) {
         ("", "") => history::CLUSTER_SERIES,
-        (service, "") => lookup::service(&state, &context.rights, service)?.id.0,
+        (service, "") => context.find_service(&state, service)?.id.0,
         ("", node) => lookup::node(&state, node)?.id.0,
         _ => return Err(ApiError::invalid_field("node", "leave it out with `service`")),
     };

@@ -9,14 +9,13 @@ use cluster_wire::{ApiError, object};
 use crate::access::masks;
 use crate::api::control::pagination::{page_limit, take_page};
 use crate::context::ManagerContext;
-use crate::lookup;
 
 pub async fn get_service(
     context: &ManagerContext,
     request: pb::GetServiceRequest,
 ) -> Result<pb::GetServiceResponse, ApiError> {
     let view = context.read(request.stale).await?;
-    let service = lookup::service(&view.state, &context.rights, &request.service)?;
+    let service = context.find_service(&view.state, &request.service)?;
     let service = Some(service_to_pb(
         context,
         &view.state,
@@ -53,7 +52,7 @@ pub async fn list_revisions(
     request: pb::ListRevisionsRequest,
 ) -> Result<pb::ListRevisionsResponse, ApiError> {
     let view = context.read(request.stale).await?;
-    let service = lookup::service(&view.state, &context.rights, &request.service)?;
+    let service = context.find_service(&view.state, &request.service)?;
     let mut revisions = object::revisions_to_pb(&view.state, service);
     revisions
         .iter_mut()

@@ -14,7 +14,6 @@ use tonic::Status;
 use crate::access::masks::mask_service;
 use crate::api::control::task::TaskEncoder;
 use crate::context::ManagerContext;
-use crate::lookup;
 
 /// Maximum number of responses that wait for a slow client. Each supersedes the previous one, so a few are enough.
 const QUEUED_RESPONSES_MAX: usize = 4;
@@ -28,7 +27,7 @@ pub async fn watch_service(
     // Subscribe before reading, so that a change in between is not missed.
     let mut feed = context.raft.subscribe_applied();
     let view = context.read(false).await?;
-    let id = lookup::service(&view.state, &context.rights, &request.service)?.id;
+    let id = context.find_service(&view.state, &request.service)?.id;
     let (sender, receiver) = mpsc::channel(QUEUED_RESPONSES_MAX);
     let (raft, clock, rights) =
         (context.raft.clone(), context.clock.clone(), context.rights.clone());
