@@ -41,19 +41,19 @@ pub const USER_REQUESTS_MAX: usize = 512;
 pub const CONTROL_API_PREFIX: &str = "/cluster.control.v1.Control/";
 
 /// Rejects a caller whose role `ACCESS_TABLE` does not allow for `path`, or whose node was removed. Returns the
-/// lowest role that a user needs.
+/// lowest role that a user needs, and the name of the action.
 fn authorize(
     path: &str,
     info: Option<&PeerInfo>,
     is_removed: impl FnOnce(&str) -> bool,
-) -> Result<UserRole, ApiError> {
+) -> Result<(UserRole, &'static str), ApiError> {
     let Some((_, rule)) = ACCESS_TABLE.iter().find(|(rpc_path, _)| *rpc_path == path) else {
         return Err(unknown_rpc(path));
     };
     let (roles, user_role) = match *rule {
-        AccessRule::Anyone => return Ok(UserRole::Viewer),
-        AccessRule::Roles(roles) => (roles, UserRole::Viewer),
-        AccessRule::User(role) => (&[Role::Admin][..], role),
+        AccessRule::Anyone => return Ok((UserRole::Viewer, "")),
+        AccessRule::Roles(roles) => (roles, (UserRole::Viewer, "")),
+        AccessRule::User(role, action) => (&[Role::Admin][..], (role, action)),
     };
     let Some(peer) = info.and_then(|info| info.peer.as_ref()) else {
         let message = "this call needs a client certificate of the cluster";
@@ -122,15 +122,14 @@ impl AccessLayer {
     async fn authorize_linearizable(
         &self,
         user: &TlsPeer,
-        path: &str,
         role: UserRole,
+        action: &str,
     ) -> Result<Arc<Rights>, ApiError> {
         self.context.read(false).await?;
         let rights = self.users.rights(user).ok_or_else(|| users::revoked_error(user))?;
         if rights.role < role {
-            let action = format!("the call {}", path.trim_start_matches(CONTROL_API_PREFIX));
             let context = self.context.for_user(user_name(user), rights.clone());
-            context.refuse([Denial::NeedsRole { action, role }].into())?;
+            context.refuse([Denial::NeedsRole { action: action.to_owned(), role }].into())?;
         }
         Ok(rights)
     }
@@ -192,7 +191,7 @@ where
         let AccessLayer { identity, users, permits, .. } = &self.layer;
         let info = request.extensions().get::<PeerInfo>();
         let authorized = authorize(path, info, |node| identity.is_denied(node));
-        let (role, permit) =
+        let ((role, action), permit) =
             match authorized.and_then(|role| Ok((role, acquire_permit(path, permits)?))) {
                 Ok(admitted) => admitted,
                 Err(failure) => return Either::Right(ready(Ok(error_response(path, failure)))),
@@ -214,7 +213,7 @@ where
         let mut inner = std::mem::replace(&mut self.inner, replacement);
         let response = async move {
             let _permit = permit;
-            match layer.authorize_linearizable(&user, &path, role).await {
+            match layer.authorize_linearizable(&user, role, action).await {
                 Ok(rights) => {
                     request.extensions_mut().insert(rights);
                     inner.call(request).await
@@ -291,7 +290,7 @@ mod tests {
             let anonymous = authorize(path, None, |_| false).map_err(|failure| failure.code);
             match rule {
                 AccessRule::Anyone => assert!(anonymous.is_ok()),
-                AccessRule::Roles(_) | AccessRule::User(_) => {
+                AccessRule::Roles(_) | AccessRule::User(..) => {
                     assert_eq!(anonymous, Err(Code::NoCertificate))
                 }
             }

@@ -27,7 +27,7 @@ const CALLS: [(&str, &str); 4] = [
         "Exec Explain GetCaller GetCluster GetDataSettings GetHistory GetIngressSettings GetNode GetProposal GetRouteCa \
          GetService GetUsage InspectImage ListAlerts ListBackups ListFiles ListImages ListManagers \
          ListNetworks ListNodes ListProposals ListQueuedChanges ListRevisions ListRoutes ListServices ListTasks \
-         ListVolumes ListWarnings Logs Watch WatchService",
+         ListVolumes ListWarnings Logs UpdateIngressSettings Watch WatchService",
     ),
     ("proposer", "CheckChanges CreateProposal DecideProposal Forecast ResolveImage"),
     (
@@ -37,7 +37,7 @@ const CALLS: [(&str, &str); 4] = [
     (
         "deployer",
         "CreateFile CreateNetwork CreateService LabelFile ListMissingLayers ReadConfig \
-         RemoveFile RemoveNetwork RemoveService UpdateFile UpdateIngressSettings UpdateVolume",
+         RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
     ),
 ];
 

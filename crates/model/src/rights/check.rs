@@ -193,6 +193,9 @@ impl<'a> Checker<'a> {
             } => {
                 self.denials.extend(check_commands(self.state, self.rights, commands));
             }
+            Command::ChangeIngress(IngressChange::Settings(_)) => {
+                self.require_role(UserRole::Admin, || "changing the settings for routes".into())
+            }
             Command::ChangeUsers(_)
             | Command::ChangeIngress(_)
             | Command::Bootstrap(_)

@@ -194,6 +194,10 @@ fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiErr
     let action = match outdated {
         _ if context.rights.is_admin() => return Ok(()),
         _ if !is_built => "loading images".to_owned(),
+        _ if context.rights.role < UserRole::Deployer => {
+            let action = "uploading a built image".to_owned();
+            return context.refuse([Denial::NeedsRole { action, role: UserRole::Deployer }].into());
+        }
         Some(node) => {
             format!("uploading built images while worker {} runs an older release", node.name)
         }
