@@ -11,6 +11,7 @@ use crate::apply::{TRIAL_INDEX, apply};
 use crate::command::{Command, ServiceChange, ServiceWrite};
 use crate::id::ServiceId;
 use crate::ingress::IngressChange;
+use crate::network::{UNENCRYPTED_ROUTES_LABEL, has_unencrypted_routes};
 use crate::node::NodeSpec;
 use crate::proposal::ProposalChange;
 use crate::secrets::{FileContent, FileKind, StoredFile};
@@ -146,6 +147,15 @@ impl<'a> Checker<'a> {
                 if !spec.subnets.is_empty() {
                     self.require_role(UserRole::Admin, || {
                         format!("choosing the subnets of {}", spec.name)
+                    });
+                }
+                // Requests can carry the cookies of a whole domain, which belong to other stacks too.
+                if has_unencrypted_routes(&spec.labels) {
+                    self.require_role(UserRole::Admin, || {
+                        format!(
+                            "creating network {} with the label {UNENCRYPTED_ROUTES_LABEL}",
+                            spec.name
+                        )
                     });
                 }
             }
