@@ -28,6 +28,7 @@ pub mod secrets;
 pub mod session;
 mod state_rollback;
 pub mod table;
+pub mod upload_quota;
 pub mod usage;
 pub mod volumes;
 
@@ -75,6 +76,7 @@ pub struct DispatchState {
     pub images: ImageRequests,
     pub execs: ExecRequests,
     pub archives: ArchiveStore,
+    pub upload_quota: upload_quota::UploadQuota,
     pub leader_contact: LeaderContact,
     pub scraping: ScrapeConfigCache,
     pub endpoints: EndpointFeed,
@@ -113,6 +115,7 @@ impl DispatchState {
             images: ImageRequests::new(raft, peers, &sessions),
             execs: ExecRequests::new(raft, peers, &sessions),
             archives: ArchiveStore::new(raft, peers),
+            upload_quota: Default::default(),
             leader_contact: LeaderContact::default(),
             scraping: ScrapeConfigCache::default(),
             endpoints: EndpointFeed::new(full_endpoints_max_nodes),

@@ -85,7 +85,7 @@ pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.control.v1.Control/CreateService", User(Deployer, "creating a service")),
     ("/cluster.control.v1.Control/CreateVolume", User(Deployer, "creating a volume")),
     ("/cluster.control.v1.Control/LabelFile", User(Deployer, "labelling a secret or config")),
-    ("/cluster.control.v1.Control/ListMissingLayers", User(Deployer, "uploading a built image")),
+    ("/cluster.control.v1.Control/ListMissingLayers", User(Proposer, "uploading a built image")),
     ("/cluster.control.v1.Control/ReadConfig", User(Deployer, "reading a config")),
     ("/cluster.control.v1.Control/RemoveFile", User(Deployer, "removing a secret or config")),
     ("/cluster.control.v1.Control/RemoveNetwork", User(Deployer, "removing a network")),

@@ -247,7 +247,7 @@ pub fn find_peers(state: &State, image: &str, requester: NodeId) -> pb::FindImag
     pb::FindImagePeersResponse { peers: peers.into_iter().map(to_pb).collect() }
 }
 
-/// Returns all images that a retained service revision or a waiting queued change refers to.
+/// Returns all images that a retained service revision, a waiting queued change or an open proposal refers to.
 pub fn images_to_keep(state: &State) -> pb::KeptImages {
     let revisions = state.services().flat_map(|service| service.revisions.values());
     let mut images: BTreeSet<String> =
@@ -255,6 +255,11 @@ pub fn images_to_keep(state: &State) -> pb::KeptImages {
     let waiting = state.queue().filter(|queued| queued.is_waiting());
     images
         .extend(waiting.map(|queued| pinned_image_reference(&queued.change.spec().task.container)));
+    for step in state.proposals().flat_map(|(_, proposal)| &proposal.steps) {
+        if let cluster_model::Command::WriteService(write) = &step.command {
+            images.insert(pinned_image_reference(&write.change.spec().task.container));
+        }
+    }
     pb::KeptImages { images: images.into_iter().collect() }
 }
 

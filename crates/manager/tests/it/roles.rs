@@ -29,14 +29,17 @@ const CALLS: [(&str, &str); 4] = [
          ListNetworks ListNodes ListProposals ListQueuedChanges ListRevisions ListRoutes ListServices ListTasks \
          ListVolumes ListWarnings Logs UpdateIngressSettings Watch WatchService",
     ),
-    ("proposer", "CheckChanges CreateProposal DecideProposal Forecast ResolveImage"),
+    (
+        "proposer",
+        "CheckChanges CreateProposal DecideProposal Forecast ListMissingLayers ResolveImage",
+    ),
     (
         "operator",
         "BackUpVolume MoveVolume PauseHost RollBackService SteerRollout UpdateNode UpdateService WithdrawQueuedChanges",
     ),
     (
         "deployer",
-        "CreateFile CreateNetwork CreateService LabelFile ListMissingLayers ReadConfig \
+        "CreateFile CreateNetwork CreateService LabelFile ReadConfig \
          RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
     ),
 ];

@@ -162,6 +162,10 @@ pub async fn load_images(
             // Reject an unknown node name before the archive is uploaded.
             target_nodes(&context.raft.view().state, node_name)?;
         }
+        if context.rights.role < UserRole::Deployer {
+            let (bytes, now_ms) = (message.chunk.len() as u64, context.clock.now_ms());
+            context.dispatch.upload_quota.charge(&context.user, bytes, now_ms)?;
+        }
         incoming.write(&message.chunk)?;
     }
     if incoming.received_bytes == 0 {
@@ -186,7 +190,7 @@ pub async fn load_images(
     Ok(ReceiverStream::new(responses))
 }
 
-/// A loaded image replaces its name for all stacks, so a deployer may upload only built images. Workers store these under
+/// A loaded image replaces its name for all stacks, so only an admin may upload other than built images. Workers store these under
 /// a reserved registry, and services name them by digest. An outdated worker would accept any name.
 fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiError> {
     let state = context.raft.view().state;
@@ -194,9 +198,9 @@ fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiErr
     let action = match outdated {
         _ if context.rights.is_admin() => return Ok(()),
         _ if !is_built => "loading images".to_owned(),
-        _ if context.rights.role < UserRole::Deployer => {
+        _ if context.rights.role < UserRole::Proposer => {
             let action = "uploading a built image".to_owned();
-            return context.refuse([Denial::NeedsRole { action, role: UserRole::Deployer }].into());
+            return context.refuse([Denial::NeedsRole { action, role: UserRole::Proposer }].into());
         }
         Some(node) => {
             format!("uploading built images while worker {} runs an older release", node.name)
