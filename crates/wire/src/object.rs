@@ -182,6 +182,7 @@ pub fn revisions_to_pb(state: &State, service: &Service) -> Vec<pb::Revision> {
         current: *number == service.revision,
         previous: Some(*number) == service.previous,
         tasks: task_count(*number),
+        value_revisions: Default::default(),
     };
     service.revisions.iter().rev().map(revision).collect()
 }

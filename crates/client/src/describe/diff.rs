@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use cluster_model::secrets::FileReference;
 use cluster_pb::types::v1::Revision;
+use cluster_wire::rights::MASK;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -107,6 +108,26 @@ pub fn format_value(value: Option<Value>) -> String {
 
 pub fn task_spec(revision: &Revision) -> TaskSpecView {
     revision.task.clone().unwrap_or_default().into()
+}
+
+/// Returns the fields that differ between two revisions, including the variables whose masked values differ.
+pub fn revision_differences(from: &Revision, to: &Revision) -> Result<Vec<FieldDifference>, Error> {
+    let mut all = differences(&task_spec(from), &task_spec(to))?;
+    for (name, first) in &to.value_revisions {
+        if from.value_revisions.get(name).is_some_and(|other| other != first) {
+            let (field, mask) = (format!("container.env.{name}"), || Some(MASK.into()));
+            all.push(FieldDifference { field, from: mask(), to: mask() });
+        }
+    }
+    all.sort_by(|a, b| a.field.cmp(&b.field));
+    Ok(all)
+}
+
+/// Whether a revision has masked values that cannot be compared, because its manager runs an earlier release.
+pub fn has_incomparable_values(revision: &Revision) -> bool {
+    let containers = revision.task.iter().flat_map(|task| &task.container);
+    let mut variables = containers.flat_map(|container| &container.env);
+    revision.value_revisions.is_empty() && variables.any(|pair| pair.ends_with(MASK))
 }
 
 /// Returns the fields that differ between two views of the same type.

@@ -1,5 +1,7 @@
 //! Masks the values that often contain passwords, for roles below deployer, and restores them in updates.
 
+use std::collections::BTreeMap;
+
 use cluster_model::Service;
 use cluster_model::rights::Rights;
 use cluster_model::spec::DOCKER_AS_SENT_LABEL;
@@ -29,6 +31,23 @@ pub fn mask_service(rights: &Rights, mut service: types::Service) -> types::Serv
 pub fn mask_task(rights: &Rights, task: &mut types::TaskSpec) {
     if let Some(container) = task.container.as_mut().filter(|_| !rights.sees_values()) {
         container.env.iter_mut().for_each(|variable| mask_after('=', variable));
+    }
+}
+
+/// Masks a list of revisions, newest first, and notes which of their values are equal.
+pub fn mask_revisions(rights: &Rights, revisions: &mut [types::Revision]) {
+    if rights.sees_values() {
+        return;
+    }
+    let mut first_revisions = BTreeMap::new();
+    for revision in revisions.iter_mut().rev() {
+        let Some(task) = &mut revision.task else { continue };
+        for variable in task.container.iter().flat_map(|container| &container.env) {
+            let first = *first_revisions.entry(variable.clone()).or_insert(revision.number);
+            let name = variable.split('=').next().unwrap_or_default();
+            revision.value_revisions.insert(name.to_owned(), first);
+        }
+        mask_task(rights, task);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use cluster_client::Error;
 use cluster_client::describe::diff::{
-    differences, format_value, leaf_fields, table_rows, task_spec,
+    format_value, has_incomparable_values, leaf_fields, revision_differences, table_rows, task_spec,
 };
 use cluster_client::describe::short_image_name;
 use cluster_client::view::ServiceView;
@@ -87,7 +87,7 @@ fn short_field(field: &str) -> &str {
 }
 
 fn render_differences(from: &Revision, to: &Revision) -> Markup {
-    let mut rows = table_rows(differences(&task_spec(from), &task_spec(to)).unwrap_or_default());
+    let mut rows = table_rows(revision_differences(from, to).unwrap_or_default());
     if rows.iter().any(|[field, ..]| field == "container.image") {
         rows.retain(|[field, ..]| field != "container.options.image_digest");
     }
@@ -100,7 +100,9 @@ fn render_differences(from: &Revision, to: &Revision) -> Markup {
                 dd { @if from != "-" { del { (value(from)) } " → " } @if to == "-" { "removed" } @else { ins { (value(to)) } } }
             }
             @if rows.len() > MAX_DIFFERENCES { dt { "…" } dd { "and " (rows.len() - MAX_DIFFERENCES) " more" } }
-            @if rows.is_empty() { dt { "nothing" } dd { "Both revisions run the same." } }
+            @if has_incomparable_values(to) {
+                dt { "variables" } dd { "Your role cannot read their values, so they are not compared." }
+            } @else if rows.is_empty() { dt { "nothing" } dd { "Both revisions run the same." } }
         }
     }
 }

@@ -1,9 +1,10 @@
 //! `service diff SERVICE [--from N] [--to N]`: shows the differences between the task specs of two revisions.
 
 use cluster_client::Error;
-use cluster_client::describe::diff::{FieldDifference, differences, table_rows, task_spec};
+use cluster_client::describe::diff::{
+    FieldDifference, has_incomparable_values, revision_differences, table_rows,
+};
 use cluster_pb::types::v1::Revision;
-use cluster_wire::rights::MASK;
 use serde::Serialize;
 
 use super::history::list_revisions;
@@ -47,16 +48,14 @@ pub async fn run(args: &ServiceDiffArgs, invocation: &mut Invocation) -> Result<
     let view = RevisionDiffView {
         from: from.number,
         to: to.number,
-        differences: differences(&task_spec(from), &task_spec(to))?,
+        differences: revision_differences(from, to)?,
     };
     let printer = &mut invocation.printer;
     if args.output == OutputFormat::Json {
         return printer.json(&view);
     }
     printer.message(&format!("from revision {} to revision {}", view.from, view.to));
-    let container = to.task.as_ref().and_then(|task| task.container.as_ref());
-    let is_masked =
-        container.is_some_and(|container| container.env.iter().any(|pair| pair.ends_with(MASK)));
+    let is_masked = has_incomparable_values(to);
     if is_masked {
         printer.message(
             "notice: your role cannot read the values of variables, so they are not compared",

@@ -8,6 +8,7 @@ use cluster_client::view::ServiceView;
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_values::safe_updates;
+use cluster_wire::rights::MASK;
 use cluster_wire::spec::{service_spec_from_pb, service_spec_to_pb};
 use serde::Serialize;
 
@@ -86,6 +87,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
     queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
+    let mut has_masked_values = false;
     let mut record = |kind, name: &str, action, differences| {
         changes.push(ChangeView { kind, name: name.to_owned(), action, differences });
     };
@@ -137,6 +139,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
             ));
         }
         differences.extend(route_diffs);
+        has_masked_values |= remove_masked_variables(&mut differences);
         if !differences.is_empty() {
             record("service", name, "update", differences);
         }
@@ -148,18 +151,41 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     let view = StackDiffView { stack: stack.name.clone(), changes };
     let printer = &mut invocation.printer;
     uncompared_secrets_notice(&stack, &cluster).iter().for_each(|line| printer.message(line));
+    if has_masked_values {
+        printer.message(MASKED_NOTICE);
+    }
     for service in
         cluster.stack_services(&stack.name).filter(|service| is_paused_by_failure(service))
     {
         let name = name_of(service);
         printer.message(&format!("warning: the last update of {name} has failed, so its tasks may not have the compared settings"));
     }
-    if args.output == OutputFormat::Json { printer.json(&view) } else { print_table(view, printer) }
+    if args.output == OutputFormat::Json {
+        printer.json(&view)
+    } else {
+        print_table(view, has_masked_values, printer)
+    }
 }
 
-fn print_table(view: StackDiffView, printer: &mut Printer) -> Result<(), Error> {
+const MASKED_NOTICE: &str =
+    "notice: your role cannot read the values of variables, so they are not compared";
+
+/// Removes the variables that differ only because their stored value is masked, and returns whether there were any.
+fn remove_masked_variables(differences: &mut Vec<FieldDifference>) -> bool {
+    let count = differences.len();
+    differences.retain(|difference| {
+        difference.to.is_none() || difference.from.as_ref().is_none_or(|from| from != MASK)
+    });
+    differences.len() < count
+}
+
+fn print_table(view: StackDiffView, is_masked: bool, printer: &mut Printer) -> Result<(), Error> {
     if view.changes.is_empty() {
-        printer.message("the cluster matches the file");
+        printer.message(if is_masked {
+            "all other settings match the file"
+        } else {
+            "the cluster matches the file"
+        });
         return Ok(());
     }
     let mut table = Table::new(["CHANGE", "OBJECT", "FIELD", "FROM", "TO"]);

@@ -54,10 +54,7 @@ pub async fn list_revisions(
     let view = context.read(request.stale).await?;
     let service = context.find_service(&view.state, &request.service)?;
     let mut revisions = object::revisions_to_pb(&view.state, service);
-    revisions
-        .iter_mut()
-        .flat_map(|revision| &mut revision.task)
-        .for_each(|task| masks::mask_task(&context.rights, task));
+    masks::mask_revisions(&context.rights, &mut revisions);
     Ok(pb::ListRevisionsResponse {
         service_id: service.id.to_string(),
         revisions,
