@@ -241,6 +241,10 @@ impl ProtoDescriptors {
                 let value = values[variant % values.len()].number();
                 put_number(field, u64::try_from(value).expect("no negative value"), out);
             }
+            // This flag replaces the loss `backup` with `unknown`, and both must appear.
+            Type::Bool if field.name() == "may_be_on_node" => {
+                put_number(field, variant as u64 % 2, out)
+            }
             Type::Bool => put_number(field, 1, out),
             Type::Uint32 | Type::Uint64 | Type::Int32 | Type::Int64 => {
                 put_number(field, variant as u64 + 1, out)

@@ -88,6 +88,15 @@ impl<'a> PartLoss<'a> {
             LossView::Everything => {
                 (Status::new(Tone::Bad, "Everything"), "it has neither a copy nor a backup")
             }
+            _ if self.part.backups.as_ref().is_some_and(|backups| backups.may_be_on_node)
+                && self
+                    .part
+                    .second
+                    .as_ref()
+                    .is_none_or(|copy| copy.node_down || copy.is(CopyStatus::Filling)) =>
+            {
+                (Status::new(Tone::Warn, "Unknown"), "its backups may be on the same server")
+            }
             _ => (Status::new(Tone::Warn, "Unknown"), "the age of its copy is unknown"),
         }
     }

@@ -1,6 +1,6 @@
 //! The data that would be lost if the node of a volume's part failed now. A part is one node-local instance of a volume.
 
-use cluster_pb::control::v1::VolumePart;
+use cluster_pb::control::v1::{PartBackups, VolumePart};
 use cluster_wire::states::{CopyStatus, HasState};
 use serde::Serialize;
 
@@ -18,7 +18,7 @@ pub enum LossView {
     Backup {
         age_ms: u64,
     },
-    /// The age of the second copy is unknown.
+    /// The age of the second copy is unknown, or the backups may be on the same node.
     Unknown,
     Everything,
 }
@@ -30,16 +30,19 @@ impl LossView {
         if let Some(copy) = usable_copy {
             return copy.age_ms.map_or(Self::Unknown, |age_ms| Self::SecondCopy { age_ms });
         }
-        let last_backup = part.backups.as_ref().and_then(|backups| backups.last.as_ref());
-        last_backup.map_or(Self::Everything, |backup| Self::Backup {
-            age_ms: now_ms.saturating_sub(backup.at_ms),
-        })
+        match &part.backups {
+            Some(PartBackups { last: Some(_), may_be_on_node: true, .. }) => Self::Unknown,
+            Some(PartBackups { last: Some(backup), .. }) => {
+                Self::Backup { age_ms: now_ms.saturating_sub(backup.at_ms) }
+            }
+            _ => Self::Everything,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use cluster_pb::control::v1::{Backup, PartBackups, SecondCopy, VolumeSnapshot};
+    use cluster_pb::control::v1::{Backup, SecondCopy, VolumeSnapshot};
 
     use super::*;
 
@@ -72,6 +75,9 @@ mod tests {
     #[test]
     fn unknown_ages_and_snapshots_are_never_safe() {
         assert_eq!(loss(&part("current", None, false)), LossView::Unknown);
+        let mut on_node = part("filling", None, false);
+        on_node.backups.iter_mut().for_each(|backups| backups.may_be_on_node = true);
+        assert_eq!(loss(&on_node), LossView::Unknown);
         let snapshots = vec![VolumeSnapshot::default()];
         assert_eq!(loss(&VolumePart { snapshots, ..Default::default() }), LossView::Everything);
     }

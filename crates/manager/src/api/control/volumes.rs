@@ -59,6 +59,12 @@ pub async fn list_volumes(
         .flat_map(|volume| &mut volume.spec)
         .for_each(|spec| masks::mask_volume(&context.rights, spec));
     volumes.sort_by(|a, b| a.name.cmp(&b.name));
+    let parts = volumes.iter_mut().flat_map(|volume| &mut volume.parts);
+    let backed_up: Vec<_> =
+        parts.flat_map(|part| &mut part.backups).filter(|backups| backups.last.is_some()).collect();
+    if !backed_up.is_empty() && Box::pin(backups::may_be_on_node(context, state)).await {
+        backed_up.into_iter().for_each(|backups| backups.may_be_on_node = true);
+    }
     Ok(pb::ListVolumesResponse { volumes, index: view.applied_index })
 }
 

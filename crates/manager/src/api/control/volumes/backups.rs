@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use cluster_daemon::error_chain;
+use cluster_model::alerts::WarningKind;
 use cluster_model::cluster::Secret;
 use cluster_model::volume::backups::BackupOperation;
 use cluster_model::volume::change::{
@@ -33,10 +34,13 @@ use crate::context::ManagerContext;
 use crate::dispatch::volumes::repository;
 use crate::ids::{self, random_id};
 use crate::leader::state_backup::{backup_credentials, temporary_directory};
+use crate::managers::member_status::list_from_leader;
 
 /// Upper bound for listing the backups of a repository on a worker, or for adding a password to a repository. The
 /// caller's timeout usually applies first, and restic is stopped earlier if it makes no progress.
 const REPOSITORY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// A list of volumes must also be quick while the leader is unreachable.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub async fn get_data_settings(
     context: &ManagerContext,
@@ -187,6 +191,21 @@ async fn require_empty_target(
         )),
         Err(error) => Err(refusal(error_chain(&error))),
     }
+}
+
+/// Whether the target is a directory that the leader warns about, or that no leader can confirm now.
+pub(super) async fn may_be_on_node(context: &ManagerContext, state: &State) -> bool {
+    let settings = state.data_settings();
+    let target = RepositoryTarget::new(&settings.backup_to, &[]);
+    if !target.is_ok_and(|target| target.local_path().is_some()) {
+        return false;
+    }
+    let doubts = [WarningKind::BackupTargetLocal, WarningKind::BackupTargetNotShared];
+    let list = tokio::time::timeout(LEADER_TIMEOUT, list_from_leader(context)).await;
+    list.ok().flatten().is_none_or(|list| {
+        let mut warnings = list.leader_warnings.iter();
+        warnings.any(|warning| doubts.iter().any(|kind| kind.name() == warning.kind))
+    })
 }
 
 pub async fn get_backup_key(

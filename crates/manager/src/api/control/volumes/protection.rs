@@ -32,6 +32,7 @@ pub(super) fn protection_to_pb(
         backed_up: part.backups.last_attempt.as_ref().map(outcome_to_pb),
         checked: part.backups.last_check.as_ref().map(outcome_to_pb),
         overdue: backups::is_overdue(volume, part, now_ms),
+        may_be_on_node: false,
     };
     pb::VolumePart {
         stored_as: volume.part_storage(part).to_string(),
