@@ -18,6 +18,8 @@ use crate::lists::{BuildArtifacts, LISTS, LineSet};
 const SAFE_TO_IGNORE: &[&str] = &[
     // The part still gets its backup, and the response names the other members.
     "cluster.control.v1.BackUpVolumeRequest.alone",
+    // The proposal makes the same changes, and only its Compose files are not stored.
+    "cluster.control.v1.ChangeSet.source",
     // A first connection may then arrive before a worker knows the task.
     "cluster.control.v1.ListTasksRequest.await_endpoints",
     // The list then lacks one kind of problem.

@@ -4,6 +4,7 @@ pub mod diff;
 pub mod empty_volumes;
 pub mod protection;
 pub mod recovery;
+pub mod settings;
 
 /// Formats a byte count with a binary unit, rounded down to one decimal. Whole multiples of the unit are exact.
 pub fn format_bytes(count: u64) -> String {

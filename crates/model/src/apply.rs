@@ -26,6 +26,7 @@ mod scraping;
 mod secrets;
 mod security;
 mod service;
+mod stacks;
 mod users;
 mod volumes;
 
@@ -100,6 +101,7 @@ impl ApplyContext<'_> {
         let reply = self.dispatch_command(command)?;
         event.into_iter().for_each(|event| self.record_event(event));
         self.audit_unrecorded_command(command);
+        self.forget_removed_stacks(command);
         Ok(reply)
     }
 
@@ -143,6 +145,7 @@ impl ApplyContext<'_> {
                 self.edit_cluster(|cluster| cluster.rebalances = *is_on)
             }
             Command::ChangeMaintenance(change) => self.change_maintenance(change),
+            Command::ChangeStack(change) => self.change_stack(change),
             Command::RecordPause(pause) => self.record_pause(*pause),
             Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),
@@ -207,6 +210,7 @@ impl ApplyContext<'_> {
 
     fn apply_service_write(&mut self, write: &ServiceWrite) -> Result<ApplyReply, ApplyError> {
         let ServiceWrite { change, volumes, contents, routing, after, at_ms } = write;
+        self.check_isolation(change.spec())?;
         // A write without volumes or file contents has nothing to undo after a refusal, so it needs no copy of the
         // state.
         let is_standalone = volumes.is_empty() && contents.is_empty();

@@ -281,6 +281,8 @@ pub enum Command {
     SetRebalancing(bool),
     #[serde(with = "since::v0_5::variant")]
     ChangeMaintenance(Box<MaintenanceChange>),
+    #[serde(with = "since::v0_5::variant")]
+    ChangeStack(Box<crate::stack::StackChange>),
 }
 
 /// An action that a user applies to a running rollout.

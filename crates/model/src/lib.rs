@@ -42,6 +42,7 @@ pub mod security;
 pub mod service;
 pub mod sparse;
 pub mod spec;
+pub mod stack;
 pub mod state;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]

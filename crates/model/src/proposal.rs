@@ -59,6 +59,13 @@ pub struct Proposal {
     pub new_reaches: Vec<String>,
     /// Empty once the proposal is closed, so that no secret outlives it.
     pub steps: Vec<ProposalStep>,
+    /// The Compose files of a proposed deploy, which the approval records. Like the steps, they end with the proposal.
+    #[serde(
+        default,
+        skip_serializing_if = "crate::is_default",
+        with = "crate::format::since::v0_5"
+    )]
+    pub source: Option<crate::stack::StackSource>,
     pub size_bytes: u64,
     pub decision: Option<Decision>,
 }

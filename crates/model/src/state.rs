@@ -139,6 +139,12 @@ pub(crate) struct Tables {
         with = "crate::format::since::v0_5"
     )]
     pub maintenance: Option<Arc<crate::maintenance::MaintenanceRecord>>,
+    #[serde(
+        default,
+        skip_serializing_if = "crate::is_default",
+        with = "crate::format::since::v0_5"
+    )]
+    pub stacks: crate::stack::StackTables,
 }
 
 /// The resources that the non-terminal tasks of a node hold.

@@ -71,6 +71,10 @@ calls! {
     Read list_proposals: ListProposalsRequest -> pb::ListProposalsResponse;
     Read get_proposal: GetProposalRequest -> pb::GetProposalResponse;
     Write decide_proposal: DecideProposalRequest -> pb::DecideProposalResponse;
+    Read get_stack: GetStackRequest -> pb::GetStackResponse;
+    Read read_stack_source: ReadStackSourceRequest -> pb::ReadStackSourceResponse;
+    Read record_deploy: RecordDeployRequest -> pb::RecordDeployResponse;
+    Write require_isolation: RequireIsolationRequest -> pb::RequireIsolationResponse;
     Read list_logins: ListLoginsRequest -> pb::ListLoginsResponse;
     Write set_login: SetLoginRequest -> pb::SetLoginResponse;
     Write create_log_target: CreateLogTargetRequest -> pb::CreateLogTargetResponse;

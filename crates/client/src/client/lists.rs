@@ -74,6 +74,11 @@ impl Client {
         self.may_support(ClusterVersion::V0_5)
     }
 
+    /// Returns false if the current manager is known to be too old for `GetStack` and `RecordDeploy`.
+    pub fn records_deploys(&self) -> bool {
+        self.may_support(ClusterVersion::V0_5)
+    }
+
     /// Returns false if the current manager is known to be too old to serve the Docker API.
     pub fn serves_docker(&self) -> bool {
         self.may_support(ClusterVersion::V0_3)

@@ -323,6 +323,10 @@ fn run(
 }
 
 impl_control! {
+    get_stack(GetStackRequest) -> GetStackResponse: |_, _| Default::default();
+    read_stack_source(ReadStackSourceRequest) -> ReadStackSourceResponse: |_, _| Default::default();
+    record_deploy(RecordDeployRequest) -> RecordDeployResponse: |_, _| Default::default();
+    require_isolation(RequireIsolationRequest) -> RequireIsolationResponse: |_, _| Default::default();
     create_service(CreateServiceRequest) -> CreateServiceResponse: |script, request| {
         let is_replaced = |existing: &types::Service| {
             request.replaces.as_ref().is_some_and(|replaced| replaced.id == existing.id)

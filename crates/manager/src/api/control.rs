@@ -31,6 +31,7 @@ mod secrets;
 mod security;
 mod service;
 mod snapshot;
+mod stacks;
 mod task;
 mod transport;
 mod usage;
@@ -116,6 +117,10 @@ routes! {
         ListProposals => proposals::list_proposals;
         GetProposal => proposals::get_proposal;
         DecideProposal => proposals::decide_proposal;
+        GetStack => stacks::get_stack;
+        ReadStackSource => stacks::read_stack_source;
+        RecordDeploy => stacks::record_deploy;
+        RequireIsolation => stacks::require_isolation;
         ListUsers => users::list_users;
         ListLogins => logins::list_logins;
         SetLogin => logins::set_login;

@@ -25,7 +25,7 @@ const CALLS: [(&str, &str); 4] = [
     (
         "viewer",
         "Exec Explain GetCaller GetCluster GetDataSettings GetHistory GetIngressSettings GetNode GetProposal GetRouteCa \
-         GetService GetUsage InspectImage ListAlerts ListBackups ListFiles ListImages ListManagers \
+         GetService GetStack GetUsage InspectImage ListAlerts ListBackups ListFiles ListImages ListManagers \
          ListNetworks ListNodes ListProposals ListQueuedChanges ListRevisions ListRoutes ListServices ListTasks \
          ListVolumes ListWarnings Logs UpdateIngressSettings Watch WatchService",
     ),
@@ -39,7 +39,7 @@ const CALLS: [(&str, &str); 4] = [
     ),
     (
         "deployer",
-        "CreateFile CreateNetwork CreateService LabelFile ReadConfig \
+        "CreateFile CreateNetwork CreateService LabelFile ReadConfig ReadStackSource RecordDeploy \
          RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
     ),
 ];

@@ -139,7 +139,7 @@ impl ApplyContext<'_> {
             self.record_proposal_event(number, &proposal, status.name().to_owned());
         }
         let decision = Some(Decision { status, by, at_ms, index: self.index });
-        let closed = Proposal { steps: Vec::new(), decision, ..proposal };
+        let closed = Proposal { steps: Vec::new(), source: None, decision, ..proposal };
         self.state.tables.proposals.by_number.insert(number, Arc::new(closed));
     }
 

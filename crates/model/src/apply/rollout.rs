@@ -38,6 +38,7 @@ impl ApplyContext<'_> {
         self.start_rollout(&mut service, to, RolloutKind::Rollback, at_ms, "asked for by a user");
         // The old revision may conflict with settings that have changed since, such as a port.
         validate::service(&service.spec).map_err(ApplyError::Invalid)?;
+        self.check_isolation(&service.spec)?;
         self.check_networks(id, &service.spec)?;
         self.check_volumes(id, &service.spec)?;
         self.check_spec_against_routes(&service, &service.spec)?;

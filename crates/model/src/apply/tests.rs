@@ -18,3 +18,4 @@ mod scraping;
 mod secrets;
 mod services;
 mod sessions;
+mod stacks;

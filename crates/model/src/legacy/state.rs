@@ -322,12 +322,13 @@ impl State {
     ///
     /// The client of 0.2.0 discards a snapshot that it cannot decode, so the events are left out if they are the only
     /// data that 0.2.0 cannot read. The old formats have no typed task conditions, so the conditions are derived from
-    /// the tasks' messages when the snapshot is read. They have neither the audit trail nor proposals, and they hold the
+    /// the tasks' messages when the snapshot is read. They lack the audit trail, proposals and deploys, and they hold the
     /// status of following a tag in labels.
     pub fn for_older_clients(&self) -> State {
         let mut state = self.clone();
         state.tables.version = ClusterVersion::default();
         (state.tables.audit, state.tables.proposals) = Default::default();
+        state.tables.stacks.histories.clear();
         // New clusters have this setting without a user asking for it.
         state
             .tables

@@ -19,6 +19,7 @@ use crate::service::Service;
 use crate::spec::{
     DOCKER_AS_SENT_LABEL, DOCKER_PREVIOUS_LABEL, STACK_NAME_LABEL, ServiceSpec, stack_label,
 };
+use crate::stack::StackChange;
 use crate::state::State;
 use crate::user::UserChange;
 use crate::volume::change::{DataChange, PartChange};
@@ -192,6 +193,12 @@ impl<'a> Checker<'a> {
             Command::MovePart { volume, .. } => self.operate_volume(volume),
             Command::ChangeData { change, .. } => self.change_data(change),
             Command::ChangeIngress(IngressChange::Pause { host, .. }) => self.pause_host(host),
+            Command::ChangeStack(change) => match &**change {
+                StackChange::RecordDeploy { source, .. } => self.record_deploy(&source.stack),
+                StackChange::RequireIsolation { .. } => {
+                    self.require_role(UserRole::Admin, || "requiring isolation".into())
+                }
+            },
             // The handlers of these commands check that the user acts on their own record or their own proposal.
             Command::ChangeUsers(UserChange::Invite { .. })
             | Command::ChangeProposals {
@@ -327,6 +334,14 @@ impl<'a> Checker<'a> {
                     ));
                 }
             }
+        }
+    }
+
+    fn record_deploy(&mut self, stack: &str) {
+        if self.rights.covers_stack(Some(stack)) {
+            self.change_stack(Some(stack), || format!("storing the Compose files of {stack}"));
+        } else {
+            self.deny_outside(format!("{stack} is not a stack of yours"));
         }
     }
 

@@ -145,6 +145,8 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         ("dns-synced", routes::dns_synced()),
         ("set-rebalancing", Command::SetRebalancing(true)),
         ("hold-maintenance", hold_maintenance()),
+        ("record-deploy", services::record_deploy()),
+        ("require-isolation", services::require_isolation()),
         ("change-instance", claim_instance()),
         (
             "set-pause-allowance",

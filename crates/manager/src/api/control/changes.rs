@@ -70,7 +70,7 @@ pub async fn build(
     purpose: Purpose,
 ) -> Result<BuiltChanges, ApiError> {
     context.record_guesses_of_set(&set);
-    let pb::ChangeSet { networks, files, volumes, changes } = set;
+    let pb::ChangeSet { networks, files, volumes, changes, source: _ } = set;
     if changes.len() > CHANGES_MAX || networks.len() + files.len() + volumes.len() > 4 * CHANGES_MAX
     {
         let problem = format!(

@@ -24,6 +24,7 @@ use cluster_wire::{ApiError, Code};
 
 use super::changes::{self, Purpose, with_service_name};
 use super::forecast::forecast_to_pb;
+use super::stacks;
 use crate::access::refusals::refusal_error;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
@@ -44,8 +45,10 @@ pub async fn create_proposal(
             format!("explain the change to its approver, in at most {REASON_BYTES_MAX} bytes"),
         ));
     }
-    let built =
-        changes::build(context, request.changes.unwrap_or_default(), Purpose::Proposal).await?;
+    let mut changes = request.changes.unwrap_or_default();
+    let source = changes.source.take().map(|source| stacks::admit_source(context, source));
+    let source = source.transpose()?.flatten();
+    let built = changes::build(context, changes, Purpose::Proposal).await?;
     let state = context.read(false).await?.state;
     changes::require_own_stacks(context, &state, &built.commands)?;
     record_compared_secrets(context, &built.commands);
@@ -66,6 +69,9 @@ pub async fn create_proposal(
             describe::add_step(&mut proposal, &state, &mut trial, index, command)
                 .map_err(|error| with_service_name(&name, error))?;
         }
+        // The files of one stack must not be stored by a proposal that seems to concern another.
+        proposal.source =
+            source.filter(|source| proposal.stacks.contains(&Some(source.stack.clone())));
         proposal.size_bytes =
             serde_json::to_vec(&proposal).map_or(u64::MAX, |bytes| bytes.len() as u64);
         Ok::<_, ApiError>(proposal)
@@ -219,6 +225,13 @@ pub async fn decide_proposal(
     let at_ms = context.clock.now_ms();
     context.propose(Command::ChangeProposals { change, at_ms }).await?;
     tracing::info!(number, decision = request.decision().as_str_name(), "proposal decided");
+    if let Some(source) =
+        proposal.source.clone().filter(|_| request.decision() == Decision::Approve)
+        && context.rights.sees_values()
+        && let Err(error) = stacks::propose_deploy(context, source, &proposal.author).await
+    {
+        tracing::warn!(number, %error, "failed to record the deploy of an approved proposal");
+    }
     let state = context.raft.view().state;
     Ok(pb::DecideProposalResponse {
         proposal: state

@@ -7,6 +7,7 @@ use crate::event::{Event, EventDetail, EventKind};
 use crate::ingress::IngressChange;
 use crate::ingress::certificates::CertificateChange;
 use crate::spec::{ContainerSpec, ServiceSpec, TaskSpec};
+use crate::stack::{StackChange, StackSource};
 use crate::user::UserChange;
 use crate::version::ClusterVersion;
 use crate::volume::change::{DataChange, PartChange};
@@ -51,6 +52,18 @@ impl ApplyContext<'_> {
             Command::ChangeMaintenance(change) => (change.step
                 == crate::maintenance::MaintenanceStep::End)
                 .then(|| note(EventKind::Cluster, "the maintenance of servers", "it was ended")),
+            Command::ChangeStack(change) => match &**change {
+                StackChange::RecordDeploy { source: StackSource { stack, .. }, .. } => {
+                    let history = self.state.deploy_history(stack);
+                    let latest = history.filter(|history| history.version == self.index);
+                    latest.and_then(|history| history.deploys.last()).map(|deploy| {
+                        let (name, number) = (format!("stack {stack}"), deploy.number);
+                        let text = format!("deploy {number} was recorded");
+                        Event { stack: stack.clone(), ..note(EventKind::Cluster, &name, &text) }
+                    })
+                }
+                StackChange::RequireIsolation { .. } => None,
+            },
             Command::ChangeIngress(IngressChange::Hook { service, .. }) => {
                 service_note(*service, "its hook was changed")
             }

@@ -247,3 +247,22 @@ pub(super) fn record_follow_check() -> Command {
     let check = FollowCheck { service: SERVICE, version: 2, status, new_image, at_ms: AT_MS };
     Command::RecordFollowCheck(Box::new(check))
 }
+
+pub(super) fn record_deploy() -> Command {
+    use cluster_model::stack::{SourceFile, StackChange, StackSource};
+    let content = cluster_model::secrets::FileContent::new(b"services: {}".to_vec());
+    let source = StackSource {
+        stack: "shop".into(),
+        files: vec![SourceFile { name: "compose.yaml".into(), content, is_included: false }],
+        profiles: vec!["debug".into()],
+        git_commit: "3cae885".into(),
+        has_uncommitted_changes: true,
+    };
+    Command::ChangeStack(Box::new(StackChange::RecordDeploy { source, proposed_by: "ci".into() }))
+}
+
+pub(super) fn require_isolation() -> Command {
+    use cluster_model::stack::{RequiredIsolation, StackChange};
+    let isolation = RequiredIsolation { runtime: Some("crun".into()), user_namespace: true };
+    Command::ChangeStack(Box::new(StackChange::RequireIsolation { stack: "ci".into(), isolation }))
+}

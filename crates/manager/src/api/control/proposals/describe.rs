@@ -2,27 +2,22 @@
 //!
 //! The differences come from the stored form of each object, before and after the trial, so no field can be left out.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use cluster_client::describe::format_bytes;
+use cluster_client::describe::settings::{Fields, fields, is_sensitive, settings_fields};
 use cluster_model::command::ServiceWrite;
-use cluster_model::deploy_record::DEPLOY_LABEL;
+use cluster_model::ingress::RoutingSpec;
 use cluster_model::proposal::{Difference, Proposal, ProposalStep};
 use cluster_model::queue::QueuedChange;
 use cluster_model::rights::new_reaches;
 use cluster_model::secrets::{FileContent, FileKind};
-use cluster_model::spec::{DOCKER_AS_SENT_LABEL, stack_label};
+use cluster_model::spec::stack_label;
 use cluster_model::{Command, NodeId, Service, ServiceId, ServiceSpec, State, apply};
 use cluster_wire::ApiError;
-use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 /// Maximum number of changed fields and config lines in one step. The approver sees all of them.
 const DIFFERENCES_MAX: usize = 2_000;
-/// The fields of a service whose values are masked for roles below deployer.
-const SENSITIVE_FIELDS: [&str; 4] = ["env.", ".auth", "_headers.", DOCKER_AS_SENT_LABEL];
-
-type Fields = BTreeMap<String, String>;
 
 /// Returns the command as it is applied once its dependencies are met.
 pub fn without_dependencies(command: &Command) -> Command {
@@ -164,7 +159,6 @@ impl StepDescription<'_> {
         self.stacks.extend(
             old.into_iter().chain(new).map(|service| service.stack_name().map(str::to_owned)),
         );
-        let is_sensitive = |field: &str| SENSITIVE_FIELDS.iter().any(|part| field.contains(part));
         let [mut old_fields, mut new_fields] = [old, new].map(service_fields);
         // The fields of a missing service are only defaults, with which the other side is shortened.
         if old.is_none() {
@@ -341,52 +335,10 @@ impl StepDescription<'_> {
     }
 }
 
-/// Returns the fields of a service under short names. A missing service has the default spec.
+/// A missing service has the default spec.
 fn service_fields(service: Option<&Service>) -> Fields {
-    let mut spec =
-        service.map_or_else(ServiceSpec::default, |service| ServiceSpec::clone(&service.spec));
-    spec.name.clear();
-    spec.labels.remove(DEPLOY_LABEL);
-    let container = &mut spec.task.container;
-    let (env, labels): (BTreeMap<_, _>, _) =
-        (container.env.drain(..).collect(), std::mem::take(&mut container.labels));
-    // The id of a new secret or config is not known yet.
-    container.options.files.iter_mut().for_each(|file| file.file = 0);
-    let routing = service.map(Service::routing).unwrap_or_default();
-    let routes: BTreeMap<_, _> =
-        routing.routes.iter().map(|route| (route.to_string(), route)).collect();
-    let mut all = fields(
-        &json!({ "env": env, "container_labels": labels, "route": routes, "scaling": routing.scaling }),
-    );
-    for (name, value) in fields(&spec) {
-        let prefixes = ["task.container.options.", "task.container.", "task.", "mode.Replicated."];
-        let short = prefixes.iter().find_map(|prefix| name.strip_prefix(prefix)).unwrap_or(&name);
-        let is_round =
-            |bytes: &u64| bytes.is_multiple_of(if *bytes < 1 << 30 { 1 << 20 } else { 1 << 30 });
-        let bytes = value.parse().ok().filter(|bytes| short.ends_with("_bytes") && is_round(bytes));
-        all.insert(short.to_owned(), bytes.map_or(value, format_bytes));
+    match service {
+        Some(service) => settings_fields(&service.spec, &service.routing()),
+        None => settings_fields(&ServiceSpec::default(), &RoutingSpec::default()),
     }
-    all
-}
-
-/// Flattens an object to its fields. Fields that are null, false or an empty list are left out.
-fn fields(object: &impl Serialize) -> Fields {
-    fn flatten(path: &str, value: Value, fields: &mut Fields) {
-        let text = match value {
-            Value::Object(members) => {
-                let separator = if path.is_empty() { "" } else { "." };
-                return members.into_iter().for_each(|(name, member)| {
-                    flatten(&format!("{path}{separator}{name}"), member, fields)
-                });
-            }
-            Value::Null | Value::Bool(false) => return,
-            Value::Array(items) if items.is_empty() => return,
-            Value::String(text) if !text.is_empty() => text,
-            other => other.to_string(),
-        };
-        fields.insert(path.to_owned(), text);
-    }
-    let mut fields = Fields::new();
-    flatten("", serde_json::to_value(object).unwrap_or_default(), &mut fields);
-    fields
 }

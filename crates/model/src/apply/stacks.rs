@@ -1,0 +1,142 @@
+//! Records the deploys of stacks, and enforces the isolation that a stack requires.
+//!
+//! *Guarantee.* While a stack requires an isolation, none of its services has, queues or rolls back to a spec without it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::ApplyContext;
+use crate::command::{ApplyError, ApplyReply, Command};
+use crate::event::{Event, EventDetail, EventKind};
+use crate::service::Service;
+use crate::spec::{ServiceSpec, TaskSpec};
+use crate::stack::{
+    DEPLOYS_MAX, DeployHistory, HISTORY_BYTES_MAX, RequiredIsolation, StackChange, StackDeploy,
+    StackSource,
+};
+use crate::validate;
+
+impl ApplyContext<'_> {
+    pub(super) fn change_stack(&mut self, change: &StackChange) -> Result<ApplyReply, ApplyError> {
+        match change {
+            StackChange::RecordDeploy { source, proposed_by } => {
+                self.record_deploy(source, proposed_by)?;
+            }
+            StackChange::RequireIsolation { stack, isolation } => {
+                self.require_isolation(stack, isolation)?;
+            }
+        }
+        Ok(ApplyReply::Done)
+    }
+
+    fn record_deploy(&mut self, source: &StackSource, proposed_by: &str) -> Result<(), ApplyError> {
+        let (stack, services) = (&source.stack, self.state.deployed_services(&source.stack));
+        if services.is_empty() {
+            return Err(ApplyError::NotFound { kind: "stack".into(), id: stack.clone() });
+        }
+        let old = self.state.deploy_history(stack);
+        let latest = old.and_then(|old| old.deploys.last());
+        // A repeated command, or a deploy that changed nothing, must not push earlier deploys out.
+        if latest.is_some_and(|latest| latest.source == *source)
+            && old.is_some_and(|old| old.services == services)
+        {
+            return Ok(());
+        }
+        let number = latest.map_or(1, |latest| latest.number + 1);
+        let mut deploys = old.map(|old| old.deploys.clone()).unwrap_or_default();
+        deploys.push(StackDeploy {
+            number,
+            at_ms: self.at_ms,
+            user: self.user.to_owned(),
+            proposed_by: proposed_by.to_owned(),
+            source: source.clone(),
+        });
+        let size = |deploys: &[StackDeploy]| -> usize {
+            deploys.iter().map(|deploy| deploy.source.size_bytes()).sum()
+        };
+        while deploys.len() > DEPLOYS_MAX || deploys.len() > 1 && size(&deploys) > HISTORY_BYTES_MAX
+        {
+            deploys.remove(0);
+        }
+        let history = DeployHistory { deploys, services, version: self.index };
+        self.state.tables.stacks.histories.insert(stack.clone(), Arc::new(history));
+        Ok(())
+    }
+
+    fn require_isolation(
+        &mut self,
+        stack: &str,
+        isolation: &RequiredIsolation,
+    ) -> Result<(), ApplyError> {
+        validate::name("stack", stack).map_err(ApplyError::Invalid)?;
+        if let Some(runtime) = &isolation.runtime {
+            validate::runtime_name("runtime", runtime).map_err(ApplyError::Invalid)?;
+        }
+        if self.state.required_isolation(stack).cloned().unwrap_or_default() == *isolation {
+            return Ok(());
+        }
+        let lacks = |task: &TaskSpec| isolation.check(stack, "", task).is_err();
+        let has_weaker_revision = |service: &&Service| {
+            let tasks = self.state.tasks_of_service(service.id);
+            let running = tasks.filter(|task| !task.status.state.is_terminal());
+            // An unfinished update may roll back by itself.
+            let rollout = service.rollout.as_ref().filter(|rollout| !rollout.state.is_over());
+            let revisions = running.map(|task| task.revision).chain([service.revision]);
+            let mut revisions = revisions.chain(rollout.map(|rollout| rollout.from));
+            revisions.any(|number| service.task_spec(number).is_some_and(|task| lacks(task)))
+        };
+        let services = self.state.services().filter(|service| service.stack_name() == Some(stack));
+        let mut names: BTreeSet<String> =
+            services.filter(has_weaker_revision).map(|service| service.spec.name.clone()).collect();
+        let deployed = self.state.deployed_services(stack).into_iter();
+        names.extend(
+            deployed.filter(|(_, service)| lacks(&service.spec.task)).map(|(name, _)| name),
+        );
+        if let Some(first) = names.first() {
+            let others = match names.len() - 1 {
+                0 => String::new(),
+                count => format!(" and {count} more"),
+            };
+            return Err(ApplyError::NotNow(format!(
+                "this isolation is missing in service {first}{others}; deploy the stack with it, and repeat the \
+                 command when the update has finished"
+            )));
+        }
+        let table = &mut self.state.tables.stacks.isolation;
+        if crate::is_default(isolation) {
+            table.remove(stack);
+        } else {
+            table.insert(stack.to_owned(), isolation.clone());
+        }
+        let detail = EventDetail::Noted { text: "its required isolation was changed".into() };
+        let event = Event::new(self.at_ms, EventKind::Cluster, format!("stack {stack}"), detail);
+        self.record_event(Event { stack: stack.to_owned(), ..event });
+        Ok(())
+    }
+
+    /// Refuses a spec that lacks the isolation of its stack.
+    pub(super) fn check_isolation(&self, spec: &ServiceSpec) -> Result<(), ApplyError> {
+        let Some(stack) = spec.stack_name() else { return Ok(()) };
+        let Some(required) = self.state.required_isolation(stack) else { return Ok(()) };
+        required.check(stack, &spec.name, &spec.task).map_err(ApplyError::Invalid)
+    }
+
+    /// Deletes the deploys of a stack together with its last service, because their files can contain passwords.
+    pub(super) fn forget_removed_stacks(&mut self, command: &Command) {
+        if !matches!(command, Command::RemoveService { .. } | Command::WithdrawChanges { .. })
+            || self.state.tables.stacks.histories.is_empty()
+        {
+            return;
+        }
+        let services = self.state.services().filter(|service| !service.removed);
+        let queued = self.state.queue().filter_map(|queued| queued.change.spec().stack_name());
+        let existing: BTreeSet<&str> =
+            services.filter_map(Service::stack_name).chain(queued).collect();
+        let recorded = self.state.tables.stacks.histories.keys();
+        let removed: Vec<String> =
+            recorded.filter(|stack| !existing.contains(stack.as_str())).cloned().collect();
+        for stack in removed {
+            self.state.tables.stacks.histories.remove(&stack);
+        }
+    }
+}
