@@ -5,6 +5,7 @@ pub mod empty_volumes;
 pub mod protection;
 pub mod recovery;
 pub mod settings;
+pub mod stack;
 
 /// Formats a byte count with a binary unit, rounded down to one decimal. Whole multiples of the unit are exact.
 pub fn format_bytes(count: u64) -> String {

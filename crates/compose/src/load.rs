@@ -10,7 +10,8 @@ use crate::{dotenv, long_syntax, paths, yaml};
 /// Maximum nesting depth of `include` and `extends`. The limit stops cycles.
 const MAX_DEPTH: usize = 16;
 
-/// A file that was named on the command line.
+/// A Compose file as it was written.
+#[derive(Clone, Debug)]
 pub struct ComposeSource {
     /// The file name shown in errors.
     pub name: String,
@@ -50,6 +51,8 @@ impl UnsetVariable {
 pub struct LoadedProject {
     pub root: YamlNode,
     pub unset_variables: Vec<UnsetVariable>,
+    /// The files that `include` and `extends` name, by their paths relative to the project directory.
+    pub included_files: Vec<ComposeSource>,
 }
 
 /// Loads and merges the files. Later files override earlier ones.
@@ -57,7 +60,11 @@ pub fn load(
     sources: &[ComposeSource],
     context: &LoadContext<'_>,
 ) -> Result<LoadedProject, ComposeError> {
-    let mut loader = ProjectLoader { read_file: context.read_file, unset_variables: Vec::new() };
+    let mut loader = ProjectLoader {
+        read_file: context.read_file,
+        unset_variables: Vec::new(),
+        included_files: Vec::new(),
+    };
     let mut root: Option<YamlNode> = None;
     for source in sources {
         let file = FileInfo { name: source.name.as_str().into(), dir: String::new(), depth: 0 };
@@ -74,12 +81,14 @@ pub fn load(
     if let Some(root) = root.map_mut() {
         dedup_lists(root);
     }
-    Ok(LoadedProject { root, unset_variables: loader.unset_variables })
+    let ProjectLoader { unset_variables, included_files, .. } = loader;
+    Ok(LoadedProject { root, unset_variables, included_files })
 }
 
 struct ProjectLoader<'a> {
     read_file: &'a dyn Fn(&str) -> Result<String, String>,
     unset_variables: Vec<UnsetVariable>,
+    included_files: Vec<ComposeSource>,
 }
 
 /// The name, base directory and nesting depth of a file that is being loaded.
@@ -181,14 +190,20 @@ impl ProjectLoader<'_> {
     }
 
     fn read_referenced_file(
-        &self,
+        &mut self,
         node: &YamlNode,
         file: &FileInfo,
     ) -> Result<String, ComposeError> {
         if file.depth > MAX_DEPTH {
             return Err(node.error("files include or extend each other in a circle"));
         }
-        (self.read_file)(&file.name).map_err(|error| node.error(format!("{}: {error}", file.name)))
+        let name = file.name.to_string();
+        let text =
+            (self.read_file)(&name).map_err(|error| node.error(format!("{name}: {error}")))?;
+        if self.included_files.iter().all(|known| known.name != name) {
+            self.included_files.push(ComposeSource { name, text: text.clone() });
+        }
+        Ok(text)
     }
 
     /// Resolves `extends`, which merges a service onto a base service, for all services.

@@ -112,7 +112,7 @@ fn import(docker: &DockerSnapshot, name: &str, dir: &Path) -> Application {
     let mut application = all_applications.iter().find(|app| app.name == name).unwrap().clone();
     let draft = ComposeDraft::from_application(&mut application, docker);
     let origin = crate::files::prepare_files(&mut application, &draft.root).unwrap();
-    let LoadedProject { root, unset_variables } = load_files(&application.files);
+    let LoadedProject { root, unset_variables, .. } = load_files(&application.files);
     ComposeReview::choose_profiles(&mut application, &root);
     let unreviewed = application.clone();
     let review = ComposeReview {

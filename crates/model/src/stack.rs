@@ -16,6 +16,7 @@ use crate::validate::{RUNTIME_FIELD, USERNS_FIELD, ValidationError};
 
 /// Maximum size of one deploy's files, including their names.
 pub const SOURCE_BYTES_MAX: usize = 256 << 10;
+pub const SOURCE_FILES_MAX: usize = 100;
 /// A stack keeps its latest deploys within both of these limits.
 pub const DEPLOYS_MAX: usize = 10;
 pub const HISTORY_BYTES_MAX: usize = 1 << 20;

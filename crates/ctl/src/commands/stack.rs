@@ -1,4 +1,4 @@
-//! `stack deploy|rollback|restart|cancel|diff|config|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
+//! `stack deploy|rollback|restart|cancel|diff|config|source|require|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
 
 mod build;
 mod cluster_objects;
@@ -16,6 +16,7 @@ mod private_files;
 pub mod project;
 pub mod protection;
 pub mod queue;
+mod require;
 mod restart;
 mod rm;
 mod rollback;
@@ -24,6 +25,7 @@ mod routes;
 mod service_status;
 mod short_names;
 mod show;
+mod source;
 mod teardown;
 
 use clap::Subcommand;
@@ -52,6 +54,10 @@ pub enum StackCommand {
     Diff(diff::StackDiffArgs),
     /// Print the merged and resolved Compose file
     Config(config::StackConfigArgs),
+    /// Print the Compose files that a deploy has stored in the cluster
+    Source(source::StackSourceArgs),
+    /// Require a runtime or a user namespace for all services of a stack
+    Require(require::StackRequireArgs),
     /// List stacks
     Ls(show::StackLsArgs),
     /// List the services of a stack
@@ -74,6 +80,8 @@ pub async fn run(command: &StackCommand, invocation: &mut Invocation) -> Result<
         StackCommand::Cancel(args) => queue::cancel(args, invocation).await,
         StackCommand::Diff(args) => diff::run(args, invocation).await,
         StackCommand::Config(args) => config::run(args, invocation),
+        StackCommand::Source(args) => source::run(args, invocation).await,
+        StackCommand::Require(args) => require::run(args, invocation).await,
         StackCommand::Ls(args) => show::ls(args, invocation).await,
         StackCommand::Services(args) => show::services(args, invocation).await,
         StackCommand::Ps(args) => show::ps(args, invocation).await,

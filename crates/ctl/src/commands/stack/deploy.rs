@@ -6,6 +6,7 @@
 mod board;
 mod change_set;
 mod order;
+pub(super) mod record;
 mod revisions;
 mod steps;
 
@@ -190,6 +191,8 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
     protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
+    let undone = Box::pin(record::undo_warnings(&stack, &cluster, &mut client)).await;
+    undone.iter().for_each(|line| invocation.printer.message(line));
     if args.dry_run.dry_run {
         return Box::pin(show_dry_run(
             args,
@@ -206,9 +209,11 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     fail_if_missing(&stack.missing_prerequisites)?;
     dry_run::validate_changes(&mut client, forecast::changes_without_removals(&stack, &cluster))
         .await?;
+    let source = record::source(&project, &mut invocation.printer);
     build::build_images(&mut stack, &cluster, &mut client, invocation).await?;
     if args.propose.is_set() {
         let changes = change_set::build(args, &stack, &cluster, &volume_updates, started_ms);
+        let changes = control::ChangeSet { source: Some(source), ..changes };
         return Box::pin(args.propose.submit(invocation, &mut client, changes, &args.wait)).await;
     }
     supersede_earlier_deploys(&stack, started_ms, &mut cluster, &mut client, invocation).await?;
@@ -224,8 +229,19 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
     let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
-    let mut deploy =
-        StackDeployment::new(args, &stack, cluster, file_versions, client, started_ms)?;
+    let deploy =
+        StackDeployment::new(args, &stack, source, cluster, file_versions, client, started_ms)?;
+    Box::pin(deploy_services(args, &stack, deploy, started, invocation)).await
+}
+
+/// Writes the services, and shows their progress until they run.
+async fn deploy_services(
+    args: &StackDeployArgs,
+    stack: &Stack,
+    mut deploy: StackDeployment<'_>,
+    started: Instant,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
     let names = stack.services.iter().map(|member| member.spec.name.clone());
     let shows_progress = !args.wait.is_detached() && !args.wait.is_quiet();
     let board = shows_progress.then(|| invocation.printer.start_board(names)).flatten();

@@ -85,6 +85,9 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     validate_against_cluster(&stack, &cluster)?;
     notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
     protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
+    let undone =
+        Box::pin(super::deploy::record::undo_warnings(&stack, &cluster, &mut client)).await;
+    undone.iter().for_each(|line| invocation.printer.message(line));
     queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut has_masked_values = false;
@@ -127,17 +130,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
             record("service", name, "create", route_diffs.collect());
             continue;
         };
-        let [old_flags, new_flags] = [&before, &spec].map(safe_updates::flags);
-        let mut differences = differences(&spec_view(before), &spec_view(spec))?;
-        for ((name, old), (_, new)) in
-            old_flags.into_iter().zip(new_flags).filter(|(old, new)| old != new)
-        {
-            differences.push(difference(
-                &format!("update.{name}"),
-                old.to_string(),
-                new.to_string(),
-            ));
-        }
+        let mut differences = spec_differences(before, spec)?;
         differences.extend(route_diffs);
         has_masked_values |= remove_masked_variables(&mut differences);
         if !differences.is_empty() {
@@ -165,6 +158,19 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
     } else {
         print_table(view, has_masked_values, printer)
     }
+}
+
+fn spec_differences(
+    before: pb::ServiceSpec,
+    after: pb::ServiceSpec,
+) -> Result<Vec<FieldDifference>, Error> {
+    let [old_flags, new_flags] = [&before, &after].map(safe_updates::flags);
+    let mut differences = differences(&spec_view(before), &spec_view(after))?;
+    let changed_flags = old_flags.into_iter().zip(new_flags).filter(|(old, new)| old != new);
+    differences.extend(changed_flags.map(|((name, old), (_, new))| {
+        difference(&format!("update.{name}"), old.to_string(), new.to_string())
+    }));
+    Ok(differences)
 }
 
 const MASKED_NOTICE: &str =

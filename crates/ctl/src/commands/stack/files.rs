@@ -53,9 +53,11 @@ pub struct ComposeFileArgs {
 pub struct ComposeProject {
     pub name: String,
     pub loaded: LoadedProject,
-    dir: PathBuf,
+    /// The files of the command line, each with its path and its text.
+    pub files: Vec<(PathBuf, String)>,
+    pub dir: PathBuf,
     variables: BTreeMap<String, String>,
-    profiles: Vec<String>,
+    pub profiles: Vec<String>,
     /// Whether services with both `build` and `image` are built (`--build`).
     pub builds_images: bool,
     /// Whether services that the file no longer defines are removed (`--prune`).
@@ -217,6 +219,7 @@ impl ComposeFileArgs {
         Ok(ComposeProject {
             name,
             loaded,
+            files: files.into_iter().zip(sources.into_iter().map(|source| source.text)).collect(),
             dir,
             variables,
             profiles,

@@ -3,8 +3,8 @@
 use cluster_client::describe::settings::changed_settings;
 use cluster_model::secrets::FileContent;
 use cluster_model::stack::{
-    DeployHistory, RequiredIsolation, SOURCE_BYTES_MAX, SourceFile, StackChange, StackDeploy,
-    StackSource,
+    DeployHistory, RequiredIsolation, SOURCE_BYTES_MAX, SOURCE_FILES_MAX, SourceFile, StackChange,
+    StackDeploy, StackSource,
 };
 use cluster_model::{ClusterVersion, Command, State, validate};
 use cluster_pb::control::v1 as pb;
@@ -12,7 +12,6 @@ use cluster_wire::{ApiError, Code};
 
 use crate::context::ManagerContext;
 
-const FILES_MAX: usize = 100;
 const PROFILES_MAX: usize = 100;
 /// The length of a SHA-256 object name.
 const COMMIT_DIGITS_MAX: usize = 64;
@@ -130,12 +129,12 @@ pub(super) fn admit_source(
     let files: Vec<_> = files.into_iter().map(to_file).collect();
     let source = StackSource { stack, files, profiles, git_commit, has_uncommitted_changes };
     if source.size_bytes() > SOURCE_BYTES_MAX
-        || source.files.len() > FILES_MAX
+        || source.files.len() > SOURCE_FILES_MAX
         || source.profiles.len() > PROFILES_MAX
     {
         let kib = SOURCE_BYTES_MAX >> 10;
         let problem =
-            format!("has at most {FILES_MAX} files, {PROFILES_MAX} profiles and {kib} KiB");
+            format!("has at most {SOURCE_FILES_MAX} files, {PROFILES_MAX} profiles and {kib} KiB");
         return Err(ApiError::invalid_field("source", problem));
     }
     Ok((context.raft.view().state.version() >= ClusterVersion::V0_5).then_some(source))

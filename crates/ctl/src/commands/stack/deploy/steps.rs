@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::{DependencyCondition, Stack, StackService};
+use cluster_pb::control::v1::{RecordDeployRequest, StackSource};
 use futures::FutureExt as _;
 use tokio::signal::unix::SignalKind;
 
@@ -41,6 +42,10 @@ use crate::signals::SignalListener;
 pub struct StackDeployment<'a> {
     args: &'a StackDeployArgs,
     stack: &'a Stack,
+    /// The Compose files, until they are recorded.
+    source: Option<StackSource>,
+    /// Whether the managers have accepted a change of a service.
+    has_written: bool,
     /// The index of each service in `stack.services`.
     service_indexes: BTreeMap<&'a str, usize>,
     cluster: ClusterObjects,
@@ -77,6 +82,7 @@ impl<'a> StackDeployment<'a> {
     pub fn new(
         args: &'a StackDeployArgs,
         stack: &'a Stack,
+        source: StackSource,
         cluster: ClusterObjects,
         file_versions: BTreeMap<(i32, String), u32>,
         client: Client,
@@ -85,6 +91,8 @@ impl<'a> StackDeployment<'a> {
         Ok(Self {
             args,
             stack,
+            source: Some(source),
+            has_written: false,
             service_indexes: stack
                 .services
                 .iter()
@@ -115,6 +123,10 @@ impl<'a> StackDeployment<'a> {
     pub async fn write_all(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let mut remaining: VecDeque<&StackService> = self.stack.services.iter().collect();
         let Err(error) = self.write_each(&mut remaining, invocation).await else { return Ok(()) };
+        // A superseded deploy must not look like the latest one.
+        if self.has_written && self.fail_if_superseded().await.is_ok() {
+            self.record_source(invocation).await;
+        }
         Box::pin(self.prune_dequeued()).await;
         let is_queued = |member: &&StackService| {
             self.queued.contains_key(&member.key) && !self.skipped.contains(&member.key)
@@ -142,6 +154,9 @@ impl<'a> StackDeployment<'a> {
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
         self.send_services(remaining, invocation).await?;
+        if remaining.is_empty() {
+            self.record_source(invocation).await;
+        }
         let waits_for_queue =
             self.args.wait_queued || invocation.global.compat.expects(Release::V0_2);
         if waits_for_queue || !(self.args.wait.is_detached() && remaining.is_empty()) {
@@ -167,7 +182,23 @@ impl<'a> StackDeployment<'a> {
                 self.skip_service(member, invocation)
             }
         }
+        self.record_source(invocation).await;
         if self.pending_signal.is_some() { Ok(()) } else { self.fail_if_superseded().await }
+    }
+
+    /// Stores the Compose files once, unless the deploy has failed before it changed anything.
+    async fn record_source(&mut self, invocation: &mut Invocation) {
+        let is_deployed = self.has_written || self.first_error.is_none();
+        if let source @ Some(_) = self.source.take()
+            && is_deployed
+            && !self.stack.services.is_empty()
+            && self.client.records_deploys()
+            && let Err(error) = self.client.record_deploy(RecordDeployRequest { source }).await
+        {
+            let line =
+                format!("warning: the Compose files were not stored in the cluster: {error}");
+            invocation.printer.message(&line);
+        }
     }
 
     /// Sends services until it reaches one that has to wait and that the managers cannot queue. Only a second signal

@@ -160,11 +160,8 @@ impl StackDeployment<'_> {
             |service: &pb::Service| !keeps_spec && (is_done || needs_recreate(service, &spec));
         let change = match existing {
             Some(service) if !is_replaced(&service) => {
-                if service
-                    .spec
-                    .as_ref()
-                    .is_some_and(|before| safe_updates::replaces_tasks(before, &spec))
-                {
+                let before = service.spec.as_ref();
+                if before.is_some_and(|before| safe_updates::replaces_tasks(before, &spec)) {
                     self.announce_update(member, &service, &spec, invocation);
                 }
                 let request = control::UpdateServiceRequest {
@@ -215,6 +212,7 @@ impl StackDeployment<'_> {
                 }
             }
         };
+        self.has_written = true;
         if !is_queued {
             return self.report_applied(member, change, invocation).await;
         }
