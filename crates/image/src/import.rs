@@ -115,6 +115,10 @@ fn check_name(name: &ImageReference, kind: ArchiveKind) -> Result<()> {
         (ArchiveKind::Built, false) => {
             "a built image must have a name that is reserved for built images"
         }
+        // The store would return this image for the digest in its name, which another stack's service may have.
+        (ArchiveKind::Built, true) if name.digest().is_some() => {
+            "the name of a built image cannot have a digest"
+        }
         _ => return Ok(()),
     };
     Err(ImageError::InvalidReference { text: name.to_string(), reason })

@@ -196,6 +196,8 @@ async fn only_built_archives_may_omit_layers_and_use_built_names() {
     assert!(fixture.import(oci_archive(&[(BUILT_NAME, &image)])).await.is_err());
     assert!(fixture.store.import_from(without_base("app:1"), ArchiveKind::Complete).await.is_err());
     assert!(fixture.store.import_from(without_base("app:1"), ArchiveKind::Built).await.is_err());
+    let pinned = without_base(&format!("{BUILT_NAME}@sha256:{}", "1".repeat(64)));
+    assert!(fixture.store.import_from(pinned, ArchiveKind::Built).await.is_err());
     fixture.assert_untouched();
 
     fixture.store.import_from(without_base(BUILT_NAME), ArchiveKind::Built).await.unwrap();
