@@ -20,6 +20,8 @@ const SAFE_TO_IGNORE: &[&str] = &[
     "cluster.control.v1.BackUpVolumeRequest.alone",
     // The proposal makes the same changes, and only its Compose files are not stored.
     "cluster.control.v1.ChangeSet.source",
+    // The response then has no entries, not even the directory itself.
+    "cluster.control.v1.CopyFiles.list",
     // A first connection may then arrive before a worker knows the task.
     "cluster.control.v1.ListTasksRequest.await_endpoints",
     // The list then lacks one kind of problem.

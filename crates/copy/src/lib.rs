@@ -4,6 +4,7 @@
 //! Paths are resolved against the root directory of the calling process: the shim calls this crate from inside a
 //! container's root, and `clusterctl` calls it on the user's host.
 
+mod list;
 mod pack;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ mod unpack;
 use std::io;
 use std::path::{Path, PathBuf};
 
+pub use list::{DirectoryEntry, EntryKind, LISTED_ENTRIES_MAX, list, parse_listing};
 pub use pack::pack;
 pub use unpack::{TEMP_FILE_PREFIX, unpack};
 

@@ -67,6 +67,9 @@ pub enum CopyFiles {
     Stat {
         /// The path to examine.
         path: PathBuf,
+        /// Whether `folder` is followed by the output of [`cluster_copy::list`]. Older shims ignore this field.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        list: bool,
     },
     /// Writes an archive of a file or directory to stdout.
     Pack {

@@ -74,11 +74,11 @@ async fn files_are_copied_in_and_out(bench: Arc<dyn RuntimeFixture>) {
     // `Stat` prints the file type of a path. For a dangling symlink, it also prints the link's target on stderr.
     for (path, kind) in [("/tmp/a", "folder"), ("/etc/passwd", "file"), ("/none", "nothing")] {
         let (_, stdout, _) =
-            run_copy(&*bench, &id, CopyFiles::Stat { path: path.into() }, &[]).await;
+            run_copy(&*bench, &id, CopyFiles::Stat { path: path.into(), list: false }, &[]).await;
         assert_eq!(stdout, kind.as_bytes(), "{path}");
     }
     run_exec(&*bench, &id, shell_exec("ln -s a/later /tmp/soon")).await;
-    let probe = CopyFiles::Stat { path: "/tmp/soon".into() };
+    let probe = CopyFiles::Stat { path: "/tmp/soon".into(), list: false };
     let (_, stdout, link_target) = run_copy(&*bench, &id, probe, &[]).await;
     assert_eq!((stdout.as_slice(), link_target.as_str()), (&b"nothing"[..], "/tmp/a/later"));
     let (code, _, err) = run_copy(&*bench, &id, pack_operation("/none", "x"), &[]).await;

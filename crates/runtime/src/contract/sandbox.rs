@@ -74,8 +74,10 @@ async fn missing_program_fails_the_start(bench: Arc<dyn RuntimeFixture>) {
 
 async fn copy_and_toolbox_are_refused(bench: Arc<dyn RuntimeFixture>) {
     let id = start_container(&*bench, running_spec(&*bench, "closed")).await;
-    let copy =
-        ExecSpec { copy_files: Some(CopyFiles::Stat { path: "/".into() }), ..ExecSpec::default() };
+    let copy = ExecSpec {
+        copy_files: Some(CopyFiles::Stat { path: "/".into(), list: false }),
+        ..ExecSpec::default()
+    };
     let error = bench.runtime().exec(&id, copy).await.err().expect("refused").to_string();
     assert!(error.contains("exec -i SERVICE tar"), "{error}");
     let mut toolbox = shell_spec(&*bench, "toolbox", "true");

@@ -124,7 +124,7 @@ fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
         .and_then(|input| Ok((input, to_file(io::stdout().as_fd())?)))
         .context("open the streams")?;
     let result = match copy {
-        CopyFiles::Stat { path } => resolve_symlinks(path).map(|link_target| {
+        CopyFiles::Stat { path, list } => resolve_symlinks(path).and_then(|link_target| {
             let kind = match PathKind::from_path(path) {
                 PathKind::Directory => "folder",
                 PathKind::File => "file",
@@ -137,7 +137,10 @@ fn run_copy(copy: &CopyFiles) -> Result<(), ShimError> {
             }
             // Ignore write errors: a caller that has disconnected needs no reply.
             let _ = output.write_all(kind.as_bytes());
-            0
+            if *list && kind == "folder" {
+                cluster_copy::list(path, io::BufWriter::with_capacity(BUFFER_BYTES, output))?;
+            }
+            Ok(0)
         }),
         CopyFiles::Pack { path, name, follow } => {
             let out = io::BufWriter::with_capacity(BUFFER_BYTES, output);

@@ -170,7 +170,10 @@ fn cases() -> Vec<GoldenCase> {
                 },
             ),
         ),
-        case("request-copy-look", &ShimRequest::Copy(CopyFiles::Stat { path: "/srv".into() })),
+        case(
+            "request-copy-look",
+            &ShimRequest::Copy(CopyFiles::Stat { path: "/srv".into(), list: false }),
+        ),
         case(
             "request-copy-pack",
             &ShimRequest::Copy(CopyFiles::Pack {

@@ -156,7 +156,7 @@ fn terminal_size_from_pb(size: control::TerminalSize) -> TerminalSize {
 
 fn copy_from_pb(copy: control::CopyFiles) -> Option<CopyFiles> {
     Some(match copy.action? {
-        Action::Look(path) => CopyFiles::Stat { path: path.into() },
+        Action::Look(path) => CopyFiles::Stat { path: path.into(), list: copy.list },
         Action::Pack(PackFiles { path, name, follow }) => {
             CopyFiles::Pack { path: path.into(), name: name.into(), follow }
         }

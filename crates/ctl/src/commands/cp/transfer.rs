@@ -108,7 +108,7 @@ impl RemoteContainer {
     pub async fn copy(&mut self, action: Action, local: LocalEndpoint) -> Result<String, Error> {
         let LocalEndpoint { input, output, archive_thread } = local;
         let uses_local_files = archive_thread.is_some();
-        let copy = Some(CopyFiles { action: Some(action) });
+        let copy = Some(CopyFiles { action: Some(action), list: false });
         let start = ExecStart {
             target: self.task_ref.clone(),
             input: input.is_some(),
