@@ -18,7 +18,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 pub use self::allowance::Allowance;
-pub use self::check::{Denial, check_command, check_commands, check_exec};
+pub use self::check::{Denial, check_command, check_commands, check_exec, check_volume_read};
 pub use self::reach::{Reach, new_reaches, spec_reaches, stack_reaches};
 use crate::service::Service;
 use crate::spec::stack_label;

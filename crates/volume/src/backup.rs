@@ -12,6 +12,7 @@ mod cleanup;
 mod command;
 mod create;
 mod damage;
+pub mod download;
 pub mod error;
 pub mod images;
 pub mod isolation;

@@ -8,6 +8,7 @@
 //! number of concurrent execs, the output in flight and the unread input are all bounded. The user sends no more input
 //! than it has flow-control credit for, so signals never queue behind input.
 
+mod backup;
 mod command;
 mod name_check;
 mod port_forward;
@@ -21,9 +22,10 @@ use cluster_daemon::{OnError, Scope, error_chain};
 use cluster_identity::{ChannelOptions, TlsClient, connect};
 use cluster_model::TaskId;
 use cluster_pb::control::v1::exec_request::Item as FromUser;
-use cluster_pb::control::v1::{ExecEnded, ExecRequest, ExecResponse, exec_response};
+use cluster_pb::control::v1::{ExecEnded, ExecRequest, ExecResponse, ExecStart, exec_response};
 use cluster_pb::dispatcher::v1 as pb;
 use cluster_pb::dispatcher::v1::dispatcher_client::DispatcherClient;
+use cluster_volume::LocalVolumes;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
@@ -39,34 +41,51 @@ const MAX_EXECS: usize = 64;
 pub struct ExecPool {
     scope: Scope,
     permits: Arc<Semaphore>,
+    downloads: Arc<backup::DownloadPermits>,
 }
 
 impl ExecPool {
     pub fn new(scope: Scope) -> Self {
-        Self { scope, permits: Arc::new(Semaphore::new(MAX_EXECS)) }
+        Self { scope, permits: Arc::new(Semaphore::new(MAX_EXECS)), downloads: Arc::default() }
     }
 }
 
 /// Handles the exec offers of one session.
 pub struct ExecHandler {
     node: Arc<Node>,
+    volumes: Arc<LocalVolumes>,
     tls: TlsClient,
     manager_address: String,
     pool: Arc<ExecPool>,
 }
 
 impl ExecHandler {
-    pub fn new(node: &Arc<Node>, tls: TlsClient, address: &str, pool: &Arc<ExecPool>) -> Self {
-        Self { node: node.clone(), tls, manager_address: address.to_owned(), pool: pool.clone() }
+    pub fn new(
+        node: &Arc<Node>,
+        volumes: &Arc<LocalVolumes>,
+        tls: TlsClient,
+        address: &str,
+        pool: &Arc<ExecPool>,
+    ) -> Self {
+        Self {
+            node: node.clone(),
+            volumes: volumes.clone(),
+            tls,
+            manager_address: address.to_owned(),
+            pool: pool.clone(),
+        }
     }
 
     pub fn spawn_exec(&self, offer: pb::ExecOffer) {
         let (node, tls, address) =
             (self.node.clone(), self.tls.clone(), self.manager_address.clone());
-        let permits = self.pool.permits.clone();
+        let (permits, downloads) = (self.pool.permits.clone(), self.pool.downloads.clone());
+        let volumes = self.volumes.clone();
         self.pool.scope.spawn("exec", OnError::Log, async move {
             let task_id = offer.task_id.clone();
-            match Box::pin(serve(&node, &permits, &tls, &address, offer)).await {
+            match Box::pin(serve(&node, &permits, (&volumes, &downloads), &tls, &address, offer))
+                .await
+            {
                 Ok(()) => tracing::debug!(task_id, "exec finished"),
                 Err(reason) => tracing::info!(task_id, %reason, "exec was interrupted"),
             }
@@ -106,11 +125,11 @@ impl UserSender {
 async fn serve(
     node: &Node,
     permits: &Semaphore,
+    downloads: (&Arc<LocalVolumes>, &backup::DownloadPermits),
     tls: &TlsClient,
     address: &str,
     offer: pb::ExecOffer,
 ) -> Result<(), ExecError> {
-    let task: TaskId = offer.task_id.parse().map_err(|_| ExecError::InvalidTaskId)?;
     let channel = connect(address, tls, &ChannelOptions::for_transfer()).await?;
     let (sender, receiver) = mpsc::channel(SEND_QUEUE_CAPACITY);
     // The channel is still empty, so there is capacity for this message.
@@ -122,21 +141,15 @@ async fn serve(
         return Err(ExecError::NoCommand);
     };
     let user = UserSender(sender);
-    let ended = match permits.try_acquire() {
-        // Besides commands, the stream serves forwarded ports and three diagnostics: a DNS name check, a port check and
-        // a process list.
-        Ok(_permit) => match &start.try_name {
-            Some(query) => name_check::run(node, task, query, &user).await?,
-            None if start.list_processes && !start.check_ports.is_empty() => {
-                ports::run(node, task, &start.check_ports, &user).await?
-            }
-            None if start.list_processes => processes::run(node, task, &user).await?,
-            None if start.forward_port != 0 => {
-                port_forward::run(node, task, start.forward_port, &mut requests, &user).await?
-            }
-            None => command::run(node, task, start, &mut requests, &user).await?,
-        },
-        Err(_) => {
+    let ended = match (permits.try_acquire(), offer.repository.zip(start.backup.clone())) {
+        (Ok(_permit), Some((repository, download))) => {
+            Box::pin(backup::run(downloads, &repository, &download, &mut requests, &user)).await?
+        }
+        (Ok(_permit), None) => {
+            let task = offer.task_id.parse().map_err(|_| ExecError::InvalidTaskId)?;
+            Box::pin(serve_task(node, task, start, &mut requests, &user)).await?
+        }
+        (Err(_), _) => {
             let reason = format!("{MAX_EXECS} programs of users run on this worker already");
             ExecEnded { exit_code: None, reason }
         }
@@ -147,6 +160,28 @@ async fn serve(
         while next_request(&mut requests).await?.is_some() {}
     }
     Ok(())
+}
+
+/// Besides commands, the stream serves forwarded ports and three diagnostics: a DNS name check, a port check and a
+/// process list.
+async fn serve_task(
+    node: &Node,
+    task: TaskId,
+    start: ExecStart,
+    requests: &mut Streaming<ExecRequest>,
+    user: &UserSender,
+) -> Result<ExecEnded, ExecError> {
+    match &start.try_name {
+        Some(query) => name_check::run(node, task, query, user).await,
+        None if start.list_processes && !start.check_ports.is_empty() => {
+            ports::run(node, task, &start.check_ports, user).await
+        }
+        None if start.list_processes => processes::run(node, task, user).await,
+        None if start.forward_port != 0 => {
+            port_forward::run(node, task, start.forward_port, requests, user).await
+        }
+        None => command::run(node, task, start, requests, user).await,
+    }
 }
 
 /// Returns the user's next message, or `None` if the manager has closed the stream.

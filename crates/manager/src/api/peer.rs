@@ -150,12 +150,16 @@ impl Peer for PeerService {
         let mut requests = request.into_inner();
         let start = exec::read_start(&mut requests).await?;
         let invalid_id = |_| ApiError::invalid_field("start.target", "is not an id");
-        let task: TaskId = start.target.parse().map_err(invalid_id)?;
         let permit = self.context.dispatch.execs.acquire_permit()?;
         let state = self.context.raft.view().state;
         let no_session = || ApiError::new(Code::Stopping, "the task's worker has no session here");
-        let node =
-            state.task(task).and_then(|task| state.node(task.node?)).ok_or_else(no_session)?;
+        let node = if start.backup.is_some() {
+            Some(start.target.parse().map_err(invalid_id)?)
+        } else {
+            let task: TaskId = start.target.parse().map_err(invalid_id)?;
+            state.task(task).and_then(|task| task.node)
+        };
+        let node = node.and_then(|id| state.node(id)).ok_or_else(no_session)?;
         let channel = self.context.dispatch.execs.open_local(node.id, &node.name, start).await?;
         let (sender, receiver) = mpsc::channel(exec::EXEC_QUEUE_CAPACITY);
         self.context.dispatch.request_scope.spawn("relay exec", OnError::Log, async move {

@@ -109,11 +109,19 @@ impl ExecRequests {
         task: &Task,
         start: control::ExecStart,
     ) -> Result<ExecChannel, ApiError> {
-        let state = self.raft.view().state;
         let node =
             task.node.ok_or_else(|| ApiError::new(Code::NotNow, "the task is on no node"))?;
+        self.open_on_node(node, control::ExecStart { target: task.id.to_string(), ..start }).await
+    }
+
+    /// Like [`Self::open`]. The start's target is the id of a task, or for a backup that of the node.
+    pub async fn open_on_node(
+        &self,
+        node: NodeId,
+        start: control::ExecStart,
+    ) -> Result<ExecChannel, ApiError> {
+        let state = self.raft.view().state;
         let name = state.node(node).map(|node| node.name.clone()).unwrap_or_default();
-        let start = control::ExecStart { target: task.id.to_string(), ..start };
         match self.open_local(node, &name, start.clone()).await {
             Err(failure) if failure.code == Code::Stopping => {}
             opened => return opened,
@@ -152,11 +160,22 @@ impl ExecRequests {
         let no_session =
             || ApiError::new(Code::Stopping, format!("worker {name} has no session here"));
         let mailbox = self.sessions.get(node).ok_or_else(no_session)?;
-        let id = ids::request_id();
+        // The password of a repository stays out of the start message, which comes from a user.
+        let repository = start.backup.as_ref().map(|backup| {
+            let part =
+                backup.part.parse().map_err(|_| ApiError::invalid_field("part", "is invalid"))?;
+            Ok::<_, ApiError>(super::volumes::repository(
+                &self.raft.view().state,
+                &backup.volume,
+                part,
+            ))
+        });
+        let (id, repository) = (ids::request_id(), repository.transpose()?);
         let (channel_tx, channel_rx) = oneshot::channel();
         let pending = &self.pending;
         lock(pending).insert(id.clone(), (node, channel_tx));
-        let offer = pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone() };
+        let offer =
+            pb::ExecOffer { request_id: id.clone(), task_id: start.target.clone(), repository };
         let opened = match mailbox.requests.try_send(ToWorker::ExecOffer(offer)) {
             Ok(()) => {
                 tokio::time::timeout(OPEN_TIMEOUT, channel_rx).await.ok().and_then(Result::ok)

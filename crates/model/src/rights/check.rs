@@ -103,6 +103,20 @@ pub fn check_exec(
     denials
 }
 
+/// Returns all reasons why the user may not read the data of a volume. A user who could mount it may read it.
+pub fn check_volume_read(state: &State, rights: &Rights, name: &str) -> BTreeSet<Denial> {
+    let mut denials = BTreeSet::new();
+    if !rights.is_admin() {
+        let mut checker =
+            Checker { state, rights, denials: &mut denials, checked_stacks: &mut BTreeSet::new() };
+        if let Some(volume) = checker.volume(name) {
+            let action = || format!("downloading a backup of volume {name}");
+            checker.change_stack(stack_label(&volume.spec.labels), action);
+        }
+    }
+    denials
+}
+
 struct Checker<'a> {
     state: &'a State,
     rights: &'a Rights,

@@ -17,6 +17,12 @@ const PARTIAL_READ_HINT: &str = "the task may have read a part of the dump";
 /// string.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
+    #[error("the volume has no such backup")]
+    UnknownDownload,
+    #[error(
+        "only an admin may download a backup of an earlier volume with this name, or of another cluster"
+    )]
+    ForeignDownload,
     #[error("{}", error_chain(.0))]
     Io(#[from] io::Error),
     #[error("{}", error_chain(.0))]

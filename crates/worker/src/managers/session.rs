@@ -283,7 +283,13 @@ impl WorkerAgent {
                 scope,
                 self.log_scope.clone(),
             ),
-            exec: exec::ExecHandler::new(&self.node, tls, address, &self.exec_pool),
+            exec: exec::ExecHandler::new(
+                &self.node,
+                &self.supervision.volumes,
+                tls,
+                address,
+                &self.exec_pool,
+            ),
             usage: UsageReporter::new(&self.stats, &self.tls),
         };
         match self.run_message_loop(inbound, outgoing, handlers).await {

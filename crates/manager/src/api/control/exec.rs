@@ -51,6 +51,9 @@ pub(super) async fn start(
     start: pb::ExecStart,
     requests: BoxStream<'static, Result<pb::ExecRequest, Status>>,
 ) -> Result<ReceiverStream<Result<pb::ExecResponse, Status>>, ApiError> {
+    if let Some(download) = start.backup {
+        return Box::pin(super::volumes::downloads::start(context, download, requests)).await;
+    }
     // A toolbox is a debug container that runs a program from another image next to the task.
     let (field, args) = match &start.toolbox {
         Some(toolbox) => ("toolbox.args", &toolbox.args),

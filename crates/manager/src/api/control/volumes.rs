@@ -9,6 +9,7 @@ mod backup_sets;
 pub mod backups;
 pub mod btrfs;
 pub mod copies;
+pub mod downloads;
 mod protection;
 pub mod restores;
 

@@ -466,14 +466,21 @@ pub(super) fn restore_source(
 }
 
 /// Resolves the name of a part that may have backups, even if the part no longer exists.
-fn parse_backup_part(state: &State, volume: &str, part: &str) -> Result<PartName, ApiError> {
+pub(super) fn parse_backup_part(
+    state: &State,
+    volume: &str,
+    part: &str,
+) -> Result<PartName, ApiError> {
     find_part(state, volume, part).or_else(|failure| {
         let is_valid_name = cluster_model::validate::name("volume", volume).is_ok();
         part.parse().ok().filter(|_| is_valid_name).ok_or(failure)
     })
 }
 
-async fn read_state_for_backups(context: &ManagerContext, volume: &str) -> Result<State, ApiError> {
+pub(super) async fn read_state_for_backups(
+    context: &ManagerContext,
+    volume: &str,
+) -> Result<State, ApiError> {
     require_usable_volume(context, volume).await?;
     let state = context.read(false).await?.state;
     if state.data_settings().backup_to.is_empty() { Err(no_target_error()) } else { Ok(state) }
