@@ -366,7 +366,7 @@ impl Client {
             return Ok((String::new(), Rights::ADMIN));
         }
         match self.get_caller(pb::GetCallerRequest {}).await {
-            Ok(pb::GetCallerResponse { name, rights: Some(rights) }) => {
+            Ok(pb::GetCallerResponse { name, rights: Some(rights), .. }) => {
                 Ok((name, rights_from_pb(rights).map_err(|error| Error::caused(&error))?))
             }
             Err(error) if error.code != Some(Code::OlderManager) => Err(error),

@@ -1,6 +1,7 @@
 //! `Forecast`: dry runs that predict the effects of a change. The change is decoded and admitted like a real one and
 //! planned on a copy of the state, but never proposed.
 
+use cluster_model::rights::check_commands;
 use cluster_model::{Envelope, NodeId, State, apply_entry};
 use cluster_pb::control::v1 as pb;
 use cluster_planner::forecast::{Forecast, SlotEffect, forecast};
@@ -8,6 +9,7 @@ use cluster_wire::ApiError;
 
 use super::changes::{self, Purpose, with_service_name};
 use super::routes;
+use crate::access::refusals::refusal_error;
 use crate::context::ManagerContext;
 use crate::ids::random_id;
 
@@ -33,19 +35,25 @@ pub async fn run(
     changes::require_own_stacks(context, &view.state, &commands)?;
     let now_ms = context.clock.now_ms();
     let (state, index) = (view.state.clone(), view.applied_index);
-    let rights = context.rights.clone();
+    let (user, rights) = (context.user.clone(), context.rights.clone());
     // Planning a large change is slow and must not block other requests.
     let planned = context.computations.dry_runs.run(move || {
         let result =
             forecast(&state, &commands, now_ms, random_id()).map_err(|(position, rejection)| {
                 with_service_name(&service_names[position], rejection.into())
             })?;
+        let refusal = refusal_error(&user, &rights, &check_commands(&state, &rights, &commands));
+        let refusal = refusal.map(|error| error.message).unwrap_or_default();
         let mut changed = state.clone();
         for (index, command) in (index + 1..).zip(commands) {
             apply_entry(&mut changed, index, &Envelope::from(command));
         }
         let warnings = routes::new_auth_warnings(&state, &changed, &rights);
-        Ok::<_, ApiError>(pb::ForecastResponse { warnings, ..forecast_to_pb(&state, &result) })
+        Ok::<_, ApiError>(pb::ForecastResponse {
+            warnings,
+            refusal,
+            ..forecast_to_pb(&state, &result)
+        })
     });
     let mut response = planned.await??;
     response.index = index;
@@ -89,6 +97,7 @@ pub fn forecast_to_pb(state: &State, forecast: &Forecast) -> pb::ForecastRespons
         index: 0,
         changes: 0,
         warnings: Vec::new(),
+        refusal: String::new(),
     }
 }
 

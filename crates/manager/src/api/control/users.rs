@@ -295,7 +295,13 @@ pub async fn get_caller(
     context: &ManagerContext,
     _: pb::GetCallerRequest,
 ) -> Result<pb::GetCallerResponse, ApiError> {
+    let (state, rights) = (context.raft.view().state, &context.rights);
+    let is_locked = |stack: &&String| {
+        rights.role == UserRole::Deployer
+            && stack_reaches(&state, stack).keys().any(|reach| !rights.allows(reach))
+    };
     Ok(pb::GetCallerResponse {
+        locked_stacks: rights.stacks.iter().filter(is_locked).cloned().collect(),
         name: context.user.to_string(),
         rights: Some(rights_to_pb(&context.rights)),
     })
