@@ -151,8 +151,11 @@ async fn stream_logs(
             request.since_ms = request.since_ms.max(start_ms);
         }
         stream = match reopen_stream(&mut client, &request).await {
-            // The service or task was removed, so there will be no more lines.
-            Err(error) if args.follow && error.code == Some(Code::NotFound) => return Ok(()),
+            Err(error) if args.follow && error.code == Some(Code::NotFound) => {
+                let reason = "it was removed, or is no longer in a stack of yours";
+                invocation.printer.message(&format!("notice: {error}: {reason}"));
+                return Ok(());
+            }
             opened => opened?,
         };
     }
