@@ -28,8 +28,16 @@ async def main():
         for tool in ["inspect", "explain", "events"]:
             assert name in json.dumps(await call(tool, service=name))
         assert (await client.call_tool("inspect", {"service": name, "context": "admin"})).is_error
+        misspelt = await client.call_tool("events", {"service": "apj"})
+        assert misspelt.is_error and "E0102" in misspelt.content[0].text, misspelt
+        assert (await call("logs", service=name, search="no such line", last_minutes=5))["lines"] == []
+        assert (await call("inspect", service=name))["revisions"][0]["changes"][0]["field"] == "container.env.MODE"
+        assert [(await call(tool))[tool] for tool in ["routes", "volumes"]] == [[], []]
+        assert name in json.dumps(await call("usage"))
 
-        number = (await call("propose", service=name, rollback_to=0, reason="revision 2 exits"))["number"]
+        proposal = await call("propose", service=name, rollback_to=0, reason="revision 2 exits")
+        number = proposal["number"]
+        assert not proposal["obstacle"], proposal
         for _ in range(600):
             if (await call("proposal", number=number))["status"] == "approved":
                 return

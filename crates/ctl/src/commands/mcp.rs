@@ -1,5 +1,6 @@
 //! `mcp`: serves the Model Context Protocol on standard input and output, for AI tools.
 
+mod arguments;
 mod tools;
 
 use std::sync::Arc;
@@ -117,12 +118,17 @@ impl ServerHandler for McpServer {
         };
         Ok(match Box::pin(call).await {
             Ok(value) => CallToolResult::success(vec![ContentBlock::text(encode_bounded(value))]),
-            Err(error) => CallToolResult::error(vec![ContentBlock::text(
-                Vec::from_iter([error.message].into_iter().chain(error.causes)).join(": "),
-            )]),
+            Err(error) => CallToolResult::error(vec![ContentBlock::text(describe_error(error))]),
         }
         .into())
     }
+}
+
+fn describe_error(error: Error) -> String {
+    let mut text = Vec::from_iter([error.message].into_iter().chain(error.causes)).join(": ");
+    text.extend(error.code.map(|code| format!(" ({})", code.as_str())));
+    text.extend(error.hint.map(|hint| format!("\nhint: {hint}")));
+    text
 }
 
 /// Encodes an object, and halves its largest list or text until it fits. The tools put their most important items first.
