@@ -332,6 +332,9 @@ pub async fn list_users(
             .iter()
             .map(|session| u32::from(now_ms < session.expires_at_ms))
             .sum(),
+        invited_until_ms: (user.invitation.as_ref().map(|invitation| invitation.expires_at_ms))
+            .filter(|until_ms| now_ms < *until_ms)
+            .unwrap_or_default(),
     });
     let users = [shared_admin].into_iter().chain(users).collect();
     Ok(pb::ListUsersResponse { users, index: view.applied_index })
