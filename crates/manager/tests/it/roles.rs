@@ -1,6 +1,8 @@
 //! Tests of roles: the calls of each role, and the data that a limited user can read.
 
+mod audit;
 mod proposals;
+mod stacks;
 
 use std::collections::BTreeMap;
 
