@@ -1,4 +1,4 @@
-// The console's behaviour: sign-in, live updates, dialogs, and the cursor of graphs. The server renders all content,
+// The console's behaviour: sign-in, live updates, dialogs, uploads, and the cursor of graphs. The server renders all content,
 // and pages can be read without this script.
 
 const MAX_LOG_LINES = 5000;
@@ -9,10 +9,14 @@ const TYPING_DELAY_MS = 150;
 
 const main = document.querySelector("main");
 
-// Merges new content into an element, and keeps the text that the user has typed.
+// Merges new content into an element, and keeps the text that the user has typed or revealed.
 function merge(element, content) {
-  const isTyped = (name, node) => name === "value" && node.matches("input:not([type=hidden])");
-  Idiomorph.morph(element, content, { callbacks: { beforeAttributeUpdated: (name, node) => !isTyped(name, node) } });
+  const isOfUser = (name, node) => name === "open" || (name === "value" && node.matches("input:not([type=hidden])"));
+  const callbacks = {
+    beforeAttributeUpdated: (name, node) => !isOfUser(name, node),
+    beforeNodeMorphed: (node) => node.nodeName !== "TEXTAREA",
+  };
+  Idiomorph.morph(element, content, { callbacks });
 }
 
 // Sign-in
@@ -98,13 +102,13 @@ const dialog = document.createElement("dialog");
 let latestLoad = 0;
 
 // Returns null if a later load has started meanwhile.
-async function loadDialogContent(url) {
+async function loadDialogContent(url, body) {
   const load = ++latestLoad;
-  const html = await fetch(url).then((response) => response.text(), showDisconnected);
+  const html = await fetch(url, body && { method: "POST", body }).then((response) => response.text(), showDisconnected);
   if (load !== latestLoad || !html) return null;
   const content = new DOMParser().parseFromString(html, "text/html").getElementById("dialog-content");
   content?.querySelector("noscript")?.remove();
-  if (!content) location.assign(url);
+  if (!content) location.assign(body ? location.href : url);
   return content;
 }
 
@@ -117,11 +121,15 @@ async function openDialog(url) {
   dialog.setAttribute("aria-label", content.querySelector("h1").textContent);
   dialog.replaceChildren(content);
   if (!dialog.open) dialog.showModal();
-  dialog.querySelector("input:not([type=hidden])")?.select();
+  const field = dialog.querySelector("[autofocus]") ?? dialog.querySelector("input:not([type=hidden])");
+  field?.focus();
+  field?.select();
 }
 
 async function reloadForm(form) {
-  const content = await loadDialogContent(`${form.action}?${new URLSearchParams(new FormData(form))}`);
+  const fields = new URLSearchParams(new FormData(form));
+  // A form that can have a password keeps it out of the address.
+  const content = await (form.method === "post" ? loadDialogContent(form.action, fields) : loadDialogContent(`${form.action}?${fields}`));
   if (content && form.isConnected) merge(form.closest("#dialog-content"), content);
 }
 
@@ -131,7 +139,7 @@ document.addEventListener("input", ({ target }) => {
   if (!form) return;
   // The button belongs to the previous value until the new forecast has arrived.
   latestLoad++;
-  form.parentElement.querySelector("form[method=post] > button")?.setAttribute("disabled", "");
+  form.parentElement.querySelector("form.body > button")?.setAttribute("disabled", "");
   clearTimeout(typingTimer);
   typingTimer = setTimeout(() => reloadForm(form), TYPING_DELAY_MS);
 });
@@ -142,7 +150,7 @@ document.addEventListener("submit", async (event) => {
   event.preventDefault();
   clearTimeout(typingTimer);
   await reloadForm(form);
-  const next = form.parentElement.querySelector(".results a, form[method=post] > button");
+  const next = form.parentElement.querySelector(".results a, form.body > button");
   if (next?.matches("a")) next.click();
   else next?.focus();
 });
@@ -174,6 +182,50 @@ document.addEventListener("keydown", (event) => {
   }
 });
 
+// Uploads. The server needs the size of a file in advance, so the file itself is the body of the request.
+
+function send(url, file, onProgress) {
+  return new Promise((resolve) => {
+    const request = new XMLHttpRequest();
+    request.upload.onprogress = onProgress;
+    request.onloadend = () => resolve(request);
+    request.open("POST", url);
+    request.send(file);
+  });
+}
+
+async function upload(button, files) {
+  const status = document.getElementById("upload-status");
+  const show = (tone, text) => Object.assign(status, { hidden: false, className: `banner ${tone}`, textContent: text });
+  for (const file of files) {
+    let url = `${button.dataset.upload}&${new URLSearchParams({ name: file.name, size: file.size })}`;
+    show("info", `Uploading ${file.name}…`);
+    let response = await send(`${url}&check=1`);
+    if (response.status === 409) {
+      if (!confirm(`${file.name} exists. Replace it?`)) continue;
+      url += "&replace=1";
+    }
+    if ([204, 409].includes(response.status)) {
+      response = await send(url, file, ({ loaded }) => show("info", `Uploading ${file.name}: ${Math.floor((100 * loaded) / file.size)} %`));
+    }
+    if (response.status !== 204) {
+      const reason = response.status === 400 ? response.responseText : "The connection was lost or refused. Reload the page to see whether the file has arrived.";
+      return show("bad", `The upload of ${file.name} failed. ${reason}`);
+    }
+  }
+  location.reload();
+}
+
+const picker = Object.assign(document.createElement("input"), { type: "file", multiple: true, hidden: true });
+picker.addEventListener("change", async () => {
+  const button = document.querySelector("[data-upload]");
+  button.disabled = true;
+  await upload(button, [...picker.files]);
+  button.disabled = false;
+  picker.value = "";
+});
+document.querySelector("[data-upload]")?.addEventListener("click", () => picker.click());
+
 // The cursor of graphs
 
 document.addEventListener("pointermove", (event) => {
@@ -203,7 +255,7 @@ address.hash = "";
 address.searchParams.delete("sent");
 history.replaceState(null, "", address);
 
-document.body.append(dialog);
+document.body.append(dialog, picker);
 dialog.addEventListener("close", () => dialog.replaceChildren());
 document.getElementById("lines")?.scrollTo(0, 1e9);
 if (document.getElementById("sign-in")) {

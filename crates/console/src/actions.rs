@@ -6,33 +6,31 @@
 //! *Guarantees.* A request is sent only if its object is unchanged since the sheet was shown. Each sheet carries a
 //! random token, so a form that is submitted twice is executed once. A request is never sent again.
 
+mod administration;
 mod forecast;
+mod inputs;
 mod node_and_host;
 mod proposal;
 mod service;
+mod settings;
 mod sheet;
+mod submissions;
 mod volume;
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use cluster_client::{Client, Error, Exit};
+use cluster_client::{Client, Error};
 use cluster_model::ingress::WAKE_TIMEOUT;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::control::v1::forecast_request::Change;
-use maud::{Markup, html};
-use tokio::sync::OnceCell;
 
 pub(crate) use self::sheet::{button, render_inline_sheet, render_sheet};
+pub(crate) use self::submissions::{ActionLog, outcome_message, submit};
 pub(crate) use self::volume::HOME_IS_OFF;
 use crate::context::PageContext;
-use crate::format;
-use crate::html::{self, Icon, Tone};
+use crate::html::{Icon, Tone};
 use crate::location::Url;
 
-/// Number of submitted forms that are remembered.
-const MAX_SUBMISSIONS: usize = 256;
 /// The managers may have to wake a sleeping service before they can start its backup.
 const BACKUP_START_TIMEOUT: Duration = WAKE_TIMEOUT.saturating_add(Duration::from_secs(10));
 
@@ -71,15 +69,54 @@ action_kinds! {
     TakeOver: "takeover",
     Approve: "approve",
     Reject: "reject",
+    SetVariable: "set-variable",
+    RemoveVariable: "remove-variable",
+    SetLimits: "set-limits",
+    AddDomain: "add-domain",
+    RemoveDomain: "remove-domain",
+    RequireIsolation: "require",
+    InviteUser: "invite",
+    SignOutUser: "sign-out-user",
+    RemoveUser: "remove-user",
+}
+
+impl ActionKind {
+    /// Whether the action's command has `--propose`.
+    pub fn can_be_proposed(self) -> bool {
+        self.changes_settings()
+            || matches!(
+                self,
+                Self::Scale
+                    | Self::Restart
+                    | Self::DeployTag
+                    | Self::RollBack
+                    | Self::RemoveService
+                    | Self::Drain
+                    | Self::Undrain
+            )
+    }
+
+    fn changes_settings(self) -> bool {
+        matches!(
+            self,
+            Self::SetVariable
+                | Self::RemoveVariable
+                | Self::SetLimits
+                | Self::AddDomain
+                | Self::RemoveDomain
+        )
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Action {
     pub kind: ActionKind,
-    /// The name of a service, node, host or volume, `VOLUME/PART`, or the number of a proposal.
+    /// The name of a service, stack, node, host, volume or user, `VOLUME/PART`, or the number of a proposal.
     pub target: String,
     /// The argument, such as a number of replicas, a tag, a revision, a node or a backup's id.
     pub value: String,
+    /// The second argument, such as the value of a variable, a CPU limit, a port or a user's stacks.
+    pub extra: String,
 }
 
 /// What an action would do, given the state that was read for it.
@@ -112,6 +149,21 @@ pub enum ActionRequest {
     Restore(Box<pb::RestoreVolumeRequest>),
     TakeOver(pb::TakeOverVolumeRequest),
     Decide(pb::DecideProposalRequest),
+    Propose(pb::CreateProposalRequest),
+    RequireIsolation(pb::RequireIsolationRequest),
+    InviteUser(pb::InviteUserRequest),
+    UpdateUser(pb::UpdateUserRequest),
+    RevokeUser(pb::RevokeUserRequest),
+}
+
+/// The managers' response to an action.
+#[derive(Debug, Default)]
+pub struct ActionResponse {
+    warnings: Vec<String>,
+    /// The number of the proposal that was made.
+    proposal: Option<u64>,
+    /// The link of an invitation.
+    link: Option<String>,
 }
 
 /// One line of a sheet.
@@ -161,27 +213,43 @@ impl ActionPlan {
 
 impl Action {
     pub fn new(kind: ActionKind, target: &str, value: impl ToString) -> Self {
-        Self { kind, target: target.to_owned(), value: value.to_string() }
+        Self { kind, target: target.to_owned(), value: value.to_string(), extra: String::new() }
+    }
+
+    #[must_use]
+    pub fn with_extra(self, extra: impl ToString) -> Self {
+        Self { extra: extra.to_string(), ..self }
     }
 
     /// Reads the action from the query of a sheet's address, or from its form.
     pub(crate) fn from_query(query: &Url) -> Option<Self> {
         let kind = ActionKind::ALL.iter().find(|kind| kind.name() == query.get("do"))?;
-        Some(Self::new(*kind, query.get("target"), query.get("value").trim()))
+        // Browsers send each line break of a form as CRLF.
+        let extra = query.get("extra").replace("\r\n", "\n");
+        Some(
+            Self::new(*kind, query.get("target").trim(), query.get("value").trim())
+                .with_extra(extra),
+        )
     }
 
+    /// The value of a variable stays out of the address, which histories and access logs keep.
     fn sheet_url(&self, context: &PageContext) -> Url {
         context
             .link(&["action"])
             .with("do", self.kind.name())
             .with("target", &self.target)
             .with("value", &self.value)
+            .with("extra", if self.kind == ActionKind::SetVariable { "" } else { &self.extra })
     }
 
     /// Returns the page that shows the effect of the action.
     fn object_url(&self, context: &PageContext) -> Url {
         match self.kind {
             ActionKind::RemoveService => context.link(&["services"]),
+            ActionKind::RequireIsolation => context.link(&["stacks", &self.target]),
+            ActionKind::InviteUser | ActionKind::SignOutUser | ActionKind::RemoveUser => {
+                context.link(&["users"])
+            }
             ActionKind::Approve | ActionKind::Reject => context.link(&["proposals", &self.target]),
             ActionKind::Drain | ActionKind::Undrain => context.link(&["nodes", &self.target]),
             ActionKind::PauseHost | ActionKind::ResumeHost => context.link(&["routes"]),
@@ -213,6 +281,11 @@ impl Action {
             ActionKind::Approve | ActionKind::Reject => {
                 Box::pin(proposal::plan(self, client)).await
             }
+            ActionKind::RequireIsolation => Ok(administration::require_isolation(self)),
+            ActionKind::InviteUser => administration::invite(self),
+            ActionKind::SignOutUser | ActionKind::RemoveUser => {
+                Ok(administration::end_access(self))
+            }
             _ => Box::pin(service::plan(self, client)).await,
         }
     }
@@ -229,24 +302,46 @@ impl ActionRequest {
             Self::RollBack(request) => Change::RollBack(request.clone()),
             Self::Steer(request) => Change::Steer(request.clone()),
             Self::MoveVolume(request) => Change::MoveVolume(request.clone()),
-            Self::PauseHost(_)
-            | Self::UpdateVolume(_)
-            | Self::BackUp(_)
-            | Self::Restore(_)
-            | Self::Decide(_)
-            | Self::TakeOver(_) => return None,
+            _ => return None,
         })
     }
 
-    /// Sends the request once, and returns the managers' warnings.
-    pub async fn send(self, client: &mut Client) -> Result<Vec<String>, Error> {
+    /// Returns the request that proposes this change.
+    pub fn into_proposal(self, client: &Client, reason: &str) -> Self {
+        let changes =
+            vec![pb::ForecastRequest { change: self.to_change(client), then: Vec::new() }];
+        let changes = Some(pb::ChangeSet { changes, ..Default::default() });
+        Self::Propose(pb::CreateProposalRequest { changes, reason: reason.to_owned() })
+    }
+
+    /// Sends the request once.
+    pub async fn send(self, client: &mut Client) -> Result<ActionResponse, Error> {
+        let mut response = ActionResponse::default();
         match self {
-            Self::UpdateService(request) => {
-                return Ok(client.update_service(*request).await?.warnings);
+            Self::UpdateService(request) => client
+                .update_service(*request)
+                .await
+                .map(|updated| response.warnings = updated.warnings),
+            Self::Propose(request) => {
+                let created = client.create_proposal(request).await?;
+                let proposal = created.proposal.ok_or_else(|| {
+                    Error::refused("it would have no effect, so no proposal was made")
+                })?;
+                (response.warnings, response.proposal) = (created.warnings, Some(proposal.number));
+                Ok(())
             }
+            Self::InviteUser(request) => client.invite_user(request).await.map(|invited| {
+                (response.warnings, response.link) = (invited.warnings, Some(invited.link));
+            }),
+            Self::UpdateUser(request) => client.update_user(request).await.map(drop),
+            Self::RevokeUser(request) => client.revoke_user(request).await.map(drop),
+            Self::RequireIsolation(request) => client.require_isolation(request).await.map(drop),
             Self::RollBack(request) => client.roll_back_service(request).await.map(drop),
             Self::Steer(request) => client.steer_rollout(request).await.map(drop),
-            Self::RemoveService(request) => client.remove_service(request).await.map(drop),
+            Self::RemoveService(request) => client
+                .remove_service(request)
+                .await
+                .map(|removed| response.warnings = removed.warnings),
             Self::UpdateNode(request) => client.update_node(request).await.map(drop),
             Self::PauseHost(request) => client.pause_host(request).await.map(drop),
             Self::UpdateVolume(request) => client.update_volume(*request).await.map(drop),
@@ -261,103 +356,6 @@ impl ActionRequest {
             Self::Decide(request) => client.decide_proposal(request).await.map(drop),
             Self::TakeOver(request) => client.take_over_volume(request).await.map(drop),
         }
-        .map(|()| Vec::new())
+        .map(|()| response)
     }
-}
-
-/// The forms that were submitted for one cluster, and the last forecast of a live page.
-#[derive(Default)]
-pub(crate) struct ActionLog {
-    submissions: Mutex<VecDeque<Arc<Submission>>>,
-    inline_preview: sheet::PreviewCache,
-}
-
-struct Submission {
-    token: String,
-    action: Action,
-    /// Set once the request was sent. A repeated form waits for it.
-    outcome: OnceCell<Outcome>,
-}
-
-struct Outcome {
-    label: String,
-    result: Result<Vec<String>, Error>,
-}
-
-impl ActionLog {
-    fn submissions(&self) -> MutexGuard<'_, VecDeque<Arc<Submission>>> {
-        self.submissions.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn find_or_add(&self, token: &str, action: &Action) -> Arc<Submission> {
-        let mut all = self.submissions();
-        if let Some(known) =
-            all.iter().find(|known| known.token == token && known.action == *action)
-        {
-            return known.clone();
-        }
-        if all.len() == MAX_SUBMISSIONS {
-            all.pop_front();
-        }
-        let added = Arc::new(Submission {
-            token: token.to_owned(),
-            action: action.clone(),
-            outcome: OnceCell::new(),
-        });
-        all.push_back(added.clone());
-        added
-    }
-}
-
-/// Executes a submitted sheet, and returns the page to show next.
-pub(crate) async fn submit(context: PageContext, form: Url) -> Url {
-    let Some(action) = Action::from_query(&form) else { return context.link(&["action"]) };
-    let submission = context.cluster.actions.find_or_add(form.get("token"), &action);
-    let execute = || async {
-        let mut client = context.client().map_err(|_| sheet::FAILED)?;
-        let plan = action.plan(&mut client).await.map_err(|_| sheet::FAILED)?;
-        if plan.version != form.get("version") {
-            return Err(sheet::CHANGED);
-        }
-        if plan.needs_name && form.get("name").trim() != action.target {
-            return Err(sheet::WRONG_NAME);
-        }
-        Ok(Outcome { result: Box::pin(plan.request.send(&mut client)).await, label: plan.label })
-    };
-    match Box::pin(submission.outcome.get_or_try_init(execute)).await {
-        Ok(_) => action.object_url(&context).with("sent", &submission.token),
-        Err(reason) => action.sheet_url(&context).with("again", reason),
-    }
-}
-
-/// Renders the outcome of the form whose token is the parameter `sent`.
-pub(crate) fn outcome_message(context: &PageContext) -> Markup {
-    let submissions = context.cluster.actions.submissions();
-    let mut sent =
-        submissions.iter().rev().filter(|submission| submission.token == context.url.get("sent"));
-    let found =
-        sent.find_map(|submission| Some((submission.action.kind, submission.outcome.get()?)));
-    let Some((kind, Outcome { label, result })) = found else { return html! {} };
-    let (tone, heading, text) = match result {
-        Ok(warnings) => (
-            if warnings.is_empty() { Tone::Good } else { Tone::Warn },
-            "Accepted:",
-            html! { (label) "." @for warning in warnings { " " (format::sentence(warning)) } },
-        ),
-        // Only a response of a manager proves that nothing was changed. A move consists of one change for each of the
-        // task's volumes, so it can fail halfway.
-        Err(error)
-            if kind == ActionKind::MoveVolume
-                || error.exit == Exit::TimedOut
-                || error.exit == Exit::Unreachable && error.code.is_none() =>
-        {
-            (
-                Tone::Warn,
-                "This may have happened:",
-                html! { (label) ". " (format::sentence(&error.message)) " It is not sent again. The present state is below." },
-            )
-        }
-        Err(error) => (Tone::Bad, "Nothing was changed.", html::error_text(error)),
-    };
-    html! { p.banner.(tone.class()) #outcome role="status" { b { (heading) } " " (text) } }
 }

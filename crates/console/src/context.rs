@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_client::{Client, Error};
-use cluster_model::rights::UserRole;
 use cluster_pb::control::v1::InUse;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -76,8 +75,17 @@ impl PageContext {
         self.snapshot.connection == Connection::Live
     }
 
-    pub fn is_read_only(&self) -> bool {
-        self.objects.role.is_some_and(|role| role < UserRole::Operator)
+    pub fn is_admin(&self) -> bool {
+        self.objects.caller.rights.is_admin()
+    }
+
+    /// Names the state in which a manager responds, but confirms no read. A single manager is its own leader, and only slow.
+    pub fn no_leader_heading(&self) -> &'static str {
+        if self.objects.cluster.managers.len() == 1 {
+            "The manager is slow"
+        } else {
+            "The managers have no leader"
+        }
     }
 
     /// Returns a reassuring heading only if everything has been read, because a list that failed looks empty.

@@ -98,17 +98,19 @@ pub fn shell_word(word: &str) -> String {
     if is_plain { word.to_owned() } else { shlex::try_quote(word).unwrap_or_default().into_owned() }
 }
 
+/// Whether [`finish`] replaces the character with a mark.
+pub fn is_invisible(c: char) -> bool {
+    c.is_control() && !matches!(c, '\n' | '\t')
+        || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
 /// Returns the HTML that is sent to the browser. Control characters and direction marks become visible marks, because
 /// users' text could otherwise hide or reorder the text around it.
 pub fn finish(markup: Markup) -> String {
-    let is_hidden = |c: char| {
-        c.is_control() && !matches!(c, '\n' | '\t')
-            || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
     let html = markup.into_string();
     let mut output = String::with_capacity(html.len());
     for c in html.chars() {
-        if is_hidden(c) {
+        if is_invisible(c) {
             output.push_str(&format!("‹U+{:04X}›", u32::from(c)));
         } else {
             output.push(c);

@@ -16,10 +16,12 @@ use crate::html::{self, Tone};
 const MIN_STEPS: usize = 30;
 /// The possible distances of the labels on the time axis.
 const TICK_MINUTES: [u64; 8] = [1, 2, 5, 15, 30, 60, 180, 360];
-const MAX_MARKS: usize = 20;
-/// The width that the label of a mark needs, and the minimum distance of two marks of one tone, in percent.
-const LABEL_WIDTH: f64 = 20.0;
-const MARK_DISTANCE: f64 = 1.2;
+/// The width that a character of a mark's label needs on a desktop, in percent.
+const CHARACTER_WIDTH: f64 = 0.95;
+/// The baselines of the rows of marks, in the order in which they are filled.
+const MARK_ROWS: [u32; 2] = [32, 15];
+/// Maximum number of events that are considered for a mark.
+const MAX_MARK_CANDIDATES: usize = 200;
 
 /// One graph of a timeline.
 pub struct Graph {
@@ -126,8 +128,8 @@ pub fn timeline(
         .filter(|at_ms| (4.0..88.0).contains(&position(*at_ms)));
     let content = html! {
         div.graphs data-start=(history.start_ms.saturating_add_signed(offset_ms)) data-step=(history.step_ms) {
-            svg height="22" role="img" aria-label="Events; the page Events lists them" {
-                @for mark in &marks { (mark.render()) }
+            svg height="38" role="img" aria-label="Events; the page Events lists them" {
+                @for (index, mark) in marks.iter().enumerate() { (mark.render(index == 0)) }
             }
             @for graph in graphs(&history) { (render_graph(&graph, &history, &marks)) }
             svg height="22" aria-hidden="true" {
@@ -171,7 +173,7 @@ fn render_graph(graph: &Graph, history: &GetHistoryResponse, marks: &[Mark]) -> 
                 text y=(y) dy="13" { (label) }
             }
             line.axis x2="100%" y1="100%" y2="100%" {}
-            @for mark in marks { g.moment.(mark.tone.class()) { line x1=(mark.x()) x2=(mark.x()) y2="100%" {} } }
+            @for (index, mark) in marks.iter().enumerate() { g.moment.(mark.tone.class()).minor[index > 0] { line x1=(mark.x()) x2=(mark.x()) y2="100%" {} } }
             svg viewBox={ "0 0 " (values.len()) " 100" } preserveAspectRatio="none" {
                 path.area d=(area) {}
                 path.curve d=(curve) {}
@@ -210,8 +212,9 @@ struct Mark {
     tone: Tone,
     label: String,
     description: String,
-    /// The SVG anchor of the label, or `None` if there is no room for it.
-    anchor: Option<&'static str>,
+    baseline: u32,
+    /// The range that the mark and its label cover, in percent.
+    extent: (f64, f64),
 }
 
 impl Mark {
@@ -219,66 +222,69 @@ impl Mark {
         format!("{:.1}%", self.position)
     }
 
-    fn render(&self) -> Markup {
+    /// A phone has room only for the label of the first mark.
+    fn render(&self, is_first: bool) -> Markup {
+        let (offset, anchor) =
+            if self.extent.0 + 1.0 < self.position { (-9, "end") } else { (9, "start") };
         html! {
-            g.moment.(self.tone.class()) {
+            g.moment.(self.tone.class()).minor[!is_first] {
                 title { (self.description) }
                 @if self.tone == Tone::Bad {
-                    svg x=(self.x()) y="14" { path d="M0-5 5 0 0 5-5 0z" {} }
+                    svg x=(self.x()) y=(self.baseline - 4) { path d="M0-5 5 0 0 5-5 0z" {} }
                 } @else {
-                    circle cx=(self.x()) cy="14" r="3.5" {}
+                    circle cx=(self.x()) cy=(self.baseline - 4) r="3.5" {}
                 }
-                @if let Some(anchor) = self.anchor {
-                    text.minor x=(self.x()) dx=(if anchor == "end" { -9 } else { 9 }) y="18" text-anchor=(anchor) { (self.label) }
-                }
+                text x=(self.x()) dx=(offset) y=(self.baseline) text-anchor=(anchor) { (self.label) }
             }
         }
     }
 }
 
-/// Returns the marks of deploys, failures, drains and lost nodes. The events must be sorted newest first.
+/// Returns the marks of deploys, failures, drains and lost nodes, the most important first. An event gets a mark only if
+/// there is room for its name. The events must be sorted newest first.
 fn marks<'a>(
     events: impl Iterator<Item = &'a ClusterEvent>,
     position: impl Fn(u64) -> f64,
 ) -> Vec<Mark> {
-    let mut marks: Vec<Mark> = Vec::new();
-    for event in events {
-        let tone = match (event.kind.as_str(), event.action.as_str()) {
-            ("service", "created" | "updated" | "rolled-back" | "scaled") => Tone::Info,
-            ("task", "failed" | "out-of-memory") | ("node", "down") => Tone::Bad,
-            ("node", "drained" | "activated") => Tone::Plain,
-            _ => continue,
+    let candidates = events.filter_map(|event| {
+        let (rank, tone, verb) = match (event.kind.as_str(), event.action.as_str()) {
+            ("node", "down") => (0, Tone::Bad, "down"),
+            ("task", "failed" | "out-of-memory") => (1, Tone::Bad, "fails"),
+            ("service", "updated") => (2, Tone::Info, "updated"),
+            ("service", "rolled-back") => (2, Tone::Info, "rolled back"),
+            ("node", verb @ ("drained" | "activated")) => (3, Tone::Plain, verb),
+            ("service", verb @ ("created" | "scaled")) => (4, Tone::Info, verb),
+            _ => return None,
         };
-        let position = position(event.at_ms);
-        if marks.iter().any(|mark| mark.tone == tone && mark.position - position < MARK_DISTANCE) {
+        let name = if event.kind == "task" { &event.service } else { &event.name };
+        Some((rank, tone, format!("{} {verb}", truncate_with_ellipsis(name, 20)), event))
+    });
+    let mut candidates: Vec<_> = candidates.take(MAX_MARK_CANDIDATES).collect();
+    // A crash loop is marked where it began.
+    candidates
+        .sort_by_key(|(rank, tone, _, event)| (*rank, (*tone == Tone::Bad).then_some(event.at_ms)));
+    let mut marks: Vec<Mark> = Vec::new();
+    for (_, tone, label, event) in candidates {
+        if tone == Tone::Bad && marks.iter().any(|mark| mark.label == label) {
             continue;
         }
-        let label = format!(
-            "{} {}",
-            truncate_with_ellipsis(&event.name, 14),
-            event.action.replace('-', " ")
-        );
-        marks.push(Mark {
-            position,
-            tone,
-            label,
-            description: truncate_with_ellipsis(&event.text, 120),
-            anchor: None,
-        });
-        if marks.len() == MAX_MARKS {
-            break;
-        }
-    }
-    marks.reverse();
-    let mut free_from = 0.0;
-    for index in 0..marks.len() {
-        let next = marks.get(index + 1).map_or(100.0, |next| next.position);
-        let mark = &mut marks[index];
-        (mark.anchor, free_from) = match mark.position {
-            position if position - free_from >= LABEL_WIDTH => (Some("end"), position),
-            position if next - position >= LABEL_WIDTH => (Some("start"), position + LABEL_WIDTH),
-            position => (None, position),
+        let (position, width) =
+            (position(event.at_ms), (label.chars().count() + 3) as f64 * CHARACTER_WIDTH);
+        let (left, right) =
+            ((position - width, position + 1.0), (position - 1.0, position + width));
+        let sides = if position > 50.0 { [left, right] } else { [right, left] };
+        let is_free = |(baseline, (start, end)): &(u32, (f64, f64))| {
+            let mut others = marks.iter().filter(|mark| mark.baseline == *baseline);
+            *start >= -1.0
+                && *end <= 101.0
+                && others.all(|mark| mark.extent.1 <= *start || *end <= mark.extent.0)
         };
+        let mut places =
+            MARK_ROWS.into_iter().flat_map(|baseline| sides.map(|extent| (baseline, extent)));
+        if let Some((baseline, extent)) = places.find(is_free) {
+            let description = truncate_with_ellipsis(&event.text, 120);
+            marks.push(Mark { position, tone, label, description, baseline, extent });
+        }
     }
     marks
 }
@@ -293,5 +299,26 @@ mod tests {
         let (curve, area) = paths(&values, |value| value as f64);
         assert_eq!(curve, "M1 1 4 1 5 2M6 3 7 3");
         assert_eq!(area, "M1 1 4 1 5 2V100H1zM6 3 7 3V100H6z");
+    }
+
+    #[test]
+    fn crash_loop_has_one_named_mark_beside_its_update() {
+        let event = |at_ms, kind: &str, action: &str| {
+            let (name, service) = ("api".to_owned(), "api".to_owned());
+            ClusterEvent {
+                at_ms,
+                kind: kind.into(),
+                action: action.into(),
+                name,
+                service,
+                ..Default::default()
+            }
+        };
+        let mut events = Vec::from_iter((81..99).rev().map(|at_ms| event(at_ms, "task", "failed")));
+        events.push(event(80, "service", "updated"));
+        let marks = marks(events.iter(), |at_ms| at_ms as f64);
+        let found =
+            Vec::from_iter(marks.iter().map(|mark| (mark.label.as_str(), mark.position as u32)));
+        assert_eq!(found, [("api fails", 81), ("api updated", 80)]);
     }
 }

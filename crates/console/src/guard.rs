@@ -80,6 +80,11 @@ pub fn is_own_request(scheme: &str, authority: &str, method: &Method, headers: &
         && (only_reads || has(header::ORIGIN, &format!("{scheme}://{authority}")))
 }
 
+/// Whether the browser reports that a page of another origin has caused the request.
+pub fn is_from_other_site(headers: &HeaderMap) -> bool {
+    headers.get("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
+}
+
 /// Adds the security headers, unless the handler has set them.
 pub fn add_headers(headers: &mut HeaderMap) {
     for (name, value) in [

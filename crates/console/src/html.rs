@@ -8,6 +8,8 @@ use crate::format;
 use crate::location::Url;
 
 pub const ROWS_PER_PAGE: usize = 100;
+/// A text of this length fills about two lines on a phone.
+const SHORT_TEXT_BYTES: usize = 110;
 
 /// The meaning of a colour. The variants are sorted by urgency, and `Bad` means that something is wrong now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,8 +70,11 @@ icons! {
     Disk: "M2.5 4a5.5 2.2 0 1 0 11 0a5.5 2.2 0 1 0-11 0v8a5.5 2.2 0 0 0 11 0V4M2.5 8a5.5 2.2 0 0 0 11 0",
     Dot: "M6 8a2 2 0 1 0 4 0a2 2 0 1 0-4 0M7.3 8a.7.7 0 1 0 1.4 0a.7.7 0 1 0-1.4 0",
     Fail: circled!("M5.9 5.9l4.2 4.2M10.1 5.9l-4.2 4.2"),
+    File: "M4 2h5l3 3v9H4zM9 2v3h3",
+    Folder: "M2 3.5h4l1.5 1.8H14v7.2H2z",
     Globe: circled!("h12.4M8 1.8a2.5 6.2 0 1 0 0 12.4a2.5 6.2 0 1 0 0-12.4"),
     Home: "M2 2h5v7H2zM9 7h5v7H9zM9 2h5v3H9zM2 11h5v3H2z",
+    Key: "M2 8a2.7 2.7 0 1 0 5.4 0a2.7 2.7 0 1 0-5.4 0M7.4 8H14v2.6M11.3 8v2",
     Ok: circled!("M5.4 8.2l1.8 1.8 3.4-3.8"),
     Pause: circled!("M6.5 5.8v4.4M9.5 5.8v4.4"),
     Pulse: "M1.5 8.5h3l2-5.5 3 10 2-4.5h3",
@@ -162,7 +167,7 @@ pub fn message_row(tone: Tone, heading: &str, note: &str, text: Markup, buttons:
     html! {
         li {
             span.badge.(tone.class()) { (tone.icon()) }
-            div.what { h2 { (heading) @if !note.is_empty() { " " small { (note) } } } p { (text) } }
+            div.what { h2 { (heading) @if !note.is_empty() { " " small { (note) } } } div.text { (text) } }
             div.buttons { (buttons) }
         }
     }
@@ -172,11 +177,51 @@ pub fn message(tone: Tone, heading: &str, text: Markup) -> Markup {
     html! { ul.card.troubles { (message_row(tone, heading, "", text, html! {})) } }
 }
 
+/// Renders a text of the API, in which commands and names stand between backticks.
+pub fn prose(text: &str) -> Markup {
+    html! { @for (index, piece) in text.split('`').enumerate() { @if index % 2 == 1 { code { (piece) } } @else { (piece) } } }
+}
+
+/// Renders the statement with which a long text begins, and shows the advice after it on a click.
+pub fn prose_with_details(text: &str) -> Markup {
+    let is_outside_code =
+        |(end, _): &(usize, &str)| text[..*end].matches('`').count().is_multiple_of(2);
+    let end =
+        text.match_indices("; ").find(is_outside_code).filter(|_| text.len() > SHORT_TEXT_BYTES);
+    match end {
+        None => prose(&format::sentence(text)),
+        Some((end, _)) => html! {
+            (prose(&format::sentence(&text[..end]))) " "
+            details.more { summary { "More" } (prose(&format::capitalize(&format::sentence(&text[end + 2..])))) }
+        },
+    }
+}
+
+/// Renders a value that may be a password, so that it appears only after a click, and not in a screenshot.
+pub fn concealed(value: Markup) -> Markup {
+    html! { details.concealed { summary aria-label="Show or hide the value" {} span { (value) } } }
+}
+
+/// Renders the tabs of a page. Each has its address and its label.
+pub fn tabs(
+    context: &PageContext,
+    label: &str,
+    tabs: impl IntoIterator<Item = (Url, &'static str)>,
+) -> Markup {
+    html! {
+        nav.tabs aria-label=(label) {
+            @for (url, text) in tabs {
+                a href=(url) aria-current=[(url.segments() == context.url.segments()).then_some("page")] { (text) }
+            }
+        }
+    }
+}
+
 /// Renders an error with its code, causes and hint.
 pub fn error_text(error: &Error) -> Markup {
     html! {
-        (format::sentence(&error.message))
-        @for detail in error.causes.iter().chain(&error.hint).take(6) { " " (format::capitalize(&format::sentence(detail))) }
+        (prose(&format::sentence(&error.message)))
+        @for detail in error.causes.iter().chain(&error.hint).take(6) { " " (prose(&format::capitalize(&format::sentence(detail)))) }
         @if let Some(code) = error.code { " (" (code.as_str()) ")" }
     }
 }

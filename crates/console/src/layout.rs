@@ -18,10 +18,12 @@ pub enum Section {
     Nodes,
     Events,
     Proposals,
+    Resources,
+    Users,
 }
 
 impl Section {
-    const ALL: [(Self, Icon); 7] = [
+    const ALL: [(Self, Icon); 9] = [
         (Self::Overview, Icon::Home),
         (Self::Services, Icon::Box),
         (Self::Routes, Icon::Globe),
@@ -29,6 +31,8 @@ impl Section {
         (Self::Nodes, Icon::Server),
         (Self::Events, Icon::Pulse),
         (Self::Proposals, Icon::Tick),
+        (Self::Resources, Icon::Key),
+        (Self::Users, Icon::User),
     ];
 
     pub fn path(self) -> &'static str {
@@ -40,6 +44,8 @@ impl Section {
             Self::Nodes => "nodes",
             Self::Events => "events",
             Self::Proposals => "proposals",
+            Self::Resources => "resources",
+            Self::Users => "users",
         }
     }
 
@@ -80,19 +86,24 @@ pub fn logo() -> Markup {
 pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
     let segments = context.url.segments();
     let current = match segments.get(2).copied().unwrap_or_default() {
-        "tasks" | "logs" | "shell" => Section::Services.path(),
+        "tasks" | "logs" | "shell" | "files" | "stacks" => Section::Services.path(),
+        "audit" => Section::Users.path(),
         path => path,
     };
-    let has_entry = |(section, _): &(Section, Icon)| {
-        *section != Section::Proposals || !context.objects.proposals.is_empty()
+    let has_entry = |(section, _): &(Section, Icon)| match section {
+        Section::Proposals => !context.objects.proposals.is_empty(),
+        Section::Users => context.is_admin(),
+        _ => true,
     };
     let name = html! {
         (logo())
         span {
             b { (context.cluster.name) }
-            small { @if cluster_count > 1 { "1 of " (cluster_count) " clusters" } @else { "clusterctl" } }
+            small { @if cluster_count > 1 { "1 of " (cluster_count) " clusters" } @else { "clusterctl " (context.objects.cluster.version) } }
         }
     };
+    let caller = &context.objects.caller;
+    let user = html! { @if !caller.name.is_empty() { b { (caller.name) } small { (caller.rights.role) } } };
     html! {
         header.side #side {
             @if cluster_count > 1 {
@@ -107,11 +118,10 @@ pub fn navigation(context: &PageContext, cluster_count: usize) -> Markup {
                         (icon) (section.label()) (trouble_count(context, section))
                     }
                 }
-                @if let Some(account) = &context.cluster.account { a href="/account" { (Icon::User) span.name { (account.name) } } }
             }
             div.me {
-                small { (context.objects.cluster.version) }
-                span #connection { (connection_status(&context.snapshot.connection)) }
+                @if context.cluster.account.is_some() { a.user href="/account" { (user) } } @else { span.user { (user) } }
+                span #connection { (connection_status(context)) }
             }
         }
     }
@@ -127,10 +137,13 @@ fn trouble_count(context: &PageContext, section: Section) -> Markup {
     }
 }
 
-pub fn connection_status(connection: &Connection) -> Status {
-    match connection {
+pub fn connection_status(context: &PageContext) -> Status {
+    match context.snapshot.connection {
         Connection::Connecting => Status::new(Tone::Info, "Connecting"),
         Connection::Live => Status::new(Tone::Good, "Live").with_icon(Icon::Dot),
+        Connection::NoLeader { .. } if context.objects.cluster.managers.len() == 1 => {
+            Status::new(Tone::Warn, "Slow")
+        }
         Connection::NoLeader { .. } => Status::new(Tone::Warn, "No leader"),
         Connection::Failed(_) => Status::new(Tone::Bad, "Unreachable"),
     }
@@ -145,7 +158,7 @@ pub fn banner(context: &PageContext) -> Markup {
                 Connection::Live => {}
                 Connection::Connecting => p.banner.info { b { @if has_content { "Reconnecting…" } @else { "Connecting…" } } }
                 Connection::NoLeader { since_ms } => p.banner.warn {
-                    b { "No leader." } " Shown as of " (context.format_time(*since_ms, "%H:%M:%S"))
+                    b { (context.no_leader_heading()) "." } " Shown as of " (context.format_time(*since_ms, "%H:%M:%S"))
                     ". Actions are off, but logs and shells work."
                 }
                 Connection::Failed(error) => p.banner.bad.offline {

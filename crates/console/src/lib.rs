@@ -7,7 +7,9 @@
 //! - `shared` does the same for the shared console, which managers serve to several users.
 //! - `monitor` keeps one `snapshot` of each cluster up to date, which all open tabs share.
 //! - `pages` renders a `location`, with the components of `html` and `graph`, inside the frame of `layout`.
-//! - `actions` turns a button into a request, its forecast and the equivalent command.
+//! - `actions` turns a button into a request, its forecast and the equivalent command. `permissions` decides
+//!   which buttons a user gets.
+//! - `files` streams downloads and uploads.
 //! - `live`, `log_stream` and `shell` serve the WebSockets.
 
 pub mod actions;
@@ -15,6 +17,7 @@ mod assets;
 mod backups;
 mod context;
 mod data_loss;
+mod files;
 mod format;
 mod graph;
 mod guard;
@@ -25,15 +28,18 @@ mod location;
 mod log_stream;
 mod monitor;
 mod pages;
+mod permissions;
 mod server;
 pub mod shared;
 mod shell;
 mod snapshot;
 mod status;
+mod summaries;
 mod terminal_text;
 #[cfg(test)]
 mod tests;
 mod troubles;
+mod visitors;
 
 use std::sync::Arc;
 

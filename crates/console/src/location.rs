@@ -44,6 +44,12 @@ impl Url {
         self
     }
 
+    /// Returns this path with the query of `other`.
+    #[must_use]
+    pub fn with_query_of(self, other: Self) -> Self {
+        Self { query: other.query, ..self }
+    }
+
     pub fn segments(&self) -> Vec<&str> {
         self.segments.iter().map(String::as_str).collect()
     }

@@ -20,6 +20,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::reads::{find_leader, read_objects, read_settings};
 use crate::OpenClient;
 use crate::snapshot::{Connection, Snapshot, part_name};
+use crate::summaries::Summaries;
 
 /// The interval and the timeout of the check of the manager and its leader.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -124,6 +125,7 @@ impl MonitorState {
             Box::pin(self.stay_connected(open_client)),
             Box::pin(self.follow_events()),
             Box::pin(self.refresh_warnings()),
+            Box::pin(self.refresh_summaries()),
             Box::pin(self.refresh_usage()),
             Box::pin(self.measure_volumes()),
         );
@@ -305,6 +307,20 @@ impl MonitorState {
             }
             sleep(2 * PROBE_INTERVAL).await;
             let _ = timeout(USAGE_INTERVAL, self.objects_changed.notified()).await;
+        }
+    }
+
+    async fn refresh_summaries(&self) {
+        let mut receiver = self.snapshot.subscribe();
+        loop {
+            let (mut client, _) = self.client().await;
+            let (snapshot, started) = (receiver.borrow_and_update().clone(), Instant::now());
+            let summaries = Arc::new(Box::pin(Summaries::read(&mut client, &snapshot)).await);
+            self.snapshot.send_if_modified(|snapshot| {
+                std::mem::replace(&mut snapshot.summaries, summaries.clone()) != summaries
+            });
+            sleep(pause_after(started.elapsed()).max(PROBE_INTERVAL)).await;
+            drop(receiver.changed().await);
         }
     }
 

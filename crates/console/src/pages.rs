@@ -1,17 +1,22 @@
 //! Selects the page for an address below `/c/CLUSTER`.
 
+mod audit;
 pub mod clusters;
 mod events;
+mod files;
 mod find;
 mod logs;
 mod map;
 mod nodes;
 mod overview;
 mod proposals;
+mod resources;
 mod routes;
 mod service;
 mod services;
+mod stack;
 mod task;
+mod users;
 mod volume;
 mod volumes;
 
@@ -19,6 +24,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use maud::{Markup, html};
 
+pub use self::service::cause;
 use crate::actions::{self, Action};
 use crate::context::PageContext;
 use crate::html;
@@ -35,6 +41,10 @@ impl Page {
         Self { title: title.to_owned(), content, is_found: true }
     }
 
+    fn refused(reason: &str) -> Self {
+        Self::new("Not allowed", html::title("Your rights do not allow this page", reason))
+    }
+
     fn not_found(kind: &str, name: &str) -> Self {
         let content = html::title(
             &format!("There is no {kind} {}", crate::format::shorten(name)),
@@ -49,7 +59,8 @@ impl Page {
 pub fn is_live(url: &Url) -> bool {
     !matches!(
         url.segments().get(2..).unwrap_or_default(),
-        ["action" | "find" | "logs" | "shell", ..]
+        ["action" | "find" | "logs" | "shell" | "files" | "resources" | "users" | "audit", ..]
+            | ["stacks", _, "source"]
             | ["services", _, "logs"]
             | ["proposals", _]
             | ["volumes", _, "backups", _]
@@ -70,6 +81,16 @@ pub fn render(context: &PageContext) -> BoxFuture<'_, Page> {
             ["services", name, tab] => service::render(context, name, tab).boxed().await,
             ["tasks", id] => task::render(context, id).boxed().await,
             ["shell", target] => task::render_shell(context, target),
+            ["files", target] => files::render(context, target).boxed().await,
+            ["stacks", name] => stack::render(context, name, "").boxed().await,
+            ["stacks", name, tab] => stack::render(context, name, tab).boxed().await,
+            ["resources"] => resources::render(context, "").boxed().await,
+            ["resources", kind] => resources::render(context, kind).boxed().await,
+            ["users" | "audit"] if !context.is_admin() => {
+                Page::refused("Only admins see the users and the audit trail.")
+            }
+            ["users"] => users::render(context).boxed().await,
+            ["audit"] => audit::render(context).boxed().await,
             ["logs"] => logs::render(context).boxed().await,
             ["routes"] => routes::render(context).boxed().await,
             ["volumes"] => volumes::render(context).boxed().await,

@@ -14,10 +14,13 @@ use maud::{Markup, html};
 use crate::context::PageContext;
 use crate::location::Url;
 use crate::{
-    Cluster, Console, Site, actions, assets, format, guard, layout, live, log_stream, pages, shell,
+    Cluster, Console, Site, actions, assets, files, format, guard, layout, live, log_stream, pages,
+    shell,
 };
 
-const MAX_FORM_BYTES: usize = 16 << 10;
+const MAX_SIGN_IN_BYTES: usize = 16 << 10;
+/// A sheet can have the value of a variable, such as a certificate.
+const MAX_SHEET_BYTES: usize = 128 << 10;
 const MAX_SOCKET_MESSAGE_BYTES: usize = 1 << 20;
 /// A page waits this long for a cluster's first response. It is then sent empty, and filled by a live update.
 const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +32,9 @@ pub async fn handle(State(console): State<Arc<Console>>, request: Request) -> Re
     let mut response = match url.segments().as_slice() {
         _ if !console.guard.is_own_request(&parts.method, &parts.headers) => foreign_request(),
         ["assets", _, name] => assets::response(name).unwrap_or_else(not_found),
-        ["sign-in"] if parts.method == Method::POST => sign_in(&console, &read_form(body).await),
+        ["sign-in"] if parts.method == Method::POST => {
+            sign_in(&console, &read_sign_in_form(body).await)
+        }
         _ if !console.guard.is_signed_in(&parts.headers) => local_sign_in_page(false),
         _ => Box::pin(route(console.site.clone(), parts, body, std::future::pending())).await,
     };
@@ -46,7 +51,7 @@ pub fn foreign_request() -> Response {
         .into_response()
 }
 
-/// Handles a request of a signed-in browser. `session_ended` closes a WebSocket that the request opens.
+/// Handles a request of a signed-in browser. `session_ended` ends its WebSocket, download or upload.
 pub async fn route(
     site: Arc<Site>,
     mut parts: Parts,
@@ -87,13 +92,36 @@ pub async fn route(
     match (is_post, &segments[2..]) {
         (true, ["action"]) => {
             // The action has its own task, so that its outcome is recorded even if the browser leaves the page.
-            let next_page = tokio::spawn(actions::submit(context, read_form(body).await)).await;
+            let next_page =
+                tokio::spawn(actions::submit(context, read_form(body, MAX_SHEET_BYTES).await))
+                    .await;
             next_page.map_or_else(
                 |_| StatusCode::INTERNAL_SERVER_ERROR.into_response(),
                 |url| Redirect::to(&url.to_string()).into_response(),
             )
         }
+        (true, ["action", "preview"]) => {
+            let url =
+                context.link(&["action"]).with_query_of(read_form(body, MAX_SHEET_BYTES).await);
+            cluster_page(&site, &PageContext { url, ..context }).await
+        }
+        (true, ["files", target, "upload"]) => tokio::select! {
+            response = Box::pin(files::upload(&context, target, body)) => response,
+            () = session_ended => StatusCode::UNAUTHORIZED.into_response(),
+        },
         (true, _) => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+        // A download can wake a service and is audited, so only the user may start it.
+        (false, ["files", _, "download"] | ["volumes", _, "backups", _, "download"])
+            if parts.method == Method::HEAD || guard::is_from_other_site(&parts.headers) =>
+        {
+            foreign_request()
+        }
+        (false, ["files", target, "download"]) => {
+            Box::pin(files::download_path(&context, target, session_ended)).await
+        }
+        (false, ["volumes", volume, "backups", part, "download"]) => {
+            Box::pin(files::download_backup(&context, volume, part, session_ended)).await
+        }
         (false, ["logs", "download"]) => log_stream::download(&context).await,
         (false, _) => cluster_page(&site, &context).await,
     }
@@ -138,7 +166,7 @@ async fn cluster_page(site: &Site, context: &PageContext) -> Response {
     let reload_after = match segments.get(2) {
         _ if pages::is_live(&context.url) => None,
         _ if is_empty => Some(".info, .offline"),
-        Some(&("action" | "volumes")) if !context.has_leader() => Some(".banner"),
+        Some(&("action" | "volumes" | "users")) if !context.has_leader() => Some(".banner"),
         _ => None,
     };
     let head = html! {
@@ -163,9 +191,13 @@ async fn cluster_page(site: &Site, context: &PageContext) -> Response {
     (status, policy, Html(format::finish(document))).into_response()
 }
 
+pub async fn read_sign_in_form(body: Body) -> Url {
+    read_form(body, MAX_SIGN_IN_BYTES).await
+}
+
 /// Returns the fields of a form as a query. A body that is too large yields no fields.
-pub async fn read_form(body: Body) -> Url {
-    Url::parse("", &axum::body::to_bytes(body, MAX_FORM_BYTES).await.unwrap_or_default())
+async fn read_form(body: Body, max_bytes: usize) -> Url {
+    Url::parse("", &axum::body::to_bytes(body, max_bytes).await.unwrap_or_default())
 }
 
 fn sign_in(console: &Console, form: &Url) -> Response {

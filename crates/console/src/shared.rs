@@ -233,7 +233,7 @@ impl SharedConsole {
             )
                 .into_response();
         };
-        let Ok(form) = timeout(FORM_TIMEOUT, server::read_form(body)).await else {
+        let Ok(form) = timeout(FORM_TIMEOUT, server::read_sign_in_form(body)).await else {
             return StatusCode::REQUEST_TIMEOUT.into_response();
         };
         let address =

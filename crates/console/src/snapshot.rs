@@ -6,10 +6,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use cluster_client::{Client, Error};
-use cluster_model::rights::UserRole;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::{ContainerSpec, Node, Service};
 use cluster_values::stack::STACK_LABEL;
+
+use crate::permissions::Caller;
+use crate::summaries::Summaries;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Connection {
@@ -44,6 +46,8 @@ pub struct Snapshot {
     pub copied_until: Arc<HashMap<String, (String, u64)>>,
     /// The retained events, oldest first.
     pub events: Arc<VecDeque<Arc<pb::ClusterEvent>>>,
+    /// Sentences about the first troubles, which need further requests.
+    pub summaries: Arc<Summaries>,
     pub has_read_events: bool,
     pub events_error: Option<Error>,
 }
@@ -60,8 +64,7 @@ pub struct ClusterObjects {
     pub data_settings: pb::GetDataSettingsResponse,
     pub alerts: Vec<pb::Trouble>,
     pub proposals: Vec<pb::Proposal>,
-    /// The user's role, or `None` if it could not be read.
-    pub role: Option<UserRole>,
+    pub caller: Caller,
     /// The lists that could not be read and are therefore empty, each with its error.
     pub errors: Vec<(&'static str, Error)>,
 }

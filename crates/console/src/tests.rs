@@ -7,6 +7,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::{Request, Response, StatusCode};
 use cluster_client::Error;
+use cluster_model::rights::{Rights, UserRole};
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1 as types;
 use jiff::tz::TimeZone;
@@ -14,6 +15,7 @@ use tower::ServiceExt as _;
 
 use crate::context::PageContext;
 use crate::location::Url;
+use crate::permissions::Caller;
 use crate::snapshot::{ClusterObjects, Connection, Snapshot};
 use crate::{Cluster, Console, format, layout, pages};
 
@@ -123,6 +125,7 @@ fn service(name: &str) -> types::Service {
     let container = types::ContainerSpec {
         image: "registry.example.com/shop/app:1".into(),
         args: vec![MARKUP.into()],
+        env: vec![format!("PASSWORD=hunter2{MARKUP}")],
         ..Default::default()
     };
     let task = Some(types::TaskSpec { container: Some(container), ..Default::default() });
@@ -130,6 +133,7 @@ fn service(name: &str) -> types::Service {
     let spec = Some(types::ServiceSpec {
         name: name.into(),
         labels,
+        mode: types::service_spec::Mode::Replicated.into(),
         replicas: 10,
         task,
         ..Default::default()
@@ -160,7 +164,15 @@ fn volume(name: &str, second: Option<pb::SecondCopy>) -> pb::Volume {
     pb::Volume { name: name.into(), parts: vec![part], ..Default::default() }
 }
 
-fn snapshot(objects: ClusterObjects) -> Snapshot {
+fn caller(role: UserRole) -> Caller {
+    Caller { name: "anna".into(), rights: Rights::unlimited(role), locked_stacks: Vec::new() }
+}
+
+/// The user is an admin, unless the objects name one.
+fn snapshot(mut objects: ClusterObjects) -> Snapshot {
+    if objects.caller.name.is_empty() {
+        objects.caller = caller(UserRole::Admin);
+    }
     let (objects, warnings) = (Some(Arc::new(objects)), Some(Arc::new(Ok(Vec::new()))));
     Snapshot { connection: Connection::Live, objects, warnings, ..Default::default() }
 }
@@ -210,6 +222,7 @@ async fn pages_of_a_large_cluster_are_small_and_show_markup_as_text() {
         "services/service-0001",
         "services/service-0001/settings",
         "services/service-0001/events",
+        "stacks/%3Cimg%20src=x%20onerror=alert(1)%3E",
         "routes",
         "volumes/volume-0001",
         "nodes/worker-0000",
@@ -236,9 +249,11 @@ async fn pages_of_a_large_cluster_are_small_and_show_markup_as_text() {
 async fn only_admins_see_the_commands_for_servers() {
     use cluster_model::rights::UserRole::{Admin, Operator};
     for role in [Admin, Operator] {
-        let html =
-            render(&snapshot(ClusterObjects { role: Some(role), ..Default::default() }), "nodes")
-                .await;
+        let html = render(
+            &snapshot(ClusterObjects { caller: caller(role), ..Default::default() }),
+            "nodes",
+        )
+        .await;
         assert_eq!(html.contains("automatic rebalancing is off"), role == Admin, "{html}");
     }
 }
@@ -346,4 +361,100 @@ async fn service_that_waits_for_its_node_needs_a_manual_takeover() {
     )
     .await;
     assert!(html.contains("value=off") && !html.contains("takes over by itself"), "{html}");
+}
+
+#[tokio::test]
+async fn overview_begins_with_whether_visitors_are_served() {
+    let heading = async |edit: fn(&mut pb::RouteStatus), warning: Option<(&str, &str)>| {
+        let route =
+            Some(types::Route { host: "shop.test".into(), path: "/".into(), ..Default::default() });
+        let mut route =
+            pb::RouteStatus { route, service: "web".into(), ready: 1, ..Default::default() };
+        edit(&mut route);
+        let objects = ClusterObjects {
+            services: vec![service("web")],
+            routes: vec![route],
+            ..Default::default()
+        };
+        let warnings = warning.map(|(kind, object)| pb::Warning {
+            kind: kind.into(),
+            object: object.into(),
+            ..Default::default()
+        });
+        let warnings = Some(Arc::new(Ok(Vec::from_iter(warnings))));
+        let html = render(&Snapshot { warnings, ..snapshot(objects) }, "").await;
+        html.split_once("</span></h1>").unwrap().0.rsplit('>').next().unwrap().to_owned()
+    };
+    assert_eq!(heading(|_| {}, None).await, "Visitors are being served");
+    assert_eq!(
+        heading(|route| (route.ready, route.asleep) = (0, true), None).await,
+        "Visitors are being served"
+    );
+    assert_eq!(heading(|route| route.ready = 0, None).await, "Visitors of shop.test get errors");
+    assert_eq!(
+        heading(|_| {}, Some(("route_fails", "route shop.test/"))).await,
+        "Visitors of shop.test get errors"
+    );
+    assert_eq!(
+        heading(|_| {}, Some(("ingress_failed", "worker w1"))).await,
+        "Visitors of shop.test may get errors"
+    );
+    assert_eq!(
+        heading(|route| route.paused = true, None).await,
+        "Visitors of shop.test see a maintenance page"
+    );
+}
+
+#[test]
+fn commands_are_code_and_long_advice_needs_a_click() {
+    let text = format!(
+        "the disk of `a; b` is full; {}run `clusterctl image prune`",
+        "to free space, ".repeat(8)
+    );
+    let html = format::finish(crate::html::prose_with_details(&text));
+    assert!(html.starts_with("The disk of <code>a; b</code> is full. <details"), "{html}");
+    assert!(html.ends_with("<code>clusterctl image prune</code>.</details>"), "{html}");
+}
+
+#[tokio::test]
+async fn values_are_concealed_and_stay_out_of_addresses() {
+    let html = render(&cluster_of(1), "services/service-0000/settings").await;
+    assert_eq!(html.matches("hunter2").count(), 1, "{html}");
+    assert!(html.contains("</summary><span><code>hunter2"), "{html}");
+}
+
+#[tokio::test]
+async fn heading_does_not_claim_an_image_that_no_task_runs() {
+    let services = vec![types::Service { outdated: 10, revision: 2, ..service("web") }];
+    let html =
+        render(&snapshot(ClusterObjects { services, ..Default::default() }), "services/web/events")
+            .await;
+    assert!(html.contains("10 tasks not updated to registry.example.com/shop/app:1"), "{html}");
+}
+
+#[tokio::test]
+async fn single_manager_is_slow_and_not_without_a_leader() {
+    let cluster =
+        pb::GetClusterResponse { managers: vec![Default::default()], ..Default::default() };
+    let live = snapshot(ClusterObjects { cluster, ..Default::default() });
+    let slow = Snapshot { connection: Connection::NoLeader { since_ms: 0 }, ..live };
+    let html = render(&slow, "action?do=drain&target=worker-1").await;
+    assert!(html.contains("The manager is slow, so actions") && !html.contains("leader"), "{html}");
+}
+
+#[tokio::test]
+async fn backup_that_may_be_on_the_node_promises_nothing() {
+    let mut volume = volume("data", None);
+    let last = Some(pb::Backup::default());
+    volume.parts[0].backups =
+        Some(pb::PartBackups { last, may_be_on_node: true, ..Default::default() });
+    let html = render(
+        &snapshot(ClusterObjects { volumes: vec![volume], ..Default::default() }),
+        "volumes",
+    )
+    .await;
+    assert!(
+        html.contains("<b>Unknown</b><small>data/1: its backups may be on the same server"),
+        "{html}"
+    );
 }

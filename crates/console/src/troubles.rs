@@ -183,8 +183,8 @@ fn from_rollout(service: &Service) -> Option<Trouble> {
 
 fn from_warning(kind_name: &str, object: &str, text: &str) -> Trouble {
     use WarningKind::{
-        CertificateExpired, IngressFailed, ManagerSilent, NodeUnhealthy, RoutePortClosed,
-        VolumeLost,
+        CertificateExpired, IngressFailed, ManagerSilent, NodeUnhealthy, RouteFails,
+        RoutePortClosed, VolumeLost,
     };
     let kind = WarningKind::from_name(kind_name);
     let name = kind.and_then(|kind| object.strip_prefix(&kind.object(""))).unwrap_or_default();
@@ -215,6 +215,7 @@ fn from_warning(kind_name: &str, object: &str, text: &str) -> Trouble {
                 | IngressFailed
                 | ManagerSilent
                 | NodeUnhealthy
+                | RouteFails
                 | RoutePortClosed
                 | VolumeLost
         )

@@ -104,5 +104,11 @@ pub fn describe(forecast: &ForecastResponse, has_waiting_tasks: bool) -> Vec<Eff
         }
         None => Effect::new(Tone::Good, "Every task finds a node", "All other tasks keep running."),
     });
+    effects.extend(
+        forecast
+            .warnings
+            .iter()
+            .map(|warning| Effect::new(Tone::Warn, "", format::sentence(warning))),
+    );
     effects
 }

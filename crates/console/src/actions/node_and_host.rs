@@ -53,15 +53,21 @@ pub fn plan_for_host(action: &Action) -> ActionPlan {
     let request = ActionRequest::PauseHost(pb::PauseHostRequest {
         host: host.clone(),
         paused,
-        message: String::new(),
+        message: action.value.clone(),
     });
     if paused {
-        ActionPlan::new(request, &["route", "pause", host], format!("Pause {host}"), "")
-            .with_effect(
-                Tone::Warn,
-                "Visitors get status 503",
-                "This applies to all paths of the host. Its tasks keep running.",
-            )
+        let mut arguments = vec!["route", "pause", host];
+        arguments.extend(
+            (!action.value.is_empty())
+                .then_some(["--message", &action.value])
+                .into_iter()
+                .flatten(),
+        );
+        ActionPlan::new(request, &arguments, format!("Pause {host}"), "").with_effect(
+            Tone::Warn,
+            "Visitors get status 503",
+            "This applies to all paths of the host. Its tasks keep running.",
+        )
     } else {
         ActionPlan::new(request, &["route", "resume", host], format!("Resume {host}"), "")
             .with_effect(

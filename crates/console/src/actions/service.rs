@@ -6,7 +6,7 @@ use cluster_input::image_name;
 use cluster_pb::control::v1 as pb;
 use cluster_pb::types::v1::{Service, ServiceSpec};
 
-use super::{Action, ActionKind, ActionPlan, ActionRequest};
+use super::{Action, ActionKind, ActionPlan, ActionRequest, settings};
 use crate::format;
 use crate::html::Tone;
 use crate::snapshot::ServiceExt as _;
@@ -29,7 +29,10 @@ pub async fn plan(action: &Action, client: &mut Client) -> Result<ActionPlan, Er
     };
     Ok(match action.kind {
         ActionKind::Scale => Box::pin(scale(&service, &action.value, client)).await?,
-        ActionKind::DeployTag => deploy_tag(&service, &action.value)?,
+        kind if kind.changes_settings() => settings::plan(action, &service)?,
+        ActionKind::DeployTag => {
+            settings::warn_about_deploy(deploy_tag(&service, &action.value)?, &service)
+        }
         ActionKind::RollBack => roll_back(&service, &action.value)?,
         ActionKind::Restart => {
             let request = update_request(&service, |spec| {
@@ -81,7 +84,7 @@ pub async fn plan(action: &Action, client: &mut Client) -> Result<ActionPlan, Er
     })
 }
 
-fn update_request(
+pub(super) fn update_request(
     service: &Service,
     change: impl FnOnce(&mut ServiceSpec),
 ) -> Box<pb::UpdateServiceRequest> {

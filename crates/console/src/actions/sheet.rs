@@ -5,27 +5,32 @@ use std::time::{Duration, Instant};
 use cluster_client::{Client, Error};
 use cluster_model::alerts::AlertKind;
 use cluster_pb::control::v1::ForecastResponse;
-use cluster_wire::states::{HasState as _, NodeState};
 use maud::{Markup, html};
 
-use super::{Action, ActionKind, ActionPlan, forecast, volume};
+use super::inputs::{heading, render_input, with_stored_value};
+use super::{Action, ActionKind, ActionPlan, forecast};
 use crate::context::PageContext;
-use crate::html;
+use crate::format;
+use crate::html::{self, Icon};
+use crate::permissions::Offer;
+use crate::snapshot::Connection;
 
 /// Values of the parameter `again`, which is the reason why a submitted sheet is shown again.
 pub const CHANGED: &str = "changed";
 pub const WRONG_NAME: &str = "name";
 pub const FAILED: &str = "failed";
-/// Maximum number of nodes that are suggested as a destination. The user can type any other.
-const MAX_SUGGESTED_NODES: usize = 100;
 const PREVIEW_LIFETIME: Duration = Duration::from_secs(5);
 
-/// Renders the button that opens an action's sheet. It is disabled while the cluster has no leader, and absent for
-/// users who can change nothing. The managers decide the rest.
+/// Renders the button that opens an action's sheet, if the user may carry the action out or propose it. It is disabled
+/// while the cluster has no leader.
 pub fn button(context: &PageContext, label: &str, action: &Action, is_primary: bool) -> Markup {
+    let label = match context.objects.offer(action) {
+        Offer::Direct => label.to_owned(),
+        Offer::Proposal => format!("Propose to {}", label.to_lowercase()),
+        Offer::Nothing => return html! {},
+    };
     html! {
-        @if context.is_read_only() {
-        } @else if context.has_leader() {
+        @if context.has_leader() {
             a.button.first[is_primary] href=(action.sheet_url(context)) data-dialog { (label) "…" }
         } @else {
             button.button disabled { (label) "…" }
@@ -51,7 +56,7 @@ async fn preview(action: &Action, mut client: Client) -> Result<Preview, Error> 
 
 /// Renders a sheet as part of a live page, or nothing while actions are off.
 pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &Action) -> Markup {
-    if !context.has_leader() || context.is_read_only() {
+    if !context.has_leader() || context.objects.offer(action) == Offer::Nothing {
         return html! {};
     }
     let version = context.objects.service(&action.target).map_or(0, |service| service.version);
@@ -75,9 +80,20 @@ pub async fn render_inline_sheet(context: &PageContext, heading: &str, action: &
 
 /// Renders the page of a sheet. The script shows the element `dialog-content` of such a page in a dialog.
 pub async fn render_sheet(context: &PageContext, action: &Action) -> Markup {
-    let preview = match context.client() {
-        Ok(client) if context.has_leader() => Box::pin(preview(action, client)).await,
-        _ => Err(Error::unreachable("the cluster has no leader, so actions are off")),
+    let draft = context.cluster.actions.draft(context.url.get("draft"));
+    let draft = draft.filter(|draft| (draft.kind, &draft.target) == (action.kind, &action.target));
+    let action = &draft.unwrap_or_else(|| with_stored_value(context, action));
+    let preview = match (context.client(), &context.snapshot.connection) {
+        _ if context.objects.offer(action) == Offer::Nothing => Err(Error::refused(format!(
+            "the rights of {} do not allow this",
+            context.objects.caller.name
+        ))),
+        (Ok(client), Connection::Live) => Box::pin(preview(action, client)).await,
+        (_, Connection::NoLeader { .. }) => Err(Error::unreachable(format!(
+            "{}, so actions are off for now",
+            context.no_leader_heading()
+        ))),
+        _ => Err(Error::unreachable("no manager has answered in time, so actions are off for now")),
     };
     let reason = match context.url.get("again") {
         CHANGED => {
@@ -100,72 +116,6 @@ pub async fn render_sheet(context: &PageContext, action: &Action) -> Markup {
     }
 }
 
-fn heading(action: &Action) -> String {
-    let verb = match action.kind {
-        ActionKind::Scale => "Scale",
-        ActionKind::Restart => "Restart",
-        ActionKind::DeployTag => "Deploy another tag to",
-        ActionKind::RollBack => "Roll back",
-        ActionKind::PauseRollout => "Pause the update of",
-        ActionKind::ResumeRollout => "Resume the update of",
-        ActionKind::Promote => "Promote the update of",
-        ActionKind::RemoveService => "Remove",
-        ActionKind::Drain => "Drain",
-        ActionKind::Undrain => "Undrain",
-        ActionKind::PauseHost => "Pause",
-        ActionKind::ResumeHost => "Resume",
-        ActionKind::Protect => "Protect",
-        ActionKind::BackUp => "Back up",
-        ActionKind::MoveVolume => "Move",
-        ActionKind::Restore => "Restore",
-        ActionKind::TakeOver => "Take over",
-        ActionKind::Approve => "Approve proposal",
-        ActionKind::Reject => "Reject proposal",
-    };
-    format!("{verb} {}", action.target)
-}
-
-/// Renders the field for the action's value. Its form loads the sheet again, with the forecast for the new value.
-fn render_input(context: &PageContext, action: &Action) -> Markup {
-    let value = &action.value;
-    let field = match action.kind {
-        ActionKind::Scale => {
-            html! { label { "Replicas" input type="number" min="0" name="value" value=(value) autofocus; } }
-        }
-        ActionKind::DeployTag => {
-            html! { label { "Tag" input name="value" value=(value) autocomplete="off" autofocus; } }
-        }
-        ActionKind::MoveVolume => html! {
-            label { "Node" input name="value" value=(value) list="nodes" autocomplete="off" autofocus; }
-            datalist #nodes {
-                @for node in context.objects.workers.iter().filter(|node| node.is(NodeState::Ready)).take(MAX_SUGGESTED_NODES) {
-                    option value=(node.name) {}
-                }
-            }
-        },
-        ActionKind::Protect => html! {
-            label { "With" select name="value" {
-                @for (choice, label) in volume::PROTECTIONS { option value=(choice) selected[choice == value] { (label) } }
-            } }
-        },
-        ActionKind::TakeOver => html! {
-            label { "The old task" select name="value" {
-                option value="" selected[value.is_empty()] { "Wait until it has surely stopped" }
-                option value=(volume::HOME_IS_OFF) selected[value == volume::HOME_IS_OFF] { "Do not wait: I confirm that its node is off" }
-            } }
-        },
-        _ => return html! {},
-    };
-    html! {
-        form.field action=(context.link(&["action"])) data-reload {
-            input type="hidden" name="do" value=(action.kind.name());
-            input type="hidden" name="target" value=(action.target);
-            (field)
-            noscript { button.button { "Forecast" } }
-        }
-    }
-}
-
 fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview, Error>) -> Markup {
     let Preview { plan, forecast } = match preview {
         Ok(preview) => preview,
@@ -177,6 +127,15 @@ fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview,
         context.objects.alerts.iter().filter(|alert| alert.kind == AlertKind::ServiceWaits.name());
     let has_waiting_tasks = action.kind != ActionKind::RemoveService
         && waiting.any(|alert| !is_about_service || alert.object == action.target);
+    // The managers also know the allowances that the change needs.
+    let refusal = forecast.as_ref().map_or("", |forecast| &forecast.refusal);
+    let proposes = !refusal.is_empty() || context.objects.offer(action) == Offer::Proposal;
+    if proposes && !action.kind.can_be_proposed() {
+        return html! { div.body { p.soft { (html::prose(&format::capitalize(&format::sentence(refusal)))) } } };
+    }
+    let proposal_flags = proposes.then(|| ["--propose".to_owned(), "REASON".to_owned()]);
+    let arguments =
+        Vec::from_iter(plan.arguments.iter().cloned().chain(proposal_flags.into_iter().flatten()));
     let forecast =
         forecast.as_ref().map(|forecast| forecast::describe(forecast, has_waiting_tasks));
     let token = context.form_token.to_string();
@@ -184,6 +143,7 @@ fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview,
         ("do", action.kind.name()),
         ("target", &action.target),
         ("value", &action.value),
+        ("extra", &action.extra),
         ("version", &plan.version),
         ("token", &token),
     ];
@@ -194,19 +154,28 @@ fn render_form(context: &PageContext, action: &Action, preview: &Result<Preview,
                     li.(effect.tone.class()) {
                         (effect.icon)
                         @if effect.heading.is_empty() {
-                            span { (effect.details) }
+                            span { (html::prose(&effect.details)) }
                         } @else {
-                            span { b { (effect.heading) } small { (effect.details) } }
+                            span { b { (effect.heading) } small { (html::prose(&effect.details)) } }
                         }
                     }
                 }
+                @if proposes {
+                    li.info { (Icon::User) span {
+                        b { "Another user has to approve this" }
+                        small { @if !refusal.is_empty() { (html::prose(&format::capitalize(&format::sentence(refusal)))) } }
+                    } }
+                }
             }
-            (html::command(&context.command_line(&plan.arguments)))
+            (html::command(&context.command_line(&arguments)))
             @for (name, value) in fields { input type="hidden" name=(name) value=(value); }
-            @if plan.needs_name {
+            @if proposes {
+                input type="hidden" name="propose" value="1";
+                label { "Reason, for the approver" input name="reason" required maxlength="500" autocomplete="off"; }
+            } @else if plan.needs_name {
                 label { span { "Type " b { (action.target) } " to confirm" } input name="name" required autocomplete="off"; }
             }
-            button.button.first { (plan.label) }
+            button.button.first { @if proposes { "Propose: " } (plan.label) }
         }
     }
 }

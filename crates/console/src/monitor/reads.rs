@@ -1,11 +1,14 @@
 //! The requests that read a cluster's objects for its snapshot.
 
 use cluster_client::{Client, Error};
+use cluster_model::rights::Rights;
 use cluster_pb::control::v1 as pb;
+use cluster_wire::rights::rights_from_pb;
 use cluster_wire::states::{HasState as _, NodeRole};
 use tokio::time::timeout;
 
 use super::PROBE_INTERVAL;
+use crate::permissions::Caller;
 use crate::snapshot::ClusterObjects;
 
 /// Returns a client of a manager that has a leader, because the manager in use may be the only one without.
@@ -43,6 +46,20 @@ async fn read_proposals(client: &mut Client) -> Result<Vec<pb::Proposal>, Error>
     Ok(client.list_proposals(pb::ListProposalsRequest { stale: true }).await?.proposals)
 }
 
+async fn read_caller(client: &mut Client) -> Result<Caller, Error> {
+    // Managers before 0.4.0 have only admins.
+    let response = if client.supports_console() {
+        client.get_caller(pb::GetCallerRequest {}).await?
+    } else {
+        Default::default()
+    };
+    let rights = response
+        .rights
+        .map_or(Ok(Rights::ADMIN), rights_from_pb)
+        .map_err(|error| Error::caused(&error))?;
+    Ok(Caller { name: response.name, rights, locked_stacks: response.locked_stacks })
+}
+
 /// Reads the manager's own state, which is current after a linearizable read.
 pub async fn read_objects(
     client: &Client,
@@ -60,7 +77,7 @@ pub async fn read_objects(
         c6.list_volumes(pb::ListVolumesRequest { stale: true, measured: false, only_sized: false }),
         c7.list_alerts(pb::ListAlertsRequest { stale: true, instant: true }),
         read_proposals(&mut c8),
-        c9.caller(),
+        read_caller(&mut c9),
     );
     fn or_empty<T: Default>(
         name: &'static str,
@@ -80,7 +97,7 @@ pub async fn read_objects(
         volumes: or_empty("volumes", volumes, &mut errors).volumes,
         alerts: or_empty("alerts", alerts, &mut errors).troubles,
         proposals: or_empty("proposals", proposals, &mut errors),
-        role: caller.ok().map(|(_, rights)| rights.role),
+        caller: or_empty("rights of your user", caller, &mut errors),
         data_settings,
         errors,
     }

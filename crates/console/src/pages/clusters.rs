@@ -30,7 +30,7 @@ pub async fn render(site: &Site) -> Markup {
 }
 
 fn render_cluster(context: &PageContext) -> Markup {
-    let connection = layout::connection_status(&context.snapshot.connection);
+    let connection = layout::connection_status(context);
     let (tone, note, text) = match (&context.snapshot.connection, context.troubles.first()) {
         (Connection::Failed(error), _) => {
             (Tone::Bad, connection.label, crate::format::sentence(&error.message))
@@ -45,5 +45,5 @@ fn render_cluster(context: &PageContext) -> Markup {
         }
     };
     let button = html! { a.button href=(context.link(&[])) aria-label={ "Open " (context.cluster.name) } { "Open" } };
-    html::message_row(tone, &context.cluster.name, &note, html! { (text) }, button)
+    html::message_row(tone, &context.cluster.name, &note, html::prose(&text), button)
 }

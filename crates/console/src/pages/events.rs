@@ -78,9 +78,9 @@ pub fn render_list<'a>(
                 li.(tone(event).class()) {
                     time title=(context.format_time(event.at_ms, "%Y-%m-%d %H:%M:%S %Z")) { (context.format_time(event.at_ms, "%H:%M")) }
                     @if context.objects.service(&event.service).is_some() {
-                        a href=(context.link(&["services", &event.service])) { (format::shorten(&event.text)) }
+                        a href=(context.link(&["services", &event.service])) { (html::prose(&format::shorten(&event.text))) }
                     } @else {
-                        span { (format::shorten(&event.text)) }
+                        span { (html::prose(&format::shorten(&event.text))) }
                     }
                 }
             }

@@ -12,7 +12,7 @@ const MAX_RESULTS: usize = 12;
 pub fn render(context: &PageContext) -> Page {
     let objects = &context.objects;
     let services = objects.services.iter().map(|service| (service.name(), Icon::Box, "services"));
-    let stacks = objects.services.iter().map(|service| (service.stack(), Icon::Home, "stack"));
+    let stacks = objects.services.iter().map(|service| (service.stack(), Icon::Home, "stacks"));
     let hosts = objects
         .routes
         .iter()
@@ -30,7 +30,6 @@ pub fn render(context: &PageContext) -> Page {
     });
     found.dedup();
     let link = |name: &str, kind: &str| match kind {
-        "stack" => context.link(&["services"]).with("stack", name),
         "routes" => context.link(&["routes"]).with("q", name),
         _ => context.link(&[kind, name]),
     };

@@ -1,6 +1,5 @@
 //! The list of workers and managers, and the page of one worker.
 
-use cluster_model::rights::UserRole;
 use cluster_pb::control::v1::{GetNodeRequest, ListTasksRequest, ManagerStatus};
 use cluster_pb::types::v1::{Node, Task};
 use cluster_wire::states::{HasState as _, NodeAvailability, NodeState};
@@ -66,7 +65,7 @@ pub fn render_list(context: &PageContext) -> Page {
             (footer)
         }))
         (html::card("Managers", html! {}, html::table(&["Manager", "State", "Role", "Version"], manager_rows)))
-        @if context.objects.role == Some(UserRole::Admin) { (render_commands(context.objects.cluster.rebalances)) }
+        @if context.is_admin() { (render_commands(context.objects.cluster.rebalances)) }
     };
     Page::new("Nodes", content)
 }

@@ -11,10 +11,10 @@ use crate::graph::{self, Graph};
 use crate::html::{self, Tone};
 use crate::layout::Section;
 use crate::snapshot::Connection;
+use crate::summaries::MAX_SUMMARIES;
 use crate::troubles::Trouble;
-use crate::{format, status};
+use crate::{format, status, visitors};
 
-const TROUBLES_PER_PAGE: usize = 12;
 const LAST_EVENTS: usize = 8;
 
 pub async fn render(context: &PageContext) -> Page {
@@ -24,10 +24,10 @@ pub async fn render(context: &PageContext) -> Page {
     let (cpu, memory) = capacities.fold((0, 0), |(cpu, memory), node| {
         (cpu + node.cpu_nanos / 1000, memory + node.memory_bytes)
     });
-    let (troubles, footer) = html::paginate(&context.url, &context.troubles, TROUBLES_PER_PAGE);
+    let (troubles, footer) = html::paginate(&context.url, &context.troubles, MAX_SUMMARIES);
     let graphs = |history: &_| vec![Graph::cpu(cpu), Graph::memory(history, memory)];
     let content = html! {
-        (html::title(&headline(context).1, &summary(context)))
+        (render_title(context))
         @if !troubles.is_empty() {
             section.card { ul.troubles { @for trouble in troubles { (render_trouble(context, trouble)) } } (footer) }
         }
@@ -48,11 +48,31 @@ pub async fn render(context: &PageContext) -> Page {
     Page::new("Overview", content)
 }
 
+/// Begins with whether visitors are served, if the cluster has any site.
+fn render_title(context: &PageContext) -> Markup {
+    let (headline, summary) = (headline(context).1, summary(context));
+    let Some(visitors) = visitors::status(context).filter(|_| context.has_leader()) else {
+        return html::title(&headline, &summary);
+    };
+    // A site can fail without an alert, for example if its service was scaled to zero.
+    let needs = (!context.troubles.is_empty() || visitors.tone == Tone::Good).then_some(headline);
+    html! {
+        div.title { div {
+            h1.verdict.(visitors.tone.class()) { (visitors.tone.icon()) span { (visitors.heading) } }
+            p {
+                @if let Some(needs) = needs { b { (needs) "." } " " }
+                (visitors.details) " " (summary)
+                @if visitors.tone != Tone::Good { " " a href=(context.link(&["routes"])) { "See routes" } }
+            }
+        } }
+    }
+}
+
 /// Answers whether the user must act. It claims that all is well only if everything has been read.
 pub fn headline(context: &PageContext) -> (Tone, String) {
     match (context.troubles.len(), context.snapshot.warnings.as_deref()) {
         _ if matches!(context.snapshot.connection, Connection::NoLeader { .. }) => {
-            (Tone::Bad, "The managers have no leader".to_owned())
+            (Tone::Bad, context.no_leader_heading().to_owned())
         }
         (0, Some(Ok(_))) if context.objects.errors.is_empty() => {
             (Tone::Good, "All is well".to_owned())
@@ -109,10 +129,10 @@ pub fn render_trouble(context: &PageContext, trouble: &Trouble) -> Markup {
         Section::Services if service.is_none() => context.link(&["services"]),
         section => context.link(&[section.path(), &trouble.object]),
     };
-    let label = if trouble.service.is_some() {
-        "See why".to_owned()
-    } else {
-        format!("See {}", trouble.section.path())
+    let label = match trouble.section {
+        _ if trouble.service.is_some() => "See why".to_owned(),
+        Section::Proposals => "Review".to_owned(),
+        section => format!("See {}", section.path()),
     };
     let next_step = service.filter(|_| trouble.service.is_some()).and_then(|service| {
         let rollout = service.rollout.as_ref()?;
@@ -132,13 +152,18 @@ pub fn render_trouble(context: &PageContext, trouble: &Trouble) -> Markup {
     };
     let age = match trouble.since_ms {
         0 => String::new(),
+        since_ms if trouble.section == Section::Proposals => context.ago(since_ms),
         since_ms => format!("for {}", format_rounded(context.now_ms.saturating_sub(since_ms))),
     };
+    let summary = context.snapshot.summaries.get(trouble);
     html::message_row(
         trouble.status.tone,
-        &trouble.heading,
+        summary.and_then(|summary| summary.heading.as_ref()).unwrap_or(&trouble.heading),
         &age,
-        html! { (format::sentence(&trouble.text)) },
+        summary.map_or_else(
+            || html::prose_with_details(&trouble.text),
+            |summary| html::prose(&summary.text),
+        ),
         buttons,
     )
 }

@@ -1,10 +1,12 @@
 //! The list of proposals, and the page on which one is approved or rejected.
 
+use cluster_client::describe::settings::is_sensitive;
 use cluster_model::proposal::ProposalStatus;
 use cluster_pb::control::v1::{GetProposalRequest, GetProposalResponse, Proposal};
 use maud::{Markup, html};
 
 use super::Page;
+use super::service::settings::sensitive_value;
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
 use crate::format;
@@ -90,19 +92,23 @@ fn render_details(context: &PageContext, title: &str, response: &GetProposalResp
     };
     let path = html! { a href=(context.link(&["proposals"])) { "Proposals" } };
     let details = html! { "By " (proposal.author) ", " (context.ago(proposal.created_at_ms)) ": " (proposal.summary.join(", ")) };
-    let or_dash = |value: &str| html! { @if value.is_empty() { span.soft { "–" } } @else { code { (value) } } };
+    let value = |field: &str, value: &str| match value {
+        "" => html! { span.soft { "–" } },
+        _ if is_sensitive(field) => sensitive_value(context, html! { code { (value) } }),
+        _ => html! { code { (value) } },
+    };
     let rows = html! {
         @for difference in &response.differences {
             tr {
                 th scope="row" { (difference.object) small { (difference.field) } }
-                (html::cell("Now", or_dash(&difference.from)))
-                (html::cell("Proposed", or_dash(&difference.to)))
+                (html::cell("Now", value(&difference.field, &difference.from)))
+                (html::cell("Proposed", value(&difference.field, &difference.to)))
             }
         }
     };
     html! {
         (html::object_title(path, title, Some(&status(&proposal)), details, buttons))
-        @if !response.obstacle.is_empty() { (html::message(Tone::Info, "You cannot approve it", html! { (format::sentence(&response.obstacle)) })) }
+        @if !response.obstacle.is_empty() { (html::message(Tone::Info, "You cannot approve it", html::prose(&format::sentence(&response.obstacle)))) }
         @if !response.new_reaches.is_empty() {
             (html::message(Tone::Warn, "It gives access beyond the stack", html! { (response.new_reaches.join("; ")) }))
         }

@@ -121,7 +121,7 @@ fn render_row(context: &PageContext, route: &RouteStatus) -> Markup {
             th scope="row" { (render_address(route)) small { a href=(context.link(&["services", &route.service])) { (route.service) }
                 @if let Some(auth) = auth { " · sign-in through " (format::shorten(&auth.service)) }
             } }
-            (html::cell("State", html! { (status(route)) @if !route.problem.is_empty() { small { (format::sentence(&route.problem)) } } }))
+            (html::cell("State", html! { (status(route)) @if !route.problem.is_empty() { small { (html::prose(&format::sentence(&route.problem))) } } }))
             (html::cell("Certificate", certificate))
             td.end { div.buttons {
                 a.button href=(context.link(&["logs"]).with("host", host(route))) { "Logs" }

@@ -2,6 +2,7 @@
 
 pub mod cause;
 pub mod revisions;
+pub mod settings;
 pub mod slots;
 
 use cluster_client::describe::short_image_name;
@@ -11,11 +12,11 @@ use cluster_pb::types::v1::service_spec::Mode;
 use cluster_wire::states::{HasState, JobOutcome, RolloutKind, RolloutState};
 use maud::{Markup, html};
 
-use super::{Page, events, logs, overview, routes, services};
+use super::{Page, events, files, logs, overview, routes, services};
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
 use crate::graph::{self, Graph};
-use crate::html::{self, Icon};
+use crate::html;
 use crate::layout::Section;
 use crate::snapshot::ServiceExt as _;
 use crate::{format, status};
@@ -37,17 +38,13 @@ pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
         "logs" => Box::pin(logs::render_card(context)).await,
         "revisions" => Box::pin(revisions::render(context, service)).await,
         "events" => events::render_card(context, name),
-        "settings" => revisions::render_settings(context, service),
+        "settings" => settings::render(context, service),
         _ => return Page::not_found("page", tab),
     };
     let content = html! {
         // The tab with logs is not rendered again, so it must not show a state that would become outdated.
         (render_title(context, service, tab != "logs"))
-        nav.tabs aria-label="This service" {
-            @for (path, label) in TABS {
-                a href=(context.link(&["services", name, path])) aria-current=[(path == tab).then_some("page")] { (label) }
-            }
-        }
+        (html::tabs(context, "This service", TABS.map(|(path, label)| (context.link(&["services", name, path]), label))))
         (content)
     };
     Page::new(name, content)
@@ -57,12 +54,14 @@ fn render_title(context: &PageContext, service: &Service, shows_state: bool) -> 
     let (name, stack) = (service.name(), service.stack());
     let path = html! {
         a href=(context.link(&["services"])) { "Services" }
-        @if !stack.is_empty() { " / " a href=(context.link(&["services"]).with("stack", stack)) { (stack) } }
+        @if !stack.is_empty() { " / " a href=(context.link(&["stacks", stack])) { (stack) } }
     };
     let details = html! {
         @if shows_state { (status::progress(context, service)) " · " }
         @for route in context.objects.routes.iter().filter(|route| route.service == name).take(3) { (routes::render_address(route)) " · " }
+        @if service.outdated > 0 { (format::count(service.outdated, "task")) " not updated to " }
         (short_image_name(service.image()))
+        @if service.outdated > 0 { " (revision " (service.revision) ")" }
     };
     let button = |label, kind, value: &str| {
         actions::button(context, label, &Action::new(kind, name, value), false)
@@ -72,7 +71,7 @@ fn render_title(context: &PageContext, service: &Service, shows_state: bool) -> 
         .is_some_and(|spec| matches!(spec.mode(), Mode::Replicated | Mode::Unspecified))
         && service.routing.as_ref().is_none_or(|routing| routing.scaling.is_none());
     let buttons = html! {
-        @if service.running > 0 { a.button href=(context.link(&["shell", name])) { (Icon::Shell) "Shell" } }
+        @if service.running > 0 { (files::access_buttons(context, service, name)) }
         @if has_fixed_replicas { (button("Scale", ActionKind::Scale, &spec.map_or(0, |spec| spec.replicas).to_string())) }
         @if !status::is_scheduled(service) { (button("Restart", ActionKind::Restart, "")) }
         @match service.rollout.as_ref().and_then(HasState::<RolloutState>::typed).filter(|_| shows_state) {

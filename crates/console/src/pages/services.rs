@@ -14,6 +14,7 @@ use crate::html::{self, ROWS_PER_PAGE, Status, Tone};
 use crate::snapshot::ServiceExt as _;
 use crate::{format, status};
 
+pub const HEADINGS: [&str; 4] = ["Service", "State", "Image", "CPU and memory"];
 const MAX_IMAGE_CHARS: usize = 60;
 const MAX_QUEUED_CHANGES: usize = 20;
 
@@ -62,7 +63,7 @@ pub fn render(context: &PageContext) -> Page {
                     (html::search_form(url, "Filter services"))
                     @if !url.get("stack").is_empty() { a href=(context.link(&["services"])) { "All stacks" } }
                 }
-                (html::table(&["Service", "State", "Image", "CPU and memory"], table_rows))
+                (html::table(&HEADINGS, table_rows))
                 (footer)
             }
         }
@@ -73,12 +74,12 @@ pub fn render(context: &PageContext) -> Page {
 fn render_stack_row(context: &PageContext, stack: &str) -> Markup {
     html! {
         tr.group { th colspan="4" scope="colgroup" {
-            @if stack.is_empty() { "Without a stack" } @else { (stack) a href=(context.link(&["logs"]).with("stack", stack)) { "Logs" } }
+            @if stack.is_empty() { "Without a stack" } @else { a.stack href=(context.link(&["stacks", stack])) { (stack) } a href=(context.link(&["logs"]).with("stack", stack)) { "Logs" } }
         } }
     }
 }
 
-fn render_row(context: &PageContext, service: &Service, status: &Status) -> Markup {
+pub fn render_row(context: &PageContext, service: &Service, status: &Status) -> Markup {
     let usage = context.snapshot.usage.get(&service.id).map(|used| {
         format!(
             "{} cores · {}",
@@ -90,7 +91,10 @@ fn render_row(context: &PageContext, service: &Service, status: &Status) -> Mark
         tr {
             th scope="row" { a href=(context.link(&["services", service.name()])) { (service.name()) } }
             td { (status) small { (status::progress(context, service)) } }
-            (html::cell("Image", truncate_with_ellipsis(short_image_name(service.image()), MAX_IMAGE_CHARS)))
+            (html::cell("Image", html! {
+                (truncate_with_ellipsis(short_image_name(service.image()), MAX_IMAGE_CHARS))
+                @if service.outdated > 0 { small { (format::count(service.outdated, "task")) " not updated" } }
+            }))
             (html::cell("Use", usage.as_deref().unwrap_or("–")))
         }
     }
@@ -124,7 +128,7 @@ pub fn render_queue<'a>(
                 tone,
                 &heading,
                 &format!("queued {}", context.ago(change.queued_at_ms)),
-                html! { (text) },
+                html::prose(&text),
                 html! {},
             )
         })

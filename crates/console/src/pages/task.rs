@@ -4,10 +4,10 @@ use cluster_client::Code;
 use cluster_client::view::task_name;
 use maud::html;
 
-use super::Page;
 use super::service::{cause, slots};
+use super::{Page, files};
 use crate::context::PageContext;
-use crate::html::{self, Icon, Status, Tone};
+use crate::html::{self, Status, Tone};
 use crate::{format, shell, status};
 
 pub async fn render(context: &PageContext, id: &str) -> Page {
@@ -67,7 +67,9 @@ pub async fn render(context: &PageContext, id: &str) -> Page {
         " · " (task.id)
     };
     let buttons = html! {
-        @if status::is_current(task) && task.started_at_ms > 0 { a.button href=(context.link(&["shell", id])) { (Icon::Shell) "Shell" } }
+        @if status::is_current(task) && task.started_at_ms > 0 {
+            @if let Some(service) = context.objects.service(service) { (files::access_buttons(context, service, id)) }
+        }
         a.button href=(context.link(&["logs"]).with("task", id)) { "Logs" }
     };
     let rows = html! {
@@ -87,7 +89,7 @@ pub async fn render(context: &PageContext, id: &str) -> Page {
                 span.badge.(status.tone.class()) { (status.icon) }
                 div {
                     h2 { (heading) }
-                    p { @for text in [&culprit.error, verdict].into_iter().filter(|text| !text.is_empty()) { (format::capitalize(&format::sentence(text))) " " } }
+                    p { @for text in [&culprit.error, verdict].into_iter().filter(|text| !text.is_empty()) { (html::prose(&format::capitalize(&format::sentence(text)))) " " } }
                 }
             }
             div.body { @if is_newest { (cause::render_obstacles(slot)) } (lines) }

@@ -2,7 +2,8 @@
 
 use cluster_client::describe::protection::ProtectionView;
 use cluster_input::duration::format_exact;
-use cluster_pb::control::v1::{Volume, VolumePart};
+use cluster_pb::control::v1::{Backup, Volume, VolumePart};
+use cluster_wire::backups::is_dump;
 use cluster_wire::states::{CopyStatus, HasState as _, NodeAvailability, NodeState};
 use maud::{Markup, html};
 
@@ -13,11 +14,12 @@ use crate::backups::list_backups;
 use crate::context::PageContext;
 use crate::data_loss::{self, PartLoss};
 use crate::format;
-use crate::html::{self, ROWS_PER_PAGE};
+use crate::html;
 use crate::layout::Section;
 use crate::snapshot::part_name;
 
 const PARTS_PER_PAGE: usize = 10;
+const BACKUPS_PER_PAGE: usize = 50;
 
 pub fn render(context: &PageContext, name: &str) -> Page {
     let Some(volume) = context.objects.volumes.iter().find(|volume| volume.name == name) else {
@@ -73,7 +75,7 @@ fn render_part(context: &PageContext, volume: &Volume, part: &VolumePart) -> Mar
     let is_available = !part.node_down && !part.lost;
     let buttons = html! {
         div.buttons {
-            @if has_backups { a.button href=(context.link(&["volumes", &volume.name, "backups", &part.name])) { "Backups and restore" } }
+            @if has_backups && context.objects.caller.rights.covers_stack(Some(context.objects.stack_of_volume(&name))) { a.button href=(context.link(&["volumes", &volume.name, "backups", &part.name])) { "Backups" } }
             @if has_backups && is_available { (button("Back up", ActionKind::BackUp, "")) }
             @if let Some(node) = destination.filter(|_| is_available && !part.of_node) { (button("Move", ActionKind::MoveVolume, &node.name)) }
             @if part.second.as_ref().is_some_and(|copy| copy.is(CopyStatus::Late)) { (button("Take over", ActionKind::TakeOver, "")) }
@@ -95,7 +97,7 @@ fn render_part(context: &PageContext, volume: &Volume, part: &VolumePart) -> Mar
     let facts = html! {
         dl.facts {
             dt { "Stored as" } dd { (part.stored_as) ", used by " (format::count(part.tasks, "task")) }
-            @for (label, problem) in problems.iter().filter(|(_, problem)| !problem.is_empty()) { dt { (label) } dd.warn.toned { (format::sentence(problem)) } }
+            @for (label, problem) in problems.iter().filter(|(_, problem)| !problem.is_empty()) { dt { (label) } dd.warn.toned { (html::prose(&format::sentence(problem))) } }
             @for (label, outcome) in outcomes.iter().filter_map(|(label, outcome)| Some((label, outcome.as_ref()?))) {
                 dt { (label) }
                 dd { (context.ago(outcome.at_ms)) @if outcome.error.is_empty() { ", successful" } @else { ": " span.warn.toned { (format::shorten(&outcome.error)) } } }
@@ -119,14 +121,32 @@ pub async fn render_backups(context: &PageContext, volume: &str, part: &str) -> 
     let repository = listing.as_ref().map_or("", |listing| listing.repository.as_str());
     let newest_first: Vec<_> =
         listing.iter().flat_map(|listing| listing.backups.iter().rev()).collect();
-    let (backups, footer) = html::paginate(&context.url, &newest_first, ROWS_PER_PAGE);
+    let (backups, footer) = html::paginate(&context.url, &newest_first, BACKUPS_PER_PAGE);
+    let may_download = |id: &String| {
+        let is_foreign = listing.iter().any(|listing| listing.foreign_ids.contains(id));
+        context.is_admin()
+            || !is_foreign
+                && context.objects.caller.may_access_data(context.objects.stack_of_volume(volume))
+    };
+    let download_url = |backup: &Backup| {
+        let (time, suffix) = (
+            context.format_time(backup.at_ms, "%Y-%m-%d-%H%M"),
+            if is_dump(&backup.method) { "dump" } else { "tar" },
+        );
+        let url =
+            context.link(&["volumes", volume, "backups", part, "download"]).with("id", &backup.id);
+        url.with("name", format!("{volume}-{part}-{time}.{suffix}"))
+    };
     let rows = html! {
         @for backup in backups {
             tr {
                 th scope="row" { b { (context.format_time(backup.at_ms, "%Y-%m-%d %H:%M %Z")) } small { (context.ago(backup.at_ms)) } }
                 td { (format::bytes(backup.bytes)) small { (backup.method) } }
                 (html::cell("Id", html! { code { (backup.id.get(..8).unwrap_or(&backup.id)) } }))
-                td.end { (actions::button(context, "Restore", &Action::new(ActionKind::Restore, &name, &backup.id), false)) }
+                td.end { div.buttons {
+                    @if may_download(&backup.id) { a.button href=(download_url(backup)) { "Download" } }
+                    (actions::button(context, "Restore", &Action::new(ActionKind::Restore, &name, &backup.id), false))
+                } }
             }
         }
     };

@@ -17,6 +17,7 @@ use crate::data_loss::{
 };
 use crate::html::{self, Icon, Status, Tone};
 use crate::layout::Section;
+use crate::permissions::Offer;
 use crate::snapshot::part_name;
 use crate::{format, status};
 
@@ -202,13 +203,7 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
         (_, recovery) if loss.is_unavailable() => (Status::new(Tone::Bad, "Unavailable"), recovery),
         description => description,
     };
-    let can_take_over =
-        part.second.as_ref().is_some_and(|copy| !copy.takes_over && !copy.is(CopyStatus::Filling));
     let action = match loss.loss {
-        _ if loss.is_unavailable() && can_take_over => {
-            let value = if loss.waits_for_home { actions::HOME_IS_OFF } else { "" };
-            Some(("Take over", Action::new(ActionKind::TakeOver, &name, value)))
-        }
         _ if loss.is_unavailable() || volume.plain => None,
         _ if loss.has_backup_problem() => {
             Some(("Back up", Action::new(ActionKind::BackUp, &name, "")))
@@ -229,12 +224,26 @@ fn render_row(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
             (html::cell("Last backup", backup))
             (html::cell("Would lose", html! { (status) small { (recovery) } }))
             td.end {
-                @if let Some((label, action)) = action {
-                    (actions::button(context, label, &action, false))
-                } @else if loss.is_unavailable() && backups.last.is_some() {
-                    a.button href=(context.link(&["volumes", &volume.name, "backups", &part.name])) { "Restore" }
-                }
+                @if let Some((label, action)) = action { (actions::button(context, label, &action, false)) }
+                @if loss.is_unavailable() { div.buttons { (recovery_buttons(context, loss)) } }
             }
+        }
+    }
+}
+
+/// Renders the ways to recover an unavailable part that the user may take.
+pub fn recovery_buttons(context: &PageContext, loss: &PartLoss<'_>) -> Markup {
+    let (volume, part, name) = (loss.volume, loss.part, part_name(loss.volume, loss.part));
+    let can_take_over =
+        part.second.as_ref().is_some_and(|copy| !copy.takes_over && !copy.is(CopyStatus::Filling));
+    let value = if loss.waits_for_home { actions::HOME_IS_OFF } else { "" };
+    let may_restore =
+        context.objects.offer(&Action::new(ActionKind::Restore, &name, "")) == Offer::Direct;
+    html! {
+        @if can_take_over {
+            (actions::button(context, "Take over", &Action::new(ActionKind::TakeOver, &name, value), false))
+        } @else if may_restore && part.backups.as_ref().is_some_and(|backups| backups.last.is_some()) {
+            a.button href=(context.link(&["volumes", &volume.name, "backups", &part.name])) { "Restore " (name) }
         }
     }
 }

@@ -201,6 +201,7 @@ pub const ROUTE_CLIENTS: &[RequiredTool] = &[
 pub const BROWSER: &[RequiredTool] = &[
     RequiredTool { program: "chromium", package: "chromium", purpose: "the console" },
     RequiredTool { program: "chromedriver", package: "chromium-driver", purpose: "the console" },
+    RequiredTool { program: "/usr/bin/git", package: "git", purpose: "the commit of a deploy" },
     RequiredTool {
         program: "",
         package: "fonts-jetbrains-mono",

@@ -52,6 +52,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         "cluster-console",
         &[
             "cluster-client",
+            "cluster-copy",
             "cluster-input",
             "cluster-model",
             "cluster-pb",

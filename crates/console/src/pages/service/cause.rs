@@ -12,13 +12,16 @@ use maud::{Markup, html};
 use super::revisions;
 use crate::context::PageContext;
 use crate::html::{self, Tone};
+use crate::pages::volumes;
 use crate::snapshot::ServiceExt as _;
 use crate::troubles::Trouble;
-use crate::{format, log_stream, status};
+use crate::{data_loss, format, log_stream, status};
 
 /// For this long after an update has completed, it is shown as a possible cause of a trouble.
 pub const RECENT_UPDATE_MS: u64 = 3_600_000;
 const LAST_LINES: usize = 6;
+/// Maximum number of unavailable parts whose buttons are shown.
+const MAX_RECOVERIES: usize = 4;
 
 /// Returns the typed cause of a task's failure or wait as the predicate of a sentence, or `None` if it has no problem.
 pub fn describe(task: &Task) -> Option<String> {
@@ -49,6 +52,13 @@ pub fn describe(task: &Task) -> Option<String> {
     Some(text.to_owned())
 }
 
+/// Returns the cause as a sentence without a full stop. Its subject is the revision if an update has introduced that.
+pub fn heading(task: &Task, new_revision: Option<u32>) -> Option<String> {
+    let is_new = new_revision == Some(task.revision);
+    let subject = if is_new { format!("Revision {}", task.revision) } else { task_name(task) };
+    Some(format!("{subject} {}", describe(task)?))
+}
+
 /// Returns the revision before the last update, and the revision that this update introduced.
 fn last_update(context: &PageContext, service: &Service) -> Option<(u32, u32)> {
     let rollout = service.rollout.as_ref()?;
@@ -63,7 +73,7 @@ fn last_update(context: &PageContext, service: &Service) -> Option<(u32, u32)> {
 }
 
 /// Returns the task that best shows the cause: one that cannot run now, or else the one that failed last.
-fn find_task<'a>(
+pub fn find_task<'a>(
     explanation: &'a ExplainResponse,
     trouble: &Trouble,
     revision: u32,
@@ -101,14 +111,7 @@ pub async fn render(
     let update = last_update(context, service);
     let revision = update.map_or(service.revision, |(_, to)| to);
     let found = find_task(explanation, trouble, revision);
-    let heading = found.and_then(|(_, task)| {
-        let subject = if update.is_some() && task.revision == revision {
-            format!("Revision {revision}")
-        } else {
-            task_name(task)
-        };
-        Some(format!("{subject} {}", describe(task)?))
-    });
+    let heading = found.and_then(|(_, task)| heading(task, update.map(|(_, to)| to)));
     let lines = async {
         match found {
             Some((_, task)) if task.started_at_ms > 0 || task.exit_code.is_some() => {
@@ -138,19 +141,31 @@ pub async fn render(
             rollout.failures,
             rollout.total
         ),
+        // The alert repeats the obstacles and their remedies, which follow below.
+        _ if found
+            .is_some_and(|(slot, _)| !slot.remedies.is_empty() || !slot.obstacles.is_empty()) =>
+        {
+            format!("{}.", format::capitalize(&status::progress(context, service)))
+        }
         _ => format::sentence(&trouble.text),
     };
+    let parts = data_loss::all_parts(context).filter(|loss| loss.is_unavailable());
+    let parts = parts.filter(|loss| loss.volume.services.iter().any(|user| user == service.name()));
+    let recoveries = Vec::from_iter(
+        parts.take(MAX_RECOVERIES).map(|loss| volumes::recovery_buttons(context, &loss)),
+    );
     html! {
         section.card.why {
             header {
                 span.badge.(tone.class()) { (tone.icon()) }
                 div {
                     h2 { (heading.as_ref().unwrap_or(&trouble.heading)) }
-                    p { (text) }
+                    p { (html::prose(&text)) }
                 }
             }
             div.body {
                 @if let Some((slot, _)) = found { (render_obstacles(slot)) }
+                @if recoveries.iter().any(|buttons| !buttons.0.is_empty()) { div.buttons { @for buttons in recoveries { (buttons) } } }
                 (lines)
                 (changes)
             }
@@ -165,11 +180,11 @@ pub fn render_obstacles(slot: &SlotExplanation) -> Markup {
             ul.forecast {
                 @for obstacle in &slot.obstacles {
                     li.warn { (Tone::Warn.icon()) span {
-                        (format::count(obstacle.nodes, "node")) ": " (format::shorten(&obstacle.why))
+                        (format::count(obstacle.nodes, "node")) ": " (html::prose(&format::shorten(&obstacle.why)))
                         small { (format::names(&obstacle.examples)) }
                     } }
                 }
-                @for remedy in &slot.remedies { li.info { (html::Icon::Arrow) span { (format::capitalize(&format::sentence(remedy))) } } }
+                @for remedy in &slot.remedies { li.info { (html::Icon::Arrow) span { (html::prose(&format::capitalize(&format::sentence(remedy)))) } } }
             }
         }
     }

@@ -1,24 +1,19 @@
-//! The revisions of a service with their differences, and its settings.
+//! The revisions of a service with their differences.
 
 use cluster_client::Error;
 use cluster_client::describe::diff::{
-    format_value, has_incomparable_values, leaf_fields, revision_differences, table_rows, task_spec,
+    has_incomparable_values, revision_differences, table_rows, task_spec,
 };
 use cluster_client::describe::short_image_name;
-use cluster_client::view::ServiceView;
-use cluster_input::image_name::BUILT_REGISTRY;
 use cluster_input::quote::truncate_with_ellipsis;
-use cluster_model::follow::FollowFailure;
 use cluster_pb::control::v1::ListRevisionsRequest;
 use cluster_pb::types::v1::{Revision, Service};
-use cluster_values::follow;
-use cluster_values::scaling::format_scaling;
 use maud::{Markup, html};
 
 use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
 use crate::format;
-use crate::html::{self, ROWS_PER_PAGE, Status, Tone};
+use crate::html::{self, Status, Tone};
 use crate::snapshot::ServiceExt as _;
 
 const MAX_DIFFERENCES: usize = 12;
@@ -51,7 +46,7 @@ pub async fn render(context: &PageContext, service: &Service) -> Markup {
                 }
                 div.body { figure.excerpt {
                     @match revisions.get(index + 1) {
-                        Some(older) => { figcaption { "Changes since revision " (older.number) } (render_differences(older, revision)) }
+                        Some(older) => { figcaption { "Changes since revision " (older.number) } (render_differences(context, older, revision)) }
                         None => { figcaption { "The oldest revision that is kept" } dl { dt { "image" } dd { (task_spec(revision).container.image) } } }
                     }
                 } }
@@ -73,7 +68,7 @@ pub async fn render_changes(
         @if let Some((older, newer)) = find(from).zip(find(to)) {
             figure.excerpt {
                 figcaption { "What changed since revision " (from) a href=(context.link(&["services", service.name(), "revisions"])) { "All revisions" } }
-                (render_differences(older, newer))
+                (render_differences(context, older, newer))
             }
         }
     }
@@ -86,7 +81,7 @@ fn short_field(field: &str) -> &str {
         .unwrap_or(field)
 }
 
-fn render_differences(from: &Revision, to: &Revision) -> Markup {
+fn render_differences(context: &PageContext, from: &Revision, to: &Revision) -> Markup {
     let mut rows = table_rows(revision_differences(from, to).unwrap_or_default());
     if rows.iter().any(|[field, ..]| field == "container.image") {
         rows.retain(|[field, ..]| field != "container.options.image_digest");
@@ -97,56 +92,18 @@ fn render_differences(from: &Revision, to: &Revision) -> Markup {
         dl {
             @for [field, from, to] in rows.iter().take(MAX_DIFFERENCES) {
                 dt { (value(short_field(field))) }
-                dd { @if from != "-" { del { (value(from)) } " → " } @if to == "-" { "removed" } @else { ins { (value(to)) } } }
+                @let change = html! { @if from != "-" { del { (value(from)) } " → " } @if to == "-" { "removed" } @else { ins { (value(to)) } } };
+                dd {
+                    @if field.starts_with("container.env.") {
+                        span.verb { @match (from.as_str(), to.as_str()) { ("-", _) => "added", (_, "-") => "removed", _ => "changed" } }
+                        @if context.objects.caller.rights.sees_values() { (html::concealed(change)) }
+                    } @else { (change) }
+                }
             }
             @if rows.len() > MAX_DIFFERENCES { dt { "…" } dd { "and " (rows.len() - MAX_DIFFERENCES) " more" } }
             @if has_incomparable_values(to) {
                 dt { "variables" } dd { "Your role cannot read their values, so they are not compared." }
             } @else if rows.is_empty() { dt { "nothing" } dd { "Both revisions run the same." } }
         }
-    }
-}
-
-pub fn render_settings(context: &PageContext, service: &Service) -> Markup {
-    let (name, view) = (service.name(), ServiceView::from(service.clone()));
-    let ports = view.ports.iter().map(|port| {
-        ("port".to_owned(), format!("{}:{}/{}", port.published, port.target, port.protocol))
-    });
-    let fields = leaf_fields(&view.spec)
-        .unwrap_or_default()
-        .into_iter()
-        .map(|(field, value)| (field, format_value(Some(value))));
-    let is_set = |(field, value): &(String, String)| {
-        field.starts_with("container.env.") || !["", "[]", "0", "false"].contains(&value.as_str())
-    };
-    let routing = service.routing.clone().unwrap_or_default();
-    let labels = &view.spec.labels;
-    let automation = [
-        ("scaling", routing.scaling.map(format_scaling)),
-        ("follows", follow::describe(labels)),
-        ("failed check", FollowFailure::from_labels(labels).map(|failure| failure.reason)),
-    ];
-    let all = [("mode".to_owned(), view.mode.to_owned())]
-        .into_iter()
-        .chain(automation.into_iter().filter_map(|(field, value)| Some((field.to_owned(), value?))))
-        .chain(ports)
-        .chain(fields)
-        .filter(is_set);
-    let rows: Vec<(String, String)> =
-        all.filter(|(field, value)| html::matches_search(&context.url, &[field, value])).collect();
-    let (rows, footer) = html::paginate(&context.url, &rows, ROWS_PER_PAGE);
-    html! {
-        section.card {
-            header {
-                (html::search_form(&context.url, "Filter settings"))
-                div.buttons {
-                    @if !service.image().starts_with(BUILT_REGISTRY) { (actions::button(context, "Deploy a tag", &Action::new(ActionKind::DeployTag, name, ""), false)) }
-                    (actions::button(context, "Remove", &Action::new(ActionKind::RemoveService, name, ""), false))
-                }
-            }
-            dl.facts.code { @for (field, value) in rows { dt { (format::shorten(field)) } dd { (format::shorten(value)) } } }
-            (footer)
-        }
-        p.soft { "To change these, edit the Compose file and deploy it. That also reverts changes that were made here." }
     }
 }

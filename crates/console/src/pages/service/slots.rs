@@ -7,6 +7,7 @@ use cluster_pb::control::v1::{ExplainRequest, ExplainResponse, InUse};
 use cluster_pb::types::v1::{Service, Task};
 use maud::{Markup, html};
 
+use super::cause;
 use crate::context::PageContext;
 use crate::html::{self, Status, Tone};
 use crate::{format, status};
@@ -41,7 +42,7 @@ pub fn render(context: &PageContext, service: &Service, explanation: &ExplainRes
     let hidden = (service.desired as usize).max(tasks.len()).saturating_sub(MAX_SLOTS);
     html! {
         @if context.trouble_of(&explanation.service_name).is_none() {
-            @for remark in &explanation.remarks { p.soft { (format::capitalize(&format::sentence(remark))) } }
+            @for remark in &explanation.remarks { p.soft { (html::prose(&format::capitalize(&format::sentence(remark)))) } }
         }
         @if !tasks.is_empty() {
             ul.slots aria-label="Slots" {
@@ -65,6 +66,10 @@ fn render_slot(
         _ if task.ready => {
             format!("up {}", format_rounded(context.now_ms.saturating_sub(task.started_at_ms)))
         }
+        // The message of a waiting task is long, and the card with the cause has all of it.
+        _ if task.node_name.is_empty() && cause::describe(task).is_some() => {
+            format::capitalize(&cause::describe(task).unwrap_or_default())
+        }
         _ => cluster_input::quote::truncate_with_ellipsis(
             if task.error.is_empty() { &task.message } else { &task.error },
             120,
@@ -77,7 +82,7 @@ fn render_slot(
             @if let Some(permille) = usage.and_then(|usage| usage.memory_permille) { (html::meter(html::percent(permille.into(), 1000), 0)) }
             small {
                 @if let Some(usage) = usage { (format::bytes(usage.memory_bytes)) " · " }
-                (details)
+                (html::prose(&details))
             }
         }
     }

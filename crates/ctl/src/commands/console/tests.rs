@@ -30,8 +30,7 @@ fn task_spec(image: &str, variable: &str) -> Option<types::TaskSpec> {
     Some(types::TaskSpec { container: Some(container), ..Default::default() })
 }
 
-/// A cluster whose service `web` has paused its update to revision 2, and whose volume `db` has lost its node.
-fn script() -> ManagerScript {
+fn paused_service() -> types::Service {
     let spec = types::ServiceSpec {
         name: "web".into(),
         replicas: 2,
@@ -47,15 +46,23 @@ fn script() -> ManagerScript {
         to: 2,
         ..Default::default()
     };
-    let service = types::Service {
+    types::Service {
         id: "s1".into(),
         version: 7,
         revision: 2,
         desired: 2,
         spec: Some(spec),
         rollout: Some(rollout),
+        routing: Some(types::Routing {
+            routes: vec![cluster_values::route::route("web.test").unwrap()],
+            ..Default::default()
+        }),
         ..Default::default()
-    };
+    }
+}
+
+/// A cluster whose service `web` has paused its update to revision 2, and whose volume `db` has lost its node.
+fn script() -> ManagerScript {
     let task = types::Task {
         id: "t1".into(),
         service_name: "web".into(),
@@ -93,7 +100,7 @@ fn script() -> ManagerScript {
         ..Default::default()
     };
     let script = ManagerScript {
-        service: pb::GetServiceResponse { service: Some(service), ..Default::default() },
+        service: pb::GetServiceResponse { service: Some(paused_service()), ..Default::default() },
         nodes: vec![types::Node {
             id: "n1".into(),
             version: 3,
@@ -121,6 +128,12 @@ fn script() -> ManagerScript {
         ..Default::default()
     };
     script
+        .with_handler(|_: &pb::CreateProposalRequest| {
+            Ok(pb::CreateProposalResponse {
+                proposal: Some(Default::default()),
+                warnings: Vec::new(),
+            })
+        })
         .with_handler(move |_: &pb::ListBackupsRequest| {
             Ok(pb::ListBackupsResponse {
                 part: "db/1".into(),
@@ -158,6 +171,11 @@ fn writes(manager: &FakeManager) -> Vec<String> {
         of::<pb::RestoreVolumeRequest>,
         of::<pb::TakeOverVolumeRequest>,
         of::<pb::DecideProposalRequest>,
+        of::<pb::CreateProposalRequest>,
+        of::<pb::RequireIsolationRequest>,
+        of::<pb::InviteUserRequest>,
+        of::<pb::UpdateUserRequest>,
+        of::<pb::RevokeUserRequest>,
     ];
     kinds.iter().flat_map(|of| of(manager)).collect()
 }
@@ -167,7 +185,7 @@ fn shown_command_makes_the_same_request_as_the_button() {
     use ActionKind::*;
     let runtime = Runtime::new().unwrap();
     for &kind in ActionKind::ALL {
-        // The last column has the flags with which the command neither asks nor waits.
+        // A bar separates the two values of an action. The last column has the flags with which the command neither asks nor waits.
         let (target, values, flags): (&str, &[&str], &[&str]) = match kind {
             Scale | DeployTag | RollBack => ("web", &["3"], &["--detach"]),
             Restart | PauseRollout | ResumeRollout | Promote => ("web", &[""], &["--detach"]),
@@ -176,18 +194,36 @@ fn shown_command_makes_the_same_request_as_the_button() {
             RemoveService => ("web", &[""], &[]),
             Drain => ("worker-1", &[""], &["--detach"]),
             Undrain => ("worker-1", &[""], &[]),
-            PauseHost | ResumeHost => ("*.example.com", &[""], &[]),
+            PauseHost => ("*.example.com", &["", "Back at noon"], &[]),
+            ResumeHost => ("*.example.com", &[""], &[]),
+            SetVariable => ("web", &["CACHE|lazy", "NEW|a b"], &["--detach"]),
+            RemoveVariable => ("web", &["CACHE"], &["--detach"]),
+            SetLimits => ("web", &["64M|0.5", "|2"], &["--detach"]),
+            AddDomain => ("web", &["shop.test|8080", "shop.test/api"], &["--detach"]),
+            RemoveDomain => ("web", &["web.test"], &["--detach"]),
+            RequireIsolation => ("shop", &["runsc", "|auto"], &[]),
+            InviteUser => ("anna", &["", "viewer", "deployer|shop blog"], &[]),
+            SignOutUser | RemoveUser => ("anna", &[""], &[]),
             Protect => ("db", &["copy", "backups"], &["--yes", "--detach"]),
             BackUp | MoveVolume => ("db/1", &["worker-2"], &["--detach"]),
             Restore => ("db/1", &[BACKUP_ID], &["--yes", "--detach"]),
             TakeOver => ("db/1", &["", "off"], &["--yes", "--detach"]),
         };
-        for value in values {
+        let modes =
+            [false, true].into_iter().filter(|proposes| !proposes || kind.can_be_proposed());
+        for (proposes, value) in
+            modes.flat_map(|proposes| values.iter().map(move |value| (proposes, value)))
+        {
             let (manager, context) = start_manager(script());
             let mut client = Client::new(&context, TIMEOUT).unwrap();
-            let plan =
-                runtime.block_on(Action::new(kind, target, value).plan(&mut client)).unwrap();
+            let (value, extra) = value.split_once('|').unwrap_or((value, ""));
+            let action = Action::new(kind, target, value).with_extra(extra);
+            let mut plan = runtime.block_on(action.plan(&mut client)).unwrap();
             assert_eq!(writes(&manager), [""; 0], "{kind:?}");
+            if proposes {
+                plan.request = plan.request.into_proposal(&client, "a reason");
+                plan.arguments.extend(["--propose", "a reason"].map(str::to_owned));
+            }
             runtime.block_on(Box::pin(plan.request.send(&mut client))).unwrap();
             let arguments: Vec<&str> =
                 plan.arguments.iter().map(String::as_str).chain(flags.iter().copied()).collect();
