@@ -4,6 +4,8 @@
 
 mod appearance;
 mod browser;
+mod daily_work;
+mod offers;
 mod shared;
 
 use std::time::{Duration, Instant};
@@ -70,12 +72,15 @@ fn failed_update_is_explained_and_rolled_back_in_two_clicks() {
     browser.wait_for(&[
         "Revision 2 exits with code 3",
         MARKUP,
-        "old → new",
+        "MODE",
         "No task starts or stops",
         "3 of 3 ready",
         "service rollback --to 1 api",
     ]);
     assert_eq!(browser.run("return document.images.length"), 0);
+    assert!(!browser.text().contains("old → new"));
+    browser.click_on("//details[@class='concealed']/summary");
+    browser.wait_for(&["old → new"]);
     // The failed slot has returned to the old revision by itself.
     let before = cluster.wait_running("api", 3, HANG_TIMEOUT);
     browser.click("Roll back to revision 1");
@@ -183,7 +188,7 @@ fn actions_and_logs_survive_the_loss_of_the_leader() {
     // Without a majority, pages and logs still work. Without a manager, the last page stays.
     browser.visit("/services/counter");
     ["manager-1", "manager-2"].iter().for_each(|manager| cluster.lab().kill(manager).unwrap());
-    browser.wait_for(&["No leader", "counter.1"]);
+    browser.wait_for(&["The managers have no leader", "counter.1"]);
     browser.wait_for_script("return document.querySelector('a[href*=\"do=\"]') === null");
     cluster.lab().kill("manager-3").unwrap();
     browser.wait_for(&["No manager answers. Containers keep running.", "counter.1"]);
@@ -374,4 +379,11 @@ fn serve_empty_page(origin: &str) -> String {
         }
     });
     address
+}
+
+/// Managers refuse a backup target in /var/tmp, which systemd cleans. A lab has no systemd, so the path leads through a link.
+fn back_up_locally(cluster: &Cluster, volume: &str) {
+    let target = format!("/proc/self/root{}/backups", cluster.lab().dir().display());
+    cluster.ctl_ok(&["cluster", "update", "--backup-to", &target]);
+    cluster.ctl_ok(&["volume", "backup", volume]);
 }

@@ -98,13 +98,14 @@ fn every_page_is_accessible_and_fits_the_screen() {
     let mut problems = check_pages(&browser, &empty_pages);
 
     deploy_shop(&cluster);
+    cluster.ctl_ok(&["service", "scale", "--detach", "--propose", "for the sale", "shop_web=4"]);
     let task = format!("/tasks/{}", cluster.running("shop_web")[0].id);
     problems.extend(check_pages(
         &browser,
         &[
             ("services", "/services", "shop_api"),
             ("logs", "/services/shop_api/logs", "serving"),
-            ("revisions", "/services/shop_api/revisions", "eager"),
+            ("revisions", "/services/shop_api/revisions", "PRICE_CACHE"),
             ("settings", "/services/shop_api/settings", "PRICE_CACHE"),
             ("task", &task, "shop_web."),
             ("shell", "/shell/shop_api.4", "Shell in"),
@@ -114,12 +115,12 @@ fn every_page_is_accessible_and_fits_the_screen() {
             ("nodes", "/nodes", "manager-1"),
             ("node", "/nodes/worker-1", "Reserved"),
             ("events", "/events", "ran out of memory"),
-            ("overview", "", "The update of shop_api is paused"),
+            ("overview", "", "Revision 2 runs out of memory. 4 of 4 tasks still serve revision 1."),
             ("service", "/services/shop_api", "Revision 2 runs out of memory"),
         ],
     ));
     if std::env::var_os("UPDATE").is_some() {
-        browser.wait_for(&["loaded 800000", "MiB · up"]);
+        browser.wait_for(&["loaded 800000", "iB · up"]);
         browser.set_screen(1280, 640, "light");
         browser.save_screenshot(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/images/console.png"),
@@ -139,6 +140,7 @@ fn every_page_is_accessible_and_fits_the_screen() {
         ("long-overview", "", &long[..]),
         ("long-services", "/services", &long),
         ("long-service", &long_page, "finds no node"),
+        ("long-settings", &format!("{long_page}/settings"), &long),
         ("long-routes", "/routes", &long),
         ("long-find", "/find?q=ww", &long),
     ];

@@ -34,8 +34,12 @@ pub struct Browser {
 
 impl Browser {
     pub fn open(cluster: &Cluster) -> Self {
+        Self::open_as(&cluster.lab().context_file())
+    }
+
+    pub fn open_as(context: &Path) -> Self {
         let config = tempfile::tempdir().unwrap();
-        import_context(config.path(), "production", &cluster.lab().context_file());
+        import_context(config.path(), "production", context);
         Self::open_with(config)
     }
 
@@ -168,6 +172,38 @@ impl Browser {
             "click",
             &json!({}),
         );
+    }
+
+    pub fn click_on(&self, xpath: &str) {
+        self.with_element(xpath, "click", &json!({}));
+    }
+
+    /// Replaces the text of a field.
+    pub fn fill(&self, xpath: &str, text: &str) {
+        self.with_element(xpath, "clear", &json!({}));
+        self.type_into(xpath, text);
+    }
+
+    /// Clicks a link, and returns the name and the content of the file that the browser saves.
+    pub fn download(&self, xpath: &str) -> (String, Vec<u8>) {
+        let dir = tempfile::tempdir().unwrap();
+        let behavior = json!({"behavior": "allow", "downloadPath": dir.path()});
+        self.send(
+            "goog/cdp/execute",
+            &json!({"cmd": "Browser.setDownloadBehavior", "params": behavior}),
+        )
+        .unwrap();
+        self.click_on(xpath);
+        let saved = || {
+            let mut names = std::fs::read_dir(dir.path())
+                .unwrap()
+                .map(|entry| entry.unwrap().file_name().into_string().unwrap());
+            let name = names
+                .find(|name| !name.starts_with('.') && !name.ends_with(".crdownload"))
+                .ok_or_else(|| self.text())?;
+            Ok::<_, String>((name.clone(), std::fs::read(dir.path().join(name)).unwrap()))
+        };
+        until("the download is saved", HANG_TIMEOUT, saved).0
     }
 
     pub fn type_into(&self, xpath: &str, keys: &str) {

@@ -15,7 +15,7 @@ const HOST: &str = "console.team.internal";
 const IN_SHOP: &str = "--label com.docker.stack.namespace=shop";
 
 /// Turns the console on, and returns a local address that leads to port 443 of the workers.
-fn enable_console(cluster: &Cluster) -> SocketAddr {
+pub fn enable_console(cluster: &Cluster) -> SocketAddr {
     cluster.ctl_ok(&["cluster", "update", "--console", HOST]);
     for (_, worker) in cluster.workers() {
         let (url, target) = (format!("https://{HOST}/"), format!("::{worker}:"));
@@ -29,7 +29,7 @@ fn enable_console(cluster: &Cluster) -> SocketAddr {
     cluster.lab().expose("127.0.0.1:0".parse().unwrap(), 443).unwrap()
 }
 
-fn invite(cluster: &Cluster, arguments: &str) -> String {
+pub fn invite(cluster: &Cluster, arguments: &str) -> String {
     let arguments: Vec<&str> = ["user", "invite"].into_iter().chain(arguments.split(' ')).collect();
     cluster.ctl_ok(&arguments).trim().to_owned()
 }
