@@ -62,6 +62,7 @@ page_tests! {
     reference_placement: "docs/reference/placement.md",
     reference_routes: "docs/reference/routes.md",
     reference_second_copies: "docs/reference/second-copies.md",
+    reference_runtimes: "docs/reference/runtimes.md",
     reference_secrets: "docs/reference/secrets.md",
     reference_security: "docs/reference/security.md",
     reference_services: "docs/reference/services.md",
