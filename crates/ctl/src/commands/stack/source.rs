@@ -105,14 +105,21 @@ fn print_all(files: &[File], printer: &mut Printer) -> Result<(), Error> {
     })
 }
 
-fn save(source: &StackSource, dir: &Path, printer: &mut Printer) -> Result<(), Error> {
-    // Another user chose the names, so they must not lead out of the directory.
-    let is_below = |file: &&File| {
-        Path::new(&file.name)
-            .components()
-            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+/// Another user chose the name. It must not lead out of the directory, nor create a file that another program obeys,
+/// such as `.env` or the `config` of a Git repository.
+fn is_safe_name(name: &str) -> bool {
+    let is_visible = |part| match part {
+        Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
+        other => other == Component::CurDir,
     };
-    let (inside, outside): (Vec<&File>, Vec<&File>) = source.files.iter().partition(is_below);
+    let path = Path::new(name);
+    path.components().all(is_visible)
+        && path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+}
+
+fn save(source: &StackSource, dir: &Path, printer: &mut Printer) -> Result<(), Error> {
+    let (inside, outside): (Vec<&File>, Vec<&File>) =
+        source.files.iter().partition(|file| is_safe_name(&file.name));
     let mut missing = Vec::new();
     for file in inside {
         let path = dir.join(&file.name);
@@ -138,9 +145,10 @@ fn save(source: &StackSource, dir: &Path, printer: &mut Printer) -> Result<(), E
         write().map_err(|error| {
             Error::refused(format!("writing {}", path.display())).cause(error.to_string())
         })?;
+        printer.message(&format!("{} is saved", path.display()));
     }
     for File { name, .. } in outside {
-        printer.message(&format!("warning: {name} is outside the project's directory, so it was not saved; --file prints it"));
+        printer.message(&format!("warning: {name} was not saved, because it is hidden, outside the project's directory or not named like a YAML file; --file prints it"));
     }
     let mut words = vec!["clusterctl".to_owned(), "stack".to_owned(), "deploy".to_owned()];
     for file in source.files.iter().filter(|file| !file.included) {
@@ -152,7 +160,22 @@ fn save(source: &StackSource, dir: &Path, printer: &mut Printer) -> Result<(), E
     words.push(source.stack.clone());
     let command = shlex::try_join(words.iter().map(String::as_str)).unwrap_or_default();
     printer.message(&format!(
-        "the files are saved; add the env files and other files that they name, and run `{command}`"
+        "add the env files and other files that the Compose files name, and run `{command}`"
     ));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_visible_yaml_files_below_the_directory_are_saved() {
+        assert!(["compose.yaml", "./parts/web.yml"].into_iter().all(is_safe_name));
+        for name in
+            ["../a.yaml", "/a.yaml", ".env", ".git/config", "config", ".github/workflows/a.yml"]
+        {
+            assert!(!is_safe_name(name), "{name}");
+        }
+    }
 }

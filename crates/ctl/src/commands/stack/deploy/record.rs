@@ -81,7 +81,11 @@ fn git_state(dir: &Path) -> Option<(String, bool)> {
     dir.canonicalize().ok()?.ancestors().find(|dir| dir.join(".git").exists())?;
     let git = |args: &[&str]| {
         let mut command = Command::new("git");
-        command.arg("--no-optional-locks").args(args).current_dir(dir).stdin(Stdio::null());
+        command
+            .args(["--no-optional-locks", "-c", "core.fsmonitor=false"])
+            .args(args)
+            .current_dir(dir)
+            .stdin(Stdio::null());
         let output = command.output().ok().filter(|output| output.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
