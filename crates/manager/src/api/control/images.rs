@@ -191,10 +191,16 @@ pub async fn load_images(
 }
 
 /// A loaded image replaces its name for all stacks, so only an admin may upload other than built images. Workers store these under
-/// a reserved registry, and services name them by digest. An outdated worker would accept any name.
+/// a reserved registry, and services name them by digest. An outdated worker would accept any name, and one of
+/// 0.4.0 a name with the digest of another image. Deployers could upload to that release, and still can.
 fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiError> {
     let state = context.raft.view().state;
-    let outdated = state.nodes().find(|node| node.is_outdated() && node.state == NodeState::Ready);
+    let is_below_deployer = context.rights.role < UserRole::Deployer;
+    let mut ready = state.nodes().filter(|node| node.state == NodeState::Ready);
+    let outdated = ready.find(|node| {
+        node.is_outdated()
+            || is_below_deployer && !node.supports(cluster_model::ClusterVersion::V0_5)
+    });
     let action = match outdated {
         _ if context.rights.is_admin() => return Ok(()),
         _ if !is_built => "loading images".to_owned(),
