@@ -159,6 +159,7 @@ impl ApplyContext<'_> {
         }
         self.start_rollout(&mut rolled_back, from, RolloutKind::Rollback, at_ms, message);
         let valid = validate::service(&rolled_back.spec).map_err(ApplyError::Invalid);
+        let valid = valid.and_then(|()| self.check_isolation(&rolled_back.spec));
         if let Err(refusal) =
             valid.and_then(|()| self.check_spec_against_routes(&rolled_back, &rolled_back.spec))
         {

@@ -1,7 +1,8 @@
 use super::fixture::{ApplyFixture, spec};
 use crate::ServiceId;
-use crate::command::{ApplyError, Command};
+use crate::command::{ApplyError, Command, PlanStep};
 use crate::secrets::FileContent;
+use crate::service::RolloutState;
 use crate::spec::{STACK_NAME_LABEL, ServiceSpec};
 use crate::stack::{
     DEPLOYS_MAX, RequiredIsolation, SOURCE_BYTES_MAX, SourceFile, StackChange, StackSource,
@@ -36,6 +37,16 @@ fn numbers(fixture: &ApplyFixture) -> Vec<u32> {
     let deploys =
         fixture.state.deploy_history("shop").into_iter().flat_map(|history| &history.deploys);
     deploys.map(|deploy| deploy.number).collect()
+}
+
+/// An update of a service without tasks is complete at once. Returns the version of the rollout.
+fn keep_updating(fixture: &mut ApplyFixture) -> u64 {
+    let mut service = fixture.state.service(WEB).expect("the service exists").clone();
+    let rollout = service.rollout.as_mut().expect("the service was updated");
+    rollout.state = RolloutState::Running;
+    let version = rollout.version;
+    fixture.state.put_service(service.into());
+    version
 }
 
 #[test]
@@ -75,6 +86,7 @@ fn no_command_gives_a_service_less_than_the_required_isolation() {
     assert!(matches!(fixture.apply(require(Some("crun"))), Err(ApplyError::NotNow(_))));
     fixture.update(WEB, set_runtime("crun")).unwrap();
     // The unfinished update could still roll back by itself.
+    keep_updating(&mut fixture);
     assert!(matches!(fixture.apply(require(Some("crun"))), Err(ApplyError::NotNow(_))));
     let finished = crate::Service { rollout: None, ..fixture.state.service(WEB).unwrap().clone() };
     let version = finished.version;
@@ -92,4 +104,27 @@ fn no_command_gives_a_service_less_than_the_required_isolation() {
     fixture.create(ServiceId(3), spec("other", &[])).unwrap();
     fixture.apply(require(None)).unwrap();
     fixture.apply(rollback).unwrap();
+}
+
+#[test]
+fn failed_update_that_moved_a_service_into_the_stack_pauses() {
+    let mut fixture = ApplyFixture::bootstrapped();
+    fixture.apply(require(Some("crun"))).unwrap();
+    fixture.create(WEB, spec("web", &[])).unwrap();
+    let join = |spec: &mut ServiceSpec| {
+        spec.labels = shop_service("web").labels;
+        spec.task.container.options.runtime = Some("crun".into());
+    };
+    fixture.update(WEB, join).unwrap();
+    let version = keep_updating(&mut fixture);
+    assert!(fixture.apply_step(PlanStep::RollBack {
+        service: WEB,
+        version,
+        message: "failed".into()
+    }));
+    let service = fixture.state.service(WEB).unwrap();
+    assert_eq!(
+        (service.revision, service.rollout.as_ref().unwrap().state),
+        (2, RolloutState::Paused)
+    );
 }
