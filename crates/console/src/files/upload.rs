@@ -41,7 +41,7 @@ pub async fn upload(context: &PageContext, target: &str, body: Body) -> Response
             return Ok(StatusCode::CONFLICT);
         }
         if url.get("check").is_empty() {
-            Box::pin(write_file(context, target, &path, size, body)).await?;
+            Box::pin(write_file(context, target, (&path, exists), size, body)).await?;
         }
         Ok(StatusCode::NO_CONTENT)
     };
@@ -57,7 +57,7 @@ pub async fn upload(context: &PageContext, target: &str, body: Body) -> Response
 async fn write_file(
     context: &PageContext,
     target: &str,
-    path: &str,
+    (path, exists): (&str, bool),
     size: u64,
     body: Body,
 ) -> Result<(), Error> {
@@ -67,6 +67,11 @@ async fn write_file(
     };
     // The task's program must be able to use the file, so it gets the owner of the old file or of its directory.
     let old = entries.iter().find(|entry| entry.name == name);
+    if entries.is_empty() || exists && old.is_none() {
+        return Err(Error::refused(format!(
+            "{dir} cannot be listed completely, so the file's owner is unknown; use `clusterctl cp`"
+        )));
+    }
     let mut header = tar::Header::new_gnu();
     header.set_uid(old.or(entries.first()).map_or(0, |entry| entry.uid.into()));
     header.set_gid(old.or(entries.first()).map_or(0, |entry| entry.gid.into()));
