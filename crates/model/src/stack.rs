@@ -1,7 +1,7 @@
 //! The records of a stack that belong to none of its objects: its latest deploys with their Compose files, and the
 //! isolation that an admin requires of its services.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -46,6 +46,8 @@ pub struct DeployHistory {
 pub struct DeployedService {
     pub spec: Arc<ServiceSpec>,
     pub routing: RoutingSpec,
+    /// The version that the service had then, or 0 if its creation was still queued.
+    pub version: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,7 +96,12 @@ pub struct RequiredIsolation {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum StackChange {
     /// Records a deploy whose changes were applied or queued.
-    RecordDeploy { source: StackSource, proposed_by: String },
+    RecordDeploy {
+        source: StackSource,
+        proposed_by: String,
+        /// The services that a failed deploy has not reached. They keep their record of the deploy before.
+        unsent_services: BTreeSet<String>,
+    },
     /// Refused unless all services of the stack already have this isolation.
     RequireIsolation { stack: String, isolation: RequiredIsolation },
 }
@@ -149,16 +156,17 @@ impl State {
             .filter(|service| service.stack_name() == Some(stack))
             .map(|service| {
                 let (spec, routing) = (service.spec.clone(), service.routing());
-                (spec.name.clone(), DeployedService { spec, routing })
+                (spec.name.clone(), DeployedService { spec, routing, version: service.version })
             })
             .collect();
         for queued in self.queue().filter(|queued| queued.is_waiting()) {
             let spec = queued.change.spec().clone();
             if spec.stack_name() == Some(stack) {
-                let old = deployed.remove(&spec.name).map(|old| old.routing);
+                let old = deployed.remove(&spec.name);
+                let version = old.as_ref().map_or(0, |old| old.version);
                 let routing = self.queued_routing(&spec.name).map(|new| RoutingSpec::clone(new));
-                let routing = routing.or(old).unwrap_or_default();
-                deployed.insert(spec.name.clone(), DeployedService { spec, routing });
+                let routing = routing.or(old.map(|old| old.routing)).unwrap_or_default();
+                deployed.insert(spec.name.clone(), DeployedService { spec, routing, version });
             }
         }
         deployed

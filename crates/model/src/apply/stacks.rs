@@ -19,8 +19,8 @@ use crate::validate;
 impl ApplyContext<'_> {
     pub(super) fn change_stack(&mut self, change: &StackChange) -> Result<ApplyReply, ApplyError> {
         match change {
-            StackChange::RecordDeploy { source, proposed_by } => {
-                self.record_deploy(source, proposed_by)?;
+            StackChange::RecordDeploy { source, proposed_by, unsent_services } => {
+                self.record_deploy(source, proposed_by, unsent_services)?;
             }
             StackChange::RequireIsolation { stack, isolation } => {
                 self.require_isolation(stack, isolation)?;
@@ -29,12 +29,20 @@ impl ApplyContext<'_> {
         Ok(ApplyReply::Done)
     }
 
-    fn record_deploy(&mut self, source: &StackSource, proposed_by: &str) -> Result<(), ApplyError> {
-        let (stack, services) = (&source.stack, self.state.deployed_services(&source.stack));
+    fn record_deploy(
+        &mut self,
+        source: &StackSource,
+        proposed_by: &str,
+        unsent_services: &BTreeSet<String>,
+    ) -> Result<(), ApplyError> {
+        let (stack, mut services) = (&source.stack, self.state.deployed_services(&source.stack));
         if services.is_empty() {
             return Err(ApplyError::NotFound { kind: "stack".into(), id: stack.clone() });
         }
         let old = self.state.deploy_history(stack);
+        let earlier = old.into_iter().flat_map(|old| &old.services);
+        let kept = earlier.filter(|(name, _)| unsent_services.contains(*name));
+        services.extend(kept.map(|(name, service)| (name.clone(), service.clone())));
         let latest = old.and_then(|old| old.deploys.last());
         // A repeated command, or a deploy that changed nothing, must not push earlier deploys out.
         if latest.is_some_and(|latest| latest.source == *source)
@@ -123,8 +131,17 @@ impl ApplyContext<'_> {
 
     /// Deletes the deploys of a stack together with its last service, because their files can contain passwords.
     pub(super) fn forget_removed_stacks(&mut self, command: &Command) {
+        // A recorded service that still exists saves the search through all services.
+        let state = &self.state;
+        let has_recorded_service = |(stack, history): (&String, &Arc<DeployHistory>)| {
+            let mut services = history
+                .services
+                .keys()
+                .filter_map(|name| state.service(state.service_named(name)?));
+            services.any(|service| !service.removed && service.stack_name() == Some(stack))
+        };
         if !matches!(command, Command::RemoveService { .. } | Command::WithdrawChanges { .. })
-            || self.state.tables.stacks.histories.is_empty()
+            || state.tables.stacks.histories.iter().all(has_recorded_service)
         {
             return;
         }

@@ -228,7 +228,8 @@ pub async fn decide_proposal(
     if let Some(source) =
         proposal.source.clone().filter(|_| request.decision() == Decision::Approve)
         && context.rights.sees_values()
-        && let Err(error) = stacks::propose_deploy(context, source, &proposal.author).await
+        && let Err(error) =
+            stacks::propose_deploy(context, source, &proposal.author, [].into()).await
     {
         tracing::warn!(number, %error, "failed to record the deploy of an approved proposal");
     }

@@ -1,5 +1,7 @@
 //! Handlers for the deploys of a stack, their Compose files, and the isolation that a stack requires.
 
+use std::collections::BTreeSet;
+
 use cluster_client::describe::settings::changed_settings;
 use cluster_model::secrets::FileContent;
 use cluster_model::stack::{
@@ -40,7 +42,7 @@ fn drift(state: &State, history: &DeployHistory) -> Vec<pb::get_stack_response::
     for (name, deployed) in &history.services {
         let service = state.service_named(name).and_then(|id| state.service(id));
         // An older service still waits for its queued change, or that change was abandoned.
-        let Some(service) = service.filter(|service| service.version > history.version) else {
+        let Some(service) = service.filter(|service| service.version > deployed.version) else {
             continue;
         };
         let routing = service.routing();
@@ -92,7 +94,10 @@ pub async fn record_deploy(
     request: pb::RecordDeployRequest,
 ) -> Result<pb::RecordDeployResponse, ApiError> {
     if let Some(source) = admit_source(context, request.source.unwrap_or_default())? {
-        propose_deploy(context, source, "").await?;
+        let state = context.raft.view().state;
+        let unsent =
+            request.unsent_services.into_iter().filter(|name| state.service_named(name).is_some());
+        propose_deploy(context, source, "", unsent.collect()).await?;
     }
     Ok(pb::RecordDeployResponse {})
 }
@@ -101,8 +106,10 @@ pub(super) async fn propose_deploy(
     context: &ManagerContext,
     source: StackSource,
     proposed_by: &str,
+    unsent_services: BTreeSet<String>,
 ) -> Result<(), ApiError> {
-    let change = StackChange::RecordDeploy { source, proposed_by: proposed_by.to_owned() };
+    let change =
+        StackChange::RecordDeploy { source, proposed_by: proposed_by.to_owned(), unsent_services };
     context.propose(Command::ChangeStack(Box::new(change))).await.map(drop)
 }
 

@@ -106,7 +106,10 @@ async fn compose_files_need_the_right_to_read_values() {
     let cluster = TestCluster::new().await;
     for stack in ["shop", "blog"] {
         create_stack(&cluster, stack, stack, "value").await;
-        let request = control::RecordDeployRequest { source: source(stack, "PASSWORD: hunter2") };
+        let request = control::RecordDeployRequest {
+            source: source(stack, "PASSWORD: hunter2"),
+            ..Default::default()
+        };
         cluster.control(0).record_deploy(request).await.unwrap();
     }
     let read =
@@ -119,7 +122,8 @@ async fn compose_files_need_the_right_to_read_values() {
     );
     assert_eq!(expect_error(deployer.read_stack_source(read("blog")).await).0, Code::NotFound);
     assert_eq!(deployer.get_stack(get("blog")).await.unwrap().into_inner().deploys, []);
-    let overwrite = control::RecordDeployRequest { source: source("blog", "planted") };
+    let overwrite =
+        control::RecordDeployRequest { source: source("blog", "planted"), ..Default::default() };
     assert_eq!(expect_error(deployer.record_deploy(overwrite).await).0, Code::NotPermitted);
 
     let mut update = current_update(&mut cluster.control(0), "shop_web").await;
@@ -127,8 +131,14 @@ async fn compose_files_need_the_right_to_read_values() {
     cluster.control(0).update_service(update).await.unwrap();
     let mut operator = connect_as(&cluster, "operator", &[]).await;
     assert_eq!(expect_error(operator.read_stack_source(read("shop")).await).0, Code::NotPermitted);
+    // A deploy that fails before it reaches the service leaves its drift.
+    let failed = control::RecordDeployRequest {
+        source: source("shop", "next"),
+        unsent_services: vec!["shop_web".into()],
+    };
+    cluster.control(0).record_deploy(failed).await.unwrap();
     let stack = operator.get_stack(get("shop")).await.unwrap().into_inner();
-    assert!(stack.deploys.len() == 1 && !format!("{stack:?}").contains("hunter2"), "{stack:?}");
+    assert!(stack.deploys.len() == 2 && !format!("{stack:?}").contains("hunter2"), "{stack:?}");
     assert_eq!(
         (stack.drift[0].service.as_str(), &stack.drift[0].fields[..]),
         ("shop_web", &["env.PASSWORD".to_owned()][..])
@@ -172,4 +182,41 @@ async fn proposed_files_are_stored_only_by_the_approval() {
         (deploy.proposed_by.as_str(), deploy.source),
         ("proposer", source("shop", "proposed"))
     );
+}
+
+#[tokio::test]
+async fn lower_roles_and_other_stacks_cannot_download_a_backup() {
+    let cluster = TestCluster::new().await;
+    create_stack(&cluster, "shop", "text", "value").await;
+    let volume = control::CreateVolumeRequest {
+        name: "shop_files".into(),
+        spec: Some(cluster_pb::types::v1::VolumeSpec {
+            labels: stack_labels("shop"),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    cluster.control(0).create_volume(volume).await.unwrap();
+    let target = control::UpdateDataSettingsRequest {
+        backup_to: Some("/dev/null/backups".into()),
+        ..Default::default()
+    };
+    cluster.control(0).update_data_settings(target).await.unwrap();
+    for (role, stack, expected) in [
+        ("viewer", "shop", Code::NotPermitted),
+        ("operator", "shop", Code::NotPermitted),
+        ("deployer", "blog", Code::NotFound),
+    ] {
+        let backup = Some(control::BackupDownload {
+            volume: "shop_files".into(),
+            id: "0".repeat(8),
+            ..Default::default()
+        });
+        let start =
+            control::exec_request::Item::Start(control::ExecStart { backup, ..Default::default() });
+        let request = tokio_stream::once(control::ExecRequest { item: Some(start) });
+        let (code, message) =
+            expect_error(connect_as(&cluster, role, &[stack]).await.exec(request).await);
+        assert_eq!(code, expected, "{role}: {message}");
+    }
 }

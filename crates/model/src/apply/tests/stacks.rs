@@ -21,7 +21,11 @@ fn record(text: &str) -> Command {
     let file =
         SourceFile { name: "c".into(), content: FileContent::new(text.into()), is_included: false };
     let source = StackSource { stack: "shop".into(), files: vec![file], ..Default::default() };
-    Command::ChangeStack(Box::new(StackChange::RecordDeploy { source, proposed_by: String::new() }))
+    Command::ChangeStack(Box::new(StackChange::RecordDeploy {
+        source,
+        proposed_by: String::new(),
+        unsent_services: [].into(),
+    }))
 }
 
 fn require(runtime: Option<&str>) -> Command {

@@ -258,7 +258,11 @@ pub(super) fn record_deploy() -> Command {
         git_commit: "3cae885".into(),
         has_uncommitted_changes: true,
     };
-    Command::ChangeStack(Box::new(StackChange::RecordDeploy { source, proposed_by: "ci".into() }))
+    Command::ChangeStack(Box::new(StackChange::RecordDeploy {
+        source,
+        proposed_by: "ci".into(),
+        unsent_services: ["shop_web".to_owned()].into(),
+    }))
 }
 
 pub(super) fn require_isolation() -> Command {

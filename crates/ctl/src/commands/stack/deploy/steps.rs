@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::{DependencyCondition, Stack, StackService};
+use cluster_model::deploy_record::DeployRecord;
 use cluster_pb::control::v1::{RecordDeployRequest, StackSource};
 use futures::FutureExt as _;
 use tokio::signal::unix::SignalKind;
@@ -46,6 +47,8 @@ pub struct StackDeployment<'a> {
     source: Option<StackSource>,
     /// Whether the managers have accepted a change of a service.
     has_written: bool,
+    /// The names of the services that were neither sent nor found unchanged.
+    unsent: BTreeSet<&'a str>,
     /// The index of each service in `stack.services`.
     service_indexes: BTreeMap<&'a str, usize>,
     cluster: ClusterObjects,
@@ -93,6 +96,7 @@ impl<'a> StackDeployment<'a> {
             stack,
             source: Some(source),
             has_written: false,
+            unsent: stack.services.iter().map(|member| member.spec.name.as_str()).collect(),
             service_indexes: stack
                 .services
                 .iter()
@@ -123,8 +127,7 @@ impl<'a> StackDeployment<'a> {
     pub async fn write_all(&mut self, invocation: &mut Invocation) -> Result<(), Error> {
         let mut remaining: VecDeque<&StackService> = self.stack.services.iter().collect();
         let Err(error) = self.write_each(&mut remaining, invocation).await else { return Ok(()) };
-        // A superseded deploy must not look like the latest one.
-        if self.has_written && self.fail_if_superseded().await.is_ok() {
+        if self.has_written {
             self.record_source(invocation).await;
         }
         Box::pin(self.prune_dequeued()).await;
@@ -193,12 +196,29 @@ impl<'a> StackDeployment<'a> {
             && is_deployed
             && !self.stack.services.is_empty()
             && self.client.records_deploys()
-            && let Err(error) = self.client.record_deploy(RecordDeployRequest { source }).await
+            && let Err(error) = Box::pin(self.record_unless_superseded(source)).await
         {
             let line =
                 format!("warning: the Compose files were not stored in the cluster: {error}");
             invocation.printer.message(&line);
         }
+    }
+
+    /// A superseded deploy must not look like the latest one.
+    async fn record_unless_superseded(&mut self, source: Option<StackSource>) -> Result<(), Error> {
+        let services = self.client.all_services(false).await?;
+        let specs = services.iter().filter_map(|service| service.spec.as_ref());
+        let own = specs.filter(|spec| {
+            spec.labels.get(cluster_values::stack::STACK_LABEL) == Some(&self.stack.name)
+        });
+        if own
+            .filter_map(|spec| DeployRecord::from_labels(&spec.labels))
+            .all(|record| record.started_ms <= self.started_ms)
+        {
+            let unsent_services = self.unsent.iter().map(|name| (*name).to_owned()).collect();
+            self.client.record_deploy(RecordDeployRequest { source, unsent_services }).await?;
+        }
+        Ok(())
     }
 
     /// Sends services until it reaches one that has to wait and that the managers cannot queue. Only a second signal

@@ -133,6 +133,7 @@ impl StackDeployment<'_> {
         // for these dependencies.
         let is_noop = keeps_spec && routing.is_none() && after.is_empty();
         if let Some(service) = existing.as_ref().filter(|_| is_noop) {
+            self.unsent.remove(member.spec.name.as_str());
             return self.report_unchanged(member, service, service.version, invocation).await;
         }
         // Even a write that changes only the image's digest marks the service as deployed by this release. Without this
@@ -152,8 +153,7 @@ impl StackDeployment<'_> {
             message: format!("{}: services.{}: {error}", member.location, member.key),
             ..error
         };
-        let (keep_tag, after) = (registry.no_resolve_image, after.to_vec());
-        let (is_queued, until) = (!after.is_empty(), until_clause(&after));
+        let keep_tag = registry.no_resolve_image;
         // Recreate a finished service instead of updating it, because a rolling update would count the new task's exit
         // as a failure. Recreating is safe, because no task is running.
         let is_replaced =
@@ -170,7 +170,7 @@ impl StackDeployment<'_> {
                     spec: Some(spec.clone()),
                     look_up_tag: resolve == ResolvePolicy::Always && !keeps_spec,
                     keep_tag,
-                    after,
+                    after: after.to_vec(),
                     routing,
                     deploy_started_ms,
                     ..Default::default()
@@ -192,7 +192,7 @@ impl StackDeployment<'_> {
                 let request = control::CreateServiceRequest {
                     spec: Some(spec.clone()),
                     keep_tag,
-                    after,
+                    after: after.to_vec(),
                     routing: routing::routing_if_changed(None, &member.routing),
                     ..Default::default()
                 };
@@ -213,10 +213,11 @@ impl StackDeployment<'_> {
             }
         };
         self.has_written = true;
-        if !is_queued {
+        self.unsent.remove(member.spec.name.as_str());
+        if after.is_empty() {
             return self.report_applied(member, change, invocation).await;
         }
-        self.report_queued(member, change, &until, invocation);
+        self.report_queued(member, change, &until_clause(after), invocation);
         Ok(())
     }
 
