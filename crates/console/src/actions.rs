@@ -92,7 +92,6 @@ impl ActionKind {
                     | Self::RollBack
                     | Self::RemoveService
                     | Self::Drain
-                    | Self::Undrain
             )
     }
 

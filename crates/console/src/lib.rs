@@ -30,6 +30,7 @@ mod monitor;
 mod pages;
 mod permissions;
 mod server;
+mod setting_text;
 pub mod shared;
 mod shell;
 mod snapshot;

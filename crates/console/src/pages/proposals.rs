@@ -11,6 +11,7 @@ use crate::actions::{self, Action, ActionKind};
 use crate::context::PageContext;
 use crate::format;
 use crate::html::{self, Status, Tone};
+use crate::setting_text::readable;
 
 const ROWS_PER_PAGE: usize = 50;
 
@@ -95,12 +96,12 @@ fn render_details(context: &PageContext, title: &str, response: &GetProposalResp
     let value = |field: &str, value: &str| match value {
         "" => html! { span.soft { "–" } },
         _ if is_sensitive(field) => sensitive_value(context, html! { code { (value) } }),
-        _ => html! { code { (value) } },
+        _ => html! { code { (readable(field, value).1) } },
     };
     let rows = html! {
         @for difference in &response.differences {
             tr {
-                th scope="row" { (difference.object) small { (difference.field) } }
+                th scope="row" { (difference.object) small { (readable(&difference.field, "").0) } }
                 (html::cell("Now", value(&difference.field, &difference.from)))
                 (html::cell("Proposed", value(&difference.field, &difference.to)))
             }

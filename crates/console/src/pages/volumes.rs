@@ -255,7 +255,7 @@ fn render_state_backup(context: &PageContext) -> Markup {
         _ if target.is_empty() => (
             Tone::Plain,
             "Backups are off".to_owned(),
-            "Name a place for them with clusterctl cluster update --backup-to.".to_owned(),
+            "Name a place for them with `clusterctl cluster update --backup-to`.".to_owned(),
         ),
         _ if !data.state_backup_error.is_empty() => (
             Tone::Warn,
@@ -273,5 +273,5 @@ fn render_state_backup(context: &PageContext) -> Markup {
             format!("Backups go to {target}."),
         ),
     };
-    html::message(tone, &heading, html! { (text) })
+    html::message(tone, &heading, html::prose(&text))
 }

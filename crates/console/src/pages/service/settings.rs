@@ -161,8 +161,9 @@ fn render_other(context: &PageContext, service: &Service) -> Markup {
     let content = html! {
         dl.facts.code {
             @for (field, value) in fields.iter().take(MAX_OTHER_FIELDS) {
-                @let value = html! { (format::shorten(value)) };
-                dt { (format::shorten(field)) } dd { @if is_sensitive(field) { (sensitive_value(context, value)) } @else { (value) } }
+                @let (label, text) = crate::setting_text::readable(field, value);
+                @let value = html! { (format::shorten(&text)) };
+                dt { (format::shorten(&label)) } dd { @if is_sensitive(field) { (sensitive_value(context, value)) } @else { (value) } }
             }
         }
         footer { span { "Defaults are left out. " code { "clusterctl service inspect " (name) } " shows everything." } }
