@@ -469,3 +469,33 @@ fn service_shares_network_namespace_of_another() {
         if listed.contains("no container of home_way") { Ok(()) } else { Err(listed) }
     });
 }
+
+#[test]
+fn deploy_warns_only_of_manual_changes_and_records_only_real_ones() {
+    let cluster = Cluster::up("stack-drift", 1, 1);
+    let file = cluster.lab().dir().join("drift.yaml");
+    let deploy = |entrypoint: &str| {
+        let policy = "stop_grace_period: 1s, deploy: {update_config: {failure_action: rollback, monitor: 1s}}";
+        let services = format!(
+            "web: {{image: 'web:1', {policy}{entrypoint}}}, idle: {{image: 'web:1', deploy: {{replicas: 0}}}}"
+        );
+        std::fs::write(&file, format!("services: {{{services}}}")).unwrap();
+        cluster.ctl(&["stack", "deploy", "-c", file.to_str().unwrap(), "shop"])
+    };
+    let source = || cluster.ctl(&["stack", "source", "shop"]).stderr;
+    assert_eq!([deploy("").code, deploy("").code], [0, 0]);
+    assert!(source().starts_with("deploy 1 "), "{}", source());
+    assert_eq!(deploy(", entrypoint: [/missing]").code, 1);
+    assert!(
+        source().contains("shop_web failed with this deploy, and was rolled back"),
+        "{}",
+        source()
+    );
+    cluster.ctl_ok(&["service", "rm", "shop_idle"]);
+    let output = deploy(", environment: [A=1]").stderr;
+    assert!(
+        output.contains("shop_idle was removed after the last deploy")
+            && !output.contains("undoes"),
+        "{output}"
+    );
+}

@@ -99,7 +99,7 @@ pub enum StackChange {
     RecordDeploy {
         source: StackSource,
         proposed_by: String,
-        /// The services that a failed deploy has not reached. They keep their record of the deploy before.
+        /// The services that the files lack, or that a failed deploy has not reached. They keep their record of the deploy before.
         unsent_services: BTreeSet<String>,
     },
     /// Refused unless all services of the stack already have this isolation.

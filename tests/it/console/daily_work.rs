@@ -90,7 +90,11 @@ fn deployer_corrects_a_variable_and_downloads_a_file() {
     problems.extend(check_uploads(&cluster, &browser));
 
     browser.visit("/stacks/shop");
-    browser.wait_for(&["shop_api: env.DB", "Deploy 2", "with uncommitted changes"]);
+    browser.wait_for(&[
+        "shop_api was changed after this deploy: env.DB",
+        "Deploy 2",
+        "with uncommitted changes",
+    ]);
     problems.extend(check(&browser, "stack"));
     browser.click("Compose file");
     let page = browser.wait_for(&[

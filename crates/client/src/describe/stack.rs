@@ -28,3 +28,14 @@ pub fn describe_isolation(isolation: &RequiredIsolation) -> Option<String> {
         (runtime, true) => Some(format!("the runtime {runtime} and a user namespace")),
     }
 }
+
+/// Returns the predicate of a sentence about a service that differs from its stack's latest deploy.
+pub fn describe_drift(drift: &cluster_pb::control::v1::get_stack_response::Drift) -> String {
+    let facts = [
+        drift.removed.then(|| "was removed after this deploy".to_owned()),
+        drift.rolled_back.then(|| "failed with this deploy, and was rolled back".to_owned()),
+        (!drift.fields.is_empty())
+            .then(|| format!("was changed after this deploy: {}", drift.fields.join(", "))),
+    ];
+    Vec::from_iter(facts.into_iter().flatten()).join("; it ")
+}

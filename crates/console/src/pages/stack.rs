@@ -85,12 +85,13 @@ pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
 fn render_drift(context: &PageContext, record: &GetStackResponse) -> Markup {
     let text = html! {
         @for drift in record.drift.iter().take(MAX_DRIFTED_SERVICES) {
-            a href=(context.link(&["services", &drift.service, "settings"])) { (drift.service) } ": " (format::shorten(&drift.fields.join(", "))) ". "
+            @if drift.removed { (drift.service) } @else { a href=(context.link(&["services", &drift.service, "settings"])) { (drift.service) } }
+            " " (format::shorten(&cluster_client::describe::stack::describe_drift(drift))) ". "
         }
         @if let more @ 1.. = record.drift.len().saturating_sub(MAX_DRIFTED_SERVICES) { (format::agree(more, "more service has", "more services have")) " changed too. " }
-        "The next deploy undoes the changes of everything that the Compose file sets."
+        "The next deploy applies the Compose file again."
     };
-    html! { @if !record.drift.is_empty() { (html::message(Tone::Info, "Changed since the last deploy", text)) } }
+    html! { @if !record.drift.is_empty() { (html::message(Tone::Info, "The services differ from the latest deploy", text)) } }
 }
 
 fn render_deploys(

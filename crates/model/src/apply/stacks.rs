@@ -2,19 +2,27 @@
 //!
 //! *Guarantee.* While a stack requires an isolation, none of its services has, queues or rolls back to a spec without it.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply, Command};
 use crate::event::{Event, EventDetail, EventKind};
+use crate::ingress::RoutingSpec;
 use crate::service::Service;
 use crate::spec::{ServiceSpec, TaskSpec};
 use crate::stack::{
-    DEPLOYS_MAX, DeployHistory, HISTORY_BYTES_MAX, RequiredIsolation, StackChange, StackDeploy,
-    StackSource,
+    DEPLOYS_MAX, DeployHistory, DeployedService, HISTORY_BYTES_MAX, RequiredIsolation, StackChange,
+    StackDeploy, StackSource,
 };
 use crate::validate;
+
+/// Leaves the versions out, because even an update without effect raises them.
+fn settings(
+    services: &BTreeMap<String, DeployedService>,
+) -> impl Iterator<Item = (&ServiceSpec, &RoutingSpec)> {
+    services.values().map(|service| (&*service.spec, &service.routing))
+}
 
 impl ApplyContext<'_> {
     pub(super) fn change_stack(&mut self, change: &StackChange) -> Result<ApplyReply, ApplyError> {
@@ -46,7 +54,7 @@ impl ApplyContext<'_> {
         let latest = old.and_then(|old| old.deploys.last());
         // A repeated command, or a deploy that changed nothing, must not push earlier deploys out.
         if latest.is_some_and(|latest| latest.source == *source)
-            && old.is_some_and(|old| old.services == services)
+            && old.is_some_and(|old| settings(&old.services).eq(settings(&services)))
         {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use cluster_client::Error;
-use cluster_client::describe::stack::{describe_commit, describe_deployer};
+use cluster_client::describe::stack::{describe_commit, describe_deployer, describe_drift};
 use cluster_pb::control::v1::stack_source::File;
 use cluster_pb::control::v1::{GetStackRequest, ReadStackSourceRequest, StackSource};
 use cluster_wire::Code;
@@ -72,9 +72,10 @@ pub async fn run(args: &StackSourceArgs, invocation: &mut Invocation) -> Result<
     }
     if args.deploy.is_none() {
         for drift in client.get_stack(GetStackRequest { stack, stale }).await?.drift {
-            let (service, fields) = (drift.service, drift.fields.join(", "));
             printer.message(&format!(
-                "warning: service {service} was changed after this deploy: {fields}"
+                "warning: service {} {}",
+                drift.service,
+                describe_drift(&drift)
             ));
         }
     }
@@ -107,7 +108,7 @@ fn print_all(files: &[File], printer: &mut Printer) -> Result<(), Error> {
 
 /// Another user chose the name. It must not lead out of the directory, nor create a file that another program obeys,
 /// such as `.env` or the `config` of a Git repository.
-fn is_safe_name(name: &str) -> bool {
+pub(super) fn is_safe_name(name: &str) -> bool {
     let is_visible = |part| match part {
         Component::Normal(name) => !name.as_encoded_bytes().starts_with(b"."),
         other => other == Component::CurDir,

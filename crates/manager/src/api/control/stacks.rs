@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 
 use cluster_client::describe::settings::changed_settings;
 use cluster_model::secrets::FileContent;
+use cluster_model::service::RolloutKind;
 use cluster_model::stack::{
-    DeployHistory, RequiredIsolation, SOURCE_BYTES_MAX, SOURCE_FILES_MAX, SourceFile, StackChange,
-    StackDeploy, StackSource,
+    DeployedService, RequiredIsolation, SOURCE_BYTES_MAX, SOURCE_FILES_MAX, SourceFile,
+    StackChange, StackDeploy, StackSource,
 };
-use cluster_model::{ClusterVersion, Command, State, validate};
+use cluster_model::{ClusterVersion, Command, ServiceSpec, State, validate};
 use cluster_pb::control::v1 as pb;
+use cluster_pb::control::v1::get_stack_response::Drift;
 use cluster_wire::{ApiError, Code};
 
 use crate::context::ManagerContext;
@@ -32,31 +34,44 @@ pub async fn get_stack(
     if let Some(history) = state.deploy_history(stack) {
         response.deploys =
             history.deploys.iter().rev().map(|deploy| deploy_to_pb(deploy, false)).collect();
-        response.drift = drift(state, history);
+        response.drift = history
+            .services
+            .iter()
+            .filter_map(|(name, deployed)| drift(state, name, deployed))
+            .collect();
     }
     Ok(response)
 }
 
-fn drift(state: &State, history: &DeployHistory) -> Vec<pb::get_stack_response::Drift> {
-    let mut all = Vec::new();
-    for (name, deployed) in &history.services {
-        let service = state.service_named(name).and_then(|id| state.service(id));
-        // An older service still waits for its queued change, or that change was abandoned.
-        let Some(service) = service.filter(|service| service.version > deployed.version) else {
-            continue;
-        };
-        let routing = service.routing();
-        if service.spec == deployed.spec && routing == deployed.routing {
-            continue;
-        }
-        let fields =
-            changed_settings((&deployed.spec, &deployed.routing), (&service.spec, &routing));
-        let fields = Vec::from_iter(fields);
-        if !fields.is_empty() {
-            all.push(pb::get_stack_response::Drift { service: name.clone(), fields });
-        }
+fn drift(state: &State, name: &str, deployed: &DeployedService) -> Option<Drift> {
+    let drift = Drift { service: name.to_owned(), ..Default::default() };
+    let service = state.service_named(name).and_then(|id| state.service(id));
+    let Some(service) = service.filter(|service| !service.removed) else {
+        // The jobs of `clusterctl run` are removed routinely.
+        return (deployed.version > 0 && !deployed.spec.mode.is_job())
+            .then_some(Drift { removed: true, ..drift });
+    };
+    let routing = service.routing();
+    // A service without a newer version still waits for its queued change, or that change was abandoned.
+    if service.version <= deployed.version
+        || service.spec == deployed.spec && routing == deployed.routing
+    {
+        return None;
     }
-    all
+    // Only an automatic rollback leaves no previous revision.
+    let rollback = service
+        .rollout
+        .as_ref()
+        .filter(|rollout| rollout.kind == RolloutKind::Rollback && service.previous.is_none());
+    let failed_task = rollback.and_then(|rollout| service.task_spec(rollout.from));
+    let rolled_back = failed_task.is_some_and(|task| **task == deployed.spec.task);
+    let mut expected = ServiceSpec::clone(&deployed.spec);
+    if rolled_back {
+        expected.task = service.spec.task.clone();
+    }
+    let fields =
+        Vec::from_iter(changed_settings((&expected, &deployed.routing), (&service.spec, &routing)));
+    (rolled_back || !fields.is_empty()).then_some(Drift { fields, rolled_back, ..drift })
 }
 
 pub async fn read_stack_source(

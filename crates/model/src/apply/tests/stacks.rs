@@ -62,6 +62,7 @@ fn history_is_bounded_and_ends_with_the_last_service() {
     for _ in 0..2 {
         fixture.apply(record("same")).unwrap();
         assert_eq!(numbers(&fixture), [1]);
+        fixture.update(WEB, |_| {}).unwrap();
     }
     fixture.update(WEB, |spec| spec.task.container.image = "web:2".into()).unwrap();
     fixture.apply(record("same")).unwrap();

@@ -13,6 +13,7 @@ use cluster_pb::control::v1::{GetStackRequest, StackSource};
 use crate::commands::stack::cluster_objects::ClusterObjects;
 use crate::commands::stack::compare::desired_spec;
 use crate::commands::stack::files::ComposeProject;
+use crate::commands::stack::source::is_safe_name;
 use crate::output::Printer;
 
 /// Returns the project's files as they were written. They are left out, with a notice, if they are too large.
@@ -63,7 +64,8 @@ pub fn source(project: &ComposeProject, printer: &mut Printer) -> StackSource {
     }
 }
 
-/// Returns the path of a file below the project's directory, and otherwise its last component.
+/// Returns the path of a file below the project's directory, and otherwise its last component. The name is one that
+/// `stack source --to` saves.
 fn stored_name(dir: &Path, path: &Path) -> String {
     if path == Path::new("-") {
         return "compose.yaml".to_owned();
@@ -72,7 +74,12 @@ fn stored_name(dir: &Path, path: &Path) -> String {
     let is_below =
         |path: &&Path| path.components().all(|part| matches!(part, Component::Normal(_)));
     let name = relative.filter(is_below).map(Path::as_os_str).or(path.file_name());
-    name.unwrap_or_default().to_string_lossy().into_owned()
+    let name = name.unwrap_or_default().to_string_lossy();
+    if is_safe_name(&name) {
+        name.into_owned()
+    } else {
+        format!("{}.yaml", name.replace('/', "_").trim_start_matches('.'))
+    }
 }
 
 /// Returns the commit that is checked out, and whether the directory differs from it.
@@ -106,6 +113,9 @@ pub async fn undo_warnings(
     let response = client.get_stack(request).await.unwrap_or_default();
     let warnings = response.drift.into_iter().filter_map(|mut drift| {
         let member = stack.services.iter().find(|member| member.spec.name == drift.service)?;
+        if drift.removed {
+            return Some(format!("warning: service {} was removed after the last deploy, and this deploy creates it again", drift.service));
+        }
         let service = cluster.service(&drift.service)?;
         let spec = desired_spec(member, Some(service), |_| true);
         let old = decode(service.spec.as_ref(), service.routing.as_ref())?;
@@ -136,6 +146,7 @@ mod tests {
             ("/srv/shop", "/srv/shop/compose.yaml", "compose.yaml"),
             ("shop", "/etc/extra.yaml", "extra.yaml"),
             (".", "-", "compose.yaml"),
+            (".", ".stack.prod", "stack.prod.yaml"),
         ] {
             assert_eq!(stored_name(Path::new(dir), Path::new(path)), expected);
         }

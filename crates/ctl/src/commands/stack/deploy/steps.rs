@@ -215,7 +215,15 @@ impl<'a> StackDeployment<'a> {
             .filter_map(|spec| DeployRecord::from_labels(&spec.labels))
             .all(|record| record.started_ms <= self.started_ms)
         {
-            let unsent_services = self.unsent.iter().map(|name| (*name).to_owned()).collect();
+            let defined: BTreeSet<&str> =
+                self.stack.services.iter().map(|member| member.spec.name.as_str()).collect();
+            let others = self
+                .cluster
+                .stack_services(&self.stack.name)
+                .map(name_of)
+                .filter(|name| !defined.contains(name));
+            let unsent_services =
+                others.chain(self.unsent.iter().copied()).map(str::to_owned).collect();
             self.client.record_deploy(RecordDeployRequest { source, unsent_services }).await?;
         }
         Ok(())
