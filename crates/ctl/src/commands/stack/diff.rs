@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use cluster_client::Error;
 use cluster_client::describe::diff::{FieldDifference, differences, table_rows};
 use cluster_client::view::ServiceView;
+use cluster_model::rights::UserRole;
 use cluster_model::secrets::FileKind;
 use cluster_pb::types::v1 as pb;
 use cluster_values::safe_updates;
@@ -132,7 +133,13 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
         };
         let mut differences = spec_differences(before, spec)?;
         differences.extend(route_diffs);
-        has_masked_values |= remove_masked_variables(&mut differences);
+        if differences
+            .iter()
+            .any(|difference| difference.from.as_ref().is_some_and(|from| from == MASK))
+            && (has_masked_values || is_masked_for_caller(&mut client).await)
+        {
+            has_masked_values |= remove_masked_variables(&mut differences);
+        }
         if !differences.is_empty() {
             record("service", name, "update", differences);
         }
@@ -175,6 +182,13 @@ fn spec_differences(
 
 const MASKED_NOTICE: &str =
     "notice: your role cannot read the values of variables, so they are not compared";
+
+/// For a higher role, `***` is an ordinary value.
+async fn is_masked_for_caller(client: &mut cluster_client::Client) -> bool {
+    let caller = client.get_caller(cluster_pb::control::v1::GetCallerRequest {}).await;
+    let role = caller.ok().and_then(|caller| caller.rights?.role.parse::<UserRole>().ok());
+    role.is_none_or(|role| role < UserRole::Deployer)
+}
 
 /// Removes the variables that differ only because their stored value is masked, and returns whether there were any.
 fn remove_masked_variables(differences: &mut Vec<FieldDifference>) -> bool {
