@@ -57,8 +57,10 @@ pub fn status(context: &PageContext) -> Option<VisitorStatus> {
     let routes = objects.routes.iter().filter(|route| objects.service(&route.service).is_some());
     let mut sites: Vec<(SiteState, String)> =
         routes.filter_map(|route| of_route(route, &failures, has_doubts)).collect();
-    for service in
-        objects.services.iter().filter(|service| service.desired > 0 && service.run.is_none())
+    for service in objects
+        .services
+        .iter()
+        .filter(|service| service.run.is_none() && !crate::status::is_scheduled(service))
     {
         let state = if service.running > 0 || is_asleep(service) {
             SiteState::Served
