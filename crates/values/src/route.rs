@@ -213,9 +213,9 @@ fn parse_host_and_path(text: &str) -> Result<Route, String> {
     if let Some((scheme, rest)) = text.split_once("://") {
         let rest = excerpt(rest.trim_end_matches('/'));
         return Err(if scheme.eq_ignore_ascii_case("http") {
-            format!("has no scheme; write `{rest}`, or `{rest},tls=off` for plain HTTP")
+            format!("cannot have a scheme; write `{rest}`, or `{rest},tls=off` for plain HTTP")
         } else {
-            format!("has no scheme; write `{rest}`, which is served over HTTPS")
+            format!("cannot have a scheme; write `{rest}`, which is served over HTTPS")
         });
     }
     let (host, path) = text.split_at(text.find('/').unwrap_or(text.len()));

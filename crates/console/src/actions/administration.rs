@@ -38,6 +38,10 @@ pub fn invite(action: &Action) -> Result<ActionPlan, Error> {
     if name.is_empty() {
         return Err(Error::usage("write the name of the user"));
     }
+    if !action.value.is_empty() {
+        cluster_model::validate::name("name", name)
+            .map_err(|invalid| Error::usage(invalid.to_string()))?;
+    }
     let mut arguments = vec!["user", "invite", name];
     let mut request = pb::InviteUserRequest { name: name.clone(), ..Default::default() };
     if !action.value.is_empty() {

@@ -55,7 +55,9 @@ pub async fn download_path(
         let header =
             header.filter(|header| header.entry_type().is_file() && header.cksum().is_ok());
         let size = header.and_then(|header| header.size().ok());
-        let size = size.ok_or_else(|| Error::refused(format!("{path} is not a regular file")))?;
+        let size = size.ok_or_else(|| {
+            Error::refused(format!("{path} is missing, or is not a regular file"))
+        })?;
         first_bytes.drain(..TAR_HEADER_BYTES);
         Ok(Download { transfer, file_name: name.to_owned(), first_bytes, remaining: Some(size) })
     };
