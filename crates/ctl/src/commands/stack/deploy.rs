@@ -6,7 +6,7 @@
 mod board;
 mod change_set;
 mod order;
-pub(super) mod record;
+mod record;
 mod revisions;
 mod steps;
 
@@ -189,10 +189,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     if !args.prune {
         reject_orphan_conflicts(&stack, &cluster)?;
     }
-    notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
-    protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
-    let undone = Box::pin(record::undo_warnings(&stack, &cluster, &mut client)).await;
-    undone.iter().for_each(|line| invocation.printer.message(line));
+    print_notices(&stack, &cluster, &volume_updates, &mut client, invocation).await;
     if args.dry_run.dry_run {
         return Box::pin(show_dry_run(
             args,
@@ -232,6 +229,20 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     let deploy =
         StackDeployment::new(args, &stack, source, cluster, file_versions, client, started_ms)?;
     Box::pin(deploy_services(args, &stack, deploy, started, invocation)).await
+}
+
+/// Prints the effects of a deploy that are not evident from the Compose file.
+pub(super) async fn print_notices(
+    stack: &Stack,
+    cluster: &ClusterObjects,
+    volume_updates: &[protection::VolumeUpdate],
+    client: &mut Client,
+    invocation: &mut Invocation,
+) {
+    let mut lines = notices(stack, cluster);
+    lines.extend(protection::notices(volume_updates));
+    lines.extend(Box::pin(record::undo_warnings(stack, cluster, client)).await);
+    lines.iter().for_each(|line| invocation.printer.message(line));
 }
 
 /// Writes the services, and shows their progress until they run.

@@ -15,9 +15,10 @@ use serde::Serialize;
 
 use super::cluster_objects::{ClusterObjects, changed_configs, name_of, uncompared_secrets_notice};
 use super::compare::{
-    add_role_constraint, desired_spec, keeps_file_version, notices, orphaned_services,
+    add_role_constraint, desired_spec, keeps_file_version, orphaned_services,
     validate_against_cluster,
 };
+use super::deploy::print_notices;
 use super::files::{ComposeFileArgs, warn_if_missing};
 use super::service_status::is_paused_by_failure;
 use super::{build, protection, queue};
@@ -84,11 +85,7 @@ pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<()
         .for_each(|line| invocation.printer.message(line));
     let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
     validate_against_cluster(&stack, &cluster)?;
-    notices(&stack, &cluster).iter().for_each(|line| invocation.printer.message(line));
-    protection::notices(&volume_updates).iter().for_each(|line| invocation.printer.message(line));
-    let undone =
-        Box::pin(super::deploy::record::undo_warnings(&stack, &cluster, &mut client)).await;
-    undone.iter().for_each(|line| invocation.printer.message(line));
+    print_notices(&stack, &cluster, &volume_updates, &mut client, invocation).await;
     queue::warn_about_queued(&mut client, &stack.name, invocation).await?;
     let mut changes = Vec::new();
     let mut has_masked_values = false;
