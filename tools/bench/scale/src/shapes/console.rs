@@ -1,11 +1,12 @@
-//! Measures the web console on a cluster of 1,000 services and 10,000 tasks: its pages, its live updates, and the cost
-//! of open tabs.
+//! Measures the web console on a cluster of one stack with 1,000 services and 10,000 tasks: its pages, its live updates,
+//! and the cost of open tabs.
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use cluster_model::spec::STACK_NAME_LABEL;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::{Child, Command};
@@ -126,8 +127,12 @@ fn median(mut samples: Vec<Duration>) -> f64 {
 impl BenchRun {
     pub(super) async fn console(&mut self) -> Result<()> {
         let services = self.scaled(1_000);
-        self.create_all((0..services).map(|number| service_spec(&format!("app-{number}"), 10)))
-            .await?;
+        let specs = (0..services).map(|number| {
+            let mut spec = service_spec(&format!("app-{number}"), 10);
+            spec.labels.insert(STACK_NAME_LABEL.to_owned(), "app".to_owned());
+            spec
+        });
+        self.create_all(specs).await?;
         self.wait_for_acknowledged(u64::from(services) * 10).await?;
         tokio::time::sleep(SETTLE_TIME).await;
         let session =
@@ -180,12 +185,17 @@ impl BenchRun {
             "/services/app-0",
             "/services/app-0/revisions",
             "/services/app-0/settings",
+            "/stacks/app",
             "/routes",
             "/volumes",
             "/nodes",
             &format!("/nodes/{node}"),
             "/events",
+            "/resources",
+            "/users",
+            "/audit",
             "/find?q=app",
+            "/action?do=set-variable&target=app-0&value=MODE&extra=new",
             "/action?do=scale&target=app-0&value=20",
         ];
         let (mut slowest, mut largest) = (0.0, 0);
