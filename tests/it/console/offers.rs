@@ -22,18 +22,21 @@ const USERS: [(&str, &str); 7] = [
 ];
 
 const PAGES: &str = "/ /services /services/shop_api /services/shop_api/revisions /services/shop_api/events \
-    /services/shop_api/settings /services/shop_api/logs /services/shop_web /services/shop_web/settings /stacks/shop \
+    /services/shop_api/settings /services/shop_api/logs /services/shop_slow /services/shop_canary \
+    /services/shop_web /services/shop_web/settings /stacks/shop \
     /stacks/shop/source /routes /volumes /volumes/shop_data /volumes/shop_data/backups/1 /nodes /nodes/worker-1 \
     /nodes/worker-2 /events /proposals /proposals/1 /resources /resources/configs /resources/images /resources/alerts /users \
     /audit /find /tasks/TASK";
 
 /// Each row has a part of the address of a button, and the command that does the same. Where possible, the command has no
 /// effect, or fails for another reason than rights.
-const ACTIONS: [(&str, &str); 27] = [
+const ACTIONS: [(&str, &str); 31] = [
     ("do=scale", "service scale --detach shop_web=2"),
     ("do=restart", "service restart --detach shop_web"),
     ("do=rollback", "service rollback --detach shop_web"),
     ("do=resume&", "service update --detach --resume shop_api"),
+    ("do=pause&", "service update --detach --pause shop_slow"),
+    ("do=promote", "service promote --detach shop_canary"),
     ("do=deploy", "service update --detach --no-resolve-image --image web:USER shop_web"),
     ("do=set-variable", "service update --detach --env-add NAME=USER shop_web"),
     ("do=remove-variable", "service update --detach --env-rm OF_USER shop_web"),
@@ -47,10 +50,12 @@ const ACTIONS: [(&str, &str); 27] = [
     ("do=undrain", "node undrain worker-2"),
     ("do=drain", "node drain --detach worker-2"),
     ("do=protect", "volume update --yes --detach --backup-every NUMBERh shop_data"),
-    ("do=backup", "volume backup --detach shop_data"),
-    ("do=restore", "volume restore --yes --detach --as copy_USER shop_data"),
+    ("do=backup", "volume backup --detach shop_data/1"),
+    ("do=move", "volume move --detach shop_data/1 worker-2"),
+    ("do=restore", "volume restore --yes --detach --as copy_USER shop_data/1"),
     ("do=require", "stack require shop --runtime any"),
     ("do=invite", "user invite spare_USER --role viewer"),
+    ("do=sign-out-user", "user update guest --sign-out"),
     ("do=remove-user", "user rm spare_USER"),
     ("do=reject", "proposal reject NUMBER"),
     ("/shell/", "exec shop_api id"),
@@ -73,7 +78,7 @@ fn words(line: &str) -> Vec<&str> {
     line.split_whitespace().collect()
 }
 
-/// Deploys a shop with a paused update, a backup, a drained node, and one proposal and one spare service for each user.
+/// Deploys a shop with a paused, a running and a canary update, a backup, a drained node, and one proposal and one spare service for each user.
 fn prepare(cluster: &Cluster) {
     let run = |line: &str| cluster.ctl_ok(&words(line));
     load_shell_image(cluster);
@@ -96,9 +101,15 @@ fn prepare(cluster: &Cluster) {
         &with_script("[ $MODE = old ] && exec sleep 1000; exit 3"),
     );
     cluster.ctl_fails(1, &["failed"], &words("service update --env-add MODE=new shop_api"));
+    for (name, option) in [("shop_slow", "--update-delay 1h"), ("shop_canary", "--update-canary 1")]
+    {
+        create(cluster, name, &format!("{options} {option}"), &with_script("exec sleep 1000"));
+        run(&format!("service update --detach --env-add MODE=new {name}"));
+    }
     back_up_locally(cluster, "shop_data");
     run("route pause paused.internal");
     enable_console(cluster);
+    run("user invite guest --role viewer");
     for _ in USERS {
         run("service scale --detach --propose more shop_api=3");
     }
@@ -118,7 +129,7 @@ fn context_for_host(cluster: &Cluster, file: &Path) -> PathBuf {
 
 #[test]
 fn each_role_is_offered_exactly_the_actions_that_it_may_do() {
-    let cluster = Cluster::up("console-roles", 1, 2);
+    let cluster = Cluster::up("console-roles", 1, 3);
     prepare(&cluster);
     let context_of = |name: &str| -> PathBuf { cluster.lab().dir().join(format!("{name}.json")) };
     let pages = PAGES.replace("TASK", &cluster.running("shop_web")[0].id);
@@ -127,7 +138,7 @@ fn each_role_is_offered_exactly_the_actions_that_it_may_do() {
         cluster
             .ctl_ok(&words(&format!("user create {name} {} {flags}", context_of(name).display())));
         let browser = Browser::open_as(&context_for_host(&cluster, &context_of(name)));
-        browser.wait_for(&["The update of shop_api is paused"]);
+        browser.wait_for(&["The update of shop_api is paused", "shop_canary"]);
         let read = || {
             let links: BTreeSet<String> = serde_json::from_value(browser.run(&script)).unwrap();
             // On a busy machine, the request for a region may time out.
@@ -162,8 +173,9 @@ fn each_role_is_offered_exactly_the_actions_that_it_may_do() {
                     &context_of(name),
                     &words(&format!("{command} {flags}")),
                 );
-                // A command without `--propose` ends with a usage error.
-                (output.code != 2 && !output.stderr.contains("E0210"), output)
+                // A host outside the user's stacks is not found, and a command without `--propose` ends with a usage error.
+                let is_hidden = marker.contains("-host") && output.stderr.contains("E0102");
+                (output.code != 2 && !is_hidden && !output.stderr.contains("E0210"), output)
             };
             let (is_allowed, mut output) = run("");
             let mut can_propose = false;
