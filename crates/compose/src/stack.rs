@@ -5,6 +5,7 @@
 //! Compose file refers to. `clusterctl` then compares the stack with the cluster's state.
 
 mod addresses;
+pub mod branch;
 mod build;
 mod container;
 mod data_dirs;
@@ -38,7 +39,7 @@ use std::fmt;
 use std::path::Path;
 
 use cluster_model::secrets::FileKind;
-use cluster_pb::control::v1::CreateNetworkRequest;
+use cluster_pb::control::v1::{CreateNetworkRequest, DeployBranchRequest};
 use cluster_pb::types::v1 as pb;
 use cluster_values::protection::ProtectionChange;
 pub use cluster_values::stack::{EXPOSE_LABEL, STACK_LABEL};
@@ -67,6 +68,10 @@ const PRIVILEGED_CONSTRAINT: &str = "engine.labels.privileged exists";
 #[derive(Debug)]
 pub struct Stack {
     pub name: String,
+    /// The labels of the stack's secrets and configs.
+    pub labels: BTreeMap<String, String>,
+    /// For a branch: the request that creates it with its data.
+    pub branch: Option<DeployBranchRequest>,
     /// The services, in dependency order. In this crate, a variable named `member` is one of these services, as opposed
     /// to a service that is already deployed.
     pub services: Vec<StackService>,
@@ -385,6 +390,8 @@ fn read_without_services(
     order::label_dependencies(&mut services);
     Ok(Stack {
         name: context.name.to_owned(),
+        labels: [(STACK_LABEL.to_owned(), context.name.to_owned())].into(),
+        branch: None,
         services,
         networks,
         files,

@@ -7,6 +7,7 @@
 //! random token, so a form that is submitted twice is executed once. A request is never sent again.
 
 mod administration;
+mod branch;
 mod forecast;
 mod inputs;
 mod node_and_host;
@@ -75,6 +76,8 @@ action_kinds! {
     AddDomain: "add-domain",
     RemoveDomain: "remove-domain",
     RequireIsolation: "require",
+    ExtendBranch: "extend-branch",
+    RemoveBranch: "remove-branch",
     InviteUser: "invite",
     SignOutUser: "sign-out-user",
     RemoveUser: "remove-user",
@@ -148,8 +151,10 @@ pub enum ActionRequest {
     Restore(Box<pb::RestoreVolumeRequest>),
     TakeOver(pb::TakeOverVolumeRequest),
     Decide(pb::DecideProposalRequest),
-    Propose(pb::CreateProposalRequest),
+    Propose(Box<pb::CreateProposalRequest>),
     RequireIsolation(pb::RequireIsolationRequest),
+    DeployBranch(pb::DeployBranchRequest),
+    RemoveBranch(pb::RemoveBranchRequest),
     InviteUser(pb::InviteUserRequest),
     UpdateUser(pb::UpdateUserRequest),
     RevokeUser(pb::RevokeUserRequest),
@@ -244,8 +249,10 @@ impl Action {
     /// Returns the page that shows the effect of the action.
     fn object_url(&self, context: &PageContext) -> Url {
         match self.kind {
-            ActionKind::RemoveService => context.link(&["services"]),
-            ActionKind::RequireIsolation => context.link(&["stacks", &self.target]),
+            ActionKind::RemoveService | ActionKind::RemoveBranch => context.link(&["services"]),
+            ActionKind::RequireIsolation | ActionKind::ExtendBranch => {
+                context.link(&["stacks", &self.target])
+            }
             ActionKind::InviteUser | ActionKind::SignOutUser | ActionKind::RemoveUser => {
                 context.link(&["users"])
             }
@@ -281,6 +288,9 @@ impl Action {
                 Box::pin(proposal::plan(self, client)).await
             }
             ActionKind::RequireIsolation => Ok(administration::require_isolation(self)),
+            ActionKind::ExtendBranch | ActionKind::RemoveBranch => {
+                Box::pin(branch::plan(self, client)).await
+            }
             ActionKind::InviteUser => administration::invite(self),
             ActionKind::SignOutUser | ActionKind::RemoveUser => {
                 Ok(administration::end_access(self))
@@ -310,7 +320,7 @@ impl ActionRequest {
         let changes =
             vec![pb::ForecastRequest { change: self.to_change(client), then: Vec::new() }];
         let changes = Some(pb::ChangeSet { changes, ..Default::default() });
-        Self::Propose(pb::CreateProposalRequest { changes, reason: reason.to_owned() })
+        Self::Propose(Box::new(pb::CreateProposalRequest { changes, reason: reason.to_owned() }))
     }
 
     /// Sends the request once.
@@ -322,7 +332,7 @@ impl ActionRequest {
                 .await
                 .map(|updated| response.warnings = updated.warnings),
             Self::Propose(request) => {
-                let created = client.create_proposal(request).await?;
+                let created = client.create_proposal(*request).await?;
                 let proposal = created.proposal.ok_or_else(|| {
                     Error::refused("it would have no effect, so no proposal was made")
                 })?;
@@ -335,6 +345,8 @@ impl ActionRequest {
             Self::UpdateUser(request) => client.update_user(request).await.map(drop),
             Self::RevokeUser(request) => client.revoke_user(request).await.map(drop),
             Self::RequireIsolation(request) => client.require_isolation(request).await.map(drop),
+            Self::DeployBranch(request) => client.deploy_branch(request).await.map(drop),
+            Self::RemoveBranch(request) => client.remove_branch(request).await.map(drop),
             Self::RollBack(request) => client.roll_back_service(request).await.map(drop),
             Self::Steer(request) => client.steer_rollout(request).await.map(drop),
             Self::RemoveService(request) => client

@@ -102,8 +102,12 @@ impl<'a> PartLoss<'a> {
     }
 }
 
+/// The data of branches is left out, because it is temporary.
 pub fn all_parts(context: &PageContext) -> impl Iterator<Item = PartLoss<'_>> {
-    context.objects.volumes.iter().flat_map(move |volume| {
+    let is_kept = |volume: &&Volume| {
+        context.objects.branch(context.objects.stack_of_volume(&volume.name)).is_none()
+    };
+    context.objects.volumes.iter().filter(is_kept).flat_map(move |volume| {
         volume.parts.iter().map(move |part| PartLoss::new(context, volume, part))
     })
 }

@@ -13,6 +13,8 @@ pub struct Caller {
     pub rights: Rights,
     /// The stacks that a deployer cannot change, because they use something that is not allowed.
     pub locked_stacks: Vec<String>,
+    /// The stacks of the branches that the user's rights cover.
+    pub branches: Vec<String>,
 }
 
 /// Nothing is offered to a user whose rights could not be read.
@@ -22,6 +24,7 @@ impl Default for Caller {
             name: String::new(),
             rights: Rights::unlimited(UserRole::Viewer),
             locked_stacks: Vec::new(),
+            branches: Vec::new(),
         }
     }
 }
@@ -38,7 +41,8 @@ impl Caller {
     /// Whether the user has the role for the objects of a stack, whose name is empty for all other objects.
     fn has_role(&self, role: UserRole, stack: &str) -> bool {
         self.rights.role >= role
-            && self.rights.covers_stack(Some(stack))
+            && (self.rights.covers_stack(Some(stack))
+                || self.branches.iter().any(|own| own == stack))
             && (role < UserRole::Deployer
                 || self.locked_stacks.iter().all(|locked| locked != stack))
     }
@@ -92,6 +96,7 @@ impl ClusterObjects {
             Kind::BackUp | Kind::MoveVolume => (Operator, self.stack_of_volume(target)),
             Kind::Protect => (Deployer, self.stack_of_volume(target)),
             Kind::Restore | Kind::TakeOver | Kind::RequireIsolation => (Admin, ""),
+            Kind::ExtendBranch | Kind::RemoveBranch => (Deployer, target.as_str()),
             Kind::InviteUser | Kind::SignOutUser | Kind::RemoveUser => (Admin, ""),
             // The managers name the obstacle to an approval, and an author may withdraw a proposal.
             Kind::Approve | Kind::Reject => {
@@ -102,9 +107,12 @@ impl ClusterObjects {
                 return if caller.rights.role >= role { Offer::Direct } else { Offer::Nothing };
             }
         };
-        if caller.has_role(role, stack) {
+        let is_branch = self.branch(stack).is_some();
+        if is_branch && matches!(action.kind, Kind::BackUp | Kind::Protect | Kind::Restore) {
+            Offer::Nothing
+        } else if caller.has_role(role, stack) {
             Offer::Direct
-        } else if action.kind.can_be_proposed() && caller.has_role(Proposer, stack) {
+        } else if action.kind.can_be_proposed() && !is_branch && caller.has_role(Proposer, stack) {
             Offer::Proposal
         } else {
             Offer::Nothing

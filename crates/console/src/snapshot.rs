@@ -64,6 +64,7 @@ pub struct ClusterObjects {
     pub data_settings: pb::GetDataSettingsResponse,
     pub alerts: Vec<pb::Trouble>,
     pub proposals: Vec<pb::Proposal>,
+    pub branches: Vec<pb::Branch>,
     pub caller: Caller,
     /// The lists that could not be read and are therefore empty, each with its error.
     pub errors: Vec<(&'static str, Error)>,
@@ -73,6 +74,10 @@ impl ClusterObjects {
     pub fn service(&self, name: &str) -> Option<&Service> {
         let index = self.services.binary_search_by(|service| service.name().cmp(name)).ok()?;
         self.services.get(index)
+    }
+
+    pub fn branch(&self, stack: &str) -> Option<&pb::Branch> {
+        self.branches.iter().find(|branch| branch.stack == stack)
     }
 
     pub fn worker(&self, name: &str) -> Option<&Node> {

@@ -165,7 +165,12 @@ fn volume(name: &str, second: Option<pb::SecondCopy>) -> pb::Volume {
 }
 
 fn caller(role: UserRole) -> Caller {
-    Caller { name: "anna".into(), rights: Rights::unlimited(role), locked_stacks: Vec::new() }
+    Caller {
+        name: "anna".into(),
+        rights: Rights::unlimited(role),
+        locked_stacks: Vec::new(),
+        branches: Vec::new(),
+    }
 }
 
 /// The user is an admin, unless the objects name one.

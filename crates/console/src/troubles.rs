@@ -37,7 +37,13 @@ pub fn list(
 ) -> Vec<Trouble> {
     let mut troubles: Vec<Trouble> =
         objects.alerts.iter().map(|alert| from_alert(objects, alert)).collect();
-    troubles.extend(objects.services.iter().filter_map(from_rollout));
+    troubles.extend(
+        objects
+            .services
+            .iter()
+            .filter(|service| objects.branch(service.stack()).is_none())
+            .filter_map(from_rollout),
+    );
     troubles.extend(objects.queued_changes.iter().filter(|change| !change.failure.is_empty()).map(
         |change| {
             let heading = format!("A queued change of {} was abandoned", change.service);

@@ -53,8 +53,12 @@ pub fn status(context: &PageContext) -> Option<VisitorStatus> {
         warnings.iter().filter(has_kind).map(|warning| warning.object.as_str()).collect()
     };
     let (failures, has_doubts) = (of_kinds(&FAILURES), !of_kinds(&DOUBTS).is_empty());
-    // The route of the shared console has no service.
-    let routes = objects.routes.iter().filter(|route| objects.service(&route.service).is_some());
+    // The route of the shared console has no service, and a branch has no visitors.
+    let routes = objects.routes.iter().filter(|route| {
+        objects
+            .service(&route.service)
+            .is_some_and(|service| objects.branch(service.stack()).is_none())
+    });
     let mut sites: Vec<(SiteState, String)> =
         routes.filter_map(|route| of_route(route, &failures, has_doubts)).collect();
     for service in objects

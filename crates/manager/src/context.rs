@@ -53,6 +53,8 @@ impl ManagerContext {
     pub async fn propose(&self, command: Command) -> Result<(u64, ApplyReply), ApiError> {
         if !self.rights.is_admin() {
             Box::pin(self.authorize_command(&command)).await?;
+        } else if !self.user.is_empty() && self.raft.with_view(|view| view.state.uses_branches()) {
+            Box::pin(self.check_branch_rules(&command)).await?;
         }
         // The command's events take their time from the envelope's `at_ms`. That field is omitted only for a command
         // that has no user and carries its own timestamp, which the events then use.

@@ -7,6 +7,7 @@
 mod acme;
 pub mod alerts;
 pub mod applied_log;
+mod branches;
 mod ca_rotation;
 pub mod dns;
 mod endpoint_acks;
@@ -121,6 +122,7 @@ fn start_role(
         let role = scope.child("leader");
         spawn_loop(&role, "events", context, move |context| events::run(context, term));
         spawn_loop(&role, "planning", context, planning::run);
+        spawn_loop(&role, "branches", context, branches::run);
         spawn_loop(&role, "CA rotation", context, ca_rotation::run);
         spawn_loop(&role, "certificates of routes", context, acme::run);
         spawn_loop(&role, "DNS records", context, dns::run);

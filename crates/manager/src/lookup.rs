@@ -178,7 +178,8 @@ pub fn manager(state: &State, reference: &str) -> Result<(NodeId, String), ApiEr
 
 pub fn task<'a>(state: &'a State, rights: &Rights, reference: &str) -> Result<&'a Task, ApiError> {
     let is_visible = |task: &&Task| {
-        rights.covers_stack(state.service(task.service).and_then(Service::stack_name))
+        !rights.is_limited_to_stacks()
+            || state.service(task.service).is_some_and(|service| rights.covers_service(service))
     };
     if let Some(task) = reference.parse().ok().and_then(|id| state.task(id)).filter(is_visible) {
         return Ok(task);

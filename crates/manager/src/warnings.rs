@@ -108,13 +108,20 @@ fn evaluate(state: &State, inputs: &WarningInputs) -> Vec<ClusterWarning> {
     if active.iter().any(|warning| warning.kind == WarningKind::StateBackupFailed) {
         active.extend(carry_over_warning(state, WarningKind::StateBackupOverdue, ""));
     }
-    for volume in volumes {
+    for volume in volumes.iter().filter(|volume| state.branch_of_volume(&volume.name).is_none()) {
         active.extend(
             volume.parts.iter().flat_map(|part| warnings::warnings_for_part(volume, part, now.ms)),
         );
         active.extend(space::volume_warnings(state, volume));
     }
     active.extend(log_targets::warnings(state, measurements));
+    let is_in_branch = |name: &String| {
+        let service = state.service_named(name).and_then(|id| state.service(id));
+        service.is_some_and(|service| state.branch_of(&service.spec.labels).is_some())
+    };
+    active.retain(|warning| {
+        warning.services.is_empty() || !warning.services.iter().all(is_in_branch)
+    });
     active
 }
 

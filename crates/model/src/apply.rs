@@ -4,6 +4,7 @@
 //! A refused command changes nothing. The steps of a plan are accepted or refused individually.
 
 mod alerts;
+mod branches;
 mod certificates;
 mod data_protection;
 mod dns;
@@ -97,6 +98,7 @@ fn apply_as_user(
 
 impl ApplyContext<'_> {
     fn apply_and_record(&mut self, command: &Command) -> Result<ApplyReply, ApplyError> {
+        self.check_branch_membership(command)?;
         let event = self.command_event(command);
         let reply = self.dispatch_command(command)?;
         event.into_iter().for_each(|event| self.record_event(event));
@@ -146,6 +148,7 @@ impl ApplyContext<'_> {
             }
             Command::ChangeMaintenance(change) => self.change_maintenance(change),
             Command::ChangeStack(change) => self.change_stack(change),
+            Command::ChangeBranch(change) => self.change_branch(change),
             Command::RecordPause(pause) => self.record_pause(*pause),
             Command::SetPauseAllowance(fixed) => self.set_pause_allowance(*fixed),
             Command::SetLease { version, lease_ms } => self.set_lease(*version, *lease_ms),

@@ -283,6 +283,8 @@ pub enum Command {
     ChangeMaintenance(Box<MaintenanceChange>),
     #[serde(with = "since::v0_5::variant")]
     ChangeStack(Box<crate::stack::StackChange>),
+    #[serde(with = "since::v0_5::variant")]
+    ChangeBranch(Box<crate::branch::BranchChange>),
 }
 
 /// An action that a user applies to a running rollout.

@@ -9,6 +9,7 @@
 
 pub mod alerts;
 pub mod apply;
+pub mod branch;
 pub mod changes;
 pub mod cluster;
 pub mod command;

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
+use crate::branch::{Branch, BranchPolicy};
 use crate::ingress::RoutingSpec;
 use crate::runtime::USERNS_AUTO;
 use crate::secrets::FileContent;
@@ -28,6 +29,11 @@ pub(crate) struct StackTables {
     pub histories: OrdMap<String, Arc<DeployHistory>>,
     #[serde(with = "crate::format::rows")]
     pub isolation: OrdMap<String, RequiredIsolation>,
+    /// The policies by their origin, and the branches by their own stack.
+    #[serde(with = "crate::format::rows")]
+    pub branch_policies: OrdMap<String, Arc<BranchPolicy>>,
+    #[serde(with = "crate::format::rows")]
+    pub branches: OrdMap<String, Arc<Branch>>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

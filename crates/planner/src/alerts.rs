@@ -160,6 +160,7 @@ impl AlertEvaluator {
             .state
             .services()
             .filter(|candidate| !candidate.removed && candidate.parent.is_none())
+            .filter(|candidate| eval.state.branch_of(&candidate.spec.labels).is_none())
         {
             service_count += 1;
             if service.spec.mode.is_job() {

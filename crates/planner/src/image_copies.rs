@@ -58,6 +58,7 @@ fn task_container<'a>(service: &'a Service, task: &Task) -> Option<&'a Container
 }
 
 /// Returns the images that new tasks would run, including the images of schedules and of services without replicas.
+/// The images of branches are left out, because they need neither spare copies nor backups.
 pub fn current_images(state: &State) -> Vec<CurrentImage<'_>> {
     let mut images = BTreeMap::<&str, CurrentImage<'_>>::new();
     let mut nodes_by_architecture = BTreeMap::<&str, Vec<&Node>>::new();
@@ -78,6 +79,9 @@ pub fn current_images(state: &State) -> Vec<CurrentImage<'_>> {
         }
     };
     for service in state.services().filter(|service| !service.removed && service.parent.is_none()) {
+        if state.branch_of(&service.spec.labels).is_some() {
+            continue;
+        }
         let Some(spec) = service.task_spec(service.revision) else { continue };
         let Some(digest) = pinned_digest(&spec.container) else { continue };
         let architecture_count = count_architectures(spec);

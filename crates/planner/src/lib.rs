@@ -11,6 +11,7 @@
 pub mod acme;
 pub mod alerts;
 pub mod applied_times;
+pub mod branches;
 mod budget;
 pub mod ca_rotation;
 pub mod checks;

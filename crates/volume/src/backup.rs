@@ -52,6 +52,8 @@ use crate::volumes::{LocalVolumes, has_backup_or_restore};
 const DUMP_FILE_NAME: &str = "dump";
 /// Maximum number of concurrent urgent jobs. Each may use as much memory as a backup.
 const MAX_URGENT_JOBS: usize = 4;
+/// Maximum number of concurrent restores for branches, which never take the place of another job.
+const MAX_BRANCH_JOBS: usize = 2;
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 /// A backup, check or restore that is in progress.
@@ -66,6 +68,7 @@ struct BackupJob {
 enum BackupOrder {
     BackUp(pb::BackUpPart),
     Restore(Box<pb::RestorePart>, pb::FromBackup),
+    Mask(Box<pb::RestorePart>, pb::MaskData),
 }
 
 /// Runs the backup jobs that the managers request, and isolates tasks for restores. Never returns.
@@ -78,6 +81,7 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
     desired.mark_changed();
     let (routine_permits, urgent_permits) =
         (Arc::new(Semaphore::new(1)), Arc::new(Semaphore::new(MAX_URGENT_JOBS)));
+    let branch_permits = Arc::new(Semaphore::new(MAX_BRANCH_JOBS));
     let mut running = JoinSet::new();
     let mut running_operation_ids: BTreeMap<tokio::task::Id, Vec<u64>> = BTreeMap::new();
     let mut cleanup_timer = tokio::time::interval(CLEANUP_INTERVAL);
@@ -109,8 +113,13 @@ async fn run_jobs(volumes: Arc<LocalVolumes>) {
             {
                 continue;
             }
-            let is_routine = matches!(&order, BackupOrder::BackUp(item) if !item.stopped);
-            let permits = if is_routine { routine_permits.clone() } else { urgent_permits.clone() };
+            let permits = match &order {
+                BackupOrder::BackUp(item) if !item.stopped => routine_permits.clone(),
+                BackupOrder::Restore(_, from) if from.is_for_branch => branch_permits.clone(),
+                // A mask runs within the limits of its task, and may hang.
+                BackupOrder::Mask(..) => Arc::new(Semaphore::new(1)),
+                _ => urgent_permits.clone(),
+            };
             let job = BackupJob {
                 volumes: volumes.clone(),
                 operation_id,
@@ -166,6 +175,9 @@ fn standalone_orders(work: &pb::VolumeWork) -> Vec<(u64, BackupOrder)> {
         Some(Source::Backup(from)) => {
             Some((item.ticket, BackupOrder::Restore(Box::new(item.clone()), from.clone())))
         }
+        Some(Source::Mask(mask)) => {
+            Some((item.ticket, BackupOrder::Mask(Box::new(item.clone()), mask.clone())))
+        }
         _ => None,
     });
     backups.chain(restores).collect()
@@ -192,6 +204,7 @@ impl BackupJob {
             BackupOrder::Restore(item, from) => {
                 ("restore", &item.to, self.restore(item, from).await)
             }
+            BackupOrder::Mask(item, mask) => ("mask", &item.to, Box::pin(self.mask(mask)).await),
         };
         let pb::PartCopy { volume, part, .. } =
             copy.clone().and_then(|stored| stored.copy).unwrap_or_default();

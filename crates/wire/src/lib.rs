@@ -5,6 +5,7 @@
 
 pub mod assignment_state;
 pub mod backups;
+pub mod branch;
 pub mod conditions;
 pub mod contacts;
 pub mod dispatch;

@@ -15,6 +15,7 @@ pub fn rights_to_pb(rights: &Rights) -> pb::Rights {
         role: rights.role.to_string(),
         stacks: rights.stacks.iter().cloned().collect(),
         allow: rights.allowed.iter().map(Allowance::to_string).collect(),
+        branches_of: rights.branches_of.iter().cloned().collect(),
     }
 }
 
@@ -23,6 +24,7 @@ pub fn rights_from_pb(rights: pb::Rights) -> Result<Rights, ApiError> {
         role: rights.role.parse().map_err(|problem| ApiError::invalid_field("role", problem))?,
         stacks: rights.stacks.into_iter().collect(),
         allowed: allowances_from_pb(&rights.allow)?,
+        branches_of: rights.branches_of.into_iter().collect(),
     })
 }
 

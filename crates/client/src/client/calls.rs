@@ -75,6 +75,10 @@ calls! {
     Read read_stack_source: ReadStackSourceRequest -> pb::ReadStackSourceResponse;
     Read record_deploy: RecordDeployRequest -> pb::RecordDeployResponse;
     Write require_isolation: RequireIsolationRequest -> pb::RequireIsolationResponse;
+    Read list_branches: ListBranchesRequest -> pb::ListBranchesResponse;
+    Write set_branch_policy: SetBranchPolicyRequest -> pb::SetBranchPolicyResponse;
+    Write deploy_branch: DeployBranchRequest -> pb::DeployBranchResponse;
+    Write remove_branch: RemoveBranchRequest -> pb::RemoveBranchResponse;
     Read list_logins: ListLoginsRequest -> pb::ListLoginsResponse;
     Write set_login: SetLoginRequest -> pb::SetLoginResponse;
     Write create_log_target: CreateLogTargetRequest -> pb::CreateLogTargetResponse;

@@ -2,8 +2,9 @@
 
 use cluster_model::ClusterVersion;
 use cluster_pb::control::v1::{
-    GetDataSettingsRequest, ListNodesRequest, ListQueuedChangesRequest, ListRoutesRequest,
-    ListRoutesResponse, ListServicesRequest, ListTasksRequest, QueuedChange,
+    GetDataSettingsRequest, ListBranchesRequest, ListBranchesResponse, ListNodesRequest,
+    ListQueuedChangesRequest, ListRoutesRequest, ListRoutesResponse, ListServicesRequest,
+    ListTasksRequest, QueuedChange,
 };
 use cluster_pb::types::v1::{Node, Service, Task};
 use cluster_wire::Code;
@@ -77,6 +78,24 @@ impl Client {
     /// Returns false if the current manager is known to be too old for `GetStack` and `RecordDeploy`.
     pub fn records_deploys(&self) -> bool {
         self.may_support(ClusterVersion::V0_5)
+    }
+
+    /// Lists the branches of a stack, or of all stacks if `origin` is empty. A manager of an earlier release has none.
+    pub async fn branches(
+        &mut self,
+        origin: &str,
+        stale: bool,
+    ) -> Result<ListBranchesResponse, Error> {
+        let request = ListBranchesRequest { origin: origin.to_owned(), stale };
+        if !self.may_support(ClusterVersion::V0_5) {
+            return Ok(ListBranchesResponse::default());
+        }
+        match self.list_branches(request).await {
+            Err(_) if !self.may_support(ClusterVersion::V0_5) => {
+                Ok(ListBranchesResponse::default())
+            }
+            result => result,
+        }
     }
 
     /// Returns false if the current manager is known to be too old to serve the Docker API.

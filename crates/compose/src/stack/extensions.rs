@@ -6,6 +6,7 @@
 use super::StackNotice;
 use super::field::YamlField;
 
+pub const BRANCHES_KEY: &str = "x-branches";
 pub const FOLLOW_KEY: &str = "x-follow";
 pub const OWN_TRAEFIK_KEY: &str = "x-own-traefik";
 pub const ROUTES_KEY: &str = "x-routes";
@@ -58,7 +59,9 @@ fn misspelling_notices(parent: &YamlField<'_>, known: &[&'static str]) -> Vec<St
 
 /// Returns the notices for misspelled or misplaced keys at the top level of the file.
 pub fn top_level_notices(top_level: &YamlField<'_>) -> Vec<StackNotice> {
-    let mut notices = misspelling_notices(top_level, &[OWN_TRAEFIK_KEY]);
+    let mut notices = misspelling_notices(top_level, &[OWN_TRAEFIK_KEY, BRANCHES_KEY]);
+    let foreign = top_level.get(BRANCHES_KEY).filter(|field| field.get("domain").is_none());
+    notices.extend(foreign.map(|field| field.notice("has no effect without `domain`")));
     // The other keys of a service may be here to define a YAML anchor.
     let misplaced = top_level.get(SAFE_UPDATES_KEY);
     notices.extend(

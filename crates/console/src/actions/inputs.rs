@@ -40,6 +40,8 @@ pub fn heading(action: &Action) -> String {
         ActionKind::AddDomain => "Add a domain to",
         ActionKind::RemoveDomain => "Remove a domain of",
         ActionKind::RequireIsolation => "Require isolation for",
+        ActionKind::ExtendBranch => "Extend the branch",
+        ActionKind::RemoveBranch => "Remove the branch",
         ActionKind::InviteUser if action.value.is_empty() => "Make a new link for",
         ActionKind::InviteUser => return "Invite a user".to_owned(),
         ActionKind::SignOutUser => "Sign out",

@@ -57,7 +57,12 @@ async fn read_caller(client: &mut Client) -> Result<Caller, Error> {
         .rights
         .map_or(Ok(Rights::ADMIN), rights_from_pb)
         .map_err(|error| Error::caused(&error))?;
-    Ok(Caller { name: response.name, rights, locked_stacks: response.locked_stacks })
+    Ok(Caller {
+        name: response.name,
+        rights,
+        locked_stacks: response.locked_stacks,
+        branches: response.branches,
+    })
 }
 
 /// Reads the manager's own state, which is current after a linearizable read.
@@ -66,9 +71,20 @@ pub async fn read_objects(
     data_settings: pb::GetDataSettingsResponse,
     has_leader: bool,
 ) -> ClusterObjects {
-    let [mut c1, mut c2, mut c3, mut c4, mut c5, mut c6, mut c7, mut c8, mut c9] =
+    let [mut c1, mut c2, mut c3, mut c4, mut c5, mut c6, mut c7, mut c8, mut c9, mut c10] =
         std::array::from_fn(|_| client.clone());
-    let (cluster, services, nodes, queued_changes, routes, volumes, alerts, proposals, caller) = futures::join!(
+    let (
+        cluster,
+        services,
+        nodes,
+        queued_changes,
+        routes,
+        volumes,
+        alerts,
+        proposals,
+        caller,
+        branches,
+    ) = futures::join!(
         read_cluster(&mut c1, has_leader),
         c2.all_services(true),
         c3.all_nodes(true),
@@ -78,6 +94,7 @@ pub async fn read_objects(
         c7.list_alerts(pb::ListAlertsRequest { stale: true, instant: true }),
         read_proposals(&mut c8),
         read_caller(&mut c9),
+        c10.branches("", true),
     );
     fn or_empty<T: Default>(
         name: &'static str,
@@ -97,6 +114,7 @@ pub async fn read_objects(
         volumes: or_empty("volumes", volumes, &mut errors).volumes,
         alerts: or_empty("alerts", alerts, &mut errors).troubles,
         proposals: or_empty("proposals", proposals, &mut errors),
+        branches: or_empty("branches", branches, &mut errors).branches,
         caller: or_empty("rights of your user", caller, &mut errors),
         data_settings,
         errors,

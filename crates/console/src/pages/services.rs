@@ -75,6 +75,7 @@ fn render_stack_row(context: &PageContext, stack: &str) -> Markup {
     html! {
         tr.group { th colspan="4" scope="colgroup" {
             @if stack.is_empty() { "Without a stack" } @else { a.stack href=(context.link(&["stacks", stack])) { (stack) } a href=(context.link(&["logs"]).with("stack", stack)) { "Logs" } }
+            @if let Some(branch) = context.objects.branch(stack) { a href=(context.link(&["stacks", &branch.origin])) { "Branch of " (branch.origin) } }
         } }
     }
 }

@@ -1,5 +1,6 @@
 //! The page of a stack: its services, its deploys, and their Compose files.
 
+mod branches;
 mod source;
 
 use cluster_client::describe::stack::{describe_commit, describe_deployer, describe_isolation};
@@ -19,6 +20,19 @@ const MAX_DRIFTED_SERVICES: usize = 10;
 pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
     let members =
         Vec::from_iter(context.objects.services.iter().filter(|service| service.stack() == name));
+    // A user may have the branches of a stack without the stack itself, and a new branch has no services yet.
+    if members.is_empty()
+        && context
+            .objects
+            .branches
+            .iter()
+            .any(|branch| branch.origin == name || branch.stack == name)
+    {
+        return Page::new(
+            name,
+            html! { (html::title(name, "")) (branches::render(context, name)) },
+        );
+    }
     if members.is_empty() {
         return Page::not_found("stack", name);
     }
@@ -46,6 +60,7 @@ pub async fn render(context: &PageContext, name: &str, tab: &str) -> Page {
                 (overview::render_troubles(context, |trouble| trouble.service.as_ref().is_some_and(|service| context.objects.stack_of_service(service) == name)))
                 (render_drift(context, &record))
                 section.card { (html::table(&services::HEADINGS, rows)) (footer) }
+                (branches::render(context, name))
                 @if error.is_none() { (render_deploys(context, name, &record, may_read)) }
             }
         }

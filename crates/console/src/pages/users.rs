@@ -65,6 +65,7 @@ fn render_row(context: &PageContext, user: &User, can_invite: bool) -> Markup {
     let rights = user.rights.clone().unwrap_or_default();
     let rights = html! {
         (format::capitalize(&rights.role)) @if !rights.stacks.is_empty() { " of " (format::names(&rights.stacks)) }
+        @if !rights.branches_of.is_empty() { @if rights.stacks.is_empty() { " of" } @else { ", and of" } " the branches of " (format::names(&rights.branches_of)) }
         small { (format::shorten(&rights.allow.join(", "))) }
     };
     let is_shared = user.name == SHARED_ADMIN_NAME;

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::STACK_LABEL;
+use cluster_model::branch::ORIGIN_LABEL;
 use cluster_model::runtime::{USERNS_AUTO, USERNS_HOST};
 use cluster_model::spec::ATTACHED_LABEL;
 use cluster_pb::control::v1::{
@@ -123,7 +124,8 @@ pub async fn run(args: &RunArgs, invocation: &mut Invocation) -> Result<i32, Err
     let mut input_warnings = Vec::new();
     let mut spec = build_spec(args, base_spec, &mut input_warnings)?;
     if let Some(stack) = spec.labels.get(STACK_LABEL).filter(|_| args.name.is_none())
-        && client.caller().await?.1.is_limited_to_stacks()
+        && (spec.labels.contains_key(ORIGIN_LABEL)
+            || client.caller().await?.1.is_limited_to_stacks())
     {
         spec.name =
             format!("{}{}", name_prefix(stack), spec.name.rsplit('-').next().unwrap_or_default());
@@ -246,8 +248,8 @@ fn build_spec(
         options.networks.iter_mut().for_each(|network| network.aliases.clear());
     }
     // The stack label lets the job resolve the services of the same stack by their short names.
-    let stack_label =
-        base_spec.labels.get(STACK_LABEL).map(|stack| (STACK_LABEL.to_owned(), stack.clone()));
+    let stack_labels = [STACK_LABEL, ORIGIN_LABEL]
+        .map(|key| Some((key.to_owned(), base_spec.labels.get(key)?.clone())));
     let attached_label = args.is_attached().then(|| (ATTACHED_LABEL.to_owned(), "true".to_owned()));
     let container = pb::ContainerSpec {
         args: command_args,
@@ -280,7 +282,7 @@ fn build_spec(
         task: Some(task),
         job: Some(pb::JobPolicy { ttl_after_finished_ms: ttl, ..Default::default() }),
         priority: base_spec.priority,
-        labels: stack_label.into_iter().collect(),
+        labels: stack_labels.into_iter().flatten().collect(),
         ..Default::default()
     })
 }

@@ -1,5 +1,6 @@
-//! `stack deploy|rollback|restart|cancel|diff|config|source|require|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
+//! `stack deploy|rollback|restart|cancel|diff|config|source|require|extend|ls|services|ps|logs|inspect|rm`: manages the services that Compose files define.
 
+mod branch;
 mod build;
 mod cluster_objects;
 mod compare;
@@ -8,6 +9,7 @@ mod deploy;
 mod diff;
 #[cfg(target_os = "linux")]
 pub mod docker_import;
+mod extend;
 mod files;
 mod forecast;
 mod immutable;
@@ -58,6 +60,8 @@ pub enum StackCommand {
     Source(source::StackSourceArgs),
     /// Require a runtime or a user namespace for all services of a stack
     Require(require::StackRequireArgs),
+    /// Postpone the expiry of a branch, without a deploy
+    Extend(extend::StackExtendArgs),
     /// List stacks
     Ls(show::StackLsArgs),
     /// List the services of a stack
@@ -68,7 +72,7 @@ pub enum StackCommand {
     Logs(logs::StackLogsArgs),
     /// Show what a stack consists of
     Inspect(show::StackInspectArgs),
-    /// Remove stacks; their volumes stay
+    /// Remove stacks, whose volumes stay, or branches
     Rm(rm::StackRmArgs),
 }
 
@@ -79,9 +83,10 @@ pub async fn run(command: &StackCommand, invocation: &mut Invocation) -> Result<
         StackCommand::Restart(args) => restart::run(args, invocation).await,
         StackCommand::Cancel(args) => queue::cancel(args, invocation).await,
         StackCommand::Diff(args) => diff::run(args, invocation).await,
-        StackCommand::Config(args) => config::run(args, invocation),
+        StackCommand::Config(args) => config::run(args, invocation).await,
         StackCommand::Source(args) => source::run(args, invocation).await,
         StackCommand::Require(args) => require::run(args, invocation).await,
+        StackCommand::Extend(args) => extend::run(args, invocation).await,
         StackCommand::Ls(args) => show::ls(args, invocation).await,
         StackCommand::Services(args) => show::services(args, invocation).await,
         StackCommand::Ps(args) => show::ps(args, invocation).await,

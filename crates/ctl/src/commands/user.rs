@@ -62,12 +62,16 @@ struct RightsArgs {
     #[arg(long, value_parser = role_parser())]
     role: Option<UserRole>,
 
-    /// Limit the role to this stack; may be repeated. A deployer needs at least one
+    /// Limit the role to this stack and its branches; may be repeated. A deployer needs this or --branches-of
     #[arg(long, value_name = "STACK", requires = "role")]
     stack: Vec<String>,
 
+    /// Limit the role to the branches of this stack, without the stack itself; may be repeated
+    #[arg(long, value_name = "STACK", requires = "role")]
+    branches_of: Vec<String>,
+
     /// Let the stacks use something outside themselves; may be repeated: route=HOST[/PATH], forward-auth=SERVICE,
-    /// port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, bind=PATH, cap=NAME, device=PATH or priority=N
+    /// port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, copy=VOLUME, bind=PATH, cap=NAME, device=PATH or priority=N
     #[arg(long, value_name = "KEY=VALUE", requires = "role")]
     allow: Vec<Allowance>,
 
@@ -84,6 +88,7 @@ impl RightsArgs {
             role,
             stacks: self.stack.iter().cloned().collect(),
             allowed: self.allow.iter().cloned().collect(),
+            branches_of: self.branches_of.iter().cloned().collect(),
         };
         rights
             .validate()

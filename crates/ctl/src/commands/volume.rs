@@ -1,6 +1,6 @@
 //! `volume create|ls|inspect|update|move|backup|restore|rm` and more: manages data that outlives the tasks that use it.
 
-mod backups;
+pub mod backups;
 mod create;
 mod import;
 mod move_part;

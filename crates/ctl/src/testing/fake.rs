@@ -325,6 +325,10 @@ fn run(
 impl_control! {
     get_stack(GetStackRequest) -> GetStackResponse: |_, _| Default::default();
     read_stack_source(ReadStackSourceRequest) -> ReadStackSourceResponse: |_, _| Default::default();
+    list_branches(ListBranchesRequest) -> ListBranchesResponse: |_, _| Default::default();
+    set_branch_policy(SetBranchPolicyRequest) -> SetBranchPolicyResponse: |_, _| Default::default();
+    deploy_branch(DeployBranchRequest) -> DeployBranchResponse: |_, _| Default::default();
+    remove_branch(RemoveBranchRequest) -> RemoveBranchResponse: |_, _| Default::default();
     record_deploy(RecordDeployRequest) -> RecordDeployResponse: |_, _| Default::default();
     require_isolation(RequireIsolationRequest) -> RequireIsolationResponse: |_, _| Default::default();
     create_service(CreateServiceRequest) -> CreateServiceResponse: |script, request| {

@@ -1,4 +1,4 @@
-//! Checks the writes of users who are not admins, and formats the refusal messages.
+//! Checks the writes of users who are not admins and the writes to branches, and formats the refusal messages.
 
 use std::collections::BTreeSet;
 
@@ -28,6 +28,11 @@ impl ManagerContext {
         Ok(())
     }
 
+    /// Checks an admin's command against the rules for branches.
+    pub(crate) async fn check_branch_rules(&self, command: &Command) -> Result<(), ApiError> {
+        self.refuse(check_command(&self.read(false).await?.state, &self.rights, command))
+    }
+
     /// Returns the error for the denials, if there are any, and records it in the audit trail.
     pub(crate) fn refuse(&self, denials: BTreeSet<Denial>) -> Result<(), ApiError> {
         let Some(error) = refusal_error(&self.user, &self.rights, &denials) else { return Ok(()) };
@@ -44,6 +49,10 @@ pub fn refusal_error(user: &str, rights: &Rights, denials: &BTreeSet<Denial>) ->
     if let Denial::NotFound { kind, name, .. } = denials.first()? {
         return Some(ApiError::not_found(kind, name));
     }
+    if denials.iter().all(|denial| matches!(denial, Denial::BranchRule(_))) {
+        let message = format!("a branch may not do this: {}", describe_all(denials));
+        return Some(ApiError::new(Code::NotPermitted, message));
+    }
     let mut message = format!("user {user} may not do this: {}", describe_all(denials));
     if let Some(flags) = granting_flags(rights, denials) {
         message.push_str(&format!(
@@ -56,7 +65,7 @@ pub fn refusal_error(user: &str, rights: &Rights, denials: &BTreeSet<Denial>) ->
 fn describe_all(denials: &BTreeSet<Denial>) -> String {
     let describe = |denial: &Denial| match denial {
         Denial::NotFound { kind, name, .. } => format!("there is no {kind} {name}"),
-        Denial::OutsideStacks(reason) => reason.clone(),
+        Denial::OutsideStacks(reason) | Denial::BranchRule(reason) => reason.clone(),
         Denial::NeedsRole { action, role } => format!("{action} needs the role {role}"),
         Denial::NotAllowed { service, reach: Reach::Allowable(allowance) } => {
             format!("{service} needs {allowance}")

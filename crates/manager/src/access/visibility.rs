@@ -85,8 +85,19 @@ impl ManagerContext {
             _ => {
                 self.rights.covers_stack(Some(&event.stack))
                     || event.stack.is_empty() && event.user == *self.user
+                    || self.sees_event_of_branch(event)
             }
         }
+    }
+
+    /// Earlier events may be those of another stack with the same name.
+    fn sees_event_of_branch(&self, event: &Event) -> bool {
+        self.raft.with_view(|view| {
+            view.state.branch(&event.stack).is_some_and(|branch| {
+                self.rights.covers_branches_of(&branch.origin)
+                    && event.at_ms >= branch.created_at_ms
+            })
+        })
     }
 
     pub(crate) fn sees_warning(&self, state: &State, warning: &ClusterWarning) -> bool {

@@ -2,6 +2,7 @@
 //! its object (`node::remove_node`), or by `run` if the module is named after the RPC (`forecast::run`).
 
 mod alerts;
+mod branches;
 mod changes;
 mod cluster;
 pub(super) mod console;
@@ -121,6 +122,10 @@ routes! {
         ReadStackSource => stacks::read_stack_source;
         RecordDeploy => stacks::record_deploy;
         RequireIsolation => stacks::require_isolation;
+        ListBranches => branches::list_branches;
+        SetBranchPolicy => branches::set_branch_policy;
+        DeployBranch => branches::deploy_branch;
+        RemoveBranch => branches::remove_branch;
         ListUsers => users::list_users;
         ListLogins => logins::list_logins;
         SetLogin => logins::set_login;

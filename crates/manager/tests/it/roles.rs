@@ -27,7 +27,7 @@ const CALLS: [(&str, &str); 4] = [
     (
         "viewer",
         "Exec Explain GetCaller GetCluster GetDataSettings GetHistory GetIngressSettings GetNode GetProposal GetRouteCa \
-         GetService GetStack GetUsage InspectImage ListAlerts ListBackups ListFiles ListImages ListManagers \
+         GetService GetStack GetUsage InspectImage ListAlerts ListBackups ListBranches ListFiles ListImages ListManagers \
          ListNetworks ListNodes ListProposals ListQueuedChanges ListRevisions ListRoutes ListServices ListTasks \
          ListVolumes ListWarnings Logs UpdateIngressSettings Watch WatchService",
     ),
@@ -41,7 +41,7 @@ const CALLS: [(&str, &str); 4] = [
     ),
     (
         "deployer",
-        "CreateFile CreateNetwork CreateService LabelFile ReadConfig ReadStackSource RecordDeploy \
+        "CreateFile CreateNetwork CreateService DeployBranch LabelFile ReadConfig ReadStackSource RecordDeploy \
          RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
     ),
 ];
@@ -53,6 +53,7 @@ async fn create_user(cluster: &TestCluster, role: &str, stacks: &[&str]) -> TlsI
         role: role.into(),
         stacks: stacks.iter().map(ToString::to_string).collect(),
         allow: vec!["network=default".into()],
+        ..Default::default()
     };
     let request = control::CreateUserRequest {
         name: [&[role], stacks].concat().join("-"),

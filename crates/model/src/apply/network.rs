@@ -20,7 +20,7 @@ use crate::validate;
 use crate::validate::ValidationError;
 
 /// Maximum number of networks. Every write to a service scans all of them.
-const MAX_NETWORKS: usize = 256;
+pub(super) const MAX_NETWORKS: usize = 256;
 /// Maximum number of services listed in the error when a network is still in use.
 const MAX_LISTED_SERVICES: usize = 5;
 

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply, Command};
-use crate::event::{Event, EventDetail, EventKind};
 use crate::ingress::RoutingSpec;
 use crate::service::Service;
 use crate::spec::{ServiceSpec, TaskSpec};
@@ -124,20 +123,22 @@ impl ApplyContext<'_> {
         } else {
             table.insert(stack.to_owned(), isolation.clone());
         }
-        let detail = EventDetail::Noted { text: "its required isolation was changed".into() };
-        let event = Event::new(self.at_ms, EventKind::Cluster, format!("stack {stack}"), detail);
-        self.record_event(Event { stack: stack.to_owned(), ..event });
+        self.record_stack_note(stack, "its required isolation was changed");
         Ok(())
     }
 
-    /// Refuses a spec that lacks the isolation of its stack.
+    /// Refuses a spec that lacks the isolation of its stack, or of its branch's origin.
     pub(super) fn check_isolation(&self, spec: &ServiceSpec) -> Result<(), ApplyError> {
         let Some(stack) = spec.stack_name() else { return Ok(()) };
-        let Some(required) = self.state.required_isolation(stack) else { return Ok(()) };
-        required.check(stack, &spec.name, &spec.task).map_err(ApplyError::Invalid)
+        let origin = self.state.branch(stack).map(|branch| branch.origin.as_str());
+        origin.into_iter().chain([stack]).try_for_each(|stack| {
+            let Some(required) = self.state.required_isolation(stack) else { return Ok(()) };
+            required.check(stack, &spec.name, &spec.task).map_err(ApplyError::Invalid)
+        })
     }
 
     /// Deletes the deploys of a stack together with its last service, because their files can contain passwords.
+    /// Its branch policy ends too.
     pub(super) fn forget_removed_stacks(&mut self, command: &Command) {
         // A recorded service that still exists saves the search through all services.
         let state = &self.state;
@@ -162,6 +163,7 @@ impl ApplyContext<'_> {
             recorded.filter(|stack| !existing.contains(stack.as_str())).cloned().collect();
         for stack in removed {
             self.state.tables.stacks.histories.remove(&stack);
+            self.state.tables.stacks.branch_policies.remove(&stack);
         }
     }
 }

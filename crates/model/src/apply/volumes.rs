@@ -41,6 +41,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NameTaken { kind: "volume".into(), name: name.to_owned() });
         }
         self.check_protection(spec)?;
+        self.admit_branch_volume(name, spec)?;
         let mut volume = Volume {
             id: self.index,
             created_at_ms: at_ms,

@@ -106,6 +106,10 @@ impl Route {
         if needs_internal_ca { RouteTls::Internal } else { self.tls }
     }
 
+    pub fn url(&self) -> String {
+        format!("{}://{self}", if self.is_https() { "https" } else { "http" })
+    }
+
     pub fn is_https(&self) -> bool {
         self.effective_tls() != RouteTls::Off
     }

@@ -11,7 +11,7 @@ use crate::validate;
 
 const MAX_VALUE_BYTES: usize = 1024;
 const FORMS: &str = "write route=HOST[/PATH], forward-auth=SERVICE, port=N, network=NAME, secret=NAME, config=NAME, volume=NAME, \
-                     bind=PATH, cap=NAME, device=PATH or priority=N";
+                     copy=VOLUME, bind=PATH, cap=NAME, device=PATH or priority=N";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Allowance {
@@ -32,6 +32,9 @@ pub enum Allowance {
     Priority(u8),
     /// A service of another stack that routes may send their authentication requests to.
     ForwardAuth(String),
+    /// A volume whose backups may be copied into branches.
+    #[serde(with = "crate::format::since::v0_5::variant")]
+    Copy(String),
 }
 
 impl Allowance {
@@ -71,6 +74,7 @@ impl fmt::Display for Allowance {
             Self::Network(name) => write!(f, "network={name}"),
             Self::File(kind, name) => write!(f, "{}={name}", kind.name()),
             Self::Volume(name) => write!(f, "volume={name}"),
+            Self::Copy(name) => write!(f, "copy={name}"),
             Self::Bind(path) => write!(f, "bind={path}"),
             Self::Capability(name) => write!(f, "cap={name}"),
             Self::Device(path) => write!(f, "device={path}"),
@@ -110,6 +114,7 @@ impl FromStr for Allowance {
             "secret" => name().map(|name| Self::File(FileKind::Secret, name)),
             "config" => name().map(|name| Self::File(FileKind::Config, name)),
             "volume" => name().map(Self::Volume),
+            "copy" => name().map(Self::Copy),
             "bind" if value.starts_with('/') && !value.contains("{{") => {
                 Ok(Self::Bind(value.to_owned()))
             }

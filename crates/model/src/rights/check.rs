@@ -2,12 +2,15 @@
 //!
 //! Commands are matched without a wildcard, so a new command does not compile until its rights are decided here.
 
+mod branches;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::ownership::{has_prefix, longer_stack};
 use super::reach::{change_reaches, mounts_storage};
 use super::{Allowance, Reach, Rights, UserRole, new_reaches, stack_reaches};
 use crate::apply::{TRIAL_INDEX, apply};
+use crate::branch::{self, origin_label};
 use crate::command::{Command, ServiceChange, ServiceWrite};
 use crate::id::ServiceId;
 use crate::ingress::IngressChange;
@@ -50,6 +53,8 @@ pub enum Denial {
         service: String,
         reach: Reach,
     },
+    /// The change breaks a rule for branches, which no right lifts. The text explains how.
+    BranchRule(String),
 }
 
 /// Returns all reasons why the user may not propose the command.
@@ -61,7 +66,7 @@ pub fn check_command(state: &State, rights: &Rights, command: &Command) -> BTree
 /// checked too, so that a refusal can name everything that is missing.
 pub fn check_commands(state: &State, rights: &Rights, commands: &[Command]) -> BTreeSet<Denial> {
     let mut denials = BTreeSet::new();
-    if rights.is_admin() {
+    if rights.is_admin() && !state.uses_branches() {
         return denials;
     }
     let (mut state, mut checked_stacks) = (state.clone(), BTreeSet::new());
@@ -72,7 +77,11 @@ pub fn check_commands(state: &State, rights: &Rights, commands: &[Command]) -> B
             denials: &mut denials,
             checked_stacks: &mut checked_stacks,
         };
-        checker.check(command);
+        if !rights.is_admin() {
+            checker.check(command);
+        }
+        denials
+            .extend(branch::rules::violations(&state, command).into_iter().map(Denial::BranchRule));
         if position + 1 < commands.len() {
             apply(&mut state, TRIAL_INDEX + position as u64, command);
         }
@@ -142,7 +151,9 @@ impl<'a> Checker<'a> {
                     self.require_role(UserRole::Operator, || {
                         format!("steering the updates of {}", service.spec.name)
                     });
-                    self.require_allowed(&service.spec.name, new_reaches(self.state, command));
+                    if self.state.branch_of(&service.spec.labels).is_none() {
+                        self.require_allowed(&service.spec.name, new_reaches(self.state, command));
+                    }
                 }
             }
             Command::WithdrawChanges { changes } => {
@@ -213,6 +224,7 @@ impl<'a> Checker<'a> {
                     self.require_role(UserRole::Admin, || "requiring isolation".into())
                 }
             },
+            Command::ChangeBranch(change) => self.change_branch(change),
             // The handlers of these commands check that the user acts on their own record or their own proposal.
             Command::ChangeUsers(UserChange::Invite { .. })
             | Command::ChangeProposals {
@@ -313,6 +325,10 @@ impl<'a> Checker<'a> {
         self.require_role(UserRole::Deployer, action);
         let stack = stack.filter(|_| self.rights.role == UserRole::Deployer);
         if let Some(stack) = stack.filter(|stack| self.checked_stacks.insert((*stack).to_owned())) {
+            // The policy replaces the allowances of a branch.
+            if let Some(branch) = self.state.branch(stack) {
+                return self.require_copied_data(branch);
+            }
             for (reach, service) in stack_reaches(self.state, stack) {
                 self.require_allowed(service, [reach]);
             }
@@ -320,20 +336,23 @@ impl<'a> Checker<'a> {
     }
 
     fn create(&mut self, kind: &str, name: &str, labels: &Labels) {
-        let stack = stack_label(labels).filter(|stack| self.rights.covers_stack(Some(stack)));
+        let stack = stack_label(labels)
+            .filter(|stack| self.rights.covers_stack_or_branch(self.state, stack));
         self.change_stack(stack, || format!("creating {kind} {name}"));
-        let Some(first_stack) = self.rights.stacks.first() else { return };
+        if !self.rights.is_limited_to_stacks() {
+            return;
+        }
         match stack {
             None => {
-                let own = self
-                    .rights
-                    .stacks
-                    .iter()
-                    .rfind(|stack| has_prefix(name, stack))
-                    .unwrap_or(first_stack);
+                let stacks = &self.rights.stacks;
+                let own = stacks.iter().rfind(|stack| has_prefix(name, stack)).or(stacks.first());
                 let alternative = if kind == "service" { ", or use `run --like`" } else { "" };
+                let hint = own.map(|own| {
+                    format!(" (create it with `--label {STACK_NAME_LABEL}={own}`{alternative})")
+                });
                 self.deny_outside(format!(
-                    "{kind} {name} is not in a stack of yours (create it with `--label {STACK_NAME_LABEL}={own}`{alternative})"
+                    "{kind} {name} is not in a stack of yours{}",
+                    hint.unwrap_or_default()
                 ));
             }
             Some(stack) if !has_prefix(name, stack) => {
@@ -352,7 +371,7 @@ impl<'a> Checker<'a> {
     }
 
     fn record_deploy(&mut self, stack: &str) {
-        if self.rights.covers_stack(Some(stack)) {
+        if self.rights.covers_stack_or_branch(self.state, stack) {
             self.change_stack(Some(stack), || format!("storing the Compose files of {stack}"));
         } else {
             self.deny_outside(format!("{stack} is not a stack of yours"));
@@ -360,7 +379,7 @@ impl<'a> Checker<'a> {
     }
 
     fn keep_stack(&mut self, name: &str, old: &Labels, new: &Labels) {
-        if stack_label(old) != stack_label(new) {
+        if (stack_label(old), origin_label(old)) != (stack_label(new), origin_label(new)) {
             self.require_role(UserRole::Admin, || format!("moving {name} to another stack"));
         }
     }
@@ -410,7 +429,7 @@ impl<'a> Checker<'a> {
         for new in contents {
             self.change_file(new.kind, &new.name, Some(&new.content));
         }
-        if self.rights.role == UserRole::Deployer {
+        if self.rights.role == UserRole::Deployer && state.branch_of(&spec.labels).is_none() {
             self.require_allowed(name, change_reaches(state, spec, routing.as_ref(), &[]));
         }
     }

@@ -7,8 +7,10 @@ use std::fmt;
 
 use super::Allowance;
 use super::ownership::belongs_to;
+use crate::branch::BranchPolicy;
 use crate::command::{Command, NewVolume, ServiceChange};
 use crate::ingress::{Route, RoutingSpec};
+use crate::secrets::FileKind;
 use crate::service::Service;
 use crate::spec::{
     ATTACHED_LABEL, ContainerOptions, ContainerSpec, DOCKER_API_LABEL, MountKind, OPEN_STDIN_LABEL,
@@ -17,6 +19,8 @@ use crate::spec::{
 use crate::state::State;
 use crate::volume::VolumeSpec;
 
+/// Stands in for the name of a service where the branch policy causes a reach.
+pub(super) const POLICY_NAME: &str = "x-branches";
 /// Workers keep their own records in container labels with this prefix.
 const RESERVED_LABEL_PREFIX: &str = "cluster.";
 const TMPFS_OPTIONS: [&str; 10] =
@@ -39,7 +43,7 @@ impl fmt::Display for Reach {
 }
 
 /// Returns the reaches of a stack's services, their remaining tasks and their queued changes. Each has the name of one
-/// service that causes it.
+/// service that causes it. The branch policy has reaches too.
 pub fn stack_reaches<'a>(state: &'a State, stack: &str) -> BTreeMap<Reach, &'a str> {
     let mut all = BTreeMap::new();
     for service in state.services().filter(|service| service.stack_name() == Some(stack)) {
@@ -54,7 +58,18 @@ pub fn stack_reaches<'a>(state: &'a State, stack: &str) -> BTreeMap<Reach, &'a s
             all.extend(reaches.into_iter().map(|reach| (reach, queued.name())));
         }
     }
+    let policy = state.branch_policy(stack).map(|policy| policy_reaches(state, stack, policy));
+    all.extend(policy.into_iter().flatten().map(|reach| (reach, POLICY_NAME)));
     all
+}
+
+/// Returns the access beyond a stack that its branch policy grants to its branches.
+pub(super) fn policy_reaches(state: &State, stack: &str, policy: &BranchPolicy) -> BTreeSet<Reach> {
+    let mut collector = ReachCollector::new(state, Some(stack));
+    collector.add_routes(std::slice::from_ref(&policy.route));
+    policy.data.values().for_each(|rule| collector.add_volume(&rule.volume));
+    policy.shared_files.iter().for_each(|(kind, name)| collector.add_file(*kind, name));
+    collector.reaches
 }
 
 /// Returns the reaches that a command would give to a service, and that the service does not have now.
@@ -113,7 +128,7 @@ fn service_reaches(state: &State, service: &Service) -> BTreeSet<Reach> {
     collector.reaches
 }
 
-pub(super) fn change_reaches(
+pub(crate) fn change_reaches(
     state: &State,
     spec: &ServiceSpec,
     routing: Option<&RoutingSpec>,
@@ -294,6 +309,12 @@ impl<'a> ReachCollector<'a> {
         }
     }
 
+    fn add_file(&mut self, kind: FileKind, name: &str) {
+        if self.is_outside(name, self.state.file(kind, name).map(|file| &file.labels)) {
+            self.add(Allowance::File(kind, name.to_owned()));
+        }
+    }
+
     fn add_options(&mut self, options: &ContainerOptions) {
         let ContainerOptions {
             image_digest: _,
@@ -331,14 +352,7 @@ impl<'a> ReachCollector<'a> {
         for device in devices {
             self.add(Allowance::Device(device.split(':').next().unwrap_or_default().to_owned()));
         }
-        for file in files {
-            if self.is_outside(
-                &file.name,
-                self.state.file(file.kind, &file.name).map(|file| &file.labels),
-            ) {
-                self.add(Allowance::File(file.kind, file.name.clone()));
-            }
-        }
+        files.iter().for_each(|file| self.add_file(file.kind, &file.name));
         for option in security_opts
             .iter()
             .filter(|option| option.split('=').next() != Some("no-new-privileges"))

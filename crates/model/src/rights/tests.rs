@@ -127,7 +127,7 @@ fn cluster() -> ApplyFixture {
 
 fn shop_rights(role: UserRole, allowed: &[&str]) -> Rights {
     let allowed = allowed.iter().map(|text| text.parse().unwrap()).collect();
-    Rights { role, stacks: ["shop".to_owned()].into(), allowed }
+    Rights { stacks: ["shop".to_owned()].into(), allowed, ..Rights::unlimited(role) }
 }
 
 fn deployer(allowed: &[&str]) -> Rights {

@@ -141,6 +141,11 @@ impl State {
         (self.needs_acme(host) && is_renewed && !would_replace_trusted).then_some(route)
     }
 
+    /// Whether the host belongs to a branch, which must not use up the certificates that a CA grants to a domain.
+    pub fn is_host_of_branch(&self, host: &str) -> bool {
+        self.routes_of_host(host).any(|(_, service)| self.branch_of(&service.spec.labels).is_some())
+    }
+
     /// Whether the host has a route that asks for a certificate of the ACME server, and has no uploaded one.
     fn needs_acme(&self, host: &str) -> bool {
         let route = self.routes_of_host(host).next();

@@ -138,6 +138,9 @@ pub enum RestoreOrigin {
         copies: Vec<PartCopy>,
         number: u64,
     },
+    /// The last step of a restore into a branch: its [mask](crate::State::mask_of) runs in the task.
+    #[serde(serialize_with = "since::v0_5::unit_variant")]
+    Mask,
 }
 
 impl SetAsideData {
@@ -172,8 +175,10 @@ impl PartRestore {
 }
 
 impl RestoreOrigin {
+    /// Whether a command in the task changes the data. A mask counts as a dump without input.
     pub fn is_dump(&self) -> bool {
         matches!(self, RestoreOrigin::Backup { command, .. } if !command.is_empty())
+            || *self == RestoreOrigin::Mask
     }
 }
 

@@ -43,14 +43,16 @@ impl State {
 
     /// Returns the other services that may be members of the same database as the task: they run its image and have a
     /// volume. A restore does not block their connections, because the task may need their quorum to become healthy and
-    /// read its dump.
+    /// read its dump. A task of a branch has no peers, because they could read data that is not masked yet.
     pub fn database_peer_services<'a>(
         &'a self,
         task: &'a Task,
     ) -> impl Iterator<Item = &'a Service> {
-        let spec = self.service(task.service).and_then(|service| service.task_spec(task.revision));
+        let service = self.service(task.service).filter(|service| !service.spec.is_in_branch());
+        let spec = service.and_then(|service| service.task_spec(task.revision));
         self.services().filter(move |other| {
             other.id != task.service
+                && !other.spec.is_in_branch()
                 && spec.is_some_and(|own| own.container.image == other.spec.task.container.image)
                 && other.spec.task.volumes().next().is_some()
         })

@@ -43,6 +43,7 @@ pub fn issuer(state: &State, route: &Route) -> CertificateIssuer {
         }
         RouteTls::Internal => CertificateIssuer::Internal,
         RouteTls::Auto if state.covering_wildcard(host).is_some() => CertificateIssuer::Wildcard,
+        RouteTls::Auto if state.is_host_of_branch(host) => CertificateIssuer::Internal,
         RouteTls::Auto if host.starts_with('*') && !state.uses_dns_challenge(host) => {
             CertificateIssuer::Impossible(UnissuableReason::Wildcard)
         }

@@ -18,6 +18,7 @@ use super::{DataPlan, backup_sets, find_part, is_ready, ready_node, supports_btr
 /// Delay before a failed restore is retried. It is short because the failure is often temporary: a database that has
 /// just started does not accept a dump yet.
 const RETRY_DELAY_MS: u64 = 10_000;
+const BRANCH_RETRY_DELAY_MAX_MS: u64 = 10 * 60_000;
 
 pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAtEpoch) {
     let state = plan.state.clone();
@@ -76,9 +77,9 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
                 .last_restore
                 .as_ref()
                 .filter(|last_attempt| last_attempt.operation_id == restore.operation_id);
-            if last_attempt
-                .is_some_and(|last_attempt| !plan.has_elapsed(last_attempt.at_ms, RETRY_DELAY_MS))
-            {
+            let is_due =
+                |at_ms| plan.has_elapsed(at_ms, retry_delay_ms(&state, &part_ref.volume, at_ms));
+            if last_attempt.is_some_and(|last_attempt| !is_due(last_attempt.at_ms)) {
                 return;
             }
             let node = match restore.origin {
@@ -99,6 +100,13 @@ pub(super) fn plan(plan: &mut DataPlan<'_>, group: &PartGroup, part_ref: &PartAt
             }
         }
     }
+}
+
+/// A branch may be forgotten for days, so its delay grows with the time since its latest deploy.
+fn retry_delay_ms(state: &State, volume: &str, failed_at_ms: u64) -> u64 {
+    let deployed_at_ms = state.branch_of_volume(volume).map(|(branch, _)| branch.deployed_at_ms);
+    let failing_ms = failed_at_ms.saturating_sub(deployed_at_ms.unwrap_or(failed_at_ms));
+    (failing_ms / 4).clamp(RETRY_DELAY_MS, BRANCH_RETRY_DELAY_MAX_MS)
 }
 
 /// Chooses the node to which a backup is restored: the node with the other parts of the group, or else the suitable

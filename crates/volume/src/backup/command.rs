@@ -135,6 +135,19 @@ impl DumpCommand {
         consumed_all.then_some(()).ok_or(BackupError::DumpNotConsumed)
     }
 
+    pub async fn wait_for_mask(&mut self) -> Result<(), BackupError> {
+        let ExecSession { stdout, stderr, exit, .. } = &mut self.session;
+        let mut discard = tokio::io::sink();
+        let exiting = async {
+            tokio::join!(exit, read_stderr_tail(stderr), tokio::io::copy(stdout, &mut discard))
+        };
+        let (exit, stderr_text, _) = timeout(RESTORE_IDLE_TIMEOUT, exiting)
+            .await
+            .map_err(|_| BackupError::IdleTimeout(RESTORE_IDLE_TIMEOUT))?;
+        self.has_exited = true;
+        check_exit("mask", exit, stderr_text)
+    }
+
     /// Kills the command before its stdin closes. Otherwise it would treat a truncated dump as complete, and commit it.
     pub async fn terminate(mut self) {
         if let Some(kill) = Signal::new(9).filter(|_| !self.has_exited) {

@@ -56,6 +56,19 @@ impl BackupJob {
         self.record_step(RestoreStep::Done).await
     }
 
+    /// Runs a branch's mask. It needs no journal, because a mask must be repeatable.
+    pub(super) async fn mask(&self, mask: &pb::MaskData) -> Result<(), BackupError> {
+        let node = &self.volumes.node;
+        if isolation::is_sandboxed(node, &mask.task_id).await? {
+            return Err(BackupError::RestoreInSandbox);
+        }
+        let _guard = isolation::ensure_isolated(&self.volumes, &mask.task_id).await?;
+        let mut command = DumpCommand::start(node, &mask.task_id, &mask.command, false).await?;
+        let result = self.until_cancelled(command.wait_for_mask()).await;
+        command.terminate().await;
+        result
+    }
+
     async fn record_step(&self, step: RestoreStep) -> Result<(), BackupError> {
         let (dirs, operation_id) = (self.volumes.node.dirs.clone(), self.operation_id);
         Ok(blocking(move || journal::record(&dirs, operation_id, step)).await?)

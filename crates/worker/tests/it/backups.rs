@@ -107,8 +107,7 @@ impl BackupFixture {
             command,
             backup_command,
             task_id: id(1),
-            id: String::new(),
-            partners: Default::default(),
+            ..Default::default()
         };
         let source = Some(pb::restore_part::Source::Backup(from));
         let restore = vec![pb::RestorePart { ticket: operation_id, to, source, set_aside: 0 }];

@@ -118,7 +118,11 @@ fn measure_rights_check(services: u64) -> Result<()> {
     }
     let allowed = [Allowance::Network("default".into())].into();
     let (rights, command) = (
-        Rights { role: UserRole::Deployer, stacks: ["shop".to_owned()].into(), allowed },
+        Rights {
+            stacks: ["shop".to_owned()].into(),
+            allowed,
+            ..Rights::unlimited(UserRole::Deployer)
+        },
         create(0),
     );
     end_case("setup");

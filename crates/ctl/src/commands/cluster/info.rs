@@ -104,8 +104,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     let (user_name, rights) =
         (caller.name, caller.rights.unwrap_or_else(|| rights_to_pb(&Rights::ADMIN)));
     if args.output_args.output == OutputFormat::Json {
-        let pb::Rights { role, stacks, allow } = rights;
-        let user = json!({"name": user_name, "role": role, "stacks": stacks, "allow": allow});
+        let pb::Rights { role, stacks, allow, branches_of } = rights;
+        let user = json!({"name": user_name, "role": role, "stacks": stacks, "branches_of": branches_of, "allow": allow});
         return invocation.printer.json(&ClusterInfo {
             view,
             warning_details,

@@ -173,6 +173,8 @@ fn writes(manager: &FakeManager) -> Vec<String> {
         of::<pb::DecideProposalRequest>,
         of::<pb::CreateProposalRequest>,
         of::<pb::RequireIsolationRequest>,
+        of::<pb::DeployBranchRequest>,
+        of::<pb::RemoveBranchRequest>,
         of::<pb::InviteUserRequest>,
         of::<pb::UpdateUserRequest>,
         of::<pb::RevokeUserRequest>,
@@ -202,6 +204,7 @@ fn shown_command_makes_the_same_request_as_the_button() {
             AddDomain => ("web", &["shop.test|8080", "shop.test/api"], &["--detach"]),
             RemoveDomain => ("web", &["web.test"], &["--detach"]),
             RequireIsolation => ("shop", &["runsc", "|auto"], &[]),
+            ExtendBranch | RemoveBranch => ("shop-pr-1", &[""], &[]),
             InviteUser => ("anna", &["", "viewer", "deployer|shop blog"], &[]),
             SignOutUser | RemoveUser => ("anna", &[""], &[]),
             Protect => ("db", &["copy", "backups"], &["--yes", "--detach"]),
@@ -214,7 +217,12 @@ fn shown_command_makes_the_same_request_as_the_button() {
         for (proposes, value) in
             modes.flat_map(|proposes| values.iter().map(move |value| (proposes, value)))
         {
-            let (manager, context) = start_manager(script());
+            let (manager, context) =
+                start_manager(script().with_handler(|_: &pb::ListBranchesRequest| {
+                    let (stack, origin, name) = ("shop-pr-1".into(), "shop".into(), "pr-1".into());
+                    let branches = vec![pb::Branch { stack, origin, name, ..Default::default() }];
+                    Ok(pb::ListBranchesResponse { branches, ..Default::default() })
+                }));
             let mut client = Client::new(&context, TIMEOUT).unwrap();
             let (value, extra) = value.split_once('|').unwrap_or((value, ""));
             let action = Action::new(kind, target, value).with_extra(extra);

@@ -107,6 +107,10 @@ impl WaitArgs {
         }
     }
 
+    pub fn with_default_timeout(&self, timeout: Duration) -> Self {
+        Self { wait_timeout: self.wait_timeout.or(Some(timeout)), ..self.clone() }
+    }
+
     /// Allows a started task up to `timeout` for its health check to produce a result.
     pub fn with_health_check_timeout(&self, timeout: Duration) -> Self {
         Self { health_check_timeout: timeout, ..self.clone() }

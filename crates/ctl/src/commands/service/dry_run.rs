@@ -20,7 +20,7 @@ pub struct DryRun {
 
     /// Output format
     #[arg(long, short, value_name = "FORMAT", default_value = "table", requires = "dry_run")]
-    output: OutputFormat,
+    pub output: OutputFormat,
 }
 
 /// The changes that a command would request.

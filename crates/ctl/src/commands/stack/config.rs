@@ -2,10 +2,11 @@
 
 use cluster_client::Error;
 use cluster_compose::stack::Stack;
+use cluster_compose::stack::branch::read_policy;
 use cluster_compose::{YamlMap, YamlNode, YamlValue};
 
 use super::compare::validate_stack;
-use super::files::{ComposeFileArgs, fail_if_missing, warn_if_missing};
+use super::files::{ComposeFileArgs, fail_if_missing, usage_error, warn_if_missing};
 use crate::compat::Release;
 use crate::invocation::Invocation;
 
@@ -44,9 +45,13 @@ pub struct StackConfigArgs {
     quiet: bool,
 }
 
-pub fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Error> {
+pub async fn run(args: &StackConfigArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
     project.builds_images = args.build;
+    if args.files.branch.name.is_none() {
+        read_policy(&project.loaded.root, &project.name).map_err(usage_error)?;
+    }
+    Box::pin(args.files.branch.convert(&mut project, invocation)).await?;
     let mut stack = project.to_stack_with_notices(invocation)?;
     skip_foreign_schedules(&mut stack, invocation);
     validate_stack(&stack)?;

@@ -14,15 +14,18 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StackService, StoredFile};
+use cluster_compose::stack::branch::read_policy;
+use cluster_compose::stack::{ResolvePolicy, Stack, StackService, StoredFile};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_pb::control::v1 as control;
 use cluster_pb::types::v1 as pb;
 use cluster_values::duration::millis_or_off;
 use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
+use cluster_wire::ingress::route_from_pb;
 
 use self::steps::StackDeployment;
+use super::branch::deploy::BranchDeployArgs;
 use super::cluster_objects::{
     ClusterObjects, changed_configs, name_of, stack_of, uncompared_secrets_notice,
 };
@@ -30,8 +33,8 @@ use super::compare::{
     add_role_constraint, notices, orphaned_services, reject_orphan_conflicts,
     validate_against_cluster,
 };
-use super::files::{ComposeFileArgs, fail_if_missing};
-use super::{build, forecast, protection, queue, routes, teardown};
+use super::files::{ComposeFileArgs, fail_if_missing, usage_error};
+use super::{branch, build, forecast, protection, queue, routes, teardown};
 use crate::commands::proposal::ProposeArgs;
 use crate::commands::service::converge::{ConvergenceOutcome, WaitArgs};
 use crate::commands::service::dry_run::{self, DryRun};
@@ -39,16 +42,20 @@ use crate::commands::service::warnings::print_warnings;
 use crate::compat::{CompatLevel, Release};
 use crate::flags;
 use crate::invocation::Invocation;
+use crate::output::OutputFormat;
 
-#[derive(Debug, clap::Args)]
+#[derive(Clone, Debug, clap::Args)]
 #[command(
     before_help = "Examples:\n  clusterctl stack deploy                      # compose.yaml of this directory\n  \
                    clusterctl stack deploy -c prod.yaml shop    # another file, and a name for the stack\n  \
+                   clusterctl stack deploy --branch pr-12       # a temporary copy at its own address\n  \
                    clusterctl stack deploy --dry-run            # show which tasks would start and stop",
     after_help = "Changes only what differs from the file: the same file again restarts nothing. The managers start and \
                   update services after those that they depend on; if one fails, its dependents stay as they were. \
                   Ctrl-C and --detach only end the wait; `clusterctl stack cancel` withdraws what has not begun. \
-                  Volumes and their data are never removed."
+                  Volumes and their data are never removed, except with a branch.",
+    mut_arg("output", |arg| arg.requires(clap::builder::Resettable::<clap::Id>::Reset).help_heading(None)
+        .help("Output format; without --dry-run, `json` prints the stack's name and addresses, and the expiry of a branch"))
 )]
 pub struct StackDeployArgs {
     #[command(flatten)]
@@ -87,6 +94,9 @@ pub struct StackDeployArgs {
     job_timeout: Option<u64>,
 
     #[command(flatten)]
+    branch: BranchDeployArgs,
+
+    #[command(flatten)]
     propose: ProposeArgs,
 
     #[command(flatten)]
@@ -104,6 +114,15 @@ impl StackDeployArgs {
             Some(ms) => Some(Duration::from_millis(ms)),
             None => self.wait.explicit_timeout().filter(|_| !compat.expects(Release::V0_3)),
         }
+    }
+
+    /// Returns the arguments with a longer default wait timeout, if the branch's data is still being copied.
+    fn with_timeout_for_data(&self, branch: Option<&control::Branch>) -> Self {
+        let mut args = self.clone();
+        if branch.is_some_and(|branch| branch.data.iter().any(|data| !data.ready)) {
+            args.wait = self.wait.with_default_timeout(branch::deploy::DATA_TIMEOUT);
+        }
+        args
     }
 
     /// Exempts jobs from `--wait-timeout`, for callers whose user did not choose that timeout for jobs.
@@ -161,13 +180,18 @@ async fn supersede_earlier_deploys(
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let started = Instant::now();
     args.propose.reject_flag("--with-registry-auth", args.with_registry_auth)?;
+    args.propose.reject_flag("--branch", args.files.branch.name.is_some())?;
     let mut project = args.files.load_project()?;
     project.builds_images = args.build;
+    Box::pin(args.files.branch.convert(&mut project, invocation)).await?;
     // Report errors in the file before contacting a manager.
     let missing = project.to_stack_without_cluster()?.missing_prerequisites;
     if !args.dry_run.dry_run {
         fail_if_missing(&missing)?;
     }
+    let policy = read_policy(&project.loaded.root, &project.name).map_err(usage_error);
+    let policy = if project.branch.is_some() { None } else { policy? };
+    Box::pin(args.branch.prepare_data(&project, invocation)).await?;
     let mut client = invocation.client()?;
     let mut cluster = ClusterObjects::read(&mut client, false).await?;
     let started_ms = client.clock().now_ms();
@@ -183,13 +207,26 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         }
     }
     let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
-    Box::pin(change_set::check_rights(args, &stack, &cluster, &volume_updates, &mut client))
-        .await?;
+    stack.branch.iter_mut().for_each(|request| args.branch.add_lifetime(request));
+    let policy = Box::pin(branch::deploy::policy_change(&stack, policy, &mut client)).await?;
+    Box::pin(change_set::check_rights(
+        args,
+        &stack,
+        &cluster,
+        (&volume_updates, &policy),
+        &mut client,
+    ))
+    .await?;
     validate_against_cluster(&stack, &cluster)?;
     if !args.prune {
         reject_orphan_conflicts(&stack, &cluster)?;
     }
     print_notices(&stack, &cluster, &volume_updates, &mut client, invocation).await;
+    if policy.is_some() && (args.dry_run.dry_run || args.propose.is_set()) {
+        invocation
+            .printer
+            .message("notice: `x-branches` has changed, which only a direct deploy stores");
+    }
     if args.dry_run.dry_run {
         return Box::pin(show_dry_run(
             args,
@@ -214,21 +251,34 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         return Box::pin(args.propose.submit(invocation, &mut client, changes, &args.wait)).await;
     }
     supersede_earlier_deploys(&stack, started_ms, &mut cluster, &mut client, invocation).await?;
-    let orphans: Vec<&pb::Service> = orphaned_services(&stack, &cluster).collect();
-    if args.prune {
-        Box::pin(teardown::remove_services(orphans, &mut client, invocation)).await?;
-    } else {
-        for name in orphans.into_iter().map(name_of) {
-            let line = format!("notice: service {name} is not in the file; --prune removes it");
-            invocation.printer.message(&line);
-        }
-    }
+    let branch = Box::pin(branch::deploy::begin(&stack, invocation)).await?;
+    Box::pin(prune_orphans(args, &stack, &cluster, &mut client, invocation)).await?;
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
     let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
+    Box::pin(branch::deploy::store_policy(policy, &mut client, invocation)).await?;
+    let args = &args.with_timeout_for_data(branch.as_ref());
     let deploy =
         StackDeployment::new(args, &stack, source, cluster, file_versions, client, started_ms)?;
-    Box::pin(deploy_services(args, &stack, deploy, started, invocation)).await
+    Box::pin(deploy_services(args, (&stack, branch), deploy, started, invocation)).await
+}
+
+async fn prune_orphans(
+    args: &StackDeployArgs,
+    stack: &Stack,
+    cluster: &ClusterObjects,
+    client: &mut Client,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    let orphans: Vec<&pb::Service> = orphaned_services(stack, cluster).collect();
+    if args.prune {
+        return teardown::remove_services(orphans, client, invocation).await;
+    }
+    for name in orphans.into_iter().map(name_of) {
+        let line = format!("notice: service {name} is not in the file; --prune removes it");
+        invocation.printer.message(&line);
+    }
+    Ok(())
 }
 
 /// Prints the effects of a deploy that are not evident from the Compose file.
@@ -248,7 +298,7 @@ pub(super) async fn print_notices(
 /// Writes the services, and shows their progress until they run.
 async fn deploy_services(
     args: &StackDeployArgs,
-    stack: &Stack,
+    (stack, mut branch): (&Stack, Option<control::Branch>),
     mut deploy: StackDeployment<'_>,
     started: Instant,
     invocation: &mut Invocation,
@@ -256,13 +306,14 @@ async fn deploy_services(
     let names = stack.services.iter().map(|member| member.spec.name.clone());
     let shows_progress = !args.wait.is_detached() && !args.wait.is_quiet();
     let board = shows_progress.then(|| invocation.printer.start_board(names)).flatten();
-    let poll_client = invocation.client()?;
+    let (poll_client, data_client) = (invocation.client()?, invocation.client()?);
     let result = tokio::select! {
         result = Box::pin(async {
             deploy.write_all(invocation).await?;
             deploy.finish(invocation).await
         }) => result,
         never = Box::pin(board::poll_services(board, poll_client)) => match never {},
+        error = Box::pin(branch::deploy::wait_for_failure(branch.as_ref(), data_client)) => Err(error),
     };
     invocation.printer.end_board();
     let summary = match result.map_err(|error| deploy.add_lasting_effects(error))? {
@@ -276,7 +327,24 @@ async fn deploy_services(
             )
         }
     };
-    invocation.printer.print_result(&stack.name, &summary)
+    if branch.is_some() {
+        branch =
+            branch::find(&mut invocation.client()?, &stack.name).await.ok().flatten().or(branch);
+    }
+    let lines = branch
+        .iter()
+        .flat_map(|branch| branch::deploy::describe(branch, invocation.clock.now_ms()));
+    Vec::from_iter(lines).iter().for_each(|line| invocation.printer.message(line));
+    if args.dry_run.output == OutputFormat::Table {
+        return invocation.printer.print_result(&stack.name, &summary);
+    }
+    let routes = stack.services.iter().flat_map(|member| &member.routing.routes);
+    let urls = routes.filter_map(|route| Some(route_from_pb(route.clone()).ok()?.url()));
+    invocation.printer.json(&serde_json::json!({
+        "stack": stack.name,
+        "urls": Vec::from_iter(urls),
+        "expires_at_ms": branch.map(|branch| branch.expires_at_ms),
+    }))
 }
 
 async fn show_dry_run(
@@ -287,6 +355,14 @@ async fn show_dry_run(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
+    if stack.branch.is_some() && branch::find(client, &stack.name).await?.is_none() {
+        let names = Vec::from_iter(stack.services.iter().map(|member| member.spec.name.as_str()))
+            .join(", ");
+        invocation
+            .printer
+            .message(&format!("the branch would be created, with these services: {names}"));
+        return fail_if_missing(&stack.missing_prerequisites);
+    }
     build::assume_deployed_images(&mut stack, cluster)
         .iter()
         .for_each(|line| invocation.printer.message(line));
@@ -365,7 +441,7 @@ async fn store_files(
             let request = control::CreateFileRequest {
                 kind: kind_id,
                 name: name.clone(),
-                labels: [(STACK_LABEL.to_owned(), stack.name.clone())].into(),
+                labels: stack.labels.clone(),
                 content: content.clone(),
                 template,
             };

@@ -69,6 +69,7 @@ struct ChangeView {
 pub async fn run(args: &StackDiffArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let mut project = args.files.load_project()?;
     project.builds_images = args.build;
+    Box::pin(args.files.branch.convert(&mut project, invocation)).await?;
     warn_if_missing(&project.to_stack_without_cluster()?.missing_prerequisites, invocation);
     let mut client = invocation.client()?;
     let cluster = ClusterObjects::read(&mut client, false).await?;

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use cluster_client::{Client, Error};
+use cluster_compose::stack::branch::BranchTarget;
 use cluster_compose::stack::{self, Stack, StackContext, StackNotice};
 use cluster_compose::{
     ComposeError, ComposeSource, KeyLocation, LoadContext, LoadedProject, SourceLocation,
@@ -16,6 +17,7 @@ use cluster_pb::control::v1::GetIngressSettingsRequest;
 use cluster_pb::control::v1::ListManagersRequest;
 use cluster_pb::types::v1::{FileKind, Service, ServiceSpec};
 
+use super::branch::BranchArg;
 use super::cluster_objects::ClusterObjects;
 use super::private_files;
 use crate::commands::service::safe_updates;
@@ -47,6 +49,9 @@ pub struct ComposeFileArgs {
     /// Include the services with this profile; `*`: all
     #[arg(long, value_name = "PROFILE")]
     profile: Vec<String>,
+
+    #[command(flatten)]
+    pub branch: BranchArg,
 }
 
 /// The loaded Compose files of a stack, with the context that is needed to interpret them.
@@ -71,6 +76,8 @@ pub struct ComposeProject {
     /// Names of the volumes in the cluster. Empty until the cluster has been queried.
     pub cluster_volumes: BTreeSet<String>,
     cluster_services: Vec<Service>,
+    /// Set if the project is deployed as a branch. `name` is then the name of the branch's stack.
+    pub branch: Option<BranchTarget>,
 }
 
 /// The reason why a project's files cannot be loaded.
@@ -103,6 +110,7 @@ impl ComposeFileArgs {
             files: application.files.clone(),
             env_file: application.env_files.clone(),
             profile: application.profiles.clone(),
+            branch: BranchArg::default(),
         }
     }
 
@@ -152,7 +160,7 @@ impl ComposeFileArgs {
         &self,
         placeholder: Option<&str>,
     ) -> Result<ComposeProject, LoadError> {
-        let files = match self.files.as_slice() {
+        let mut files = match self.files.as_slice() {
             [] => self.default_files()?,
             files => files.to_vec(),
         };
@@ -161,6 +169,7 @@ impl ComposeFileArgs {
         let dir =
             if first_dir == Path::new("") { PathBuf::from(".") } else { first_dir.to_owned() };
         let (mut variables, unset) = self.read_env_files(&dir)?;
+        self.branch.add_inputs(first_dir.to_owned(), &mut files, &mut variables);
         let lookup = |name: &str| lookup_variable(&variables, name);
         let mut sources = Vec::new();
         for file in &files {
@@ -231,6 +240,7 @@ impl ComposeFileArgs {
             compat: CompatLevel::default(),
             cluster_volumes: BTreeSet::new(),
             cluster_services: Vec::new(),
+            branch: None,
         })
     }
 
@@ -316,6 +326,9 @@ impl ComposeProject {
         let mut stack = self
             .with_context(|context| stack::read(&self.loaded.root, context))
             .map_err(usage_error)?;
+        if let Some(branch) = &self.branch {
+            branch.adapt(&mut stack).map_err(usage_error)?;
+        }
         stack.decide_safe_updates(&self.cluster_services, self.has_safe_updates_default);
         Ok(stack)
     }

@@ -4,6 +4,7 @@ use cluster_client::Error;
 use cluster_pb::control::v1::GetServiceRequest;
 use cluster_wire::Code;
 
+use super::branch::BranchArg;
 use super::files::ComposeFileArgs;
 use crate::invocation::Invocation;
 
@@ -12,11 +13,14 @@ pub struct StackNameArg {
     /// Name of the stack (default: the one that `stack deploy` would deploy from this directory)
     #[arg(value_name = "STACK")]
     stack: Option<String>,
+
+    #[command(flatten)]
+    branch: BranchArg,
 }
 
 impl StackNameArg {
     pub fn resolve(&self) -> Result<String, Error> {
-        self.stack.clone().map_or_else(default_stack, Ok)
+        Ok(self.branch.stack_of(self.stack.clone().map_or_else(default_stack, Ok)?))
     }
 }
 

@@ -8,6 +8,7 @@ use cluster_pb::control::v1::{Network, RemoveFileRequest, RemoveNetworkRequest};
 use cluster_values::secrets::file_kind_number;
 use cluster_wire::Code;
 
+use super::branch::{self, BranchArg};
 use super::cluster_objects::{ClusterObjects, belongs_to, stack_not_found, stack_of};
 use super::{project, queue, teardown};
 use crate::confirmation::ConfirmArgs;
@@ -20,12 +21,15 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Removes services, networks, secrets and configs of the stacks. Volumes and their data stay: \
-                  `clusterctl volume rm` removes them."
+                  `clusterctl volume rm` removes them. A branch is removed with its volumes."
 )]
 pub struct StackRmArgs {
     /// Names of the stacks (default: the one that `stack deploy` would deploy from this directory, after confirmation)
     #[arg(value_name = "STACK")]
     stacks: Vec<String>,
+
+    #[command(flatten)]
+    branch: BranchArg,
 
     #[command(flatten)]
     confirmation: ConfirmArgs,
@@ -36,12 +40,31 @@ pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), 
     // In a script, a missing name is more likely an empty variable than a request for the default.
     if stacks.is_empty() {
         let stack = project::default_stack()?;
-        args.confirmation
-            .confirm(&mut invocation.printer, &[format!("This removes the stack {stack}.")])?;
+        if args.branch.name.is_none() {
+            args.confirmation
+                .confirm(&mut invocation.printer, &[format!("This removes the stack {stack}.")])?;
+        }
         stacks.push(stack);
     }
     let mut client = invocation.client()?;
     for_each(invocation, &stacks, async |invocation, stack| {
+        let (origin, stack) = (stack, &args.branch.stack_of(stack.to_owned()));
+        // With --branch, an ordinary stack of that name must stay.
+        match branch::find(&mut client, stack).await? {
+            Some(found) if args.branch.name.is_none() || found.origin == *origin => {
+                branch::remove(&mut client, stack).await?;
+                return invocation
+                    .printer
+                    .print_result(stack, &format!("branch {stack} is removed with its data"));
+            }
+            // A workflow may close a pull request whose branch has expired.
+            _ if args.branch.name.is_some() => {
+                return invocation
+                    .printer
+                    .print_result(stack, &format!("there is no branch {stack}"));
+            }
+            _ => {}
+        }
         let volumes = remove(stack, &mut client, invocation).await?;
         if !volumes.is_empty() {
             let names = volumes.join(" ");

@@ -17,6 +17,7 @@ use crate::commands::service::{TaskListArgs, ls, sort_tasks};
 use crate::filter::{FilterKey, apply_filters};
 use crate::invocation::Invocation;
 use crate::output::{DockerListArgs, OutputArgs, OutputFormat, Table, format_pairs};
+use crate::text::format_until;
 
 #[derive(Debug, clap::Args)]
 pub struct StackLsArgs {
@@ -71,6 +72,9 @@ struct StackView {
     paused: usize,
     /// Number of services that have scaled to zero. They also count as running.
     asleep: usize,
+    /// For a branch: the stack that it belongs to, and the time of its removal.
+    branch_of: Option<String>,
+    expires_at_ms: Option<u64>,
 }
 
 impl StackView {
@@ -111,16 +115,25 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
             stack.asleep += usize::from(is_asleep(service));
         }
     }
+    let branches = client.branches("", args.output_args.stale).await?.branches;
+    for branch in &branches {
+        let stack = stacks.entry(&branch.stack).or_default();
+        stack.name.clone_from(&branch.stack);
+        (stack.branch_of, stack.expires_at_ms) =
+            (Some(branch.origin.clone()), Some(branch.expires_at_ms));
+    }
     let mut rows: Vec<StackView> = stacks.into_values().collect();
     apply_filters(&mut rows, &args.list_args.filter, FILTER_KEYS)?;
-    let printer = &mut invocation.printer;
+    let (printer, now_ms) = (&mut invocation.printer, invocation.clock.now_ms());
     if args.output_args.quiet {
         return rows.iter().try_for_each(|row| printer.print_line(&row.name));
     }
     if args.output_args.output == OutputFormat::Json {
         return printer.json(&rows);
     }
-    let mut table = Table::new(["NAME", "SERVICES", "RUNNING", "QUEUED"]);
+    let header = ["NAME", "SERVICES", "RUNNING", "QUEUED", "ORIGIN", "EXPIRES"];
+    let columns = if branches.is_empty() { 4 } else { header.len() };
+    let mut table = Table::from_header(header.map(str::to_owned)[..columns].to_vec());
     for row in rows {
         // Scripts get only the number.
         let running = if printer.stdout_is_terminal() {
@@ -128,7 +141,12 @@ pub async fn ls(args: &StackLsArgs, invocation: &mut Invocation) -> Result<(), E
         } else {
             row.running.to_string()
         };
-        table.row([row.name, row.services.to_string(), running, row.queued.to_string()]);
+        let expires =
+            row.expires_at_ms.map(|at_ms| format_until(at_ms, now_ms)).unwrap_or_default();
+        let (services, queued) = (row.services.to_string(), row.queued.to_string());
+        let cells =
+            [row.name, services, running, queued, row.branch_of.unwrap_or_default(), expires];
+        table.push(cells[..columns].to_vec());
     }
     printer.formatted_table(&table, args.list_args.format.as_ref())
 }

@@ -26,6 +26,7 @@ struct UserView {
     expires_at_ms: u64,
     role: String,
     stacks: Vec<String>,
+    branches_of: Vec<String>,
     allow: Vec<String>,
     /// Number of browsers that are signed in to the shared console.
     sessions: u32,
@@ -51,13 +52,15 @@ pub async fn run(args: &UserLsArgs, invocation: &mut Invocation) -> Result<(), E
             at_ms if at_ms < now => format!("expired {}", format_time_ago(at_ms, now)),
             at_ms => format_rfc3339(at_ms),
         };
+        let branches = row.branches_of.iter().map(|origin| format!("{origin}/branches"));
+        let stacks = Vec::from_iter(row.stacks.iter().cloned().chain(branches));
         table.row([
             row.name,
             format_time_ago(row.created_at_ms, now),
             row.created_by,
             expires,
             row.role,
-            row.stacks.join(","),
+            stacks.join(","),
             row.allow.join(" "),
         ]);
     }
@@ -69,6 +72,7 @@ fn to_view(user: User) -> UserView {
     UserView {
         role: rights.role,
         stacks: rights.stacks,
+        branches_of: rights.branches_of,
         allow: rights.allow,
         sessions: user.sessions,
         name: user.name,

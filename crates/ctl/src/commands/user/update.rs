@@ -24,8 +24,16 @@ pub struct UserUpdateArgs {
     #[arg(long, value_name = "STACK")]
     stack_rm: Vec<String>,
 
+    /// Add the branches of a stack; may be repeated
+    #[arg(long, value_name = "STACK")]
+    branches_of_add: Vec<String>,
+
+    /// Remove the branches of a stack; may be repeated
+    #[arg(long, value_name = "STACK")]
+    branches_of_rm: Vec<String>,
+
     /// Remove the limit to stacks, and all allowances
-    #[arg(long, conflicts_with_all = ["stack_add", "stack_rm", "allow_current"])]
+    #[arg(long, conflicts_with_all = ["stack_add", "stack_rm", "branches_of_add", "branches_of_rm", "allow_current"])]
     all_stacks: bool,
 
     /// Let the stacks use something outside themselves, as with --allow of `user create`; may be repeated
@@ -57,6 +65,8 @@ pub async fn run(args: &UserUpdateArgs, invocation: &mut Invocation) -> Result<(
         allow_current: args.allow_current,
         all_stacks: args.all_stacks,
         sign_out: args.sign_out,
+        add_branches_of: args.branches_of_add.clone(),
+        remove_branches_of: args.branches_of_rm.clone(),
     };
     if changes == UpdateUserRequest::default() {
         return Err(Error::usage("no change is given")

@@ -95,6 +95,20 @@ pub(super) async fn may_wake_service(client: &mut Client, volume: &Volume) -> Re
     }))
 }
 
+/// Backs up `VOLUME/PART` as `volume backup` does, without its output on stdout.
+pub async fn back_up_now(part: String, invocation: &mut Invocation) -> Result<(), Error> {
+    let (volume, name) = split_part_name(&part);
+    let request = BackUpVolumeRequest { volume, part: name, verify: false, alone: false };
+    let wait = VolumeWaitArgs { detach: false, quiet: false, output: OutputFormat::Table };
+    let (args, timeout) =
+        (VolumeBackupArgs { part, wait }, invocation.global.timeout.saturating_add(WAKE_TIMEOUT));
+    let view =
+        start_and_wait(BackupOperation::Backup, &request, timeout, &args, invocation).await?;
+    view.done
+        .then_some(())
+        .ok_or_else(|| Error::refused(format!("the backup of {} has not finished", view.part)))
+}
+
 pub async fn run(
     operation: BackupOperation,
     args: &VolumeBackupArgs,

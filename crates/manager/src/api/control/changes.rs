@@ -13,7 +13,7 @@ use cluster_wire::ApiError;
 use cluster_wire::queue::dependencies_from_pb;
 
 use super::service::related_objects::{self, RelatedObjects};
-use super::{images, networks, node, secrets, service, volumes};
+use super::{branches, images, networks, node, secrets, service, volumes};
 use crate::context::ManagerContext;
 
 /// Maximum number of changes in a set. The largest stacks have a few dozen services.
@@ -70,7 +70,7 @@ pub async fn build(
     purpose: Purpose,
 ) -> Result<BuiltChanges, ApiError> {
     context.record_guesses_of_set(&set);
-    let pb::ChangeSet { networks, files, volumes, changes, source: _ } = set;
+    let pb::ChangeSet { networks, files, volumes, changes, source: _, branch, branch_policy } = set;
     if changes.len() > CHANGES_MAX || networks.len() + files.len() + volumes.len() > 4 * CHANGES_MAX
     {
         let problem = format!(
@@ -79,6 +79,16 @@ pub async fn build(
         return Err(ApiError::invalid_field("then", problem));
     }
     let mut built = BuiltChanges::default();
+    if purpose == Purpose::Proposal && (branch.is_some() || branch_policy.is_some()) {
+        return Err(ApiError::invalid_field(
+            "branch",
+            "branches and their policy cannot be proposed",
+        ));
+    }
+    built.commands.extend(branch_policy.map(branches::policy_command).transpose()?);
+    if let Some(request) = branch {
+        built.commands.push(Box::pin(branches::deploy_command(context, request, purpose)).await?.0);
+    }
     if !networks.is_empty() || !files.is_empty() {
         let state = context.read(false).await?.state;
         for request in networks {

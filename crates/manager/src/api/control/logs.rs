@@ -67,7 +67,8 @@ pub async fn run(
         }
         _ if !request.stack.is_empty() => Some(LogSubject::Stack(request.stack.clone()))
             .filter(|stack| {
-                context.rights.covers_stack(Some(&request.stack)) && !stack.is_finished(state)
+                context.rights.covers_stack_or_branch(state, &request.stack)
+                    && !stack.is_finished(state)
             })
             .ok_or_else(|| ApiError::not_found("stack", &request.stack))?,
         "" => {

@@ -27,7 +27,7 @@ pub async fn get_stack(
     let view = context.read(request.stale).await?;
     let (state, stack) = (&view.state, &request.stack);
     let mut response = pb::GetStackResponse { index: view.applied_index, ..Default::default() };
-    if !context.rights.covers_stack(Some(stack)) {
+    if !context.rights.covers_stack_or_branch(state, stack) {
         return Ok(response);
     }
     response.isolation = state.required_isolation(stack).map(isolation_to_pb);
@@ -80,7 +80,7 @@ pub async fn read_stack_source(
 ) -> Result<pb::ReadStackSourceResponse, ApiError> {
     let (state, stack) = (context.read(request.stale).await?.state, &request.stack);
     let history = match state.deploy_history(stack) {
-        Some(_) if !context.rights.covers_stack(Some(stack)) => {
+        Some(_) if !context.rights.covers_stack_or_branch(&state, stack) => {
             context.record_hidden("stack", stack);
             None
         }

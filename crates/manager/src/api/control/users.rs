@@ -225,7 +225,15 @@ fn edited_rights(before: &Rights, request: &pb::UpdateUserRequest) -> Result<Rig
             return Err(lacks("allow", allowance.to_string()));
         }
     }
+    for origin in
+        request.remove_branches_of.iter().filter(|origin| !rights.branches_of.remove(*origin))
+    {
+        if !before.branches_of.contains(origin) {
+            return Err(lacks("branches-of", format!("the branches of {origin}")));
+        }
+    }
     rights.stacks.extend(request.add_stacks.iter().cloned());
+    rights.branches_of.extend(request.add_branches_of.iter().cloned());
     rights.allowed.extend(allowances_from_pb(&request.add_allow)?);
     if before.is_limited_to_stacks()
         && !rights.is_limited_to_stacks()
@@ -300,8 +308,24 @@ pub async fn get_caller(
         rights.role == UserRole::Deployer
             && stack_reaches(&state, stack).keys().any(|reach| !rights.allows(reach))
     };
+    let branches =
+        state.branches().filter(|(stack, _)| rights.covers_stack_or_branch(&state, stack));
+    let branches = Vec::from_iter(branches);
+    let has_forbidden_data = branches.iter().filter(|(_, branch)| {
+        let mut copies = state.volumes_of_branch(branch).flat_map(|(_, volume)| &volume.copy);
+        copies.any(|copy| !rights.may_copy(&state, &copy.rule.volume))
+    });
+    let locked = rights
+        .stacks
+        .iter()
+        .filter(|stack| state.branch(stack).is_none())
+        .filter(is_locked)
+        .cloned();
     Ok(pb::GetCallerResponse {
-        locked_stacks: rights.stacks.iter().filter(is_locked).cloned().collect(),
+        locked_stacks: locked
+            .chain(has_forbidden_data.map(|(stack, _)| (*stack).to_owned()))
+            .collect(),
+        branches: branches.iter().map(|(stack, _)| (*stack).to_owned()).collect(),
         name: context.user.to_string(),
         rights: Some(rights_to_pb(&context.rights)),
     })

@@ -206,8 +206,13 @@ fn restore_work(state: &State, part: NamedPart<'_>, node: NodeId) -> Option<pb::
                     String::new()
                 },
                 partners: Default::default(),
+                is_for_branch: state.branch_of(&volume.spec.labels).is_some(),
             })
         }
+        RestoreOrigin::Mask => pb::restore_part::Source::Mask(pb::MaskData {
+            command: state.mask_of(part.volume_name)?.to_owned(),
+            task_id: task?.id.to_string(),
+        }),
         RestoreOrigin::Snapshot { copies, number } => from_copy(copies, *number, 0),
         RestoreOrigin::Aside { copies, number } => from_copy(copies, 0, *number),
     };

@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
         }
         let in_place = is_on_home
             && match &origin {
-                RestoreOrigin::Backup { .. } => origin.is_dump(),
+                RestoreOrigin::Backup { .. } | RestoreOrigin::Mask => origin.is_dump(),
                 RestoreOrigin::Snapshot { copies, .. } | RestoreOrigin::Aside { copies, .. } => {
                     copies.iter().any(|copy| copy.epoch == part.epoch)
                 }
@@ -169,22 +169,25 @@ impl ApplyContext<'_> {
         let Ok((_, part)) = self.current_part(at) else { return };
         let is_home_down = self.state.is_home_down(part);
         let is_repeated_error = part.last_restore.as_ref().is_some_and(|last| last.error == error);
+        let is_mask =
+            part.restore.as_ref().is_some_and(|restore| restore.origin == RestoreOrigin::Mask);
+        let needs_mask = error.is_none() && !is_mask && self.state.mask_of(&at.volume).is_some();
+        let action = if is_mask { "masked" } else { "restored" };
         match &error {
-            None => self.record_volume_note(&at.volume, &format!("{at} was restored"), at_ms),
+            None => self.record_volume_note(&at.volume, &format!("{at} was {action}"), at_ms),
             Some(_) if is_repeated_error => {}
             Some(error) => {
                 self.record_volume_note(
                     &at.volume,
-                    &format!("{at} was not restored: {error}"),
+                    &format!("{at} was not {action}: {error}"),
                     at_ms,
                 );
             }
         }
         self.edit_part_and_prune(&at.volume, at.part, at_ms, |volume, part| {
             let Some(restore) = part.restore.take() else { return };
-            let has_failed = error.is_some();
-            part.last_restore =
-                Some(OperationOutcome { operation_id: restore.operation_id, at_ms, error });
+            let (has_failed, operation_id) = (error.is_some(), restore.operation_id);
+            part.last_restore = Some(OperationOutcome { operation_id, at_ms, error });
             if has_failed && restore.must_be_retried() {
                 part.restore = Some(PartRestore { node: None, ..restore });
             } else if restore.set.undoes.is_some() {
@@ -197,6 +200,10 @@ impl ApplyContext<'_> {
                 }
             } else if let Some(node) = restore.node.filter(|_| !has_failed) {
                 swap_in_restored_copy(volume, part, &restore, (node, is_home_down), at_ms);
+            }
+            // The same command begins the mask, so the restore gate never opens in between.
+            if needs_mask {
+                part.restore = Some(mask_step(part, operation_id));
             }
         });
     }
@@ -243,7 +250,7 @@ impl ApplyContext<'_> {
     }
 
     /// Creates the volume `name` and restores a part of another volume into it.
-    pub(super) fn restore_to_new_volume(
+    pub(in crate::apply) fn restore_to_new_volume(
         &mut self,
         (name, spec): (&str, &VolumeSpec),
         (volume, part, from): (&str, PartName, &RestorePoint),
@@ -280,6 +287,10 @@ impl ApplyContext<'_> {
 
     /// Removes all workers after a disaster recovery, and starts to restore each part from its newest backup.
     pub(super) fn recover_without_workers(&mut self, at_ms: u64) -> Result<(), ApplyError> {
+        // The volumes of branches have no backups, and would wait for a user.
+        for (stack, _) in self.state.clone().branches() {
+            self.remove_branch(stack, None)?;
+        }
         let names: Vec<String> = self.state.volumes().map(|(name, _)| name.to_owned()).collect();
         // Parts without a backup are marked lost too, so that their tasks wait for a user instead of starting with
         // empty data.
@@ -374,6 +385,22 @@ impl ApplyContext<'_> {
     }
 }
 
+/// Returns the step that masks restored data. It has its own operation id, so that a repeated report of the restore
+/// cannot end it.
+fn mask_step(part: &Part, restore_operation_id: u64) -> PartRestore {
+    PartRestore {
+        operation_id: !restore_operation_id,
+        origin: RestoreOrigin::Mask,
+        node: Some(part.home),
+        epoch: part.epoch,
+        storage: part.storage,
+        set_aside_number: 0,
+        has_no_other_data: true,
+        set: RestoreSet::default(),
+        dump: DumpProgress::default(),
+    }
+}
+
 /// Assigns the restore to a node. A dump is loaded by a task, so an empty part is created on that node immediately.
 fn start_restore_on(
     volume: &mut Volume,
@@ -426,7 +453,9 @@ pub(super) fn record_in_place_restore(part: &mut Part, restore: &PartRestore, at
     if restore.set_aside_number > 0 {
         let cause = match restore.origin {
             RestoreOrigin::Snapshot { .. } => AsideCause::Rollback,
-            RestoreOrigin::Backup { .. } | RestoreOrigin::Aside { .. } => AsideCause::Restore,
+            RestoreOrigin::Backup { .. } | RestoreOrigin::Aside { .. } | RestoreOrigin::Mask => {
+                AsideCause::Restore
+            }
         };
         let (number, node, epochs) = (restore.set_aside_number, part.home, vec![part.epoch]);
         part.set_aside.push(SetAsideData { number, node, epochs, at_ms, cause });

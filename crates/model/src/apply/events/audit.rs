@@ -48,6 +48,7 @@ impl ApplyContext<'_> {
             | Command::UpdateFile { .. }
             | Command::WithdrawChanges { .. }
             | Command::UpdateNode { .. }
+            | Command::ChangeBranch(_)
             | Command::ChangeUsers(UserChange::Renew { .. }) => None,
             Command::ChangeMaintenance(change) => (change.step
                 == crate::maintenance::MaintenanceStep::End)

@@ -18,6 +18,8 @@ impl ApplyContext<'_> {
     ) -> Result<ApplyReply, ApplyError> {
         validate::volume(name, spec).map_err(ApplyError::Invalid)?;
         self.check_protection(spec)?;
+        self.existing_volume(name)?;
+        self.admit_branch_volume(name, spec)?;
         let current = self.existing_volume(name)?;
         let immutable = |field: &str| Err(ApplyError::Immutable { field: field.to_owned() });
         if current.spec.options != spec.options {

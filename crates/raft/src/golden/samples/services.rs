@@ -270,3 +270,47 @@ pub(super) fn require_isolation() -> Command {
     let isolation = RequiredIsolation { runtime: Some("crun".into()), user_namespace: true };
     Command::ChangeStack(Box::new(StackChange::RequireIsolation { stack: "ci".into(), isolation }))
 }
+
+pub(super) fn branch_changes() -> [(&'static str, Command); 3] {
+    use cluster_model::branch::{
+        self, BranchChange, BranchDeploy, BranchPolicy, BranchRestore, DataCopy, DataRule,
+        NewBranchVolume,
+    };
+    use cluster_model::volume::backups::{BackupMethod, BackupRecord};
+    use cluster_model::volume::{PartName, VolumeSpec};
+    let rule = DataRule { volume: "ci_db".into(), mask: Some("./mask".into()) };
+    let policy = BranchPolicy {
+        data: [("db".into(), rule.clone())].into(),
+        shared_files: [(cluster_model::secrets::FileKind::Secret, "ci_key".into())].into(),
+        outgoing: ["web".into()].into(),
+        ..BranchPolicy::new("preview.test")
+    };
+    let backup =
+        BackupRecord { id: "ab".into(), at_ms: AT_MS, bytes: 5, method: BackupMethod::Dump };
+    let restore = BranchRestore {
+        copy: DataCopy { rule, backup, granted_bytes: 1 << 30 },
+        part: PartName::Slot(1),
+        restore_command: "psql".into(),
+        node: cluster_model::NodeId(1),
+        operation_id: 7,
+    };
+    let spec = VolumeSpec {
+        labels: branch::labels("ci", "pr-1"),
+        size_bytes: 1 << 30,
+        ..VolumeSpec::default()
+    };
+    let volumes = vec![NewBranchVolume { name: "ci-pr-1_db".into(), spec, restore: Some(restore) }];
+    let deploy = BranchDeploy {
+        origin: "ci".into(),
+        name: "pr-1".into(),
+        lifetime_ms: 1000,
+        volumes,
+        at_ms: AT_MS,
+    };
+    [
+        ("set-branch-policy", BranchChange::SetPolicy { stack: "ci".into(), policy: Some(policy) }),
+        ("deploy-branch", BranchChange::Deploy(deploy)),
+        ("remove-branch", BranchChange::Remove { stack: "ci-pr-1".into(), version: Some(3) }),
+    ]
+    .map(|(name, change)| (name, Command::ChangeBranch(Box::new(change))))
+}

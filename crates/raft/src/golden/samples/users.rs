@@ -35,6 +35,7 @@ pub fn team_commands() -> Vec<(&'static str, Command)> {
         role: UserRole::Deployer,
         stacks: ["shop".to_owned()].into(),
         allowed: allowed.split(' ').map(|text| text.parse().unwrap()).collect(),
+        branches_of: [].into(),
     };
     let user = User::new(id, AT_MS, SHARED_ADMIN_NAME).with_rights(rights.clone());
     let (before, after) = (Box::new(rights), Box::new(Rights::unlimited(UserRole::Viewer)));

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use cluster_client::{Client, Error};
-use cluster_compose::stack::{ResolvePolicy, STACK_LABEL, Stack, StackService};
+use cluster_compose::stack::{ResolvePolicy, Stack, StackService};
 use cluster_model::deploy_record::DeployRecord;
 use cluster_model::rights::UserRole;
 use cluster_pb::control::v1 as control;
@@ -30,9 +30,18 @@ pub async fn check_rights(
     args: &StackDeployArgs,
     stack: &Stack,
     cluster: &ClusterObjects,
-    volume_updates: &[VolumeUpdate],
+    (volume_updates, policy): (&[VolumeUpdate], &Option<control::SetBranchPolicyRequest>),
     client: &mut Client,
 ) -> Result<(), Error> {
+    let changes = || control::ChangeSet {
+        branch: stack.branch.clone(),
+        branch_policy: policy.clone(),
+        ..build(args, stack, cluster, volume_updates, 0)
+    };
+    // The policy applies to admins too.
+    if stack.branch.is_some() {
+        client.check_changes(changes()).await?;
+    }
     let caller = client.caller().await;
     let is_deployer = caller.as_ref().is_ok_and(|(_, rights)| rights.role == UserRole::Deployer);
     if args.propose.is_set() || args.dry_run.dry_run && !is_deployer {
@@ -54,6 +63,9 @@ pub async fn check_rights(
             "leave it out, and have an admin run `clusterctl registry login` once",
         );
     }
+    if stack.branch.is_some() {
+        return Ok(());
+    }
     if !rights.covers_stack(Some(&stack.name)) {
         return refuse(
             &format!("{} is not a stack of yours", stack.name),
@@ -66,7 +78,7 @@ pub async fn check_rights(
             "from the role proposer on, --propose REASON asks another user to approve it",
         );
     }
-    match client.check_changes(build(args, stack, cluster, volume_updates, 0)).await {
+    match client.check_changes(changes()).await {
         // The later checks explain these errors better, and they come before any change too.
         Err(error) if error.code == Some(Code::InvalidField) => Ok(()),
         result => result.map(drop),
@@ -104,7 +116,7 @@ pub fn build(
     let files = stack.files.iter().map(|file| control::CreateFileRequest {
         kind: file_kind_number(file.kind),
         name: file.name.clone(),
-        labels: [(STACK_LABEL.to_owned(), stack.name.clone())].into(),
+        labels: stack.labels.clone(),
         content: file.content.clone(),
         template: file.is_template,
     });

@@ -345,6 +345,8 @@ pub async fn restore_volume(
 ) -> Result<pb::RestoreVolumeResponse, ApiError> {
     require_usable_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
+    reject_volume_of_branch(&state, &request.volume)?;
+    request.partners.iter().try_for_each(|other| reject_volume_of_branch(&state, &other.volume))?;
     let (from, operation_id) = (restore_source(&state, &request)?, random_id());
     let node =
         (!request.node.is_empty()).then(|| find_worker(&state, &request.node)).transpose()?;
@@ -483,7 +485,20 @@ pub(super) async fn read_state_for_backups(
 ) -> Result<State, ApiError> {
     require_usable_volume(context, volume).await?;
     let state = context.read(false).await?.state;
+    reject_volume_of_branch(&state, volume)?;
     if state.data_settings().backup_to.is_empty() { Err(no_target_error()) } else { Ok(state) }
+}
+
+/// The repository with the name of a branch's volume could only have the backups of another stack. Any change of a restore
+/// could open the volume before it is masked.
+pub(super) fn reject_volume_of_branch(state: &State, volume: &str) -> Result<(), ApiError> {
+    let Some((branch, _)) = state.branch_of_volume(volume) else { return Ok(()) };
+    let (origin, name) = (&branch.origin, &branch.name);
+    let message = format!(
+        "volume {volume} belongs to a branch, which has no backups; `clusterctl stack deploy {origin} --branch {name} \
+         --reset-data` copies its data again"
+    );
+    Err(ApiError::new(Code::NotNow, message))
 }
 
 fn no_target_error() -> ApiError {

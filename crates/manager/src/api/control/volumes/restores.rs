@@ -15,6 +15,7 @@ pub async fn cancel_restore(
 ) -> Result<pb::CancelRestoreResponse, ApiError> {
     require_usable_volume(context, &request.volume).await?;
     let state = context.read(false).await?.state;
+    super::backups::reject_volume_of_branch(&state, &request.volume)?;
     let (requested, part) = locate_part(&state, &request.volume, &request.part)?;
     if part.restore.is_none() {
         return Err(ApiError::new(Code::NotNow, format!("{requested} is not being restored")));
