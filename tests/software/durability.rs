@@ -6,6 +6,7 @@
 
 mod backup_sets;
 mod backups;
+mod branches;
 mod conversions;
 mod disaster_recovery;
 mod fixture;

@@ -11,7 +11,7 @@ use cluster_lab::Lab;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
-pub use self::backup_servers::{S3Server, SftpServer};
+pub use self::backup_servers::{S3Server, SftpServer, client_address};
 pub use self::database::{DatabaseKind, TestDatabase};
 pub use self::writer::{AckedRow, RowWriter, longest_write_gap};
 

@@ -132,7 +132,7 @@ fn start_server(lab: &Lab, args: &[&str], port: u16) -> (ProcessGroupGuard, Sock
     (server, address)
 }
 
-fn client_address(lab: &Lab) -> IpAddr {
+pub fn client_address(lab: &Lab) -> IpAddr {
     let hosts =
         lab.exec_output(ExecTarget::Client, &["cat", "/etc/hosts"]).expect("/etc/hosts is read");
     let hosts = String::from_utf8_lossy(&hosts.stdout).into_owned();

@@ -15,6 +15,7 @@ fi
 if [ "$(id -u)" = 0 ]; then
     mkdir -p "$PGDATA" /run/postgresql
     chmod 700 "$PGDATA"
+    [ -z "${POSTGRES_INITDB_WALDIR:-}" ] || install -d -o postgres -g postgres -m 700 "$POSTGRES_INITDB_WALDIR"
     find "$PGDATA" /run/postgresql \! -user postgres -exec chown postgres:postgres '{}' +
     exec gosu postgres "$0" "$@"
 fi
@@ -25,7 +26,7 @@ if [ ! -s "$PGDATA/PG_VERSION" ]; then
         exit 1
     fi
     user=${POSTGRES_USER:-postgres}
-    initdb --username="$user" --pwfile=<(echo "$POSTGRES_PASSWORD") --auth-host=scram-sha-256
+    initdb ${POSTGRES_INITDB_WALDIR:+"--waldir=$POSTGRES_INITDB_WALDIR"} --username="$user" --pwfile=<(echo "$POSTGRES_PASSWORD") --auth-host=scram-sha-256
     echo "host all all all scram-sha-256" >>"$PGDATA/pg_hba.conf"
     # Reached through its socket alone until it is ready.
     pg_ctl --wait --options="-c listen_addresses=''" start
