@@ -24,6 +24,9 @@ use crate::volume::{PartName, VolumeSpec};
 
 /// Every object of a branch names the origin in this label, so that rights need no lookup in the state.
 pub const ORIGIN_LABEL: &str = "cluster.branch-of";
+/// The containers of a branch have this label, with which their worker limits the files outside of volumes.
+pub const CONTAINER_LABEL: (&str, &str) = ("cluster.branch", "true");
+pub const WRITABLE_LAYER_BYTES_MAX: u64 = 1 << 30;
 /// The key of the only network of a branch that has a route out of the cluster.
 pub const OUTGOING_NETWORK_KEY: &str = "branch-outgoing";
 /// The header that keeps search engines from listing a branch.

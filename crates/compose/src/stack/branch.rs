@@ -163,6 +163,7 @@ impl BranchTarget {
         limits.memory_bytes = bound(limits.memory_bytes, max.memory_bytes);
         let container = task.container.get_or_insert_default();
         container.labels.retain(|key, _| !is_traefik_label(key));
+        container.labels.insert(branch::CONTAINER_LABEL.0.into(), branch::CONTAINER_LABEL.1.into());
         container.stop_grace_period_ms =
             container.stop_grace_period_ms.map(|ms| ms.min(STOP_DELAY_MAX_MS));
         let options = container.options.get_or_insert_default();

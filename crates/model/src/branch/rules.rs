@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    BRANCH_OOM_SCORE, BRANCH_PRIORITY, Branch, BranchPolicy, OUTGOING_NETWORK_KEY,
+    BRANCH_OOM_SCORE, BRANCH_PRIORITY, Branch, BranchPolicy, CONTAINER_LABEL, OUTGOING_NETWORK_KEY,
     ROUTES_PER_SERVICE_MAX, STOP_DELAY_MAX_MS, copied_secrets,
 };
 use crate::command::{Command, ServiceWrite};
@@ -167,6 +167,13 @@ impl RuleChecker<'_> {
             (options.oom_score_adj != BRANCH_OOM_SCORE, "needs the OOM score 1000"),
             (!has_memory_limit, "needs a limit within the policy's `memory`"),
             (!has_cpu_limit, "needs a limit within the policy's `cpus`"),
+            (
+                task.container
+                    .labels
+                    .get(CONTAINER_LABEL.0)
+                    .is_none_or(|value| value != CONTAINER_LABEL.1),
+                "needs the container label cluster.branch=true",
+            ),
             (!task.generic.is_empty(), "reserves generic resources"),
             (
                 options.pids_limit.is_some_and(|limit| !(1..=PIDS_MAX).contains(&limit)),

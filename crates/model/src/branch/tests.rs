@@ -90,6 +90,7 @@ fn create_service(id: u64, key: &str, edit: Edit) -> Command {
     let mut spec = testing::service(&format!("{BRANCH}_{key}"), 1);
     (spec.labels, spec.priority, spec.task.limits) = (labels("shop", "pr-1"), 0, policy().limits);
     spec.task.container.options.oom_score_adj = BRANCH_OOM_SCORE;
+    spec.task.container.labels.insert(CONTAINER_LABEL.0.into(), CONTAINER_LABEL.1.into());
     attach(&mut spec, "shop-pr-1_default");
     let mut route = policy().restrict(Route::new(&format!("pr-1-{key}.preview.test")));
     let mut volumes = Vec::new();

@@ -7,7 +7,7 @@ use std::fmt;
 
 use super::Allowance;
 use super::ownership::belongs_to;
-use crate::branch::BranchPolicy;
+use crate::branch::{BranchPolicy, CONTAINER_LABEL};
 use crate::command::{Command, NewVolume, ServiceChange};
 use crate::ingress::{Route, RoutingSpec};
 use crate::secrets::FileKind;
@@ -278,7 +278,7 @@ impl<'a> ReachCollector<'a> {
         } = container;
         self.add_ports(host_ports);
         for key in labels.keys().filter(|key| key.starts_with(RESERVED_LABEL_PREFIX)) {
-            if ![ATTACHED_LABEL, OPEN_STDIN_LABEL].contains(&key.as_str()) {
+            if ![ATTACHED_LABEL, OPEN_STDIN_LABEL, CONTAINER_LABEL.0].contains(&key.as_str()) {
                 self.add_admin_only(format!("the container label {key}"));
             }
         }

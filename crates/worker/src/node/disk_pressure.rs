@@ -2,7 +2,8 @@
 //!
 //! *Flow*: the files that each container has written outside of volumes, its *writable layer*, are measured every minute.
 //! When space is short, the layers of exited containers are deleted. If that is not enough, the task with the largest growing
-//! layer is *evicted*: it is stopped, and the managers replace it. None of this needs a manager or a free block.
+//! layer is *evicted*: it is stopped, and the managers replace it. None of this needs a manager or a free block. A task of a
+//! branch is evicted as soon as its layer exceeds a fixed size.
 //!
 //! A *reserve* file is deleted when a write finds the disk full, so that the remedies which need a few blocks still work.
 
@@ -15,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use cluster_daemon::{lock, run_blocking};
 use cluster_model::TaskId;
+use cluster_model::branch::{CONTAINER_LABEL, WRITABLE_LAYER_BYTES_MAX};
 use cluster_runtime::ContainerState;
 use nix::fcntl::{FallocateFlags, fallocate};
 use tokio::sync::watch;
@@ -101,6 +103,7 @@ pub async fn watch(node: Arc<Node>) {
             scan_and_evict(&node, space.is_short()).await;
             scanned_at = Some(Instant::now());
         }
+        limit_layers_of_branches(&node).await;
         let is_near = space.free < FAST_POLL_BYTES;
         tokio::time::sleep(if is_near { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
     }
@@ -159,6 +162,23 @@ async fn scan_and_evict(node: &Arc<Node>, is_short: bool) {
             bytes >> 20
         );
         pressure.eviction.send_replace(Some((task, reason)));
+    }
+}
+
+async fn limit_layers_of_branches(node: &Node) {
+    let filter = [(CONTAINER_LABEL.0.to_owned(), CONTAINER_LABEL.1.to_owned())].into();
+    for container in node.drivers.runtime.list(&filter).await.unwrap_or_default() {
+        let Ok(task) = container.id.as_str().parse::<TaskId>() else { continue };
+        let layer = node.data.writable_layer_dir(task);
+        if matches!(container.state, ContainerState::Exited(_)) {
+            drop(run_blocking(move || fs::remove_dir_all(layer)).await);
+        } else if run_blocking(move || disk_usage(layer))
+            .await
+            .is_ok_and(|bytes| bytes > WRITABLE_LAYER_BYTES_MAX)
+        {
+            let reason = "stopped because it has written more than 1 GiB outside of volumes, which a branch may not";
+            node.disk_pressure.eviction.send_replace(Some((task, reason.to_owned())));
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use cluster_image::Image;
+use cluster_model::branch;
 use cluster_model::spec::{
     ATTACHED_LABEL, ContainerOptions, Mount as SpecMount, MountKind, OPEN_STDIN_LABEL, Resources,
 };
@@ -118,8 +119,8 @@ pub fn build(
     // Only tasks behind the router have service discovery.
     spec.options.hides_other_netns = network.discovery.is_some();
     spec.labels = desired.labels.clone();
-    // The worker trusts these labels of a container, also where it sets none.
-    spec.labels.retain(|key, _| !key.starts_with("cluster."));
+    // The worker trusts these labels of a container, also where it sets none. The label of a branch only adds a limit.
+    spec.labels.retain(|key, _| !key.starts_with("cluster.") || key == branch::CONTAINER_LABEL.0);
     add_labels(&mut spec, assignment, image, volumes::attachment(&node.data, assignment));
     if let Some(address) = network.ip.filter(|_| desired.options.is_sandboxed()) {
         network.discovery.as_ref().ok_or(ContainerBuildError::SandboxWithoutRouter)?;
