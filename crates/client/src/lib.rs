@@ -20,6 +20,7 @@ mod error;
 pub mod ssh;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod tunnel;
 #[allow(missing_docs)] // Most fields mirror the protobuf messages, and are documented there.
 pub mod view;
 

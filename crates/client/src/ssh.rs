@@ -45,6 +45,8 @@ pub struct SshAccess {
     pub hosts: Vec<String>,
     /// Whether the client tries a direct connection first, and uses SSH only if that fails.
     pub tries_direct_first: bool,
+    /// If set, the client connects through this [API host](crate::tunnel) (`HOST:PORT`) instead of directly.
+    pub api_host: Option<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,6 +56,8 @@ struct StoredSshAccess {
     cluster_id: String,
     hosts: Vec<String>,
     tries_direct_first: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    api_host: Option<String>,
 }
 
 /// Validates an SSH destination. A leading dash is rejected, because ssh would read it as an option.
@@ -70,13 +74,18 @@ pub fn parse_host(text: &str) -> Result<String, String> {
 impl SshAccess {
     /// Creates the settings for `hosts`. Repeated hosts, and hosts beyond [`MAX_HOSTS`], are left out.
     pub fn new(hosts: impl IntoIterator<Item = String>, tries_direct_first: bool) -> Self {
-        let mut access = Self { hosts: Vec::new(), tries_direct_first };
+        let mut access = Self { hosts: Vec::new(), tries_direct_first, api_host: None };
         for host in hosts {
             if access.hosts.len() < MAX_HOSTS && !access.hosts.contains(&host) {
                 access.hosts.push(host);
             }
         }
         access
+    }
+
+    /// Creates the settings for a context that connects through the API host.
+    pub fn through_api_host(api_host: String) -> Self {
+        Self { api_host: Some(api_host), ..Self::default() }
     }
 
     /// Reads the settings that belong to a context file. Returns the default if there are none for this cluster.
@@ -103,7 +112,7 @@ impl SshAccess {
             return Ok(Self::default());
         }
         stored.hosts.iter().try_for_each(|host| parse_host(host).map(drop)).map_err(unusable)?;
-        Ok(Self::new(stored.hosts, stored.tries_direct_first))
+        Ok(Self { api_host: stored.api_host, ..Self::new(stored.hosts, stored.tries_direct_first) })
     }
 
     /// Stores the settings next to a context file, or removes them if there are no hosts.
@@ -114,9 +123,10 @@ impl SshAccess {
             cluster_id: cluster_id.to_owned(),
             hosts: self.hosts.clone(),
             tries_direct_first: self.tries_direct_first,
+            api_host: self.api_host.clone(),
         };
         let write = || {
-            if self.hosts.is_empty() {
+            if self.hosts.is_empty() && self.api_host.is_none() {
                 return fs::remove_file(&path).or_else(|error| match error.kind() {
                     io::ErrorKind::NotFound => Ok(()),
                     _ => Err(error),

@@ -4,6 +4,8 @@
 //! *Guarantees.* An unauthenticated visitor gets only static files and the sign-in. The open pages and shells of a session close within
 //! half a second once this manager has learned that the session has ended, or that the user's rights have changed.
 
+mod api_host;
+
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,6 +17,7 @@ use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Redirect, Response};
+use cluster_client::tunnel::TunnelEnd;
 use cluster_client::{Client, Error};
 use cluster_model::NodeId;
 use cluster_model::rights::Rights;
@@ -53,6 +56,16 @@ pub trait Accounts: Send + Sync + 'static {
     /// Returns the console's host and the cluster's name, or `None` while the console is off.
     fn host_and_cluster(&self) -> Option<(String, String)>;
 
+    /// Returns whether WebSockets for this host carry the connections of clients.
+    fn is_api_host(&self, _host: &str) -> bool {
+        false
+    }
+
+    /// Opens a connection to this manager's usual port.
+    async fn connect_to_manager(&self) -> Option<Box<dyn TunnelEnd>> {
+        None
+    }
+
     /// Looks a session up in this manager's state.
     fn account(&self, session: &str) -> Option<Account>;
 
@@ -79,6 +92,7 @@ struct SharedConsole {
     /// The pages of each user. They hold data that was read with the user's rights, so they are replaced when those change.
     sites: Mutex<HashMap<String, Arc<Site>>>,
     unauthenticated: Semaphore,
+    tunnels: Arc<Semaphore>,
     /// The start of the current minute, and the attempts to sign in from each address since then.
     attempts: Mutex<(Instant, HashMap<Option<IpAddr>, u32>)>,
 }
@@ -97,6 +111,7 @@ pub(crate) fn router(accounts: Arc<dyn Accounts>) -> Router {
         accounts,
         sites: Mutex::default(),
         unauthenticated,
+        tunnels: Arc::new(Semaphore::new(api_host::TUNNELS_MAX)),
         attempts,
     }))
 }
@@ -123,6 +138,9 @@ async fn handle(State(console): State<Arc<SharedConsole>>, request: Request) -> 
     let (parts, body) = request.into_parts();
     let authority =
         parts.headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    if console.accounts.is_api_host(authority.split(':').next().unwrap_or_default()) {
+        return Box::pin(api_host::serve(&console, parts)).await;
+    }
     let is_own = |(host, _): &(String, String)| {
         authority.split(':').next() == Some(host)
             && guard::is_own_request("https", authority, &parts.method, &parts.headers)

@@ -237,7 +237,7 @@ impl NetSocket {
 
     /// Enables `TCP_NODELAY`, and keepalives that detect a dead peer on an idle connection. Errors are ignored, because
     /// the socket also works without these options.
-    pub(crate) fn set_tcp_options(&self) {
+    pub fn set_tcp_options(&self) {
         let SocketKind::Tcp(tcp) = &self.kind else { return };
         let _ = tcp.set_nodelay(true);
         let keepalive = TcpKeepalive::new()

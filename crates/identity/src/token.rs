@@ -127,6 +127,15 @@ impl FromStr for JoinToken {
     }
 }
 
+impl FromStr for CaDigest {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let digest = decode_part(text, "CA digest", DIGEST_CHARS);
+        digest.map(Self).map_err(|_| format!("a digest has {DIGEST_CHARS} letters and digits"))
+    }
+}
+
 fn decode_part<const N: usize>(
     text: &str,
     part: &'static str,

@@ -279,13 +279,16 @@ mod tests {
     }
 
     #[test]
-    fn only_join_and_recover_need_no_certificate() {
+    fn only_join_login_and_recover_need_no_certificate() {
         let public: Vec<&str> = ACCESS_TABLE
             .iter()
             .filter(|(_, rule)| *rule == AccessRule::Anyone)
             .map(|(path, _)| *path)
             .collect();
-        assert_eq!(public, ["/cluster.ca.v1.Ca/Join", "/cluster.ca.v1.Ca/Recover"]);
+        assert_eq!(
+            public,
+            ["/cluster.ca.v1.Ca/Join", "/cluster.ca.v1.Ca/LogIn", "/cluster.ca.v1.Ca/Recover"]
+        );
         for (path, rule) in ACCESS_TABLE {
             let anonymous = authorize(path, None, |_| false).map_err(|failure| failure.code);
             match rule {

@@ -13,7 +13,7 @@ pub mod dns;
 mod endpoint_acks;
 mod events;
 mod follow;
-mod https;
+pub mod https;
 mod image_backups;
 mod image_copies;
 mod liveness;

@@ -299,7 +299,7 @@ fn serve(
         .layer(RequestMetricsLayer(context.metrics.clone()))
         .layer(access_layer.clone())
         .layer(ResponseHeadersLayer::new(&context.raft, &context.clock))
-        .add_service(CaServer::new(CaService { context: context.clone() }))
+        .add_service(CaServer::new(CaService::new(context)))
         .add_service(control)
         .add_service(dispatcher)
         .add_service(PeerServer::new(PeerService { context: context.clone() }))

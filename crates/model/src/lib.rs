@@ -48,6 +48,7 @@ pub mod state;
 pub mod task;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+pub mod token_trust;
 pub mod user;
 pub mod validate;
 pub mod version;

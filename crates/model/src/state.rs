@@ -193,7 +193,7 @@ impl From<Tables> for State {
             state.index_service(service);
             state.update_routing_index(service.id, service.routed.as_ref());
         }
-        state.index_console_route();
+        state.index_manager_routes();
         state.index_all_tasks();
         // Nodes are indexed after tasks, because `by_load` depends on their usage.
         for node in stored.nodes.values() {

@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use crate::format::since;
 use crate::id::NodeId;
 use crate::rights::Rights;
+use crate::token_trust::{TokenLogin, TokenTrust};
 
 /// Maximum number of users in a cluster.
 pub const USERS_MAX: usize = 1024;
@@ -43,6 +45,9 @@ pub struct User {
     /// The browsers that are signed in to the shared console, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sessions: Vec<ConsoleKey>,
+    /// If set, the user has no stored key: CI jobs log in with their tokens.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub trust: Option<Arc<TokenTrust>>,
 }
 
 /// The stored part of an invitation or of a session.
@@ -68,6 +73,7 @@ impl User {
             limited_rights: None,
             invitation: None,
             sessions: Vec::new(),
+            trust: None,
         }
     }
 
@@ -144,4 +150,7 @@ pub enum UserChange {
     SignIn { name: String, invitation: String, session: String, address: String, at_ms: u64 },
     /// Ends one session, or with `None` all sessions and the invitation.
     SignOut { name: String, session: Option<String> },
+    /// Records the login of a CI job. It is rejected if the token was spent before.
+    #[serde(with = "since::v0_5::variant")]
+    LogIn(TokenLogin),
 }

@@ -25,7 +25,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use admission::admission;
-pub use ingress::{console_route, host, ingress_settings, pause_message, route, routing};
+pub use ingress::{host, ingress_settings, manager_route, pause_message, route, routing};
 pub use isolation::{RUNTIME_FIELD, USERNS_FIELD, isolation, runtime_name, shared_network};
 pub use options::CAPABILITIES;
 pub use placement::CONSTRAINT_BYTES_MAX;

@@ -217,6 +217,13 @@ fn branch_has_masked_data_cannot_harm_production_and_expires() {
         "exec book-pr-1_db -- dd if=/dev/zero of=/var/lib/postgresql/data/full bs=1M count=1000",
     );
     assert_refused(&filling, "No space left");
+    drop(shop.as_previews("exec book-pr-1_mailer -- fallocate --length 1100M /tmp/full"));
+    env.wait("the task with the large file is stopped", || {
+        match shop.as_previews("service ps book-pr-1_mailer -o json") {
+            tasks if tasks.stdout.contains("outside of volumes") => Ok(()),
+            tasks => Err(tasks.stdout),
+        }
+    });
     env.wait_protected("book_data");
     assert!(!env.ctl_ok("cluster info").contains("pr-1"));
 

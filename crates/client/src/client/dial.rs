@@ -117,6 +117,8 @@ impl Client {
             let (mut tls, options) = (self.tls.clone(), options.clone());
             if let Some(host) = ssh_host {
                 tls = tls.with_transport(&ssh::transport(host, *has_own_login));
+            } else if let Some(api_host) = &self.ssh.api_host {
+                tls = tls.with_transport(&crate::tunnel::transport(api_host));
             }
             let address = self.managers[*manager].clone();
             async move {
@@ -134,7 +136,8 @@ impl Client {
                 targets.tried.push(target);
                 targets.add_fallback(index).await;
                 attempts.push(attempt(&targets.tried, index, Duration::ZERO));
-                let uses_ssh = targets.untried.front().is_some_and(|next| next.ssh_host.is_some());
+                let uses_ssh = targets.untried.front().is_some_and(|next| next.ssh_host.is_some())
+                    || self.ssh.api_host.is_some();
                 next_dial_at =
                     Instant::now() + if uses_ssh { NEXT_SSH_DELAY } else { NEXT_MANAGER_DELAY };
             }

@@ -95,6 +95,13 @@ mod tests {
             Err(Status::unimplemented(""))
         }
 
+        async fn log_in(
+            &self,
+            _: Request<pb::LogInRequest>,
+        ) -> Result<Response<pb::LogInResponse>, Status> {
+            Err(Status::unimplemented(""))
+        }
+
         async fn recover(
             &self,
             _: Request<pb::RecoverRequest>,

@@ -1,8 +1,9 @@
-//! `context ls|use|show|import|update|renew|rm` manage local contexts; `context create|revoke|users` are the earlier names
+//! `context ls|use|show|import|login|update|renew|rm` manage local contexts; `context create|revoke|users` are the earlier names
 //! of `user create|rm|ls`.
 
 pub mod expiry;
 mod import;
+mod login;
 mod ls;
 pub(super) mod renew;
 mod rm;
@@ -28,7 +29,9 @@ pub enum ContextCommand {
     Show(show::ContextShowArgs),
     /// Import a context file and make it the current context
     Import(import::ContextImportArgs),
-    /// Choose the SSH hosts through which a context reaches its managers
+    /// In a CI job: exchange the job's token for a context of one hour, and make it the current context
+    Login(login::ContextLoginArgs),
+    /// Choose the SSH hosts or the API host through which a context reaches its managers
     Update(update::ContextUpdateArgs),
     /// Renew a context's certificate and update its CA
     Renew(renew::ContextRenewArgs),
@@ -48,6 +51,7 @@ pub async fn run(verb: &ContextCommand, invocation: &mut Invocation) -> Result<(
         ContextCommand::Use(args) => select::run(args, invocation),
         ContextCommand::Show(args) => show::run(args, invocation),
         ContextCommand::Import(args) => import::run(args, invocation),
+        ContextCommand::Login(args) => Box::pin(login::run(args, invocation)).await,
         ContextCommand::Update(args) => update::run(args, invocation),
         ContextCommand::Renew(args) => renew::run(args, invocation).await,
         ContextCommand::Rm(args) => rm::run(args, invocation),

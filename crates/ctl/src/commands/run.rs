@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use cluster_client::{Client, Error, Exit};
 use cluster_compose::stack::STACK_LABEL;
-use cluster_model::branch::ORIGIN_LABEL;
+use cluster_model::branch::{CONTAINER_LABEL, ORIGIN_LABEL};
 use cluster_model::runtime::{USERNS_AUTO, USERNS_HOST};
 use cluster_model::spec::ATTACHED_LABEL;
 use cluster_pb::control::v1::{
@@ -251,6 +251,10 @@ fn build_spec(
     let stack_labels = [STACK_LABEL, ORIGIN_LABEL]
         .map(|key| Some((key.to_owned(), base_spec.labels.get(key)?.clone())));
     let attached_label = args.is_attached().then(|| (ATTACHED_LABEL.to_owned(), "true".to_owned()));
+    let branch_label = container
+        .labels
+        .get(CONTAINER_LABEL.0)
+        .map(|value| (CONTAINER_LABEL.0.to_owned(), value.clone()));
     let container = pb::ContainerSpec {
         args: command_args,
         user: args.user.clone().or(container.user),
@@ -258,7 +262,7 @@ fn build_spec(
         // The service's entrypoint, hostname and container labels are not inherited.
         entrypoint: args.entrypoint.clone().map(|words| words.0).unwrap_or_default(),
         hostname: None,
-        labels: attached_label.into_iter().collect(),
+        labels: attached_label.into_iter().chain(branch_label).collect(),
         ..container
     };
     let name = args.name.clone().unwrap_or_else(|| generate_name(&image));

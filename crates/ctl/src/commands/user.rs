@@ -4,6 +4,7 @@ pub mod create;
 mod invite;
 pub mod ls;
 pub mod rm;
+mod trust;
 mod update;
 
 use clap::Subcommand;

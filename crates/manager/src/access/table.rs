@@ -27,6 +27,7 @@ const NODE_OR_USER: AccessRule = AccessRule::Roles(&[Role::Worker, Role::Manager
 pub const ACCESS_TABLE: &[(&str, AccessRule)] = &[
     ("/cluster.ca.v1.Ca/ConfirmTrust", NODE),
     ("/cluster.ca.v1.Ca/Join", AccessRule::Anyone),
+    ("/cluster.ca.v1.Ca/LogIn", AccessRule::Anyone),
     ("/cluster.ca.v1.Ca/Recover", AccessRule::Anyone),
     ("/cluster.ca.v1.Ca/Renew", NODE_OR_USER),
     // Anything but a check of ports needs a deployer.

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cluster_identity::{Role, TlsPeer};
+use cluster_identity::{Role, TlsPeer, now_unix};
 use cluster_model::State;
 use cluster_model::rights::Rights;
 use cluster_model::user::SHARED_ADMIN_NAME;
@@ -40,7 +40,11 @@ impl UserAuthorizer {
                 // A manager whose state has no cluster yet accepts no user.
                 let is_valid = view.state.cluster().is_some()
                     && view.state.is_valid_admin(peer.user.as_deref(), &peer.node_id);
-                rights_of(&view.state, user_name(peer)).filter(|_| is_valid)
+                // A connection outlives its certificate, but the access of a job must not.
+                let is_job =
+                    view.state.user(user_name(peer)).is_some_and(|user| user.trust.is_some());
+                let has_expired = is_job && peer.not_after < now_unix();
+                rights_of(&view.state, user_name(peer)).filter(|_| is_valid && !has_expired)
             })
         };
         let raft = raft.clone();
@@ -93,8 +97,13 @@ impl UserAuthorizer {
             drop(tokio::time::timeout(NEW_USER_TIMEOUT, learn_of_user).await);
             while let Some(earlier) = rights {
                 rights = users.rights(&peer).filter(|current| current.includes(&earlier));
-                if rights.is_some() {
-                    users.wait_for_change().await;
+                match (peer.not_after + 1).checked_sub(now_unix()).filter(|seconds| *seconds > 0) {
+                    _ if rights.is_none() => {}
+                    Some(seconds) => drop(
+                        tokio::time::timeout(Duration::from_secs(seconds), users.wait_for_change())
+                            .await,
+                    ),
+                    None => users.wait_for_change().await,
                 }
             }
         }

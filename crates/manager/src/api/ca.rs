@@ -1,4 +1,8 @@
-//! The CA service. Joining, renewal and recovery after expiry are the only ways for a node to get a certificate.
+//! The CA service. Joining, renewal and recovery after expiry are the only ways for a node to get a certificate. CI jobs
+//! log in here too.
+
+mod issuer_keys;
+mod login;
 
 use cluster_daemon::{error_chain, unix_time_ms};
 use cluster_identity::{
@@ -9,8 +13,8 @@ use cluster_input::duration;
 use cluster_model::{CaPhase, Cluster, Command, NodeId, SecurityCommand, validate};
 use cluster_pb::ca::v1::ca_server::Ca as CaRpc;
 use cluster_pb::ca::v1::{
-    ConfirmTrustRequest, ConfirmTrustResponse, JoinRequest, JoinResponse, RecoverRequest,
-    RenewRequest, RenewResponse,
+    ConfirmTrustRequest, ConfirmTrustResponse, JoinRequest, JoinResponse, LogInRequest,
+    LogInResponse, RecoverRequest, RenewRequest, RenewResponse,
 };
 use cluster_wire::{ApiError, Code};
 use tonic::{Request, Response, Status};
@@ -32,7 +36,14 @@ const RECOVERY_WINDOW_S: u64 = 30 * 24 * 3600;
 pub const RECOVER_SIGNATURE_PREFIX: &[u8] = b"cluster recover";
 
 pub struct CaService {
-    pub context: ManagerContext,
+    context: ManagerContext,
+    issuer_keys: issuer_keys::IssuerKeys,
+}
+
+impl CaService {
+    pub fn new(context: &ManagerContext) -> Self {
+        Self { context: context.clone(), issuer_keys: Default::default() }
+    }
 }
 
 #[tonic::async_trait]
@@ -83,6 +94,15 @@ impl CaRpc for CaService {
         };
         tracing::info!(node_id = subject.node_id, "renewed a certificate");
         Ok(Response::new(RenewResponse { chain, ca: view.state.trusted_cas() }))
+    }
+
+    async fn log_in(
+        &self,
+        request: Request<LogInRequest>,
+    ) -> Result<Response<LogInResponse>, Status> {
+        Ok(Response::new(
+            Box::pin(login::log_in(&self.context, &self.issuer_keys, request.into_inner())).await?,
+        ))
     }
 
     async fn recover(

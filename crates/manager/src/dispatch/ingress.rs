@@ -12,12 +12,13 @@ use cluster_wire::ingress::route_to_pb;
 pub fn encode_delta(old: &State, new: &State, changes: &StateDiff) -> pb::Ingress {
     let mut delta = pb::Ingress::default();
     let mut hosts = Vec::new();
-    let console_routes = [old, new].map(|state| state.ingress_settings().console.as_ref());
+    let console_routes =
+        [old, new].map(|state| Vec::from_iter(state.ingress_settings().manager_routes()));
     if console_routes[0] != console_routes[1] {
         hosts.extend(console_routes.iter().flatten().map(|route| route.host.as_str()));
-        match console_routes[1] {
-            Some(route) => delta.services.push(console_to_pb(route)),
-            None => delta.services_gone.push(CONSOLE_ID.to_string()),
+        match console_routes[1].as_slice() {
+            [] => delta.services_gone.push(CONSOLE_ID.to_string()),
+            routes => delta.services.push(console_to_pb(routes)),
         }
     }
     for &id in &changes.services {
@@ -86,12 +87,12 @@ fn encode_routes_with_placeholders(routes: &[Route]) -> Vec<cluster_pb::types::v
     routes.iter().map(encode).collect()
 }
 
-/// Workers know the shared console by its reserved service id. To older workers, it is a service without tasks.
-fn console_to_pb(route: &Route) -> pb::RoutedService {
+/// Workers know the shared console and the API host by a reserved service id. To older workers, it is a service without tasks.
+fn console_to_pb(routes: &[&Route]) -> pb::RoutedService {
     pb::RoutedService {
         service_id: CONSOLE_ID.to_string(),
         service_name: "console".to_owned(),
-        routes: vec![encode_route(route)],
+        routes: routes.iter().copied().map(encode_route).collect(),
         ..Default::default()
     }
 }

@@ -1,5 +1,5 @@
-//! Limits the built images that users below the role deployer upload for their proposals, because every worker stores
-//! them without an approval. Each manager counts for itself, in memory.
+//! Limits the built images that users below the role deployer upload for their proposals, and that users with only branches
+//! upload, because workers store them without an approval. Each manager counts for itself, in memory.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;

@@ -179,8 +179,9 @@ impl ApplyContext<'_> {
     }
 
     /// The console needs a host of its own, because a service on the same host could read its pages and act for its users.
-    fn check_console_route(&self, route: &Route) -> Result<(), ApplyError> {
-        validate::console_route(route).map_err(ApplyError::Invalid)?;
+    /// The same applies to the API host.
+    fn check_manager_route(&self, field: &str, route: &Route) -> Result<(), ApplyError> {
+        validate::manager_route(field, route).map_err(ApplyError::Invalid)?;
         match self.state.routes_of_host(&route.host).next() {
             Some((_, owner)) if owner.id == CONSOLE_ID => Ok(()),
             Some((existing, owner)) => Err(ApplyError::RouteTaken {
@@ -258,7 +259,15 @@ impl ApplyContext<'_> {
                 validate::ingress_settings(&settings).map_err(ApplyError::Invalid)?;
                 if let Some(route) = settings.console.as_ref().filter(|_| change.console.is_some())
                 {
-                    self.check_console_route(route)?;
+                    self.check_manager_route("console", route)?;
+                }
+                if let Some(route) = &settings.api {
+                    self.check_manager_route("api-host", route)?;
+                    if settings.console.as_ref().is_some_and(|console| console.host == route.host) {
+                        let (field, problem) =
+                            ("api-host".into(), "needs another host than the console".into());
+                        return Err(ApplyError::Invalid(ValidationError { field, problem }));
+                    }
                 }
                 let secret = change.acme_dns_secret.as_deref().filter(|name| !name.is_empty());
                 self.check_header_secret(secret)?;

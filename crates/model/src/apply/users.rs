@@ -1,9 +1,12 @@
 //! Applies changes to users and to the shared admin certificate, which belongs to no user.
 
+use std::sync::Arc;
+
 use super::ApplyContext;
 use crate::command::{ApplyError, ApplyReply};
 use crate::id::NodeId;
 use crate::security::{CERT_VALIDITY_MAX_S, CERT_VALIDITY_MIN_S};
+use crate::token_trust::{SPENT_TOKENS_MAX, TokenLogin};
 use crate::user::{
     ConsoleKey, SESSION_LIFETIME_MS, SESSIONS_MAX, SHARED_ADMIN_NAME, SharedAdmin, USERS_MAX, User,
     UserChange,
@@ -22,6 +25,10 @@ impl ApplyContext<'_> {
             UserChange::SetRights { name, id, before, after } => {
                 let user = self.existing_user(name, Some(*id))?;
                 after.validate().map_err(ApplyError::Invalid)?;
+                user.trust
+                    .iter()
+                    .try_for_each(|trust| trust.validate(after))
+                    .map_err(ApplyError::Invalid)?;
                 if user.rights() != &**before {
                     return Err(ApplyError::NotNow(format!(
                         "the rights of {name} have just changed; repeat the command"
@@ -49,6 +56,7 @@ impl ApplyContext<'_> {
                 });
                 self.store_user(name, user)
             }
+            UserChange::LogIn(login) => self.log_in(login),
             UserChange::ReplaceShared { id, at_ms } => {
                 let shared = SharedAdmin { id: *id, since_ms: *at_ms };
                 self.state.edit_users(self.index, |users| users.shared = Some(shared));
@@ -99,6 +107,29 @@ impl ApplyContext<'_> {
             user.end_sessions(|key| Some(key) == oldest.as_ref());
         }
         self.store_user(name, user)
+    }
+
+    fn log_in(&mut self, login: &TokenLogin) -> Result<ApplyReply, ApplyError> {
+        let refuse = |reason: &str| Err(ApplyError::NotNow(reason.to_owned()));
+        let mut trusts = self.state.users().flat_map(|(_, user)| &user.trust);
+        if trusts.any(|trust| trust.spent_tokens.contains_key(&login.token_digest)) {
+            return refuse("the token was used before; request a new one");
+        }
+        drop(trusts);
+        let mut user = self.existing_user(&login.user, Some(login.user_id))?;
+        let trust = Arc::make_mut(user.trust.as_mut().ok_or_else(|| user_not_found(&login.user))?);
+        if trust.repository_id.is_some() && trust.repository_id != login.repository_id {
+            return refuse("the token is of another repository with this name");
+        }
+        trust.repository_id.clone_from(&login.repository_id);
+        trust.spent_tokens.retain(|_, expiry_s| *expiry_s >= login.now_s);
+        if trust.spent_tokens.len() >= SPENT_TOKENS_MAX {
+            return refuse(
+                "too many jobs have logged in as this user; retry when their tokens have expired",
+            );
+        }
+        trust.spent_tokens.insert(login.token_digest.clone(), login.token_expiry_s);
+        self.store_user(&login.user, user)
     }
 
     /// Ends all sign-ins after a recovery, because the recovered state may have sessions that ended since.

@@ -31,6 +31,9 @@ pub struct IngressSettings {
     pub console: Option<Route>,
     #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
     pub dns: DnsSettings,
+    /// The route through which clients reach the managers on port 443, which is off without one.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub api: Option<Route>,
 }
 
 /// Settings of the ACME client. An empty field means its default.
@@ -115,9 +118,17 @@ pub struct IngressSettingsChange {
     pub acme_dns_resolver: Option<String>,
     #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
     pub dns: DnsSettingsChange,
+    /// A route with an empty host turns the API host off.
+    #[serde(default, skip_serializing_if = "crate::is_default", with = "since::v0_5")]
+    pub api: Option<Route>,
 }
 
 impl IngressSettings {
+    /// Returns the routes that lead to the managers: those of the shared console and of the API host.
+    pub fn manager_routes(&self) -> impl Iterator<Item = &Route> {
+        self.console.iter().chain(&self.api)
+    }
+
     /// Whether the cluster can create the TXT record of a DNS-01 challenge for this host.
     pub fn can_write_challenge(&self, host: &str) -> bool {
         self.acme.dns.has_hook() || self.dns.cloudflare_zone_of(host).is_some()
@@ -130,6 +141,7 @@ impl IngressSettings {
             proxy_protocol: new.proxy_protocol.unwrap_or(old.proxy_protocol),
             nodes: new.nodes.unwrap_or(old.nodes),
             console: new.console.or(old.console).filter(|route| !route.host.is_empty()),
+            api: new.api.or(old.api).filter(|route| !route.host.is_empty()),
             dns: old.dns.with_change(new.dns),
             acme: AcmeSettings {
                 directory: new.acme_directory.unwrap_or(old.acme.directory),

@@ -555,8 +555,8 @@ impl<'a> Checker<'a> {
 
     fn pause_host(&mut self, host: &str) {
         self.require_role(UserRole::Operator, || format!("pausing or resuming {host}"));
-        if self.state.ingress_settings().console.as_ref().is_some_and(|route| route.host == host) {
-            self.require_role(UserRole::Admin, || "pausing the console".into());
+        if self.state.ingress_settings().manager_routes().any(|route| route.host == host) {
+            self.require_role(UserRole::Admin, || "pausing the console or the API host".into());
         }
         self.deny_shared(
             "host",

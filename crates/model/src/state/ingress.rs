@@ -18,8 +18,8 @@ use crate::node::Node;
 use crate::service::Service;
 use crate::spec::{ServiceMode, ServiceSpec};
 
-/// Stands in for the service of the shared console's route, so that certificates, conflicts and access logs treat that
-/// route like any other. No real service can have this name.
+/// Stands in for the service of the routes to the managers, so that certificates, conflicts and access logs treat these
+/// routes like any other. No real service can have this name.
 static CONSOLE_OWNER: LazyLock<Service> = LazyLock::new(|| {
     let spec = ServiceSpec {
         name: "(console)".into(),
@@ -76,7 +76,10 @@ impl State {
         let after = (Bound::Excluded((host.to_owned(), path.to_owned())), Bound::Unbounded);
         self.route_owners.range(after).filter_map(|(_, (id, index))| {
             if *id == CONSOLE_ID {
-                return Some((self.ingress_settings().console.as_ref()?, &*CONSOLE_OWNER));
+                return Some((
+                    self.ingress_settings().manager_routes().nth(*index)?,
+                    &*CONSOLE_OWNER,
+                ));
             }
             let service = self.service(*id)?;
             Some((service.routes().get(*index)?, service))
@@ -226,16 +229,19 @@ impl State {
     }
 
     pub(crate) fn set_ingress_settings(&mut self, settings: IngressSettings) {
-        if let Some(old) = self.ingress_settings().console.clone() {
+        for old in Vec::from_iter(self.ingress_settings().manager_routes().cloned()) {
             self.route_owners.remove(&(old.host, old.path));
         }
         self.edit_ingress(|tables| tables.settings = Arc::new(settings));
-        self.index_console_route();
+        self.index_manager_routes();
     }
 
-    pub(super) fn index_console_route(&mut self) {
-        if let Some(route) = self.ingress_settings().console.clone() {
-            self.route_owners.insert((route.host, route.path), (CONSOLE_ID, 0));
+    pub(super) fn index_manager_routes(&mut self) {
+        for (index, route) in Vec::from_iter(self.ingress_settings().manager_routes().cloned())
+            .into_iter()
+            .enumerate()
+        {
+            self.route_owners.insert((route.host, route.path), (CONSOLE_ID, index));
         }
     }
 

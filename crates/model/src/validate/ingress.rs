@@ -72,28 +72,25 @@ pub fn routing(spec: &ServiceSpec, routing: &RoutingSpec) -> Result<(), Validati
     routing.scaling.map_or(Ok(()), |autoscaling| check_autoscaling(spec, routes, autoscaling))
 }
 
-/// Validates the route of the shared console.
-pub fn console_route(console: &Route) -> Result<(), ValidationError> {
-    route(console).or_else(|error| invalid(format!("console.{}", error.field), error.problem))?;
-    if console.host.starts_with('*') || !console.host.contains('.') || !console.is_https() {
+/// Validates the route of the shared console or of the API host.
+pub fn manager_route(field: &str, own: &Route) -> Result<(), ValidationError> {
+    route(own).or_else(|error| invalid(format!("{field}.{}", error.field), error.problem))?;
+    if own.host.starts_with('*') || !own.host.contains('.') || !own.is_https() {
         return invalid(
-            "console",
+            field,
             "needs HTTPS and one host name, such as console.example.com; `none` turns it off",
         );
     }
-    if *console
+    if *own
         != (Route {
-            tls: console.tls,
-            dns_challenge: console.dns_challenge,
-            dns: console.dns,
-            allow: console.allow.clone(),
-            ..Route::new(&console.host)
+            tls: own.tls,
+            dns_challenge: own.dns_challenge,
+            dns: own.dns,
+            allow: own.allow.clone(),
+            ..Route::new(&own.host)
         })
     {
-        return invalid(
-            "console",
-            "takes no path or port, and only the keys tls=, dns= and allow=",
-        );
+        return invalid(field, "takes no path or port, and only the keys tls=, dns= and allow=");
     }
     Ok(())
 }
@@ -345,8 +342,15 @@ pub fn pause_message(message: &str) -> Result<(), ValidationError> {
 const MAX_DNS_ZONES: usize = 50;
 
 pub fn ingress_settings(settings: &IngressSettings) -> Result<(), ValidationError> {
-    let IngressSettings { trusted_proxies, proxy_protocol, nodes, acme, console: _, dns: _ } =
-        settings;
+    let IngressSettings {
+        trusted_proxies,
+        proxy_protocol,
+        nodes,
+        acme,
+        console: _,
+        api: _,
+        dns: _,
+    } = settings;
     for (field, length) in [("trusted_proxies", trusted_proxies.len()), ("nodes", nodes.len())] {
         if length > LIST_MAX {
             return invalid(field, format!("has {length} entries; at most {LIST_MAX}"));

@@ -172,6 +172,7 @@ pub(super) fn commands() -> Vec<(String, Command)> {
         all.push((format!("secure-{name}"), Command::Secure(security)));
     }
     all.extend(services::branch_changes().map(|(name, command)| (name.to_owned(), command)));
+    all.extend(users::job_logins().map(|(name, command)| (name.to_owned(), command)));
     let newer = volumes::commands().into_iter().chain(users::commands()).chain(queue::commands());
     let newer = newer.chain(routes::commands()).chain(certificates::commands());
     let newer = newer.chain(certificates::rotation_commands()).chain(users::team_commands());

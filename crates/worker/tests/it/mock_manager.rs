@@ -488,6 +488,13 @@ impl ca::ca_server::Ca for MockService {
         Ok(Response::new(self.sign(&csr, &subject)?))
     }
 
+    async fn log_in(
+        &self,
+        _: Request<ca::LogInRequest>,
+    ) -> Result<Response<ca::LogInResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn recover(
         &self,
         request: Request<ca::RecoverRequest>,

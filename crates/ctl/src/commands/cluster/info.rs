@@ -55,6 +55,17 @@ struct AcmeDnsView {
     resolver: String,
 }
 
+/// Managers before 0.4.0 name no caller.
+async fn read_caller(client: &mut Client) -> Result<pb::GetCallerResponse, Error> {
+    if !client.lists_warnings() {
+        return Ok(Default::default());
+    }
+    match client.get_caller(pb::GetCallerRequest {}).await {
+        Err(error) if error.code == Some(Code::OlderManager) => Ok(Default::default()),
+        response => response,
+    }
+}
+
 pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let request =
         GetClusterRequest { stale: args.output_args.stale, state_hash: !args.output_args.quiet };
@@ -69,10 +80,12 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
     // Skip the requests that older managers do not support. This command must also work with older managers, because
     // users run it to find out the managers' version.
     let (mut console, mut dns, mut acme_dns) = (None, None, AcmeDnsView::default());
+    let mut api_host = None;
     if client.knows_routes() {
         let request = GetIngressSettingsRequest { stale: args.output_args.stale };
         let mut settings = client.get_ingress_settings(request).await?;
         (console, dns) = (settings.console.take(), settings.dns.take());
+        api_host = settings.api.take().map(|route| route.host);
         acme_dns = AcmeDnsView {
             url: settings.acme_dns_url.clone(),
             secret: settings.acme_dns_secret.clone(),
@@ -81,12 +94,8 @@ pub async fn run(args: &ClusterInfoArgs, invocation: &mut Invocation) -> Result<
         view.ingress = settings.into();
         add_volume_settings(&mut view, args.output_args.stale, &mut client).await?;
     }
-    let (mut warning_details, mut caller) = (Vec::new(), pb::GetCallerResponse::default());
+    let (mut warning_details, caller) = (Vec::new(), read_caller(&mut client).await?);
     if client.lists_warnings() {
-        caller = match client.get_caller(pb::GetCallerRequest {}).await {
-            Err(error) if error.code == Some(Code::OlderManager) => caller,
-            response => response?,
-        };
         match client.list_warnings(ListWarningsRequest { stale: args.output_args.stale }).await {
             Ok(response) => {
                 view.warnings.extend(response.additional_texts);
@@ -127,6 +136,7 @@ rebalances,
             "you",
             if user_name.is_empty() { String::new() } else { format!("{user_name}: {rights}") },
         ),
+        ("API host", api_host.unwrap_or_default()),
         ("console", console.map(|route| format!("https://{}", route.host)).unwrap_or_default()),
         (
             "DNS records",

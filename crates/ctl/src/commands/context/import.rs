@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use cluster_client::Error;
 use cluster_client::contexts::{self, ADMIN_FILE, Store};
 use cluster_client::ssh::{SshAccess, parse_host};
+use cluster_client::tunnel::parse_api_host;
 use cluster_identity::{Context, LeafCertificate};
 
 #[cfg(target_os = "linux")]
@@ -28,6 +29,10 @@ pub struct ContextImportArgs {
     #[arg(long, value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
     ssh: Vec<String>,
 
+    /// Connect through the cluster's API host, on port 443
+    #[arg(long, conflicts_with = "ssh", value_name = "HOST", value_parser = parse_api_host)]
+    via: Option<String>,
+
     /// Replace a context of the same name, even if it belongs to another cluster
     #[arg(long)]
     force: bool,
@@ -47,8 +52,11 @@ pub fn run(args: &ContextImportArgs, invocation: &mut Invocation) -> Result<(), 
     let store = Store::of_user()?;
     let user_change = detect_user_change(&store, &context);
     store.save(&context, args.force)?;
-    if !args.ssh.is_empty() {
-        let ssh = SshAccess::new(args.ssh.clone(), false);
+    if !args.ssh.is_empty() || args.via.is_some() {
+        let ssh = args
+            .via
+            .clone()
+            .map_or_else(|| SshAccess::new(args.ssh.clone(), false), SshAccess::through_api_host);
         ssh.save(&store.path(&context.name), &context.cluster_id)?;
     }
     if let Some((old_user, new_user)) = user_change {

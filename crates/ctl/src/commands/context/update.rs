@@ -3,6 +3,7 @@
 use cluster_client::Error;
 use cluster_client::contexts::Store;
 use cluster_client::ssh::{SshAccess, parse_host};
+use cluster_client::tunnel::parse_api_host;
 
 use crate::invocation::Invocation;
 
@@ -19,6 +20,10 @@ pub struct ContextUpdateArgs {
     /// Connect only through this SSH host, which must reach the managers; may be repeated, for failover
     #[arg(long, group = "transport", value_name = "USER@HOST", value_delimiter = ',', value_parser = parse_host)]
     ssh: Vec<String>,
+
+    /// Connect through the cluster's API host, on port 443
+    #[arg(long, group = "transport", value_name = "HOST", value_parser = parse_api_host)]
+    via: Option<String>,
 
     /// Connect to the managers directly
     #[arg(long, group = "transport")]
@@ -41,6 +46,10 @@ pub fn run(args: &ContextUpdateArgs, invocation: &mut Invocation) -> Result<(), 
         }
     };
     let context = store.load(&name)?;
-    SshAccess::new(args.ssh.clone(), false).save(&store.path(&name), &context.cluster_id)?;
+    let access = args
+        .via
+        .clone()
+        .map_or_else(|| SshAccess::new(args.ssh.clone(), false), SshAccess::through_api_host);
+    access.save(&store.path(&name), &context.cluster_id)?;
     invocation.printer.print_line(&name)
 }

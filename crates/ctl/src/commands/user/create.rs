@@ -32,6 +32,9 @@ pub struct UserCreateArgs {
 
     #[command(flatten)]
     rights: RightsArgs,
+
+    #[command(flatten)]
+    trust: super::trust::TrustArgs,
 }
 
 pub async fn run(
@@ -48,7 +51,9 @@ pub async fn run(
     let name = &args.name;
     let path = args.file.clone().unwrap_or_else(|| format!("{name}.json").into());
     let to_stdout = path.as_os_str() == "-";
-    if !to_stdout && !args.force && path.exists() {
+    let trust = args.trust.to_trust()?;
+    let has_key = trust.is_none();
+    if has_key && !to_stdout && !args.force && path.exists() {
         let message = format!("{} exists already", path.display());
         return Err(Error::refused(message).hint("choose another file, or use --force"));
     }
@@ -61,8 +66,16 @@ pub async fn run(
         cert_validity_s: args.cert_validity.map(|validity| validity.as_secs()),
         rights,
         allow_current: args.rights.allow_current,
+        trust,
     };
     let response = client.create_user(request).await?;
+    if !has_key {
+        report_rights(&mut invocation.printer, name, response.rights, &response.warnings);
+        return args
+            .trust
+            .print_login(name, &response.ca, &mut client, &mut invocation.printer)
+            .await;
+    }
     // The user now exists, even if writing the file fails.
     let with_revoke_hint = |error: Error| {
         error.hint(format!("`clusterctl user rm {name}` removes the user; then repeat"))

@@ -30,6 +30,8 @@ struct UserView {
     allow: Vec<String>,
     /// Number of browsers that are signed in to the shared console.
     sessions: u32,
+    /// The CI jobs that may log in as this user. Empty for other users.
+    trusted_jobs: String,
 }
 
 pub async fn run(args: &UserLsArgs, invocation: &mut Invocation) -> Result<(), Error> {
@@ -48,6 +50,7 @@ pub async fn run(args: &UserLsArgs, invocation: &mut Invocation) -> Result<(), E
     for row in rows {
         let expires = match row.expires_at_ms {
             0 if row.name == ADMIN_FILE => "renewed by managers".to_owned(),
+            0 if !row.trusted_jobs.is_empty() => format!("no key: {}", row.trusted_jobs),
             0 => "console only".to_owned(),
             at_ms if at_ms < now => format!("expired {}", format_time_ago(at_ms, now)),
             at_ms => format_rfc3339(at_ms),
@@ -75,6 +78,7 @@ fn to_view(user: User) -> UserView {
         branches_of: rights.branches_of,
         allow: rights.allow,
         sessions: user.sessions,
+        trusted_jobs: user.trusted_jobs,
         name: user.name,
         created_at_ms: user.created_at_ms,
         created_by: user.created_by,

@@ -1,4 +1,4 @@
-//! `ServeConsole`: serves the shared console, over connections that ingress workers forward.
+//! `ServeConsole`: serves the shared console and the API host, over connections that ingress workers forward.
 //!
 //! The console has no rights of its own. For each signed-in user, it gets a certificate of that user, which never leaves
 //! this process, and calls the managers like any other client.
@@ -6,6 +6,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cluster_client::tunnel::TunnelEnd;
 use cluster_client::{Client, Context, Error};
 use cluster_console::shared::{self, Account, Accounts};
 use cluster_daemon::OnError;
@@ -59,7 +60,7 @@ impl ConsoleServer {
         requests: Streaming<ServeDockerRequest>,
     ) -> Result<DockerResponseStream, ApiError> {
         let state = self.context.raft.view().state;
-        if state.ingress_settings().console.is_none()
+        if state.ingress_settings().manager_routes().next().is_none()
             || !state.node(node).is_some_and(|node| state.serves_routes(node))
         {
             return Err(ApiError::new(Code::NotNow, "this worker does not serve the console"));
@@ -161,6 +162,24 @@ impl Accounts for ClusterAccounts {
                 view.state.cluster()?.name.clone(),
             ))
         })
+    }
+
+    fn is_api_host(&self, host: &str) -> bool {
+        self.0.raft.with_view(|view| {
+            view.state.ingress_settings().api.as_ref().is_some_and(|route| route.host == host)
+        })
+    }
+
+    async fn connect_to_manager(&self) -> Option<Box<dyn TunnelEnd>> {
+        let state = self.0.raft.view().state;
+        let address = &state.cluster()?.managers.get(&self.0.node_id)?.address;
+        let socket =
+            tokio::time::timeout(REQUEST_TIMEOUT, self.0.identity.transport().connect(address))
+                .await
+                .ok()?
+                .ok()?;
+        socket.set_tcp_options();
+        Some(Box::new(socket))
     }
 
     fn account(&self, session: &str) -> Option<Account> {

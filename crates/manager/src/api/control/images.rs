@@ -162,7 +162,9 @@ pub async fn load_images(
             // Reject an unknown node name before the archive is uploaded.
             target_nodes(&context.raft.view().state, node_name)?;
         }
-        if context.rights.role < UserRole::Deployer {
+        let has_only_branches =
+            context.rights.stacks.is_empty() && context.rights.is_limited_to_stacks();
+        if context.rights.role < UserRole::Deployer || has_only_branches {
             let (bytes, now_ms) = (message.chunk.len() as u64, context.clock.now_ms());
             context.dispatch.upload_quota.charge(&context.user, bytes, now_ms)?;
         }

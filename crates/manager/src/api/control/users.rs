@@ -1,9 +1,12 @@
 //! Handlers for users, their rights and their invitations to the shared console.
 
+use std::sync::Arc;
+
 use cluster_daemon::error_chain;
 use cluster_identity::{LeafCertificate, Role, Subject};
 use cluster_model::apply::check_user;
 use cluster_model::rights::{Allowance, Denial, Reach, Rights, UserRole, stack_reaches};
+use cluster_model::token_trust::{GithubEvents, TokenTrust};
 use cluster_model::user::{SHARED_ADMIN_NAME, User, UserChange};
 use cluster_model::{Command, NodeId, State};
 use cluster_pb::control::v1 as pb;
@@ -21,7 +24,8 @@ pub async fn create_user(
     context: &ManagerContext,
     request: pb::CreateUserRequest,
 ) -> Result<pb::CreateUserResponse, ApiError> {
-    let pb::CreateUserRequest { name, csr_der, cert_validity_s, rights, allow_current } = request;
+    let pb::CreateUserRequest { name, csr_der, cert_validity_s, rights, allow_current, trust } =
+        request;
     check_user(&name, cert_validity_s)?;
     let view = context.read(false).await?;
     let state = &view.state;
@@ -32,9 +36,12 @@ pub async fn create_user(
     let subject =
         Subject { role: Role::Admin, node_id: id.to_string(), cluster_id: cluster.id.to_string() };
     let validity_s = cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
-    let chain = sign_with_validity(state, &csr_der, &subject, Some(&name), validity_s)?;
+    let trust = trust.map(|trust| admit_trust(trust, &rights)).transpose()?;
+    let sign = || sign_with_validity(state, &csr_der, &subject, Some(&name), validity_s);
+    let chain = if trust.is_some() { String::new() } else { sign()? };
     let user = User {
-        not_after: expiry_of(&chain)?,
+        not_after: if trust.is_some() { 0 } else { expiry_of(&chain)? },
+        trust,
         cert_validity_s,
         ..User::new(id, context.clock.now_ms(), &context.user)
     };
@@ -52,6 +59,41 @@ pub async fn create_user(
         rights: Some(rights_to_pb(&rights)),
         warnings,
     })
+}
+
+fn admit_trust(trust: pb::TokenTrust, rights: &Rights) -> Result<Arc<TokenTrust>, ApiError> {
+    use pb::token_trust::Github;
+    let github = match Github::try_from(trust.github) {
+        Ok(Github::None) => None,
+        Ok(Github::OfRef) => Some(GithubEvents::OfRef),
+        Ok(Github::PullRequests) => Some(GithubEvents::PullRequests),
+        _ => return Err(ApiError::invalid_field("trust.github", "is unknown")),
+    };
+    let trust = TokenTrust {
+        issuer: trust.issuer,
+        issuer_ca_pem: trust.issuer_ca,
+        claims: trust.claims,
+        github,
+        repository_id: None,
+        spent_tokens: Default::default(),
+    };
+    trust.validate(rights)?;
+    if !trust.issuer_ca_pem.is_empty() {
+        let roots = cluster_identity::routes::trusted_roots(&trust.issuer_ca_pem);
+        roots.map_err(|error| ApiError::invalid_field("trust-ca", error))?;
+    }
+    Ok(Arc::new(trust))
+}
+
+/// A job must not turn its certificate into an access that lasts longer.
+fn reject_user_of_jobs(state: &State, name: &str) -> Result<(), ApiError> {
+    if state.user(name).is_none_or(|user| user.trust.is_none()) {
+        return Ok(());
+    }
+    let message = format!(
+        "user {name} is for CI jobs, which log in again with `clusterctl context login` after an hour"
+    );
+    Err(ApiError::new(Code::NotPermitted, message))
 }
 
 /// Adds the stacks' present reaches if `allow_current` is set, and validates the result. Returns warnings for the admin.
@@ -259,6 +301,7 @@ pub async fn invite_user(
     }
     check_user(&name, None)?;
     let (state, now_ms) = (context.read(false).await?.state, context.clock.now_ms());
+    reject_user_of_jobs(&state, &name)?;
     let (link, invitation) = console::new_invitation(&state, &name, None, now_ms)?;
     let (expires_at_ms, mut warnings) = (invitation.expires_at_ms, Vec::new());
     let mut rights = rights.map(rights_from_pb).transpose()?;
@@ -348,6 +391,7 @@ pub async fn list_users(
     let users = view.state.users().map(|(name, user)| pb::User {
         name: name.to_owned(),
         created_at_ms: user.created_at_ms,
+        trusted_jobs: user.trust.as_ref().map(ToString::to_string).unwrap_or_default(),
         created_by: user.created_by.clone(),
         not_after: user.not_after,
         rights: Some(rights_to_pb(user.rights())),
@@ -397,6 +441,7 @@ pub async fn renew_user(
     name: &str,
 ) -> Result<String, ApiError> {
     let user = state.user(name).ok_or_else(|| ApiError::not_found("user", name))?;
+    reject_user_of_jobs(state, name)?;
     let validity_s = user.cert_validity_s.unwrap_or_else(|| state.cert_validity_s());
     let chain = sign_with_validity(state, csr, subject, Some(name), validity_s)?;
     let (name, id, not_after) = (name.to_owned(), user.id, expiry_of(&chain)?);

@@ -117,6 +117,9 @@ fn summarize(state: &State, command: &Command) -> Option<EventSummary> {
         Command::ChangeIngress(IngressChange::Settings(change)) if change.console.is_some() => {
             setting_changed("the shared console")
         }
+        Command::ChangeIngress(IngressChange::Settings(change)) if change.api.is_some() => {
+            setting_changed("the API host")
+        }
         Command::ChangeIngress(IngressChange::Settings(change))
             if !crate::is_default(&change.dns) =>
         {
@@ -201,13 +204,18 @@ fn summarize_user_change(change: &UserChange) -> Option<EventSummary> {
     Some(match change {
         UserChange::Create { name, user } => match &user.limited_rights {
             None => (EventKind::Access, format!("user {name}"), Created),
-            Some(rights) => user_note(name, format!("was created as {rights}")),
+            Some(rights) => {
+                let trust =
+                    user.trust.as_ref().map(|trust| format!(", for {trust}")).unwrap_or_default();
+                user_note(name, format!("was created as {rights}{trust}"))
+            }
         },
         UserChange::SetRights { name, after, .. } => user_note(name, format!("is now {after}")),
         UserChange::Invite { name, .. } => user_note(name, "was invited to the console".into()),
         UserChange::SignIn { name, address, .. } => {
             user_note(name, format!("signed in from {address}"))
         }
+        UserChange::LogIn(login) => user_note(&login.user, format!("logged in: {}", login.job)),
         UserChange::SignOut { name, .. } => user_note(name, "was signed out".into()),
         UserChange::Revoke { name } => (EventKind::Access, format!("user {name}"), Removed),
         UserChange::ReplaceShared { .. } => (EventKind::Access, SHARED_ADMIN_NAME.into(), Rotated),

@@ -95,3 +95,35 @@ pub fn state() -> State {
     assert_eq!(state.users().count(), 1);
     state
 }
+
+pub(super) fn job_logins() -> [(&'static str, Command); 2] {
+    use cluster_model::token_trust::{GithubEvents, TokenLogin, TokenTrust};
+    let trust = TokenTrust {
+        issuer: "https://issuer.test".into(),
+        issuer_ca_pem: "ca".into(),
+        claims: [("repository".into(), "me/shop".into())].into(),
+        github: Some(GithubEvents::PullRequests),
+        repository_id: None,
+        spent_tokens: [].into(),
+    };
+    let (branches_of, allowed) = (["shop".to_owned()].into(), ["copy=db".parse().unwrap()].into());
+    let rights = Rights { branches_of, allowed, ..Rights::unlimited(UserRole::Deployer) };
+    let user = User {
+        trust: Some(trust.into()),
+        ..User::new(NodeId(5), AT_MS, SHARED_ADMIN_NAME).with_rights(rights)
+    };
+    let login = TokenLogin {
+        user: "ci".into(),
+        user_id: NodeId(5),
+        token_digest: "aa".into(),
+        token_expiry_s: 2,
+        now_s: 1,
+        repository_id: Some("7".into()),
+        job: "run_id=9".into(),
+    };
+    [
+        ("create-user-for-jobs", UserChange::Create { name: "ci".into(), user }),
+        ("log-in", UserChange::LogIn(login)),
+    ]
+    .map(|(name, change)| (name, Command::ChangeUsers(change)))
+}

@@ -41,6 +41,10 @@ pub struct IngressSettingsArgs {
     #[arg(long, value_name = "HOST|none", value_parser = |text: &str| if text == NONE { Ok(Route::default()) } else { route(text) })]
     console: Option<Route>,
 
+    /// Let clients and CI jobs reach the managers through this host name on port 443; it takes the same keys as --console
+    #[arg(long, value_name = "HOST|none", value_parser = |text: &str| if text == NONE { Ok(Route::default()) } else { route(text) })]
+    api_host: Option<Route>,
+
     /// ACME server that issues certificates; staging and production (the default) are Let's Encrypt's servers
     #[arg(long, value_name = "URL|staging|production")]
     acme_directory: Option<String>,
@@ -130,6 +134,7 @@ impl IngressSettingsArgs {
             acme_ca: acme_ca.transpose()?,
             acme_eab: acme_eab.transpose()?,
             console: self.console.clone(),
+            api: self.api_host.clone(),
         };
         Ok((request != UpdateIngressSettingsRequest::default()).then_some(request))
     }
