@@ -1,6 +1,17 @@
 x-database-url: &database-url
   DATABASE_URL: postgresql://postgres:${DB_PASSWORD:?set it in .env}@db/postgres
 
+# The rules for `stack deploy --branch`, which gives a pull request its own site with a masked copy of the data.
+x-branches:
+  domain: ${PREVIEW_DOMAIN:-preview.internal}
+  route: public
+  data:
+    data:
+      mask: >-
+        psql --username=postgres --set=ON_ERROR_STOP=1
+        --command="UPDATE guests SET name = 'Guest ' || id"
+        --command="ALTER ROLE postgres PASSWORD '$$POSTGRES_PASSWORD'"
+
 services:
   web:
     build: .
