@@ -30,7 +30,7 @@ const PAGES: &str = "/ /services /services/shop_api /services/shop_api/revisions
 
 /// Each row has a part of the address of a button, and the command that does the same. Where possible, the command has no
 /// effect, or fails for another reason than rights.
-const ACTIONS: [(&str, &str); 31] = [
+const ACTIONS: [(&str, &str); 33] = [
     ("do=scale", "service scale --detach shop_web=2"),
     ("do=restart", "service restart --detach shop_web"),
     ("do=rollback", "service rollback --detach shop_web"),
@@ -54,6 +54,8 @@ const ACTIONS: [(&str, &str); 31] = [
     ("do=move", "volume move --detach shop_data/1 worker-2"),
     ("do=restore", "volume restore --yes --detach --as copy_USER shop_data/1"),
     ("do=require", "stack require shop --runtime any"),
+    ("do=extend-branch", "stack extend shop --branch kept"),
+    ("do=remove-branch", "stack rm shop --branch USER"),
     ("do=invite", "user invite spare_USER --role viewer"),
     ("do=sign-out-user", "user update guest --sign-out"),
     ("do=remove-user", "user rm spare_USER"),
@@ -85,7 +87,8 @@ fn prepare(cluster: &Cluster) {
     run("node drain worker-2");
     let for_each_user = |text: &str| USERS.map(|(name, _)| text.replace("USER", name)).join(", ");
     let compose = format!(
-        "services: {{web: {{image: 'web:1', stop_grace_period: 1s, environment: [{}], x-routes: [shop.internal, paused.internal, {}], volumes: ['data:/data']}}, {}}}\nvolumes: {{data: }}",
+        "services: {{web: {{image: 'web:1', stop_grace_period: 1s, environment: [{}], x-routes: [shop.internal, paused.internal, {}], volumes: ['data:/data']}}, {}}}\nvolumes: {{data: }}\n\
+         x-branches: {{domain: preview.internal, max: 8}}",
         for_each_user("OF_USER=1"),
         for_each_user("shop.internal/USER"),
         for_each_user("USER: {image: 'web:1', deploy: {replicas: 0}}"),
@@ -93,6 +96,10 @@ fn prepare(cluster: &Cluster) {
     let file = cluster.lab().dir().join("shop.yaml");
     std::fs::write(&file, compose).unwrap();
     run(&format!("stack deploy -c {} shop", file.display()));
+    std::fs::write(&file, "services: {web: {image: 'web:1', deploy: {replicas: 0}}}").unwrap();
+    for branch in USERS.map(|(name, _)| name).iter().chain(&["kept"]) {
+        run(&format!("stack deploy -c {} shop --branch {branch}", file.display()));
+    }
     let options = "--label com.docker.stack.namespace=shop --replicas 2 --env MODE=old";
     create(
         cluster,
