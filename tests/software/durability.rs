@@ -12,5 +12,6 @@ mod disaster_recovery;
 mod fixture;
 mod full_volumes;
 mod planned_operations;
+mod previews;
 mod runtimes;
 mod takeovers;

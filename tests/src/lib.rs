@@ -4,6 +4,7 @@
 //! Every wait polls for a condition and has a timeout. When a test ends, its lab is removed and must leave no resources
 //! behind.
 
+pub mod certificates;
 pub mod cluster;
 pub mod data;
 pub mod fake_systemd;
@@ -11,6 +12,7 @@ pub mod file_server;
 pub mod http;
 pub mod image;
 pub mod install;
+pub mod job_issuer;
 pub mod manager;
 pub mod released;
 pub mod traffic;

@@ -115,19 +115,6 @@ impl Shop {
         self.as_previews(&format!("stack deploy book --branch PR/1 {files} {flags}"))
     }
 
-    /// Returns the headers and the body of the response.
-    fn visit(&self, host: &str) -> String {
-        let pages = self.env.cluster.workers().into_iter().map(|(_, worker)| {
-            let line = format!(
-                "curl -ski --max-time 3 --noproxy * --connect-to ::{worker}: https://{host}/"
-            );
-            let output =
-                self.env.lab().exec_output(ExecTarget::Client, &split_args(&line)).expect("curl");
-            String::from_utf8_lossy(&output.stdout).into_owned()
-        });
-        pages.collect()
-    }
-
     /// Runs `action` while a visitor polls the branch, and waits until the branch shows its masked row.
     fn assert_only_masked_rows(&self, action: impl FnOnce()) {
         struct StopOnDrop<'a>(&'a AtomicBool);
@@ -142,13 +129,13 @@ impl Shop {
             scope.spawn(|| {
                 while !is_done.load(Ordering::Relaxed) {
                     assert!(
-                        !self.visit(HOST).contains(PRIVATE_NAME),
+                        !visit(&self.env, HOST).contains(PRIVATE_NAME),
                         "a visitor has seen an unmasked row"
                     );
                 }
             });
             action();
-            self.env.wait("the branch shows masked rows", || match self.visit(HOST) {
+            self.env.wait("the branch shows masked rows", || match visit(&self.env, HOST) {
                 page if page.contains("Guest 1") && page.contains("x-robots-tag: noindex") => {
                     Ok(())
                 }
@@ -156,7 +143,7 @@ impl Shop {
             });
         });
         self.env.amcheck("book-pr-1_db");
-        self.env.wait("production is unchanged", || match self.visit("book.internal") {
+        self.env.wait("production is unchanged", || match visit(&self.env, "book.internal") {
             page if page.contains(PRIVATE_NAME) => Ok(()),
             page => Err(page),
         });
@@ -167,6 +154,17 @@ impl Shop {
         let lists = ["stack", "service", "volume", "network", "secret", "config"];
         lists.map(|noun| self.env.cluster.ctl_ok(&[noun, "ls", "--quiet"])).concat()
     }
+}
+
+/// Returns the headers and the body of the response.
+pub fn visit(env: &DataTestEnv, host: &str) -> String {
+    let pages = env.cluster.workers().into_iter().map(|(_, worker)| {
+        let line =
+            format!("curl -ski --max-time 3 --noproxy * --connect-to ::{worker}: https://{host}/");
+        let output = env.lab().exec_output(ExecTarget::Client, &split_args(&line)).expect("curl");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    });
+    pages.collect()
 }
 
 #[track_caller]
@@ -310,7 +308,7 @@ fn dump_stays_closed_until_a_failing_mask_is_corrected() {
             &["belongs to a branch"],
             &split_args("volume restore --cancel book-pr-1_data"),
         );
-        assert!(!shop.visit(HOST).contains("Guest book"));
+        assert!(!visit(&shop.env, HOST).contains("Guest book"));
         shop.deploy_production(&[("DATA_OPTIONS", dumps)]);
         assert_ok(&shop.deploy_branch(""));
     });

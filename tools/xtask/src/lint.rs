@@ -32,8 +32,26 @@ pub fn run() -> Result<()> {
     setup::ensure_tools(&[TOOLS])?;
     let root = cargo::metadata()?.workspace_root;
     lint_scripts(&root)?;
-    cargo::run(Command::new(setup::conda::actionlint()?).current_dir(&root))?;
+    lint_workflows(&root)?;
     lint_units(&root)
+}
+
+/// Checks the repository's workflows, and the examples in the manual.
+fn lint_workflows(root: &Path) -> Result<()> {
+    let actionlint = setup::conda::actionlint()?;
+    cargo::run(Command::new(&actionlint).current_dir(root))?;
+    let file = cargo::metadata()?.target_directory.join("example-workflow.yaml");
+    for page in ["docs/guides/ci.md", "docs/guides/previews.md"] {
+        let text = fs::read_to_string(root.join(page))?;
+        let blocks = text.split("```").filter_map(|block| block.strip_prefix("yaml machines\n"));
+        let workflows = Vec::from_iter(blocks.filter(|block| block.contains("\njobs:\n")));
+        ensure!(!workflows.is_empty(), "{page} has no workflow");
+        for workflow in workflows {
+            fs::write(&file, workflow)?;
+            cargo::run(Command::new(&actionlint).arg(&file)).context(page)?;
+        }
+    }
+    Ok(())
 }
 
 fn lint_scripts(root: &Path) -> Result<()> {

@@ -214,6 +214,7 @@ pub const DATA: &[RequiredTool] = &[
     RequiredTool { program: "psql", package: "postgresql-client", purpose: "load on PostgreSQL" },
     RequiredTool { program: "mariadb", package: "mariadb-client-core", purpose: "load on MariaDB" },
     RequiredTool { program: "redis-cli", package: "redis-tools", purpose: "load on Redis" },
+    RequiredTool { program: "jq", package: "jq", purpose: "the manual's workflow for previews" },
     RequiredTool {
         program: "socat",
         package: "socat",
