@@ -164,7 +164,8 @@ impl LabCluster {
             while started.elapsed() < timeout {
                 for address in &addresses {
                     let stream = TcpStream::connect_timeout(address, POLL_CONNECT_TIMEOUT);
-                    let body = stream.and_then(|stream| request(stream, "/", REQUEST_TIMEOUT));
+                    let body =
+                        stream.and_then(|stream| request(stream, "web", "/", REQUEST_TIMEOUT));
                     if let Some(replica) = body.ok().as_deref().and_then(parse_replica) {
                         seen.insert(replica.task.clone(), replica);
                     }
@@ -255,12 +256,17 @@ pub fn http_get_with_timeout(
     path: &str,
     timeout: Duration,
 ) -> io::Result<String> {
-    request(TcpStream::connect_timeout(&address, timeout)?, path, timeout)
+    request(TcpStream::connect_timeout(&address, timeout)?, "web", path, timeout)
 }
 
-fn request(mut stream: TcpStream, path: &str, timeout: Duration) -> io::Result<String> {
+/// Requests the front page of a route's host.
+pub fn http_get_host(address: SocketAddr, host: &str, timeout: Duration) -> io::Result<String> {
+    request(TcpStream::connect_timeout(&address, timeout)?, host, "/", timeout)
+}
+
+fn request(mut stream: TcpStream, host: &str, path: &str, timeout: Duration) -> io::Result<String> {
     stream.set_read_timeout(Some(timeout))?;
-    write!(stream, "GET {path} HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n")?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")?;
     let mut response = String::new();
     stream.take(64 * 1024).read_to_string(&mut response)?;
     let (head, body) = response.split_once("\r\n\r\n").ok_or(io::ErrorKind::UnexpectedEof)?;

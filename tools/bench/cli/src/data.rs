@@ -5,6 +5,7 @@
 //! records each acknowledgement. `database` sets up the database, and `steps` takes the measurements. The run fails if
 //! an operation that must be lossless loses a row.
 
+mod branches;
 mod database;
 mod steps;
 
@@ -42,6 +43,9 @@ pub(super) struct DataBenchArgs {
     /// Measure only the cost of a second copy, and the rows that are lost in this many power cuts.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     power_cuts: Option<u32>,
+    /// Measure only the branches of a stack, with and without the database's data.
+    #[arg(long, conflicts_with = "power_cuts")]
+    branches: bool,
 }
 
 pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
@@ -65,6 +69,7 @@ pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
             let window = Duration::from_secs(args.seconds);
             match args.power_cuts {
                 Some(count) => steps::measure_power_cuts(&db, window, count, &mut table),
+                None if args.branches => branches::measure(&db, window, &mut table),
                 None => steps::measure_all(&db, window, &mut table),
             }
         })

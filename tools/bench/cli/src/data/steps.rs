@@ -25,7 +25,7 @@ const IDLE_WINDOW_COUNT: usize = 15;
 pub(super) struct ResultTable(Vec<[String; 2]>);
 
 impl ResultTable {
-    fn add(&mut self, name: &str, result: String) {
+    pub fn add(&mut self, name: &str, result: String) {
         eprintln!("    {name}: {result}");
         self.0.push([name.to_owned(), result]);
     }
@@ -102,13 +102,24 @@ pub(super) fn measure_power_cuts(
 }
 
 /// Measures the throughput and latency of one client that commits rows back to back.
-fn measure_writes(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
+pub(super) fn measure_writes(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
+    measure_writes_during(db, || {
+        sleep(window);
+        Ok(())
+    })
+}
+
+pub(super) fn measure_writes_during(
+    db: &BenchDatabase<'_>,
+    operation: impl FnOnce() -> Result<()>,
+) -> Result<String> {
     // Flush the pending writes of the previous step, so that they do not distort this measurement.
     db.query("TRUNCATE ledger; CHECKPOINT")?;
     nix::unistd::sync();
     let mut writer = db.start_writer(Duration::ZERO)?;
     let started = Instant::now();
-    sleep(window);
+    operation()?;
+    let window = started.elapsed();
     writer.stop();
     let rows = writer.rows();
     let measured_rows = rows.iter().filter(|row| row.sent > started);
@@ -119,9 +130,9 @@ fn measure_writes(db: &BenchDatabase<'_>, window: Duration) -> Result<String> {
     db.query("TRUNCATE ledger; CHECKPOINT")?;
     let [median, p99] =
         [50, 99].map(|percent| latencies[latencies.len() * percent / 100].as_secs_f64() * 1e3);
-    let rate = latencies.len() as u64 / window.as_secs();
+    let rate = latencies.len() as f64 / window.as_secs_f64();
     let longest = format_duration(longest_write_gap(&rows, started));
-    Ok(format!("{rate} a second; p50 {median:.2} ms, p99 {p99:.2} ms, longest {longest}"))
+    Ok(format!("{rate:.0} a second; p50 {median:.2} ms, p99 {p99:.2} ms, longest {longest}"))
 }
 
 /// Measures the longest gap between acknowledged inserts during a command, which must not lose any row.
@@ -169,14 +180,19 @@ fn measure_idle_traffic(db: &BenchDatabase<'_>) -> Result<String> {
     Ok(format!("KB in {seconds} s: median {median:.1}, mean {mean:.0}, at most {max:.0}"))
 }
 
-/// Measures backup and restore over SFTP. The SFTP server shares this host's CPUs and disk.
-fn measure_backups(db: &BenchDatabase<'_>, table: &mut ResultTable) -> Result<()> {
+/// The SFTP server shares this host's CPUs and disk.
+pub(super) fn start_backup_target(db: &BenchDatabase<'_>) -> Result<SftpServer> {
     let sftp = SftpServer::start(&db.cluster.lab);
     let file = db.cluster.lab.dir().join("credentials");
     fs::write(&file, &sftp.credentials).context("writing the credentials")?;
     db.cluster.ctl(&["secret", "create", "keys", &file.to_string_lossy()])?;
     let target = ["--backup-to", &sftp.target, "--backup-credentials", "keys"];
     db.cluster.ctl(&[&["cluster", "update"], &target[..]].concat())?;
+    Ok(sftp)
+}
+
+fn measure_backups(db: &BenchDatabase<'_>, table: &mut ResultTable) -> Result<()> {
+    let _sftp = start_backup_target(db)?;
     let first = db.timed_ctl("volume backup db")?;
     let bytes = db.part()?["backup"]["last"]["bytes"].as_u64().context("the backup has no size")?;
     let speed = |elapsed: Duration| {
