@@ -30,7 +30,7 @@ pub const WRITABLE_LAYER_BYTES_MAX: u64 = 1 << 30;
 /// The key of the only network of a branch that has a route out of the cluster.
 pub const OUTGOING_NETWORK_KEY: &str = "branch-outgoing";
 /// The header that keeps search engines from listing a branch.
-pub const NOINDEX_HEADER: (&str, &str) = ("X-Robots-Tag", "noindex");
+pub const NOINDEX_HEADER: (&str, &str) = ("x-robots-tag", "noindex");
 /// With the lowest priority, a branch preempts no task.
 pub const BRANCH_PRIORITY: u8 = 0;
 /// The kernel kills the containers of branches first when a node lacks memory.

@@ -29,7 +29,7 @@ x-branches:
   outgoing: [mailer]
 services:
   web: &app
-    image: guestbook
+    image: guestbook:1
     command: [python3, -m, gunicorn, --bind=0.0.0.0:8000, --threads=8, "book:app"]
     healthcheck: {disable: true}
     environment: {DATABASE_URL: "postgresql://postgres:${DB_PASSWORD}@db/postgres"}

@@ -19,7 +19,7 @@ const WITHOUT_BUILD: &str = r#"
 services:
   web: &app
     build: !reset null
-    image: guestbook
+    image: guestbook:1
     working_dir: /book
     command: [python3, -m, gunicorn, --bind=0.0.0.0:8000, "guestbook:app"]
     healthcheck: {disable: true}
@@ -80,7 +80,7 @@ fn guide_gives_a_pull_request_of_the_guest_book_its_site() {
             "cd {}; export PATH={}:$PATH CLUSTERCTL_CONTEXT_FILE={}\n{script}",
             dir.display(),
             install::bin_dir().display(),
-            env.lab().context_file().display()
+            env.lab().client_context_file().display()
         );
         stdout(env.lab().exec_output(ExecTarget::Client, &["bash", "-ec", &script]).unwrap().into())
     };
