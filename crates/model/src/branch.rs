@@ -39,6 +39,7 @@ pub const BRANCH_OOM_SCORE: i32 = 1000;
 pub const STOP_DELAY_MAX_MS: u64 = 60_000;
 pub const SERVICES_MAX: usize = 30;
 pub const FILES_MAX: usize = 100;
+pub const NETWORKS_MAX: usize = 10;
 pub const ROUTES_PER_SERVICE_MAX: usize = 10;
 /// The number of the cluster's networks that branches leave to other stacks.
 pub const RESERVED_NETWORKS: usize = 32;

@@ -106,6 +106,11 @@ impl Rights {
         !self.stacks.is_empty() || !self.branches_of.is_empty()
     }
 
+    /// Whether the user may deploy more than branches, without an approval.
+    pub fn can_deploy_stacks(&self) -> bool {
+        self.role >= UserRole::Deployer && (!self.stacks.is_empty() || self.branches_of.is_empty())
+    }
+
     /// Whether the user sees the values of variables, and other settings that often contain passwords.
     pub fn sees_values(&self) -> bool {
         self.role >= UserRole::Deployer

@@ -190,7 +190,12 @@ impl TaskSpec {
     /// Returns the oldest worker version that runs a task exactly as this spec demands. Older workers ignore unknown
     /// fields.
     pub fn min_worker_version(&self) -> ClusterVersion {
-        crate::legacy::requirements::worker_version(self).max(self.min_version.unwrap_or_default())
+        let version = crate::legacy::requirements::worker_version(self);
+        // An earlier worker would not limit the task of a branch.
+        let is_branch = self.container.labels.contains_key(crate::branch::CONTAINER_LABEL.0);
+        version
+            .max(if is_branch { ClusterVersion::V0_5 } else { version })
+            .max(self.min_version.unwrap_or_default())
     }
 
     /// Whether both specs are equal apart from their placement.

@@ -295,6 +295,8 @@ impl ApplyContext<'_> {
             }
             Command::CreateNetwork { spec, .. } => {
                 self.check_branch_labels(&spec.name, None, &spec.labels)?;
+                let mut all = state.networks().map(|network| &network.spec.labels);
+                count(&spec.labels, &mut all, (branch::NETWORKS_MAX, "networks"))?;
                 state.branch_of(&spec.labels).map_or(Ok(()), |_| self.require_free_network())
             }
             Command::CreateFile { name, labels, .. } => {

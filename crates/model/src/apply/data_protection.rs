@@ -241,9 +241,12 @@ impl ApplyContext<'_> {
         }
         let needs_backup =
             |part: &Part| part.lost || part.restore.is_some() || self.state.is_home_down(part);
-        if let Some((name, _)) =
-            self.state.volumes().find(|(_, volume)| volume.parts.values().any(needs_backup))
-        {
+        // The data of a branch is disposable, and its mask may keep failing.
+        let mut volumes =
+            self.state.volumes().filter(|(name, _)| self.state.branch_of_volume(name).is_none());
+        let waiting = volumes.find(|(_, volume)| volume.parts.values().any(needs_backup));
+        drop(volumes);
+        if let Some((name, _)) = waiting {
             return Err(ApplyError::NotNow(format!(
                 "volume `{name}` is lost, is being restored or is on a node that is down, and may need the present key; bring it back first"
             )));

@@ -32,7 +32,7 @@ impl ApplyContext<'_> {
             return Err(ApplyError::NameTaken { kind: kind.name().into(), name: name.to_owned() });
         }
         for content in file.contents.values() {
-            self.check_content(kind, file.template, content)?;
+            self.check_content(kind, &file, content)?;
         }
         self.prune_unused_versions();
         self.state.put_file(kind, name, file);
@@ -53,7 +53,7 @@ impl ApplyContext<'_> {
         if current.contents.get(&current.newest_version()) == Some(content) {
             return Ok(ApplyReply::Done);
         }
-        self.check_content(kind, current.template, content)?;
+        self.check_content(kind, current, content)?;
         if !self.state.targets_using_file(kind, name).is_empty() {
             check_headers("content", name, content)?;
         }
@@ -277,10 +277,10 @@ impl ApplyContext<'_> {
     fn check_content(
         &self,
         kind: FileKind,
-        is_template: bool,
+        file: &StoredFile,
         content: &FileContent,
     ) -> Result<(), ApplyError> {
-        if is_template {
+        if file.template {
             template::check(content.expose()).map_err(|problem| invalid("content", problem))?;
         }
         let (length, max) = (content.expose().len(), kind.bytes_max());
@@ -292,6 +292,10 @@ impl ApplyContext<'_> {
             Some(self.state.file(kind, &name)?.contents.get(&version)?.expose().len())
         });
         let total = self.state.file_bytes() - unused.sum::<usize>();
+        if total + length > TOTAL_BYTES_MAX / 2 && self.state.branch_of(&file.labels).is_some() {
+            let reason = "secrets and configs fill half of their space, and the rest is not for branches; remove some first";
+            return Err(ApplyError::NotNow(reason.into()));
+        }
         if total + length > TOTAL_BYTES_MAX {
             let max = TOTAL_BYTES_MAX >> 20;
             let reason = format!("secrets and configs fill their {max} MiB; remove some first");

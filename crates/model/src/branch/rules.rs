@@ -14,7 +14,7 @@ use crate::network::NetworkSpec;
 use crate::proposal::ProposalChange;
 use crate::rights::{Allowance, Reach, change_reaches};
 use crate::secrets::{FileContent, FileKind};
-use crate::spec::{DisconnectPolicy, ServiceMode, ServiceSpec};
+use crate::spec::{DisconnectPolicy, Resources, ServiceMode, ServiceSpec};
 use crate::state::State;
 use crate::volume::{PartScope, VolumeSpec};
 
@@ -148,16 +148,8 @@ impl RuleChecker<'_> {
             ServiceMode::Replicated { replicas: 0..=1 }
                 | ServiceMode::ReplicatedJob { completions: 0..=1, .. }
         );
-        let is_within = |limit: u64, reservation: u64, max: u64| {
-            (1..=max).contains(&limit) && reservation <= max
-        };
-        let has_memory_limit = is_within(
-            task.limits.memory_bytes,
-            task.reservations.memory_bytes,
-            limits.memory_bytes,
-        );
-        let has_cpu_limit =
-            is_within(task.limits.cpu_nanos, task.reservations.cpu_nanos, limits.cpu_nanos);
+        let has_memory_limit = (1..=limits.memory_bytes).contains(&task.limits.memory_bytes);
+        let has_cpu_limit = (1..=limits.cpu_nanos).contains(&task.limits.cpu_nanos);
         let stop_delay_ms = task.drain_timeout_ms.max(task.container.stop_grace_period_ms);
         let raises_priority =
             options.ulimits.iter().any(|limit| ["rtprio", "nice"].contains(&limit.name.as_str()));
@@ -174,7 +166,10 @@ impl RuleChecker<'_> {
                     .is_none_or(|value| value != CONTAINER_LABEL.1),
                 "needs the container label cluster.branch=true",
             ),
-            (!task.generic.is_empty(), "reserves generic resources"),
+            (
+                !task.generic.is_empty() || task.reservations != Resources::default(),
+                "reserves resources",
+            ),
             (
                 options.pids_limit.is_some_and(|limit| !(1..=PIDS_MAX).contains(&limit)),
                 "raises the limit of processes",

@@ -106,7 +106,7 @@ fn create_service(id: u64, key: &str, edit: Edit) -> Command {
 }
 
 /// Each row breaks one rule, and has a part of the refusal.
-const BREACHES: [(&str, Edit); 20] = [
+const BREACHES: [(&str, Edit); 21] = [
     ("volume=shop_db", |spec, _, _| mount(spec, "shop_db")),
     ("network=shop_default", |spec, _, _| attach(spec, "shop_default")),
     ("network=default", |spec, _, _| spec.task.container.options.networks.clear()),
@@ -119,6 +119,7 @@ const BREACHES: [(&str, Edit); 20] = [
     ("more than one replica", |spec, _, _| spec.mode = ServiceMode::Global),
     ("priority 0", |spec, _, _| spec.priority = 40),
     ("`memory`", |spec, _, _| spec.task.limits.memory_bytes = 0),
+    ("reserves resources", |spec, _, _| spec.task.reservations.memory_bytes = 1 << 29),
     ("limit of processes", |spec, _, _| spec.task.container.options.pids_limit = Some(0)),
     ("Traefik", |spec, _, _| drop(spec.labels.insert("Traefik.enable".into(), "true".into()))),
     ("password of shop", |spec, _, _| {
@@ -252,6 +253,17 @@ fn names_and_quotas_are_enforced() {
             .unwrap();
     }
     fixture.assert_refused(&previews(), &secret("shop-pr-1_x", own, "x"), "at most 100");
+}
+
+#[test]
+fn branch_leaves_space_for_the_secrets_of_production() {
+    let (mut fixture, large) = (Fixture::new(), "x".repeat(500 << 10));
+    let mut create =
+        |name: String, labels| fixture.run(&Rights::ADMIN, &secret(&name, labels, &large));
+    let stored = (0..FILES_MAX)
+        .take_while(|number| create(format!("{BRANCH}_{number}"), labels("shop", "pr-1")).is_ok());
+    assert_eq!(stored.count(), 65);
+    create("shop_large".into(), stack_labels("shop")).unwrap();
 }
 
 #[test]

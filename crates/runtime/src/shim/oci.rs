@@ -253,6 +253,10 @@ impl OciTemplate<'_> {
         let mut resources = json!({"devices": devices});
         if let Some(nanos) = cpu_nanos {
             resources["cpu"] = json!({"quota": cpu_quota_us(nanos), "period": CPU_PERIOD_US});
+            if self.spec.options.has_low_cpu_weight {
+                // The default is 1024.
+                resources["cpu"]["shares"] = json!(102);
+            }
         }
         if let Some(bytes) = memory_bytes {
             resources["memory"] = json!({"limit": bytes});

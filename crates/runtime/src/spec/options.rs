@@ -75,6 +75,9 @@ pub struct RuntimeOptions {
     /// executable may not exist yet when it is created.
     #[serde(skip_serializing_if = "unset")]
     pub filled_later: bool,
+    /// Indicates that the container gets little CPU time while other containers need it. It needs a CPU limit.
+    #[serde(skip_serializing_if = "unset")]
+    pub has_low_cpu_weight: bool,
     /// Environment variables whose values are read from host files when the container starts, and are never persisted.
     #[serde(skip_serializing_if = "unset")]
     pub secret_env: Vec<(String, PathBuf)>,

@@ -123,6 +123,11 @@ impl DataDir {
         self.containers_dir().join(task.to_string()).join("up")
     }
 
+    /// Directory with the volumes that the image of a task declares, and that its service does not mount.
+    pub fn image_volumes_dir(&self, task: TaskId) -> PathBuf {
+        self.containers_dir().join(task.to_string()).join("vol")
+    }
+
     pub fn reserve_file(&self) -> PathBuf {
         self.root.join("reserve")
     }

@@ -169,10 +169,10 @@ async fn limit_layers_of_branches(node: &Node) {
     let filter = [(CONTAINER_LABEL.0.to_owned(), CONTAINER_LABEL.1.to_owned())].into();
     for container in node.drivers.runtime.list(&filter).await.unwrap_or_default() {
         let Ok(task) = container.id.as_str().parse::<TaskId>() else { continue };
-        let layer = node.data.writable_layer_dir(task);
+        let dirs = [node.data.writable_layer_dir(task), node.data.image_volumes_dir(task)];
         if matches!(container.state, ContainerState::Exited(_)) {
-            drop(run_blocking(move || fs::remove_dir_all(layer)).await);
-        } else if run_blocking(move || disk_usage(layer))
+            drop(run_blocking(move || dirs.map(fs::remove_dir_all)).await);
+        } else if run_blocking(move || dirs.into_iter().map(disk_usage).sum::<u64>())
             .await
             .is_ok_and(|bytes| bytes > WRITABLE_LAYER_BYTES_MAX)
         {

@@ -112,6 +112,7 @@ pub fn build(
     // Writable secrets and configs are copied into volumes only after the container is created.
     spec.options.filled_later = desired.options.files.iter().any(|file| file.writable);
     spec.options.waits_for_attach = desired.labels.contains_key(ATTACHED_LABEL);
+    spec.options.has_low_cpu_weight = desired.labels.contains_key(branch::CONTAINER_LABEL.0);
     spec.options.open_stdin = desired.labels.contains_key(OPEN_STDIN_LABEL);
     spec.options.lease = volumes.leases.for_task(&assignment.volumes);
     spec.read_only_root = desired.read_only;

@@ -162,9 +162,7 @@ pub async fn load_images(
             // Reject an unknown node name before the archive is uploaded.
             target_nodes(&context.raft.view().state, node_name)?;
         }
-        let has_only_branches =
-            context.rights.stacks.is_empty() && context.rights.is_limited_to_stacks();
-        if context.rights.role < UserRole::Deployer || has_only_branches {
+        if !context.rights.can_deploy_stacks() {
             let (bytes, now_ms) = (message.chunk.len() as u64, context.clock.now_ms());
             context.dispatch.upload_quota.charge(&context.user, bytes, now_ms)?;
         }
@@ -197,11 +195,10 @@ pub async fn load_images(
 /// 0.4.0 a name with the digest of another image. Deployers could upload to that release, and still can.
 fn authorize_load(context: &ManagerContext, is_built: bool) -> Result<(), ApiError> {
     let state = context.raft.view().state;
-    let is_below_deployer = context.rights.role < UserRole::Deployer;
+    let is_deployer = context.rights.can_deploy_stacks();
     let mut ready = state.nodes().filter(|node| node.state == NodeState::Ready);
     let outdated = ready.find(|node| {
-        node.is_outdated()
-            || is_below_deployer && !node.supports(cluster_model::ClusterVersion::V0_5)
+        node.is_outdated() || !is_deployer && !node.supports(cluster_model::ClusterVersion::V0_5)
     });
     let action = match outdated {
         _ if context.rights.is_admin() => return Ok(()),
