@@ -312,7 +312,13 @@ fn dump_stays_closed_until_a_failing_mask_is_corrected() {
         shop.deploy_production(&[("DATA_OPTIONS", dumps)]);
         assert_ok(&shop.deploy_branch(""));
     });
-    shop.env.shell("book-pr-1_db", "psql -U postgres -c 'DELETE FROM guests'");
+    shop.deploy_production(&[
+        ("DATA_OPTIONS", dumps),
+        ("MASK", "psql -U postgres -c 'DELETE FROM guests'"),
+    ]);
+    assert_ok(&shop.deploy_branch(""));
+    assert_eq!(shop.env.shell("book-pr-1_db", "psql -U postgres -Atc 'TABLE guests'").trim(), "");
+    shop.deploy_production(&[("DATA_OPTIONS", dumps)]);
     shop.assert_only_masked_rows(|| assert_ok(&shop.deploy_branch("--reset-data")));
 }
 

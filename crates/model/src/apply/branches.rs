@@ -88,6 +88,12 @@ impl ApplyContext<'_> {
             Some(old) if old.origin == *origin => self.branch_under_policy(old, &policy)?,
             _ => self.new_branch(deploy, &policy)?,
         };
+        for (name, volume) in &branch.volumes {
+            let mask = volume.copy.as_ref().and_then(|copy| copy.rule.mask.as_deref());
+            if mask != self.state.mask_of(name) {
+                self.mask_again(name);
+            }
+        }
         (branch.deployed_at_ms, branch.lifetime_ms, branch.version) =
             (*at_ms, *lifetime_ms, self.index);
         self.state.tables.stacks.branches.insert(stack.clone(), Arc::new(branch));

@@ -249,6 +249,16 @@ impl ApplyContext<'_> {
         self.begin_restore(at, &RestorePoint::Snapshot(number), (None, false), operation_id, at_ms)
     }
 
+    /// Begins the mask of a branch's volume anew, unless its data is still being restored.
+    pub(in crate::apply) fn mask_again(&mut self, volume: &str) {
+        let index = self.index;
+        self.edit_parts(volume, |part| {
+            if part.restore.as_ref().is_none_or(|restore| restore.origin == RestoreOrigin::Mask) {
+                part.restore = Some(mask_step(part, index));
+            }
+        });
+    }
+
     /// Creates the volume `name` and restores a part of another volume into it.
     pub(in crate::apply) fn restore_to_new_volume(
         &mut self,
