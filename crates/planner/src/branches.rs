@@ -14,7 +14,9 @@ pub fn plan(state: &State, now: PlanTime) -> Vec<Command> {
         let is_due = if branch.is_removed {
             let mut trial = state.clone();
             apply(&mut trial, TRIAL_INDEX, &command);
-            trial.branch(stack).is_none()
+            // One object that another stack uses must not keep the others.
+            let count = |state: &State| state.volumes().count() + state.files().count();
+            trial.branch(stack).is_none() || count(&trial) < count(state)
         } else {
             now.pending_deadline(branch.deployed_at_ms, branch.lifetime_ms).is_none()
         };
