@@ -50,8 +50,9 @@ impl IssuerKeys {
             let mut caches = self.0.lock().unwrap_or_else(PoisonError::into_inner);
             caches.entry((trust.issuer.clone(), trust.issuer_ca_pem.clone())).or_default().clone()
         };
-        let fetch = async {
-            let keys = Box::pin(fetch_keys(trust)).await;
+        let (trust, key_id) = (trust.clone(), key_id.to_owned());
+        let fetch = async move {
+            let keys = Box::pin(fetch_keys(&trust)).await;
             keys.inspect_err(|error| {
                 tracing::warn!(
                     issuer = trust.issuer,
@@ -61,7 +62,9 @@ impl IssuerKeys {
             })
             .ok()
         };
-        cache.lock().await.find(key_id, fetch).await
+        // A caller who disconnects must not cancel the only fetch of this minute.
+        let mut cache = cache.lock_owned().await;
+        tokio::spawn(async move { cache.find(&key_id, fetch).await }).await.ok()?
     }
 }
 
