@@ -208,12 +208,13 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     let volume_updates = protection::take_volume_updates(&mut stack, &cluster);
     stack.branch.iter_mut().for_each(|request| args.branch.add_lifetime(request));
-    let policy = Box::pin(branch::deploy::policy_change(&stack, policy, &mut client)).await?;
+    let new_policy =
+        Box::pin(branch::deploy::policy_change(&stack, policy.as_ref(), &mut client)).await?;
     Box::pin(change_set::check_rights(
         args,
         &stack,
         &cluster,
-        (&volume_updates, &policy),
+        (&volume_updates, &new_policy),
         &mut client,
     ))
     .await?;
@@ -222,7 +223,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
         reject_orphan_conflicts(&stack, &cluster)?;
     }
     print_notices(&stack, &cluster, &volume_updates, &mut client, invocation).await;
-    if policy.is_some() && (args.dry_run.dry_run || args.propose.is_set()) {
+    if new_policy.is_some() && (args.dry_run.dry_run || args.propose.is_set()) {
         invocation
             .printer
             .message("notice: `x-branches` has changed, which only a direct deploy stores");
@@ -256,7 +257,8 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     create_networks(&stack, &mut cluster, &mut client, invocation).await?;
     let file_versions = store_files(&stack, &cluster, &mut client, invocation).await?;
     protection::apply(&volume_updates, &args.wait, &mut client, invocation).await?;
-    Box::pin(branch::deploy::store_policy(policy, &mut client, invocation)).await?;
+    Box::pin(branch::deploy::store_policy(&stack, policy.as_ref(), &mut client, invocation))
+        .await?;
     let args = &args.with_timeout_for_data(branch.as_ref());
     let deploy =
         StackDeployment::new(args, &stack, source, cluster, file_versions, client, started_ms)?;

@@ -94,7 +94,7 @@ impl BranchDeployArgs {
 /// stack is a branch, but is not deployed as one.
 pub async fn policy_change(
     stack: &Stack,
-    policy: Option<BranchPolicy>,
+    policy: Option<&BranchPolicy>,
     client: &mut Client,
 ) -> Result<Option<SetBranchPolicyRequest>, Error> {
     if stack.branch.is_some() {
@@ -105,17 +105,19 @@ pub async fn policy_change(
         return Err(Error::refused(format!("{stack} is a branch of {origin}"))
             .hint(format!("deploy it with `clusterctl stack deploy {origin} --branch {name}`")));
     }
-    let policy = policy.as_ref().map(policy_to_pb);
+    let policy = policy.map(policy_to_pb);
     let is_changed = client.branches(&stack, false).await?.policy != policy;
     Ok(is_changed.then_some(SetBranchPolicyRequest { stack, policy }))
 }
 
+/// Compares the policy again, because `--prune` removes it together with the stack's last service.
 pub async fn store_policy(
-    request: Option<SetBranchPolicyRequest>,
+    stack: &Stack,
+    policy: Option<&BranchPolicy>,
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
-    let Some(request) = request else { return Ok(()) };
+    let Some(request) = policy_change(stack, policy, client).await? else { return Ok(()) };
     let action = if request.policy.is_some() { "stored" } else { "removed" };
     let warnings = client.set_branch_policy(request).await?.warnings;
     invocation.printer.message(&format!("the branch policy is {action}"));
