@@ -280,8 +280,12 @@ impl BranchTarget {
 /// Lets a service with a route sleep, unless another service needs it or the branch's file has set its scaling.
 fn adapt_scaling(member: &mut StackService, is_needed: bool) {
     let can_sleep = !is_needed && !member.is_job() && member.spec.replicas == 1;
-    let sleep =
-        pb::Scaling { max_replicas: 1, sleep_after_ms: SLEEP_AFTER_MS, ..Default::default() };
+    let sleep = pb::Scaling {
+        max_replicas: 1,
+        requests_per_replica: 1,
+        sleep_after_ms: SLEEP_AFTER_MS,
+        ..Default::default()
+    };
     let scaling = member.routing.scaling.or(can_sleep.then_some(sleep));
     member.routing.scaling = scaling.filter(|_| !member.routing.routes.is_empty()).map(|scaling| {
         pb::Scaling { min_replicas: scaling.min_replicas.min(1), max_replicas: 1, ..scaling }
