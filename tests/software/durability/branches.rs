@@ -27,6 +27,7 @@ x-branches:
     wal: {mask: none}
   share: [maps]
   outgoing: [mailer]
+  memory: 2G
 services:
   web: &app
     image: guestbook:1
@@ -72,6 +73,10 @@ impl Shop {
             "CREATE TABLE guests (id serial, name text); INSERT INTO guests (name) VALUES ('{PRIVATE_NAME}')"
         );
         shop.env.shell("book_db", &format!("psql -U postgres -c \"{statements}\""));
+        if edits.iter().any(|(_, text)| text.contains("wal:")) {
+            // A volume joins the backup set with its first backup.
+            shop.env.ctl_ok("volume backup book_wal");
+        }
         shop.env.ctl_ok("volume backup book_data");
         let rights =
             "--role deployer --branches-of book --allow copy=book_data --allow copy=book_wal";
@@ -194,7 +199,7 @@ fn branch_has_masked_data_cannot_harm_production_and_expires() {
     assert!(diff.stdout.contains("\"changes\": []"), "{diff:?}");
     assert_eq!(shop.as_previews("exec book-pr-1_web cat /run/secrets/maps").stdout, "maps-key");
     assert_ok(&shop.as_previews("stack logs book --branch pr-1 --tail 1"));
-    assert_ok(&shop.as_previews("run --rm --like book-pr-1_web true"));
+    assert_ok(&shop.as_previews("run --rm --like book-pr-1_web guestbook:1 true"));
 
     // Only a service in `outgoing` reaches a mail server.
     let server = env
