@@ -87,15 +87,18 @@ impl Client {
         stale: bool,
     ) -> Result<ListBranchesResponse, Error> {
         let request = ListBranchesRequest { origin: origin.to_owned(), stale };
-        if !self.may_support(ClusterVersion::V0_5) {
+        if !self.knows_branches() {
             return Ok(ListBranchesResponse::default());
         }
         match self.list_branches(request).await {
-            Err(_) if !self.may_support(ClusterVersion::V0_5) => {
-                Ok(ListBranchesResponse::default())
-            }
+            Err(_) if !self.knows_branches() => Ok(ListBranchesResponse::default()),
             result => result,
         }
+    }
+
+    /// Returns false if the current manager is known to be too old for branches.
+    pub fn knows_branches(&self) -> bool {
+        self.may_support(ClusterVersion::V0_5)
     }
 
     /// Returns false if the current manager is known to be too old to serve the Docker API.

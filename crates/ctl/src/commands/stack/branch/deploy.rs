@@ -106,7 +106,8 @@ pub async fn policy_change(
             .hint(format!("deploy it with `clusterctl stack deploy {origin} --branch {name}`")));
     }
     let policy = policy.map(policy_to_pb);
-    let is_changed = client.branches(&stack, false).await?.policy != policy;
+    let is_changed =
+        client.branches(&stack, false).await?.policy != policy && client.knows_branches();
     Ok(is_changed.then_some(SetBranchPolicyRequest { stack, policy }))
 }
 
@@ -117,6 +118,11 @@ pub async fn store_policy(
     client: &mut Client,
     invocation: &mut Invocation,
 ) -> Result<(), Error> {
+    if policy.is_some() && !client.knows_branches() {
+        invocation.printer.message(
+            "warning: `x-branches` is not stored, because the managers run an earlier release",
+        );
+    }
     let Some(request) = policy_change(stack, policy, client).await? else { return Ok(()) };
     let action = if request.policy.is_some() { "stored" } else { "removed" };
     let warnings = client.set_branch_policy(request).await?.warnings;
