@@ -40,6 +40,7 @@ page_tests! {
     guides_jobs: "docs/guides/jobs.md",
     guides_logs: "docs/guides/logs.md",
     guides_monitoring: "docs/guides/monitoring.md",
+    guides_postgres_standby: "docs/guides/postgres-standby.md",
     guides_recovery: "docs/guides/recovery.md",
     guides_scaling: "docs/guides/scaling.md",
     guides_second_copies: "docs/guides/second-copies.md",
