@@ -7,6 +7,7 @@
 
 mod branches;
 mod database;
+mod standby;
 mod steps;
 
 use std::fs;
@@ -46,6 +47,9 @@ pub(super) struct DataBenchArgs {
     /// Measure only the branches of a stack, with and without the database's data.
     #[arg(long, conflicts_with = "power_cuts")]
     branches: bool,
+    /// Measure only PostgreSQL's own synchronous standby.
+    #[arg(long, conflicts_with_all = ["power_cuts", "branches"])]
+    standby: bool,
 }
 
 pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
@@ -70,6 +74,7 @@ pub(super) fn run(args: &DataBenchArgs) -> Result<()> {
             match args.power_cuts {
                 Some(count) => steps::measure_power_cuts(&db, window, count, &mut table),
                 None if args.branches => branches::measure(&db, window, &mut table),
+                None if args.standby => standby::measure(&db, window, &mut table),
                 None => steps::measure_all(&db, window, &mut table),
             }
         })
