@@ -293,6 +293,13 @@ fn assert_cannot_reach_production(shop: &Shop) {
     assert_refused(&shop.deploy_branch(""), "not in `share`");
     shop.write_compose(&[]);
 
+    // A program that was left in a branch without data does not get any later.
+    shop.write("empty.yaml", "services: {idle: {image: 'guestbook:1', deploy: {replicas: 0}}}");
+    let deploy = format!("stack deploy book --branch empty --env-file {dir}/branch.env -c {dir}");
+    assert_ok(&shop.as_previews(&format!("{deploy}/empty.yaml")));
+    assert_refused(&shop.as_previews(&format!("{deploy}/compose.yaml")), "only a new branch");
+    assert_ok(&shop.as_previews("stack rm book --branch empty"));
+
     // Another user of the branches may not copy the data, and so cannot read it in this branch either.
     shop.env.ctl_ok("user update previews --allow-rm copy=book_data");
     assert_refused(&shop.as_previews("exec book-pr-1_db id"), "copy=book_data");

@@ -85,7 +85,19 @@ impl ApplyContext<'_> {
             return Err(invalid("expires", format!("exceeds `expires` in the policy of {origin}")));
         }
         let mut branch = match self.state.branch(&stack) {
-            Some(old) if old.origin == *origin => self.branch_under_policy(old, &policy)?,
+            Some(old) if old.origin == *origin => {
+                let branch = self.branch_under_policy(old, &policy)?;
+                // A user who may not read this data may have left a program in the branch.
+                let is_new_copy = |new: &&NewBranchVolume| {
+                    new.restore.is_some() && !branch.volumes.contains_key(&new.name)
+                };
+                if let Some(NewBranchVolume { name, .. }) = volumes.iter().find(is_new_copy) {
+                    return Err(ApplyError::NotNow(format!(
+                        "only a new branch gets data, but this one lacks {name}; deploy with --reset-data"
+                    )));
+                }
+                branch
+            }
             _ => self.new_branch(deploy, &policy)?,
         };
         for (name, volume) in &branch.volumes {

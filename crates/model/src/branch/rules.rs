@@ -114,7 +114,9 @@ impl RuleChecker<'_> {
                     if self.policy.shared_files.contains(&(kind, file.clone())) {
                         continue;
                     }
-                    format!("uses the {} {file}, which is not in `share`", kind.name())
+                    let shared = self.policy.shared_files.iter().map(|(_, name)| name.as_str());
+                    let shared = Vec::from_iter(shared).join(", ");
+                    format!("uses the {} {file}, which is not in `share` [{shared}]", kind.name())
                 }
                 Reach::Allowable(Allowance::Port(_) | Allowance::Priority(_)) => continue,
                 Reach::Allowable(other) => format!("needs {other}, which is outside the branch"),
