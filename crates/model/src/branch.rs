@@ -333,6 +333,12 @@ impl State {
         Some((branch, branch.volumes.get(name).filter(|recorded| recorded.id == volume.id)?))
     }
 
+    /// Whether a branch's volume has its copied data, or is getting it. The data is lost with its node's removal.
+    pub fn has_copied_data(&self, volume: &str) -> bool {
+        let mut parts = self.volume(volume).into_iter().flat_map(|volume| volume.parts.values());
+        parts.any(|part| part.restore.is_some() || part.last_restore.is_some() && !part.lost)
+    }
+
     /// Returns the command that masks the data of a branch's volume.
     pub fn mask_of(&self, volume: &str) -> Option<&str> {
         self.branch_of_volume(volume)?.1.copy.as_ref()?.rule.mask.as_deref()

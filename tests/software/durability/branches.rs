@@ -374,4 +374,9 @@ fn tables_and_wal_are_masked_although_the_leader_and_the_worker_die() {
         });
         restart_both();
     });
+
+    let node = as_string(&env.part("book-pr-1_data")["node"]);
+    env.lab().kill(&node).unwrap();
+    env.ctl_ok(&format!("node rm --force {node}"));
+    assert_refused(&shop.deploy_branch(""), "has lost its data");
 }

@@ -161,6 +161,11 @@ impl ApplyContext<'_> {
         for (name, recorded) in self.state.volumes_of_branch(old) {
             let mut recorded = recorded.clone();
             if let Some(copy) = &mut recorded.copy {
+                if !self.state.has_copied_data(name) {
+                    return Err(ApplyError::NotNow(format!(
+                        "volume {name} has lost its data with its node; deploy with --reset-data"
+                    )));
+                }
                 let rule = policy.data.values().find(|rule| rule.volume == copy.rule.volume);
                 let rule = rule.filter(|rule| rule.mask.is_none() || copy.rule.mask.is_some());
                 let rule = rule.ok_or_else(|| {

@@ -63,14 +63,15 @@ fn data_to_pb(state: &State, volume: &str, copy: &DataCopy) -> pb::branch::Data 
     let restoring = parts.find(|part| part.restore.is_some());
     let failure =
         restoring.and_then(|part| part.last_restore.as_ref()).filter(|last| last.error.is_some());
+    let loss = (!state.has_copied_data(volume)).then(|| "it was lost with its node".to_owned());
     pb::branch::Data {
         volume: volume.to_owned(),
         source_volume: copy.rule.volume.clone(),
         backup_at_ms: copy.backup.at_ms,
         bytes: copy.backup.bytes,
         has_mask: copy.rule.mask.is_some(),
-        ready: restoring.is_none(),
-        error: failure.and_then(|last| last.error.clone()).unwrap_or_default(),
+        ready: restoring.is_none() && loss.is_none(),
+        error: failure.and_then(|last| last.error.clone()).or(loss).unwrap_or_default(),
         failed_at_ms: failure.map_or(0, |last| last.at_ms),
     }
 }

@@ -56,7 +56,18 @@ pub async fn new_volumes(
             ApiError::invalid_field("volumes", "names a key that the policy's `data` lacks")
         })?;
         let name = format!("{stack}_{key}");
-        if state.branch_of_volume(&name).is_some() {
+        if let Some((_, recorded)) = state.branch_of_volume(&name) {
+            let mut parts = state.volume(&name).into_iter().flat_map(|own| own.parts.values());
+            if parts.any(|part| state.is_home_down(part)) {
+                warnings.push(format!(
+                    "the node of volume {name} is down; --reset-data copies the data to another one"
+                ));
+            } else if recorded.copy.is_none() && context.rights.may_copy(state, &rule.volume) {
+                warnings.push(format!(
+                    "volume {name} has no data of {}; --reset-data copies it",
+                    rule.volume
+                ));
+            }
             continue;
         }
         let source = state.volume(&rule.volume);
