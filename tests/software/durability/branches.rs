@@ -279,6 +279,12 @@ fn assert_cannot_reach_production(shop: &Shop) {
         ),
         ("service update book-pr-1_web --network-add book_default", "network=book_default"),
         ("service update book-pr-1_web --route-add book.internal/admin", "a host of the form"),
+        (
+            &format!(
+                "stack deploy book --branch pr-1 --reset-data -c {dir}/compose.yaml --env-file {dir}/production.env"
+            ),
+            "password of book",
+        ),
         ("service update book-pr-1_db --replicas 2", "more than one replica"),
         (&format!("network create book-pr-1_open {label}"), "must be internal"),
         ("volume backups book-pr-1_data", "has no backups"),

@@ -33,6 +33,7 @@ use super::compare::{
     add_role_constraint, notices, orphaned_services, reject_orphan_conflicts,
     validate_against_cluster,
 };
+use super::files::ComposeProject;
 use super::files::{ComposeFileArgs, fail_if_missing, usage_error};
 use super::{branch, build, forecast, protection, queue, routes, teardown};
 use crate::commands::proposal::ProposeArgs;
@@ -177,6 +178,26 @@ async fn supersede_earlier_deploys(
     Ok(())
 }
 
+/// Keeps `--reset-data` from removing a branch whose deploy would then be refused.
+async fn check_before_reset(
+    args: &StackDeployArgs,
+    project: &mut ComposeProject,
+    invocation: &mut Invocation,
+) -> Result<(), Error> {
+    if !args.branch.reset_data {
+        return Ok(());
+    }
+    let mut client = invocation.client()?;
+    let cluster = ClusterObjects::read(&mut client, false).await?;
+    project.set_cluster_objects(&cluster, invocation.global.compat);
+    let stack = project.to_stack()?;
+    match change_set::check_rights(args, &stack, &cluster, (&[], &None), &mut client).await {
+        Err(error) if error.code == Some(Code::NotPermitted) => Err(error),
+        // The removal may resolve any other problem.
+        _ => Ok(()),
+    }
+}
+
 pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<(), Error> {
     let started = Instant::now();
     args.propose.reject_flag("--with-registry-auth", args.with_registry_auth)?;
@@ -191,6 +212,7 @@ pub async fn run(args: &StackDeployArgs, invocation: &mut Invocation) -> Result<
     }
     let policy = read_policy(&project.loaded.root, &project.name).map_err(usage_error);
     let policy = if project.branch.is_some() { None } else { policy? };
+    Box::pin(check_before_reset(args, &mut project, invocation)).await?;
     Box::pin(args.branch.prepare_data(&project, invocation)).await?;
     let mut client = invocation.client()?;
     let mut cluster = ClusterObjects::read(&mut client, false).await?;

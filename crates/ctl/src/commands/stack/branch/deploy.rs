@@ -35,7 +35,7 @@ pub struct BranchDeployArgs {
 
     /// Remove the branch with all its data first, so that the data is copied and masked again
     #[arg(long, requires = "branch", conflicts_with = "dry_run")]
-    reset_data: bool,
+    pub reset_data: bool,
 
     /// Back up the stack's volumes before their data is copied; needs the role operator for the stack itself
     #[arg(long, requires = "branch", conflicts_with = "dry_run")]
@@ -49,9 +49,17 @@ impl BranchDeployArgs {
         project: &ComposeProject,
         invocation: &mut Invocation,
     ) -> Result<(), Error> {
-        let Some(target) = project.branch.as_ref().filter(|_| self.fresh || self.reset_data) else {
+        let Some(target) = &project.branch else { return Ok(()) };
+        let max_ms = target.policy.lifetime_ms;
+        if self.expires.is_some_and(|ms| !(1..=max_ms).contains(&ms)) {
+            let max = humantime::format_duration(Duration::from_millis(max_ms));
+            return Err(Error::usage(format!(
+                "--expires: write a time of up to {max}, as the policy permits"
+            )));
+        }
+        if !self.fresh && !self.reset_data {
             return Ok(());
-        };
+        }
         let mut client = invocation.client()?;
         let exists = find(&mut client, &project.name).await?.is_some();
         if self.fresh && exists && !self.reset_data {
@@ -86,7 +94,7 @@ impl BranchDeployArgs {
     }
 
     pub fn add_lifetime(&self, request: &mut DeployBranchRequest) {
-        request.lifetime_ms = self.expires.map_or(0, |ms| ms.max(1));
+        request.lifetime_ms = self.expires.unwrap_or(0);
     }
 }
 
