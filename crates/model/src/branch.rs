@@ -187,7 +187,9 @@ pub fn validate_name(origin: &str, branch: &str) -> Result<(), ValidationError> 
     let problem = if branch.is_empty() || to_dns_label(branch) != branch {
         "use lower-case letters, digits and inner hyphens, such as pr-12".to_owned()
     } else if stack_name(origin, branch).len() > NAME_BYTES_MAX {
-        format!("is too long; with `{origin}-`, it may have {NAME_BYTES_MAX} characters")
+        format!(
+            "is too long; `{origin}-` and the name may have {NAME_BYTES_MAX} characters together"
+        )
     } else {
         return Ok(());
     };

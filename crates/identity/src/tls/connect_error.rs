@@ -62,7 +62,7 @@ pub enum ConnectError {
     )]
     OtherCluster { address: String },
     #[error(
-        "{address} belongs to another cluster than the join token, or its CA was replaced since the \
+        "{address} belongs to another cluster than the join token or digest, or its CA was replaced since the \
          token was made"
     )]
     TokenCaMismatch { address: String },

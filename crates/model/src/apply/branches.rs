@@ -129,7 +129,7 @@ impl ApplyContext<'_> {
         if siblings.count() >= policy.max_branches as usize {
             let max = policy.max_branches;
             return Err(ApplyError::NotNow(format!(
-                "{origin} has {max} branches already; remove one, or raise `max` in its `x-branches`"
+                "{origin} has {max} branches already; remove one, or raise `max` in its `x-branches` up to 20"
             )));
         }
         self.require_free_network()?;

@@ -69,7 +69,7 @@ pub async fn run(args: &ContextLoginArgs, invocation: &mut Invocation) -> Result
         .await
         .map_err(|_| Error::timed_out("no manager answered the login in time"))?
         .map_err(|status| {
-            Error::from_status(&status).hint("`clusterctl user ls` shows the jobs that a user trusts; a manager logs an issuer that it cannot reach")
+            Error::from_status(&status).hint("each login needs a new token; `clusterctl user ls` shows the jobs that a user trusts, and the managers' logs show an unreachable issuer")
         })?
         .into_inner();
     let identity = Identity::new(response.chain, key.key_pem, response.ca)

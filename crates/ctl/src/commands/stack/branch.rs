@@ -70,7 +70,7 @@ impl BranchArg {
         branch::validate_name(&origin, &name)
             .map_err(|invalid| Error::usage(format!("--branch: {}", invalid.problem)))?;
         let policy = invocation.client()?.branches(&origin, false).await?.policy.ok_or_else(|| {
-            let error = Error::refused(format!("the stack {origin} has no branch policy that this user may deploy")).hint(format!(
+            let error = Error::refused(format!("there is no stack {origin} with a branch policy that this user may deploy")).hint(format!(
                 "deploy {origin} itself with `x-branches: {{domain: preview.example.com}}` in its file; the user needs the role \
                  deployer for it or its branches"
             ));

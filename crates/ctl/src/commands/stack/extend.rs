@@ -22,7 +22,7 @@ pub async fn run(args: &StackExtendArgs, invocation: &mut Invocation) -> Result<
     let (stack, mut client) = (args.stack.resolve()?, invocation.client()?);
     let found = branch::find(&mut client, &stack).await?.ok_or_else(|| {
         Error::refused(format!("there is no branch {stack}"))
-            .hint("`clusterctl stack ls` lists the branches")
+            .hint("name it with --branch; `clusterctl stack ls` lists the branches")
     })?;
     let lifetime_ms = args.expires.map_or(0, |ms| ms.max(1));
     let request = DeployBranchRequest {

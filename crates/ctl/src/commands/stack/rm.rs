@@ -59,13 +59,19 @@ pub async fn run(args: &StackRmArgs, invocation: &mut Invocation) -> Result<(), 
             }
             // A workflow may close a pull request whose branch has expired.
             _ if args.branch.name.is_some() => {
-                return invocation
-                    .printer
-                    .print_result(stack, &format!("there is no branch {stack}"));
+                invocation.printer.message(&format!("notice: there is no branch {stack}"));
+                return Ok(());
             }
             _ => {}
         }
         let volumes = remove(stack, &mut client, invocation).await?;
+        for branch in client.branches(stack, false).await?.branches {
+            let expiry = branch::describe_expiry(&branch);
+            invocation.printer.message(&format!(
+                "notice: {expiry}; `clusterctl stack rm {}` removes it now",
+                branch.stack
+            ));
+        }
         if !volumes.is_empty() {
             let names = volumes.join(" ");
             let line = format!(

@@ -175,7 +175,7 @@ pub async fn wait_for_failure(branch: Option<&Branch>, mut client: Client) -> Er
                     >= FAILURES_MAX
                 {
                     return Error::refused(format!("the data of {} is not ready: {}", data.volume, data.error))
-                        .hint("the cluster retries, and keeps clients away until then; a corrected mask applies at the next deploy");
+                        .hint("the cluster retries, and keeps clients away until then; to correct a mask, deploy the stack itself, and then the branch");
                 }
             }
         }

@@ -40,7 +40,12 @@ pub async fn check_rights(
     };
     // The policy applies to admins too.
     if stack.branch.is_some() {
-        client.check_changes(changes()).await?;
+        client.check_changes(changes()).await.map_err(|error| match error.code {
+            Some(Code::NotPermitted) => error.hint(
+                "compose.branch.yaml changes the file for branches, and variables in your environment replace those of `.env`",
+            ),
+            _ => error,
+        })?;
     }
     let caller = client.caller().await;
     let is_deployer = caller.as_ref().is_ok_and(|(_, rights)| rights.role == UserRole::Deployer);
