@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails")]
 
+mod job_issuer;
 mod job_tokens;
 
 use std::path::{Path, PathBuf};

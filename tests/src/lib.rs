@@ -12,7 +12,6 @@ pub mod file_server;
 pub mod http;
 pub mod image;
 pub mod install;
-pub mod job_issuer;
 pub mod manager;
 pub mod released;
 pub mod traffic;

@@ -4,10 +4,10 @@ use std::path::Path;
 
 use cluster_tests::Cluster;
 use cluster_tests::cluster::HANG_TIMEOUT;
-use cluster_tests::job_issuer::{API_HOST, MockIssuer, openssl};
 use cluster_tests::wait::eventually;
 use serde_json::{Value, json};
 
+use super::job_issuer::{API_HOST, MockIssuer, openssl};
 use super::words;
 
 #[test]

@@ -1,14 +1,18 @@
 //! Runs the commands and the workflow of the guide to previews on `examples/guestbook`.
 
+#[cfg(test)]
+#[path = "../../it/roles/job_issuer.rs"]
+mod job_issuer;
+
 use std::fs;
 use std::path::Path;
 
 use cluster_lab::ExecTarget;
 use cluster_tests::data::SftpServer;
-use cluster_tests::job_issuer::{API_HOST, MockIssuer};
 use cluster_tests::{CommandOutput, install};
 use serde_json::json;
 
+use self::job_issuer::{API_HOST, MockIssuer};
 use super::branches::visit;
 use super::fixture::DataTestEnv;
 

@@ -9,12 +9,11 @@ use std::sync::{Arc, Mutex};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use cluster_lab::ExecTarget;
+use cluster_tests::certificates::CertificateFiles;
+use cluster_tests::{Cluster, CommandOutput, install};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
-
-use crate::certificates::CertificateFiles;
-use crate::{Cluster, CommandOutput, install};
 
 pub const API_HOST: &str = "ci.team.internal";
 const BEARER: &str = "bearer-of-the-job";
@@ -27,14 +26,9 @@ pub fn openssl(line: &str, input: &[u8]) -> Vec<u8> {
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()
-        .expect("the mock issuer works");
-    child
-        .stdin
-        .take()
-        .expect("the mock issuer works")
-        .write_all(input)
-        .expect("the mock issuer works");
-    child.wait_with_output().expect("the mock issuer works").stdout
+        .unwrap();
+    child.stdin.take().unwrap().write_all(input).unwrap();
+    child.wait_with_output().unwrap().stdout
 }
 
 /// An issuer that signs with OpenSSL, and serves its keys and the tokens of jobs as GitHub does.
@@ -55,42 +49,28 @@ impl MockIssuer {
         openssl(&format!("genrsa -out {} 2048", key.display()), b"");
         let hosts =
             std::fs::OpenOptions::new().append(true).open(cluster.lab().dir().join("hosts"));
-        writeln!(hosts.expect("the mock issuer works"), "{address} {API_HOST}")
-            .expect("the mock issuer works");
+        writeln!(hosts.unwrap(), "{address} {API_HOST}").unwrap();
         let ca = CertificateFiles::create_ca(cluster, "issuer-ca");
         let files = ca.sign("issuer", &format!("IP:{address}"));
-        let listener = cluster
-            .lab()
-            .in_netns("worker-1", || TcpListener::bind("0.0.0.0:0"))
-            .expect("the mock issuer works")
-            .expect("the mock issuer works");
-        let url = format!(
-            "https://{address}:{}",
-            listener.local_addr().expect("the mock issuer works").port()
-        );
-        let chain =
-            vec![CertificateDer::from_pem_file(&files.certificate).expect("the mock issuer works")];
+        let listener =
+            cluster.lab().in_netns("worker-1", || TcpListener::bind("0.0.0.0:0")).unwrap().unwrap();
+        let url = format!("https://{address}:{}", listener.local_addr().unwrap().port());
+        let chain = vec![CertificateDer::from_pem_file(&files.certificate).unwrap()];
         let builder = rustls::ServerConfig::builder_with_provider(
             rustls::crypto::ring::default_provider().into(),
         );
-        let builder = builder
-            .with_safe_default_protocol_versions()
-            .expect("the mock issuer works")
-            .with_no_client_auth();
+        let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
         let config = Arc::new(
             builder
-                .with_single_cert(
-                    chain,
-                    PrivateKeyDer::from_pem_file(&files.key).expect("the mock issuer works"),
-                )
-                .expect("the mock issuer works"),
+                .with_single_cert(chain, PrivateKeyDer::from_pem_file(&files.key).unwrap())
+                .unwrap(),
         );
         let issuer = Self { url, ca: ca.certificate, key, job: Arc::new(Mutex::new(json!({}))) };
         let server = issuer.clone();
         std::thread::spawn(move || {
             for tcp in listener.incoming().flatten() {
                 let mut tls = rustls::StreamOwned::new(
-                    rustls::ServerConnection::new(config.clone()).expect("the mock issuer works"),
+                    rustls::ServerConnection::new(config.clone()).unwrap(),
                     tcp,
                 );
                 let head = BufReader::new(&mut tls)
@@ -120,15 +100,10 @@ impl MockIssuer {
         );
         let route = |verb| {
             let command = ["ip", "route", verb, "prohibit", &manager.to_string()];
-            assert!(
-                lab.exec(ExecTarget::Client, &command).expect("the mock issuer works").success()
-            );
+            assert!(lab.exec(ExecTarget::Client, &command).unwrap().success());
         };
         route("add");
-        let output = lab
-            .exec_output(ExecTarget::Client, &["bash", "-ec", &script])
-            .expect("the mock issuer works")
-            .into();
+        let output = lab.exec_output(ExecTarget::Client, &["bash", "-ec", &script]).unwrap().into();
         route("del");
         output
     }
@@ -143,11 +118,9 @@ impl MockIssuer {
                     &format!("rsa -in {} -noout -modulus", self.key.display()),
                     b"",
                 ))
-                .expect("the mock issuer works");
-                let n = BASE64.encode(
-                    hex::decode(modulus.trim().trim_start_matches("Modulus="))
-                        .expect("the mock issuer works"),
-                );
+                .unwrap();
+                let n = BASE64
+                    .encode(hex::decode(modulus.trim().trim_start_matches("Modulus=")).unwrap());
                 json!({"keys": [{"kty": "EC", "kid": "other"}, {"kty": "RSA", "use": "sig", "kid": "one", "n": n, "e": "AQAB"}]})
             }
             path => match path
@@ -161,19 +134,15 @@ impl MockIssuer {
     }
 
     pub fn token(&self, audience: &str, algorithm: &str, key: &Path) -> String {
-        let now = std::time::UNIX_EPOCH.elapsed().expect("a time").as_secs();
+        let now = cluster_identity::now_unix();
         let mut claims = json!({
             "iss": self.url, "aud": audience, "exp": now + 300, "nbf": now - 5, "jti": rand::random::<u64>().to_string(),
             "repository": "me/shop", "repository_id": "7", "ref": "refs/heads/main", "event_name": "push", "run_id": "99", "actor": "octo",
         });
-        claims.as_object_mut().expect("the mock issuer works").extend(
-            self.job
-                .lock()
-                .expect("the mock issuer works")
-                .as_object()
-                .expect("the mock issuer works")
-                .clone(),
-        );
+        claims
+            .as_object_mut()
+            .unwrap()
+            .extend(self.job.lock().unwrap().as_object().unwrap().clone());
         let message = [json!({"alg": algorithm, "typ": "JWT", "kid": "one"}), claims]
             .map(|part| BASE64.encode(part.to_string()))
             .join(".");
