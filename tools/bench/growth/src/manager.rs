@@ -213,5 +213,13 @@ async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()
     let metrics = cluster_manager::metrics::render(cluster.manager.context()).await;
     ensure!(metrics.lines().count() > services, "the metrics lack the services");
     end_case("metrics");
+    let policy = cluster_model::branch::BranchPolicy::new("preview.test");
+    let (stack, policy) = ("origin".to_owned(), Some(cluster_wire::branch::policy_to_pb(&policy)));
+    let branch =
+        pb::DeployBranchRequest { origin: stack.clone(), name: "a".into(), ..Default::default() };
+    cluster.control.set_branch_policy(pb::SetBranchPolicyRequest { stack, policy }).await?;
+    cluster.control.deploy_branch(branch).await?;
+    end_case("setup");
+    count!("ListBranches", list_branches(pb::ListBranchesRequest::default()).branches >= 1);
     Ok(())
 }
