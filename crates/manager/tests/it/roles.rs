@@ -42,7 +42,7 @@ const CALLS: [(&str, &str); 4] = [
     (
         "deployer",
         "CreateFile CreateNetwork CreateService DeployBranch LabelFile ReadConfig ReadStackSource RecordDeploy \
-         RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
+         RemoveBranch RemoveFile RemoveNetwork RemoveService UpdateFile UpdateVolume",
     ),
 ];
 
