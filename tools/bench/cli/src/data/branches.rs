@@ -81,10 +81,10 @@ pub(super) fn measure(
     }
     table.add("containers of twenty idle branches", running.to_string());
 
+    table.add("production's commits before", measure_writes(db, window)?);
     let _sftp = start_backup_target(db)?;
     db.timed_ctl("volume backup db")?;
     fs::write(dir.join("compose.branch.yaml"), WITH_DATA)?;
-    table.add("production's commits before", measure_writes(db, window)?);
     let mut elapsed = Duration::ZERO;
     let writes = measure_writes_during(db, || {
         elapsed = time_to_answer(db, "data-shop.preview.internal", || {
@@ -94,6 +94,7 @@ pub(super) fn measure(
     })?;
     table.add("a branch with masked data answers", format_duration(elapsed));
     table.add("production's commits meanwhile", writes);
+    table.add("production's commits afterwards", measure_writes(db, window)?);
     Ok(())
 }
 
