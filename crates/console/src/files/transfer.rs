@@ -80,11 +80,12 @@ impl Transfer {
 
     pub async fn write(&mut self, mut bytes: &[u8]) -> Result<(), Error> {
         while !bytes.is_empty() && !self.has_ended {
-            if self.credit == 0 {
+            let (chunk, rest) = bytes.split_at(bytes.len().min(MAX_INPUT_CHUNK));
+            // The worker returns the credit of each chunk, so chunks that were cut to the credit would keep shrinking.
+            if self.credit < chunk.len() {
                 self.receive().await?;
                 continue;
             }
-            let (chunk, rest) = bytes.split_at(bytes.len().min(self.credit).min(MAX_INPUT_CHUNK));
             (self.credit, bytes) = (self.credit - chunk.len(), rest);
             self.send(ToTask::Input(chunk.to_vec())).await;
         }
