@@ -15,10 +15,10 @@ use regex::Regex;
 const SECTIONS: [&str; 4] = ["start", "guides", "concepts", "reference"];
 
 /// Options of other programs that the manual mentions in its prose.
-const FOREIGN_OPTIONS: &str = "--architecture --cgroup --clean --cookie-refresh --data-urlencode --destination --disabled-password \
+const FOREIGN_OPTIONS: &str = "--architecture --branches --cgroup --clean --cookie-refresh --data-urlencode --destination --disabled-password \
                                --gateway --git --http-socket --http11-socket --locked --mkpath --net-raw --nodes --path --platform \
                                --power-cuts --print-architecture --providers --reflink --remove-orphans --runs --scale --seconds --shape --size-mb \
-                               --tar-path --tarball";
+                               --standby --tar-path --tarball";
 
 pub(crate) fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
