@@ -100,7 +100,23 @@ async fn run(mut cluster: BenchCluster, services: u64) -> Result<()> {
         cluster.control.remove_service(request).await?;
     }
     end_case("RemoveService");
+    Box::pin(measure_branches(&mut cluster)).await?;
     measure_rights_check(services)
+}
+
+/// This comes last, because the commands of admins are checked while a branch exists.
+async fn measure_branches(cluster: &mut BenchCluster) -> Result<()> {
+    let policy = cluster_model::branch::BranchPolicy::new("preview.test");
+    let (stack, policy) = ("origin".to_owned(), Some(cluster_wire::branch::policy_to_pb(&policy)));
+    let branch =
+        pb::DeployBranchRequest { origin: stack.clone(), name: "a".into(), ..Default::default() };
+    cluster.control.set_branch_policy(pb::SetBranchPolicyRequest { stack, policy }).await?;
+    cluster.control.deploy_branch(branch).await?;
+    end_case("setup");
+    let listed = cluster.control.list_branches(pb::ListBranchesRequest::default()).await?;
+    ensure!(listed.get_ref().branches.len() == 1, "ListBranches lacks the branch");
+    end_case("ListBranches");
+    Ok(())
 }
 
 /// Checks a deployer's creation of a service, in a stack that has all the services.
@@ -213,13 +229,5 @@ async fn measure_lists(cluster: &mut BenchCluster, services: usize) -> Result<()
     let metrics = cluster_manager::metrics::render(cluster.manager.context()).await;
     ensure!(metrics.lines().count() > services, "the metrics lack the services");
     end_case("metrics");
-    let policy = cluster_model::branch::BranchPolicy::new("preview.test");
-    let (stack, policy) = ("origin".to_owned(), Some(cluster_wire::branch::policy_to_pb(&policy)));
-    let branch =
-        pb::DeployBranchRequest { origin: stack.clone(), name: "a".into(), ..Default::default() };
-    cluster.control.set_branch_policy(pb::SetBranchPolicyRequest { stack, policy }).await?;
-    cluster.control.deploy_branch(branch).await?;
-    end_case("setup");
-    count!("ListBranches", list_branches(pb::ListBranchesRequest::default()).branches >= 1);
     Ok(())
 }
