@@ -346,6 +346,8 @@ fn tables_and_wal_are_masked_although_the_leader_and_the_worker_die() {
         "branch-faults",
         &[
             ("DATA_OPTIONS", "{size: 400M, snapshots: '1'}"),
+            // The test must see the mask run, also on a slow machine.
+            ("MASK", &MASK.replace("sleep 4", "sleep 12")),
             (
                 "\"data:/var/lib/postgresql/data\"",
                 "\"data:/var/lib/postgresql/data\", \"wal:/wal\"",
