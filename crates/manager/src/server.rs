@@ -72,8 +72,8 @@ const MAX_USER_CONNECTIONS: usize = 4096;
 const MAX_UNAUTHENTICATED_CONNECTIONS: usize = 256;
 /// Maximum lifetime of an unauthenticated connection. Such clients send only one request.
 const UNAUTHENTICATED_CONNECTION_TTL: Duration = Duration::from_secs(30);
-/// Time in which a removed manager can still receive responses, such as the one to its own removal.
-const REMOVED_MANAGER_GRACE: Duration = Duration::from_secs(2);
+/// Time in which a removed node can still receive responses, such as the one to its own removal.
+const REMOVED_NODE_GRACE: Duration = Duration::from_secs(2);
 /// Capacity of the accept queue for managers.
 const MANAGER_BACKLOG: usize = 64;
 /// Capacity of the accept queue for workers. It is large because one loop fills all queues, so a full worker queue
@@ -225,7 +225,10 @@ impl ConnectionAcceptor {
                     let connection = expire_after_removal(connection, self.identity.clone());
                     self.queues.managers.send(connection).await;
                 }
-                Some(Role::Worker) => self.queues.workers.send(connection).await,
+                Some(Role::Worker) => {
+                    let connection = expire_after_removal(connection, self.identity.clone());
+                    self.queues.workers.send(connection).await;
+                }
                 Some(Role::Admin) => self.accept_user(connection),
                 None => {
                     let connection = connection.expire_after(UNAUTHENTICATED_CONNECTION_TTL);
@@ -265,7 +268,7 @@ impl ConnectionAcceptor {
     }
 }
 
-/// Closes a manager's connection soon after that manager's removal, because its open streams are not authorized again.
+/// Closes a node's connection soon after that node's removal, because its open streams are not authorized again.
 fn expire_after_removal(connection: TlsConn, identity: TlsIdentity) -> TlsConn {
     let Some(peer) = connection.info().peer.clone() else { return connection };
     let mut removed_at = None;
@@ -273,7 +276,7 @@ fn expire_after_removal(connection: TlsConn, identity: TlsIdentity) -> TlsConn {
     connection.expire_when(poll_fn(move |_| {
         let is_expired = identity.is_denied(&peer.node_id)
             && removed_at.get_or_insert_with(tokio::time::Instant::now).elapsed()
-                >= REMOVED_MANAGER_GRACE;
+                >= REMOVED_NODE_GRACE;
         if is_expired { Poll::Ready(()) } else { Poll::Pending }
     }))
 }
@@ -375,7 +378,8 @@ mod tests {
             timeout(HANG_TIMEOUT, dial(client_as(Role::Admin, "a2"), &address)).await.unwrap();
         assert!(second.unwrap().is_err());
         let _worker = dial(client_as(Role::Worker, "w1"), &address);
-        assert_eq!(next_connection(&mut workers).await.0, Some(Role::Worker));
+        let (role, mut worker) = next_connection(&mut workers).await;
+        assert_eq!(role, Some(Role::Worker));
         let _manager = dial(client_as(Role::Manager, "m2"), &address);
         assert_eq!(next_connection(&mut managers).await.0, Some(Role::Manager));
         let _anonymous = dial(anonymous_client(), &address);
@@ -403,6 +407,11 @@ mod tests {
         drop(third);
         let _removed = dial(client_as(Role::Worker, "removed"), &address);
         assert_eq!(next_connection(&mut users).await.0, Some(Role::Worker));
+        // Removing a worker closes its open connection. The grace period begins with the next read.
+        manager_identity.set_denied_nodes(["w1".to_owned()].into());
+        let _ = timeout(Duration::ZERO, worker.read_u8()).await;
+        tokio::time::sleep(REMOVED_NODE_GRACE).await;
+        assert_eq!(worker.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
@@ -425,7 +434,7 @@ mod tests {
         connection.read_u8().await.unwrap();
         identity.set_denied_nodes(["m2".to_owned()].into());
         connection.read_u8().await.unwrap();
-        tokio::time::sleep(REMOVED_MANAGER_GRACE).await;
+        tokio::time::sleep(REMOVED_NODE_GRACE).await;
         assert_eq!(connection.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     }
 
