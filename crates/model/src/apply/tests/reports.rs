@@ -2,9 +2,12 @@
 //! which it left load balancing.
 
 use super::fixture::{ApplyFixture, WEB, new_task};
+use crate::ClusterVersion;
 use crate::command::{ApplyReply, Command, StatusReport};
+use crate::endpoint::has_dns_name;
 use crate::id::{NodeId, TaskId};
-use crate::task::{DesiredState, ObservedState};
+use crate::spec::{Mount, MountKind};
+use crate::task::{DesiredState, ObservedState, Task};
 
 #[test]
 fn late_and_duplicate_reports_are_ignored() {
@@ -89,4 +92,25 @@ fn message_updates_within_a_state_are_monotonic() {
     assert_eq!(send_message(3, "c"), (true, "c".into()));
     assert_eq!(send_message(2, "b"), (false, "c".into()));
     assert_eq!(send_message(3, "c"), (false, "c".into()), "a duplicate is ignored");
+}
+
+/// Managers of 0.4.0 must compute the same state during a rolling upgrade.
+#[test]
+fn starting_task_has_a_name_only_with_a_volume_and_from_0_5_on() {
+    for (version, has_volume, expected) in [
+        (ClusterVersion::V0_4, true, false),
+        (ClusterVersion::V0_5, false, false),
+        (ClusterVersion::V0_5, true, true),
+    ] {
+        let mut fixture = ApplyFixture::with_web_service();
+        assert!(fixture.add_task(10, new_task(1, DesiredState::Running)));
+        let kind = MountKind::Volume { name: "data".into() };
+        let mount = has_volume.then_some(Mount { kind, target: "/data".into(), read_only: false });
+        fixture.update(WEB, |spec| spec.task.container.mounts.extend(mount)).expect("updated");
+        let revision = fixture.state.service(WEB).expect("exists").revision;
+        let mut task = Task { revision, ..fixture.task(10).clone() };
+        task.status.state = ObservedState::Starting;
+        fixture.state.tables.version = version;
+        assert_eq!(has_dns_name(&fixture.state, &task), expected, "{version:?} {has_volume}");
+    }
 }
