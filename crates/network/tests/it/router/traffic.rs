@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read};
-use std::net::{Ipv4Addr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::time::{Duration, Instant};
 
 use cluster_network::router::task_addresses;
 use cluster_network::{Bridge, BridgeConfig, Router};
+use socket2::{Domain, Socket, Type};
 use tokio::io::AsyncReadExt;
 
 use super::harness::{
@@ -201,11 +202,25 @@ fn connections_to_a_lost_host_are_aborted() {
             open_echo_stream(&a, [10, 1, 2, 3], 80).await,
         ];
         sh("ip link set port2 down");
+        // These connections begin before the loss is known.
+        let handshakes = with_netns(&a, async {
+            [service, [10, 1, 2, 3].into()].map(|ip| {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+                socket.set_nonblocking(true).unwrap();
+                let error = socket.connect(&SocketAddrV4::new(ip, 80).into()).unwrap_err();
+                assert_eq!(error.raw_os_error(), Some(libc::EINPROGRESS));
+                socket
+            })
+        })
+        .await;
         cluster.hosts.pop();
         cluster.apply().await;
         for mut stream in streams {
             let error = stream.read(&mut [0]).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::ConnectionAborted);
+        }
+        for socket in handshakes {
+            assert!(socket.take_error().unwrap().is_some(), "the handshake still waits");
         }
     });
 }
