@@ -56,9 +56,19 @@ impl RaftNode {
         Some(members.into_iter().map(to_status).collect())
     }
 
+    /// Refuses a learner that has acknowledged no entry to this leader. Neither its silence nor its lag reveals that while the
+    /// term and the log are short.
+    fn check_new_voter(&self, id: NodeId) -> Result<(), MembersError> {
+        if !self.members().iter().any(|member| member.id == id && member.matched_index.is_some()) {
+            let reason = format!("manager {id} has not received the log from this leader yet");
+            return Err(MembersError::NotDone { reason });
+        }
+        self.check_new_voter_version(id).map_err(|reason| MembersError::NotDone { reason })
+    }
+
     /// Promotes a learner to voter. This manager must be the leader.
     pub async fn promote_learner(&self, id: NodeId) -> Result<u64, MembersError> {
-        self.check_new_voter_version(id).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter(id)?;
         let add = ChangeMembers::AddVoterIds(BTreeSet::from([id.0]));
         Ok(self.change_membership(add, false, self.timing().propose_timeout).await?)
     }
@@ -71,7 +81,7 @@ impl RaftNode {
 
     /// Promotes one manager and demotes another in a single change. This manager must be the leader.
     pub async fn swap_voter(&self, promote: NodeId, demote: NodeId) -> Result<u64, MembersError> {
-        self.check_new_voter_version(promote).map_err(|reason| MembersError::NotDone { reason })?;
+        self.check_new_voter(promote)?;
         let voters = self.members().into_iter().filter(|member| member.voter);
         let mut new_voters: BTreeSet<u64> = voters.map(|member| member.id.0).collect();
         new_voters.remove(&demote.0);

@@ -63,3 +63,15 @@ async fn cancelled_request_does_not_interrupt_change() {
         assert_eq!(voter_sets(first), [[1, 2].into()]);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn learner_without_the_log_does_not_become_a_voter() {
+    let mut group = TestGroup::start_unjoined(2, |_| {}).await;
+    group.managers[1].kill().await;
+    let (first, second) = (group.managers[0].node(), &group.managers[1]);
+    first.bootstrap(bootstrap_command()).await.unwrap();
+    first.raft().add_learner(second.id.0, Node::new(second.address), false).await.unwrap();
+    first.promote_learner(second.id).await.unwrap_err();
+    first.swap_voter(second.id, first.id()).await.unwrap_err();
+    assert_eq!(voter_sets(first), [[1].into()]);
+}
