@@ -57,10 +57,12 @@ impl ManagerAddresses {
         book.last_returned.clone()
     }
 
-    /// Returns a random address, for a one-off request.
-    pub fn pick_random(&self) -> String {
+    /// Returns the address for a one-off request. The first attempt goes to the session's manager, because the configured
+    /// addresses may be those of lost managers. A retry goes to a random one.
+    pub fn for_request(&self, is_retry: bool) -> String {
         let book = lock(&self.book);
         match book.shuffled.len() {
+            _ if !is_retry && !book.last_returned.is_empty() => book.last_returned.clone(),
             0 => String::new(),
             count => book.shuffled[rand::rng().random_range(0..count)].clone(),
         }
@@ -119,6 +121,7 @@ mod tests {
         let managers =
             ManagerAddresses::new(data.clone(), member, vec!["a:1".into(), "b:1".into()]);
         let mut seen: Vec<_> = (0..2).map(|_| managers.next()).collect();
+        assert!((0..20).all(|_| managers.for_request(false) == seen[1]));
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1"]);
         assert!(managers.update(vec!["c:1".into(), "d:1".into()]));

@@ -121,11 +121,12 @@ pub async fn run(
         let trusted_cas = identity.ca_digests();
         let must_confirm =
             is_compliant && state.requirements.is_some_and(|required| required.needs_confirmation);
+        let manager = managers.for_request(failures > 0);
         let result = match action {
             RenewalAction::Wait(_)
                 if must_confirm && confirmed_cas.as_ref() != Some(&trusted_cas) =>
             {
-                let sent = rpc::confirm_trust(&tls, &managers).await;
+                let sent = rpc::confirm_trust(&tls, &manager).await;
                 sent.map(|()| confirmed_cas = Some(trusted_cas))
             }
             RenewalAction::Wait(seconds) => {
@@ -142,8 +143,8 @@ pub async fn run(
                 }
                 continue;
             }
-            RenewalAction::Renew => rpc::renew(&tls, &dir, &managers).await,
-            RenewalAction::Recover => rpc::recover(&tls, &dir, &managers).await,
+            RenewalAction::Renew => rpc::renew(&tls, &dir, &manager).await,
+            RenewalAction::Recover => rpc::recover(&tls, &dir, &manager).await,
         };
         match result {
             Ok(()) => {

@@ -13,39 +13,26 @@ use cluster_wire::error::{code_of, hint_of};
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::managers::ManagerAddresses;
-
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Domain separation prefix for the CSR that is signed with an expired certificate's key. Managers expect this value.
 const RECOVER_SIGNATURE_PREFIX: &[u8] = b"cluster recover";
 
-async fn connect_to_ca(
-    client: &TlsClient,
-    managers: &ManagerAddresses,
-) -> anyhow::Result<CaClient<Channel>> {
+async fn connect_to_ca(client: &TlsClient, manager: &str) -> anyhow::Result<CaClient<Channel>> {
     let options = ChannelOptions { request_timeout: Some(REQUEST_TIMEOUT), ..Default::default() };
-    Ok(CaClient::new(connect(&managers.pick_random(), client, &options).await?))
+    Ok(CaClient::new(connect(manager, client, &options).await?))
 }
 
 /// Requests a new certificate, authenticating with the current, valid certificate.
-pub(super) async fn renew(
-    tls: &TlsIdentity,
-    dir: &Path,
-    managers: &ManagerAddresses,
-) -> anyhow::Result<()> {
+pub(super) async fn renew(tls: &TlsIdentity, dir: &Path, manager: &str) -> anyhow::Result<()> {
     let key = KeyAndCsr::generate()?;
     let csr_der = pem::parse(&key.csr_pem)?.into_contents();
-    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), managers).await?;
+    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), manager).await?;
     let response = ca.renew(RenewRequest { csr_der }).await.map_err(status_to_error)?.into_inner();
     install_certificate(tls, dir, key, response)
 }
 
 /// Requests a new certificate, authenticating with the key of an expired certificate.
-pub(super) async fn recover(
-    tls: &TlsIdentity,
-    dir: &Path,
-    managers: &ManagerAddresses,
-) -> anyhow::Result<()> {
+pub(super) async fn recover(tls: &TlsIdentity, dir: &Path, manager: &str) -> anyhow::Result<()> {
     let key = KeyAndCsr::generate()?;
     let csr_der = pem::parse(&key.csr_pem)?.into_contents();
     let identity = tls.identity();
@@ -54,19 +41,16 @@ pub(super) async fn recover(
         signature: identity.sign(&[RECOVER_SIGNATURE_PREFIX, &csr_der].concat())?,
         csr_der,
     };
-    let mut ca = connect_to_ca(&TlsClient::anonymous(tls)?, managers).await?;
+    let mut ca = connect_to_ca(&TlsClient::anonymous(tls)?, manager).await?;
     let response = ca.recover(request).await.map_err(status_to_error)?.into_inner();
     install_certificate(tls, dir, key, response)
 }
 
 /// Reports to a manager which CAs this node trusts, authenticating with the current certificate.
-pub(super) async fn confirm_trust(
-    tls: &TlsIdentity,
-    managers: &ManagerAddresses,
-) -> anyhow::Result<()> {
+pub(super) async fn confirm_trust(tls: &TlsIdentity, manager: &str) -> anyhow::Result<()> {
     let digests = tls.identity().ca_digests();
     let ca_digests = digests.iter().map(ToString::to_string).collect();
-    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), managers).await?;
+    let mut ca = connect_to_ca(&TlsClient::for_any_manager(tls), manager).await?;
     ca.confirm_trust(ConfirmTrustRequest { ca_digests }).await.map_err(status_to_error)?;
     Ok(())
 }
