@@ -107,16 +107,18 @@ async fn ulimits_apply_to_command_and_execs(bench: Arc<dyn RuntimeFixture>) {
     );
     bench.runtime().create(&spec).await.expect("create");
     bench.runtime().start(&spec.id).await.expect("start");
-    // Retry, because runc is a Go program that raises its own soft `nofile` limit at startup, occasionally after the
-    // container's limit was applied.
-    let mut out = String::new();
-    for _ in 0..5 {
-        let exec = ExecSpec::new(["sh", "-c", "ulimit -n; ulimit -Hn; ulimit -c"]);
-        out = run_exec(&*bench, &spec.id, exec).await.1;
-        if out.starts_with("100") {
-            break;
+    // Retry, because runc is a Go program that raises its own soft `nofile` limit at startup, sometimes after the
+    // container's limit was applied. On a busy host, that happens many times in a row.
+    let out = within("an exec keeps the soft limit", async {
+        loop {
+            let exec = ExecSpec::new(["sh", "-c", "ulimit -n; ulimit -Hn; ulimit -c"]);
+            let out = run_exec(&*bench, &spec.id, exec).await.1;
+            if !out.starts_with("200\n") {
+                break out;
+            }
         }
-    }
+    })
+    .await;
     assert_eq!(out, "100\n200\n0\n");
     within("the command logs the same limits", async {
         while crate::contract::logs::read_log_text(&*bench, &spec.id).await != out {}
