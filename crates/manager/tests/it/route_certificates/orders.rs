@@ -74,7 +74,6 @@ async fn new_leader_finishes_pending_order() {
     env.create_routes_with_dns("web", &[APP]).await;
     env.wait_for_ingress("the CA's request", |ingress| ingress.request_count > 0).await;
     env.kill_leader().await;
-    env.ingress.send_modify(|ingress| ingress.is_paused = false);
     env.wait_for_certificate(APP).await;
     assert_eq!((pebble.order_count(), pebble.account_count()), (1, 1));
 }
@@ -204,7 +203,6 @@ async fn compromised_certificate_is_revoked_once_replaced() {
     env.ingress.send_modify(|ingress| ingress.is_paused = true);
     env.retry_certificate(APP, true).await.unwrap();
     env.kill_leader().await;
-    env.ingress.send_modify(|ingress| ingress.is_paused = false);
 
     let new = env.wait_for_new_certificate(&old).await;
     let poll_revoked = async || {

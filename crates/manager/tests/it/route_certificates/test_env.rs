@@ -56,16 +56,20 @@ impl RouteTestEnv {
         Self { cluster, challenge_port: port, ingress, manager, worker }
     }
 
-    /// Kills the leader. The fake worker does not reconnect by itself, so it first moves to another manager if its own
-    /// has been elected meanwhile.
+    /// Kills the leader, resumes the ingress, and waits for the next leader. The fake worker then reconnects, because its
+    /// manager may be the dead one, or may have closed its session during a long election.
     pub async fn kill_leader(&mut self) {
         let leader = eventually("the leader", async || self.cluster.leader(0).await).await;
         if leader == self.manager {
             self.manager = (leader + 1) % self.cluster.managers.len();
-            let session = self.worker.connect(&self.cluster.managers[self.manager]).await;
-            tokio::spawn(sync_ingress(session, Arc::clone(&self.ingress)));
         }
         self.cluster.managers[leader].kill();
+        self.ingress.send_modify(|ingress| ingress.is_paused = false);
+        let successor =
+            async || self.cluster.leader(self.manager).await.filter(|new| *new != leader);
+        eventually("a new leader", successor).await;
+        let session = self.worker.connect(&self.cluster.managers[self.manager]).await;
+        tokio::spawn(sync_ingress(session, Arc::clone(&self.ingress)));
     }
 
     pub fn control(&self) -> ControlClient<Channel> {
@@ -162,7 +166,7 @@ impl RouteTestEnv {
 /// Copies the certificates and challenges that the session receives to the fake ingress, and acknowledges them.
 async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<FakeIngress>>) {
     let mut acked_version = None;
-    while session.receive_one().await {
+    loop {
         let view = &session.view;
         ingress.send_modify(|ingress| {
             ingress.certificates.clone_from(&view.certificates);
@@ -172,6 +176,9 @@ async fn sync_ingress(mut session: WorkerSession, ingress: Arc<watch::Sender<Fak
         if acked_version != view.endpoints_version {
             acked_version = view.endpoints_version;
             session.acknowledge_endpoints(acked_version.unwrap()).await;
+        }
+        if !session.receive_one().await {
+            return;
         }
     }
 }
