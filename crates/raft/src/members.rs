@@ -230,6 +230,7 @@ impl RaftNode {
         }
         let ids = BTreeSet::from([id.0]);
         let change = if member.voter {
+            self.check_remaining_voters(id)?;
             ChangeMembers::RemoveVoters(ids)
         } else {
             ChangeMembers::RemoveNodes(ids)

@@ -1,6 +1,7 @@
 //! Operations of the leader: the status of its peers, promotion and demotion of voters, and leadership handover.
 //!
-//! `cluster_planner::managers` decides which changes are safe. This module does not repeat these checks.
+//! `cluster_planner::managers` decides which changes are safe. This module adds only the checks that a new leader needs, because it
+//! has not yet observed any silence.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use super::joint_consensus::MembersError;
 use super::leadership::is_caught_up;
 use super::members::RaftMember;
 use super::node::RaftNode;
+use super::propose::AttemptError;
 use super::types::Metrics;
 
 /// Maximum number of entries by which the next leader may lag. With more, the group would have no leader while that
@@ -66,6 +68,21 @@ impl RaftNode {
         self.check_new_voter_version(id).map_err(|reason| MembersError::NotDone { reason })
     }
 
+    /// Refuses to take away a vote unless a majority of the other voters has acknowledged an entry to this leader. Just after an
+    /// election, a dead voter has not been silent for long enough to count as unreachable.
+    pub(super) fn check_remaining_voters(&self, leaving: NodeId) -> Result<(), AttemptError> {
+        let mut voters = self.members();
+        voters.retain(|member| member.voter && member.id != leaving);
+        let answering = voters.iter().filter(|voter| voter.matched_index.is_some()).count();
+        if 2 * answering > voters.len() {
+            return Ok(());
+        }
+        Err(AttemptError::NoEffect(format!(
+            "only {answering} of the {} remaining voters have answered the new leader; try again shortly",
+            voters.len()
+        )))
+    }
+
     /// Promotes a learner to voter. This manager must be the leader.
     pub async fn promote_learner(&self, id: NodeId) -> Result<u64, MembersError> {
         self.check_new_voter(id)?;
@@ -75,6 +92,7 @@ impl RaftNode {
 
     /// Demotes a voter to learner. This manager must be the leader.
     pub async fn demote_voter(&self, id: NodeId) -> Result<u64, MembersError> {
+        self.check_remaining_voters(id)?;
         let remove = ChangeMembers::RemoveVoters(BTreeSet::from([id.0]));
         Ok(self.change_membership(remove, true, self.timing().propose_timeout).await?)
     }

@@ -75,3 +75,18 @@ async fn learner_without_the_log_does_not_become_a_voter() {
     first.swap_voter(second.id, first.id()).await.unwrap_err();
     assert_eq!(voter_sets(first), [[1].into()]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_leader_does_not_count_on_a_dead_voter() {
+    let mut group = TestGroup::start(3, |_| {}).await;
+    let dead = group.leader().await;
+    group.managers[dead].kill().await;
+    let leader = group.leader().await;
+    let follower = group.managers[3 - dead - leader].id;
+    let node = group.managers[leader].node();
+    node.demote_voter(follower).await.unwrap_err();
+    node.remove_manager(follower).await.unwrap_err();
+    assert_eq!(voter_sets(node), [[1, 2, 3].into()]);
+    node.propose(write_command(1)).await.unwrap();
+    node.remove_manager(group.managers[dead].id).await.unwrap();
+}
