@@ -57,12 +57,13 @@ impl ManagerAddresses {
         book.last_returned.clone()
     }
 
-    /// Returns the address for a one-off request. The first attempt goes to the session's manager, because the configured
-    /// addresses may be those of lost managers. A retry goes to a random one.
-    pub fn for_request(&self, is_retry: bool) -> String {
+    /// Returns the address for a one-off request that has failed `failures` times. Attempts alternate between the session's
+    /// manager and a random one, because the former may be faulty and the latter lost.
+    pub fn for_request(&self, failures: u32) -> String {
         let book = lock(&self.book);
+        let prefers_session = failures.is_multiple_of(2) && !book.last_returned.is_empty();
         match book.shuffled.len() {
-            _ if !is_retry && !book.last_returned.is_empty() => book.last_returned.clone(),
+            _ if prefers_session => book.last_returned.clone(),
             0 => String::new(),
             count => book.shuffled[rand::rng().random_range(0..count)].clone(),
         }
@@ -121,7 +122,8 @@ mod tests {
         let managers =
             ManagerAddresses::new(data.clone(), member, vec!["a:1".into(), "b:1".into()]);
         let mut seen: Vec<_> = (0..2).map(|_| managers.next()).collect();
-        assert!((0..20).all(|_| managers.for_request(false) == seen[1]));
+        assert!((0..20).all(|round| managers.for_request(2 * round) == seen[1]));
+        assert!((0..100).any(|_| managers.for_request(1) == seen[0]));
         seen.sort();
         assert_eq!(seen, ["a:1", "b:1"]);
         assert!(managers.update(vec!["c:1".into(), "d:1".into()]));

@@ -121,7 +121,7 @@ pub async fn run(
         let trusted_cas = identity.ca_digests();
         let must_confirm =
             is_compliant && state.requirements.is_some_and(|required| required.needs_confirmation);
-        let manager = managers.for_request(failures > 0);
+        let manager = managers.for_request(failures);
         let result = match action {
             RenewalAction::Wait(_)
                 if must_confirm && confirmed_cas.as_ref() != Some(&trusted_cas) =>
@@ -131,7 +131,7 @@ pub async fn run(
             }
             RenewalAction::Wait(seconds) => {
                 backoff.reset();
-                just_renewed = false;
+                (failures, just_renewed) = (0, false);
                 let delay = CHECK_INTERVAL.min(Duration::from_secs(seconds));
                 tokio::select! {
                     () = tokio::time::sleep(delay) => {}
