@@ -282,6 +282,8 @@ fn assert_workloads_resume(cluster: &Cluster, release: &ReleaseFixtures) {
 /// readable.
 fn assert_protected_volume_intact(cluster: &Cluster) {
     cluster.lab().start(SECOND_WORKER).expect("the second worker's node starts");
+    // The process of a task exists before the manager knows that it runs.
+    cluster.wait_running(LEDGER, 1, SHORT_TIMEOUT);
     let copy = cluster.lab().dir().join("ledger.txt");
     cluster.ctl_ok(&["cp", &format!("{LEDGER}:/data/kept.txt"), &copy.display().to_string()]);
     assert_eq!(fs::read_to_string(&copy).expect("the copied file"), "kept\n");
