@@ -119,6 +119,13 @@ fn postgres_rewrites_a_nearly_full_volume_through_two_failovers() {
     let count = db.query("SELECT count(*) FROM bulk").expect("counted");
     assert_eq!(count, [(BATCHES * ROWS_PER_BATCH).to_string()]);
     env.amcheck("db");
-    let percent = part["used_bytes"].as_u64().expect("measured") * 100 / VOLUME_BYTES;
-    assert!((75..100).contains(&percent), "{part}");
+    // `max_wal_size` is a soft limit, so the size of the files differs between runs.
+    env.wait("the used space is that of the files, without old blocks", || {
+        let du = env.shell("db", &format!("du -sk {} | cut -f1", db.kind.data_dir()));
+        let files = du.trim().parse::<u64>().expect("a size in KiB") << 10;
+        let used = env.part("db")["used_bytes"].as_u64().expect("measured");
+        assert!(files > VOLUME_BYTES / 4 * 3, "the files have only {files} bytes");
+        let is_close = used.abs_diff(files) < VOLUME_BYTES / 100;
+        is_close.then_some(()).ok_or(format!("{used} bytes are used, and the files have {files}"))
+    });
 }
