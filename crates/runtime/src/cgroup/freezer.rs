@@ -11,6 +11,9 @@ use std::time::{Duration, Instant};
 use super::{Cgroup, missing_controller, read_keyed_value, subdirs, write_file};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
+/// After this time, an unfinished freeze of cgroup v1 is undone for one poll. A process in `execve` waits for its other
+/// threads to exit, which they cannot do while they are frozen. The time then doubles, so that slow disk I/O can finish.
+const V1_FIRST_ATTEMPT: Duration = Duration::from_millis(50);
 
 /// A cgroup's directory in the hierarchy that provides the freezer.
 enum FreezerDir {
@@ -49,6 +52,7 @@ impl Cgroup {
     /// the caller must thaw the cgroup.
     pub fn freeze(&self, deadline: Instant) -> io::Result<()> {
         let freezer = self.freezer_dir()?;
+        let (mut attempt_start, mut attempt_time) = (Instant::now(), V1_FIRST_ATTEMPT);
         loop {
             // Repeat the write in each iteration, because cgroup v1 may miss a process that was just forked.
             freezer.set_frozen(true)?;
@@ -58,6 +62,10 @@ impl Cgroup {
             if Instant::now() >= deadline {
                 let reason = "its processes did not freeze in time";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
+            }
+            if matches!(freezer, FreezerDir::V1(_)) && attempt_start.elapsed() > attempt_time {
+                freezer.set_frozen(false)?;
+                (attempt_start, attempt_time) = (Instant::now(), attempt_time * 2);
             }
             thread::sleep(POLL_INTERVAL);
         }
