@@ -29,6 +29,12 @@ pub enum ImageError {
     #[error("no reachable worker has the built image `{reference}`: deploy its stack again")]
     BuiltImageUnavailable { reference: String },
 
+    /// The store lacks the compressed form of a layer.
+    #[error(
+        "an old release stored image `{reference}` without its archive: load it again with `image load`"
+    )]
+    NotExportable { reference: String },
+
     /// The registry responded that it has no such repository or tag.
     #[error(
         "registry `{registry}` has no image `{reference}`: check the name and tag, push it there, \
@@ -151,6 +157,7 @@ impl ImageError {
         match self {
             Self::InvalidReference { .. }
             | Self::NotInStore { .. }
+            | Self::NotExportable { .. }
             | Self::NotInRegistry { .. }
             | Self::BlobNotInRegistry { .. }
             | Self::Unauthorized { .. }

@@ -54,6 +54,9 @@ impl ImageStore {
     pub async fn export(&self, pinned: &ImageReference) -> Result<(ExportDir, u64)> {
         let not_found = || ImageError::NotInStore { reference: pinned.to_string() };
         let image = self.find_local(pinned).await?.ok_or_else(not_found)?;
+        if !image.diff_ids.iter().all(|id| self.inner.layout.has_packed_layer(id)) {
+            return Err(ImageError::NotExportable { reference: pinned.to_string() });
+        }
         let (dir, is_loaded) = (self.create_export_dir().await?, self.is_loaded(pinned));
         self.with_inner_blocking("exporting the image", move |store| {
             let manifest = &image.manifest_digest;

@@ -164,6 +164,7 @@ async fn registry_serves_only_tags_and_content_that_no_worker_has() {
     assert_eq!(registry.requests("").len(), request_count, "the index, too, came from the worker");
     // A layer that an earlier release stored has no packed form.
     std::fs::remove_file(packed_path(&first, &image.layers[1])).unwrap();
+    assert!(matches!(first.store.export(&pinned).await, Err(ImageError::NotExportable { .. })));
     let blob_count = registry.requests("/blobs/").len();
     pull(&store_with_peers(vec![TestPeer::new(&first)]), &pinned).await.unwrap();
     assert_eq!(registry.requests("/blobs/").len(), blob_count + 1);
