@@ -11,9 +11,10 @@ use std::time::{Duration, Instant};
 use super::{Cgroup, missing_controller, read_keyed_value, subdirs, write_file};
 
 const POLL_INTERVAL: Duration = Duration::from_micros(500);
-/// After this time, an unfinished freeze of cgroup v1 is undone for one poll. A process in `execve` waits for its other
-/// threads to exit, which they cannot do while they are frozen. The time then doubles, so that slow disk I/O can finish.
-const V1_FIRST_ATTEMPT: Duration = Duration::from_millis(50);
+/// At these times after its start, an unfinished freeze of cgroup v1 is undone for one poll. A process in `execve` waits for
+/// its other threads to exit, which they cannot do while they are frozen. There are no later thaws, because each lets
+/// processes start new I/O, for which a freeze on a slow disk has no time.
+const V1_THAW_TIMES: [Duration; 2] = [Duration::from_millis(50), Duration::from_millis(100)];
 
 /// A cgroup's directory in the hierarchy that provides the freezer.
 enum FreezerDir {
@@ -52,7 +53,8 @@ impl Cgroup {
     /// the caller must thaw the cgroup.
     pub fn freeze(&self, deadline: Instant) -> io::Result<()> {
         let freezer = self.freezer_dir()?;
-        let (mut attempt_start, mut attempt_time) = (Instant::now(), V1_FIRST_ATTEMPT);
+        let start = Instant::now();
+        let mut thaw_times = V1_THAW_TIMES.into_iter().peekable();
         loop {
             // Repeat the write in each iteration, because cgroup v1 may miss a process that was just forked.
             freezer.set_frozen(true)?;
@@ -63,9 +65,10 @@ impl Cgroup {
                 let reason = "its processes did not freeze in time";
                 return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
             }
-            if matches!(freezer, FreezerDir::V1(_)) && attempt_start.elapsed() > attempt_time {
+            if matches!(freezer, FreezerDir::V1(_))
+                && thaw_times.next_if(|time| start.elapsed() > *time).is_some()
+            {
                 freezer.set_frozen(false)?;
-                (attempt_start, attempt_time) = (Instant::now(), attempt_time * 2);
             }
             thread::sleep(POLL_INTERVAL);
         }
