@@ -74,7 +74,10 @@ pub(crate) async fn snapshot(
         }
         for_each_copy(copies, move |copy| copy.delete(kind, number)).await?;
     }
-    Err(io::Error::other("its task did not stand still for the snapshots of all its volumes"))
+    Err(io::Error::other(
+        "its task could not be kept paused for the snapshots of all its volumes; the node's disk may be too slow, \
+         or the task may be restarting",
+    ))
 }
 
 fn tasks_using(volumes: &LocalVolumes, copies: &[CopySubvolumes]) -> Vec<TaskId> {
