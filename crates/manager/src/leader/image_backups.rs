@@ -37,6 +37,8 @@ struct LastAttempt {
     /// The number of consecutive failures, and the last error.
     failures: u32,
     error: String,
+    /// The last of these errors from a worker that runs the image. Other workers may only report that they cannot fetch it.
+    holder_error: Option<String>,
 }
 
 impl LastAttempt {
@@ -52,6 +54,12 @@ impl LastAttempt {
 
 type Attempts = BTreeMap<String, LastAttempt>;
 
+struct SyncRequest {
+    image: String,
+    node: NodeId,
+    is_holder: bool,
+}
+
 pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
     let (mut attempts, mut last_repository) = (Attempts::new(), None);
     loop {
@@ -64,7 +72,7 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
         }
         let next = repository.as_ref().and_then(|_| next_request(&state, &mut attempts));
         context.health.set_warning(WarningKind::ImageBackupFailed, warning(&attempts));
-        let Some((image, node)) = next else {
+        let Some(SyncRequest { image, node, is_holder }) = next else {
             drop(state);
             tokio::time::sleep_until(context.clock.next_tick(SCAN_INTERVAL)).await;
             continue;
@@ -77,15 +85,30 @@ pub async fn run(context: ManagerContext) -> anyhow::Result<()> {
             repository,
             kept_digests: kept_digests.collect(),
         };
-        let (failures, error) = match synchronize(&context, node, sync).await {
-            Ok(()) => (0, String::new()),
-            Err(error) => {
-                tracing::warn!(image, error, "failed to back up or restore an image");
-                (attempts.get(&image).map_or(0, |last| last.failures).saturating_add(1), error)
-            }
-        };
-        attempts.insert(image, LastAttempt { at: Instant::now(), failures, error });
+        let result = synchronize(&context, node, sync).await;
+        if let Err(error) = &result {
+            tracing::warn!(image, error, "failed to back up or restore an image");
+        }
+        record_attempt(&mut attempts, image, result, is_holder);
     }
+}
+
+fn record_attempt(
+    attempts: &mut Attempts,
+    image: String,
+    result: Result<(), String>,
+    is_holder: bool,
+) {
+    let (failures, error, holder_error) = match (result, attempts.remove(&image)) {
+        (Ok(()), _) => (0, String::new(), None),
+        (Err(error), last) => {
+            let (failures, earlier) =
+                last.map_or((0, None), |last| (last.failures, last.holder_error));
+            let holder_error = is_holder.then(|| error.clone()).or(earlier);
+            (failures.saturating_add(1), error, holder_error)
+        }
+    };
+    attempts.insert(image, LastAttempt { at: Instant::now(), failures, error, holder_error });
 }
 
 /// Asks without the repository first, so that a worker gets its credentials only for an image that no registry has.
@@ -115,7 +138,7 @@ fn repository(state: &State) -> Option<Repository> {
 }
 
 /// Returns the image that is due next, and the worker to ask. New images come first, and among them those for which tasks wait.
-fn next_request(state: &State, attempts: &mut Attempts) -> Option<(String, NodeId)> {
+fn next_request(state: &State, attempts: &mut Attempts) -> Option<SyncRequest> {
     let mut images = image_copies::current_images(state);
     let names: BTreeSet<&str> = images.iter().map(|image| image.name.as_str()).collect();
     attempts.retain(|name, _| names.contains(name.as_str()));
@@ -129,10 +152,10 @@ fn next_request(state: &State, attempts: &mut Attempts) -> Option<(String, NodeI
         // After the holders, other workers get their turn, because a holder may be unable to reach the target.
         let is_able =
             |id: &NodeId| state.node(*id).is_some_and(|node| node.supports(ClusterVersion::V0_5));
-        let holder = holders.into_iter().filter(is_able).nth(failures);
+        let holder = holders.iter().copied().filter(is_able).nth(failures);
         let other = || image.next_holder(state, &BTreeSet::new(), failures).filter(is_able);
         let node = holder.or_else(other)?;
-        Some((image.name, node))
+        Some(SyncRequest { image: image.name, node, is_holder: holders.contains(&node) })
     })
 }
 
@@ -143,9 +166,35 @@ fn warning(attempts: &Attempts) -> Option<String> {
         0 => String::new(),
         count => format!(" (and {count} more)"),
     };
+    let earlier = last.holder_error.as_ref().filter(|error| **error != last.error);
+    let earlier =
+        earlier.map_or(String::new(), |error| format!("; an earlier one failed on {error}"));
     Some(format!(
-        "the image {}{others} is in no registry, and cannot be backed up or restored; the last attempt failed on {}",
+        "the image {}{others} is in no registry, and cannot be backed up or restored; the last attempt failed on {}{earlier}",
         image.split('@').next().unwrap_or(image),
         last.error
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_keeps_the_error_of_a_worker_that_runs_the_image() {
+        let mut attempts = Attempts::new();
+        let mut fail = |error: &str, is_holder| {
+            record_attempt(&mut attempts, "app".into(), Err(error.into()), is_holder);
+            warning(&attempts).unwrap_or_default()
+        };
+        for _ in 1..FAILURES_BEFORE_WARNING {
+            assert_eq!(fail("a: old", true), "");
+        }
+        assert!(
+            fail("b: no image", false).ends_with("on b: no image; an earlier one failed on a: old")
+        );
+        assert!(fail("a: new", true).ends_with("the last attempt failed on a: new"));
+        record_attempt(&mut attempts, "app".into(), Ok(()), false);
+        assert_eq!(warning(&attempts), None);
+    }
 }
