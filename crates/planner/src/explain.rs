@@ -95,8 +95,13 @@ pub fn task(view: &State, id: TaskId, now_ms: u64) -> TaskExplanation {
 /// reason.
 pub fn traffic_withheld_reason(view: &State, task: &Task) -> Option<String> {
     let (volume, part) = task.is_serving().then(|| view.awaited_restore(task))??;
+    let awaited = if view.branch_of_volume(volume).is_some() {
+        "prepared for the branch"
+    } else {
+        "restored"
+    };
     Some(format!(
-        "gets no connections until {volume}/{part} is restored; see `clusterctl volume inspect {volume}`"
+        "gets no connections until {volume}/{part} is {awaited}; see `clusterctl volume inspect {volume}`"
     ))
 }
 
