@@ -1,12 +1,12 @@
 //! The worst day: all servers are destroyed, and one command brings the site back from its backups.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use cluster_tests::data::{ProcessGroupGuard, SftpServer};
+use serde_json::Value;
 use xtask::cargo;
 
 use super::{FirstDay, VOLUME, health, print_progress, provision, wait_for_current_copy};
@@ -44,15 +44,29 @@ impl FirstDay<'_> {
         self.sign_and_read(&lab.machines()[0])?;
         let drill = &self.drill;
         wait_for_current_copy(drill, VOLUME)?;
-        let mut nodes = BTreeSet::new();
-        for service in ["guestbook_web", "guestbook_db"] {
-            nodes.extend(
-                drill.running_task_rows(service)?.iter().map(|task| task["node"].to_string()),
-            );
-        }
-        ensure!(nodes.len() > 1, "all tasks run on {nodes:?}");
+        self.check_placement_waited()?;
         self.check_viewer(&path("anna.json"))?;
         health::check(drill)
+    }
+
+    /// Checks that the recovered cluster created its tasks only after all workers had joined, so that each worker was a
+    /// candidate. The two tasks may still share a node, because a task that waits for a restore has none yet.
+    fn check_placement_waited(&self) -> Result<()> {
+        let created_at_ms = |row: &Value| {
+            row["created_at_ms"].as_u64().with_context(|| format!("{row} has no creation time"))
+        };
+        let nodes = self.drill.ctl_list("node ls")?;
+        for service in ["guestbook_web", "guestbook_db"] {
+            let tasks = self.drill.running_task_rows(service)?;
+            let task = tasks.first().with_context(|| format!("{service} has no running task"))?;
+            for node in &nodes {
+                ensure!(
+                    created_at_ms(node)? <= created_at_ms(task)?,
+                    "{task} was created before {node} joined"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Makes an SFTP server on this computer the cluster's backup target, and writes the file `credentials` into `dir`.
