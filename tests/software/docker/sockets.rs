@@ -84,7 +84,7 @@ fn check_discover_grant(cluster: &Cluster, socket: &Path) {
         assert!(status == 200 && !body.to_string().contains("hidden"), "{path}: {body}");
     }
     assert!(docker_in_task(cluster, "service inspect web").stdout.contains("KEY=***"));
-    // Docker's client rounds a relative time down to a whole second, so `0s` would omit the latest events.
+    // `-1s` is one second from now. Docker's client rounds down to a whole second, so `0s` would omit the latest events.
     let events = docker_in_task(cluster, "events --since 1 --until=-1s").stdout;
     assert!(events.contains("service create") && !events.contains("hidden"), "{events}");
     assert_needs_grant(cluster, "service logs web", "view");
