@@ -47,6 +47,17 @@ impl DrillContext<'_> {
         self.ctl(&format!("service create {wait} --name {name} {options} web:1")).map(drop)
     }
 
+    /// Waits for the end of a worker's shutdown. Until then, powering it on does nothing.
+    pub(super) fn wait_until_off(&self, name: &str) -> Result<()> {
+        self.retry("the shutdown", || {
+            ensure!(
+                self.powered_workers().iter().all(|worker| worker.name() != name),
+                "{name} is still on"
+            );
+            Ok(())
+        })
+    }
+
     /// Like `create_service`, but the task also runs a shell script next to the web app.
     pub(super) fn create_with_script(&self, name: &str, options: &str, script: &str) -> Result<()> {
         let wait = self.wait_options();

@@ -125,13 +125,7 @@ pub(super) fn debian_upgrade(drill: &DrillContext<'_>) -> Result<()> {
     drill.lab.select_installed_kernel(&home)?;
     counter.ensure_no_loss_during(|| {
         drill.lab.shut_down(&home)?;
-        drill.retry("the shutdown", || {
-            ensure!(
-                drill.powered_workers().iter().all(|worker| worker.name() != home),
-                "{home} is still on"
-            );
-            Ok(())
-        })?;
+        drill.wait_until_off(&home)?;
         drill.power_on(&home)
     })?;
     let kernel = drill.shell(&home, "uname -r")?;

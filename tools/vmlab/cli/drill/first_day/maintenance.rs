@@ -41,6 +41,7 @@ impl FirstDay<'_> {
         })?;
 
         drill.lab.shut_down(&old.name())?;
+        drill.wait_until_off(&old.name())?;
         let nodes = drill.ctl_list("node ls")?;
         ensure!(
             nodes.len() == 2 && nodes.iter().all(|node| node["name"] == new.name()),
