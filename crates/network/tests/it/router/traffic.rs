@@ -366,8 +366,11 @@ fn worker_restart_keeps_devices_and_connections() {
         let b = cluster.add_task(1, "b", 3, &[1]).await;
         serve_greeting(&b, 80, 0).await;
         let mut stream = open_echo_stream(&a, [10, 1, 1, 3], 80).await;
-        let devices = || sh(&format!("nsenter --net={} ip -o link", dir.join("r1").display()));
+        // The kernel updates a link's operational state in the background, so the list omits it.
+        let list_devices = "ip -o link | sed -E 's/NO-CARRIER,| state [A-Z]+//g'";
+        let devices = || sh(&format!("nsenter --net={} {list_devices}", dir.join("r1").display()));
         let before = devices();
+        assert_eq!(before.matches(": task").count(), 2, "{before}");
         let netns = cluster.hosts[0].netns.clone();
         cluster.hosts[0].router =
             with_netns(&netns, Router::ensure(cluster.config(1))).await.unwrap();
