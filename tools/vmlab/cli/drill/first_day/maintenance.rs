@@ -81,11 +81,9 @@ impl FirstDay<'_> {
         cargo::run(
             init.args(lab.machines().iter().map(|server| format!("root@{}", server.name()))),
         )?;
-        self.load_web_image()?;
-        drill.create_service(SITE, &format!("--replicas 3 --route {},tls=off", visitors::HOST))?;
+        let tasks = self.create_site()?;
         let hook = DnsHook::start(lab)?;
         if previous_dir.is_some() {
-            let tasks = drill.running_task_ids(SITE)?;
             let command = format!("cluster upgrade --packages {}", self.package_dir.display());
             visitors::ensure_no_failure(lab, &hook, rate, || self.run_with_kills(&command))?;
             ensure_same_tasks(&tasks, &drill.running_task_ids(SITE)?, "the upgrade")?;
@@ -114,6 +112,22 @@ impl FirstDay<'_> {
         ensure!(nodes.len() == 3, "the replicas run on {nodes:?}");
         self.check_no_maintenance()?;
         health::check(drill)
+    }
+
+    /// Creates the site, and returns the IDs of its tasks. The commands are retried, because the managers of the previous
+    /// release can lose their leader on slow machines.
+    fn create_site(&self) -> Result<Vec<String>> {
+        let drill = &self.drill;
+        drill.retry("the image", || self.load_web_image())?;
+        drill.retry("the site", || {
+            if drill.ctl_list("service ls")?.is_empty() {
+                let options = format!("--replicas 3 --route {},tls=off", visitors::HOST);
+                drill.create_service(SITE, &options)?;
+            }
+            let tasks = drill.running_task_ids(SITE)?;
+            ensure!(tasks.len() == 3, "only the tasks {tasks:?} run");
+            Ok(tasks)
+        })
     }
 
     pub(super) fn load_web_image(&self) -> Result<()> {
