@@ -10,6 +10,7 @@
 //!   recently. It waits longer for a sleeping service, and during a verified update.
 
 mod balancer;
+mod connect_limit;
 mod expectation;
 mod http1;
 mod http2;
@@ -25,7 +26,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use self::balancer::QueuePermit;
 pub use self::balancer::{InFlightGuard, LoadBalancer, TaskEndpoint, TaskLease};
@@ -149,12 +150,11 @@ pub async fn send(
         let pool = &lease.task.pool;
         let pooled =
             selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
-        let is_reused = pooled.is_some();
         let connection = match pooled {
-            Some(connection) => Some(connection),
+            Some(connection) => Some((connection, true)),
             None => Box::pin(selection.connect(shared, entry, outgoing, &lease.task)).await,
         };
-        let Some(mut connection) = connection else {
+        let Some((mut connection, is_reused)) = connection else {
             selection.mark_failed(&lease.task);
             continue;
         };
@@ -292,26 +292,42 @@ impl TaskSelection {
         self.failed_tasks.push(task.clone());
     }
 
+    /// Opens a connection, unless one becomes idle while the attempt waits for its turn. Also returns whether the
+    /// connection is reused.
     async fn connect(
         &self,
         shared: &Shared,
         entry: &RouteEntry,
         outgoing: &OutgoingRequest,
         task: &Arc<TaskEndpoint>,
-    ) -> Option<TaskConnection> {
-        let now = Instant::now();
-        if now >= self.deadline {
+    ) -> Option<(TaskConnection, bool)> {
+        if Instant::now() >= self.deadline {
             return None;
         }
         let has_alternatives = entry.balancer.task_count() > self.failed_tasks.len() + 1;
-        let connect_deadline = now + shared.limits.connect_timeout;
-        let deadline =
-            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
+        let deadline_from = |now: Instant| {
+            let connect_deadline = now + shared.limits.connect_timeout;
+            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) }
+        };
         let port = entry.route.port;
-        let connecting =
-            timeout_at(deadline, shared.backends.connect(&task.id, port, outgoing.client_address));
+        let permit = tokio::select! {
+            biased;
+            () = task.removed.cancelled() => return None,
+            permit = task.connect_limit.acquire() => permit,
+            pooled = task.pool.wait_and_take(port, outgoing), if self.may_use_pool => {
+                return Some((pooled, true));
+            }
+            () = sleep_until(deadline_from(Instant::now())) => return None,
+        };
+        // The attempt gets a whole timeout of its own, because an aborted handshake is wasted work.
+        let started_at = Instant::now();
+        let connecting = timeout_at(
+            deadline_from(started_at),
+            shared.backends.connect(&task.id, port, outgoing.client_address),
+        );
         let stream = task.removed.run_until_cancelled(connecting).await?;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        task.connect_limit.release(permit, started_at.elapsed(), stream.is_ok());
         let stream = stream
             .inspect_err(
                 |error| tracing::debug!(task_id = task.id, port, %error, "failed to connect to a task"),
@@ -324,7 +340,7 @@ impl TaskSelection {
         } else {
             TaskConnection::Http1(Http1Connection::start(stream, port).await?)
         };
-        (!task.removed.is_cancelled()).then_some(connection)
+        (!task.removed.is_cancelled()).then_some((connection, false))
     }
 
     /// Waits until the task list changes, or until it is time to retry the tasks that failed.

@@ -11,6 +11,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::connect_limit::ConnectLimit;
 use super::pool::ConnectionPool;
 use crate::responses::{RecentResponses, ResponseFailures};
 use crate::{ServiceConfig, TaskConfig, lock};
@@ -54,6 +55,7 @@ pub struct TaskEndpoint {
     /// The value that identifies the task in sticky-session cookies. All nodes compute the same value.
     pub sticky_cookie: u64,
     pub pool: Arc<ConnectionPool>,
+    pub connect_limit: ConnectLimit,
     /// Cancelled when the task is removed from the configuration.
     pub removed: CancellationToken,
     is_local: bool,
@@ -260,6 +262,7 @@ impl TaskEndpoint {
             id: task.id.clone(),
             sticky_cookie: digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes),
             pool: Arc::default(),
+            connect_limit: ConnectLimit::default(),
             removed: CancellationToken::new(),
             is_local: task.is_local,
             trial_ends_at: has_trial.then(|| Instant::now() + TRIAL_DURATION),

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +33,8 @@ pub struct MockBackends {
     pub connect_attempts: Mutex<Vec<String>>,
     /// Connections that `connect` returns before it opens a real connection.
     pub injected_connections: Mutex<Vec<Box<dyn ByteStream>>>,
+    /// Whether new connection attempts never complete.
+    pub is_stalled: AtomicBool,
     pub deploys: Mutex<Vec<DeployHookRequest>>,
 }
 
@@ -45,7 +48,7 @@ impl ProxyBackends for MockBackends {
     ) -> io::Result<Box<dyn ByteStream>> {
         lock(&self.connect_attempts).push(task_id.to_owned());
         // The task ID `blackhole` simulates a connection attempt that never completes.
-        if task_id == "blackhole" {
+        if task_id == "blackhole" || self.is_stalled.load(Relaxed) {
             std::future::pending::<()>().await;
         }
         if let Some(connection) = lock(&self.injected_connections).pop() {

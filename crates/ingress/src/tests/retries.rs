@@ -1,6 +1,7 @@
 //! Tests of load balancing and retries.
 
 use std::io;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures::stream;
@@ -35,6 +36,30 @@ async fn unreachable_tasks_are_skipped_for_any_method() {
     proxy.set_tasks("web", &["refusing", "blackhole", "web"]);
     assert_eq!(proxy.round_trip(POST).await.text(), "hi");
     assert_eq!(*lock(&proxy.backends.connect_attempts), ["refusing", "blackhole", "web"]);
+}
+
+#[tokio::test]
+async fn requests_beyond_the_connect_limit_reuse_an_idle_connection() {
+    let mut proxy = TestProxy::new().await;
+    let task = proxy.add_scripted_service("web", [route("a.test")]).await;
+    let (_first_client, mut connection) = proxy.start_request(&task, GET).await;
+    proxy.backends.is_stalled.store(true, Relaxed);
+    let mut stalled_clients = Vec::new();
+    for _ in 0..64 {
+        let mut client = proxy.client().await;
+        client.send(GET).await;
+        stalled_clients.push(client);
+    }
+    wait_until(|| lock(&proxy.backends.connect_attempts).len() == 65).await;
+
+    let mut client = proxy.client().await;
+    client.send(GET).await;
+    wait_until(|| proxy.ingress.in_flight_requests().into_values().sum::<u32>() == 66).await;
+    connection.send_ok().await;
+    connection.read_head().await;
+    connection.send_ok().await;
+    assert_eq!(client.read_message().await.status(), 200);
+    assert_eq!(lock(&proxy.backends.connect_attempts).len(), 65);
 }
 
 #[tokio::test]

@@ -1,0 +1,95 @@
+//! Limits the concurrent connection attempts to one task.
+//!
+//! A connection to a remote task costs both workers a TLS handshake. Without a limit, a burst of requests shares their
+//! CPU time until all handshakes time out, and the retries prolong the overload. A fixed limit would either be too high
+//! for a slow server, or restrict the rate of connections to a distant one. The limit therefore adapts.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::lock;
+
+const MIN_LIMIT: usize = 2;
+const INITIAL_LIMIT: usize = 64;
+const MAX_LIMIT: usize = 1024;
+/// An attempt that takes this long is slow. It exceeds the four round trips to a node that is 150 ms away, and is
+/// shorter than the workers' timeout for a handshake.
+const SLOW_ATTEMPT: Duration = Duration::from_millis(750);
+
+pub struct ConnectLimit {
+    permits: Semaphore,
+    /// The number of permits, including those in use.
+    limit: Mutex<usize>,
+}
+
+impl Default for ConnectLimit {
+    fn default() -> Self {
+        Self { permits: Semaphore::new(INITIAL_LIMIT), limit: Mutex::new(INITIAL_LIMIT) }
+    }
+}
+
+impl ConnectLimit {
+    pub async fn acquire(&self) -> SemaphorePermit<'_> {
+        self.permits.acquire().await.expect("the semaphore is never closed")
+    }
+
+    /// Raises an exhausted limit after a quick success. After a slow failure, lowers it to the number of attempts that
+    /// are still running.
+    pub fn release(&self, permit: SemaphorePermit<'_>, duration: Duration, is_connected: bool) {
+        let mut limit = lock(&self.limit);
+        let is_slow = duration >= SLOW_ATTEMPT;
+        if is_slow && !is_connected {
+            *limit -= self.permits.forget_permits(*limit - MIN_LIMIT);
+            if *limit > MIN_LIMIT {
+                *limit -= 1;
+                permit.forget();
+            }
+        } else if !is_slow
+            && is_connected
+            && *limit < MAX_LIMIT
+            && self.permits.available_permits() == 0
+        {
+            *limit += 1;
+            self.permits.add_permits(1);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs `count` concurrent attempts that all have the same result, and returns the new limit.
+    async fn attempt(limit: &ConnectLimit, count: usize, millis: u64, is_connected: bool) -> usize {
+        let mut permits = Vec::new();
+        for _ in 0..count {
+            permits.push(limit.acquire().await);
+        }
+        for permit in permits {
+            limit.release(permit, Duration::from_millis(millis), is_connected);
+        }
+        assert_eq!(limit.permits.available_permits(), *lock(&limit.limit));
+        limit.permits.available_permits()
+    }
+
+    #[tokio::test]
+    async fn only_timeouts_lower_the_limit() {
+        let limit = ConnectLimit::default();
+        assert_eq!(attempt(&limit, 64, 1, false).await, 64, "a refusal is no overload");
+        assert_eq!(attempt(&limit, 64, 1500, true).await, 64);
+        assert_eq!(attempt(&limit, 20, 1250, false).await, 2);
+        assert_eq!(attempt(&limit, 2, 1250, false).await, 2);
+    }
+
+    #[tokio::test]
+    async fn only_an_exhausted_limit_rises() {
+        let limit = ConnectLimit::default();
+        assert_eq!(attempt(&limit, 63, 1, true).await, 64);
+        for count in 64..MAX_LIMIT {
+            assert_eq!(attempt(&limit, count, 600, true).await, count + 1);
+        }
+        assert_eq!(attempt(&limit, MAX_LIMIT, 1, true).await, MAX_LIMIT);
+    }
+}
