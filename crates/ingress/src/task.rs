@@ -6,6 +6,7 @@
 //!   retried once. A failure on a reused idle connection does not consume that retry.
 //! - If the task rejects `Expect` with 417 before it has received the body, the request is retried once without that
 //!   header.
+//! - If many connections to the task are being opened, the request waits for a permit or for an idle connection.
 //! - If no untried task remains, the request is queued, provided that the service can sleep or had a ready task
 //!   recently. It waits longer for a sleeping service, and during a verified update.
 
@@ -111,6 +112,11 @@ pub enum TaskConnection {
     Http2(Arc<Http2Connection>),
 }
 
+struct ObtainedConnection {
+    connection: TaskConnection,
+    is_reused: bool,
+}
+
 /// The reason why an attempt produced no response.
 enum AttemptError {
     /// The request was not sent, or HTTP/2 reported it as unprocessed.
@@ -150,14 +156,13 @@ pub async fn send(
         let pool = &lease.task.pool;
         let pooled =
             selection.may_use_pool.then(|| pool.take(entry.route.port, outgoing)).flatten();
-        let connection = match pooled {
-            Some(connection) => Some((connection, true)),
-            None => Box::pin(selection.connect(shared, entry, outgoing, &lease.task)).await,
+        let obtained = match pooled {
+            Some(connection) => Some(ObtainedConnection { connection, is_reused: true }),
+            None => {
+                Box::pin(selection.obtain_connection(shared, entry, outgoing, &lease.task)).await
+            }
         };
-        let Some((mut connection, is_reused)) = connection else {
-            selection.mark_failed(&lease.task);
-            continue;
-        };
+        let Some(ObtainedConnection { mut connection, is_reused }) = obtained else { continue };
         selection.queue_permit = None;
         let failure = match send_attempt(&mut connection, outgoing, idle_timeout, &client).await {
             Ok(response)
@@ -292,42 +297,63 @@ impl TaskSelection {
         self.failed_tasks.push(task.clone());
     }
 
-    /// Opens a connection, unless one becomes idle while the attempt waits for its turn. Also returns whether the
-    /// connection is reused.
+    /// Opens a connection, unless one becomes idle while the request waits for a permit. Returns `None` if the request
+    /// must pick a task again.
+    async fn obtain_connection(
+        &mut self,
+        shared: &Shared,
+        entry: &RouteEntry,
+        outgoing: &OutgoingRequest,
+        task: &Arc<TaskEndpoint>,
+    ) -> Option<ObtainedConnection> {
+        let (now, port) = (Instant::now(), entry.route.port);
+        if now >= self.deadline {
+            self.failed_tasks.push(task.clone());
+            return None;
+        }
+        // An HTTP/1.1 server may close a connection just after its response, which would lose any other request.
+        let can_take_over = self.may_use_pool && (outgoing.is_retryable() || outgoing.is_http2);
+        let limit = task.connect_limit(port);
+        let permit = tokio::select! {
+            biased;
+            () = task.removed.cancelled() => return None,
+            permit = limit.acquire() => permit,
+            connection = task.pool.wait_and_take(port, outgoing), if can_take_over => {
+                return Some(ObtainedConnection { connection, is_reused: true });
+            }
+            () = sleep_until(self.deadline.min(now + shared.limits.connect_timeout)) => {
+                // A task that is merely busy keeps its sticky sessions. It is skipped only if other attempts have failed.
+                if task.is_penalized() {
+                    self.failed_tasks.push(task.clone());
+                }
+                return None;
+            }
+        };
+        let started_at = Instant::now();
+        let connection = self.connect(shared, entry, outgoing, task).await;
+        limit.release(permit, started_at.elapsed(), connection.is_some());
+        if connection.is_none() {
+            self.mark_failed(task);
+        }
+        connection.map(|connection| ObtainedConnection { connection, is_reused: false })
+    }
+
     async fn connect(
         &self,
         shared: &Shared,
         entry: &RouteEntry,
         outgoing: &OutgoingRequest,
         task: &Arc<TaskEndpoint>,
-    ) -> Option<(TaskConnection, bool)> {
-        if Instant::now() >= self.deadline {
-            return None;
-        }
+    ) -> Option<TaskConnection> {
         let has_alternatives = entry.balancer.task_count() > self.failed_tasks.len() + 1;
-        let deadline_from = |now: Instant| {
-            let connect_deadline = now + shared.limits.connect_timeout;
-            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) }
-        };
+        let connect_deadline = Instant::now() + shared.limits.connect_timeout;
+        let deadline =
+            if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
         let port = entry.route.port;
-        let permit = tokio::select! {
-            biased;
-            () = task.removed.cancelled() => return None,
-            permit = task.connect_limit.acquire() => permit,
-            pooled = task.pool.wait_and_take(port, outgoing), if self.may_use_pool => {
-                return Some((pooled, true));
-            }
-            () = sleep_until(deadline_from(Instant::now())) => return None,
-        };
-        // The attempt gets a whole timeout of its own, because an aborted handshake is wasted work.
-        let started_at = Instant::now();
-        let connecting = timeout_at(
-            deadline_from(started_at),
-            shared.backends.connect(&task.id, port, outgoing.client_address),
-        );
+        let connecting =
+            timeout_at(deadline, shared.backends.connect(&task.id, port, outgoing.client_address));
         let stream = task.removed.run_until_cancelled(connecting).await?;
         let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        task.connect_limit.release(permit, started_at.elapsed(), stream.is_ok());
         let stream = stream
             .inspect_err(
                 |error| tracing::debug!(task_id = task.id, port, %error, "failed to connect to a task"),
@@ -340,7 +366,7 @@ impl TaskSelection {
         } else {
             TaskConnection::Http1(Http1Connection::start(stream, port).await?)
         };
-        (!task.removed.is_cancelled()).then_some((connection, false))
+        (!task.removed.is_cancelled()).then_some(connection)
     }
 
     /// Waits until the task list changes, or until it is time to retry the tasks that failed.

@@ -55,7 +55,6 @@ pub struct TaskEndpoint {
     /// The value that identifies the task in sticky-session cookies. All nodes compute the same value.
     pub sticky_cookie: u64,
     pub pool: Arc<ConnectionPool>,
-    pub connect_limit: ConnectLimit,
     /// Cancelled when the task is removed from the configuration.
     pub removed: CancellationToken,
     is_local: bool,
@@ -68,6 +67,8 @@ pub struct TaskEndpoint {
     in_flight: AtomicU32,
     stream_drain_ms: AtomicU64,
     penalized_until: Mutex<Option<Instant>>,
+    /// Each port has its own limit, so that one that hangs does not delay the others.
+    connect_limits: Mutex<HashMap<u16, Arc<ConnectLimit>>>,
 }
 
 /// Counts a request as in flight at a task until dropped.
@@ -262,7 +263,6 @@ impl TaskEndpoint {
             id: task.id.clone(),
             sticky_cookie: digest.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes),
             pool: Arc::default(),
-            connect_limit: ConnectLimit::default(),
             removed: CancellationToken::new(),
             is_local: task.is_local,
             trial_ends_at: has_trial.then(|| Instant::now() + TRIAL_DURATION),
@@ -271,14 +271,19 @@ impl TaskEndpoint {
             in_flight: AtomicU32::new(0),
             stream_drain_ms: AtomicU64::new(0),
             penalized_until: Mutex::default(),
+            connect_limits: Mutex::default(),
         })
+    }
+
+    pub fn connect_limit(&self, port: u16) -> Arc<ConnectLimit> {
+        lock(&self.connect_limits).entry(port).or_default().clone()
     }
 
     pub fn penalize(&self) {
         *lock(&self.penalized_until) = Some(Instant::now() + PENALTY_DURATION);
     }
 
-    fn is_penalized(&self) -> bool {
+    pub fn is_penalized(&self) -> bool {
         let mut until = lock(&self.penalized_until);
         until.take_if(|until| *until <= Instant::now());
         until.is_some()

@@ -95,10 +95,11 @@ impl ConnectionPool {
         outgoing: &OutgoingRequest,
     ) -> TaskConnection {
         loop {
-            self.connection_added.notified().await;
+            let added = self.connection_added.notified();
             if let Some(connection) = self.take(port, outgoing) {
                 return connection;
             }
+            added.await;
         }
     }
 
