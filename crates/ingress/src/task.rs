@@ -311,7 +311,7 @@ impl TaskSelection {
             self.failed_tasks.push(task.clone());
             return None;
         }
-        // An HTTP/1.1 server may close a connection just after its response, which would lose any other request.
+        // An HTTP/1.1 server may close a connection just after a response, which loses a request that cannot be retried.
         let can_take_over = self.may_use_pool && (outgoing.is_retryable() || outgoing.is_http2);
         let limit = task.connect_limit(port);
         let permit = tokio::select! {
