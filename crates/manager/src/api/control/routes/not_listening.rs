@@ -26,7 +26,9 @@ fn advice(port: u16, closed: &ClosedPorts) -> String {
         _ if closed.is_loopback_only => {
             format!("nothing listens on port {port} at the container's address")
         }
-        [] => format!("nothing listens on port {port}, or on any other"),
+        [] => format!(
+            "nothing listens on port {port}, or on any other; the program may still be starting"
+        ),
         [other] => format!("nothing listens on port {port}: give the route `port={other}`"),
         others => format!(
             "nothing listens on port {port}: give the route `port=` one of {}",
@@ -42,7 +44,7 @@ mod tests {
     #[test]
     fn advice_names_the_open_ports() {
         for (open, is_loopback_only, expected_suffix) in [
-            (vec![], false, "port 80, or on any other"),
+            (vec![], false, "any other; the program may still be starting"),
             (vec![3000], false, "route `port=3000`"),
             (vec![22, 3000], false, "one of 22, 3000"),
             (vec![], true, "listen on 0.0.0.0"),
