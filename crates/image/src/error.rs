@@ -26,7 +26,9 @@ pub enum ImageError {
     )]
     NotInStore { reference: String },
 
-    #[error("no reachable worker has the built image `{reference}`: deploy its stack again")]
+    #[error(
+        "no reachable worker has the built image `{reference}`: deploy its stack again, unless the image is being restored"
+    )]
     BuiltImageUnavailable { reference: String },
 
     /// The store lacks the compressed form of a layer.
