@@ -144,7 +144,8 @@ fn collect_shapes(socket: &Path) -> Vec<(u16, JsonShape)> {
         ("EXEC", text(&exec["Id"])),
     ];
     let fetch_shape = |(kind, path): &(&str, &str)| {
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs().to_string();
+        // Round up, so that the range includes the events of the current second.
+        let now = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() + 1).to_string();
         let path = placeholders
             .iter()
             .fold(path.replace("NOW", &now), |filled, (placeholder, replacement)| {
