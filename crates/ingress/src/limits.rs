@@ -27,8 +27,7 @@ pub struct ProxyLimits {
     pub pool_idle_timeout: Duration,
     pub request_idle_timeout: Duration,
     pub tunnel_idle_timeout: Duration,
-    /// Timeout for connecting to a task, if there is another task to try. A request also picks a task again after it has
-    /// waited this long for a permit to connect.
+    /// Timeout for connecting to a task, if there is another task to try.
     pub connect_timeout: Duration,
     /// Maximum time that a request waits for an available task.
     pub queue_timeout: Duration,

@@ -6,12 +6,11 @@
 //!   retried once. A failure on a reused idle connection does not consume that retry.
 //! - If the task rejects `Expect` with 417 before it has received the body, the request is retried once without that
 //!   header.
-//! - If many connections to the task are being opened, the request waits for a permit or for an idle connection.
+//! - If a new connection takes long, the request uses a connection that has become idle in the meantime.
 //! - If no untried task remains, the request is queued, provided that the service can sleep or had a ready task
 //!   recently. It waits longer for a sleeping service, and during a verified update.
 
 mod balancer;
-mod connect_limit;
 mod expectation;
 mod http1;
 mod http2;
@@ -27,7 +26,7 @@ use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, header};
 use hyper::body::Incoming;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use self::balancer::QueuePermit;
 pub use self::balancer::{InFlightGuard, LoadBalancer, TaskEndpoint, TaskLease};
@@ -162,7 +161,10 @@ pub async fn send(
                 Box::pin(selection.obtain_connection(shared, entry, outgoing, &lease.task)).await
             }
         };
-        let Some(ObtainedConnection { mut connection, is_reused }) = obtained else { continue };
+        let Some(ObtainedConnection { mut connection, is_reused }) = obtained else {
+            selection.mark_failed(&lease.task);
+            continue;
+        };
         selection.queue_permit = None;
         let failure = match send_attempt(&mut connection, outgoing, idle_timeout, &client).await {
             Ok(response)
@@ -297,45 +299,32 @@ impl TaskSelection {
         self.failed_tasks.push(task.clone());
     }
 
-    /// Opens a connection, unless one becomes idle while the request waits for a permit. Returns `None` if the request
-    /// must pick a task again.
+    /// Opens a connection. If that takes long, as in a burst on a slow worker, an idle connection serves instead.
     async fn obtain_connection(
-        &mut self,
+        &self,
         shared: &Shared,
         entry: &RouteEntry,
         outgoing: &OutgoingRequest,
         task: &Arc<TaskEndpoint>,
     ) -> Option<ObtainedConnection> {
-        let (now, port) = (Instant::now(), entry.route.port);
-        if now >= self.deadline {
-            self.failed_tasks.push(task.clone());
-            return None;
-        }
-        // An HTTP/1.1 server may close a connection just after a response, which loses a request that cannot be retried.
-        let can_take_over = self.may_use_pool && (outgoing.is_retryable() || outgoing.is_http2);
-        let limit = task.connect_limit(port);
-        let permit = tokio::select! {
-            biased;
-            () = task.removed.cancelled() => return None,
-            permit = limit.acquire() => permit,
-            connection = task.pool.wait_and_take(port, outgoing), if can_take_over => {
-                return Some(ObtainedConnection { connection, is_reused: true });
-            }
-            () = sleep_until(self.deadline.min(now + shared.limits.connect_timeout)) => {
-                // A task that is merely busy keeps its sticky sessions. It is skipped only if other attempts have failed.
-                if task.is_penalized() {
-                    self.failed_tasks.push(task.clone());
+        let take_idle = async {
+            // Without this delay, the pool of a distant task would never grow.
+            sleep(shared.limits.connect_timeout).await;
+            let (pool, port) = (&task.pool, entry.route.port);
+            loop {
+                match pool.can_reuse(port, outgoing).then(|| pool.take(port, outgoing)).flatten() {
+                    Some(connection) => return connection,
+                    None => sleep(MAX_BACKOFF).await,
                 }
-                return None;
             }
         };
-        let started_at = Instant::now();
-        let connection = self.connect(shared, entry, outgoing, task).await;
-        limit.release(permit, started_at.elapsed(), connection.is_some());
-        if connection.is_none() {
-            self.mark_failed(task);
+        tokio::select! {
+            biased;
+            connection = self.connect(shared, entry, outgoing, task) => {
+                Some(ObtainedConnection { connection: connection?, is_reused: false })
+            }
+            connection = take_idle, if self.may_use_pool => Some(ObtainedConnection { connection, is_reused: true }),
         }
-        connection.map(|connection| ObtainedConnection { connection, is_reused: false })
     }
 
     async fn connect(
@@ -345,8 +334,12 @@ impl TaskSelection {
         outgoing: &OutgoingRequest,
         task: &Arc<TaskEndpoint>,
     ) -> Option<TaskConnection> {
+        let now = Instant::now();
+        if now >= self.deadline {
+            return None;
+        }
         let has_alternatives = entry.balancer.task_count() > self.failed_tasks.len() + 1;
-        let connect_deadline = Instant::now() + shared.limits.connect_timeout;
+        let connect_deadline = now + shared.limits.connect_timeout;
         let deadline =
             if has_alternatives { connect_deadline } else { self.deadline.max(connect_deadline) };
         let port = entry.route.port;

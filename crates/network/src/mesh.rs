@@ -23,6 +23,7 @@ mod dial;
 mod endpoints;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod handshake_limit;
 mod host_port;
 mod ingress;
 mod listener;

@@ -11,7 +11,6 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::connect_limit::ConnectLimit;
 use super::pool::ConnectionPool;
 use crate::responses::{RecentResponses, ResponseFailures};
 use crate::{ServiceConfig, TaskConfig, lock};
@@ -67,8 +66,6 @@ pub struct TaskEndpoint {
     in_flight: AtomicU32,
     stream_drain_ms: AtomicU64,
     penalized_until: Mutex<Option<Instant>>,
-    /// Each port has its own limit, so that one that hangs does not delay the others.
-    connect_limits: Mutex<HashMap<u16, Arc<ConnectLimit>>>,
 }
 
 /// Counts a request as in flight at a task until dropped.
@@ -271,19 +268,14 @@ impl TaskEndpoint {
             in_flight: AtomicU32::new(0),
             stream_drain_ms: AtomicU64::new(0),
             penalized_until: Mutex::default(),
-            connect_limits: Mutex::default(),
         })
-    }
-
-    pub fn connect_limit(&self, port: u16) -> Arc<ConnectLimit> {
-        lock(&self.connect_limits).entry(port).or_default().clone()
     }
 
     pub fn penalize(&self) {
         *lock(&self.penalized_until) = Some(Instant::now() + PENALTY_DURATION);
     }
 
-    pub fn is_penalized(&self) -> bool {
+    fn is_penalized(&self) -> bool {
         let mut until = lock(&self.penalized_until);
         until.take_if(|until| *until <= Instant::now());
         until.is_some()

@@ -12,7 +12,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use http::{HeaderValue, header};
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::http1::Http1Connection;
@@ -27,10 +26,7 @@ const DISCARDS_PER_PING: u64 = 100;
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
-pub struct ConnectionPool {
-    state: Mutex<PoolState>,
-    connection_added: Notify,
-}
+pub struct ConnectionPool(Mutex<PoolState>);
 
 #[derive(Default)]
 struct PoolState {
@@ -57,7 +53,7 @@ impl PoolState {
 impl ConnectionPool {
     pub fn take(self: &Arc<Self>, port: u16, outgoing: &OutgoingRequest) -> Option<TaskConnection> {
         if outgoing.is_http2 {
-            let state = lock(&self.state);
+            let state = lock(&self.0);
             let mut connections = state.http2_connections.iter().map(|(connection, _)| connection);
             let connection = connections.find(|connection| {
                 connection.port == port
@@ -67,7 +63,7 @@ impl ConnectionPool {
             return Some(TaskConnection::Http2(connection.clone()));
         }
         loop {
-            let mut state = lock(&self.state);
+            let mut state = lock(&self.0);
             let index = state.idle.iter().rposition(|(connection, _)| connection.port == port)?;
             let (mut connection, _) = state.idle.remove(index);
             if !outgoing.is_retryable() && !state.keep_alive_ports.contains(&port) {
@@ -88,56 +84,46 @@ impl ConnectionPool {
         }
     }
 
-    /// Waits until another request has added a connection that `outgoing` can use.
-    pub async fn wait_and_take(
-        self: &Arc<Self>,
-        port: u16,
-        outgoing: &OutgoingRequest,
-    ) -> TaskConnection {
-        loop {
-            let added = self.connection_added.notified();
-            if let Some(connection) = self.take(port, outgoing) {
-                return connection;
-            }
-            added.await;
-        }
+    /// Returns whether [`Self::take`] would give an idle connection to this request, instead of closing it.
+    pub fn can_reuse(&self, port: u16, outgoing: &OutgoingRequest) -> bool {
+        outgoing.is_http2
+            || outgoing.is_retryable()
+            || lock(&self.0).keep_alive_ports.contains(&port)
     }
 
     async fn ping(self: Arc<Self>, mut connection: Box<Http1Connection>, host: HeaderValue) {
         if connection.is_ready() && timeout(PING_TIMEOUT, connection.ping(host)).await == Ok(true) {
-            lock(&self.state).mark_keep_alive(connection.port);
+            lock(&self.0).mark_keep_alive(connection.port);
         }
     }
 
     /// Revokes the keep-alive proof of a port that closed a reused connection instead of responding.
     pub fn unmark_keep_alive(&self, port: u16) {
-        lock(&self.state).keep_alive_ports.retain(|other| *other != port);
+        lock(&self.0).keep_alive_ports.retain(|other| *other != port);
     }
 
     pub fn put_idle(self: &Arc<Self>, connection: Box<Http1Connection>, idle_timeout: Duration) {
-        let mut state = lock(&self.state);
+        let mut state = lock(&self.0);
         if connection.requests_sent > 1 {
             state.mark_keep_alive(connection.port);
         }
         if !state.is_closed && state.idle.len() < MAX_IDLE_CONNECTIONS {
             state.idle.push((connection, Instant::now() + idle_timeout));
             self.ensure_sweeper(state, idle_timeout);
-            self.connection_added.notify_one();
         }
     }
 
     pub fn add_http2(self: &Arc<Self>, connection: Arc<Http2Connection>, idle_timeout: Duration) {
-        let mut state = lock(&self.state);
+        let mut state = lock(&self.0);
         if !state.is_closed {
             state.http2_connections.push((connection, Instant::now() + idle_timeout));
             self.ensure_sweeper(state, idle_timeout);
-            self.connection_added.notify_waiters();
         }
     }
 
     pub fn close(&self) {
         let closed = PoolState { is_closed: true, ..PoolState::default() };
-        let old_state = std::mem::replace(&mut *lock(&self.state), closed);
+        let old_state = std::mem::replace(&mut *lock(&self.0), closed);
         drop(old_state);
     }
 
@@ -165,7 +151,7 @@ impl ConnectionPool {
     /// Closes expired connections. Returns the time of the next sweep, or `None` if the pool is empty.
     fn sweep(&self, idle_timeout: Duration) -> Option<Instant> {
         let now = Instant::now();
-        let mut state = lock(&self.state);
+        let mut state = lock(&self.0);
         state.idle.retain(|(_, expires_at)| *expires_at > now);
         state.http2_connections.retain_mut(|(connection, expires_at)| {
             if connection.take_used_flag() || Arc::strong_count(connection) > 1 {

@@ -8,7 +8,7 @@ use futures::stream;
 use tokio_util::io::StreamReader;
 
 use super::fixture::{TestProxy, route};
-use super::peer::{RawPeer, wait_until};
+use super::peer::wait_until;
 use super::{GET, POST};
 use crate::{Route, lock};
 
@@ -38,55 +38,26 @@ async fn unreachable_tasks_are_skipped_for_any_method() {
     assert_eq!(*lock(&proxy.backends.connect_attempts), ["refusing", "blackhole", "web"]);
 }
 
-async fn proxy_with_long_queue_timeout() -> TestProxy {
-    TestProxy::with_limits(|limits| limits.queue_timeout = Duration::from_secs(600)).await
-}
-
-/// Uses all permits of the only task of `a.test` for attempts that never complete, and returns their clients.
-async fn exhaust_connect_limit(proxy: &TestProxy) -> Vec<RawPeer> {
-    let expected = lock(&proxy.backends.connect_attempts).len() + 64;
-    proxy.backends.is_stalled.store(true, Relaxed);
-    let mut clients = Vec::new();
-    for _ in 0..64 {
-        let mut client = proxy.client().await;
-        client.send(GET).await;
-        clients.push(client);
-    }
-    wait_until(|| lock(&proxy.backends.connect_attempts).len() == expected).await;
-    proxy.backends.is_stalled.store(false, Relaxed);
-    clients
-}
-
 #[tokio::test]
-async fn exhausted_connect_limit_delays_neither_other_ports_nor_new_tasks() {
-    let mut proxy = proxy_with_long_queue_timeout().await;
-    proxy.add_echo_service("web", [route("a.test"), Route { port: 81, ..route("b.test") }]).await;
-    let _stalled = exhaust_connect_limit(&proxy).await;
-    assert_eq!(proxy.client().await.get("b.test", "/").await.status(), 200);
-
-    let mut client = proxy.client().await;
-    client.send(POST).await;
-    wait_until(|| proxy.ingress.in_flight_requests().into_values().sum::<u32>() == 65).await;
-    proxy.add_echo_task("new").await;
-    proxy.set_tasks("web", &["web", "new"]);
-    assert_eq!(client.read_message().await.header("task"), "new");
-}
-
-#[tokio::test]
-async fn requests_beyond_the_connect_limit_reuse_an_idle_connection() {
-    let mut proxy = proxy_with_long_queue_timeout().await;
+async fn request_takes_an_idle_connection_if_connecting_stalls() {
+    let mut proxy = TestProxy::with_limits(|limits| {
+        // Leave only the idle connection as a way for the request to end.
+        limits.queue_timeout = Duration::from_secs(600);
+        limits.pool_idle_timeout = Duration::from_secs(600);
+    })
+    .await;
     let task = proxy.add_scripted_service("web", [route("a.test")]).await;
     let (_first_client, mut connection) = proxy.start_request(&task, GET).await;
-    let _stalled = exhaust_connect_limit(&proxy).await;
+    proxy.backends.is_stalled.store(true, Relaxed);
 
     let mut client = proxy.client().await;
     client.send(GET).await;
-    wait_until(|| proxy.ingress.in_flight_requests().into_values().sum::<u32>() == 66).await;
+    wait_until(|| lock(&proxy.backends.connect_attempts).len() == 2).await;
     connection.send_ok().await;
     connection.read_head().await;
     connection.send_ok().await;
     assert_eq!(client.read_message().await.status(), 200);
-    assert_eq!(lock(&proxy.backends.connect_attempts).len(), 65);
+    assert_eq!(lock(&proxy.backends.connect_attempts).len(), 2);
 }
 
 #[tokio::test]

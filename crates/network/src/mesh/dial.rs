@@ -54,6 +54,8 @@ pub(super) enum UdpUpstream {
 enum DialError {
     #[error("the worker does not respond")]
     WorkerUnresponsive(#[source] io::Error),
+    #[error("too many clients are waiting for a connection to the worker")]
+    WorkerBusy,
     #[error("the worker responded with {0:?}")]
     Refused(ReplyStatus),
     #[error("the container does not accept connections")]
@@ -70,6 +72,7 @@ impl DialError {
     fn is_transient(&self) -> bool {
         match self {
             DialError::WorkerUnresponsive(_)
+            | DialError::WorkerBusy
             | DialError::Refused(ReplyStatus::Unavailable)
             | DialError::NoContainerAddress => true,
             DialError::Container(error) => !is_refused(error),
@@ -274,7 +277,7 @@ struct AcceptedRequest {
 
 /// Connects to a backend through its worker.
 async fn connect_remote(
-    core: &MeshCore,
+    core: &Arc<MeshCore>,
     backend: &Backend,
     caller: RemoteCaller,
 ) -> Result<AcceptedRequest, DialError> {
@@ -292,9 +295,22 @@ async fn connect_remote(
         }
     }
     core.counters.pool_misses.add(1);
-    let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
-    request_connection(core, backend, connected.map_err(DialError::WorkerUnresponsive)?, caller)
-        .await
+    request_connection(core, backend, connect_worker(core, backend, caller).await?, caller).await
+}
+
+async fn connect_worker(
+    core: &Arc<MeshCore>,
+    backend: &Backend,
+    caller: RemoteCaller,
+) -> Result<WorkerConnection, DialError> {
+    let max_wait = match caller {
+        // Give up early, so that the client can try another backend.
+        RemoteCaller::Client(_) => core.config.limits.connect_timeout,
+        // Ingress gives up earlier by itself while it has untried tasks, and can queue only a limited number of retries.
+        RemoteCaller::Ingress { .. } => core.config.limits.total_dial_timeout / 3,
+    };
+    let connected = pool::connect_for_client(core, backend, max_wait).await;
+    connected.ok_or(DialError::WorkerBusy)?.map_err(DialError::WorkerUnresponsive)
 }
 
 async fn request_connection(
@@ -342,7 +358,7 @@ fn plain_preamble(core: &MeshCore, backend: &Backend) -> Preamble {
 
 /// Opens a flow on the UDP tunnel to the backend's worker, and creates the tunnel if necessary.
 async fn open_tunnel_flow(
-    core: &MeshCore,
+    core: &Arc<MeshCore>,
     backend: &Backend,
     client_info: &ClientInfo,
 ) -> Result<TunnelFlow, DialError> {
@@ -350,9 +366,8 @@ async fn open_tunnel_flow(
     let tunnel = match existing.filter(|tunnel| tunnel.is_open()) {
         Some(tunnel) => tunnel,
         None => {
-            let connected = pool::connect(core, &backend.node_id, backend.node_mesh_addr).await;
             let WorkerConnection { mut stream, max_format, .. } =
-                connected.map_err(DialError::WorkerUnresponsive)?;
+                connect_worker(core, backend, RemoteCaller::Client(*client_info)).await?;
             if max_format < FORMAT_UDP_TUNNEL {
                 return Err(DialError::UdpUnsupported);
             }

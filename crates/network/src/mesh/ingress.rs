@@ -91,8 +91,13 @@ async fn serve(core: &Arc<MeshCore>, mut ingress: UnixStream) -> io::Result<()> 
     timeout(core.config.limits.reply_timeout, ingress.read_exact(&mut bytes)).await??;
     let preamble = Preamble::decode(&bytes).filter(|preamble| preamble.is_from_ingress);
     let Preamble { task_id, target_port, .. } = preamble.ok_or(io::ErrorKind::InvalidData)?;
-    let (upstream, connection) = match dial::connect_for_ingress(core, &task_id, target_port).await
-    {
+    let dialed = tokio::select! {
+        biased;
+        // Ingress has closed the control connection, so the attempt must not delay those that are still wanted.
+        _ = ingress.read_u8() => return Ok(()),
+        dialed = dial::connect_for_ingress(core, &task_id, target_port) => dialed,
+    };
+    let (upstream, connection) = match dialed {
         Ok(connected) => connected,
         Err(status) => {
             core.counters.ingress_refused.add(1);

@@ -11,17 +11,18 @@ use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use cluster_daemon::lock;
 use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::core::MeshCore;
 use super::endpoints::Backend;
+use super::handshake_limit::HandshakeLimit;
 use super::preamble::{PING, PREAMBLE_LEN};
 use super::table::OutlierId;
 use super::tls::BoxStream;
@@ -37,6 +38,7 @@ struct NodePool {
     node_id: String,
     addr: SocketAddr,
     idle: Mutex<Vec<WorkerConnection>>,
+    handshakes: HandshakeLimit,
     refill_wakeup: Notify,
     /// Cancelled when the node has no backends any more, or its address has changed.
     retired: CancellationToken,
@@ -72,6 +74,7 @@ impl ConnectionPools {
                 node_id: id.clone(),
                 addr: backend.node_mesh_addr,
                 idle: Mutex::default(),
+                handshakes: HandshakeLimit::default(),
                 refill_wakeup: Notify::new(),
                 retired: core.stop.child_token(),
             });
@@ -145,6 +148,35 @@ impl WorkerConnection {
     fn is_usable(&mut self, now: Instant) -> bool {
         now < self.expires && self.stream.read_u8().now_or_never().is_none()
     }
+}
+
+/// Opens a new connection to a backend's worker for a client, who first waits for the handshakes of other clients.
+/// Returns `None` if that wait exceeds `max_wait`, or if the worker becomes unresponsive during it.
+pub(super) async fn connect_for_client(
+    core: &Arc<MeshCore>,
+    backend: &Backend,
+    max_wait: Duration,
+) -> Option<io::Result<WorkerConnection>> {
+    let Some(pool) = lock(&core.pools.0).get(&backend.node_id).cloned() else {
+        return Some(Box::pin(connect(core, &backend.node_id, backend.node_mesh_addr)).await);
+    };
+    let is_responsive = || !core.table().is_unresponsive(&backend.node_id, Instant::now());
+    let was_responsive = is_responsive();
+    let permit = timeout(max_wait, pool.handshakes.acquire()).await.ok()?;
+    if was_responsive && !is_responsive() {
+        return None;
+    }
+    // The handshake outlives a client that gives up. Otherwise each permit would pass to the client that has the least
+    // time left, and no handshake would complete.
+    let (sender, receiver) = oneshot::channel();
+    let core = core.clone();
+    tokio::spawn(core.stop.clone().run_until_cancelled_owned(async move {
+        let result = pool.handshakes.run(permit, connect(&core, &pool.node_id, pool.addr)).await;
+        if let Err(Ok(connection)) = sender.send(result) {
+            core.pools.put_back(connection);
+        }
+    }));
+    receiver.await.ok()
 }
 
 /// Opens a new connection to a worker, including the handshake.

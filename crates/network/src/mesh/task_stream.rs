@@ -20,7 +20,7 @@ use super::preamble::{PREAMBLE_LEN, Preamble, ReplyStatus};
 /// Maximum time to wait for a mesh that is being replaced or restarted after a crash.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Timeout for the mesh's reply. Only a hung mesh exceeds it, because each of its steps has a shorter timeout.
+/// Timeout for the mesh's reply. The mesh exceeds it only if it hangs, or has a long queue of handshakes.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection from ingress to a task. The mesh counts it as an open connection of the task until the stream is

@@ -70,7 +70,7 @@ pub(in crate::mesh) async fn connect_for_ingress(
 
 /// Prefers a bypass, and falls back to the relay.
 async fn connect_remote_task(
-    core: &MeshCore,
+    core: &Arc<MeshCore>,
     backend: &Backend,
 ) -> Result<IngressUpstream, DialError> {
     let started = Instant::now();
@@ -87,7 +87,7 @@ async fn connect_remote_task(
 }
 
 async fn request(
-    core: &MeshCore,
+    core: &Arc<MeshCore>,
     backend: &Backend,
     offers_bypass: bool,
 ) -> Result<AcceptedRequest, DialError> {

@@ -9,6 +9,7 @@ use cluster_daemon::wait::wait_until;
 use cluster_identity::Role;
 use cluster_network::Backend;
 use cluster_network::mesh::{BoxStream, IdentityTls, MeshTls};
+use futures::future::join_all;
 use socket2::SockRef;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -79,6 +80,30 @@ async fn clients_wait_for_a_restarting_worker() {
         cluster.workers[1].mesh.apply(snapshot).await
     });
     assert_eq!((response.unwrap(), version), ("a".to_owned(), 1));
+}
+
+#[tokio::test]
+async fn burst_starts_few_handshakes_with_a_stalled_worker_and_uses_other_backends() {
+    let mut cluster = MeshCluster::new(1).await;
+    let local = cluster.start_container(0, "local").await;
+    let stalled_worker = std::net::TcpListener::bind((unique_loopback(), 0)).unwrap();
+    SockRef::from(&stalled_worker).listen(1024).unwrap();
+    let stalled = Backend {
+        task_id: "remote".to_owned(),
+        node_id: "stalled".to_owned(),
+        node_mesh_addr: stalled_worker.local_addr().unwrap(),
+        target_port: 80,
+    };
+    let snapshot = cluster.next_snapshot(vec![stalled, cluster.backend(&local)]);
+    cluster.workers[0].mesh.apply(snapshot).await;
+
+    // Half of the clients try the stalled worker first.
+    for name in join_all((0..120).map(|_| cluster.fetch_backend_name(0))).await {
+        assert_eq!(name.unwrap(), "local");
+    }
+    stalled_worker.set_nonblocking(true).unwrap();
+    let handshake_count = stalled_worker.incoming().map_while(Result::ok).count();
+    assert!((1..50).contains(&handshake_count), "{handshake_count} handshakes");
 }
 
 #[tokio::test]

@@ -3,9 +3,10 @@
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use cluster_daemon::wait::wait_until;
-use cluster_network::mesh::TaskStream;
+use cluster_network::mesh::{MeshLimits, TaskStream};
 use cluster_network::{Backend, Endpoints, RoutedPort};
 use futures::FutureExt as _;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -62,6 +63,33 @@ async fn ingress_reaches_local_and_remote_default_ports() {
         with_timeout(mesh.wait_drained(&task.task_id)).await;
         with_timeout(cluster.workers[0].mesh.wait_drained(&task.task_id)).await;
     }
+}
+
+#[tokio::test]
+async fn abandoned_attempts_leave_the_queue_but_keep_their_handshake_permits() {
+    let never = Duration::from_secs(600);
+    let limits =
+        MeshLimits { connect_timeout: never, total_dial_timeout: never, ..MeshLimits::default() };
+    let mut cluster = MeshCluster::with_limits(1, limits).await;
+    let stalled_worker = std::net::TcpListener::bind((unique_loopback(), 0)).unwrap();
+    let stalled = Backend {
+        task_id: "remote".to_owned(),
+        node_id: "stalled".to_owned(),
+        node_mesh_addr: stalled_worker.local_addr().unwrap(),
+        target_port: 80,
+    };
+    apply_routes(&mut cluster, vec![stalled], Vec::new()).await;
+    let mesh = &cluster.workers[0].mesh;
+    for attempt in 1..=30 {
+        tokio::select! {
+            _ = connect_task(&cluster, "remote", 80) => panic!("the attempt has ended"),
+            () = wait_until("the attempt", || mesh.counters().pool_misses.get() == attempt) => {}
+        }
+        with_timeout(mesh.wait_drained("remote")).await;
+    }
+    stalled_worker.set_nonblocking(true).unwrap();
+    // The pool's maintenance task adds one handshake.
+    assert_eq!(stalled_worker.incoming().map_while(Result::ok).count(), 16 + 1);
 }
 
 #[tokio::test]
