@@ -143,7 +143,7 @@ pub async fn send(
     let mut selection = TaskSelection::new(record.started_at, shared.limits.queue_timeout);
     let mut has_retried = false;
     loop {
-        let Some(lease) = entry.balancer.pick(
+        let Some(mut lease) = entry.balancer.pick(
             entry.route.sticky,
             &outgoing.sticky_cookies,
             &selection.failed_tasks,
@@ -158,7 +158,11 @@ pub async fn send(
         let obtained = match pooled {
             Some(connection) => Some(ObtainedConnection { connection, is_reused: true }),
             None => {
-                Box::pin(selection.obtain_connection(shared, entry, outgoing, &lease.task)).await
+                let obtained =
+                    Box::pin(selection.obtain_connection(shared, entry, outgoing, &mut lease))
+                        .await;
+                record.task = Some(lease.task.clone());
+                obtained
             }
         };
         let Some(ObtainedConnection { mut connection, is_reused }) = obtained else {
@@ -187,7 +191,7 @@ pub async fn send(
             None => {}
         }
         if is_reused && matches!(failure, AttemptError::ClosedBeforeResponse) {
-            pool.unmark_keep_alive(entry.route.port);
+            lease.task.pool.unmark_keep_alive(entry.route.port);
         }
         match failure {
             AttemptError::Unsent
@@ -299,31 +303,37 @@ impl TaskSelection {
         self.failed_tasks.push(task.clone());
     }
 
-    /// Opens a connection. If that takes long, as in a burst on a slow worker, an idle connection serves instead.
+    /// Opens a connection to the task of `lease`. If that takes long, as in a burst on a slow worker, an idle connection
+    /// to any task serves instead, and `lease` changes to that task.
     async fn obtain_connection(
         &self,
         shared: &Shared,
         entry: &RouteEntry,
         outgoing: &OutgoingRequest,
-        task: &Arc<TaskEndpoint>,
+        lease: &mut TaskLease,
     ) -> Option<ObtainedConnection> {
         let take_idle = async {
             // Without this delay, the pool of a distant task would never grow.
             sleep(shared.limits.connect_timeout).await;
-            let (pool, port) = (&task.pool, entry.route.port);
             loop {
-                match pool.can_reuse(port, outgoing).then(|| pool.take(port, outgoing)).flatten() {
-                    Some(connection) => return connection,
-                    None => sleep(MAX_BACKOFF).await,
+                if let Some(idle_lease) = entry.balancer.pick(false, &[], &[])
+                    && idle_lease.task.pool.can_reuse(entry.route.port, outgoing)
+                    && let Some(connection) = idle_lease.task.pool.take(entry.route.port, outgoing)
+                {
+                    return (idle_lease, connection);
                 }
+                sleep(MAX_BACKOFF).await;
             }
         };
         tokio::select! {
             biased;
-            connection = self.connect(shared, entry, outgoing, task) => {
+            connection = self.connect(shared, entry, outgoing, &lease.task) => {
                 Some(ObtainedConnection { connection: connection?, is_reused: false })
             }
-            connection = take_idle, if self.may_use_pool => Some(ObtainedConnection { connection, is_reused: true }),
+            (idle_lease, connection) = take_idle, if self.may_use_pool => {
+                *lease = idle_lease;
+                Some(ObtainedConnection { connection, is_reused: true })
+            }
         }
     }
 
